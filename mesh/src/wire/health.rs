@@ -147,7 +147,8 @@ impl From<ProgramHealth> for Observation {
 pub(crate) enum ModuleFacts {
     /// Its files or its action have failed.
     Failed(String),
-    /// It writes no files, because it lacks a value or a service. `is_unset` if a value was never set.
+    /// It writes no files, because it lacks a value or a service. `is_unset` if a value was never set, or was
+    /// lost in a restore.
     Waiting { reason: String, is_unset: bool },
     /// It is working on a change, or its programs have not been observed.
     Pending(String),

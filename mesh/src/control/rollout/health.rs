@@ -14,8 +14,8 @@ use crate::wire::health::{ChangeHealth, HealthCause, Verdict, check_failure};
 pub(super) const SILENCE_LIMIT: Duration = Duration::from_secs(30);
 /// Time for writing the files and notifying the programs. It doesn't limit a job of systemd.
 const APPLY_LIMIT: Duration = Duration::from_mins(3);
-/// How long a machine keeps its place while it waits for a value that a restore has lost. If it gave the place
-/// up at once, a rollout that begins right after the repair would reach all machines without a health check.
+/// How long a machine counts toward `max_parallel` while it waits for a value that a restore has lost.
+/// Otherwise a rollout that begins right after the repair would reach all machines without a health check.
 const LOST_VALUE_LIMIT: Duration = Duration::from_secs(30);
 /// How long a rollback waits for a machine that is silent, or whose unit is not active. It is short, because
 /// only a few machines are restored at once, and the others wait.

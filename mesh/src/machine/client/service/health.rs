@@ -337,9 +337,9 @@ fn judge_waiting(waiting: &[MissingValue]) -> (ModuleHealth, Option<Cause>) {
     let names: Vec<_> = waiting.iter().map(|one| format!("{} {}", one.kind, one.name)).collect();
     let why = format!("it waits for {}", names.join(", ").trim_end());
 
-    // A rollout waits for a `Pending` module, but not for an `Incomplete` one, whose value nobody has set. A
-    // `bound` value doesn't count as unset, because it comes from another module, which may still be
-    // preparing it.
+    // A rollout waits for a `Pending` module, but not for a value that nobody has set, and only briefly for a
+    // lost one. A `bound` value doesn't count as unset, because it comes from another module, which may still
+    // be preparing it.
     let is_unset = waiting
         .iter()
         .any(|one| one.kind != "bound" && matches!(one.why, MissingReason::NoEntry | MissingReason::Absent));
