@@ -9,8 +9,8 @@
 //! is one write of the key, and a *revision* is the key's sequence number in NATS.
 //!
 //! Of the `ElectorSettings`, `value` is this instance's name, which it writes to the key, and `limit` is the timeout
-//! of one request. The result of the election goes to two places: `control.lead` tells the rest of the instance
-//! whether it leads, and `until.extend` sets the deadline after which it must stop acting as the leader.
+//! of one request. The result of the election goes to two places: `control` tells the rest of the instance whether
+//! it leads, and `until` has the deadline after which it must stop acting as the leader.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,7 +4,7 @@
 //! Each of those parts calls its `Recorder` methods here. Labels only take values from fixed lists, so the number of
 //! series is bounded.
 //!
-//! The form of a log line is `log_event!(self, level, component, variables; "message"; fields)`. The component is a
+//! The arguments of `log_event!` are `self, level, component, variables; "message"; fields`. The component is a
 //! literal or the server's name. The variables are escaped and truncated, because they may come from other systems.
 //! `compat` has a label and a label value that only exist for dashboards of earlier releases.
 
