@@ -99,51 +99,59 @@ async fn t24_a_rotation_is_not_missed_by_a_client_that_was_cut_off() {
     site.check_secrets();
 }
 
-/// Ten rotations within a second end with the last value and cause at most two restarts.
+/// Rotates the secret in the file `a` ten times, starting one rotation every `step` if the vault keeps up. Returns
+/// the last value.
+async fn rotate_ten_times(site: &mut Site, prefix: &str, step: Duration) -> String {
+    let began = Instant::now();
+    let mut last = String::new();
+    for change in 0..10 {
+        tokio::time::sleep_until((began + step * change).into()).await;
+        last = format!("{prefix}-{change}");
+        site.canary.watch("rotated", last.as_bytes());
+        let value = SecretValue::new(last.clone().into_bytes());
+        site.admin(&AdminRequest::Set { name: "own/forge/pw".to_owned(), value, at_once: true });
+    }
+    last
+}
+
+/// Waits until the file `a` has this value and is reported. Its program has been notified by then.
+async fn reported(site: &Site, value: &str) {
+    site.web1().holds("a", value).await;
+    let digest = digest_of(site, "a");
+    eventually_equals(true, || async {
+        let report = site.report("web1", "forge").await.unwrap();
+        report["files"][0]["digest"] == json!(digest)
+    })
+    .await;
+}
+
+/// Ten rotations end with the last value, and restart the program at most once per second.
+///
+/// How long the rotations take depends on the disk. The unit tests of `Debounce` cover exact timings.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t24_ten_rotations_in_a_second_are_one_restart_or_two() {
+async fn t24_ten_rotations_restart_a_program_at_most_once_per_second() {
     let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/pw", b"t24-secret");
     let tell = json!({"on-change": {"command": [site.web1().teller("tell")]}});
     site.assign(&site.web1().module("forge").file_with("a", "${secret:pw}", tell).secret("pw")).await;
     site.says("web1", "forge", "applied a=written").await;
-    // Repeat if the machine is too busy to rotate ten times within a second.
-    for attempt in 0..20 {
-        let before = site.web1().told("tell");
-        let began = Instant::now();
-        let mut last = String::new();
-        for change in 0..10_u32 {
-            last = format!("t24-value-{attempt}-{change}");
-            site.canary.watch("rotated", last.as_bytes());
-            let value = SecretValue::new(last.clone().into_bytes());
-            site.admin(&AdminRequest::Set { name: "own/forge/pw".to_owned(), value, at_once: true });
-            if change < 9 {
-                // Rotate at fixed times, so that the duration of storing doesn't add up.
-                let due = began + Duration::from_millis(90) * (change + 1);
-                tokio::time::sleep_until(due.into()).await;
-            }
-        }
-        let is_in_a_second = began.elapsed() < Duration::from_secs(1);
-        site.web1().holds("a", &last).await;
-        let took = began.elapsed();
-        // Reported values have been written and their programs notified, so nothing more happens after the
-        // last one.
-        let digest = digest_of(&site, "a");
-        eventually_equals(true, || async {
-            let report = site.report("web1", "forge").await.unwrap();
-            report["files"][0]["digest"] == json!(digest)
-        })
-        .await;
-        let told = site.web1().told("tell") - before;
-        // Notifications are a second apart, so a value that reaches the client late can cause a third one.
-        let was_delayed = told > 2 && took >= Duration::from_secs(told as u64 - 1);
-        if is_in_a_second && !was_delayed {
-            assert!((1..=2).contains(&told), "told {told} times of ten changes");
-            site.check_secrets();
-            return;
-        }
-    }
-    panic!("ten rotations never reached the client in time");
+
+    // A suspended client receives all ten notifications at once, however slow the vault is.
+    let before = site.web1().told("tell");
+    site.web1().client.as_ref().unwrap().signal(Signal::STOP);
+    let last = rotate_ten_times(&mut site, "t24-together", Duration::ZERO).await;
+    site.web1().client.as_ref().unwrap().signal(Signal::CONT);
+    reported(&site, &last).await;
+    let restarts = site.web1().told("tell") - before;
+    assert!((1..=2).contains(&restarts), "{restarts} restarts for ten changes at once");
+
+    // These are too far apart to be batched, so only the minimum interval between restarts limits them.
+    let (before, began) = (site.web1().told("tell"), Instant::now());
+    let last = rotate_ten_times(&mut site, "t24-apart", Duration::from_millis(200)).await;
+    reported(&site, &last).await;
+    let (restarts, took) = (site.web1().told("tell") - before, began.elapsed());
+    assert!((1..=took.as_secs() + 1).contains(&(restarts as u64)), "{restarts} restarts in {took:?}");
+    site.check_secrets();
 }
 
 /// A secret with a path becomes a file with exactly its bytes, always private. Its digest doesn't reveal it.
