@@ -147,9 +147,9 @@ impl From<ProgramHealth> for Observation {
 pub(crate) enum ModuleFacts {
     /// Its files or its action have failed.
     Failed(String),
-    /// It writes no files, because it lacks a value or a service. `is_unset` if a value was never set, or was
-    /// lost in a restore.
-    Waiting { reason: String, is_unset: bool },
+    /// It writes no files, because it lacks a value or a service. `needs_operator` if a value was never set, or
+    /// was lost in a restore.
+    Waiting { reason: String, needs_operator: bool },
     /// It is working on a change, or its programs have not been observed.
     Pending(String),
     /// Its files are written.
@@ -265,7 +265,9 @@ impl ChangeHealth {
         let unwritten = |verdict| Self { verdict, cause: HealthCause::Other, units: None, actions: None };
         let programs = match own {
             ModuleFacts::Failed(reason) => return unwritten(Verdict::Failed(reason)),
-            ModuleFacts::Waiting { reason, is_unset: true } => return unwritten(Verdict::Incomplete(reason)),
+            ModuleFacts::Waiting { reason, needs_operator: true } => {
+                return unwritten(Verdict::Incomplete(reason));
+            }
             ModuleFacts::Waiting { reason, .. } | ModuleFacts::Pending(reason) => {
                 return unwritten(Verdict::Pending(reason));
             }
@@ -324,7 +326,7 @@ impl From<ModuleHealth> for ModuleFacts {
     fn from(health: ModuleHealth) -> Self {
         match health {
             ModuleHealth::Pending(reason) => Self::Pending(reason),
-            ModuleHealth::Incomplete(reason) => Self::Waiting { reason, is_unset: true },
+            ModuleHealth::Incomplete(reason) => Self::Waiting { reason, needs_operator: true },
             ModuleHealth::Failed(reason) => Self::Failed(reason),
             ModuleHealth::Applied(programs) => Self::Applied(programs.into()),
         }

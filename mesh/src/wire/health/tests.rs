@@ -8,8 +8,8 @@ fn facts(words: &str) -> ModuleFacts {
     for word in words.split(' ') {
         let condition = match word {
             "unwritten" => return ModuleFacts::Failed(String::new()),
-            "unset" => return ModuleFacts::Waiting { reason: String::new(), is_unset: true },
-            "unserved" => return ModuleFacts::Waiting { reason: String::new(), is_unset: false },
+            "unset" => return ModuleFacts::Waiting { reason: String::new(), needs_operator: true },
+            "unserved" => return ModuleFacts::Waiting { reason: String::new(), needs_operator: false },
             "writing" => return ModuleFacts::Pending(String::new()),
             "running" => UnitCondition::Running("1".to_owned()),
             "finished" => UnitCondition::Finished,

@@ -182,7 +182,7 @@ fn affected_modules(
     for (other, assigned) in state.assigned.iter().filter(|(other, _)| *other != module) {
         let files = || match judge(node, state, other, assigned) {
             (ModuleHealth::Pending(reason), Some(Cause::Missing)) => {
-                ModuleFacts::Waiting { reason, is_unset: false }
+                ModuleFacts::Waiting { reason, needs_operator: false }
             }
             (health, _) => health.into(),
         };
