@@ -419,6 +419,7 @@ impl Rollout {
 
     /// What an operator should know or do soon, although nothing is wrong now.
     pub fn advice(&self) -> Vec<String> {
+        let ousted = self.records.ousted_names();
         let state = self.records.read();
         let mut advice = Vec::new();
 
@@ -430,8 +431,8 @@ impl Rollout {
                     .to_owned(),
             );
         }
-        if let Some(name) = state.fleet_scan.ousted.first() {
-            let names = counted(state.fleet_scan.ousted.len(), "name", "names");
+        if let Some(name) = ousted.first() {
+            let names = counted(ousted.len(), "name", "names");
             advice.push(format!(
                 "a machine that was removed or replaced still answers as {name} ({names} in total). Its \
                  credentials are not renewed, but Choria cannot revoke them: see docs/admission.md#decommission-a-server"

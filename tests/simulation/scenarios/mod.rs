@@ -24,6 +24,7 @@ mod promise;
 mod proof;
 mod put_back;
 mod records;
+mod removal;
 mod running;
 mod shutdowns;
 mod signer;

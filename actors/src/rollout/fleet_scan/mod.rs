@@ -100,6 +100,7 @@ impl FleetScanner {
             self.scan_periodically(),
             self.retry_failed_networks(),
             self.erase_removed_records(),
+            self.ping_removed_machines(),
             self.monitor_ephemeral_machines()
         );
     }

@@ -1,11 +1,11 @@
 //! Keeps machines that an operator has removed or replaced out of the records. The fleet scan filters its replies
-//! here, and a loop deletes records that were left behind.
+//! here, one loop deletes records that were left behind, and another pings machines that have just been removed.
 //!
 //! Choria can't disconnect such an *ousted* machine, so it still answers fleet scans under the name that it has lost.
 //! Its replies must never count as those of the name's next owner. If there is one, the issue time of the token that
 //! signs a reply tells the two machines apart.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,6 +45,29 @@ impl FleetScanner {
                 }
             }
             sleep(CHECK_EVERY).await;
+        }
+    }
+
+    /// Pings each machine once after its removal, so that `status` reports one that is still running without waiting
+    /// for the next fleet scan. Returns at once without admission.
+    ///
+    /// The loop watches the admission entries, so it also notices a removal through another instance.
+    pub(super) async fn ping_removed_machines(&self) {
+        let Some(admissions) = self.records.admissions() else { return };
+
+        // The first fleet scan covers the removals from before this start.
+        let mut pinged: HashSet<_> = admissions.removed_names().into_iter().collect();
+        loop {
+            sleep(CHECK_EVERY).await;
+            let removed: HashSet<_> = admissions.removed_names().into_iter().collect();
+
+            let ping = async |name: Identity| self.records.any_machine_answers(&name).await.then_some(name);
+            let new_names: Vec<_> = removed.difference(&pinged).cloned().collect();
+            let mut pings = futures::stream::iter(new_names).map(ping).buffer_unordered(MAX_PINGS);
+            while let Some(running) = pings.next().await {
+                self.records.change().fleet_scan.ousted.extend(running);
+            }
+            pinged = removed;
         }
     }
 

@@ -84,6 +84,13 @@ impl Records {
         self.admissions()?.addressee(name)
     }
 
+    /// The names under which a removed or replaced machine was last seen running. Leaves out a name that an operator
+    /// has given back to its machine since.
+    pub fn ousted_names(&self) -> Vec<Identity> {
+        let seen = self.read().fleet_scan.ousted.clone();
+        seen.into_iter().filter(|name| self.is_vacant(name) || self.addressee(name).is_some()).collect()
+    }
+
     /// Forgets a server, as the command `forget` does. The three steps tell the roster to drop it, remove its record,
     /// and delete its history from the journal.
     pub fn erase(&self, host: &Identity) {

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use quartermaster_proto::choria::Identity;
 use tokio::time::sleep;
@@ -172,6 +173,12 @@ impl Records {
             Some(network) => self.ping_in(network, name, addressee).await,
             None => Box::pin(self.ping_everywhere(name, addressee)).await,
         }
+    }
+
+    /// Whether any machine answers under this name, in any reachable network. The reply changes no record.
+    pub async fn any_machine_answers(&self, name: &Identity) -> bool {
+        let pings = self.connections().map(|(network, _)| self.ping_in(network, name, Addressee::default()));
+        join_all(pings).await.iter().any(|result| matches!(result, PingResult::Answered { .. }))
     }
 
     async fn ping_in(&self, network: &NetworkName, name: &Identity, addressee: Addressee) -> PingResult {

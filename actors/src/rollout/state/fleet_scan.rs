@@ -27,8 +27,8 @@ pub struct FleetScanState {
     /// The first fleet scan of this process has not ended yet, so clones are unknown and no server is reprovisioned.
     /// Unlike `was_taken`, this changes even if that scan fails or is incomplete.
     pub is_first_pending: bool,
-    /// The names under which a machine has answered in the last scan, although it was removed or replaced. Choria
-    /// can't disconnect such an *ousted* machine.
+    /// The names under which a machine has answered in the last scan or right after its removal, although it was
+    /// removed or replaced. Choria can't disconnect such an *ousted* machine.
     pub ousted: BTreeSet<Identity>,
     /// Servers that are being reprovisioned although another machine waits in provisioning mode under their name. The
     /// name is bound to one host key, which tells the two apart.
