@@ -231,7 +231,8 @@ impl From<VaultError> for TokenRefusal {
                 (FailureReason::ExpiredJwt, format!("expired {}, and now is {}", rfc3339(at), rfc3339(now)))
             }
             VaultError::Verify(why) => (FailureReason::InvalidJwt, chain(&why)),
-            other => (FailureReason::InvalidJwt, chain(&other)),
+            // Our own key is unusable or the vault has failed, which says nothing about the server's token.
+            other => (FailureReason::Signing, chain(&other)),
         };
         Self { reason: reason.into(), message }
     }

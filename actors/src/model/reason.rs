@@ -117,10 +117,11 @@ named_enum! {
         /// `quartermaster host NAME` and Choria's log on the server, and look for a second machine with that
         /// name.
         KeyProof = "key_proof",
-        /// Quartermaster could not issue the server's token or certificate, or could not encrypt its private
-        /// key.
+        /// Quartermaster could not use its own keys to verify the server's provisioning.jwt, to issue its
+        /// token or certificate, or to encrypt its private key.
         ///
-        /// **Likely cause:** A signing key, the signing token or the CA is unreadable or has expired.
+        /// **Likely cause:** A signing key, the signing token, the CA or `jwt_verify_cert` is unreadable or
+        /// has expired.
         ///
         /// **Fix:** Run `quartermaster check`, which tests the signing keys and their expiry dates, and
         /// correct what it reports.

@@ -104,3 +104,19 @@ fn message_of_a_deferral_is_sealed() {
     let defer = r#"echo '{"defer": true, "msg": "made-up-7391"}'; exit"#;
     simulate(is_sealed(false, defer, "it waits in provisioning mode"));
 }
+
+/// `invalid_jwt` would blame the server's image, and its runbook suspects an attack.
+#[test]
+fn missing_verification_key_is_not_the_servers_fault() {
+    simulate(async {
+        let mut site = Site::of(PLAIN);
+        site.start(0).await;
+        std::fs::remove_file(site.files.path("verify.public")).unwrap();
+        let _fleet = site.servers("web", 1).await;
+        site.counts(0, "retrying", 1).await;
+
+        let failure = site.host(0, WEB1).await["now"]["failure"].take();
+        assert_eq!(failure["reason"], "signing", "{failure}");
+        assert!(failure["error"].to_string().contains("jwt_verify_cert"), "{failure}");
+    });
+}
