@@ -39,7 +39,7 @@ const MAX_REMEMBERED: usize = 1000;
 /// How long a server is remembered for that warning.
 const REMEMBERED_SECONDS: i64 = 24 * 60 * 60;
 
-/// What configurations are checked against, and which servers were sent an unusable one.
+/// What configurations are checked against, and for which servers an unusable one was accepted.
 #[derive(Debug, Default)]
 pub struct ReplyCheck {
     /// Our broker networks: their addresses, and the CA or issuer that they trust.
@@ -51,11 +51,11 @@ pub struct ReplyCheck {
     /// `staging.enabled`.
     pub(crate) has_canary: bool,
     /// Servers whose last reply was accepted in spite of a problem.
-    unusable: Mutex<BTreeMap<Identity, SentUnusableReply>>,
+    unusable: Mutex<BTreeMap<Identity, UnusableReply>>,
 }
 
 #[derive(Debug)]
-struct SentUnusableReply {
+struct UnusableReply {
     /// In Unix seconds.
     at: i64,
     problem: String,
@@ -66,18 +66,19 @@ impl ReplyCheck {
         Self { network, is_strict, renews: false, has_canary: false, unusable: Mutex::default() }
     }
 
-    /// The warning about the latest unusable configuration that was sent, for `status`. `now` is in Unix seconds.
+    /// The warning about the latest unusable configuration that was accepted, for `status`. The attempt may have
+    /// ended before it sent that configuration. `now` is in Unix seconds.
     pub fn warning(&self, now: i64) -> Option<String> {
         let mut unusable = self.unusable.lock();
         unusable.retain(|_, reply| now.saturating_sub(reply.at) < REMEMBERED_SECONDS);
 
-        let (name, SentUnusableReply { problem, .. }) = unusable.iter().max_by_key(|(_, reply)| reply.at)?;
+        let (name, UnusableReply { problem, .. }) = unusable.iter().max_by_key(|(_, reply)| reply.at)?;
         let others = match unusable.len() {
             1 => String::new(),
             count => format!(" ({count} servers in total)"),
         };
         Some(format!(
-            "{name} was sent a configuration that will probably keep it out of service{others}: {problem}. Set \
+            "the configuration for {name} will probably keep it out of service{others}: {problem}. Set \
              `strict: true` to reject such configurations"
         ))
     }
@@ -176,7 +177,7 @@ impl CycleSettings {
                 if unusable.len() >= MAX_REMEMBERED {
                     unusable.pop_first();
                 }
-                unusable.insert(server.identity.clone(), SentUnusableReply { at: now, problem });
+                unusable.insert(server.identity.clone(), UnusableReply { at: now, problem });
             }
         }
         Ok(())

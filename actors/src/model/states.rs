@@ -26,7 +26,7 @@ named_enum! {
         Unconfirmed = "unconfirmed",
         /// Failed, and waiting for the next attempt.
         Retrying = "retrying",
-        /// Deferred or shut down by the rules or the helper, or deferred because its network is unreachable, for example.
+        /// Deferred or shut down by the rules or the helper. A server is also deferred while its network is unreachable.
         Deferred = "deferred",
         /// Failed, and not retried until an operator requests it or the host sends a new startup event.
         Failed = "failed",
