@@ -145,3 +145,16 @@ fn install_refuses_files_that_prevent_a_start() {
         assert_eq!(run("site install").0, 0);
     }
 }
+
+#[test]
+fn narrow_terminal_breaks_no_word() {
+    let dir = TempDir::new().unwrap();
+    fs::write(dir.path().join("rules.yaml"), "rules:\n- configuration: {colectives: a}\n").unwrap();
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_quartermaster"));
+    command.args(["check", "--rules", "rules.yaml"]).current_dir(dir.path()).env("NO_COLOR", "1");
+
+    let screen = quartermaster_testkit::terminal::on_terminal(&command, 60);
+
+    assert!(screen.contains("`collectives`") && screen.contains("`lookup.file`"), "{screen}");
+    assert!(screen.lines().all(|line| line.chars().count() <= 60), "{screen}");
+}

@@ -7,6 +7,7 @@ use quartermaster_actors::internal::{RowCounts, validate_rules};
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::config::Fault;
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::internal::fold_for_stdout;
 use serde::Serialize;
 
 use super::{Style, exit_for, problem_count, render};
@@ -38,7 +39,7 @@ pub(super) fn run(file: &Path, prints_json: bool, out: &mut Out) -> Exit {
         None if ok => "note: no rows were evaluated, because the rules don't set `lookup.file`\n".to_owned(),
         None => String::new(),
     };
-    out.text(&format!("{}{rows}{}.\n", render(&faults, style), problem_count(&faults)));
+    out.text(&fold_for_stdout(&format!("{}{rows}{}.\n", render(&faults, style), problem_count(&faults))));
     exit_for(ok)
 }
 
