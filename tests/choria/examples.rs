@@ -1,10 +1,12 @@
 //! Provisions a real server with each example of rules and helpers in the manual, on both kinds of network that `init`
 //! creates. The server must be confirmed, and must accept a request of the admin.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 use std::path::Path;
+use std::process::Command;
 
 use quartermaster_testkit::files::{write_private, write_script};
 use quartermaster_testkit::internal::code_blocks;
@@ -12,6 +14,7 @@ use quartermaster_testkit::require;
 use serde_json::{Value, json};
 
 use super::first_server::five_commands;
+use super::support::PATIENCE;
 use super::support::folder::{Folder, block, unchained};
 
 const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
@@ -124,73 +127,169 @@ fn rules_work(kind: Kind) {
     }
 }
 
-/// The command of each sample helper and each documented response, and the kind of network if it is only for one.
-fn helpers(folder: &Folder, kind: Kind) -> Vec<(String, Option<Kind>)> {
-    let samples = format!("{REPOSITORY}/examples/helpers");
-    let brokers = format!("nats://{}", folder.replacements[0].1);
-    let issuer = folder.run("sed -n 's/^plugin.security.issuer.choria.public *= *//p' broker/broker.conf");
-    let issuer = if kind == Kind::Tokens { issuer.trim() } else { DOCUMENTED_ISSUER };
-    let renewer = "choria=quartermaster.mcollective";
+/// A sample helper or a documented response.
+struct Helper {
+    /// Its path in the repository.
+    source: &'static str,
+    command: String,
+    /// The lines of provisioner.yaml that run the command. `SCRIPT` stands for a script that contains it.
+    settings: String,
+    /// A part of the report of `helper test`, if the helper is not meant to work with this command on this network.
+    refusal: Option<&'static str>,
+}
+
+impl Helper {
+    fn new(source: &'static str, arguments: &str) -> Self {
+        Self::with_command(source, format!("{REPOSITORY}/{source} {arguments}"))
+    }
+
+    fn with_command(source: &'static str, command: String) -> Self {
+        Self { source, command, settings: "helper: SCRIPT".to_owned(), refusal: None }
+    }
+}
+
+/// Builds the sample in Go. With the compiler flags of tests/choria/lab, Go compiles its standard library only once.
+fn build_go_helper(folder: &Folder) {
+    let mut build = Command::new("go");
+    build.args(["build", "-gcflags=all=-dwarf=false", "-ldflags=-s -w", "-buildvcs=false", "-o"]);
+    build.arg(folder.file("bin/go-helper")).current_dir(Path::new(REPOSITORY).join("examples/helpers/go"));
+    assert!(build.status().unwrap().success());
+}
+
+/// The samples that support both kinds of network. None is told a collective or a caller ID.
+fn samples(folder: &Folder, brokers: &str, issuer: Option<&str>) -> Vec<Helper> {
+    let option = issuer.map(|key| format!("--issuer {key}")).unwrap_or_default();
 
     let first = block("helpers", "issuer.rb --brokers")
-        .replace("helper: /opt/helpers", &format!("{samples}/ruby"))
-        .replace("nats://choria.example.net:4222", &brokers);
-    let first = match kind {
-        Kind::Tokens => first.replace("ISSUER-KEY", issuer),
-        Kind::Certificates => first.replace("--issuer ISSUER-KEY", ""),
-    };
+        .replace("helper: /opt/helpers/issuer.rb", "")
+        .replace("nats://choria.example.net:4222", brokers)
+        .replace("--issuer ISSUER-KEY", &option);
 
     let active = (1..=20).map(|number| (format!("web{number:02}.example.net"), json!({"state": "active"})));
-    let site =
-        json!({"version": "", "brokers": brokers, "renewer": renewer, "servers": active.collect::<Value>()});
-    fs::write(folder.file("site.json"), site.to_string()).unwrap();
+    let mut site = json!({"version": "", "brokers": brokers, "servers": active.collect::<Value>()});
+    if let Some(key) = issuer {
+        site["issuer"] = key.into();
+    }
+    let site_file = folder.file(&format!("site{}.json", issuer.unwrap_or_default()));
+    fs::write(&site_file, site.to_string()).unwrap();
 
-    let mut helpers = vec![
-        (first.trim().to_owned(), None),
-        (format!("{samples}/shell/simple.sh {brokers} example.net {renewer}"), Some(Kind::Certificates)),
-        (
-            format!("{samples}/python/decide.py --site {}", folder.file("site.json").display()),
-            Some(Kind::Certificates),
-        ),
-    ];
+    let go = format!("{} --brokers {brokers} {option}", folder.file("bin/go-helper").display());
+    let rust = Path::new(env!("CARGO_BIN_EXE_quartermaster")).with_file_name("examples/provision-provider");
+    let settings = block("providers/writing", "exec:/opt/helpers/provision.py")
+        .replace("/opt/helpers/provision.py", "SCRIPT")
+        .replace("nats://choria.example.net:4222", brokers);
+    let settings = match issuer {
+        Some(key) => settings.replace("ISSUER-KEY", key),
+        None => settings.replace(r#", issuer: "ISSUER-KEY""#, ""),
+    };
+    let provider = |helper| Helper { settings: settings.clone(), ..helper };
+
+    vec![
+        Helper::new("examples/helpers/ruby/issuer.rb", first.trim()),
+        Helper::new("examples/helpers/shell/simple.sh", &format!("{option} {brokers}")),
+        Helper::new("examples/helpers/python/decide.py", &format!("--site {}", site_file.display())),
+        Helper::with_command("examples/helpers/go/main.go", go),
+        provider(Helper::new("examples/providers/python/provision.py", "")),
+        provider(Helper::with_command("examples/providers/rust/provision.rs", rust.display().to_string())),
+    ]
+}
+
+/// Each sample helper and each documented response.
+fn helpers(folder: &Folder, kind: Kind) -> Vec<Helper> {
+    let brokers = format!("nats://{}", folder.replacements[0].1);
+    let issuer = folder.run("sed -n 's/^plugin.security.issuer.choria.public *= *//p' broker/broker.conf");
+    let issuer = (kind == Kind::Tokens).then(|| issuer.trim());
+
+    let mut helpers = samples(folder, &brokers, issuer);
+    if kind == Kind::Tokens {
+        let without_issuer = samples(folder, &brokers, None).into_iter();
+        helpers.extend(without_issuer.map(|helper| Helper { refusal: Some("issuer is required"), ..helper }));
+    }
+
+    let arguments =
+        format!("--ca {} --domain example.net --brokers {brokers}", folder.file("offline").display());
+    helpers.push(Helper {
+        refusal: (kind == Kind::Tokens).then_some("this network uses tokens"),
+        ..Helper::new("examples/helpers/python/x509.py", &arguments)
+    });
 
     // Here Quartermaster signs, because the certificates in the manual are shortened.
     let responses = code_blocks("docs/helpers.md").into_iter().map(|(_, text)| text);
     for (response, number) in responses.filter(|text| text.contains("choria_provision.policy")).zip(1..) {
         let only_for = if response.contains("server_claims") { Kind::Tokens } else { Kind::Certificates };
         let file = folder.file(&format!("response{number}.json"));
-        let response =
-            response.replace("nats://broker.example.net:4222", &brokers).replace(DOCUMENTED_ISSUER, issuer);
+        let response = response
+            .replace("nats://broker.example.net:4222", &brokers)
+            .replace(DOCUMENTED_ISSUER, issuer.unwrap_or(DOCUMENTED_ISSUER));
         fs::write(&file, response).unwrap();
 
         let filter =
             ".identity as $name | $shown[0] | del(.certificate, .ca) | .configuration.identity = $name";
-        helpers.push((format!("jq --slurpfile shown {} '{filter}'", file.display()), Some(only_for)));
+        let command = format!("jq --slurpfile shown {} '{filter}'", file.display());
+        helpers.push(Helper {
+            refusal: (kind != only_for).then_some("not good"),
+            ..Helper::with_command("docs/helpers.md", command)
+        });
     }
     helpers
 }
 
+/// Fails if the repository has a sample that is not among these helpers.
+fn assert_complete(helpers: &[Helper]) {
+    let mut list = Command::new("sh");
+    list.args(["-c", "ls -d examples/helpers/*/*.* examples/providers/*/provision.*"])
+        .current_dir(REPOSITORY);
+    let listed = String::from_utf8(list.output().unwrap().stdout).unwrap();
+
+    let mut expected: BTreeSet<_> = listed.lines().filter(|path| !path.ends_with("go.mod")).collect();
+    expected.insert("docs/helpers.md");
+    assert_eq!(helpers.iter().map(|helper| helper.source).collect::<BTreeSet<_>>(), expected);
+    assert_eq!(helpers.iter().filter(|helper| helper.source == "docs/helpers.md").count(), 2);
+}
+
+/// Checks that the server's policy has a line that lets Quartermaster reprovision it.
+fn assert_renewable(folder: &Folder, name: &str, kind: Kind) {
+    let caller =
+        if kind == Kind::Tokens { "choria=quartermaster" } else { "choria=quartermaster.mcollective" };
+    let policy = folder.text(&format!("servers/{name}.example.net/policies/choria_provision.policy"));
+    let callers =
+        policy.lines().find_map(|line| line.strip_prefix("allow\t")?.strip_suffix("\treprovision\t*\t*"));
+    assert!(callers.is_some_and(|callers| callers.split(' ').any(|allowed| allowed == caller)), "{policy}");
+}
+
 fn helpers_work(kind: Kind) {
-    require::programs(&["jq", "python3", "ruby"]);
+    require::programs(&["go", "jq", "openssl", "python3", "ruby"]);
     let mut folder = deployment(kind);
-    let helper = folder.file("helper");
-    folder.change(CONFIG, "rules: rules.yaml", &format!("helper: {}", helper.display()));
-    let examples = helpers(&folder, kind);
-    assert_eq!(examples.len(), 5);
+    build_go_helper(&folder);
+    let helpers = helpers(&folder, kind);
+    assert_complete(&helpers);
 
-    write_script(&helper, "exit 1");
-    folder.follow(&five_commands()[2]);
-    for ((command, only_for), number) in examples.into_iter().zip(1..) {
-        println!("{command}");
-        write_script(&helper, &format!("exec {command}"));
-
+    let config = folder.text(CONFIG);
+    for (helper, number) in helpers.iter().zip(1..) {
+        println!("{}", helper.command);
         let name = format!("web{number:02}");
+        let script = folder.file(&format!("helper{number}"));
+        write_script(&script, &format!("exec {} \"$@\"", helper.command));
+        let settings = helper.settings.replace("SCRIPT", script.to_str().unwrap());
+        fs::write(folder.file(CONFIG), config.replace("rules: rules.yaml", &settings)).unwrap();
+
         let tested =
             folder.attempt(&format!("quartermaster helper test --sample --identity {name}.example.net"));
-        let is_for_network = only_for.is_none_or(|only_for| only_for == kind);
-        assert_eq!(tested.status.success(), is_for_network, "{}", String::from_utf8_lossy(&tested.stdout));
-        if is_for_network {
-            bring_into_service(&mut folder, &name);
+        let report = String::from_utf8_lossy(&tested.stdout);
+        assert_eq!(tested.status.success(), helper.refusal.is_none(), "{report}");
+        if let Some(words) = helper.refusal {
+            assert!(report.contains(words), "{report}");
+            continue;
+        }
+
+        folder.follow(&five_commands()[2]);
+        bring_into_service(&mut folder, &name);
+        assert_renewable(&folder, &name, kind);
+
+        // Only the broker keeps running, because the next helper needs another configuration.
+        for mut process in folder.processes.drain(1..) {
+            process.terminate();
+            process.wait("Quartermaster and the server to stop", PATIENCE);
         }
     }
 }

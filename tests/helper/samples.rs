@@ -96,6 +96,20 @@ async fn shell_simple_configures_a_machine_with_a_role_and_defers_one_without() 
     check_foreign_names(&program, &[BROKERS], "v1-insecure").await;
 }
 
+#[actix::test]
+async fn shell_simple_allows_only_the_given_renewer() {
+    require::programs(&["jq"]);
+    let program = sample("shell/simple.sh");
+    for (option, network) in [(&ISSUER[2..], "v2"), (&[], "v1-x509")] {
+        let arguments = [option, &[BROKERS, "example.net", "choria=own"]].concat();
+        let policies = reply(&program, &arguments, recorded(network)).await.action_policies;
+        assert_eq!(
+            policies["choria_provision.policy"],
+            "policy default deny\nallow\tchoria=own\treprovision\t*\t*\n"
+        );
+    }
+}
+
 async fn check_foreign_names(program: &Path, arguments: &[&str], recorded: &str) {
     for identity in [
         "root.privileged.mcollective",
@@ -180,8 +194,8 @@ async fn python_decide_defers_stops_and_upgrades() {
     let site = folder.path().join("site.json");
     let program = sample("python/decide.py");
     let decide = async |state: Value, input: Vec<u8>| {
-        fs::write(&site, json!({"version": "0.30.2", "brokers": BROKERS, "servers": state}).to_string())
-            .unwrap();
+        let content = json!({"version": "0.30.2", "brokers": BROKERS, "issuer": ISSUER[3], "servers": state});
+        fs::write(&site, content.to_string()).unwrap();
         reply(&program, &["--site", site.to_str().unwrap()], input).await
     };
     let upgradable = || with_inventory("v2", |inventory| inventory["upgradable"] = true.into());

@@ -217,7 +217,7 @@ fn samples_fail_loudly() {
 
     let machine = Machine::with(&shipped("examples/helpers/shell/simple.sh"));
     fs::write(machine.0.path().join("input"), recorded("v2")).unwrap();
-    machine.fail_each(":", "nats://localhost <input", &[], || ());
+    machine.fail_each(":", "--issuer 1454a451 nats://localhost <input", &[], || ());
 }
 
 #[test]

@@ -1,5 +1,6 @@
-// A helper in Go for issuer networks. It sets the permissions in the server's token, defers machines that are still being built, and
-// upgrades old versions. A compiled helper starts in about a millisecond, which matters when thousands of servers start at once.
+// A helper in Go. It sets the permissions in the server's token, defers machines that are still being built, and upgrades old
+// versions. A compiled helper starts in about a millisecond, which matters when thousands of servers start at once.
+// It supports networks with tokens, which need --issuer, and networks with certificates, which the section `certificates` signs.
 //
 //	helper: /opt/helpers/issuer --brokers nats://broker.example.net:4222 --issuer PUBLIC_KEY --domain example.net --version 0.30.2
 //	helper_dry_run: true    # it has no side effects
@@ -22,6 +23,9 @@ type server struct {
 		PublicKey string `json:"public_key"`
 		Directory string `json:"directory"`
 	} `json:"ed25519_pubkey"` // nil unless features.ed25519 is on
+	CSR *struct {
+		Directory string `json:"ssldir"`
+	} `json:"csr"` // nil unless features.pki is on
 }
 
 type inventory struct {
@@ -57,7 +61,7 @@ func main() {
 	flag.StringVar(&site.issuer, "issuer", "", "the issuer's public key, in hexadecimal")
 	flag.StringVar(&site.version, "version", "", "version of Choria all servers should run")
 	flag.StringVar(&site.domain, "domain", "example.net", "domain of the servers; no other name gets a token")
-	flag.StringVar(&site.renewer, "renewer", "choria=quartermaster", "caller ID of the provisioner's login fleet")
+	flag.StringVar(&site.renewer, "renewer", "", "caller ID of the provisioner, if it is not the one from init")
 	flag.Parse()
 
 	answer, err := site.decide()
@@ -71,8 +75,8 @@ func main() {
 }
 
 func (s site) decide() (*reply, error) {
-	if s.brokers == "" || s.issuer == "" {
-		return nil, fmt.Errorf("--brokers and --issuer are required")
+	if s.brokers == "" {
+		return nil, fmt.Errorf("--brokers is required")
 	}
 	var node server
 	if err := json.NewDecoder(os.Stdin).Decode(&node); err != nil {
@@ -82,8 +86,12 @@ func (s site) decide() (*reply, error) {
 	if err := json.Unmarshal([]byte(node.Inventory), &facts); err != nil {
 		return nil, fmt.Errorf("inventory: %w", err)
 	}
-	if node.Ed25519 == nil {
-		return nil, fmt.Errorf("no ed25519 key in the input: is features.ed25519 on?")
+	tokens := node.Ed25519 != nil && s.issuer != ""
+	if !tokens && node.CSR == nil {
+		if node.Ed25519 != nil {
+			return nil, fmt.Errorf("this network uses tokens, so --issuer is required")
+		}
+		return nil, fmt.Errorf("no ed25519 key or CSR in the input: is features.ed25519 or features.pki on?")
 	}
 	// Servers choose their names themselves.
 	if !regexp.MustCompile(`^[a-z0-9-]+\.` + regexp.QuoteMeta(s.domain) + `$`).MatchString(node.Identity) {
@@ -93,34 +101,47 @@ func (s site) decide() (*reply, error) {
 		return &reply{Defer: true, Msg: "the machine is still being built"}, nil
 	}
 
+	// The collective and the caller IDs depend on the kind of network.
+	collective, admin, renewer := "mcollective", "choria=admin.mcollective", "choria=quartermaster.mcollective"
+	if tokens {
+		collective, admin, renewer = "choria", "choria=admin", "choria=quartermaster"
+	}
+	if s.renewer != "" {
+		renewer = s.renewer
+	}
+
 	// Servers choose their own facts, so only accept known roles, and base no permission on them.
-	collectives := []string{"choria"}
+	collectives := []string{collective}
 	if role := facts.Facts.Role; role == "web" || role == "db" {
 		collectives = append(collectives, role)
 	}
 	answer := &reply{
-		ServerClaims: &claims{
-			OU:          "choria",
-			Collectives: collectives,
-			Permissions: map[string]bool{"submission": true},
-		},
 		Configuration: map[string]string{
-			"identity":                             node.Identity,
-			"collectives":                          strings.Join(collectives, ","),
-			"plugin.choria.middleware_hosts":       s.brokers,
-			"plugin.choria.server.provision":       "false",
-			"plugin.security.provider":             "choria",
-			"plugin.security.choria.token_file":    node.Ed25519.Directory + "/server.jwt",
-			"plugin.security.choria.seed_file":     node.Ed25519.Directory + "/server.seed",
-			"plugin.security.issuer.names":         "choria",
-			"plugin.security.issuer.choria.public": s.issuer,
+			"identity":                       node.Identity,
+			"collectives":                    strings.Join(collectives, ","),
+			"plugin.choria.middleware_hosts": s.brokers,
+			"plugin.choria.server.provision": "false",
 		},
 		// Without it, the server can never be renewed.
 		// They replace all policies of the server, so add what your operators may do.
 		Policies: map[string]string{
-			"choria_provision.policy": "policy default deny\nallow\t" + s.renewer + "\treprovision\t*\t*\n",
-			"rpcutil.policy":          "policy default deny\nallow\tchoria=admin\tping\t*\t*\n",
+			"choria_provision.policy": "policy default deny\nallow\t" + renewer + "\treprovision\t*\t*\n",
+			"rpcutil.policy":          "policy default deny\nallow\t" + admin + "\tping\t*\t*\n",
 		},
+	}
+	settings := answer.Configuration
+	if tokens {
+		answer.ServerClaims = &claims{OU: "choria", Collectives: collectives, Permissions: map[string]bool{"submission": true}}
+		settings["plugin.security.provider"] = "choria"
+		settings["plugin.security.choria.token_file"] = node.Ed25519.Directory + "/server.jwt"
+		settings["plugin.security.choria.seed_file"] = node.Ed25519.Directory + "/server.seed"
+		settings["plugin.security.issuer.names"] = "choria"
+		settings["plugin.security.issuer.choria.public"] = s.issuer
+	} else {
+		settings["plugin.security.provider"] = "file"
+		settings["plugin.security.file.certificate"] = node.CSR.Directory + "/certificate.pem"
+		settings["plugin.security.file.key"] = node.CSR.Directory + "/private.pem"
+		settings["plugin.security.file.ca"] = node.CSR.Directory + "/ca.pem"
 	}
 	if facts.Upgradable && s.version != "" && facts.Version != s.version {
 		answer.Upgrade = s.version

@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
 """Signs the server's certificate with a CA on this machine (OpenSSL 3), and returns action policies.
 
-    helper: /opt/helpers/x509.py --ca /etc/choria/ca --domain example.net --brokers nats://broker.example.net:4222 --renewer choria=quartermaster.mcollective
+It is only for networks with certificates.
+
+    helper: /opt/helpers/x509.py --ca /etc/choria/ca --domain example.net --brokers nats://broker.example.net:4222
     helper_dry_run: true
 """
 import argparse
@@ -12,6 +14,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from typing import Optional
 
 # The name comes from the environment. Inside this text, a comma in the name would add further names to the certificate.
 EXTENSIONS = """
@@ -24,7 +27,7 @@ DNS.1 = $ENV::SERVER_NAME
 """
 
 
-def openssl(*arguments, text=None, name=""):
+def openssl(*arguments: str, text: Optional[str] = None, name: str = "") -> str:
     done = subprocess.run(["openssl", *arguments], input=text, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
                           universal_newlines=True, check=False, env={**os.environ, "SERVER_NAME": name})
     if done.returncode != 0 and arguments[0] == "x509":
@@ -37,7 +40,7 @@ def openssl(*arguments, text=None, name=""):
     return done.stdout
 
 
-def certify(ca, identity, csr):
+def certify(ca: str, identity: str, csr: str) -> str:
     """A certificate for `identity`. Only the key is taken from the request, which may ask for any name."""
     with tempfile.TemporaryDirectory() as work:
         key, extensions = os.path.join(work, "key.pem"), os.path.join(work, "extensions")
@@ -53,18 +56,21 @@ def certify(ca, identity, csr):
         )
 
 
-def main():
+def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--ca", required=True, help="directory with ca.pem and ca.key")
     parser.add_argument("--domain", required=True, help="domain of the servers; no other name gets a certificate")
     parser.add_argument("--brokers", required=True)
-    parser.add_argument("--renewer", default="choria=provisioner.mcollective", help="caller ID of the provisioner")
+    parser.add_argument("--renewer", default="choria=quartermaster.mcollective choria=provisioner.mcollective",
+                        help="caller IDs of the provisioner, separated by spaces")
     options = parser.parse_args()
 
     if not shutil.which("openssl"):
         sys.exit("x509.py needs the program openssl, which is not in the PATH.")
 
     server = json.load(sys.stdin)
+    if server["csr"] is None and (server["jwt"] or {}).get("v2"):
+        sys.exit("x509.py signs certificates, but this network uses tokens: use another sample, such as decide.py")
     if server["csr"] is None:
         sys.exit("no CSR in the input: is features.pki on?")
     # Servers choose their names themselves.
