@@ -23,12 +23,11 @@ import time
 STDLIB = os.path.dirname(os.__file__)
 # A loader's arguments are this file, a mode, the listed modules, and the helper's command line. In the mode `exec`,
 # each fork executes that command. The mode `profile` is like `fork`, and also reports slow imports.
-IS_LOADER = sys.argv[0] == "-c"
-PRELOADS = IS_LOADER and sys.argv[2] != "exec"
+MODE = sys.argv[2] if sys.argv[0] == "-c" else "provider"
 
-# A helper must not find these loaded: the site may have modules with the same names.
-if not PRELOADS:
-    sys.path.sort(key=lambda folder: not folder.startswith(STDLIB))
+# A helper must not find these loaded: it may have modules with the same names.
+if MODE in ("provider", "exec"):
+    sys.path.sort(key=lambda directory: not directory.startswith(STDLIB))
     import contextlib
     import ctypes
     import json
@@ -55,6 +54,9 @@ PIPE_GRACE = 0.2  # Seconds for which a process of the helper may finish the rep
 SLOW_IMPORT = 0.02  # Seconds.
 CHUNK = 16 * os.sysconf("SC_PAGESIZE")  # What a pipe holds.
 PR_SET_CHILD_SUBREAPER = 36
+REAL_IMPORT = builtins.__import__
+# A loader's first line begins with one of these. Any other line comes from the code that it loads.
+READY, FAILED = "preload:ready", "preload:failed"
 # As a script, this file would leave its syntax tree for each fork to free.
 LOADER = "import sys\nwith open(sys.argv[1], 'rb') as file: code = compile(file.read(), file.name, 'exec')\nexec(code)"
 
@@ -68,15 +70,18 @@ def read(path: str) -> bytes:
         return file.read()
 
 
-def stamp(path: str) -> object:
-    """Changes with the file. With a final slash, it changes with the names of the modules in the folder."""
+def stamp(path: str, unchanged_since: float = float("inf")) -> object:
+    """Changes with the file. With a final slash, it changes with the names of the modules in the directory."""
     try:
         status = os.stat(path)
         if path.endswith("/"):
             return status.st_ino, {name for name in os.listdir(path) if name.endswith(".py") or "." not in name}
+    except NotADirectoryError:  # The path leads into a zip archive.
+        return stamp(os.path.dirname(path), unchanged_since)
     except OSError:
         return None
-    return status.st_ino, status.st_size, status.st_ctime_ns
+    # A file that has changed during the load gets `False`, which matches no later stamp.
+    return status.st_ctime < unchanged_since and (status.st_ino, status.st_size, status.st_ctime_ns)
 
 
 def children() -> "list[int] | None":
@@ -90,6 +95,23 @@ def children() -> "list[int] | None":
 def is_standard(path: str) -> bool:
     is_built_in = path in ("built-in", "frozen") or path.startswith("<frozen ")
     return is_built_in or (path.startswith(f"{STDLIB}/") and "-packages/" not in path[len(STDLIB) :])
+
+
+def origin(name: str) -> str:
+    """The file that an import of this module would load."""
+    directories = getattr(sys.modules.get(name.rpartition(".")[0]), "__path__", None)
+    specs = (finder.find_spec(name, directories) for finder in sys.meta_path if hasattr(finder, "find_spec"))
+    return next((str(spec.origin) for spec in specs if spec), "")
+
+
+def module_files() -> "list[str]":
+    """A module that has put something else in its place in `sys.modules` can only be traced by its name."""
+    files = []
+    for name in set(sys.modules) - {"__main__"}:
+        module = sys.modules[name]
+        is_itself = type(module) is type(sys) and vars(module).get("__name__") == name
+        files.append(vars(module).get("__file__") if is_itself else origin(name))
+    return [file for file in files if file]
 
 
 def is_constant(statement: "_ast.stmt") -> bool:
@@ -110,10 +132,9 @@ def import_standard_library(path: str) -> None:
 
         for alias in statement.names:
             module = getattr(statement, "module", alias.name)
-            specs = (finder.find_spec(module.partition(".")[0], None) for finder in sys.meta_path)
-            if not is_standard(next((str(spec.origin) for spec in specs if spec), "")):
+            if not is_standard(origin(module.partition(".")[0])):
                 return
-            __import__(module)
+            __import__(module, fromlist=[alias.name] if isinstance(statement, _ast.ImportFrom) else [])
 
 
 def load(path: str, listed: "list[str]") -> "dict[str, object]":
@@ -121,8 +142,8 @@ def load(path: str, listed: "list[str]") -> "dict[str, object]":
     started = time.time()
     descriptors = os.listdir("/proc/self/fd")
     # Outside of Python's own directories, a helper may create files. Only a new module matters there.
-    folders = [it if it.startswith((sys.prefix, sys.base_prefix)) else f"{it}/" for it in sys.path]
-    stamps = {folder: stamp(folder) for folder in folders}
+    directories = [it if it.startswith((sys.prefix, sys.base_prefix)) else f"{it}/" for it in sys.path]
+    stamps = {directory: stamp(directory) for directory in directories}
 
     for name in listed:
         __import__(name)
@@ -132,34 +153,30 @@ def load(path: str, listed: "list[str]") -> "dict[str, object]":
     if not os.read(0, 1):
         raise ImportError("a preloaded module reads standard input")
 
-    # What has changed during the load gets `False`, which matches no later stamp.
-    for file in filter(os.path.exists, [sys.executable, *module_files()]):
-        stamps[file] = os.stat(file).st_ctime < started and stamp(file)
-    return stamps
+    mappings = os.fsdecode(read("/proc/self/maps")).splitlines()
+    shared_libraries = [line[line.index("/") :] for line in mappings if " /" in line]
+    files = [sys.executable, *shared_libraries, *module_files()]
+    return {**stamps, **{file: stamp(file, unchanged_since=started) for file in files}}
 
 
-def module_files() -> "list[str]":
-    modules = [vars(module) for module in sys.modules.values() if type(module) is type(sys)]
-    return [module["__file__"] for module in modules if module.get("__file__") and module["__name__"] != "__main__"]
+def timed_import(name: str, globals: "Any" = None, locals: "Any" = None, fromlist: "Any" = (), level: int = 0) -> "Any":
+    """Like `__import__`, and reports slow modules, except when a package imports its own parts."""
+    candidates = [it for it in [name, *(f"{name}.{part}" for part in fromlist or ())] if it not in sys.modules]
+    started = time.monotonic()
+    module = REAL_IMPORT(name, globals, locals, fromlist, level)
+    took = time.monotonic() - started
 
-
-def report_slow_imports(real_import: "Any" = builtins.__import__) -> None:
-    def timed_import(name: str, *arguments: object, **keywords: object) -> "Any":
-        package = name.partition(".")[0]
-        is_new, started = package not in sys.modules, time.monotonic()
-        module = real_import(name, *arguments, **keywords)
-        took = time.monotonic() - started
-        if is_new and package in sys.modules and took >= SLOW_IMPORT:
-            advice = f"If it is a library that reads none of your files, add --preload={name} before the helper"
-            os.write(2, f"[INFO] Importing {name} takes {took * 1000:.0f} ms for each server. {advice}\n".encode())
-        return module
-
-    vars(builtins)["__import__"] = timed_import
+    new = ",".join(it for it in candidates if it in sys.modules)
+    is_own_part = level or name.partition(".")[0] == (globals or {}).get("__name__", "").partition(".")[0]
+    if new and took >= SLOW_IMPORT and not is_own_part:
+        advice = f"If it is a library that reads none of your files, add --preload={new} before the helper"
+        os.write(2, f"[INFO] Importing {new} takes {took * 1000:.0f} ms for each server. {advice}\n".encode())
+    return module
 
 
 def fork_runs(orders: int, stamps: str) -> None:
     """Reports the stamps, and then the ID and status of each run. Returns in each fork, with the pipes of its run."""
-    print("ready", stamps, file=sys.__stdout__, flush=True)
+    print(READY, stamps, file=sys.__stdout__, flush=True)
     freeze()
     while True:
         pipes = os.read(orders, 4096).split()
@@ -199,7 +216,7 @@ class Ending:
     That takes twice as long as the rest of the run, so it is left out if there is nothing to close or finalize.
     """
 
-    # Unlike `os._exit`, it flushes the streams of C and calls its exit handlers, which is slower.
+    # Unlike `os._exit`, it flushes the streams of C and calls its exit handlers. That adds up to a fifth to a run.
     C_EXIT = _ctypes.dlsym(_ctypes.dlopen(None), "exit")  # type: ignore[arg-type]
     # The number of loaded modules, if none of them has other code in C than that of the standard library.
     plain_modules = 0
@@ -226,15 +243,15 @@ def new_main(path: str) -> "dict[str, Any]":
     return vars(main)
 
 
-def run_main(code: "Any", path: str, may_end_early: bool) -> None:
+def run_main(code: "Any", main: "dict[str, Any]", may_end_early: bool) -> None:
     """Runs the helper, and leaves its exception or exit to the interpreter."""
     if "random" in sys.modules and not hasattr(os, "register_at_fork"):
         sys.modules["random"].seed()
 
     is_success = True
     try:
-        exec(code, new_main(path))  # noqa: S102
-        vars(sys.modules["__main__"]).pop("__file__", None)
+        exec(code, main)  # noqa: S102
+        main.pop("__file__", None)
     except SystemExit as ended:
         is_success = ended.code is None or (type(ended.code) is int and ended.code == 0)
         raise
@@ -260,19 +277,20 @@ def preload() -> None:
     os.close(stdin)
     os.close(probe)
 
-    mode, listed = sys.argv[2:4]
+    listed = sys.argv[3].split()
     del sys.argv[:4]
     path = os.path.join(os.getcwd(), sys.argv[0]) if sys.version_info >= (3, 9) else sys.argv[0]
     if sys.path[0] == "":
         sys.path[0] = os.path.dirname(os.path.realpath(path))
 
-    new_main(path)
+    main = new_main(path)
     freeze()
     try:
         code = compile(read(path), path, "exec")
-        stamps = marshal.dumps(load(path, listed.split()), 2).hex()
+        # While the stamps are kept as objects, each fork copies more pages of memory.
+        stamps = marshal.dumps(load(path, listed), 2).hex()
     except BaseException as error:  # noqa: BLE001
-        os.write(1, f"failed {error}\n".encode(errors="replace"))
+        os.write(1, f"{FAILED} {error}\n".encode(errors="replace"))
         os._exit(1)
 
     has_extensions = any(file.endswith(".so") and not is_standard(file) for file in module_files())
@@ -281,9 +299,9 @@ def preload() -> None:
 
     may_end_early = not has_finalizers()
     fork_runs(orders, stamps)
-    if mode == "profile":
-        report_slow_imports()
-    run_main(code, path, may_end_early)
+    if MODE == "profile":
+        vars(builtins)["__import__"] = timed_import
+    run_main(code, main, may_end_early)
 
 
 def environment() -> "dict[bytes, bytes]":
@@ -292,22 +310,18 @@ def environment() -> "dict[bytes, bytes]":
     return {name: value for name, _, value in pairs if name and not name.startswith(b"X_PROVIDER_")}
 
 
-def shebang(helper: str) -> str:
-    line = os.fsdecode(read(helper).partition(b"\n")[0])
-    return line[2:].strip() if line.startswith("#!") else ""
-
-
-def interpreter(helper: str) -> "tuple[list[str], bool]":
+def interpreter(helper: str, shebang: str) -> "tuple[list[str], bool]":
     """The command that runs the helper, and whether it is Python."""
     command_line = os.fsdecode(read("/proc/self/cmdline")).split("\0")[: -len(sys.argv) - 1]
     # Quartermaster says whether the command names an interpreter, unless a script or `sudo` is in between.
     source = os.environ.get("X_PROVIDER_INTERPRETER", "script" if command_line == ["python3"] else "command")
 
-    line = shebang(helper)
-    words = line.split()
-    place = next((place for place, word in enumerate(words) if os.path.basename(word).startswith("python")), None)
+    words = shebang.split()
+    # `env` also takes variables, such as PYTHONPATH=/opt/python.
+    names = [os.path.basename(word) if "=" not in word.partition("/")[0] else "" for word in words]
+    place = next((place for place, name in enumerate(names) if name.startswith("python")), None)
     if source == "script" and words and shutil.which(words[place or 0]):
-        return line.split(None, 1), place is not None  # The kernel passes the rest of the line as one argument.
+        return shebang.split(None, 1), place is not None  # The kernel passes the rest of the line as one argument.
 
     if source == "script":
         warn(f"{helper} runs with {sys.executable}, because it has no #! line with an installed interpreter")
@@ -341,15 +355,19 @@ class Loader:
     process: "Any"
 
     def __init__(self, listed: str, words: "list[str]") -> None:
-        self.place = os.path.realpath(words[0])
-        self.stamps = {words[0]: stamp(words[0])}
-        command, is_python = interpreter(words[0])
-        self.stamps.update((program, stamp(program)) for program in shebang(words[0]).split()[:1])
+        self.helper = helper = words[0]
+        self.place = os.path.realpath(helper)
+        self.stamps = {helper: stamp(helper)}
+        line = os.fsdecode(read(helper).partition(b"\n")[0])
+        shebang = line[2:].strip() if line.startswith("#!") else ""
+        programs = [*shebang.split()[:1], *map(shutil.which, shebang.split())]  # Also what `env` finds in the PATH.
+        self.stamps.update((program, stamp(program)) for program in programs if program)
+        command, is_python = interpreter(helper, shebang)
 
         mode = "profile" if "X_PROVIDER_PROFILE" in os.environ else "fork"
         self.obstacle = self.start(command, [mode, listed, *words]) if is_python else "its first line names no Python"
         if self.obstacle:
-            warn(f"{words[0]} is started anew for each server: {self.obstacle}")
+            warn(f"{helper} is started anew for each server: {self.obstacle}")
             self.start([sys.executable, "-I"], ["exec", "", *command, *words])
 
     def start(self, command: "list[str]", arguments: "list[str]") -> "str | None":
@@ -364,22 +382,22 @@ class Loader:
         )
 
         word, _, rest = os.fsdecode(self.process.stdout.readline()).strip().partition(" ")
-        if word == "failed" and rest:
+        if word == FAILED and rest:
             return rest
-        if word != "ready":
+        if word != READY:
             return "something prints or warns while it loads"
 
         self.stamps = {**marshal.loads(bytes.fromhex(rest)), **self.stamps}
         return None
 
-    def is_current(self, helper: str) -> bool:
+    def is_current(self) -> bool:
         has_same_files = all(stamp(path) == old for path, old in self.stamps.items())
-        return has_same_files and os.path.realpath(helper) == self.place and self.process.poll() is None
+        return has_same_files and os.path.realpath(self.helper) == self.place and self.process.poll() is None
 
     def fork(self, pipes: "list[int]") -> int:
         """Starts a run with these descriptors of this process, and returns its ID."""
-        folder = f"/proc/{os.readlink('/proc/self')}/fd"
-        self.process.stdin.raw.write(" ".join(f"{folder}/{pipe}" for pipe in pipes).encode())
+        directory = f"/proc/{os.readlink('/proc/self')}/fd"
+        self.process.stdin.raw.write(" ".join(f"{directory}/{pipe}" for pipe in pipes).encode())
         return self.report()
 
     def report(self) -> int:
@@ -547,7 +565,7 @@ class Provider:
         return call in cancelled or not self.is_open
 
     def run_once(self, call: int, text: bytes) -> "dict[str, Any]":
-        if not self.loader or not self.loader.is_current(self.helper):
+        if not self.loader or not self.loader.is_current():
             self.loader = Loader(self.listed, self.words)
 
         run = Run(self.loader, text)
@@ -568,9 +586,9 @@ class Provider:
         return failure(fault + run.quote())
 
 
-if PRELOADS:
+if MODE in ("fork", "profile"):
     preload()
-elif IS_LOADER:
+elif MODE == "exec":
     fork_runs(os.dup(0), marshal.dumps({}).hex())
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
     os.execvpe(sys.argv[4], sys.argv[4:], environment())

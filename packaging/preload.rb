@@ -22,16 +22,25 @@ module QuartermasterPreload
   CHUNK = 1 << 16
   PR_SET_CHILD_SUBREAPER = 36
   SLOW_REQUIRE = 0.02 # Seconds.
+  # A loader's first line begins with one of these. Any other line comes from the code that it loads.
+  READY = "preload:ready"
+  FAILED = "preload:failed"
   STANDARD = RbConfig::CONFIG.values_at("rubylibdir", "rubyarchdir").freeze
   LISTED = ENV.delete("X_PROVIDER_PRELOAD").to_s.split(",").freeze # The provider sets it for the loader.
   DESCRIPTOR = ->(number) { IO.for_fd(number, autoclose: false) } # Leaves the helper's own objects as they are.
 
-  # Changes with the file. With a final slash, it changes with the names of the libraries in the folder.
-  def self.stamp(path)
+  # Changes with the file. With a final slash, it changes with the names of the libraries in the directory.
+  def self.stamp(path, unchanged_since = nil)
     status = File.stat(path)
+    return false if unchanged_since && status.ctime >= unchanged_since # This matches no later stamp.
+
     [status.ino, path.end_with?("/") ? Dir.children(path).map(&:b).grep(/\.rb\z|\A[^.]*\z/).sort : status.ctime]
   rescue SystemCallError
     nil
+  end
+
+  def self.stamps(paths, unchanged_since: nil)
+    paths.map { |path| [path, stamp(path, unchanged_since)] }.to_h
   end
 
   # Loads the listed features, and those of the standard library that the helper requires before anything else.
@@ -46,7 +55,7 @@ module QuartermasterPreload
 
       @started = Time.now
       @descriptors = count_descriptors
-      @stamps = search_path.map { |path| [path, QuartermasterPreload.stamp(path)] }.to_h
+      @stamps = QuartermasterPreload.stamps(search_path)
     end
 
     # Returns the stamps of the code that it has loaded. Exits if a fork would not be like a new process.
@@ -57,9 +66,9 @@ module QuartermasterPreload
       raise "a preloaded feature keeps a thread, process, file or connection open" if keeps_anything?
       raise "a preloaded feature reads standard input" if DESCRIPTOR[0].eof?
 
-      @stamps.merge(file_stamps)
+      @stamps.merge(QuartermasterPreload.stamps(loaded_files, unchanged_since: @started))
     rescue Exception => e # rubocop:disable Lint/RescueException
-      $stdout.syswrite("failed #{e.message}\n")
+      $stdout.syswrite("#{FAILED} #{e.message}\n")
       exit!
     end
 
@@ -67,9 +76,16 @@ module QuartermasterPreload
 
     # All that decides which file a name stands for.
     def search_path
-      folders = $LOAD_PATH.map { |folder| STANDARD.include?(folder) ? folder : "#{folder}/" }
-      gems = defined?(Gem) ? Gem.path.map { |folder| "#{folder}/specifications" } : []
-      folders + gems + ENV.values_at("BUNDLE_GEMFILE").compact.flat_map { |file| [file, "#{file}.lock"] }
+      gems = defined?(Gem) ? Gem.path.map { |directory| "#{directory}/specifications" } : []
+      $LOAD_PATH.map { |directory| STANDARD.include?(directory) ? directory : "#{directory}/" } + gems
+    end
+
+    # Bundler sets the variable when it has found a Gemfile. The lock file of `gems.rb` is `gems.locked`.
+    def loaded_files
+      gemfile = ENV["BUNDLE_GEMFILE"]
+      bundle = gemfile ? [gemfile, "#{gemfile}.lock", gemfile.sub(/\.rb\z/, ".locked")] : []
+      shared_libraries = File.binread("/proc/self/maps").scan(%r{ (/.*)}).flatten
+      [RbConfig.ruby, *shared_libraries, *$LOADED_FEATURES.grep(%r{\A/}), *bundle]
     end
 
     def require_standard_library
@@ -78,7 +94,7 @@ module QuartermasterPreload
     end
 
     def standard?(name)
-      name && STANDARD.include?($LOAD_PATH.find { |folder| Dir.glob("#{name}{.rb,.so}", base: folder).any? })
+      name && STANDARD.include?($LOAD_PATH.find { |directory| Dir.glob("#{name}{.rb,.so}", base: directory).any? })
     end
 
     def count_descriptors
@@ -89,12 +105,6 @@ module QuartermasterPreload
     def keeps_anything?
       has_children = Dir.glob("/proc/self/task/*/children").any? { |listing| !File.read(listing).empty? }
       has_children || Thread.list.size > 1 || count_descriptors > @descriptors
-    end
-
-    # What has changed during the load gets `false`, which matches no later stamp.
-    def file_stamps
-      files = [RbConfig.ruby, *$LOADED_FEATURES.grep(%r{\A/})].select { |file| File.exist?(file) }
-      files.map { |file| [file, File.ctime(file) < @started && QuartermasterPreload.stamp(file)] }.to_h
     end
   end
 
@@ -123,7 +133,7 @@ module QuartermasterPreload
   def self.fork_runs
     orders = DESCRIPTOR[0].dup
     stamps = $PROGRAM_NAME == "-e" ? {} : Libraries.new.load(LISTED)
-    $stdout.write("ready #{[Marshal.dump(stamps)].pack('m0')}\n")
+    $stdout.write("#{READY} #{[Marshal.dump(stamps)].pack('m0')}\n")
     $stdout.flush
 
     positions = file_positions
@@ -183,8 +193,10 @@ module QuartermasterPreload
 
     # `source` is `command` if the configured command names the interpreter, and `script` if it doesn't.
     def initialize(helper, source)
+      @place = File.realpath(helper)
+      @stamps = QuartermasterPreload.stamps([helper])
       @line = File.binread(helper)[/\A#!(.*)/, 1].to_s.strip
-      @place = place(helper)
+      @stamps.update(QuartermasterPreload.stamps(programs))
       command, is_ruby = interpreter(helper, source)
       @obstacle = is_ruby ? start(command, ARGV) : "its first line names no Ruby"
       return unless @obstacle
@@ -195,13 +207,14 @@ module QuartermasterPreload
 
     def current?(helper)
       has_ended = IO.select([@pipe], [], [], 0)
-      @place == place(helper) && !has_ended && @stamps.all? { |path, old| QuartermasterPreload.stamp(path) == old }
+      has_same_files = @stamps.all? { |path, old| QuartermasterPreload.stamp(path) == old }
+      has_same_files && File.realpath(helper) == @place && !has_ended
     end
 
     # Starts a run with these pipes of this process, and returns its ID.
     def fork(pipes)
-      folder = "/proc/#{File.readlink('/proc/self')}/fd"
-      @pipe.write(pipes.map { |pipe| "#{folder}/#{pipe.fileno}" }.join(" "))
+      directory = "/proc/#{File.readlink('/proc/self')}/fd"
+      @pipe.write(pipes.map { |pipe| "#{directory}/#{pipe.fileno}" }.join(" "))
       report
     end
 
@@ -212,26 +225,28 @@ module QuartermasterPreload
 
     private
 
-    def place(helper)
-      [File.realpath(helper), *[helper, *@line.split.take(1)].map { |file| QuartermasterPreload.stamp(file) }]
+    # The program in the first line, even if it is missing, and what `env` would find in the PATH.
+    def programs
+      [@line.split.first, *@line.split.map { |word| which(word) }].compact
     end
 
     # The command that runs the helper, and whether it is Ruby.
     def interpreter(helper, source)
       words = @line.split
-      index = words.index { |word| File.basename(word).start_with?("ruby") }
+      # `env` also takes variables, such as RUBYLIB=/opt/ruby.
+      index = words.index { |word| File.basename(word).start_with?("ruby") && word !~ /\A\w+=/ }
       if source == "script"
         # The kernel passes the rest of the line as one argument.
-        return [@line.split(" ", 2), index] if installed?(words[index || 0].to_s)
+        return [@line.split(" ", 2), index] if which(words[index || 0].to_s)
 
         warn "[WARN] #{helper} runs with #{RbConfig.ruby}, because it has no #! line with an installed interpreter"
       end
       [[RbConfig.ruby, *QuartermasterPreload.own_command.drop(1), *words.drop((index || words.size) + 1)], true]
     end
 
-    def installed?(name)
-      places = name.include?("/") ? [name] : ENV.fetch("PATH", "").split(":").map { |folder| "#{folder}/#{name}" }
-      places.any? { |file| File.file?(file) }
+    def which(name)
+      places = name.include?("/") ? [name] : ENV.fetch("PATH", "").b.split(":").map { |place| "#{place}/#{name}" }
+      places.find { |file| File.file?(file) }
     end
 
     # Returns what has kept it from loading.
@@ -239,10 +254,10 @@ module QuartermasterPreload
       QuartermasterPreload.kill_children
       @pipe = IO.popen([*command, "-r", File.realpath(__FILE__), *arguments], "r+b", err: %i[child out])
       word, rest = @pipe.gets.to_s.strip.split(" ", 2)
-      return rest if word == "failed" && rest
-      return "something prints or warns while it loads" if word != "ready"
+      return rest if word == FAILED && rest
+      return "something prints or warns while it loads" if word != READY
 
-      @stamps = Marshal.load(rest.unpack1("m0")) # rubocop:disable Security/MarshalLoad
+      @stamps = Marshal.load(rest.unpack1("m0")).merge(@stamps) # rubocop:disable Security/MarshalLoad
       nil
     end
   end
@@ -442,7 +457,7 @@ module QuartermasterPreload
   end
 
   def self.main
-    $LOAD_PATH.sort_by!.with_index { |folder, index| [STANDARD.include?(folder) ? 0 : 1, index] }
+    $LOAD_PATH.sort_by!.with_index { |directory, index| [STANDARD.include?(directory) ? 0 : 1, index] }
     require "json"
     return puts(JSON.generate(SCHEMA)) if ARGV.last == "schema"
 

@@ -226,6 +226,98 @@ puts JSON.generate(is_fresh: PID == $$, has_standard: HAS_STANDARD)"#;
 }
 
 #[test]
+fn standard_module_after_from_is_preloaded() {
+    // `urllib.request` loads libssl, and `urllib` doesn't. The parent of a run is the process that preloads.
+    let python = r#"from urllib import request
+print(json.dumps({"is_preloaded": "libssl" in open(f"/proc/{os.getppid()}/maps").read()}))"#;
+
+    assert_eq!(Wrapper::start(Language::Python, python, "").call(IDENTITY), json!({"is_preloaded": true}));
+}
+
+#[test]
+fn listed_module_is_reloaded_even_if_it_replaces_itself() {
+    let python = r#"import library; print(json.dumps({"version": library.VERSION}))"#;
+    let replacements = [
+        "sys.modules[__name__].__class__ = type('Lazy', (types.ModuleType,), {})",
+        "sys.modules[__name__] = types.SimpleNamespace(VERSION=VERSION)",
+        "types.VERSION = VERSION; sys.modules[__name__] = types",
+    ];
+
+    for replacement in replacements {
+        let mut wrapper = Wrapper::with_options(Language::Python, &["--preload=library"], python, "");
+        for version in [1, 22] {
+            let library = format!("import sys, types\nVERSION = {version}\n{replacement}");
+            fs::write(wrapper.path(INSTALLED).join("library.py"), library).unwrap();
+            assert_eq!(wrapper.call(IDENTITY), json!({"version": version}), "{replacement}");
+        }
+    }
+}
+
+#[test]
+fn new_version_of_a_zip_archive_is_used() {
+    let python = r#"import library; print(json.dumps({"version": library.VERSION}))"#;
+    let pack =
+        "import sys, zipfile\nwith zipfile.ZipFile(sys.argv[1], 'w') as it: it.writestr(*sys.argv[2:])";
+
+    for options in [&["--preload=library"][..], &[]] {
+        let dir = tempfile::tempdir().unwrap();
+        let (helper, archive) = (dir.path().join("helper"), dir.path().join("libraries.zip"));
+        Language::Python.write(&helper, python, "");
+        let mut command = Command::new(Language::Python.wrapper());
+        let mut wrapper = Wrapper::spawn(dir, command.args(options).arg(helper).env("PYTHONPATH", &archive));
+
+        for version in [1, 22] {
+            let mut packer = Command::new("python3");
+            packer.args(["-c", pack]).arg(&archive).args(["library.py", &format!("VERSION = {version}")]);
+            require::success("python3", &mut packer);
+            assert_eq!(wrapper.call(IDENTITY), json!({"version": version}), "{options:?}");
+        }
+    }
+}
+
+#[test]
+fn change_to_the_gemfile_that_bundler_finds_is_noticed() {
+    let ruby =
+        "require 'bundler/setup'\nputs JSON.generate(gems: Bundler.definition.dependencies.map(&:name))";
+
+    for options in [&["--preload=bundler/setup"][..], &[]] {
+        let mut wrapper = Wrapper::with_options(Language::Ruby, options, "", ruby);
+        fs::write(wrapper.path("Gemfile"), "").unwrap();
+        // The first call also writes Gemfile.lock, which is a change too.
+        for _ in 0..2 {
+            assert_eq!(wrapper.call(IDENTITY), json!({"gems": []}), "{options:?}");
+        }
+
+        fs::write(wrapper.path("Gemfile"), "gem 'json'").unwrap();
+        assert_eq!(wrapper.call(IDENTITY), json!({"gems": ["json"]}), "{options:?}");
+    }
+}
+
+#[test]
+fn listed_module_sees_the_helper_as_the_main_module() {
+    let python = r#"import library
+REGION = "north"
+print(json.dumps({"region": library.__main__.REGION}))"#;
+    let mut wrapper = Wrapper::with_options(Language::Python, &["--preload=library"], python, "");
+    fs::write(wrapper.path(INSTALLED).join("library.py"), "import __main__").unwrap();
+
+    assert_eq!(wrapper.call(IDENTITY), json!({"region": "north"}));
+}
+
+#[test]
+fn log_line_of_a_listed_module_is_not_taken_for_the_loaders_report() {
+    let (python, ruby) = ("import library; print('{}')", "require 'library'; puts '{}'");
+
+    for language in BOTH {
+        let mut wrapper = Wrapper::with_options(language, &["--preload=library"], python, ruby);
+        let library = language.pick("import sys; print('ready', file=sys.stderr)", "warn 'ready'");
+        fs::write(wrapper.path(INSTALLED).join(language.pick("library.py", "library.rb")), library).unwrap();
+
+        assert_eq!(wrapper.call(IDENTITY), json!({}), "{language:?}");
+    }
+}
+
+#[test]
 fn interpreter_before_the_wrapper_runs_the_helper() {
     let python = r#"print(json.dumps({"chosen": sys.flags.optimize == 1}))"#;
     let ruby = "puts JSON.generate(chosen: $VERBOSE.nil?)";
@@ -278,6 +370,65 @@ fn interpreter_does_not_depend_on_the_path() {
 }
 
 #[test]
+fn replaced_interpreter_in_the_path_is_noticed() {
+    let (python, ruby) =
+        (r#"print(json.dumps({"mark": os.environ["MARK"]}))"#, "puts JSON.generate(mark: ENV['MARK'])");
+
+    for language in BOTH {
+        let site = HelperFolder::provider("FOLDER/helper", "");
+        language.write(&site.path("helper"), python, ruby);
+        let [old, new] = ["old", "new"].map(|mark| marking_interpreter(&site, language, mark));
+        let mut command = Command::new(language.wrapper());
+        command.arg(site.path("helper")).env("X_PROVIDER_INTERPRETER", "script");
+        command.env("PATH", format!("{}:/usr/bin:/bin", site.path("old").display()));
+        let mut wrapper = Wrapper::spawn(tempfile::tempdir().unwrap(), &mut command);
+
+        assert_eq!(wrapper.call(IDENTITY), json!({"mark": "old"}), "{language:?}");
+        fs::rename(new, old).unwrap();
+        assert_eq!(wrapper.call(IDENTITY), json!({"mark": "new"}), "{language:?}");
+    }
+}
+
+#[test]
+fn update_of_a_shared_library_is_noticed() {
+    // The kernel marks a mapped file that has been replaced.
+    let python = r#"print(json.dumps({"is_old": "libm.so.6 (deleted)" in open("/proc/self/maps").read()}))"#;
+    let ruby = r#"puts JSON.generate(is_old: File.read("/proc/self/maps").include?("libm.so.6 (deleted)"))"#;
+    let original = require::success("cc", Command::new("cc").arg("-print-file-name=libm.so.6"));
+
+    for language in BOTH {
+        let dir = tempfile::tempdir().unwrap();
+        let [helper, library, update] = ["helper", "libm.so.6", "libm.new"].map(|name| dir.path().join(name));
+        language.write(&helper, python, ruby);
+        fs::copy(&original, &library).unwrap();
+        fs::copy(&original, &update).unwrap();
+        let mut command = Command::new(language.wrapper());
+        let mut wrapper = Wrapper::spawn(dir, command.arg(helper).env("LD_PRELOAD", &library));
+
+        assert_eq!(wrapper.call(IDENTITY), json!({"is_old": false}), "{language:?}");
+        fs::rename(update, library).unwrap();
+        assert_eq!(wrapper.call(IDENTITY), json!({"is_old": false}), "{language:?}");
+    }
+}
+
+#[test]
+fn variable_in_the_first_line_is_not_taken_for_the_interpreter() {
+    let python = r#"#!/usr/bin/env -S LIBRARIES=/opt/python python3
+import json, os; print(json.dumps({"is_set": "LIBRARIES" in os.environ}))"#;
+    let ruby = r#"#!/usr/bin/env -S LIBRARIES=/opt/ruby ruby
+require "json"; puts JSON.generate(is_set: ENV.key?("LIBRARIES"))"#;
+
+    for language in BOTH {
+        let dir = tempfile::tempdir().unwrap();
+        write_program(&dir.path().join("helper"), language.pick(python, ruby));
+        let mut command = Command::new(language.wrapper());
+        command.arg(dir.path().join("helper")).env("X_PROVIDER_INTERPRETER", "script");
+
+        assert_eq!(Wrapper::spawn(dir, &mut command).call(IDENTITY), json!({"is_set": true}), "{language:?}");
+    }
+}
+
+#[test]
 fn helper_test_names_slow_imports_until_they_are_listed() {
     const ADVICE: &str = "add --preload=slow before the helper";
 
@@ -300,6 +451,21 @@ fn helper_test_names_slow_imports_until_they_are_listed() {
                 "{report:#}"
             );
         }
+    }
+}
+
+#[test]
+fn helper_test_names_the_slow_module_of_a_package() {
+    let wrapper = Language::Python.wrapper();
+    for (option, import) in [("", "from package import slow"), ("--preload=package", "import package.slow")] {
+        let site = HelperFolder::provider(&format!("\"'{}' {option} FOLDER/helper\"", wrapper.display()), "");
+        fs::create_dir(site.path("package")).unwrap();
+        fs::write(site.path("package/__init__.py"), "").unwrap();
+        fs::write(site.path("package/slow.py"), "import time; time.sleep(0.05)").unwrap();
+        Language::Python.write(&site.path("helper"), &format!("{import}\nprint('{{\"defer\":true}}')"), "");
+
+        let (report, _) = site.json(&["--identity", IDENTITY]);
+        assert!(report["stderr"].to_string().contains("package.slow before the helper"), "{report:#}");
     }
 }
 
