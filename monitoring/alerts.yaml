@@ -389,7 +389,7 @@ groups:
           description: 'These servers are not renewed automatically until they have been reprovisioned once. Use `quartermaster reprovision --expiry-unknown`.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterexpiryunknown'
       # `quartermaster status` shows an affected server and the cause. After a rollback or a helper failure,
-      # [renewal](renewal.md#enable-renewal) continues once the cause is fixed. If renewal is stopped,
+      # [renewal](renewal.md) continues once the cause is fixed. If renewal is stopped,
       # [a separate alert](#quartermasterrenewalstopped) fires too.
       - alert: QuartermasterRenewalHeld
         expr: 'quartermaster_renewal_held == 1'
