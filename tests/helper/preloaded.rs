@@ -420,7 +420,7 @@ require "json"; puts JSON.generate(is_set: ENV.key?("LIBRARIES"))"#;
 
     for language in BOTH {
         let dir = tempfile::tempdir().unwrap();
-        write_program(&dir.path().join("helper"), language.pick(python, ruby));
+        write_program(dir.path().join("helper"), language.pick(python, ruby));
         let mut command = Command::new(language.wrapper());
         command.arg(dir.path().join("helper")).env("X_PROVIDER_INTERPRETER", "script");
 

@@ -29,6 +29,9 @@ const WITHOUT_TOKENS: Names = Names {
     renewer: "choria=quartermaster.mcollective choria=provisioner.mcollective",
 };
 
+/// Keys and values of Choria's configuration.
+type Settings = Vec<(&'static str, String)>;
+
 #[derive(Default)]
 struct Helper {
     brokers: String,
@@ -37,7 +40,7 @@ struct Helper {
 
 impl Helper {
     /// The names and settings for a token, a certificate or neither, depending on the key that the server has sent.
-    fn security(&self, server: &Members) -> Result<(Names, Vec<(&'static str, String)>), ProviderError> {
+    fn security(&self, server: &Members) -> Result<(Names, Settings), ProviderError> {
         let field = |object: &str, name: &str| server.get(object)?.get(name)?.as_str();
         // provisioning.jwt has the claim v2 in a network with tokens.
         let needs_token = server.get("jwt").and_then(|jwt| jwt.get("v2")) == Some(&Value::from(true));
