@@ -46,7 +46,7 @@ def security(server: Dict[str, Any], issuer: Optional[str]) -> Dict[str, str]:
     return {"plugin.security.provider": "file"}
 
 
-def decide(site: Dict[str, Any], server: Dict[str, Any]) -> Dict[str, Any]:
+def decide(site, server):
     identity = server["identity"]
     inventory = json.loads(server["inventory"])
     known = site["servers"].get(identity)
@@ -83,7 +83,7 @@ def decide(site: Dict[str, Any], server: Dict[str, Any]) -> Dict[str, Any]:
     return reply
 
 
-def main() -> None:
+def main():
     parser = argparse.ArgumentParser()
     parser.add_argument("--site", required=True)
     options = parser.parse_args()

@@ -14,7 +14,6 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from typing import Optional
 
 # The name comes from the environment. Inside this text, a comma in the name would add further names to the certificate.
 EXTENSIONS = """
@@ -27,7 +26,7 @@ DNS.1 = $ENV::SERVER_NAME
 """
 
 
-def openssl(*arguments: str, text: Optional[str] = None, name: str = "") -> str:
+def openssl(*arguments, text=None, name=""):
     done = subprocess.run(["openssl", *arguments], input=text, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
                           universal_newlines=True, check=False, env={**os.environ, "SERVER_NAME": name})
     if done.returncode != 0 and arguments[0] == "x509":
@@ -40,7 +39,7 @@ def openssl(*arguments: str, text: Optional[str] = None, name: str = "") -> str:
     return done.stdout
 
 
-def certify(ca: str, identity: str, csr: str) -> str:
+def certify(ca, identity, csr):
     """A certificate for `identity`. Only the key is taken from the request, which may ask for any name."""
     with tempfile.TemporaryDirectory() as work:
         key, extensions = os.path.join(work, "key.pem"), os.path.join(work, "extensions")
@@ -56,7 +55,7 @@ def certify(ca: str, identity: str, csr: str) -> str:
         )
 
 
-def main() -> None:
+def main():
     parser = argparse.ArgumentParser()
     parser.add_argument("--ca", required=True, help="directory with ca.pem and ca.key")
     parser.add_argument("--domain", required=True, help="domain of the servers; no other name gets a certificate")

@@ -21,7 +21,7 @@ SCHEMA = {
                   # For `helper_dry_run`. This helper has no side effects, so it doesn't read the value.
                   "dry_run": {"type": "bool"}},
         "outputs": {"type": "any"}, "x_idempotent": True}}}
-config: Dict[str, Any] = {}
+config = {}
 
 # The collective, the admin's caller ID and Quartermaster's caller IDs, by Choria's security provider.
 NAMES = {
@@ -54,7 +54,7 @@ def security(server: Dict[str, Any], issuer: Optional[str]) -> Dict[str, str]:
     return {"plugin.security.provider": "file"}
 
 
-def provision(server: Dict[str, Any]) -> Dict[str, Any]:
+def provision(server):
     facts = json.loads(server["inventory"]).get("facts") or {}
     if facts.get("broken"):
         raise Failure("conflict", "the machine says that it is broken")
