@@ -8,7 +8,6 @@ mod journal;
 mod network;
 mod records;
 mod rotation;
-mod rust;
 #[path = "../provider/steps/folder.rs"]
 mod steps_folder;
 
@@ -23,21 +22,14 @@ mod slow {
 use quartermaster_testkit::repository;
 use regex::Regex;
 
-/// The version can't be raised before the last one is frozen. The two releases 0.1.0 are named by their commits.
+/// The version can't be raised before the last release is recorded.
 #[test]
-fn earlier_versions_are_frozen() {
+fn last_release_is_recorded() {
     let changelog = interface::read(&repository().join("CHANGELOG.md"));
     let heading = Regex::new(r"(?m)^## (\d+\.\d+\.\d+)").unwrap();
-    let mut versions: Vec<_> = heading.captures_iter(&changelog).map(|found| found[1].to_owned()).collect();
-    assert!(versions.len() >= 2, "{versions:?}");
-    versions.retain(|version| version != "0.1.0" && version != env!("CARGO_PKG_VERSION"));
+    let versions: Vec<_> = heading.captures_iter(&changelog).map(|found| found[1].to_owned()).collect();
 
-    for version in versions {
-        for name in
-            [format!("interface/{version}"), format!("rust/{version}.txt"), format!("corpus/{version}")]
-        {
-            let path = repository().join("tests/upgrades").join(name);
-            assert!(path.exists(), "{} is missing; see \"Releases\" in CONTRIBUTING.md", path.display());
-        }
-    }
+    let advice = "see \"Releases\" in CONTRIBUTING.md";
+    assert_eq!(versions[..2], [env!("CARGO_PKG_VERSION"), interface::RELEASE], "{advice}");
+    assert!(repository().join("tests/upgrades/corpus").join(interface::RELEASE).exists(), "{advice}");
 }

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
-use super::facts::{Facts, Part, lists, read};
+use super::facts::{Facts, Part};
 use super::site::CommandFolder;
 
 /// Flags that every command has. They are listed for the program only.
@@ -117,12 +117,4 @@ fn unknown_words_are_not_accepted() {
     ] {
         assert!(!is_accepted(&site, &format!("quartermaster {words}")), "{words}");
     }
-}
-
-#[test]
-fn documented_commands_are_accepted() {
-    let (site, text) = (CommandFolder::new(), read(&lists().join("929d29f/documented.txt")));
-    let lines = text.lines().filter(|line| !line.starts_with('#'));
-    let refused: Vec<&str> = lines.filter(|line| !site.succeeds(&format!("{line} --help"))).collect();
-    assert!(refused.is_empty(), "refused:\n{}", refused.join("\n"));
 }

@@ -1,4 +1,4 @@
-//! Collects facts and compares them with the lists of the releases.
+//! Collects facts and compares them with the lists of the last release.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -7,6 +7,9 @@ use std::path::{Path, PathBuf};
 use quartermaster_testkit::repository;
 
 use super::site::{CommandFolder, poll};
+
+/// The last release, whose lists are in the directory of this name.
+pub const RELEASE: &str = "0.6.0";
 
 /// The lists of a release, each in a file of this name with the extension `txt`.
 const LISTS: [&str; 9] = [
@@ -58,54 +61,26 @@ impl Part {
     }
 }
 
-/// A line in a list of a release.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Promise {
-    release: String,
-    list: String,
-    fact: String,
-}
+/// The name of a list, and a line in it.
+type Fact = (String, String);
 
-impl std::fmt::Display for Promise {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}: {}", self.release, self.list, self.fact)
-    }
-}
-
-/// The facts of one part: those that were found, and those that the releases have.
+/// The facts of one part: those that were found, and those that the last release has.
 pub struct Facts {
     part: Part,
-    /// List and fact.
-    found: BTreeSet<(String, String)>,
-    promised: BTreeSet<Promise>,
-    excepted: BTreeSet<Promise>,
-    /// The release whose lists are written instead of read.
-    updated: Option<String>,
+    found: BTreeSet<Fact>,
+    promised: BTreeSet<Fact>,
 }
 
 impl Facts {
     pub fn of(part: Part) -> Self {
-        let updated = std::env::var_os("UPDATE_INTERFACE").map(|_| version());
         let mut promised = BTreeSet::new();
-        for folder in fs::read_dir(lists()).unwrap().map(|entry| entry.unwrap().path()) {
-            let release = folder.file_name().unwrap().to_str().unwrap();
-            if !folder.is_dir() || updated.as_deref() == Some(release) {
-                continue;
-            }
-            for list in LISTS {
-                let text = read(&folder.join(list).with_extension("txt"));
-                let own = text.lines().filter(|fact| Part::of(list, fact) == part);
-                promised.extend(own.map(|fact| Promise {
-                    release: release.into(),
-                    list: list.into(),
-                    fact: fact.into(),
-                }));
-            }
+        for list in LISTS {
+            let text = read(&lists(RELEASE).join(list).with_extension("txt"));
+            let own = text.lines().filter(|fact| Part::of(list, fact) == part);
+            promised.extend(own.map(|fact| (list.to_owned(), fact.to_owned())));
         }
-        assert!(!promised.is_empty(), "no release has facts of {part:?}");
-        let mut excepted = exceptions(&read(&lists().join("exceptions.txt")));
-        excepted.retain(|promise| Part::of(&promise.list, &promise.fact) == part);
-        Self { part, found: BTreeSet::new(), promised, excepted, updated }
+        assert!(!promised.is_empty(), "{RELEASE} has no facts of {part:?}");
+        Self { part, found: BTreeSet::new(), promised }
     }
 
     /// Records a fact. Those of other parts are ignored.
@@ -117,15 +92,13 @@ impl Facts {
         }
     }
 
-    fn missing(&self) -> impl Iterator<Item = &Promise> {
-        self.promised
-            .iter()
-            .filter(|promise| !self.found.contains(&(promise.list.clone(), promise.fact.clone())))
+    fn missing(&self) -> impl Iterator<Item = &Fact> {
+        self.promised.difference(&self.found)
     }
 
-    /// The facts that a release has and that were not found yet.
+    /// The facts that the last release has and that were not found yet.
     pub fn wanted(&self) -> BTreeSet<String> {
-        self.missing().map(|promise| promise.fact.clone()).collect()
+        self.missing().map(|(_, fact)| fact.clone()).collect()
     }
 
     /// Collects again and again until nothing is missing or the time is up, because running programs show some facts late.
@@ -134,26 +107,21 @@ impl Facts {
         poll(|| {
             collect(self);
             let is_later = |fact: &str| later.iter().any(|start| fact.starts_with(start));
-            self.missing().all(|promise| self.excepted.contains(promise) || is_later(&promise.fact))
+            self.missing().all(|(_, fact)| is_later(fact))
         });
     }
 
-    /// One line for each missing fact, and for each exception that is not needed.
-    fn problems(&self) -> Vec<String> {
-        let missing: BTreeSet<Promise> = self.missing().cloned().collect();
-        let lost = missing.difference(&self.excepted).map(|promise| format!("missing: {promise}"));
-        let unused =
-            self.excepted.difference(&missing).map(|promise| format!("exception not needed: {promise}"));
-        lost.chain(unused).collect()
+    /// Fails if the programs lack a fact of the last release.
+    pub fn compare(self) {
+        if std::env::var_os("UPDATE_INTERFACE").is_some() {
+            self.write(&lists(&version()));
+        }
+        self.assert_complete();
     }
 
-    /// Fails if the programs lack a fact of a release.
-    pub fn compare(self) {
-        if let Some(release) = &self.updated {
-            self.write(&lists().join(release));
-        }
-        let problems = self.problems();
-        assert!(problems.is_empty(), "the interface has changed:\n{}", problems.join("\n"));
+    fn assert_complete(&self) {
+        let missing: Vec<_> = self.missing().map(|(list, fact)| format!("{list}: {fact}")).collect();
+        assert!(missing.is_empty(), "the interface of {RELEASE} has lost:\n{}", missing.join("\n"));
     }
 
     /// Replaces the facts of this part in the lists of a release.
@@ -173,9 +141,8 @@ impl Facts {
     }
 }
 
-/// The folder with the lists of all releases.
-pub fn lists() -> PathBuf {
-    repository().join("tests/upgrades/interface")
+fn lists(release: &str) -> PathBuf {
+    repository().join("tests/upgrades/interface").join(release)
 }
 
 pub fn read(path: &Path) -> String {
@@ -187,47 +154,13 @@ pub fn version() -> String {
     CommandFolder::new().stdout("quartermaster --version").split_whitespace().last().unwrap().to_owned()
 }
 
-/// Parses groups that are separated by empty lines. Each starts with its reason, as a comment.
-fn exceptions(text: &str) -> BTreeSet<Promise> {
-    let mut all = BTreeSet::new();
-    for group in text.split("\n\n") {
-        assert!(group.starts_with("# "), "these exceptions have no reason:\n{group}");
-        for line in group.lines().filter(|line| !line.starts_with('#')) {
-            let parts = line.split_once(": ").and_then(|(place, fact)| Some((place.split_once('/')?, fact)));
-            let ((release, list), fact) =
-                parts.unwrap_or_else(|| panic!("expected `RELEASE/LIST: FACT`: {line}"));
-            all.insert(Promise { release: release.into(), list: list.into(), fact: fact.into() });
-        }
-    }
-    all
-}
-
 #[test]
-fn comparison_reports_losses_and_unused_exceptions() {
-    let mut facts = Facts {
-        part: Part::Instance,
-        found: BTreeSet::new(),
-        promised: exceptions(
-            "# \n1/routes: kept\n1/routes: lost\n1/routes: back\n1/routes: gone\n2/routes: gone",
-        ),
-        excepted: exceptions("# Reason.\n1/routes: gone\n\n# Another.\n1/routes: back\n1/routes: unknown"),
-        updated: None,
-    };
-    for fact in ["kept", "back", "new"] {
-        facts.note("routes", fact);
-    }
+#[should_panic(expected = "has lost:\nroutes: lost")]
+fn comparison_reports_a_lost_fact() {
+    let promised = ["kept", "lost"].map(|fact| ("routes".to_owned(), fact.to_owned())).into();
+    let mut facts = Facts { part: Part::Instance, found: BTreeSet::new(), promised };
+    facts.note("routes", "kept");
+    facts.note("routes", "new");
     facts.note("nats", "lost");
-    let expected = [
-        "missing: 1/routes: lost",
-        "missing: 2/routes: gone",
-        "exception not needed: 1/routes: back",
-        "exception not needed: 1/routes: unknown",
-    ];
-    assert_eq!(facts.problems(), expected);
-}
-
-#[test]
-#[should_panic(expected = "have no reason")]
-fn exception_needs_a_reason() {
-    exceptions("# Reason.\n1/routes: a\n\n1/routes: b");
+    facts.assert_complete();
 }

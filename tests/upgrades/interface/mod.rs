@@ -1,8 +1,7 @@
-//! Holds the interface of the programs: everything that a release had must still be there.
+//! Checks that the programs still have the documented interface of the last release.
 //!
-//! Each folder here lists the facts of one release, one a line. The tests collect today's facts from the built and running
-//! programs, and fail for each one that is missing, unless `exceptions.txt` allows it. Forms that are hidden from the help
-//! count if the programs accept them. The tests use none of the programs' code.
+//! The directory of that release lists its facts, one a line. The tests collect today's facts from the built and
+//! running programs, and fail for each one that is missing. They use none of the programs' code.
 //!
 //! | variable | effect |
 //! |---|---|
@@ -21,6 +20,6 @@ mod packaged;
 mod site;
 mod tools;
 
-pub use facts::{read, version};
+pub use facts::{RELEASE, read, version};
 pub use json::{items, members};
 pub use site::{CommandFolder, poll};
