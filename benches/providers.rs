@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quartermaster_kit::provider::{Limits, Members, Value};
 use quartermaster_providers::provider::{
-    JsonAction, ProviderCall, ProviderHandle, ProviderParts, ProviderRequest, ProviderSettings,
+    JsonAction, ProviderCall, ProviderHandle, ProviderRequest, ProviderSettings,
 };
 use quartermaster_runtime::child::Orphans;
 use zeroize::Zeroizing;
@@ -71,7 +71,7 @@ fn provider(delay_ms: u64, serial: bool, change: impl FnOnce(&mut ProviderSettin
         settings.arguments.push("serial".into());
     }
     change(&mut settings);
-    ProviderHandle::start_alone(ProviderParts::new(settings, Arc::new(|_| {}), Orphans::unadopted()))
+    ProviderHandle::start_alone(settings.into_parts(Arc::new(|_| {}), Orphans::unadopted()))
 }
 
 /// A call with the attributes of one server: a few kilobytes, most of them the inventory.

@@ -9,19 +9,10 @@ pub mod app;
 pub mod cli;
 mod commands;
 pub mod config;
-#[doc(hidden)]
-pub mod internal;
 pub mod machine;
 pub mod operate;
 mod redact;
-mod released;
+pub mod simulated;
 mod web;
 
-// Paths of earlier releases.
-#[doc(hidden)]
-pub use quartermaster_runtime::{clock, exit, notify, telemetry};
-
-#[doc(hidden)]
-pub mod provider {
-    pub use crate::app::trace::{FrameSender as From, TraceError, TraceFile, TracedFrame as Traced};
-}
+pub use commands::site::fuzzing::fuzz_site;

@@ -19,11 +19,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
+use crate::model::PausedBy;
 use crate::send_times::SendTimes;
-
-// Paths of earlier releases.
-#[doc(hidden)]
-pub use crate::model::PausedBy;
 
 /// How long to wait until a pause is on disk.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -43,18 +43,8 @@ mod digest;
 pub mod discovery;
 pub mod fleet;
 pub mod host;
-mod preflight;
-pub mod rehearsal;
+pub mod preflight;
 pub mod rollout;
-
-#[doc(hidden)]
-pub mod internal;
 
 #[cfg(feature = "testing")]
 pub mod testing;
-
-// Paths of earlier releases.
-mod old_paths;
-mod released;
-#[doc(hidden)]
-pub use old_paths::*;

@@ -10,7 +10,7 @@ use quartermaster_actors::helper::{
 };
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_proto::choria::Identity;
-use quartermaster_providers::provider::{ProviderHandle, ProviderParts, ProviderSettings};
+use quartermaster_providers::provider::{ProviderHandle, ProviderSettings};
 use quartermaster_runtime::child::Orphans;
 use quartermaster_testkit::files::set_mode;
 use quartermaster_testkit::require;
@@ -39,8 +39,7 @@ impl Helper {
         settings.restart.max = settings.restart.min;
         // An interpreter starts slowly on a busy machine.
         settings.timeouts.describe = Duration::from_secs(30);
-        let provider =
-            ProviderHandle::start_alone(ProviderParts::new(settings, Arc::new(drop), Orphans::unadopted()));
+        let provider = ProviderHandle::start_alone(settings.into_parts(Arc::new(drop), Orphans::unadopted()));
 
         let (state, run_state) = watch::channel(RunState::working());
         let settings = HelperSettings::new("/opt/site-helper", Vec::new());

@@ -7,13 +7,14 @@ use std::time::Duration;
 use actix::{Actor, Addr, Context, Handler};
 use ed25519_dalek::{Signer as _, SigningKey};
 use quartermaster_actors::control::RunState;
+use quartermaster_actors::host::TokenRefusal;
 use quartermaster_actors::host::{
-    ClaimPort, Commitment, CycleContext, CycleEvent, CycleProgress, CycleReport, CycleSettings, CycleStart,
-    Features, HostProvisioner, LinkPort, Resume, StopCycle, VaultPort,
+    ClaimEnd, ClaimPort, ClaimedHost, Commitment, CycleContext, CycleEvent, CycleProgress, CycleReport,
+    CycleSettings, CycleStart, Features, HostProvisioner, LinkPort, Resume, StopCycle, VaultPort,
 };
-use quartermaster_actors::internal::{ClaimEnd, ClaimedHost};
 use quartermaster_actors::link::{AgentCall, LinkError};
 use quartermaster_actors::metrics::Recorder;
+use quartermaster_actors::model::FailureReason;
 use quartermaster_actors::testing::{FakeFleet, FakeHelper, FakeHost, run_local};
 use quartermaster_actors::vault::{IssuedCertificate, SealedKey};
 use quartermaster_proto::choria::chain::ServerTokenOrder;
@@ -298,15 +299,21 @@ impl LinkPort for LateKey {
 }
 
 impl VaultPort for LateKey {
-    fn verify(&self, _: String) -> Boxed<Result<Box<ProvisioningClaims>, String>> {
-        Box::pin(async { Err("there is no token to verify".to_owned()) })
+    fn verify_token(&self, _: String) -> Boxed<Result<Box<ProvisioningClaims>, TokenRefusal>> {
+        let message = "there is no token to verify".to_owned();
+        Box::pin(async { Err(TokenRefusal { reason: FailureReason::InvalidJwt, message }) })
     }
 
-    fn issue(&self, _: Box<ServerTokenOrder>) -> Boxed<Result<SecretString, String>> {
+    fn sign_token(&self, _: ServerTokenOrder, _: Option<i64>) -> Boxed<Result<SecretString, String>> {
         Box::pin(async { Ok(SecretString::from("token")) })
     }
 
-    fn certify(&self, _: Identity, _: String) -> Boxed<Result<IssuedCertificate, String>> {
+    fn sign_certificate(
+        &self,
+        _: Identity,
+        _: String,
+        _: Option<i64>,
+    ) -> Boxed<Result<IssuedCertificate, String>> {
         Box::pin(async { Err("there is no CA".to_owned()) })
     }
 

@@ -11,9 +11,9 @@ use quartermaster_proto::fuzzing::Body;
 
 const READERS: [Body; 4] = [
     ("memory", readers::stay_within_bounds),
-    ("jinja", quartermaster_mesh::internal::fuzz_jinja),
-    ("inventory", quartermaster_actors::internal::fuzz_inventory),
-    ("site", quartermaster::internal::fuzz_site),
+    ("jinja", quartermaster_mesh::files::fuzz_jinja),
+    ("inventory", quartermaster_actors::rules::fuzz_inventory),
+    ("site", quartermaster::fuzz_site),
 ];
 
 /// These libraries panic on some inputs, and our readers turn that into an error.

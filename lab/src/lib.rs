@@ -8,8 +8,6 @@ pub mod command;
 mod compat;
 mod demo;
 pub mod emulate;
-#[doc(hidden)]
-pub mod internal;
 pub mod mesh;
 mod stage;
 mod terminal;

@@ -23,14 +23,3 @@ pub mod sealed;
 pub mod signer;
 pub mod vault;
 pub mod wire;
-
-/// What our packages share only with each other. Any release may change or remove it.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::files::template::jinja::fuzzing::fuzz_jinja;
-}
-
-// Paths of earlier releases.
-mod old_paths;
-#[doc(hidden)]
-pub use old_paths::*;

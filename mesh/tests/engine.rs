@@ -12,7 +12,7 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
-use quartermaster_mesh::engine::service::{EngineStatus, run};
+use quartermaster_mesh::machine::engine::service::{EngineStatus, run};
 use quartermaster_mesh::wire::fill::{Body, FileCode, Reply, RequestCode, Written};
 use quartermaster_mesh::wire::plan::Digest;
 use quartermaster_mesh::wire::report::Action;

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use async_nats::HeaderMap;
 use quartermaster_kit::time::WallClock;
-use quartermaster_mesh::archive::{self, Templates};
 use quartermaster_mesh::bus::Bus;
 use quartermaster_mesh::bus::entries::read_entries;
+use quartermaster_mesh::bus::fetch::Fetcher;
 use quartermaster_mesh::error::MeshError;
-use quartermaster_mesh::fetch::Fetcher;
+use quartermaster_mesh::files::archive::{self, Templates};
 use quartermaster_mesh::operator::{
     NewAssignment, Published, Selection, assign, assign_unchecked, bundle, modules, needs, prepare,
     publish_archive, register, registry_faults, reports, unassign,

@@ -3,8 +3,8 @@
 
 use std::{env, process::Command, sync::Arc};
 
-use quartermaster_mesh::archive::FetchError;
-use quartermaster_mesh::fetch::Fetcher;
+use quartermaster_mesh::bus::fetch::Fetcher;
+use quartermaster_mesh::files::archive::FetchError;
 use quartermaster_mesh::wire::plan::Reference;
 
 use crate::support::web::{Asked, Web, fixture};

@@ -7,7 +7,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use quartermaster_mesh::engine::program::{ActionError, SystemRunner};
+use quartermaster_mesh::machine::engine::program::{ActionError, SystemRunner};
 use quartermaster_mesh::wire::plan::OnChange;
 use quartermaster_mesh::wire::report::ProgramResult::{Done, Failed};
 use quartermaster_mesh::wire::report::{Action, ProgramResult};

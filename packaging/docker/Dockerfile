@@ -1,9 +1,9 @@
 # The provisioner in a container, without root. Build the packages first, since the image has the same files:
 #
 #   make package
-#   docker build -f packaging/docker/Dockerfile -t quartermaster:0.6.0 target/packages
+#   docker build -f packaging/docker/Dockerfile -t quartermaster:0.7.0 target/packages
 #   docker run --restart unless-stopped --init=false --stop-timeout 240 --read-only --tmpfs /tmp \
-#     -v ./site:/etc/quartermaster:ro -v quartermaster-state:/var/lib/quartermaster -p 127.0.0.1:8322:8322 quartermaster:0.6.0
+#     -v ./site:/etc/quartermaster:ro -v quartermaster-state:/var/lib/quartermaster -p 127.0.0.1:8322:8322 quartermaster:0.7.0
 #
 # /etc/quartermaster holds provisioner.yaml, choria.cfg, their credentials and the helper, readable by user 8322. In
 # provisioner.yaml, set `listen: 0.0.0.0:8322`, `logfile: stdout`, `state_dir: /var/lib/quartermaster`. If the helper needs more than a

@@ -3,17 +3,11 @@
 //!
 //! The escaping is reversible, and each text has exactly one token.
 
-// Paths of earlier releases.
-#[doc(hidden)]
-pub mod key {
-    pub use crate::escape::{esc, unesc};
-}
-
 /// Escapes `text` as a token: `A-Z a-z 0-9 - _ /` are kept, other bytes become `=` and two upper-case hex
 /// digits. An empty text has no valid token; building a key with it fails.
 ///
 /// ```
-/// use quartermaster_proto::escape::esc;
+/// use crate::escape::esc;
 /// assert_eq!(esc("shell:zsh:normal"), "shell=3Azsh=3Anormal");
 /// assert_eq!(esc("web1.example.com"), "web1=2Eexample=2Ecom");
 /// ```

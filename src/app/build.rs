@@ -14,13 +14,12 @@ use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, EventArrive
 use quartermaster_actors::fleet::{FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot};
 use quartermaster_actors::helper::{HelperHandle, HelperParts, HelperRunner};
 use quartermaster_actors::host::{CycleContext, ReplyCheck};
-use quartermaster_actors::internal::{DiscovererExt as _, FactReader, RolloutOperations, RolloutSettings};
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle, RestoredState, StateDirError};
 use quartermaster_actors::link::{BrokerLink, EventSubscription, LinkHandle, SinkFull};
 use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, Recorder};
 use quartermaster_actors::model::{LinkEvent, PausedBy};
-use quartermaster_actors::rehearsal::BindingLookup;
-use quartermaster_actors::rollout::{FleetLogin, Rollout, RunningServers};
+use quartermaster_actors::preflight::BindingLookup;
+use quartermaster_actors::rollout::{FleetLogin, Rollout, RolloutSettings, RunningServers};
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::vault::{PkiWatch, VaultEnvironment, VaultHandle, VaultKeeper};
 use quartermaster_proto::choria::event::EventKind;
@@ -232,7 +231,7 @@ pub(super) fn build(
         clock: Arc::new(quartermaster_runtime::clock::now),
         once_steps: config.steps.all().filter(|step| step.once).map(|step| step.name.clone()).collect(),
         authorization_checker: rollout::authorization_checker(config),
-        fact_reader: config.fleet.is_some().then(|| FactReader::new(Arc::clone(&rehearser))),
+        fact_reader: config.fleet.is_some().then(|| Arc::clone(&rehearser).fact_reader()),
         rehearser: Some(rehearser),
         earlier_digests: Box::new(move || digest.earlier()),
     };
@@ -270,7 +269,7 @@ pub(super) fn build(
     let discoverer = discoverer(config, discovery_slot.clone(), &link, seen, &control, &recorder, &rollout);
     let further_links = network_links.iter().flat_map(|further| &further.links);
     for link in fleet_links.iter().chain(further_links).chain([&link]) {
-        RolloutOperations(&rollout).clear_clock_skew_on_answer(link);
+        rollout.clear_clock_skew_on_answer(link);
     }
 
     let slots = ActorSlots {
@@ -367,7 +366,7 @@ fn discoverer(
     recorder: &Recorder,
     rollout: &Rollout,
 ) -> ChildSpec<Discoverer> {
-    let skews = RolloutOperations(rollout).clock_skew_table();
+    let skews = rollout.clock_skew_table();
     let ttl = settings::link(config).ttl;
     let settings = DiscoverySettings {
         interval: config.roster.interval,

@@ -8,9 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
-use quartermaster_actors::internal::{BrokerClient, NetworkName, client_of};
-use quartermaster_actors::link::{ConnectHints, Hint, Inbox, LinkHandle, LinkSettings, LinkState};
+use quartermaster_actors::link::{
+    BrokerClient, ConnectHints, Hint, Inbox, LinkHandle, LinkSettings, LinkState, client_of,
+};
 use quartermaster_actors::metrics::Recorder;
+use quartermaster_actors::model::NetworkName;
 use quartermaster_actors::vault::{PkiReview, VaultEnvironment, VaultError, VaultHandle};
 use quartermaster_kit::time::rounded;
 use quartermaster_runtime::supervise::{

@@ -5,12 +5,11 @@
 
 use std::sync::Arc;
 
-use quartermaster_actors::internal::{DeclaredNetworks, NetworkName, VaultSettings, examine_keys};
 use quartermaster_actors::link::{ConnectHints, EventSubscription, Hint, LinkHandle, LinkSettings, Servers};
-use quartermaster_actors::model::OwnCredential;
+use quartermaster_actors::model::{NetworkName, OwnCredential};
 use quartermaster_actors::vault::{
-    KnownNetwork, LoginFile, Security, TlsMode, VaultEnvironment, VaultFault, VaultSeverity, examine_fleet,
-    own_certificate,
+    DeclaredNetworks, KnownNetwork, LoginFile, Security, TlsMode, VaultEnvironment, VaultFault,
+    VaultSettings, VaultSeverity, examine_fleet, examine_keys, own_certificate,
 };
 use quartermaster_proto::helper::OwnBrokers;
 use quartermaster_runtime::clock;

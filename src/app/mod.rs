@@ -39,6 +39,7 @@ use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::notify;
 use quartermaster_runtime::notify::StatusReporter;
+use quartermaster_runtime::signals::Signals;
 use quartermaster_runtime::supervise::{OverseerHandle, OverseerSettings, Watchdog};
 use quartermaster_runtime::telemetry::LogTarget;
 
@@ -47,18 +48,12 @@ pub use self::connect::ConnectError;
 pub(crate) use self::connect::{
     ConnectReport, ControlClient, Route, connect_check, network_checks, pki_check,
 };
-use self::daemon::Daemon;
-use self::network::NetworkAccess;
+pub use self::daemon::Daemon;
+pub use self::network::NetworkAccess;
+pub use self::shutdown::SignalSource;
 use self::shutdown::fatal;
 use crate::config::settings::Config;
 use crate::web::{BoundWeb, WebError};
-
-// Paths of earlier releases.
-#[doc(hidden)]
-pub use crate::app::{HeartbeatSettings as Watching, NetworkTimeouts as Pace};
-pub use crate::released::config::run;
-#[doc(hidden)]
-pub use quartermaster_runtime::signals::Signals;
 
 /// The component name in our lifecycle events; the Choria Provisioner uses the same.
 const COMPONENT: &str = "provisioner";
@@ -101,9 +96,9 @@ pub enum AppError {
 ///
 /// If the caller has already read the rules that decide what servers get, their inventory of
 /// servers is not read a second time.
-pub(crate) fn run_with_rules(config: &Config, options: &RunOptions, rules: Option<Rules>) -> Exit {
+pub(crate) fn run(config: &Config, options: &RunOptions, rules: Option<Rules>) -> Exit {
     actix_rt::System::new().block_on(async {
-        match App::start_with_rules(config, options, rules) {
+        match App::start(config, options, rules) {
             Ok(app) => app.serve().await,
             Err(error) => {
                 let why = quartermaster_runtime::text::chain(&error);
@@ -130,11 +125,7 @@ pub struct App {
 
 impl App {
     /// Binds the web listener, then starts all actors under their supervisor.
-    pub(crate) fn start_with_rules(
-        config: &Config,
-        options: &RunOptions,
-        rules: Option<Rules>,
-    ) -> Result<Self, AppError> {
+    pub fn start(config: &Config, options: &RunOptions, rules: Option<Rules>) -> Result<Self, AppError> {
         let signals = Signals::listen().map_err(AppError::Signals)?;
 
         // Bind first, so that a wrong address fails the start before anything else has happened.

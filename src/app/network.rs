@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use quartermaster_actors::internal::SrvResolver;
 use quartermaster_actors::link::{
-    Broker, BrokerCredentials, LinkObserver, LinkParts, NatsBroker, SystemResolver,
+    Broker, BrokerCredentials, LinkObserver, LinkParts, NatsBroker, SrvResolver, SystemResolver,
 };
 
 use crate::machine::{HostNames as _, MachineNames};

@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use quartermaster_actors::helper::HelperHandle;
 use quartermaster_actors::host::{CycleSettings, SiteSteps};
-use quartermaster_actors::internal::{ExternalPrograms, RehearsalSite};
 use quartermaster_actors::link::{LinkHandle, Servers};
-use quartermaster_actors::rehearsal::{BindingLookup, Rehearser};
+use quartermaster_actors::preflight::{BindingLookup, ExternalPrograms, RehearsalSite, Rehearser};
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::snapshot::SnapshotKeys;
 use quartermaster_actors::vault::{VaultEnvironment, VaultHandle};
@@ -76,7 +75,7 @@ pub(super) fn rehearser(
         // Only the login `fleet` can send a running server back to provisioning mode.
         calls_back: config.fleet.is_some(),
     };
-    site.into_rehearser(programs, config.broker.servers.clone(), Arc::clone(&network.resolver), link)
+    Rehearser::new(site, programs, config.broker.servers.clone(), Arc::clone(&network.resolver), link)
 }
 
 /// The rehearser of a command, for rules or a helper that need not be in use yet. Requires a running actix system.

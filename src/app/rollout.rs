@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quartermaster_actors::admission::{AdmissionBucket, Admissions};
-use quartermaster_actors::internal::AuthorizationChecker;
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::link::{BucketSpec, EventSubscription, GovernorSpec, LinkHandle};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::OwnCredential;
-use quartermaster_actors::rollout::{InstancePort, SharedStore};
+use quartermaster_actors::rollout::{AuthorizationChecker, InstancePort, SharedStore};
 use quartermaster_actors::vault::{LoginFile, PkiWatch, VaultEnvironment, VaultHandle};
 use quartermaster_runtime::supervise::{RestartPolicy, SupervisedChild};
 use quartermaster_runtime::text::chain;

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quartermaster_actors::discovery::StartDiscovery;
-use quartermaster_actors::internal::RolloutOperations;
 use quartermaster_actors::link::{LinkHandle, LinkObserver};
 use quartermaster_actors::model::LinkEvent;
 use quartermaster_actors::service::{OPEN_TO_ALL, ServiceHandle, ServiceSettings};
@@ -200,8 +199,7 @@ fn cluster_source(config: &Config, parts: &AppParts) -> StatusSource<ClusterView
     Arc::new(move || {
         let of_logins = logins.findings(quartermaster_runtime::clock::now().seconds());
         let findings = of_logins.into_iter().map(|(_, finding)| finding).chain(files.findings(&instance));
-        let of_networks =
-            RolloutOperations(&rollout).network_health_problems().into_iter().map(Finding::of_network);
+        let of_networks = rollout.network_health_problems().into_iter().map(Finding::of_network);
         ClusterView { findings: findings.chain(of_networks).collect(), ..cluster.view() }
     })
 }

@@ -12,21 +12,22 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_actors::helper::{HelperSettings, allowed_environment};
+use quartermaster_actors::fleet::RosterSettings;
+use quartermaster_actors::helper::{HelperSettings, HelperWords, allowed_environment};
 use quartermaster_actors::host::{CycleSettings, ReplyCheck, SiteSteps};
-use quartermaster_actors::internal::{
-    HelperWords, KnownNetworkExt as _, ReplyCheckExt as _, RosterSettings, RulesExt as _, VaultSettings,
-};
 use quartermaster_actors::link::{
     ConnectHints, Hint, Inbox, LinkSettings, ReservedNames, ServerAddress, Servers,
 };
 use quartermaster_actors::rules::{Rules, RulesSite};
-use quartermaster_actors::vault::{KnownNetwork, PROVISIONER_USER, Security, TlsMode, own_certificate};
+use quartermaster_actors::vault::{
+    KnownNetwork, PROVISIONER_USER, Security, TlsMode, VaultSettings, own_certificate,
+};
 use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::csr::CsrPolicy;
 use quartermaster_proto::helper::OwnBrokers;
-use quartermaster_providers::internal::ProviderSettings;
-use quartermaster_providers::provider::{HELPER_PROVIDER, HELPER_WINDOW, ProviderSource, StartMode};
+use quartermaster_providers::provider::{
+    HELPER_PROVIDER, HELPER_WINDOW, ProviderSettings, ProviderSource, StartMode,
+};
 use quartermaster_runtime::config::Faults;
 
 use super::fleet_networks;

@@ -15,10 +15,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use quartermaster_actors::election::ElectionHandle;
-use quartermaster_actors::fleet::FleetSnapshot;
-use quartermaster_actors::internal::{
-    ElectionExt as _, FleetQueries, HostQuery, HostView, RolloutOperations,
-};
+use quartermaster_actors::fleet::{FleetSnapshot, HostQuery, HostView};
 use quartermaster_actors::model::{HostState, Step};
 use quartermaster_runtime::cli::out::{same_file, say};
 use quartermaster_runtime::exit::Exit;
@@ -140,11 +137,10 @@ impl Shutdown<'_> {
     /// Gives the running cycles of called servers the time to finish, or else to put them back.
     async fn put_back_called(&self) {
         let rollout = &self.parts.rollout;
-        RolloutOperations(rollout).stop_waiting_for_helper();
+        rollout.stop_waiting_for_helper();
 
-        let is_awaited = |host: &HostView| {
-            may_soon_be_configured(host) && RolloutOperations(rollout).has_rollback_target(&host.identity)
-        };
+        let is_awaited =
+            |host: &HostView| may_soon_be_configured(host) && rollout.has_rollback_target(&host.identity);
         let all_are_back = async {
             while self.hosts_in_cycle().await.is_some_and(|hosts| hosts.iter().any(is_awaited)) {
                 tokio::time::sleep(POLL_EVERY).await;
@@ -157,7 +153,7 @@ impl Shutdown<'_> {
     async fn hosts_in_cycle(&self) -> Option<Vec<HostView>> {
         let query =
             HostQuery { state: Some(HostState::Provisioning), most: usize::MAX, ..HostQuery::default() };
-        let page = FleetQueries(&self.parts.fleet).hosts(query).await.ok()?;
+        let page = self.parts.fleet.hosts(query).await.ok()?;
         page.next.is_none().then_some(page.hosts)
     }
 

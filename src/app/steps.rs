@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quartermaster_actors::host::SiteSteps;
-use quartermaster_actors::internal::step_of_server;
+use quartermaster_actors::host::{SiteSteps, step_of_server};
 use quartermaster_actors::journal::RestoredState;
 use quartermaster_actors::metrics::MetricsError;
 use quartermaster_kit::provider::Schema;
-use quartermaster_providers::internal::{KnownStep, StepConfig};
 use quartermaster_providers::provider::{ProviderHandle, ProviderSource};
-use quartermaster_providers::steps::{Ledger, OnFailure, Providers, StepEntry, StepError, StepSpec};
+use quartermaster_providers::steps::{
+    KnownStep, Ledger, OnFailure, Providers, StepConfig, StepEntry, StepError, StepSpec,
+};
 use serde_json::Value;
 
 use super::providers::ProviderFactory;

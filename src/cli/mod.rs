@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Parser, Subcommand, ValueEnum};
 use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::cli::parse;
+use quartermaster_runtime::cli::{AnyCommand, CommandLine, LogArgs, Program, log_to_stderr, parse};
 use quartermaster_runtime::config::Faults;
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::telemetry;
@@ -31,18 +31,6 @@ use crate::commands::steps::StepsCommand;
 use crate::commands::{check, control, helper, init, provider, rotate, site, steps};
 use crate::config::{INITIALISED_FILE, initialised_file};
 use crate::{app, machine};
-
-// Paths of earlier releases.
-#[doc(hidden)]
-pub use quartermaster_runtime::cli::{
-    AnyCommand, CommandLine, LogArgs, Program, definition, list, log_to_stderr, start, table,
-};
-
-#[doc(hidden)]
-pub mod out {
-    pub use quartermaster_runtime::cli::out::{Out, same_file, say};
-    pub use quartermaster_runtime::cli::{list, table};
-}
 
 /// When started under this name, the program accepts the command line of the Choria Provisioner.
 pub(crate) const CHORIA_NAME: &str = "choria-provisioner";
@@ -218,7 +206,7 @@ fn run_provisioner(args: &RunArgs, log: &LogArgs) -> Exit {
         trace_wire: args.trace_wire.clone(),
         ..RunOptions::default()
     };
-    let exit = app::run_with_rules(&config, &options, rules);
+    let exit = app::run(&config, &options, rules);
     telemetry.close();
     exit
 }

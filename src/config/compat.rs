@@ -14,7 +14,6 @@ use serde_json::{Value, json};
 
 use crate::config::settings::Config;
 use crate::config::{BrokerConfig, ControlConfig};
-pub use crate::released::config::redacted;
 
 /// The configuration without secrets, with the old members beside today's.
 pub(crate) fn with_old_members(config: &Config) -> Value {

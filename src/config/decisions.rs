@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use quartermaster_actors::internal::{LocalCa, VaultPki};
+use quartermaster_actors::vault::{LocalCa, VaultPki};
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::config::Faults;
 

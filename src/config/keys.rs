@@ -6,7 +6,6 @@ use std::sync::LazyLock;
 use quartermaster_runtime::config::setting::{KeyDefinition, SettingType as _};
 
 use super::settings;
-pub use crate::released::config::Config;
 
 /// All keys in the order of the default file and the reference.
 pub static KEYS: LazyLock<Vec<KeyDefinition>> = LazyLock::new(|| {

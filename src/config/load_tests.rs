@@ -105,7 +105,8 @@ fn cfg(text: &str) -> Case {
     case(&format!("{HELPER}{PASSWORD}"), text)
 }
 
-use Severity::{Error, Warning};
+use quartermaster_runtime::config::Severity;
+use quartermaster_runtime::config::Severity::{Error, Warning};
 
 #[rustfmt::skip]
 mod refused {

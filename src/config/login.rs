@@ -11,9 +11,10 @@ use quartermaster_runtime::file::{SMALL_FILE, read_any_text};
 use quartermaster_runtime::suggest::misspells;
 
 use super::keys::KEYS;
-use super::{SystemContext, schema};
+use super::schema;
 use crate::config::loading::{Loaded, complete, read_root, read_yaml};
 use crate::config::settings::Config;
+use crate::machine::SystemContext;
 
 /// The top-level keys of the YAML file that decide where a command connects, and how.
 const LOGIN_KEYS: [&str; 4] = ["control", "choria_cfg", "choria_insecure", "broker_provisioning_password"];

@@ -25,7 +25,7 @@ mod recorded_tests;
 mod rollout;
 mod rules;
 mod schema;
-mod sections;
+pub(crate) mod sections;
 pub(crate) mod settings;
 #[cfg(test)]
 mod steps_tests;
@@ -39,28 +39,19 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 pub(crate) use self::keys::default_file;
+pub use self::loading::{Loaded, load};
 pub(crate) use self::login::load_login;
 pub(crate) use self::network::BrokerConfig;
 pub(crate) use self::networks::NetworkConfig;
-pub(crate) use self::pattern::DenyList;
 pub(crate) use self::rollout::FleetConfig;
 pub(crate) use self::schema::SECRET_KEYS;
 pub use self::sections::ListenAddress;
 pub(crate) use self::sections::{
-    Brokers, ClaimsConnection, ClusterMode, ControlConfig, HelperCommand, HelperProtocol, ListenTls,
-    WebConfig,
+    Brokers, ClaimsConnection, ClusterMode, ControlConfig, HelperProtocol, ListenTls,
 };
+pub use self::settings::Config;
 use crate::account::{how_to_read, user_name};
-
-// Paths of earlier releases.
-mod old_paths;
-#[doc(hidden)]
-pub use crate::machine::SystemContext;
-pub use crate::released::config::{Config, Loaded, load};
-#[doc(hidden)]
-pub use old_paths::*;
-#[doc(hidden)]
-pub use quartermaster_runtime::config::{Fault, Faults, Severity};
+use crate::machine::SystemContext;
 
 /// The configuration of the packaged service, which commands use by default.
 pub(crate) const PACKAGED_FILE: &str = "/etc/quartermaster/provisioner.yaml";

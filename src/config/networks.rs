@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use quartermaster_actors::internal::{NetworkDirectory, NetworkName};
 use quartermaster_actors::link::{ServerAddress, Servers};
+use quartermaster_actors::model::{NetworkDirectory, NetworkName};
 use quartermaster_actors::vault::Security;
 use quartermaster_runtime::config::fault::Faults;
 use quartermaster_runtime::section;

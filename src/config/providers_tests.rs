@@ -6,8 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quartermaster_providers::builtin::Builtin;
-use quartermaster_providers::internal::{ProviderCompat, ProviderConfine, ProviderSettings};
-use quartermaster_providers::provider::*;
+use quartermaster_providers::provider::{ProviderCompat, ProviderConfine, ProviderSettings, *};
 use quartermaster_runtime::config::fault::Severity;
 use quartermaster_runtime::config::{Faults, SettingType as _, yaml};
 use secrecy::ExposeSecret as _;

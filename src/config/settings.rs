@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use quartermaster_actors::admission::AdmissionSettings;
+use quartermaster_actors::fleet::RosterSettings;
 use quartermaster_actors::helper::HelperSettings;
 use quartermaster_actors::host::CycleSettings;
-use quartermaster_actors::internal::{
-    AdmissionSettings, RenewalSettings, RosterSettings, StagingSettings, VaultSettings,
-};
-use quartermaster_actors::rollout::DuplicatePolicy;
-use quartermaster_actors::vault::Security;
-use quartermaster_providers::internal::{ProviderSettings, StepsConfig};
-use quartermaster_providers::provider::AllowedPrograms;
+use quartermaster_actors::rollout::{DuplicatePolicy, RenewalSettings, StagingSettings};
+use quartermaster_actors::vault::{Security, VaultSettings};
+use quartermaster_providers::provider::{AllowedPrograms, ProviderSettings};
+use quartermaster_providers::steps::StepsConfig;
 use quartermaster_runtime::config::SettingType as _;
 use quartermaster_runtime::section;
 use quartermaster_runtime::telemetry::{LogLevel, LogTarget};

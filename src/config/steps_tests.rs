@@ -4,8 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quartermaster_kit::provider::{UndoRequest, Value};
-use quartermaster_providers::internal::StepsConfig;
-use quartermaster_providers::steps::OnFailure;
+use quartermaster_providers::steps::{OnFailure, StepsConfig};
 use quartermaster_runtime::config::setting::SettingType as _;
 use quartermaster_runtime::config::{Faults, yaml};
 

@@ -11,7 +11,7 @@ use quartermaster_actors::admission::{
     Acceptance, Admissions, InvitationView, Labels, ListedInvitation, NameInvitation, OrderError,
     new_invitation,
 };
-use quartermaster_actors::internal::FailureReason;
+use quartermaster_actors::model::FailureReason;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::{INVITATION_FACT, InvitationDigest, MachineKey};
 use quartermaster_runtime::duration::parse_duration;
@@ -346,7 +346,7 @@ async fn accept(
     // A server that has got credentials under this name may keep running after it has lost the name.
     order.is_in_use = operator.rollout.state(&name).is_some();
     let has_changed = admissions.accept_machine(&name, order).await?;
-    operator.running().discard_reply(&name);
+    operator.rollout.discard_reply(&name);
     let mut effect = saved(admissions, has_changed).await;
     if only_labels {
         return Ok(effect);
@@ -377,7 +377,7 @@ async fn retry_accepted(
     name: Identity,
     accepted_key: Option<&str>,
 ) -> Result<Option<String>, OperateError> {
-    let failure = operator.servers().host(name.clone()).await?.and_then(|host| host.failure);
+    let failure = operator.fleet.host(name.clone()).await?.and_then(|host| host.failure);
     // With these causes, two machines answer under the name. That is a failure, which `retry_pending` leaves
     // alone, and the operator has just decided between them.
     let contests = [FailureReason::Conflict.name(), FailureReason::Duplicate.name()];

@@ -21,7 +21,7 @@ use quartermaster_actors::fleet::RetriedHosts;
 use quartermaster_actors::rollout::CallPlan;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_runtime::clock::rfc3339;
-use quartermaster_runtime::internal::{spawn, spawn_blocking};
+use quartermaster_runtime::threads::{spawn, spawn_blocking};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::Semaphore;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use quartermaster_actors::internal::{FleetOverview, HostPage, HostQuery, HostView};
+use quartermaster_actors::fleet::{FleetOverview, HostPage, HostQuery, HostView};
 use quartermaster_actors::journal::ServerDetails;
 use quartermaster_actors::model::Counts;
 use serde::Serialize;

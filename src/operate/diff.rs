@@ -211,8 +211,8 @@ async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage,
 
     let fetched = if selection.hosts.len() <= MAX_FETCHED { hosts.as_slice() } else { &[] };
     tokio::join!(
-        operator.running().recheck_authorization(&hosts, ANSWERS_WITHIN),
-        operator.running().fetch_facts(fetched)
+        operator.rollout.recheck_authorization(&hosts, ANSWERS_WITHIN),
+        operator.rollout.fetch_facts(fetched)
     );
     let warns_of_stored_facts = !fetched.is_empty() && !request.names.is_empty();
 
@@ -234,9 +234,9 @@ async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage,
         groups = rollout.outlook.groups(&hosts, usize::MAX);
     }
 
-    let mut warnings = [(operator.warnings)(), operator.running().policy_warnings_of(&hosts)].concat();
+    let mut warnings = [(operator.warnings)(), operator.rollout.policy_warnings_of(&hosts)].concat();
     if warns_of_stored_facts {
-        warnings.extend(operator.running().stored_facts_warnings(&hosts));
+        warnings.extend(operator.rollout.stored_facts_warnings(&hosts));
     }
 
     Ok(DiffPage {
@@ -274,14 +274,14 @@ async fn snapshots(
 
     if let Some(name) = &request.name {
         let name = super::verbs::identity(name)?;
-        page.hosts.push(entry(&name, operator.running().latest_snapshot(&name).await.map_err(unreadable)?));
+        page.hosts.push(entry(&name, operator.rollout.latest_snapshot(&name).await.map_err(unreadable)?));
         return Ok(page);
     }
 
     let selection = Selection::of_configured(&operator, &request.names).await?;
     let mut size = 0;
     for name in selection.after(request.after.as_deref()) {
-        let host = entry(name, operator.running().snapshot(name).await.map_err(unreadable)?);
+        let host = entry(name, operator.rollout.snapshot(name).await.map_err(unreadable)?);
         size += json_size(&host);
         page.hosts.push(host);
         // In a cluster, the facts of each server may need a request to JetStream.
@@ -313,7 +313,7 @@ pub(super) async fn outdated(
     if outdated.is_empty() {
         require_applied(operator).await?;
         for (reason, why) in UNCOMPARED.into_iter().chain([WITHOUT_DRY_RUNS]) {
-            if !operator.running().servers_with_reason(reason).is_empty() {
+            if !operator.rollout.servers_with_reason(reason).is_empty() {
                 return Err(drift_unknown_error(&format!("{why}; see `quartermaster diff`")));
             }
         }

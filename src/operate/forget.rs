@@ -7,8 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quartermaster_actors::fleet::ForgetOutcome;
-use quartermaster_actors::internal::{HostPage, HostQuery};
+use quartermaster_actors::fleet::{ForgetOutcome, HostPage, HostQuery};
 use quartermaster_actors::model::HostState;
 use quartermaster_actors::model::RehearsalReason;
 use quartermaster_proto::choria::Identity;
@@ -101,13 +100,13 @@ pub(super) async fn forget(
         exact_name: exact_name.filter(|_| match_case).map(identity).transpose()?,
         ..HostQuery::default()
     };
-    let is_unknown = exact_name.is_some() && operator.servers().hosts(named.clone()).await?.total == 0;
+    let is_unknown = exact_name.is_some() && operator.fleet.hosts(named.clone()).await?.total == 0;
 
     // The query also runs for an unknown name. In a cluster, an instance remembers the servers that it leaves to
     // another instance without listing them, and would otherwise take them over later. A running server is only
     // selected by the most serious reason from its preflight check, under which `diff` lists it.
     let reason = cause.as_deref().and_then(RehearsalReason::from_name);
-    let listed = reason.map(|reason| operator.running().servers_listed_under(reason)).unwrap_or_default();
+    let listed = reason.map(|reason| operator.rollout.servers_listed_under(reason)).unwrap_or_default();
     let query = HostQuery { state, cause, rehearsed_with_cause: Arc::new(listed), ..named };
     let effect =
         if dry_run { preview_all(&operator, query).await? } else { forget_all(&operator, query).await? };
@@ -134,14 +133,14 @@ async fn preview_one(operator: &Operator, host: Identity) -> Result<ChangeEffect
     }
 
     let has_history = !operator.journal.history(&host).is_empty();
-    if !has_history && operator.servers().host(host).await?.is_none() {
+    if !has_history && operator.fleet.host(host).await?.is_none() {
         return Err(OperateError::UnknownHost { name });
     }
     Ok(ForgetPreview { hosts: 1, names: [name].into() }.into())
 }
 
 async fn forget_all(operator: &Operator, query: HostQuery) -> Result<ChangeEffect, OperateError> {
-    let (forgotten, committed) = operator.servers().forget_all(query).await?;
+    let (forgotten, committed) = operator.fleet.forget_all(query).await?;
 
     let mut effect = ChangeEffect { forgotten: Some(forgotten), ..(forgotten > 0).into() };
     for host in &committed {
@@ -156,7 +155,7 @@ async fn preview_all(operator: &Operator, mut query: HostQuery) -> Result<Change
 
     query.most = FLEET_PAGE;
     loop {
-        let HostPage { hosts, next, .. } = operator.servers().hosts(query.clone()).await?;
+        let HostPage { hosts, next, .. } = operator.fleet.hosts(query.clone()).await?;
         for host in hosts {
             let is_committed = committed.contains(&host.identity);
             let list = if is_committed { &mut effect.left_out } else { &mut effect.would_forget };

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_actors::internal::HostQuery;
+use quartermaster_actors::fleet::HostQuery;
 use quartermaster_actors::model::{HostKeys, HostState, InstanceKeys};
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
@@ -109,7 +109,7 @@ async fn waiting_without_new_token(
     let mut after = None;
     loop {
         let query = HostQuery { any_of: Some(IN_PROVISIONING_MODE), after, ..HostQuery::default() };
-        let page = operator.servers().hosts(query).await?;
+        let page = operator.fleet.hosts(query).await?;
         for host in page.hosts {
             if operator.rollout.latest_token(&host.identity) != own.keys.token {
                 names.push(host.identity.to_string());
@@ -130,7 +130,7 @@ async fn holders(operator: Arc<Operator>, request: HoldersRequest) -> Result<Hol
     operator.rollout.wait_for_records().await.map_err(OperateError::not_now)?;
 
     if request.fresh {
-        let counted = operator.running().count_running().await;
+        let counted = operator.rollout.count_running().await;
         counted.map_err(|why| OperateError::not_now(format!("unable to scan the fleet: {why}")))?;
     }
 

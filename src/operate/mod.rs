@@ -33,8 +33,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quartermaster_actors::control::ControlHandle;
-use quartermaster_actors::fleet::FleetHandle;
-use quartermaster_actors::internal::{FleetQueries, HostQuery, RolloutOperations};
+use quartermaster_actors::fleet::{FleetHandle, HostQuery};
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::link::LinkSnapshot;
 use quartermaster_actors::model::HostState;
@@ -69,10 +68,6 @@ pub use self::verb::Verb;
 pub(crate) use self::verb::{Button, ButtonPlace, RequestFields, VerbFuture, read_fields};
 pub use self::verbs::VERBS;
 pub(crate) use self::verbs::{ConfigReply, HostReport, HostsReport, StatusReply, find_verb};
-
-// Paths of earlier releases.
-#[doc(hidden)]
-pub use crate::released::config::redacted;
 
 /// The instance is not live if the supervisor's last heartbeat is older than this. Heartbeats come every few
 /// seconds, and the watchdog waits longer than this before it ends the process.
@@ -117,16 +112,6 @@ pub struct Operator {
 }
 
 impl Operator {
-    /// The queries that the fleet actor answers about servers.
-    const fn servers(&self) -> FleetQueries<'_> {
-        FleetQueries(&self.fleet)
-    }
-
-    /// The rollout's operations on servers that have been provisioned.
-    fn running(&self) -> RolloutOperations<'_> {
-        RolloutOperations(&self.rollout)
-    }
-
     /// Live means that the supervisor makes progress.
     pub fn health(&self) -> HealthView {
         let silent = self.overseer.heartbeat().silent_for();
@@ -155,7 +140,7 @@ impl Operator {
         }
 
         let query = HostQuery { state: Some(HostState::Deferred), most: 1, ..HostQuery::default() };
-        let host = self.servers().hosts(query).await.ok()?.hosts.pop()?;
+        let host = self.fleet.hosts(query).await.ok()?.hosts.pop()?;
         Some(format!("{} was {}", host.identity, host.note?))
     }
 
@@ -196,7 +181,7 @@ impl Operator {
             findings,
             missing: cluster.missing,
             deferral: None,
-            clock_skews: self.running().clock_skews(),
+            clock_skews: self.rollout.clock_skews(),
             rollout: rollout.view(),
             outlook: Some(rollout.outlook.summary()),
             run_state: run_state_view(&self.control.state()),

@@ -144,7 +144,7 @@ impl Operator {
             return Ok(None);
         }
 
-        let known = self.servers().spellings(names.clone()).await?;
+        let known = self.fleet.spellings(names.clone()).await?;
         let mut reported = BTreeSet::new();
         for name in &names {
             let others = known.iter().filter(|host| host.as_str().eq_ignore_ascii_case(name));

@@ -56,7 +56,7 @@ pub(super) async fn pause(
     let mut warning = None;
     if changed {
         let is_saved = operator.control.pause(who, why, quartermaster_runtime::clock::now().seconds()).await;
-        operator.running().note_pause();
+        operator.rollout.note_pause();
         if !is_saved {
             warning = Some(
                 "the pause could not be saved to disk, and will end when this instance restarts".to_owned(),
@@ -81,7 +81,7 @@ pub(super) async fn resume(
 ) -> Result<ChangeEffect, OperateError> {
     request.refuse_if_late(&operator, &reason.who)?;
 
-    let (changed, stored) = operator.running().resume(reason.is_for_all, request.sent_ms).await;
+    let (changed, stored) = operator.rollout.resume(reason.is_for_all, request.sent_ms).await;
     let warning = stored.err().map(|error| {
         format!("other instances will only see this change once JetStream is available: {error}")
     });

@@ -13,8 +13,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use quartermaster_actors::admission::{Admissions, RemovalOrder, RemovedMachine};
-use quartermaster_actors::fleet::ForgetOutcome;
-use quartermaster_actors::internal::{HostPage, HostQuery, HostView};
+use quartermaster_actors::fleet::{ForgetOutcome, HostPage, HostQuery, HostView};
 use quartermaster_actors::model::HostState;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::MachineKey;
@@ -177,10 +176,8 @@ async fn remove(
         return Ok(ChangeEffect { would_remove: Some(names), warning, ..ChangeEffect::default() });
     }
 
-    let mut order = RemovalOrder::default();
-    order.by = reason.who;
-    order.why = reason.why.chars().take(MAX_WHY).collect();
-    order.revokes = request.revoke;
+    let why = reason.why.chars().take(MAX_WHY).collect();
+    let order = RemovalOrder { by: reason.who, why, revokes: request.revoke, ..RemovalOrder::default() };
     remove_all(&operator, admissions, &targets, order).await
 }
 
@@ -280,7 +277,7 @@ async fn matching_servers(operator: &Operator, pattern: &str) -> Result<Vec<Iden
     let mut query = HostQuery { pattern: Some(pattern.to_owned()), most: FLEET_PAGE, ..HostQuery::default() };
     let mut names = Vec::new();
     loop {
-        let HostPage { hosts, next, .. } = operator.servers().hosts(query.clone()).await?;
+        let HostPage { hosts, next, .. } = operator.fleet.hosts(query.clone()).await?;
         names.extend(hosts.into_iter().map(|host| host.identity));
 
         let Some(next) = next else { break };
@@ -306,7 +303,7 @@ async fn add_target(
     name: Identity,
     mut key: Option<MachineKey>,
 ) -> Result<(), OperateError> {
-    let host = operator.servers().host(name.clone()).await?;
+    let host = operator.fleet.host(name.clone()).await?;
 
     // If no other machine has had the name, the request is about the machine that is pending under it.
     if let Some(host) = &host

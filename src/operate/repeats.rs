@@ -4,7 +4,7 @@
 //! One fault often has several consequences, whose texts all end with the fault's message. The first text is shown
 //! in full, and later ones end with `as above`.
 
-use quartermaster_actors::internal::ConditionStatus;
+use quartermaster_actors::model::ConditionStatus;
 
 use super::HostReport;
 

@@ -9,10 +9,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quartermaster_actors::internal::FailureReason;
+use quartermaster_actors::model::FailureReason;
 use quartermaster_actors::rollout::{CallOptions, CallPlan, CallProgress, LeftOut};
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::internal::spawn;
+use quartermaster_runtime::threads::spawn;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -89,7 +89,7 @@ pub(super) async fn reprovision(
 
     // Any instance of a cluster may provision a server that comes back.
     if !dry_run {
-        operator.running().reload_providers();
+        operator.rollout.reload_providers();
     }
 
     // Only one instance of a cluster reprovisions servers. The others have nothing to do.
@@ -107,9 +107,7 @@ pub(super) async fn reprovision(
         if outdated { 0 } else { rollout.outlook.catch_up(&hosts, PREFLIGHT_BUDGET).await };
     let unknown = if outdated { count_unknown(&operator, hosts.len())? } else { 0 };
 
-    let mut options = CallOptions::default();
-    options.dry_run = dry_run;
-    options.is_forced = force;
+    let options = CallOptions { dry_run, is_forced: force };
     let mut request_plan = rollout.request_calls(&hosts, options).await;
     request_plan.missing = missing;
     if outdated {
@@ -127,7 +125,7 @@ pub(super) async fn reprovision(
 /// they are not reprovisioned, but neither are they known to be up to date.
 fn leave_out_uncompared(operator: &Operator, request_plan: &mut CallPlan) {
     for (reason, why) in super::diff::UNCOMPARED {
-        let hosts = operator.running().servers_with_reason(reason);
+        let hosts = operator.rollout.servers_with_reason(reason);
         if hosts.is_empty() {
             continue;
         }
@@ -153,7 +151,7 @@ async fn select_outdated(
     let max_age_ms = MAX_RESULT_AGE_MS + SLOW_PREFLIGHT_MS * i64::try_from(servers.len()).unwrap_or_default();
     let since_ms = since_ms.unwrap_or_else(|| quartermaster_runtime::clock::unix_ms() - max_age_ms);
 
-    let left = operator.running().rehearse_since(&servers, since_ms, PREFLIGHT_BUDGET).await;
+    let left = operator.rollout.rehearse_since(&servers, since_ms, PREFLIGHT_BUDGET).await;
     if left > 0 {
         return Err(preflight_unfinished_error(left));
     }
@@ -278,7 +276,7 @@ pub(super) async fn reject(
     let rejected = rejected.map_err(|error| OperateError::not_now(error.to_string()))?;
     // If `rollout.reject` has found no duplicate, that is only an error if the fleet actor doesn't know the name
     // either.
-    if !rejected && operator.servers().host(host.clone()).await?.is_none() {
+    if !rejected && operator.fleet.host(host.clone()).await?.is_none() {
         return Err(OperateError::UnknownHost { name });
     }
 
@@ -289,7 +287,7 @@ pub(super) async fn reject(
 /// Retries a server as soon as its duplicate is gone. Only a new attempt clears the failure, and the scheduled one
 /// may be many minutes away.
 async fn clear_duplicate(operator: Arc<Operator>, host: Identity) {
-    let Ok(Some(view)) = operator.servers().host(host.clone()).await else { return };
+    let Ok(Some(view)) = operator.fleet.host(host.clone()).await else { return };
     let is_duplicate = view.failure.is_some_and(|failure| failure.cause == FailureReason::Duplicate.name());
 
     if is_duplicate && operator.rollout.wait_until_duplicate_is_gone(&host).await {

@@ -7,8 +7,7 @@
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{Context, SHA256};
-use quartermaster_providers::internal::{changed_code, reload_error};
-use quartermaster_providers::provider::{HELPER_PROVIDER, ProviderHandle};
+use quartermaster_providers::provider::{HELPER_PROVIDER, ProviderHandle, changed_code, reload_error};
 use quartermaster_runtime::file::{SMALL_FILE, read_bytes};
 
 use super::{Finding, FindingKind, FindingLevel, Operator};
@@ -70,7 +69,7 @@ impl Operator {
 
         let mut unapplied: Vec<_> =
             changed.map(|found| format!("{}: {}", found.text, found.remedy)).collect();
-        unapplied.extend(self.running().unapplied_rules().await);
+        unapplied.extend(self.rollout.unapplied_rules().await);
         unapplied
     }
 }

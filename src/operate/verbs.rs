@@ -11,12 +11,12 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use quartermaster_actors::internal::{
-    CONDITION_REASONS, ClockSkew, ExplainedAttempt, FailureReason, FleetOverview, HostPage, HostQuery,
-    HostView, JournalExt as _, RenewalCondition, Variants as _,
+use quartermaster_actors::fleet::{FleetOverview, HostPage, HostQuery, HostView};
+use quartermaster_actors::journal::{AttemptRecord, ExplainedAttempt, ServerDetails};
+use quartermaster_actors::model::{
+    AttemptResult, CONDITION_REASONS, ClockSkew, FailureReason, HostState, Rehearsal, RehearsalReason,
+    RenewalCondition,
 };
-use quartermaster_actors::journal::{AttemptRecord, ServerDetails};
-use quartermaster_actors::model::{AttemptResult, HostState, Rehearsal, RehearsalReason};
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::suggest::near;
 use serde::{Deserialize, Serialize};
@@ -305,7 +305,7 @@ impl HostReport {
 /// all servers.
 pub(super) fn check_cause(cause: Option<&str>, others: &[&'static str]) -> Result<(), OperateError> {
     let Some(cause) = cause else { return Ok(()) };
-    let of_preflight = || RehearsalReason::VARIANTS.iter().map(|reason| reason.name());
+    let of_preflight = || RehearsalReason::ALL.iter().map(|reason| reason.name());
     let causes = || FailureReason::selectors().chain(of_preflight()).chain(others.iter().copied());
     let is_known = causes().chain(OLD_CAUSES).any(|known| known == cause);
     if is_known || cause.is_empty() {
@@ -325,7 +325,7 @@ fn with_conditions(operator: &Operator, query: HostQuery) -> HostQuery {
         |cause: &&str| CONDITION_REASONS.contains(cause) || RehearsalReason::from_name(cause).is_some();
     let Some(reason) = query.cause.as_deref().filter(is_of_condition) else { return query };
 
-    let rehearsed_with_cause = Arc::new(operator.running().servers_with_condition(reason));
+    let rehearsed_with_cause = Arc::new(operator.rollout.servers_with_condition(reason));
     HostQuery { rehearsed_with_cause, ..query }
 }
 
@@ -354,7 +354,7 @@ async fn status(operator: Arc<Operator>, _: NoFields) -> Result<StatusReply, Ope
     // stale.
     let none = std::collections::BTreeSet::new();
     let (overview, deferral, _) = tokio::join!(
-        tokio::time::timeout(OVERVIEW_LIMIT, operator.servers().overview()),
+        tokio::time::timeout(OVERVIEW_LIMIT, operator.fleet.overview()),
         tokio::time::timeout(OVERVIEW_LIMIT, operator.deferral()),
         operator.rollout.outlook.catch_up(&none, OVERVIEW_LIMIT),
     );
@@ -372,7 +372,7 @@ async fn status(operator: Arc<Operator>, _: NoFields) -> Result<StatusReply, Ope
 }
 
 async fn overview(operator: Arc<Operator>, _: NoFields) -> Result<FleetOverview, OperateError> {
-    Ok(operator.servers().overview().await?)
+    Ok(operator.fleet.overview().await?)
 }
 
 async fn config(operator: Arc<Operator>, _: NoFields) -> Result<ConfigReply, OperateError> {
@@ -397,8 +397,8 @@ async fn hosts(operator: Arc<Operator>, query: HostQuery) -> Result<HostsReport,
     let spellings = operator.spellings(&query.names).await?;
     let query = with_conditions(&operator, query);
     let mut page = match among {
-        Some(among) => operator.servers().hosts_among(among, query).await?,
-        None => operator.servers().hosts(query).await?,
+        Some(among) => operator.fleet.hosts_among(among, query).await?,
+        None => operator.fleet.hosts(query).await?,
     };
     for host in &mut page.hosts {
         drop_helper_output(host);
@@ -410,7 +410,7 @@ async fn hosts(operator: Arc<Operator>, query: HostQuery) -> Result<HostsReport,
         page,
         removed,
         spellings,
-        has_rules: operator.running().has_rules(),
+        has_rules: operator.rollout.has_rules(),
     })
 }
 
@@ -432,7 +432,7 @@ fn drop_helper_output(host: &mut HostView) {
 async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<HostReport, OperateError> {
     let identity = identity(&name)?;
     let fleet = &operator.fleet;
-    let now = operator.servers().host(identity.clone()).await?;
+    let now = operator.fleet.host(identity.clone()).await?;
     let running = if now.is_some() { fleet.running(identity.clone()).await? } else { None };
     let history = operator.journal.explained_history(&identity);
     if now.is_none() && history.is_empty() {
@@ -441,7 +441,7 @@ async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<Ho
 
     let details = operator.journal.details(&identity);
     let rehearsal = operator.rollout.outlook.of(&identity);
-    let (proven_key, protection) = operator.running().protection_of(&identity);
+    let (proven_key, protection) = operator.rollout.protection_of(&identity);
     Ok(HostReport {
         instance: operator.instance.clone(),
         host: name,
@@ -451,11 +451,11 @@ async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<Ho
         history,
         details,
         rehearsal,
-        conditions: operator.running().conditions_of(&identity),
+        conditions: operator.rollout.conditions_of(&identity),
         proven_key,
         protection,
-        clock_skew: operator.running().clock_skew_of(&identity),
-        has_rules: operator.running().has_rules(),
+        clock_skew: operator.rollout.clock_skew_of(&identity),
+        has_rules: operator.rollout.has_rules(),
     })
 }
 
@@ -492,7 +492,7 @@ async fn retry(
         (Some(name), None) => retry_host(&operator, name).await,
         (None, Some(cause)) if !cause.is_empty() => {
             check_cause(Some(&cause), &[])?;
-            operator.running().reload_providers();
+            operator.rollout.reload_providers();
             let retried = operator.fleet.retry_cause(&cause).await?;
 
             let is_of_running = retried.hosts == 0 && RehearsalReason::from_name(&cause).is_some();
@@ -518,11 +518,11 @@ async fn retry_host(operator: &Operator, name: String) -> Result<ChangeEffect, O
     let fleet = &operator.fleet;
     let host = identity(&name)?;
     let is_in_service =
-        operator.servers().host(host.clone()).await?.is_some_and(|view| view.state == HostState::Serving);
+        operator.fleet.host(host.clone()).await?.is_some_and(|view| view.state == HostState::Serving);
 
     // A server in service that the fleet actor still tracks is retried anyway, because it may have returned to
     // provisioning mode unnoticed.
-    operator.running().reload_providers();
+    operator.rollout.reload_providers();
     let is_retried = fleet.retry(host).await?;
     if !is_retried && !is_in_service {
         return Err(OperateError::UnknownHost { name });

@@ -5,8 +5,8 @@
 
 use std::cmp::Ordering;
 
-use quartermaster_actors::internal::{HostQuery, HostView, shown_cause};
-use quartermaster_actors::model::HostState;
+use quartermaster_actors::fleet::{HostQuery, HostView};
+use quartermaster_actors::model::{HostState, shown_cause};
 use quartermaster_runtime::page::in_url;
 use serde::Deserialize;
 

@@ -324,7 +324,7 @@ impl Broker {
     }
 
     fn signal(&self, signal: Signal) {
-        crate::internal::send_signal(self.child.as_ref().expect("it runs"), signal);
+        crate::process::send_signal(self.child.as_ref().expect("it runs"), signal);
     }
 
     fn spawn(&mut self) {

@@ -12,12 +12,13 @@
 pub mod authority;
 pub mod broker;
 pub mod canaries;
+pub mod date;
 pub mod files;
 pub mod fuzzing;
-#[doc(hidden)]
-pub mod internal;
 pub mod kv_lab;
+pub mod manual;
 pub mod process;
+pub mod relay;
 pub mod require;
 pub mod samples;
 pub mod terminal;

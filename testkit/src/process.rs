@@ -3,6 +3,7 @@
 
 use std::process::{Child, Command, Output};
 
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serde_json::Value;
 
 /// The exit code, standard output and standard error of a command that has ended.
@@ -67,5 +68,19 @@ impl Drop for KillOnDrop {
         // It may have ended already.
         let _ = self.0.kill();
         let _ = self.0.wait();
+    }
+}
+
+/// Sends a signal. After SIGSTOP, it waits until all threads have stopped, because they go on for a moment.
+///
+/// # Panics
+/// If the program has ended and was waited for.
+pub fn send_signal(child: &Child, signal: Signal) {
+    let pid = Pid::from_child(child);
+    kill_process(pid, signal).unwrap();
+
+    if signal == Signal::STOP {
+        let stopped_or_ended = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(pid), stopped_or_ended).unwrap();
     }
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 
 use quartermaster_testkit::files::{write_private, write_script};
-use quartermaster_testkit::internal::code_blocks;
+use quartermaster_testkit::manual::code_blocks;
 use quartermaster_testkit::require;
 use serde_json::{Value, json};
 

@@ -2,7 +2,7 @@
 use std::net::{TcpListener, UdpSocket};
 
 use quartermaster_testkit::broker::free_port;
-use quartermaster_testkit::internal::assert_shown;
+use quartermaster_testkit::manual::assert_shown;
 use quartermaster_testkit::require;
 use serde_json::Value;
 

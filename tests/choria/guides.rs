@@ -1,7 +1,7 @@
 //! Follows the guides about rules, helpers, policies, sites and providers, and compares the output that they show.
 use std::fs;
 
-use quartermaster_testkit::internal::assert_shown;
+use quartermaster_testkit::manual::assert_shown;
 use quartermaster_testkit::require;
 
 use super::first_server::five_commands;

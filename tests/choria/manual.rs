@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use quartermaster_testkit::broker::free_port;
-use quartermaster_testkit::internal::assert_shown;
+use quartermaster_testkit::manual::assert_shown;
 use quartermaster_testkit::require;
 
 use super::first_server::five_commands;

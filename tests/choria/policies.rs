@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quartermaster_proto::helper::HelperReply;
-use quartermaster_proto::internal::{CallAuthority, PolicyCaller, policy_findings};
+use quartermaster_proto::helper::{CallAuthority, HelperReply, PolicyCaller, policy_findings};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};

@@ -1,6 +1,6 @@
 //! Runs docs/switching.md as printed, with real servers and with files in the form of the Choria Provisioner.
 //! Quartermaster stands in for that program too, with those files alone, so it keeps nothing about its servers.
-use quartermaster_testkit::internal::{assert_shown, code_blocks};
+use quartermaster_testkit::manual::{assert_shown, code_blocks};
 use quartermaster_testkit::require;
 use serde_json::{Value, json};
 

@@ -69,7 +69,7 @@ pub fn plans_are_plain(tree: &Tree) -> Vec<Offence> {
 
 pub fn tasks_can_be_simulated(tree: &Tree) -> Vec<Offence> {
     let rule = "a simulation must be able to freeze and kill each task, and to set its clock: use `spawn`, \
-                `spawn_blocking` and `ActorThread` of quartermaster_runtime::internal, and its `clock`";
+                `spawn_blocking` and `ActorThread` of quartermaster_runtime::threads, and its `clock`";
     let escapes = [
         "tokio::spawn",
         "tokio::task::spawn",
@@ -112,8 +112,7 @@ pub fn actors_keep_to_themselves(tree: &Tree) -> Vec<Offence> {
         let Some(other) = path.strip_prefix("crate::").and_then(|rest| rest.split("::").next()) else {
             return false;
         };
-        // Its released constructors are in its adapter.
-        let own = folder(file) == Some(other) || file == format!("actors/src/released/{other}.rs");
+        let own = folder(file) == Some(other);
         let owner = folder(file) == Some("fleet") && other == "host";
         agents.iter().any(|agent| last.ends_with(agent)) && !own && !owner
     }));
@@ -233,7 +232,6 @@ pub fn imports_point_one_way(tree: &Tree) -> Vec<Offence> {
         for (line, path) in named {
             let (group, from, to) = match (own.as_slice(), resolve(&own, path).as_slice()) {
                 // Old paths re-export it. Its own rule forbids all other uses.
-                (_, ["released", ..]) => continue,
                 ([from, ..], [to, ..]) if from != to => ("", *from, *to),
                 ([group, from, ..], [_, to, ..]) if GROUPS.contains(&(package, *group)) && from != to => {
                     (*group, *from, *to)

@@ -2,7 +2,7 @@
 
 use crate::code::{paths, shipped};
 use crate::tree::{Offence, Tree};
-use crate::{dependencies, layout, messages, packages, released};
+use crate::{dependencies, layout, messages, packages};
 
 /// `expected` contains the offences as `file:line found`.
 fn check(rule: impl Fn(&Tree) -> Vec<Offence>, files: &[(&str, &str)], expected: &[&str]) {
@@ -383,21 +383,4 @@ fn circle_inside_a_group_offends() {
 fn broker_in_mesh_files_offends() {
     let files = [("mesh/src/files/a.rs", "use crate::wire::key;\nuse crate::bus::Bus;")];
     check(dependencies::mesh_files_need_no_broker, &files, &["mesh/src/files/a.rs:2 crate::bus::Bus"]);
-}
-
-#[test]
-fn released_form_offends_by_any_path() {
-    let files = [
-        ("actors/src/fleet/a.rs", "use super::View;\nuse super::view::View;\nuse crate::released::fleet;"),
-        ("actors/src/fleet/mod.rs", "pub use crate::released::fleet::View;\nfn a(_: View, _: view::View) {}"),
-        ("actors/src/released/fleet.rs", "use crate::fleet::View;"),
-        ("src/b.rs", "use quartermaster_actors::fleet::View;\nuse quartermaster_actors::internal::View;"),
-    ];
-    let expected = [
-        "actors/src/fleet/a.rs:1 super::View",
-        "actors/src/fleet/a.rs:3 crate::released::fleet",
-        "actors/src/fleet/mod.rs:2 View",
-        "src/b.rs:1 quartermaster_actors::fleet::View",
-    ];
-    check(released::living_code_uses_nothing_released, &files, &expected);
 }

@@ -8,7 +8,6 @@ mod layout;
 mod made_up;
 mod messages;
 mod packages;
-mod released;
 mod terms;
 mod tree;
 
@@ -59,11 +58,6 @@ fn the_configuration_starts_nothing() {
 #[test]
 fn the_web_pages_only_read() {
     check(dependencies::web_only_reads);
-}
-
-#[test]
-fn living_code_uses_nothing_released() {
-    check(released::living_code_uses_nothing_released);
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Runs the fuzz targets for Jinja, inventories and site.yaml over their seeds.
 
-use quartermaster::internal::fuzz_site;
-use quartermaster_actors::internal::fuzz_inventory;
-use quartermaster_mesh::internal::fuzz_jinja;
+use quartermaster::fuzz_site;
+use quartermaster_actors::rules::fuzz_inventory;
+use quartermaster_mesh::files::fuzz_jinja;
 use quartermaster_testkit::fuzzing::survives;
 
 /// One template in each line. `¶` is a line break, and `$name` is `config.name`.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quartermaster_kit::provider::{Execute, Executed, Limits, Members, UndoRequest, Value};
 use quartermaster_providers::builtin::Builtin;
 use quartermaster_providers::provider::{
-    ProviderCall, ProviderHandle, ProviderParts, ProviderReply, ProviderRequest, ProviderSettings, probe,
+    ProviderCall, ProviderHandle, ProviderReply, ProviderRequest, ProviderSettings, probe,
 };
 use quartermaster_runtime::child::Orphans;
 use tempfile::TempDir;
@@ -39,7 +39,7 @@ fn both(folder: &Path, builtin: Builtin) -> [ProviderSettings; 2] {
 }
 
 pub fn runner(settings: ProviderSettings) -> ProviderHandle {
-    ProviderHandle::start_alone(ProviderParts::new(settings, Arc::new(|_| {}), Orphans::unadopted()))
+    ProviderHandle::start_alone(settings.into_parts(Arc::new(|_| {}), Orphans::unadopted()))
 }
 
 async fn act(handle: &ProviderHandle, action: &str, attrs: &str) -> Result<Executed, String> {

@@ -3,8 +3,7 @@
 use std::fmt::Write as _;
 use std::fs;
 
-use quartermaster_actors::internal::{FailureReason, Variants as _};
-use quartermaster_actors::model::RehearsalReason;
+use quartermaster_actors::model::{FailureReason, RehearsalReason};
 use quartermaster_testkit::repository;
 
 use super::check_file;
@@ -51,7 +50,7 @@ fn comment_above(source: &str, ending: &str, marker: &str) -> String {
 fn reasons() {
     let failures = read("actors/src/model/reason.rs");
     let rehearsals = read("actors/src/model/preflight.rs");
-    let mut rehearsed = RehearsalReason::VARIANTS.to_vec();
+    let mut rehearsed = RehearsalReason::ALL.to_vec();
     rehearsed.sort_by_key(|reason| !reason.is_failure());
 
     let mut page = REASONS.to_owned();

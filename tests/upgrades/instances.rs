@@ -6,7 +6,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use quartermaster_testkit::internal::clock_of_samples;
+use quartermaster_testkit::date::clock_of_samples;
 use quartermaster_testkit::process::Ran;
 use quartermaster_testkit::{require, samples};
 use serde_json::{Value, json};

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use quartermaster_actors::admission::{AdmissionSettings, Admissions};
+use quartermaster_actors::admission::AdmissionSettings;
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::HostState;
 use quartermaster_actors::rollout::Rollout;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Identity;
-use quartermaster_testkit::internal::clock_of_samples;
+use quartermaster_testkit::date::clock_of_samples;
 use quartermaster_testkit::samples;
 use serde_json::{Value, json};
 
@@ -52,7 +52,7 @@ fn check_journal(site: &CommandFolder, seen_at: i64) {
     let recorder = Recorder::new("test").unwrap();
     let records = Rollout::for_tests(&journal, &recorder);
     let clock = Arc::new(move || WallClock::from_seconds(seen_at));
-    let admissions = Admissions::new(AdmissionSettings::default(), None, journal.clone(), recorder, clock);
+    let admissions = AdmissionSettings::default().open(None, journal.clone(), recorder, clock);
 
     assert_kept(
         "invitations",

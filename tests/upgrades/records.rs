@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_actors::admission::{AdmissionSettings, Admissions};
+use quartermaster_actors::admission::AdmissionSettings;
 use quartermaster_actors::control::{ControlHandle, RunState};
-use quartermaster_actors::internal::{NetworkProblem, RolloutOperations};
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle};
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::model::FailureReason;
+use quartermaster_actors::model::{FailureReason, NetworkProblem};
 use quartermaster_actors::rollout::{Rollout, RolloutSettings};
 use quartermaster_actors::snapshot::SnapshotKeys;
 use quartermaster_kit::time::WallClock;
@@ -33,8 +32,7 @@ fn dates_losses_and_pause_are_kept() {
                 (Arc::new(watch::Sender::new(RunState::working())), Recorder::new("test").unwrap());
             let control = ControlHandle::new(state, recorder.clone(), journal.clone());
             let revision = seen["rollout"]["revision"].as_str().unwrap();
-            let rollout =
-                Rollout::new(RolloutSettings::for_tests(control, journal, recorder).with_digest(revision));
+            let rollout = RolloutSettings::for_tests(control, journal, recorder).with_digest(revision).open();
             let (view, seen) = (json!(rollout.view()), &seen["rollout"]);
             for member in ["/credentials/known", "/credentials/stranded", "/credentials/next_expiry"] {
                 assert_eq!(view.pointer(member), seen.pointer(member), "{release}: {member}");
@@ -59,7 +57,7 @@ fn bindings_invitations_and_facts_are_kept() {
     let folder = sample.path().join("admission/state");
     let (journal, _) = JournalHandle::open(&folder, HistoryLimits::STANDARD, 0).unwrap();
     let (settings, recorder) = (AdmissionSettings::default(), Recorder::new("test").unwrap());
-    let admissions = Admissions::new(settings, None, journal.clone(), recorder, Arc::new(move || now));
+    let admissions = settings.open(None, journal.clone(), recorder, Arc::new(move || now));
     assert_eq!(json!(admissions.invitations()), invitations);
     for name in ["node1", "node2"] {
         let (host, seen) = (Identity::parse(&format!("{name}.example.net")).unwrap(), seen(name));
@@ -106,10 +104,7 @@ fn networks_of_servers_are_kept() {
         network: name.to_owned().try_into().unwrap(),
         servers,
     };
-    assert_eq!(
-        RolloutOperations(&rollout).network_health_problems(),
-        [removed("customer", 1), removed("east", 2)]
-    );
+    assert_eq!(rollout.network_health_problems(), [removed("customer", 1), removed("east", 2)]);
 
     let record = |name| journal.values::<Value>(&format!("credential.{name}")).remove(0).1;
     assert_eq!(record("east2")["change"]["is_suspended"], true);
@@ -129,8 +124,7 @@ fn removals_and_ephemeral_names_are_kept() {
     let folder = sample.path().join("removal/state");
     let (journal, _) = JournalHandle::open(&folder, HistoryLimits::STANDARD, 0).unwrap();
     let recorder = Recorder::new("test").unwrap();
-    let admissions =
-        Admissions::new(AdmissionSettings::default(), None, journal, recorder, Arc::new(move || now));
+    let admissions = AdmissionSettings::default().open(None, journal, recorder, Arc::new(move || now));
     assert_eq!(json!(admissions.removed()), removed);
     assert_eq!(json!(admissions.listed_invitations()), seen("invitations")["invitations"]);
 

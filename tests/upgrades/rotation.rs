@@ -3,13 +3,13 @@
 use std::fs;
 use std::sync::Arc;
 
-use quartermaster_actors::admission::{AdmissionSettings, Admissions};
+use quartermaster_actors::admission::AdmissionSettings;
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::snapshot::SnapshotKeys;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Identity;
-use quartermaster_testkit::internal::clock_of_samples;
+use quartermaster_testkit::date::clock_of_samples;
 use quartermaster_testkit::process::Ran;
 use quartermaster_testkit::samples;
 use serde_json::{Value, json};
@@ -89,6 +89,6 @@ fn check_journal(site: &CommandFolder, killed_at: i64) {
 
     let clock = Arc::new(move || WallClock::from_seconds(killed_at));
     let recorder = Recorder::new("test").unwrap();
-    let admissions = Admissions::new(AdmissionSettings::default(), None, journal, recorder, clock);
+    let admissions = AdmissionSettings::default().open(None, journal, recorder, clock);
     assert_eq!(differences("", &seen(site, "removed")["machines"], &json!(admissions.removed())), [""; 0]);
 }

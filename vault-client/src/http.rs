@@ -58,6 +58,11 @@ impl HttpClient {
         })
     }
 
+    /// Whether requests are delayed, because the server has asked for fewer of them.
+    pub fn is_paused(&self) -> bool {
+        self.rate_limit.held_until().is_some()
+    }
+
     /// A body is JSON.
     pub async fn send(
         &self,

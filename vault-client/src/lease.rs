@@ -16,7 +16,6 @@ const RENEW_EVERY: Duration = Duration::from_mins(5);
 
 /// What becomes of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum TokenLife {
     /// It may neither look itself up nor renew itself, or is not valid.
     Unknown,

@@ -3,8 +3,6 @@
 //! that carry a secret.
 
 mod http;
-#[doc(hidden)]
-pub mod internal;
 mod lease;
 mod rate_limit;
 mod session;

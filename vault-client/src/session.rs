@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quartermaster_runtime::clock;
-use quartermaster_runtime::internal::without_login;
+use quartermaster_runtime::login::without_login;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::time::Instant;

@@ -29,6 +29,7 @@ mod succession;
 #[cfg(test)]
 mod tests;
 
+pub use self::settings::AdmissionSettings;
 pub use decision::{Applicant, Labels, NameBinding, NameInvitation, PendingReason};
 pub use orders::{Acceptance, InvitationView, ListedInvitation, OrderError, new_invitation};
 pub use removal::{RemovalOrder, RemovedMachine};
@@ -36,7 +37,6 @@ pub use settings::{EVIDENCE_WITHIN, EvidenceRequirement, NewNames};
 pub use store::AdmissionBucket;
 
 pub use crate::mirror::BucketError;
-pub use crate::released::admission::AdmissionSettings;
 
 use std::collections::HashMap;
 
@@ -44,7 +44,6 @@ use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::{InvitationDigest, MachineKey, MachineMark};
 use quartermaster_runtime::clock::Clock;
-use quartermaster_runtime::internal::ReleasedForm;
 
 use self::decision::AdmittedAs;
 use self::entry::{AdmissionValue, InvitationEntry, NameEntry, Removal, as_invitation};
@@ -102,9 +101,7 @@ struct Grant {
 
 /// The host key bindings and invitations of a deployment.
 pub struct Admissions {
-    pub settings: crate::admission::AdmissionSettings,
-    /// All keys as they were loaded, including those that the released type of `settings` lacks.
-    loaded: settings::AdmissionSettings,
+    pub settings: AdmissionSettings,
     store: AdmissionStore,
     /// Held while an attempt counts its use of an invitation. Without it, all but one of the concurrent writes
     /// would have to be repeated.
@@ -123,7 +120,7 @@ fn invitation_key(digest: &InvitationDigest) -> String {
     format!("{INVITATION}{}", digest.as_str())
 }
 
-impl settings::AdmissionSettings {
+impl AdmissionSettings {
     /// Loads the admission entries from the journal. The caller must then run `Admissions::run`.
     pub fn open(
         self,
@@ -134,8 +131,7 @@ impl settings::AdmissionSettings {
     ) -> Admissions {
         let store = AdmissionStore::new(bucket, journal, recorder, clock);
         Admissions {
-            settings: ReleasedForm::of(&self),
-            loaded: self,
+            settings: self,
             store,
             invitation_use_lock: tokio::sync::Mutex::default(),
             reclaimable: Mutex::default(),
@@ -144,14 +140,6 @@ impl settings::AdmissionSettings {
 }
 
 impl Admissions {
-    /// The effective settings: those that were loaded, overlaid with the public field `settings`. Callers can
-    /// change that field, but its released type lacks newer keys.
-    pub(crate) fn settings(&self) -> settings::AdmissionSettings {
-        let mut settings = self.loaded.clone();
-        self.settings.apply_to(&mut settings);
-        settings
-    }
-
     /// Keeps the shared bucket and the local journal in sync, and never returns. If `is_watched` is true, the
     /// caller delivers the bucket's changes to [`Self::copy_of`].
     pub(crate) async fn run(&self, is_watched: bool) {
@@ -227,7 +215,7 @@ impl Admissions {
 
         let terms = shown.map(|invitation| &invitation.terms);
         // The rules in `decision.rs`. `is_called` tells them that the server was sent a reprovision request.
-        let admitted = applicant.decide(&self.settings(), &binding, terms, now)?;
+        let admitted = applicant.decide(&self.settings, &binding, terms, now)?;
         if admitted != AdmittedAs::Owner && self.store.len() >= MAX_ENTRIES {
             return Err(PendingReason::Full.into());
         }

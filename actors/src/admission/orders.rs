@@ -59,7 +59,6 @@ pub struct InvitationView {
 
 /// An invitation and its kind.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ListedInvitation {
     /// The invitation.
     #[serde(flatten)]
@@ -71,7 +70,6 @@ pub struct ListedInvitation {
 
 /// The parameters of `accept`, which assigns a name to a machine.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Acceptance {
     /// The machine's host key. With `None`, the next machine that claims the name is admitted.
     pub key: Option<MachineKey>,

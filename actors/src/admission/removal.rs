@@ -36,7 +36,6 @@ use super::{Admissions, Applicant, OrderError, Refusal, name_key};
 
 /// The parameters of `remove`, which decommissions the machine that owns a name.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct RemovalOrder {
     /// The operator who removes the machine. `why` is the reason that they gave.
     pub by: String,
@@ -51,7 +50,6 @@ pub struct RemovalOrder {
 
 /// A machine that was removed, and has not been admitted since.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct RemovedMachine {
     /// The name that it had.
     pub name: String,

@@ -33,7 +33,7 @@ fn applicant(text: &str, number: Option<u8>) -> Applicant {
 fn open(settings: AdmissionSettings, journal: JournalHandle, now: &Arc<AtomicI64>) -> Admissions {
     let now = Arc::clone(now);
     let clock = Arc::new(move || WallClock::from_seconds(now.load(Ordering::Relaxed)));
-    Admissions::new(settings, None, journal, Recorder::new("test").unwrap(), clock)
+    settings.open(None, journal, Recorder::new("test").unwrap(), clock)
 }
 
 fn in_memory(settings: AdmissionSettings) -> (Admissions, Arc<AtomicI64>) {

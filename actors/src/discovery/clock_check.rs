@@ -13,23 +13,16 @@ use super::Discoverer;
 use crate::model::clock_skew::ClockSkew;
 use crate::model::skew_table::ClockSkews;
 
-/// The unreleased methods of [`Discoverer`].
-pub trait DiscovererExt {
+impl Discoverer {
     /// Makes the actor add the servers to `skews` whose clock is off by `ttl` seconds or more.
     ///
     /// `ttl` is the time to live of our pings, beyond which a server ignores them as expired.
     #[must_use]
-    fn with_clock_check(self, skews: Arc<ClockSkews>, ttl: u32) -> Self;
-}
-
-impl DiscovererExt for Discoverer {
-    fn with_clock_check(mut self, skews: Arc<ClockSkews>, ttl: u32) -> Self {
+    pub fn with_clock_check(mut self, skews: Arc<ClockSkews>, ttl: u32) -> Self {
         self.clock_check = Some((skews, ttl));
         self
     }
-}
 
-impl Discoverer {
     /// Compares the time in a server's startup event with ours.
     pub(super) fn check_clock(&self, host: &Identity, timestamp: i64) {
         let Some((skews, ttl)) = &self.clock_check else { return };

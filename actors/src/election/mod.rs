@@ -134,7 +134,7 @@ impl ElectionHandle {
 
     /// Whether another instance is the leader, or has just tried to become it. An instance that is shutting down uses
     /// this to wait until another one can take over.
-    pub(crate) fn has_successor(&self) -> bool {
+    pub fn has_successor(&self) -> bool {
         self.0.other_heard.borrow().is_some_and(|at| at.elapsed() < JUST_HEARD)
     }
 

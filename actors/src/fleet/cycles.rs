@@ -19,12 +19,12 @@ use actix::{Actor, ActorFutureExt, Addr, AsyncContext, Context, Handler};
 use futures::future::join_all;
 use quartermaster_proto::choria::Identity;
 use quartermaster_providers::steps::StepLog;
-use quartermaster_runtime::internal::ActorThread;
 use quartermaster_runtime::supervise::{ChildExited, ChildId, ExitCause, ExitNotice, Ping};
+use quartermaster_runtime::threads::ActorThread;
 use rand::RngExt;
 use tokio::time::{sleep, timeout};
 
-use super::roster::{AbandonedSteps, FailureDetails};
+use super::roster::AbandonedSteps;
 use super::{AfterCycle, CycleTurn, FleetKeeper, RosterEntry, RunningCycle, now};
 use crate::host::{CycleEvent, CycleProgress, CycleReport, CycleStart, HostProvisioner};
 use crate::journal::attempts::ExplainedAttempt;
@@ -191,9 +191,8 @@ impl FleetKeeper {
         let Some(entry) = roster.get(&identity) else { return };
         let attempt = entry.attempt();
         let took = now.duration_since(entry.state.since());
-        let details = FailureDetails { parts: progress.take_failure(), helper: progress.helper() };
         // Moves the server to its next state. `random` is the jitter of a retry delay.
-        let after = roster.finish_with(cycle, outcome.clone(), details, now, random);
+        let after = roster.finish_with(cycle, outcome.clone(), progress.helper(), now, random);
         drop(roster);
 
         self.report_to_rollout(&identity, &outcome);

@@ -123,53 +123,47 @@ impl FleetHandle {
         })
         .await
     }
-}
 
-/// The requests that select or describe servers.
-#[derive(Debug, Clone, Copy)]
-pub struct FleetQueries<'a>(pub &'a FleetHandle);
-
-impl FleetQueries<'_> {
     /// Returns one page of servers, ordered by name.
-    pub async fn hosts(self, query: HostQuery) -> Result<HostPage, AskError> {
-        self.0.call(move |keeper, _| keeper.hosts(&query)).await
+    pub async fn hosts(&self, query: HostQuery) -> Result<HostPage, AskError> {
+        self.call(move |keeper, _| keeper.hosts(&query)).await
     }
 
     /// Like [`Self::hosts`], but for these servers, which may have left the roster long ago.
     pub async fn hosts_among(
-        self,
+        &self,
         names: BTreeSet<Identity>,
         query: HostQuery,
     ) -> Result<HostPage, AskError> {
-        self.0.call(move |keeper, _| keeper.hosts_among(&names, &query)).await
+        self.call(move |keeper, _| keeper.hosts_among(&names, &query)).await
     }
 
     /// Returns one server, or `None` if it is unknown.
-    pub async fn host(self, identity: Identity) -> Result<Option<HostView>, AskError> {
-        self.0.call(move |keeper, _| keeper.host(&identity)).await
+    pub async fn host(&self, identity: Identity) -> Result<Option<HostView>, AskError> {
+        self.call(move |keeper, _| keeper.host(&identity)).await
     }
 
     /// Returns the known names that equal one of these if case is ignored, also those of servers that have left.
-    pub async fn spellings(self, names: Vec<String>) -> Result<BTreeSet<Identity>, AskError> {
-        self.0.call(move |keeper, _| keeper.spellings(&names)).await
+    pub async fn spellings(&self, names: Vec<String>) -> Result<BTreeSet<Identity>, AskError> {
+        self.call(move |keeper, _| keeper.spellings(&names)).await
     }
 
     /// Returns what may need attention: the server that has waited longest, the slowest step, and the
     /// failures by cause.
-    pub async fn overview(self) -> Result<FleetOverview, AskError> {
-        self.0.call(|keeper, _| keeper.overview()).await
+    pub async fn overview(&self) -> Result<FleetOverview, AskError> {
+        self.call(|keeper, _| keeper.overview()).await
     }
 
     /// Forgets the servers that match, except those between `configure` and the restart. Returns the number of
     /// forgotten servers, and the names of the exceptions.
-    pub async fn forget_all(self, mut query: HostQuery) -> Result<(usize, Vec<Identity>), AskError> {
+    pub async fn forget_all(&self, mut query: HostQuery) -> Result<(usize, Vec<Identity>), AskError> {
         // In a cluster, this instance also remembers waiting servers that another instance lists, and would take
         // them over once the other instance has forgotten them. Only the other instance knows their state and
         // cause, so they are selected by name alone. A query for serving or absent servers selects none of them.
         if !matches!(query.state, Some(HostState::Serving | HostState::Absent)) {
             let named = query.clone();
             let select = move |host: &Identity| named.matches_name(host);
-            self.0.call(move |keeper, ctx| keeper.forget_hidden(&select, ctx)).await?;
+            self.call(move |keeper, ctx| keeper.forget_hidden(&select, ctx)).await?;
         }
 
         let mut forgotten = 0;
@@ -191,7 +185,7 @@ impl FleetQueries<'_> {
                 (outcomes.collect::<Vec<_>>(), next)
             };
 
-            let (outcomes, next) = self.0.call(forget).await?;
+            let (outcomes, next) = self.call(forget).await?;
             for (outcome, host) in outcomes {
                 match outcome {
                     ForgetOutcome::Forgotten => forgotten += 1,

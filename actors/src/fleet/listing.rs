@@ -138,7 +138,7 @@ impl FleetOverview {
             && let Some(reason) = FailureReason::from_name(&problem.advice.reason)
         {
             let detail = format!("see `quartermaster host {}`", other.name);
-            problem.advice = Advice::about(reason, detail, &other.name);
+            problem.advice = Advice::new(reason, detail, &other.name);
             problem.example = other.name.clone();
         }
     }

@@ -23,6 +23,8 @@ mod sightings;
 mod tests;
 pub(crate) mod view;
 
+pub use self::roster::{RetryPolicy, RosterSettings};
+pub use self::view::{FailureGroup, FleetOverview, HostPage, HostQuery, HostView};
 pub use handle::FleetHandle;
 pub(crate) use roster::{AfterCycle, CycleTurn, RosterEntry, RosterEvent, SightingOutcome};
 pub use roster::{Departure, Roster, ServerState, Sighting, Standing};
@@ -45,20 +47,11 @@ use self::cycles::HostThread;
 use self::recorded::Recount;
 use self::roster::OpenReprovisions;
 use crate::host::{CycleContext, CycleProgress, HostProvisioner, StopCycle};
+use crate::journal::Clocks;
 use crate::journal::RestoredState;
+use crate::model::Counts;
 use crate::model::CycleOutcome;
 use crate::rollout::Rollout;
-
-// Paths of earlier releases.
-#[doc(hidden)]
-pub use crate::fleet::{ForgetOutcome as Forgot, SharedRoster as Shelf};
-#[doc(hidden)]
-pub use crate::journal::Clocks;
-#[doc(hidden)]
-pub use crate::model::{Counts, HostState};
-// The public types as they were released. The keeper itself uses those of `view.rs` and `roster/settings.rs`.
-pub use crate::released::fleet::{FailureGroup, FleetOverview, HostPage, HostQuery, HostView};
-pub use crate::released::roster::{RetryPolicy, RosterSettings};
 
 /// Mailbox capacity. Senders count the sightings that don't fit; the next discovery finds those servers
 /// again.
@@ -114,7 +107,7 @@ impl roster::RosterSettings {
     /// Creates a roster from the contents of the journal, and completes the records from the rows of earlier
     /// releases.
     pub fn restore(self, found: RestoredState, records: &Rollout, wall_ms: i64) -> SharedRoster {
-        let mut roster = Roster::empty(self);
+        let mut roster = Roster::new(self);
         let clocks = Clocks { now: now(), wall_ms };
         roster.count_cycles_from(found.next_cycle);
 
@@ -129,13 +122,13 @@ impl roster::RosterSettings {
             roster.restore_only_steps(host, ledger, clocks.now);
         }
 
-        SharedRoster::of(roster)
+        SharedRoster::new(roster)
     }
 }
 
 impl SharedRoster {
     /// Wraps a roster, so that successive keepers can use it.
-    pub(crate) fn of(roster: Roster) -> Self {
+    pub fn new(roster: Roster) -> Self {
         Self(Arc::new(Mutex::new(roster)))
     }
 

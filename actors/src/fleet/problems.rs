@@ -128,7 +128,7 @@ impl FleetKeeper {
 
         let example = self.host(hosts.iter().min()?)?;
         let advice =
-            Advice::about(FailureReason::Unconfirmed, example.note.unwrap_or_default(), &example.identity);
+            Advice::new(FailureReason::Unconfirmed, example.note.unwrap_or_default(), &example.identity);
         Some(Problem { hosts: hosts.len(), since_ms: example.in_state_ms, example: example.identity, advice })
     }
 }

@@ -117,7 +117,7 @@ impl FleetKeeper {
             format!("perform the step manually, then run: quartermaster forget {host} --reason done")
         };
 
-        let advice = Advice { remedy, ..Advice::about(FailureReason::Step, error.clone(), host) };
+        let advice = Advice { remedy, ..Advice::new(FailureReason::Step, error.clone(), host) };
         FailureView { cause: advice.reason.clone(), error, advice, ago_ms, helper: None }
     }
 

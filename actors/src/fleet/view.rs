@@ -411,7 +411,7 @@ pub struct Advice {
 }
 
 impl Advice {
-    pub(crate) fn about(reason: FailureReason, detail: String, host: &Identity) -> Self {
+    pub fn new(reason: FailureReason, detail: String, host: &Identity) -> Self {
         Self {
             reason: reason.name().to_owned(),
             detail,
@@ -543,7 +543,7 @@ impl FailureGroup {
         let HostView { identity, failure, .. } = &self.example;
         let error = failure.as_ref().map_or("", |failure| &failure.error);
         let reason = FailureReason::of_old_message(&self.cause, error);
-        let advice = Advice::about(reason, error.to_owned(), identity);
+        let advice = Advice::new(reason, error.to_owned(), identity);
         Problem { hosts: self.hosts, since_ms: self.since_ms, example: identity.clone(), advice }
     }
 }

@@ -10,6 +10,7 @@ pub(crate) mod command;
 mod run;
 mod runner;
 
+pub use self::command::{HelperWords, HelperWrapper};
 pub use quartermaster_runtime::child::{Execution, Orphans, RunEnding, allowed_environment};
 pub use run::{HelperError, execute, longest};
 #[cfg(feature = "testing")]
@@ -24,20 +25,14 @@ use std::time::Duration;
 
 use actix::Actor as _;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::helper::{HelperInput, HelperReply};
-use quartermaster_proto::internal::dry_run_json;
+use quartermaster_proto::helper::{HelperInput, HelperReply, dry_run_json};
 use quartermaster_runtime::section;
 use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Slot};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
-use self::command::HelperWords;
 use self::runner::{QueueDryRun, QueueRun, RunInput};
-
-// Paths of earlier releases.
-#[doc(hidden)]
-pub use quartermaster_runtime::child::RunEnding as Ending;
 
 /// Maximum number of dry runs at once.
 const MAX_DRY_RUNS: usize = 8;

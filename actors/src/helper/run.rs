@@ -187,7 +187,6 @@ pub(super) fn convert_call_error(settings: &HelperSettings, mut error: CallError
 /// Why a helper run returned no response. `program` is the helper as configured, or the executable that could not be
 /// started. No text contains the helper's standard output, which may be secret.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum HelperError {
     /// This instance is paused by an operator or because another one is the leader. Nothing was started.
     #[error("helper `{program}` was not started: this instance is paused")]

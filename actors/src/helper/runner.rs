@@ -15,10 +15,8 @@ use std::time::Duration;
 
 use actix::{Actor, Context, Handler, Message};
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::helper::{HelperInput, HelperReply};
-use quartermaster_proto::internal::dry_run_obstacle;
-use quartermaster_providers::internal::declared_schema;
-use quartermaster_providers::provider::ProviderHandle;
+use quartermaster_proto::helper::{HelperInput, HelperReply, dry_run_obstacle};
+use quartermaster_providers::provider::{ProviderHandle, declared_schema};
 use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::supervise::ExitNotice;
 use tokio::sync::{Semaphore, oneshot};

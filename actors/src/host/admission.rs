@@ -147,7 +147,7 @@ impl Cycle {
         let is_expected = self.expects_attestation();
 
         let admissions = self.context.rollout.admissions();
-        let timeout = admissions.map_or(EVIDENCE_WITHIN, |admissions| admissions.settings().evidence_within);
+        let timeout = admissions.map_or(EVIDENCE_WITHIN, |admissions| admissions.settings.evidence_within);
         let deadline = Instant::now() + timeout;
         let mut pause = FIRST_PAUSE;
         let mut reported_silent = false;

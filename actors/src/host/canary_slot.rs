@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_kit::text::escape_bounded;
+use quartermaster_proto::choria::question::CallQuestion;
 use quartermaster_proto::helper::HelperReply;
-use quartermaster_proto::internal::CallQuestion;
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::credentials::IssuedConfiguration;

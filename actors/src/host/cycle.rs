@@ -25,8 +25,8 @@ use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::rpc::{self, RpcError};
 use quartermaster_proto::helper::HelperReply;
 use quartermaster_runtime::backoff::Backoff;
-use quartermaster_runtime::internal::spawn;
 use quartermaster_runtime::text::chain;
+use quartermaster_runtime::threads::spawn;
 use rand::RngExt as _;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
@@ -44,7 +44,6 @@ use super::step_state::StepState;
 use super::{CycleContext, CycleEnd, CycleEvent, CycleReport, CycleStart, Features, Resume};
 use crate::journal::Intent;
 use crate::link::{AgentCall, ConflictFlag, LinkError};
-use crate::model::failure::Failure;
 use crate::model::{CallFailure, CycleError, CycleOutcome, RemoteAction, Step, WRONG_TOKEN};
 
 /// How long to wait for the first answer before the roster lets another attempt start in this one's place.
@@ -123,8 +122,7 @@ impl From<LinkError> for FailedTry {
 pub(super) enum CycleStop {
     /// The attempt ends with this outcome.
     End(CycleOutcome),
-    /// The attempt has failed. The `Failure` has the details for which the released error type has no fields.
-    Failed(CycleError, Option<Box<Failure>>),
+    Failed(CycleError),
     /// A delayed request replaced the server's key. Everything that depends on the key must be repeated.
     KeyReplaced,
     /// Another instance may have claimed the server. Nothing may be undone either.
@@ -141,20 +139,13 @@ impl From<CycleOutcome> for CycleStop {
 
 impl From<CycleError> for CycleStop {
     fn from(error: CycleError) -> Self {
-        Self::Failed(error, None)
-    }
-}
-
-impl CycleStop {
-    pub(super) fn failed(error: CycleError, failure: Failure) -> Self {
-        Self::Failed(error, Some(Box::new(failure)))
+        Self::Failed(error)
     }
 }
 
 impl From<TokenRefusal> for CycleStop {
-    fn from(refusal: TokenRefusal) -> Self {
-        let failure = Failure::new(refusal.reason.into(), &refusal.message);
-        Self::failed(CycleError::Token(refusal.message), failure)
+    fn from(TokenRefusal { reason, message }: TokenRefusal) -> Self {
+        Self::Failed(CycleError::Token { reason, message })
     }
 }
 
@@ -202,11 +193,11 @@ impl Cycle {
             }
         }
 
-        let (outcome, failure) = match self.provision_with_current_key().await {
-            Ok(outcome) | Err(CycleStop::End(outcome)) => (outcome, None),
-            Err(CycleStop::Failed(error, failure)) => (CycleOutcome::Failed(error), failure),
+        let outcome = match self.provision_with_current_key().await {
+            Ok(outcome) | Err(CycleStop::End(outcome)) => outcome,
+            Err(CycleStop::Failed(error)) => CycleOutcome::Failed(error),
             // The attempt could not start over with a new key.
-            Err(CycleStop::KeyReplaced) => (CycleOutcome::Failed(CycleError::KeyReplaced), None),
+            Err(CycleStop::KeyReplaced) => CycleOutcome::Failed(CycleError::KeyReplaced),
             Err(CycleStop::NotOurs) => {
                 tracing::info!(host = %self.identity, "abandoning this provisioning attempt, because another \
                     instance may have claimed the server");
@@ -220,11 +211,6 @@ impl Cycle {
         };
 
         let Some(outcome) = self.undo_unless_done(outcome).await else { return };
-        // A failed undo replaces the error.
-        let is_replaced = matches!(outcome.error(), Some(CycleError::NotUndone { .. }));
-        if let Some(failure) = failure.filter(|_| !is_replaced) {
-            self.progress.end_with(*failure);
-        }
         self.finish(outcome);
     }
 
@@ -469,10 +455,7 @@ impl Cycle {
                 return Err(CycleError::Connection { step, reason, may_have_arrived: was_sent }.into());
             }
             if is_last || !can_retry {
-                let error = CycleError::Call { step, tries: number, reason, kind };
-                let Some(refusal) = refusal else { return Err(error.into()) };
-                let failure = Failure::new(error.reason(), "the server refused").in_call(step, number);
-                return Err(CycleStop::failed(error, failure.quoting(Some(&refusal))));
+                return Err(CycleError::Call { step, tries: number, reason, kind, refusal }.into());
             }
 
             let reason = escape_bounded(&reason, MAX_REASON);

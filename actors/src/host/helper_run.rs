@@ -16,7 +16,7 @@ use super::decision::HelperWish;
 use super::ports::{HelperAnswer, HelperFailure};
 use crate::journal::ServerDetails;
 use crate::model::failure::{Failure, decider};
-use crate::model::{CycleError, CycleOutcome, RetryRule, Step};
+use crate::model::{CycleError, CycleOutcome, FailureReason, RetryRule, Step};
 
 /// Maximum length of the helper's message, in characters.
 pub(super) const MAX_MESSAGE: usize = 300;
@@ -83,9 +83,8 @@ impl Cycle {
     /// operators in separate parts, and is built from `why` if the helper's run has provided none.
     pub(super) fn helper_failed(&self, why: &str, retry: RetryRule, failure: Option<Failure>) -> CycleStop {
         let reason = format!("{} failed: {why}", decider(self.context.helper.is_rules()));
-        let error = CycleError::Helper { reason, retry };
-        let failure = failure.unwrap_or_else(|| Failure::new(error.reason(), why));
-        CycleStop::failed(error, failure)
+        let details = failure.unwrap_or_else(|| Failure::new(FailureReason::Helper, why));
+        CycleError::Helper { reason, retry, details: Some(Box::new(details)) }.into()
     }
 
     fn helper_input(&self) -> Result<HelperInput, CycleStop> {

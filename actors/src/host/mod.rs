@@ -44,13 +44,17 @@ mod tests;
 mod token;
 mod upgrade;
 
+pub use self::ports::{ClaimEnd, ClaimedHost};
+pub use self::provider_steps::step_of_server;
+pub use self::reply_check::key_problem;
+pub use self::step_roots::{helper_root, roots_of_row, unknown_roots};
 pub use commitment::{Commitment, Material, Resume};
 pub use decision::{
     HelperWish, OwnParts, ServerSoftware, configure_request, restart_request, update_request,
 };
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use ports::HelperAnswer;
-pub(crate) use ports::{ClaimEnd, ClaimedHost, HelperPort};
+pub(crate) use ports::HelperPort;
 pub use ports::{ClaimPort, HelperFailure, LinkPort, TokenRefusal, VaultPort};
 pub use progress::CycleProgress;
 pub use reply_check::ReplyCheck;
@@ -71,17 +75,10 @@ use self::cycle::Cycle;
 use crate::control::RunStateReceiver;
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
+use crate::model::CycleOutcome;
 use crate::rollout::Rollout;
 
 pub use quartermaster_proto::helper::Features;
-
-// Paths of earlier releases.
-#[doc(hidden)]
-pub use crate::host::CycleContext as Tools;
-#[doc(hidden)]
-pub use crate::model::{CycleError, CycleOutcome, RetryRule, Step};
-#[doc(hidden)]
-pub use quartermaster_providers::steps::Boxed;
 
 /// The settings of all attempts, and everything they use.
 #[derive(Clone)]

@@ -42,10 +42,10 @@ impl Cycle {
 
         match stop {
             // `Pending`: the machine that answered first was refused the name.
-            CycleStop::Failed(CycleError::Conflict, _) | CycleStop::End(CycleOutcome::Pending(_)) => {}
+            CycleStop::Failed(CycleError::Conflict) | CycleStop::End(CycleOutcome::Pending(_)) => {}
             // A machine with an old provisioning.jwt ends the attempt with its first reply, possibly before another
             // machine has answered. Give that other reply the time to raise the flag.
-            CycleStop::Failed(CycleError::Call { .. } | CycleError::Token(_), _) => {
+            CycleStop::Failed(CycleError::Call { .. } | CycleError::Token { .. }) => {
                 sleep(OTHERS_WITHIN).await;
             }
             _ => return false,
@@ -77,7 +77,7 @@ impl Cycle {
         let bound = admissions.binding(&self.identity).key;
         self.ask_for_keys().await;
 
-        let deadline = Instant::now() + admissions.settings().evidence_within;
+        let deadline = Instant::now() + admissions.settings.evidence_within;
         let replies = ConflictFlag::collecting();
         let mut others = BTreeMap::new();
         loop {

@@ -21,9 +21,9 @@ use std::time::Duration;
 
 use quartermaster_kit::provider::{Members, Value};
 use quartermaster_proto::choria::Identity;
-use quartermaster_providers::internal::{EarlierRun, continue_run};
 use quartermaster_providers::steps::{
-    EntryState, Ledger, LedgerRecord, StepContext, StepSpec, StepsOutcome, StopCheck,
+    EarlierRun, EntryState, Ledger, LedgerRecord, StepContext, StepSpec, StepsOutcome, StopCheck,
+    continue_run,
 };
 use tokio::time::{Instant, sleep};
 

@@ -220,7 +220,7 @@ fn failed_run(error: &HelperError, took: Duration) -> Option<HelperRecord> {
 /// Why a provisioning token was refused.
 #[derive(Debug)]
 pub struct TokenRefusal {
-    pub reason: crate::model::FailureReason,
+    pub reason: FailureReason,
     pub message: String,
 }
 
@@ -234,123 +234,60 @@ impl From<VaultError> for TokenRefusal {
             // Our own key is unusable or the vault has failed, which says nothing about the server's token.
             other => (FailureReason::Signing, chain(&other)),
         };
-        Self { reason: reason.into(), message }
+        Self { reason, message }
     }
 }
 
 /// Does the work that needs the deployment's keys, so that an attempt never holds them.
-///
-/// Verifying and signing have two methods each, because implementations written against earlier releases only have
-/// the first.
 pub trait VaultPort: Send + Sync {
-    /// Verifies a provisioning token.
-    fn verify(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, String>>;
+    /// Verifies a server's provisioning token.
+    fn verify_token(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, TokenRefusal>>;
 
-    /// Like [`Self::verify`]. By default, every refused token counts as invalid.
-    fn verify_with_reason(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, TokenRefusal>> {
-        let verified = self.verify(jwt);
-        let invalid = |message| TokenRefusal { reason: FailureReason::InvalidJwt.into(), message };
-        Box::pin(async move { verified.await.map_err(invalid) })
-    }
+    /// Signs a server's token. `until` limits its expiry, in Unix seconds.
+    fn sign_token(&self, order: ServerTokenOrder, until: Option<i64>) -> Boxed<Result<SecretString, String>>;
 
-    /// Signs a server's token.
-    fn issue(&self, order: Box<ServerTokenOrder>) -> Boxed<Result<SecretString, String>>;
-
-    /// Signs a certificate for the key in this request.
-    fn certify(&self, name: Identity, csr: String) -> Boxed<Result<IssuedCertificate, String>>;
-
-    /// Like [`Self::issue`], for a token that expires no later than this Unix time in seconds. Rollback requires this
-    /// method.
-    fn issue_until(&self, _order: ServerTokenOrder, _until: i64) -> Boxed<Result<SecretString, String>> {
-        Box::pin(async {
-            Err("this signing backend cannot issue a token with a given expiry time".to_owned())
-        })
-    }
-
-    /// The same for [`Self::certify`].
-    fn certify_until(
+    /// Signs a certificate for the key in `csr`. `until` limits its expiry, in Unix seconds.
+    fn sign_certificate(
         &self,
-        _name: Identity,
-        _csr: String,
-        _until: i64,
-    ) -> Boxed<Result<IssuedCertificate, String>> {
-        Box::pin(async {
-            Err("this signing backend cannot issue a certificate with a given expiry time".to_owned())
-        })
-    }
+        name: Identity,
+        csr: String,
+        until: Option<i64>,
+    ) -> Boxed<Result<IssuedCertificate, String>>;
 
     /// Encrypts a private key, so that only the server can read it.
     /// `host_public` is the server's public key for the Diffie-Hellman exchange, in hexadecimal.
     fn seal(&self, pem: SecretString, host_public: String) -> Boxed<Result<SealedKey, String>>;
 }
 
-/// What an attempt calls: one method for each job, which selects the released method.
-impl dyn VaultPort {
-    /// Verifies a server's provisioning token.
-    pub(super) fn verify_token(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, TokenRefusal>> {
-        self.verify_with_reason(jwt)
-    }
-
-    /// Signs a server's token. `until` limits its expiry, in Unix seconds.
-    pub(super) fn sign_token(
-        &self,
-        order: ServerTokenOrder,
-        until: Option<i64>,
-    ) -> Boxed<Result<SecretString, String>> {
-        match until {
-            Some(until) => self.issue_until(order, until),
-            None => self.issue(Box::new(order)),
-        }
-    }
-
-    /// Signs a certificate for the key in `csr`. `until` limits its expiry, in Unix seconds.
-    pub(super) fn sign_certificate(
-        &self,
-        name: Identity,
-        csr: String,
-        until: Option<i64>,
-    ) -> Boxed<Result<IssuedCertificate, String>> {
-        match until {
-            Some(until) => self.certify_until(name, csr, until),
-            None => self.certify(name, csr),
-        }
-    }
-}
-
 impl VaultPort for VaultHandle {
-    fn verify(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, String>> {
-        let handle = self.clone();
-        Box::pin(
-            async move { handle.verify_provisioning(jwt).await.map(Box::new).map_err(|error| chain(&error)) },
-        )
-    }
-
-    fn verify_with_reason(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, TokenRefusal>> {
+    fn verify_token(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, TokenRefusal>> {
         let handle = self.clone();
         Box::pin(async move { Ok(Box::new(handle.verify_provisioning(jwt).await?)) })
     }
 
-    fn issue(&self, order: Box<ServerTokenOrder>) -> Boxed<Result<SecretString, String>> {
+    fn sign_token(&self, order: ServerTokenOrder, until: Option<i64>) -> Boxed<Result<SecretString, String>> {
         let handle = self.clone();
-        Box::pin(async move { handle.issue_server_token(*order).await.map_err(|error| chain(&error)) })
+        Box::pin(async move {
+            let issued = match until {
+                Some(until) => handle.issue_token_until(order, until).await,
+                None => handle.issue_server_token(order).await,
+            };
+            issued.map_err(|error| chain(&error))
+        })
     }
 
-    fn certify(&self, name: Identity, csr: String) -> Boxed<Result<IssuedCertificate, String>> {
-        Box::pin(certify(self.clone(), name, csr, None))
-    }
-
-    fn issue_until(&self, order: ServerTokenOrder, until: i64) -> Boxed<Result<SecretString, String>> {
-        let handle = self.clone();
-        Box::pin(async move { handle.issue_token_until(order, until).await.map_err(|error| chain(&error)) })
-    }
-
-    fn certify_until(
+    fn sign_certificate(
         &self,
         name: Identity,
         csr: String,
-        until: i64,
+        until: Option<i64>,
     ) -> Boxed<Result<IssuedCertificate, String>> {
-        Box::pin(certify(self.clone(), name, csr, Some(until)))
+        let handle = self.clone();
+        Box::pin(async move {
+            // The outer error is a failure to sign. The inner one is a certificate that brokers would not accept.
+            let signed = handle.certify_or_refuse(name, csr, until).await.map_err(|error| chain(&error))?;
+            signed.map_err(|refusal| format!("the broker would refuse the certificate: {refusal}"))
+        })
     }
 
     fn seal(&self, pem: SecretString, host_public: String) -> Boxed<Result<SealedKey, String>> {
@@ -359,17 +296,6 @@ impl VaultPort for VaultHandle {
             async move { handle.seal_private_key(pem, host_public).await.map_err(|error| chain(&error)) },
         )
     }
-}
-
-async fn certify(
-    vault: VaultHandle,
-    name: Identity,
-    csr: String,
-    until: Option<i64>,
-) -> Result<IssuedCertificate, String> {
-    // The outer error is a failure to sign. The inner one is a certificate that brokers would not accept.
-    let signed = vault.certify_or_refuse(name, csr, until).await.map_err(|error| chain(&error))?;
-    signed.map_err(|refusal| format!("the broker would refuse the certificate: {refusal}"))
 }
 
 /// What other instances may do with a server after its attempt.

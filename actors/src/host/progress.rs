@@ -13,7 +13,6 @@ use quartermaster_providers::steps::LedgerRecord;
 
 use crate::journal::attempts::StepFailure;
 use crate::journal::{AttemptRecord, Clocks, HelperRecord, ServerDetails, StepRecord};
-use crate::model::failure::Failure;
 use crate::model::{AttemptResult, CycleOutcome, Step};
 
 /// Maximum number of recorded steps. Each step is recorded once, and there are fewer than that.
@@ -71,9 +70,6 @@ struct ProgressData {
     details: Option<ServerDetails>,
     /// The providers' explanations of failed steps: their `detail` and standard error.
     failed_steps: Vec<StepFailure>,
-    /// The failure with which the attempt has ended, if it says more than the outcome's `CycleError`, such as the
-    /// error text of the server, the helper or a provider.
-    failure: Option<Failure>,
     /// How the attempt would have ended without its rollback. `None` if there was no rollback.
     rollback_cause: Option<CycleOutcome>,
 }
@@ -195,15 +191,6 @@ impl CycleProgress {
 
     pub(crate) fn take_failed_steps(&self) -> Vec<StepFailure> {
         std::mem::take(&mut self.lock().failed_steps)
-    }
-
-    /// Stores the failure with which the attempt ends. Its owner takes it together with the outcome.
-    pub(super) fn end_with(&self, failure: Failure) {
-        self.lock().failure = Some(failure);
-    }
-
-    pub(crate) fn take_failure(&self) -> Option<Failure> {
-        self.lock().failure.take()
     }
 
     pub(super) fn note_rollback_cause(&self, instead_of: CycleOutcome) {

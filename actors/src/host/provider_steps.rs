@@ -28,10 +28,9 @@ use std::sync::Arc;
 
 use quartermaster_kit::provider::{Mask, Members, Value};
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_providers::internal::{OutputPath, output_path};
 use quartermaster_providers::steps::{
-    Ledger, LedgerRecord, StepContext, StepReference, StepSpec, StepTemplate, StepsOutcome, StopCheck,
-    UndoResult, WriteRecord, mask, pruned,
+    Ledger, LedgerRecord, OutputPath, StepContext, StepReference, StepSpec, StepTemplate, StepsOutcome,
+    StopCheck, UndoResult, WriteRecord, mask, output_path, pruned,
 };
 use rand::RngExt as _;
 use tokio::time::Instant;

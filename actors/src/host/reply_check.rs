@@ -47,9 +47,9 @@ pub struct ReplyCheck {
     /// `strict`.
     is_strict: bool,
     /// `renewal.enabled`.
-    pub(crate) renews: bool,
+    renews: bool,
     /// `staging.enabled`.
-    pub(crate) has_canary: bool,
+    has_canary: bool,
     /// Servers whose last reply was accepted in spite of a problem.
     unusable: Mutex<BTreeMap<Identity, UnusableReply>>,
 }
@@ -64,6 +64,21 @@ struct UnusableReply {
 impl ReplyCheck {
     pub fn new(network: Arc<KnownNetwork>, is_strict: bool) -> Self {
         Self { network, is_strict, renews: false, has_canary: false, unusable: Mutex::default() }
+    }
+
+    /// With renewal, the check also looks for reasons why the server could not be reprovisioned.
+    #[must_use]
+    pub const fn with_renewal(mut self, is_enabled: bool) -> Self {
+        self.renews = is_enabled;
+        self
+    }
+
+    /// With the canary rollout and `strict`, the check refuses a configuration that has none of its network's
+    /// collectives, because that server could never be confirmed.
+    #[must_use]
+    pub const fn with_canary(mut self, is_enabled: bool) -> Self {
+        self.has_canary = is_enabled;
+        self
     }
 
     /// The warning about the latest unusable configuration that was accepted, for `status`. The attempt may have
@@ -203,7 +218,7 @@ impl CycleSettings {
         };
 
         // The network whose brokers the configuration names, if the deployment has several.
-        let destination = self.replies.network.of_reply(reply);
+        let destination = self.replies.network.destination_of(reply);
         let network = destination.current();
         // Without knowing whether the network uses certificates or tokens, there is nothing to check the
         // configuration against.

@@ -41,7 +41,7 @@ impl Cycle {
         let input = |cycle: &Self| JwtInput { token: cycle.token().into() }.to_json();
         let reply: JwtReply = self.call_with_token(JWT, input, None).await?;
         if reply.jwt.is_empty() {
-            return Err(CycleError::Token("the server sent no provisioning.jwt".to_owned()).into());
+            return Err(CycleError::invalid_token("the server sent no provisioning.jwt".to_owned()).into());
         }
 
         self.server.ecdh_public = reply.ecdh_public;
@@ -139,7 +139,7 @@ impl Cycle {
         match self.call_with_token::<MessageReply>(SHUTDOWN, input, None).await {
             // The server may stop before it has sent its reply. If it is still running, discovery finds it
             // again.
-            Ok(_) | Err(CycleStop::Failed(CycleError::Call { kind: CallFailure::NoReply, .. }, _)) => {
+            Ok(_) | Err(CycleStop::Failed(CycleError::Call { kind: CallFailure::NoReply, .. })) => {
                 Ok(CycleOutcome::ShutDown { message: escape_bounded(reason, MAX_MESSAGE) })
             }
             Err(stop) => Err(stop),
@@ -159,7 +159,7 @@ impl Cycle {
                 "the interrupted attempt cannot be resumed, because its saved configuration \
                 cannot be read: {error}"
             );
-            CycleError::Helper { reason, retry: RetryRule::Backoff }
+            CycleError::Helper { reason, retry: RetryRule::Backoff, details: None }
         })?;
 
         let request =
@@ -206,8 +206,13 @@ impl Cycle {
 /// Adds a hint to a timeout of `inventory`. A server whose reply is too large for the broker sends none, and only
 /// says so in its own log.
 fn add_payload_hint(stop: CycleStop) -> CycleStop {
-    let CycleStop::Failed(CycleError::Call { step, tries, reason, kind: kind @ CallFailure::NoReply }, _) =
-        stop
+    let CycleStop::Failed(CycleError::Call {
+        step,
+        tries,
+        reason,
+        kind: kind @ CallFailure::NoReply,
+        refusal,
+    }) = stop
     else {
         return stop;
     };
@@ -215,5 +220,5 @@ fn add_payload_hint(stop: CycleStop) -> CycleStop {
     let reason = format!(
         "{reason}; the server answered earlier requests, so its facts may exceed the broker's maximum payload"
     );
-    CycleError::Call { step, tries, reason, kind }.into()
+    CycleError::Call { step, tries, reason, kind, refusal }.into()
 }

@@ -122,7 +122,6 @@ impl Cycle {
             Ok(())
             | Err(CycleStop::Failed(
                 CycleError::ProviderStep { .. } | CycleError::ProviderStepUnknown { .. },
-                _,
             )) => {}
             Err(stop) => return Err(stop),
         }

@@ -95,7 +95,7 @@ impl ReturnedMachine<'_> {
         // unchanged, the configuration is accepted whichever brokers it names, because it has worked until the
         // reprovision request. Otherwise, it must lead to one of our current brokers.
         let has_our_brokers = kept.own_brokers == network.brokers_digest()
-            || network.of_reply(&reply).shares_a_broker_with(&reply);
+            || network.destination_of(&reply).shares_a_broker_with(&reply);
 
         // Each condition must hold. The first one that doesn't gives the reason.
         let guards = [
@@ -211,7 +211,7 @@ impl Cycle {
         let (reply, token) = match self.sign_again(&kept).await {
             Ok(signed) => signed,
             // Our keys or the stored configuration are at fault, so the original failure is the one to report.
-            Err(CycleStop::Failed(error, _)) if error.is_ours() => {
+            Err(CycleStop::Failed(error)) if error.is_ours() => {
                 tracing::warn!(host = %self.identity, "cannot roll back the server: {}", error.message());
                 return Err(stop);
             }

@@ -95,7 +95,7 @@ impl Cycle {
         let result = self.wait_until_overdue(work, |why| self.unfinished_step(place, why).into()).await;
 
         // The abandoned step will never report its end, so end it in the progress that operators see.
-        if let Err(CycleStop::Failed(error @ CycleError::ProviderStepUnknown { step, .. }, _)) = &result {
+        if let Err(CycleStop::Failed(error @ CycleError::ProviderStepUnknown { step, .. })) = &result {
             self.progress.note_given_up(step, &error.message(), Instant::now().into_std());
         }
         result

@@ -101,7 +101,7 @@ pub(super) fn recoverable_failure(stop: &CycleStop, is_committed: bool) -> Optio
         CycleStop::End(deferred @ CycleOutcome::Deferred { .. }) if !is_committed => {
             return Some(deferred.clone());
         }
-        CycleStop::Failed(error, _) => error,
+        CycleStop::Failed(error) => error,
         _ => return None,
     };
 
@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn only_a_missing_decision_counts() {
         let text = String::new;
-        let call = |step, kind| CycleError::Call { step, tries: 1, reason: text(), kind };
+        let call = |step, kind| CycleError::Call { step, tries: 1, reason: text(), kind, refusal: None };
 
         for (error, before_configure, afterwards) in [
             (call(Step::Inventory, CallFailure::NoReply), true, false),
@@ -143,13 +143,13 @@ mod tests {
             (call(Step::Configure, CallFailure::TooLarge), true, true),
             (call(Step::Configure, CallFailure::NoReply), false, false),
             (call(Step::Shutdown, CallFailure::Refused), false, false),
-            (CycleError::Token(text()), false, false),
+            (CycleError::invalid_token(text()), false, false),
             (CycleError::KeyProof(text()), false, false),
             (CycleError::Csr(text()), false, false),
             (CycleError::Duplicate, false, false),
             (CycleError::Conflict, false, false),
         ] {
-            let stop = CycleStop::Failed(error, None);
+            let stop = CycleStop::Failed(error);
             let found = [false, true].map(|is_committed| recoverable_failure(&stop, is_committed).is_some());
             assert_eq!(found, [before_configure, afterwards], "{stop:?}");
         }

@@ -85,7 +85,7 @@ impl Cycle {
             csr: self.server.csr.clone(),
             ed25519_pubkey: self.server.key.as_ref().map(|key| key.reply.clone()),
             inventory,
-            jwt: claims.transpose().map_err(|error| CycleError::Token(error.to_string()))?,
+            jwt: claims.transpose().map_err(|error| CycleError::invalid_token(error.to_string()))?,
             machine: if shows_machine { self.server.machine.clone() } else { None },
         })
     }

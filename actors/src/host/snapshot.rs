@@ -5,8 +5,7 @@
 //! real server's input. `canary_slot.rs` takes it before `configure`, so a record describes what the server may hold
 //! even if the attempt is interrupted.
 
-use quartermaster_proto::helper::{HelperInput, HelperReply};
-use quartermaster_proto::internal::CallAuthority;
+use quartermaster_proto::helper::{CallAuthority, HelperInput, HelperReply};
 
 use super::cycle::Cycle;
 use crate::rollout::ServerCredential;

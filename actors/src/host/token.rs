@@ -38,7 +38,7 @@ impl Cycle {
         if self.context.settings.previous().is_some() {
             let request = input(self);
             match self.call(action, &request, unfinished.clone()).await {
-                Err(CycleStop::Failed(CycleError::Call { kind: CallFailure::WrongToken, .. }, _)) => {}
+                Err(CycleStop::Failed(CycleError::Call { kind: CallFailure::WrongToken, .. })) => {}
                 result => return result,
             }
             // Switch to the other token, in either direction. The attempt's later requests begin with that token.
@@ -65,6 +65,7 @@ impl Cycle {
             reason: "the token in the server's provisioning.jwt matches neither `token` nor `previous_token`"
                 .to_owned(),
             kind: CallFailure::WrongToken,
+            refusal: None,
         })
     }
 }

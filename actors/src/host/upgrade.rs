@@ -60,7 +60,7 @@ impl Cycle {
             Err(reason) => reason.to_owned(),
             Ok(_) => match self.call_with_token::<MessageReply>(UPDATE, input, None).await {
                 Ok(_) => return Ok(true),
-                Err(CycleStop::Failed(CycleError::Call { reason, .. }, _)) => reason,
+                Err(CycleStop::Failed(CycleError::Call { reason, .. })) => reason,
                 Err(stop) => return Err(stop),
             },
         };

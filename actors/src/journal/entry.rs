@@ -79,13 +79,10 @@ pub struct AttemptFailure<T> {
     pub cause: Cow<'static, str>,
     /// The problem by which operators see servers grouped, and which selects the runbook. `None` if the helper has
     /// deferred the server.
-    ///
-    /// This is the released `FailureReason`, which can't gain variants. The type of that name imported above is the
-    /// current one. `new` converts it, and a reason that the release lacks becomes `Internal`.
-    pub reason: Option<crate::model::FailureReason>,
+    pub reason: Option<FailureReason>,
     /// The full error message, limited in length and without control characters.
     pub error: String,
-    /// The message in structured form: the unconverted reason, the failed step, our own text, and that of the server,
+    /// The message in structured form: the reason, the failed step, our own text, and that of the server,
     /// helper or provider. Missing if the message has no parts, or is from an earlier release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) parts: Option<Failure>,
@@ -100,15 +97,7 @@ pub struct AttemptFailure<T> {
 
 impl<T: Copy> AttemptFailure<T> {
     pub fn new(cause: &'static str, reason: Option<FailureReason>, error: String, at: T) -> Self {
-        Self {
-            cause: Cow::Borrowed(cause),
-            reason: reason.map(Into::into),
-            error,
-            parts: None,
-            at,
-            since: at,
-            helper: None,
-        }
+        Self { cause: Cow::Borrowed(cause), reason, error, parts: None, at, since: at, helper: None }
     }
 }
 

@@ -41,6 +41,8 @@ mod tests;
 mod unreadable;
 mod value;
 
+pub use self::attempts::{ExplainedAttempt, StepFailure};
+pub use self::origin::MOVED_FILE;
 pub use attempts::{AttemptRecord, HelperRecord, HistoryLimits, StepRecord};
 pub use details::ServerDetails;
 pub(crate) use details::{REDACTED, is_displayable_setting};
@@ -77,10 +79,6 @@ use self::unreadable::server_awaiting_operator;
 use self::value::StoredValue;
 use crate::model::PausedBy;
 use crate::model::shutdowns::HostShutdown;
-
-// Paths of earlier releases.
-#[doc(hidden)]
-pub use crate::model::AttemptResult;
 
 /// Maximum number of queued changes. Beyond that, new attempts and steps that change a host wait for the disk.
 const MAX_QUEUED: usize = 8192;
@@ -424,7 +422,7 @@ impl JournalHandle {
     }
 
     /// Like `history`, with what providers have said about failed steps.
-    pub(crate) fn explained_history(&self, host: &Identity) -> Vec<attempts::ExplainedAttempt> {
+    pub fn explained_history(&self, host: &Identity) -> Vec<attempts::ExplainedAttempt> {
         self.attempts(host)
     }
 

@@ -11,7 +11,7 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use quartermaster_runtime::durable;
-use quartermaster_runtime::internal::format_utc;
+use quartermaster_runtime::utc::format_utc;
 use rustix::fs::{Access, access};
 
 use super::attempts::HistoryLimits;

@@ -22,7 +22,6 @@ const MAX_REFUSED: usize = 32;
 
 /// What is known about the current connection. Empty while there is none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct LinkCondition {
     /// The address of the broker.
     pub broker: String,

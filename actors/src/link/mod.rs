@@ -42,10 +42,12 @@ mod tests;
 
 pub(crate) use addressee::Addressee;
 pub use broker::{Attempt, Broker, BrokerCredentials, BrokerCredentialsError};
-pub(crate) use broker::{PublishFault, RawMessage, Session};
+pub use broker::{ConnectFault, Headers, PublishFault, RawMessage, Session, SessionFuture};
 pub(crate) use broker_probe::{Destination, OwnConnection, destination};
 pub use bucket::BucketSpec;
-pub(crate) use bucket::{BucketFault, BucketFound, CasFault, CasKey};
+pub use bucket::{BucketFault, BucketFound, CreateFailure};
+pub(crate) use bucket::{CasFault, CasKey};
+pub use client::{BrokerClient, ClientFuture, client_of};
 pub use condition::LinkCondition;
 pub(crate) use connecting::retry_wait;
 pub use governor::GovernorSpec;
@@ -57,28 +59,18 @@ pub use messages::{
 pub use nats::NatsBroker;
 pub use resolver::SystemResolver;
 pub(crate) use scan::ScanLoss;
-#[cfg(test)]
-pub(crate) use servers::SrvError;
-pub(crate) use servers::SrvResolver;
 pub use servers::{ReservedNames, ServerAddress, ServerAddressError, Servers, SrvTarget, candidates};
+pub use servers::{SrvError, SrvResolver};
 pub use settings::{
     AgentDeadlines, ConnectFailure, ConnectHints, EventSubscription, Hint, Inbox, LinkSettings, SinkFull,
 };
+pub use subscriptions::Items;
 pub(crate) use subscriptions::{ClientWatch, ReceivedMessage, watch_with_starts};
 pub use subscriptions::{KvSeen, listen, watch_rebuilding};
 pub(crate) use values::watch_values;
+pub use values::{BucketValue, ValueWatch};
 
 pub use crate::vault::Login;
-
-/// The items that the module `internal` re-exports, for example for the simulation's model of a broker.
-pub(crate) mod seams {
-    pub use super::broker::{ConnectFault, Headers, PublishFault, RawMessage, Session, SessionFuture};
-    pub use super::bucket::{BucketFault, BucketFound, CreateFailure};
-    pub use super::client::{BrokerClient, ClientFuture, client_of};
-    pub use super::servers::{SrvError, SrvResolver};
-    pub use super::subscriptions::Items;
-    pub use super::values::{BucketValue, ValueWatch};
-}
 
 use std::fmt;
 use std::rc::Rc;
@@ -98,16 +90,8 @@ use tokio::time::Instant;
 
 use self::instance::LinkInstance;
 use self::isolation::JetStreamHealth;
+use crate::model::LinkEvent;
 use crate::model::skew_table::ClockSkews;
-
-// Paths of earlier releases.
-#[doc(hidden)]
-pub use crate::link::{
-    AgentCall as Call, AgentReply as Answer, BrokerCredentials as Credentials,
-    BrokerCredentialsError as CredentialsError,
-};
-#[doc(hidden)]
-pub use crate::model::LinkEvent;
 
 /// Added to the operation's own deadline when waiting for the actor.
 const MARGIN: Duration = Duration::from_secs(15);

@@ -68,7 +68,6 @@ pub struct Hint {
 
 /// Why a *round* of connection attempts has failed. A round tries each broker once.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct ConnectFailure {
     /// The error, without the hint.
     pub what: String,

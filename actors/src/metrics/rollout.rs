@@ -8,7 +8,6 @@
 use prometheus::{GaugeVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
 use super::{MetricFactory, Recorder, log_event, metric_group, name, set, text};
-use crate::model::preflight::Variants as _;
 use crate::model::{
     EXPIRY_DAYS, FleetOutlook, PausedBy, RehearsalReason, RenewalResult, RolloutView, VAULT_TOKEN,
 };
@@ -73,7 +72,7 @@ impl RolloutMetrics {
         set(&self.locked_out, outlook.locked_out);
         self.renewal_stopped.set(outlook.is_stopped.into());
 
-        for reason in RehearsalReason::VARIANTS.iter().copied().filter(|reason| reason.is_failure()) {
+        for reason in RehearsalReason::ALL.into_iter().filter(|reason| reason.is_failure()) {
             let group = outlook.reasons.iter().find(|group| group.rehearsal.reason == Some(reason));
             set(&self.would_fail.with_label_values(&[reason.name()]), group.map_or(0, |group| group.hosts));
         }

@@ -7,7 +7,6 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-// `RehearsalReason` is the released name for the reason of a preflight check's result.
 use super::RehearsalReason;
 
 /// The values of [`RenewalCondition::reason`] that are not names of a [`RehearsalReason`].

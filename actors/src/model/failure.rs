@@ -46,10 +46,6 @@ impl Failure {
         Self { step: Some(FailedStep::Call { name: step.name().to_owned(), tries }), ..self }
     }
 
-    /// Takes the parts from the error, as far as it has them.
-    ///
-    /// The released type `CycleError` has no fields for some parts, such as a helper's last line of output. An attempt
-    /// that knows those builds its own `Failure` instead, and passes it on in `CycleStop::Failed`.
     pub fn of(error: &CycleError) -> Self {
         let new = |what: &str| Self::new(error.reason(), what);
         let of_provider = |name: &str, what: &str, said: &str| Self {
@@ -58,7 +54,10 @@ impl Failure {
         };
 
         match error {
-            // In these variants, `reason` is a message, and not a `FailureReason`.
+            CycleError::Call { step, tries, refusal: Some(refusal), .. } => {
+                new("the server refused").in_call(*step, *tries).quoting(Some(refusal))
+            }
+            CycleError::Helper { details: Some(details), .. } => (**details).clone(),
             CycleError::Call { step, tries, reason, .. } => new(reason).in_call(*step, *tries),
             CycleError::InvalidReply { step, reason } => {
                 new(&format!("{} returned an invalid reply", step.name())).quoting(Some(reason))
@@ -67,7 +66,7 @@ impl Failure {
             CycleError::ProviderStepUnknown { step, error } => {
                 of_provider(step, "has an unknown outcome", error)
             }
-            CycleError::Token(what)
+            CycleError::Token { message: what, .. }
             | CycleError::KeyProof(what)
             | CycleError::Csr(what)
             | CycleError::UnfitReply(what) => new(what),

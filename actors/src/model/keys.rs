@@ -15,7 +15,6 @@ use super::HostState;
 
 /// Fingerprints of the keys of a host, or of those that an instance gives out.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct KeySet {
     /// The key or CA that signed the token or certificate. Null if it is unknown.
     pub signer: Option<String>,
@@ -28,7 +27,6 @@ pub struct KeySet {
 
 /// The keys in the configuration and the files of an instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct InstanceKeys {
     /// Its signing key or CA, the CAs with which it verifies brokers, and `token`.
     pub keys: KeySet,
@@ -42,7 +40,6 @@ pub struct InstanceKeys {
 
 /// What a host had when it was last provisioned.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct HostKeys {
     /// Name of the host.
     pub name: String,

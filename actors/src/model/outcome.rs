@@ -9,6 +9,7 @@ use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::evidence::MachineKey;
 use quartermaster_runtime::supervise::ExitCause;
 
+use super::failure::Failure;
 use crate::model::reason::FailureReason;
 use crate::model::{AttemptResult, Step};
 
@@ -183,6 +184,8 @@ pub enum CycleError {
         /// Error of the last try.
         reason: String,
         kind: CallFailure,
+        /// The message with which the server has refused the call.
+        refusal: Option<String>,
     },
     /// There was no connection to the broker.
     #[error("{} {}: {reason}", step.name(), if *.may_have_arrived { "may have reached the server, but the connection was lost" } else { "was not requested" })]
@@ -195,8 +198,8 @@ pub enum CycleError {
     /// The reply can't be used.
     #[error("{} returned an invalid reply: {reason}", step.name())]
     InvalidReply { step: Step, reason: String },
-    #[error("the server's provisioning.jwt was rejected: {0}")]
-    Token(String),
+    #[error("the server's provisioning.jwt was rejected: {message}")]
+    Token { reason: FailureReason, message: String },
     /// The server did not prove that it owns the key it sent.
     #[error("the server could not prove possession of its Ed25519 key: {0}")]
     KeyProof(String),
@@ -207,7 +210,7 @@ pub enum CycleError {
     Csr(String),
     /// `reason` begins with who has failed: the helper or the rules.
     #[error("{reason}")]
-    Helper { reason: String, retry: RetryRule },
+    Helper { reason: String, retry: RetryRule, details: Option<Box<Failure>> },
     #[error("the rules or the helper produced an empty configuration")]
     EmptyConfiguration,
     #[error("could not issue the server's token: {0}")]
@@ -273,6 +276,11 @@ pub(super) fn attempts(count: u32) -> String {
 }
 
 impl CycleError {
+    /// The server's provisioning.jwt is missing or malformed.
+    pub const fn invalid_token(message: String) -> Self {
+        Self::Token { reason: FailureReason::InvalidJwt, message }
+    }
+
     /// All values of [`Self::cause`] that aren't names of steps.
     const CAUSES: [&str; 13] = [
         "unfit_reply",
@@ -295,7 +303,7 @@ impl CycleError {
         match self {
             Self::Call { step, .. } | Self::InvalidReply { step, .. } => step.name(),
             Self::Connection { .. } => "connection",
-            Self::Token(_) => "token",
+            Self::Token { .. } => "token",
             Self::KeyProof(_) | Self::KeyReplaced => "key_proof",
             Self::Csr(_) => "csr",
             Self::Helper { .. } => Step::Helper.name(),
@@ -335,7 +343,7 @@ impl CycleError {
             },
             Self::Connection { .. } => FailureReason::Connection,
             Self::InvalidReply { .. } => FailureReason::InvalidReply,
-            Self::Token(_) => FailureReason::InvalidJwt,
+            Self::Token { reason, .. } => *reason,
             Self::KeyProof(_) | Self::KeyReplaced => FailureReason::KeyProof,
             Self::Csr(_) => FailureReason::Csr,
             Self::Helper { .. } => FailureReason::Helper,
@@ -361,7 +369,7 @@ impl CycleError {
         match self {
             Self::Call { .. }
             | Self::InvalidReply { .. }
-            | Self::Token(_)
+            | Self::Token { .. }
             | Self::KeyProof(_)
             | Self::KeyReplaced
             | Self::Csr(_)

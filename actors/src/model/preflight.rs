@@ -38,264 +38,232 @@ named_enum! {
     }
 }
 
-/// Lists the values of a released enum that may grow. An array `ALL` can't, because its length is part of its type.
-pub trait Variants: Sized + 'static {
-    /// All values, in the order of their declaration.
-    const VARIANTS: &'static [Self];
-}
-
-/// Like `named_enum!`, but implements [`Variants`] instead of defining `ALL`.
-macro_rules! preflight_reasons {
-    ( $( $(#[$attribute:meta])* $variant:ident = $text:expr, )+ ) => {
-        /// Why reprovisioning would fail, or why its result is unknown.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
-        #[serde(rename_all = "snake_case")]
-        #[non_exhaustive]
-        pub enum RehearsalReason {
-            $( $(#[$attribute])* $variant, )+
-        }
-
-        impl Variants for RehearsalReason {
-            const VARIANTS: &'static [Self] = &[$(Self::$variant),+];
-        }
-
-        impl RehearsalReason {
-            /// The text that stands for this value.
-            pub const fn name(self) -> &'static str {
-                match self {
-                    $( Self::$variant => $text, )+
-                }
-            }
-
-            /// The value with exactly this name, if there is one.
-            pub fn from_name(name: &str) -> Option<Self> {
-                Self::VARIANTS.iter().copied().find(|value| value.name() == name)
-            }
-        }
-    };
-}
-
-preflight_reasons! {
-    /// None of the brokers in the server's provisioning.jwt answers, although Quartermaster has reached one
-    /// of them before. A server connects to those brokers when it is reprovisioned, so it might not come
-    /// back.
-    ///
-    /// **Likely cause:** The broker is down, or this instance can't reach it.
-    ///
-    /// **Fix:** Start the broker, or restore connectivity to it. Renewal then continues automatically.
-    BrokerSilent = "broker_silent",
-    /// The helper failed in a [dry run](helpers.md#dry-runs) for this server. The message includes the
-    /// helper's error.
-    ///
-    /// **Fix:** Reproduce the error with `quartermaster helper test --identity NAME --dry-run`, and correct
-    /// the helper. Without `--dry-run`, that command makes a real run, with all side effects. If only the dry
-    /// run fails, correct how the helper handles `dry_run`.
-    HelperFails = "helper_fails",
-    /// The rules read the server's admission labels, but Quartermaster no longer has them.
-    ///
-    /// **Likely cause:** Quartermaster has lost its state, for example in a disk failure.
-    ///
-    /// **Fix:** Restore the labels with
-    /// `quartermaster accept NAME --key KEY --label NAME=VALUE --reason restored`. To reprovision the server
-    /// without labels, run `quartermaster reprovision NAME --force --reason unlabelled`.
-    LabelsUnknown = "labels_unknown",
-    /// The inventory lookup failed, so Quartermaster can't tell which configuration the server would get.
-    ///
-    /// **Likely cause:** The inventory service is unreachable, is rate-limiting requests, or returns an
-    /// unusable response.
-    ///
-    /// **Fix:** Run `quartermaster helper test --identity NAME` to see the error, and repair the inventory.
-    /// The lookup is retried automatically, or at once if you run `quartermaster diff NAME`.
-    ///
-    /// While the inventory is only [rate-limiting](inventories.md#quotas-and-outages), `status` counts the
-    /// server as not checked yet.
-    LookupFailed = "lookup_failed",
-    /// A step that runs at every renewal needs a provider that can't be started.
-    ///
-    /// **Likely cause:** The provider's executable is missing or broken, or an upgrade has changed its
-    /// schema.
-    ///
-    /// **Fix:** Run `quartermaster check` to see the error. Repair the provider, or reinstall its previous
-    /// version. Quartermaster starts the provider again within ten minutes, or when you restart
-    /// Quartermaster. If the schema change was intended, that restart is required.
-    ProviderDown = "provider_down",
-    /// The server's last renewal failed, so it was [rolled back](renewal.md#renewal-rollback) to its
-    /// previous configuration. It is in service, but its credentials were not extended.
-    ///
-    /// **Likely cause:** The rules, the helper or a provider step failed during the renewal, or produced no
-    /// usable configuration. `quartermaster host NAME` shows the cause.
-    ///
-    /// **Fix:** Correct the cause. Then run `quartermaster reprovision NAME --reason corrected`, or wait for
-    /// the next automatic attempt.
-    PutBack = "put_back",
-    /// Quartermaster would reject the server's provisioning.jwt at its renewal, so the server would be stuck
-    /// in provisioning mode. This is based on the file that the server presented when it was last
-    /// provisioned.
-    ///
-    /// **Likely cause:** The provisioning.jwt expires before the renewal is due, or `jwt_verify_cert` no
-    /// longer verifies it.
-    ///
-    /// **Fix:** If `jwt_verify_cert` was changed by mistake, revert it. Otherwise, replace provisioning.jwt
-    /// on the server, and run `quartermaster reprovision NAME --force --reason replaced`.
-    ProvisioningJwt = "provisioning_jwt",
-    /// None of the addresses in the server's provisioning.jwt leads to a broker that Quartermaster uses. When
-    /// a server is reprovisioned, it connects to those addresses and not to the ones in its configuration, so
-    /// it would not come back.
-    ///
-    /// **Likely cause:** The broker has moved, or its DNS record was removed.
-    ///
-    /// **Fix:** Point the old address at the broker again, for example with a DNS alias. Or replace
-    /// provisioning.jwt on the server, and run `quartermaster reprovision NAME --force --reason replaced`.
-    BrokerGone = "broker_gone",
-    /// The server would refuse a reprovision request, because the setting `token` differs from the token in
-    /// its provisioning.jwt.
-    ///
-    /// **Likely cause:** `token` was changed after the server was provisioned.
-    /// [`rotate token`](rotation.md#the-provisioning-token) replaces the token without causing this problem.
-    ///
-    /// **Fix:** Revert `token`, or add the old value as `previous_token`, and restart Quartermaster.
-    ///
-    /// To use only the new token, replace provisioning.jwt on each server and restart Choria on it. Then run
-    /// `quartermaster reprovision NAME --force --reason replaced`.
-    OtherToken = "other_token",
-    /// The server would refuse a reprovision request, because the policy that it was sent does not allow
-    /// `reprovision` for the client identity of the fleet connection (section `fleet`).
-    ///
-    /// **Fix:** Choose the case that applies:
-    ///
-    /// - **The client identity has changed.** Give Quartermaster credentials with the previous name. If
-    ///   another instance still has that name, it can
-    ///   [roll out a policy for the new one](clusters.md#instances-with-different-caller-ids).
-    /// - **The server has `rpcauthprovider = aaasvc`**, so it reads permissions from the client's token.
-    ///   Create that token again with `--agents choria_provision.reprovision`, as
-    ///   [when migrating](switching.md#3-connect-to-running-servers).
-    /// - **The policy is wrong.** Correct `choria_provision.policy` in the rules or the helper, and on the
-    ///   server. Then run `quartermaster reprovision NAME --force --reason corrected`.
-    CallerDenied = "caller_denied",
-    /// The server refused its last reprovision request. The message includes the server's error.
-    ///
-    /// **Likely cause:** Somebody changed provisioning.jwt or the action policy on the server.
-    ///
-    /// **Fix:** Correct that file, and restart Choria on the server. Then run
-    /// `quartermaster reprovision NAME --reason corrected`.
-    CallRefused = "call_refused",
-    /// The running machine would not be admitted if it were reprovisioned, so it would stay `pending` and out
-    /// of service.
-    ///
-    /// **Likely cause:** The server's name is now bound to a different SSH host key.
-    /// `quartermaster host NAME` shows that key.
-    ///
-    /// **Fix:** If the running machine is the right one, read its key there with
-    /// `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub`. Then run
-    /// `quartermaster accept NAME --key KEY --reason checked`.
-    NotAdmitted = "not_admitted",
-    /// Certificates may no longer be issued for the server's name.
-    ///
-    /// **Fix:** Change the setting that the message names: `certificates.names`, `cert_deny_list` or
-    /// `allow_reserved_names`. If the message names the CA's name constraints, or Vault has refused a test
-    /// certificate, [allow the name in the CA or in Vault](certificates.md).
-    NameRefused = "name_refused",
-    /// A rule can't be evaluated for this server, so the rules produce no configuration.
-    ///
-    /// **Likely cause:** The rule reads a fact, or a column of the lookup table, that is missing.
-    ///
-    /// **Fix:** Run `quartermaster helper test --identity NAME` to see the error, and correct the rules or
-    /// their lookup table.
-    RulesFail = "rules_fail",
-    /// The rules or the helper would defer the server, so it would wait in provisioning mode, out of service.
-    ///
-    /// **Likely cause:** The server's row is missing from the lookup table.
-    ///
-    /// **Fix:** Run `quartermaster helper test --identity NAME` to see which rule matches, and correct the
-    /// rules or their lookup table.
-    WouldDefer = "would_defer",
-    /// The rules or the helper now produce an unusable configuration for this server. Either the server would
-    /// not come into service with it, or Quartermaster could not reach or reprovision the server afterwards.
-    ///
-    /// **Fix:** Run `quartermaster helper test --identity NAME` to see the problem, and correct the rules,
-    /// their lookup table or the helper. If you intend to move the server out of Quartermaster's reach, run
-    /// `quartermaster reprovision NAME --force --reason moved`.
-    ReplyUnfit = "reply_unfit",
-    /// Quartermaster can't issue tokens or certificates at the moment.
-    ///
-    /// **Likely cause:** The signing token or the CA has expired, a key can't be read, Vault refuses the
-    /// request, or the broker would reject certificates from this CA.
-    ///
-    /// **Fix:** Run `quartermaster check --connect` to see the cause. Replace the file that it names, or
-    /// restore access to Vault.
-    CannotSign = "cannot_sign",
-    /// Quartermaster has no readable facts for this server, so the preflight check is inconclusive. This is
-    /// not a failure. Such servers are renewed one at a time, and their facts are stored then.
-    ///
-    /// **Fix:** Choose the case that applies:
-    ///
-    /// - **An earlier release or another provisioner configured the server.** Wait for its renewal, or run
-    ///   `quartermaster reprovision NAME --reason check`.
-    /// - **The facts exceed the limit** of 36 KiB compressed or 1 MiB uncompressed, which
-    ///   `quartermaster diff NAME` reports. Reduce them first, because reprovisioning alone changes nothing.
-    /// - **Only some instances of a cluster report this reason.** Give all instances the same
-    ///   `facts_key_file`.
-    FactsUnknown = "facts_unknown",
-    /// Quartermaster can't verify that the addresses in the server's provisioning.jwt lead to its brokers.
-    /// This is not a failure, and such servers are renewed one at a time.
-    ///
-    /// **Likely cause:** The server uses different DNS names or networks than Quartermaster does.
-    ///
-    /// **Fix:** Check on the server that it can reach one of these addresses. To test that by reprovisioning
-    /// it, run `quartermaster reprovision NAME --reason check`.
-    RouteUnknown = "route_unknown",
-    /// The preflight check did not run the helper, so the server's new configuration is unknown. All other
-    /// checks have passed, and this is not a failure.
-    ///
-    /// **Likely cause:** A helper may have side effects, so preflight checks only run it if you
-    /// [allow dry runs](helpers.md#dry-runs). A provider that acts as the helper must also declare the
-    /// attribute `dry_run`.
-    ///
-    /// **Fix:** Allow dry runs, or test one server with `quartermaster helper test --identity NAME`. That
-    /// command makes a real run with the server's input.
-    HelperDecides = "helper_decides",
-    /// The input of a provider step that runs at every renewal can't be evaluated for this server.
-    ///
-    /// **Likely cause:** The step reads a missing fact or column, or the outputs of a `once` step, which
-    /// renewals skip.
-    ///
-    /// **Fix:** Correct the step, for example with `try` or `once: true`, and restart Quartermaster. Then
-    /// verify the result with `quartermaster diff NAME`.
-    StepFails = "step_fails",
-    /// The server refused an [authorization check](reference/renewal.md#authorization-checks), so it would probably
-    /// refuse a reprovision request too. Quartermaster still tries to renew it.
-    ///
-    /// **Likely cause:** Somebody changed the action policy on the server. Choria's log there names the
-    /// policy.
-    ///
-    /// **Fix:** Allow `reprovision` in that policy for the client identity of the fleet connection (section
-    /// `fleet`). With `rpcauthprovider = aaasvc`, create that client's token with
-    /// `--agents choria_provision.reprovision`. Then run `quartermaster diff NAME` to repeat the check.
-    WouldRefuse = "would_refuse",
-    /// The server's [facts have changed](diff.md#current-facts) since it was provisioned. With the new facts,
-    /// the rules or the helper produce no usable configuration, or would shut the server down. Only this
-    /// server is affected.
-    ///
-    /// **Fix:** Correct the server's facts, or change the rules or the helper to accept them. Renewal then
-    /// continues automatically, and `quartermaster diff NAME` checks the server again at once. To reprovision
-    /// it regardless, run `quartermaster reprovision NAME --force --reason facts`.
-    FactsChanged = "facts_changed",
-    /// Several running machines answer to the server's name. All of them would accept the reprovision
-    /// request, and a clone could take the original's place.
-    ///
-    /// **Likely cause:** One machine was created from a copy of the other's disk.
-    ///
-    /// **Fix:** Switch the clone off, or rename it. Renewal continues after the next fleet scan.
-    /// `quartermaster reprovision NAME --force --reason cloned` and emergency renewal don't wait for that.
-    Cloned = "cloned",
-    /// There is no preflight check result for this server. This is not a failure.
-    ///
-    /// **Likely cause:** The check has not run yet, the inventory's quota is used up, or a newer version of
-    /// Quartermaster has reported a reason that this version doesn't know.
-    ///
-    /// **Fix:** Wait, or run `quartermaster diff NAME` to check the server now.
-    #[serde(other)]
-    NotRehearsed = "not_rehearsed",
+named_enum! {
+    /// Why reprovisioning would fail, or why its result is unknown.
+    #[derive(PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub enum RehearsalReason {
+        /// None of the brokers in the server's provisioning.jwt answers, although Quartermaster has reached one
+        /// of them before. A server connects to those brokers when it is reprovisioned, so it might not come
+        /// back.
+        ///
+        /// **Likely cause:** The broker is down, or this instance can't reach it.
+        ///
+        /// **Fix:** Start the broker, or restore connectivity to it. Renewal then continues automatically.
+        BrokerSilent = "broker_silent",
+        /// The helper failed in a [dry run](helpers.md#dry-runs) for this server. The message includes the
+        /// helper's error.
+        ///
+        /// **Fix:** Reproduce the error with `quartermaster helper test --identity NAME --dry-run`, and correct
+        /// the helper. Without `--dry-run`, that command makes a real run, with all side effects. If only the dry
+        /// run fails, correct how the helper handles `dry_run`.
+        HelperFails = "helper_fails",
+        /// The rules read the server's admission labels, but Quartermaster no longer has them.
+        ///
+        /// **Likely cause:** Quartermaster has lost its state, for example in a disk failure.
+        ///
+        /// **Fix:** Restore the labels with
+        /// `quartermaster accept NAME --key KEY --label NAME=VALUE --reason restored`. To reprovision the server
+        /// without labels, run `quartermaster reprovision NAME --force --reason unlabelled`.
+        LabelsUnknown = "labels_unknown",
+        /// The inventory lookup failed, so Quartermaster can't tell which configuration the server would get.
+        ///
+        /// **Likely cause:** The inventory service is unreachable, is rate-limiting requests, or returns an
+        /// unusable response.
+        ///
+        /// **Fix:** Run `quartermaster helper test --identity NAME` to see the error, and repair the inventory.
+        /// The lookup is retried automatically, or at once if you run `quartermaster diff NAME`.
+        ///
+        /// While the inventory is only [rate-limiting](inventories.md#quotas-and-outages), `status` counts the
+        /// server as not checked yet.
+        LookupFailed = "lookup_failed",
+        /// A step that runs at every renewal needs a provider that can't be started.
+        ///
+        /// **Likely cause:** The provider's executable is missing or broken, or an upgrade has changed its
+        /// schema.
+        ///
+        /// **Fix:** Run `quartermaster check` to see the error. Repair the provider, or reinstall its previous
+        /// version. Quartermaster starts the provider again within ten minutes, or when you restart
+        /// Quartermaster. If the schema change was intended, that restart is required.
+        ProviderDown = "provider_down",
+        /// The server's last renewal failed, so it was [rolled back](renewal.md#renewal-rollback) to its
+        /// previous configuration. It is in service, but its credentials were not extended.
+        ///
+        /// **Likely cause:** The rules, the helper or a provider step failed during the renewal, or produced no
+        /// usable configuration. `quartermaster host NAME` shows the cause.
+        ///
+        /// **Fix:** Correct the cause. Then run `quartermaster reprovision NAME --reason corrected`, or wait for
+        /// the next automatic attempt.
+        PutBack = "put_back",
+        /// Quartermaster would reject the server's provisioning.jwt at its renewal, so the server would be stuck
+        /// in provisioning mode. This is based on the file that the server presented when it was last
+        /// provisioned.
+        ///
+        /// **Likely cause:** The provisioning.jwt expires before the renewal is due, or `jwt_verify_cert` no
+        /// longer verifies it.
+        ///
+        /// **Fix:** If `jwt_verify_cert` was changed by mistake, revert it. Otherwise, replace provisioning.jwt
+        /// on the server, and run `quartermaster reprovision NAME --force --reason replaced`.
+        ProvisioningJwt = "provisioning_jwt",
+        /// None of the addresses in the server's provisioning.jwt leads to a broker that Quartermaster uses. When
+        /// a server is reprovisioned, it connects to those addresses and not to the ones in its configuration, so
+        /// it would not come back.
+        ///
+        /// **Likely cause:** The broker has moved, or its DNS record was removed.
+        ///
+        /// **Fix:** Point the old address at the broker again, for example with a DNS alias. Or replace
+        /// provisioning.jwt on the server, and run `quartermaster reprovision NAME --force --reason replaced`.
+        BrokerGone = "broker_gone",
+        /// The server would refuse a reprovision request, because the setting `token` differs from the token in
+        /// its provisioning.jwt.
+        ///
+        /// **Likely cause:** `token` was changed after the server was provisioned.
+        /// [`rotate token`](rotation.md#the-provisioning-token) replaces the token without causing this problem.
+        ///
+        /// **Fix:** Revert `token`, or add the old value as `previous_token`, and restart Quartermaster.
+        ///
+        /// To use only the new token, replace provisioning.jwt on each server and restart Choria on it. Then run
+        /// `quartermaster reprovision NAME --force --reason replaced`.
+        OtherToken = "other_token",
+        /// The server would refuse a reprovision request, because the policy that it was sent does not allow
+        /// `reprovision` for the client identity of the fleet connection (section `fleet`).
+        ///
+        /// **Fix:** Choose the case that applies:
+        ///
+        /// - **The client identity has changed.** Give Quartermaster credentials with the previous name. If
+        ///   another instance still has that name, it can
+        ///   [roll out a policy for the new one](clusters.md#instances-with-different-caller-ids).
+        /// - **The server has `rpcauthprovider = aaasvc`**, so it reads permissions from the client's token.
+        ///   Create that token again with `--agents choria_provision.reprovision`, as
+        ///   [when migrating](switching.md#3-connect-to-running-servers).
+        /// - **The policy is wrong.** Correct `choria_provision.policy` in the rules or the helper, and on the
+        ///   server. Then run `quartermaster reprovision NAME --force --reason corrected`.
+        CallerDenied = "caller_denied",
+        /// The server refused its last reprovision request. The message includes the server's error.
+        ///
+        /// **Likely cause:** Somebody changed provisioning.jwt or the action policy on the server.
+        ///
+        /// **Fix:** Correct that file, and restart Choria on the server. Then run
+        /// `quartermaster reprovision NAME --reason corrected`.
+        CallRefused = "call_refused",
+        /// The running machine would not be admitted if it were reprovisioned, so it would stay `pending` and out
+        /// of service.
+        ///
+        /// **Likely cause:** The server's name is now bound to a different SSH host key.
+        /// `quartermaster host NAME` shows that key.
+        ///
+        /// **Fix:** If the running machine is the right one, read its key there with
+        /// `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub`. Then run
+        /// `quartermaster accept NAME --key KEY --reason checked`.
+        NotAdmitted = "not_admitted",
+        /// Certificates may no longer be issued for the server's name.
+        ///
+        /// **Fix:** Change the setting that the message names: `certificates.names`, `cert_deny_list` or
+        /// `allow_reserved_names`. If the message names the CA's name constraints, or Vault has refused a test
+        /// certificate, [allow the name in the CA or in Vault](certificates.md).
+        NameRefused = "name_refused",
+        /// A rule can't be evaluated for this server, so the rules produce no configuration.
+        ///
+        /// **Likely cause:** The rule reads a fact, or a column of the lookup table, that is missing.
+        ///
+        /// **Fix:** Run `quartermaster helper test --identity NAME` to see the error, and correct the rules or
+        /// their lookup table.
+        RulesFail = "rules_fail",
+        /// The rules or the helper would defer the server, so it would wait in provisioning mode, out of service.
+        ///
+        /// **Likely cause:** The server's row is missing from the lookup table.
+        ///
+        /// **Fix:** Run `quartermaster helper test --identity NAME` to see which rule matches, and correct the
+        /// rules or their lookup table.
+        WouldDefer = "would_defer",
+        /// The rules or the helper now produce an unusable configuration for this server. Either the server would
+        /// not come into service with it, or Quartermaster could not reach or reprovision the server afterwards.
+        ///
+        /// **Fix:** Run `quartermaster helper test --identity NAME` to see the problem, and correct the rules,
+        /// their lookup table or the helper. If you intend to move the server out of Quartermaster's reach, run
+        /// `quartermaster reprovision NAME --force --reason moved`.
+        ReplyUnfit = "reply_unfit",
+        /// Quartermaster can't issue tokens or certificates at the moment.
+        ///
+        /// **Likely cause:** The signing token or the CA has expired, a key can't be read, Vault refuses the
+        /// request, or the broker would reject certificates from this CA.
+        ///
+        /// **Fix:** Run `quartermaster check --connect` to see the cause. Replace the file that it names, or
+        /// restore access to Vault.
+        CannotSign = "cannot_sign",
+        /// Quartermaster has no readable facts for this server, so the preflight check is inconclusive. This is
+        /// not a failure. Such servers are renewed one at a time, and their facts are stored then.
+        ///
+        /// **Fix:** Choose the case that applies:
+        ///
+        /// - **An earlier release or another provisioner configured the server.** Wait for its renewal, or run
+        ///   `quartermaster reprovision NAME --reason check`.
+        /// - **The facts exceed the limit** of 36 KiB compressed or 1 MiB uncompressed, which
+        ///   `quartermaster diff NAME` reports. Reduce them first, because reprovisioning alone changes nothing.
+        /// - **Only some instances of a cluster report this reason.** Give all instances the same
+        ///   `facts_key_file`.
+        FactsUnknown = "facts_unknown",
+        /// Quartermaster can't verify that the addresses in the server's provisioning.jwt lead to its brokers.
+        /// This is not a failure, and such servers are renewed one at a time.
+        ///
+        /// **Likely cause:** The server uses different DNS names or networks than Quartermaster does.
+        ///
+        /// **Fix:** Check on the server that it can reach one of these addresses. To test that by reprovisioning
+        /// it, run `quartermaster reprovision NAME --reason check`.
+        RouteUnknown = "route_unknown",
+        /// The preflight check did not run the helper, so the server's new configuration is unknown. All other
+        /// checks have passed, and this is not a failure.
+        ///
+        /// **Likely cause:** A helper may have side effects, so preflight checks only run it if you
+        /// [allow dry runs](helpers.md#dry-runs). A provider that acts as the helper must also declare the
+        /// attribute `dry_run`.
+        ///
+        /// **Fix:** Allow dry runs, or test one server with `quartermaster helper test --identity NAME`. That
+        /// command makes a real run with the server's input.
+        HelperDecides = "helper_decides",
+        /// The input of a provider step that runs at every renewal can't be evaluated for this server.
+        ///
+        /// **Likely cause:** The step reads a missing fact or column, or the outputs of a `once` step, which
+        /// renewals skip.
+        ///
+        /// **Fix:** Correct the step, for example with `try` or `once: true`, and restart Quartermaster. Then
+        /// verify the result with `quartermaster diff NAME`.
+        StepFails = "step_fails",
+        /// The server refused an [authorization check](reference/renewal.md#authorization-checks), so it would probably
+        /// refuse a reprovision request too. Quartermaster still tries to renew it.
+        ///
+        /// **Likely cause:** Somebody changed the action policy on the server. Choria's log there names the
+        /// policy.
+        ///
+        /// **Fix:** Allow `reprovision` in that policy for the client identity of the fleet connection (section
+        /// `fleet`). With `rpcauthprovider = aaasvc`, create that client's token with
+        /// `--agents choria_provision.reprovision`. Then run `quartermaster diff NAME` to repeat the check.
+        WouldRefuse = "would_refuse",
+        /// The server's [facts have changed](diff.md#current-facts) since it was provisioned. With the new facts,
+        /// the rules or the helper produce no usable configuration, or would shut the server down. Only this
+        /// server is affected.
+        ///
+        /// **Fix:** Correct the server's facts, or change the rules or the helper to accept them. Renewal then
+        /// continues automatically, and `quartermaster diff NAME` checks the server again at once. To reprovision
+        /// it regardless, run `quartermaster reprovision NAME --force --reason facts`.
+        FactsChanged = "facts_changed",
+        /// Several running machines answer to the server's name. All of them would accept the reprovision
+        /// request, and a clone could take the original's place.
+        ///
+        /// **Likely cause:** One machine was created from a copy of the other's disk.
+        ///
+        /// **Fix:** Switch the clone off, or rename it. Renewal continues after the next fleet scan.
+        /// `quartermaster reprovision NAME --force --reason cloned` and emergency renewal don't wait for that.
+        Cloned = "cloned",
+        /// There is no preflight check result for this server. This is not a failure.
+        ///
+        /// **Likely cause:** The check has not run yet, the inventory's quota is used up, or a newer version of
+        /// Quartermaster has reported a reason that this version doesn't know.
+        ///
+        /// **Fix:** Wait, or run `quartermaster diff NAME` to check the server now.
+        #[serde(other)]
+        NotRehearsed = "not_rehearsed",
+    }
 }
 
 impl RehearsalReason {
@@ -468,7 +436,6 @@ impl fmt::Display for PartChange {
 
 /// The result of a preflight check.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Rehearsal {
     /// The result.
     pub result: RehearsalResult,
@@ -667,7 +634,6 @@ pub fn detail_for(rehearsal: &Rehearsal, host: &str) -> String {
 
 /// Hosts whose preflight checks have the same result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct RehearsalGroup {
     /// What was found.
     #[serde(flatten)]
@@ -717,7 +683,6 @@ impl RehearsalGroup {
 
 /// What the latest preflight checks say about the hosts that this instance has records of.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct FleetOutlook {
     /// Number of hosts that would get what they have.
     pub same: usize,

@@ -316,7 +316,7 @@ mod tests {
     #[test]
     fn reason_ignores_the_message() {
         let text = || "no reply: token is expired".to_owned();
-        let call = |kind| E::Call { step: Step::Jwt, tries: 2, reason: text(), kind };
+        let call = |kind| E::Call { step: Step::Jwt, tries: 2, reason: text(), kind, refusal: None };
 
         for (error, reason) in [
             (call(CallFailure::NoReply), R::NoReply),
@@ -327,7 +327,7 @@ mod tests {
             (call(CallFailure::Other), R::Internal),
             (E::InvalidReply { step: Step::Gencsr, reason: "x".to_owned() }, R::InvalidReply),
             (E::Connection { step: Step::Jwt, reason: text(), may_have_arrived: true }, R::Connection),
-            (E::Token(text()), R::InvalidJwt),
+            (E::invalid_token(text()), R::InvalidJwt),
             (E::KeyReplaced, R::KeyProof),
             (E::Csr(text()), R::Csr),
             (E::EmptyConfiguration, R::UnfitReply),

@@ -20,17 +20,19 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::token::ProvisioningClaims;
-use quartermaster_providers::internal::reload;
+use quartermaster_providers::provider::reload;
 
 use self::batch::PreflightBatch;
-use self::programs::ExternalPrograms;
 use self::route::Routes;
 use crate::admission::NameBinding;
 use crate::link::{LinkHandle, Servers, SrvResolver};
 use crate::model::{InstanceKeys, KeySet, Rehearsal, RehearsalReason};
-use crate::rollout::{Decider, RehearsalCase, RehearsalPort};
+use crate::rollout::{Decider, FactReader, RehearsalCase, RehearsalPort};
 use crate::rules::needs_inventory_rpc;
 use crate::snapshot::{RouteNote, ServerSnapshot, SnapshotKeys};
+
+pub use self::programs::ExternalPrograms;
+pub use self::site::RehearsalSite;
 
 /// Maximum number of servers that are checked at once, and so of concurrent HTTP lookups.
 const AT_ONCE: usize = 8;
@@ -52,7 +54,7 @@ pub struct Rehearser {
 
 impl Rehearser {
     /// `brokers` are our provisioning brokers, and `link` is our connection to them, which a CLI command doesn't have.
-    pub(crate) fn with_resolver(
+    pub fn new(
         site: site::RehearsalSite,
         programs: ExternalPrograms,
         brokers: Servers,
@@ -60,6 +62,11 @@ impl Rehearser {
         link: Option<LinkHandle>,
     ) -> Self {
         Self { site, programs, routes: Routes::new(brokers, resolver, link) }
+    }
+
+    /// The reader of current facts, which only asks the servers whose checks may depend on them.
+    pub fn fact_reader(self: Arc<Self>) -> FactReader {
+        FactReader { are_facts_read: Box::new(move |host| self.reads_facts(host)) }
     }
 
     /// Whether the preflight check of this server may depend on its facts. `needs_facts` answers that for all servers

@@ -13,10 +13,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quartermaster_proto::choria::Identity;
+use quartermaster_proto::choria::throwaway::throwaway_ed25519;
 use quartermaster_proto::helper::HelperInput;
-use quartermaster_proto::internal::throwaway_ed25519;
-use quartermaster_providers::internal::KnownStep;
 use quartermaster_providers::provider::ProviderHandle;
+use quartermaster_providers::steps::KnownStep;
 use quartermaster_runtime::text::chain;
 
 use super::Problem;

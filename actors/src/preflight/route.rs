@@ -23,7 +23,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared, join_all};
 use parking_lot::{Mutex, MutexGuard};
 use quartermaster_proto::choria::token::ProvisioningClaims;
-use quartermaster_runtime::internal::spawn;
+use quartermaster_runtime::threads::spawn;
 use tokio::time::Instant;
 
 use super::{AT_ONCE, Problem};

@@ -31,6 +31,7 @@
 mod canary;
 mod fleet_scan;
 mod keys;
+mod operations;
 mod outlook;
 mod records;
 mod renewal;
@@ -47,6 +48,9 @@ mod time;
 mod window;
 pub(crate) mod wiring;
 
+pub use self::servers::{AuthorizationChecker, FactReader};
+pub use self::settings::{RenewalSettings, StagingSettings};
+pub use self::wiring::RolloutSettings;
 pub use fleet_scan::duplicates::RejectError;
 pub(crate) use fleet_scan::duplicates::{DuplicateAction, DuplicateCheck};
 pub use outlook::Outlook;
@@ -83,11 +87,6 @@ use crate::admission::Admissions;
 use crate::journal::SavedState;
 use crate::model::skew_table::ClockSkews;
 use crate::model::{HostState, OwnCredential, PausedBy};
-
-// Paths of earlier releases.
-#[doc(hidden)]
-pub use crate::model::{CredentialView, RolloutView};
-pub use crate::released::rollout::{RenewalSettings, RolloutSettings, StagingSettings};
 
 /// What the rollout needs to know about this instance.
 pub trait InstancePort: Send + Sync {
@@ -226,7 +225,7 @@ impl Rollout {
         self.settings.renewal.put_back_within
     }
 
-    pub(crate) fn begin_stop(&self) {
+    pub fn stop_waiting_for_helper(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
@@ -274,12 +273,6 @@ impl Rollout {
     /// renewal.
     pub fn is_braked(&self) -> bool {
         self.canary.is_braked()
-    }
-
-    /// Ends an automatic pause and clears all failed renewals, on all instances. With `ends_pause`, an operator's
-    /// pause of all instances ends too.
-    pub async fn resume(&self, ends_pause: bool) -> Result<(), String> {
-        self.canary.resume(ends_pause).await
     }
 
     /// Reprovisions these servers, after those requested earlier that expire sooner. Returns `None` if another
@@ -334,7 +327,7 @@ impl Rollout {
     }
 
     /// Runs a fleet scan now. Fails if the scan is incomplete.
-    pub(crate) async fn count_running(&self) -> Result<(), String> {
+    pub async fn count_running(&self) -> Result<(), String> {
         if !self.sees_servers() {
             return Ok(());
         }

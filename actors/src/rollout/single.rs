@@ -80,6 +80,12 @@ impl RolloutSettings {
             earlier_digests: Box::new(Vec::new),
         }
     }
+
+    /// Replaces the digest of the instance's configuration, which identifies its revision.
+    #[must_use]
+    pub fn with_digest(self, digest: &str) -> Self {
+        Self { instance: Arc::new(SingleInstance(digest.to_owned())), ..self }
+    }
 }
 
 impl Rollout {

@@ -38,17 +38,20 @@ use quartermaster_kit::provider::Members;
 use quartermaster_proto::helper::{HelperInput, HelperReply, HelperReplyError};
 use quartermaster_providers::steps::StepTemplate;
 use quartermaster_runtime::config::Faults;
-use quartermaster_runtime::internal::spawn_blocking;
+use quartermaster_runtime::threads::spawn_blocking;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 pub(crate) use self::cells::{EMPTY_PAGE, interpret_step};
 pub use self::evaluate::{RuleVerdict, RulesDecision, RulesReply};
 use self::file::RuleSet;
-use self::fleet::AdminList;
+pub use self::fleet::AdminList;
 pub(crate) use self::inputs::{comes_with_facts, needs_inventory_rpc};
 pub(crate) use self::pinned::PinnedRules;
 pub use self::reply::RulesSite;
+pub use self::table::fuzz_inventory;
+pub use self::validate::{RowCounts, validate_rules};
+use crate::host::SiteSteps;
 use crate::model::conditions::InventoryOutage;
 use crate::vault::Stamp;
 
@@ -151,7 +154,24 @@ impl Rules {
         Self::read(path, RulesSources { table: table.map(Path::to_owned), ..RulesSources::default() }, site)
     }
 
-    pub(crate) fn read(path: &Path, sources: RulesSources, site: RulesSite) -> (Option<Self>, Faults) {
+    /// Reads and checks the rules file at `path`. Returns the rules, unless they have an error, and all problems.
+    ///
+    /// `table` replaces the inventory file that the rules name in `lookup.file`. `site` has the deployment's defaults
+    /// for responses. `steps` are its provider steps, whose templates may read a server's inventory row too, and
+    /// `admins` provides the value `fleet.admins`.
+    pub fn open_for_deployment(
+        path: &Path,
+        table: Option<&Path>,
+        site: RulesSite,
+        steps: &SiteSteps,
+        admins: Option<AdminList>,
+    ) -> (Option<Self>, Faults) {
+        let table = table.map(Path::to_owned);
+        let steps = steps.templates().cloned().collect();
+        Self::read(path, RulesSources { table, steps, admins, skips_secrets: false }, site)
+    }
+
+    fn read(path: &Path, sources: RulesSources, site: RulesSite) -> (Option<Self>, Faults) {
         let (set, faults, seen) = RuleSet::read(path, &sources);
         let rules = set.map(|set| Self {
             path: path.to_owned(),
@@ -181,9 +201,14 @@ impl Rules {
         RulesDecision { verdicts, reply: reply.map_err(|failure| failure.error) }
     }
 
+    /// Evaluates the current rules for one server.
+    pub async fn reply_for(&self, input: &HelperInput) -> Result<HelperReply, RulesError> {
+        self.pin().await.decide(input).await.map_err(|failure| failure.error)
+    }
+
     /// Looks a server up in the inventory, and returns the top-level variables, such as `row`, that this adds for its
     /// provider steps.
-    pub(crate) async fn row_roots(&self, input: &HelperInput) -> Result<Members, RulesError> {
+    pub async fn row_roots(&self, input: &HelperInput) -> Result<Members, RulesError> {
         self.in_use().row_roots(input).await.map_err(|failure| failure.error)
     }
 
@@ -224,7 +249,7 @@ impl Rules {
 
     /// The title and the output of each rule that configures servers, for `quartermaster check`. Values that depend on
     /// the server are assumed to be valid.
-    pub(crate) fn known_replies(&self) -> Vec<(String, HelperReply)> {
+    pub fn known_replies(&self) -> Vec<(String, HelperReply)> {
         self.in_use().known_replies(&self.site)
     }
 

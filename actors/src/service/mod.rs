@@ -23,10 +23,6 @@ use tokio::sync::watch;
 use self::serve::{EndpointStats, serve};
 use crate::link::LinkHandle;
 
-// Paths of earlier releases.
-#[doc(hidden)]
-pub use crate::service::{EndpointReply as Reply, EndpointRequest as Request};
-
 /// What survives a restart of the task.
 struct ServiceShared {
     settings: ServiceSettings,

@@ -19,12 +19,14 @@ use secrecy::SecretString;
 
 use crate::control::RunStateReceiver;
 use crate::discovery::DiscoveryPort;
+use crate::host::TokenRefusal;
 use crate::host::{
     CycleContext, CycleSettings, HelperAnswer, HelperFailure, HelperPort, LinkPort, VaultPort,
 };
 use crate::journal::{HelperRecord, JournalHandle};
 use crate::link::{AgentCall, LinkError};
 use crate::metrics::Recorder;
+use crate::model::FailureReason;
 use crate::model::RetryRule;
 use crate::vault::{IssuedCertificate, SealedKey};
 
@@ -216,15 +218,21 @@ impl HelperPort for FakeHelper {
 pub struct FakeVault;
 
 impl VaultPort for FakeVault {
-    fn verify(&self, _: String) -> Boxed<Result<Box<ProvisioningClaims>, String>> {
+    fn verify_token(&self, _: String) -> Boxed<Result<Box<ProvisioningClaims>, TokenRefusal>> {
+        let message = "this vault is empty".to_owned();
+        Box::pin(async { Err(TokenRefusal { reason: FailureReason::InvalidJwt, message }) })
+    }
+
+    fn sign_token(&self, _: ServerTokenOrder, _: Option<i64>) -> Boxed<Result<SecretString, String>> {
         Box::pin(async { Err("this vault is empty".to_owned()) })
     }
 
-    fn issue(&self, _: Box<ServerTokenOrder>) -> Boxed<Result<SecretString, String>> {
-        Box::pin(async { Err("this vault is empty".to_owned()) })
-    }
-
-    fn certify(&self, _: Identity, _: String) -> Boxed<Result<IssuedCertificate, String>> {
+    fn sign_certificate(
+        &self,
+        _: Identity,
+        _: String,
+        _: Option<i64>,
+    ) -> Boxed<Result<IssuedCertificate, String>> {
         Box::pin(async { Err("this vault is empty".to_owned()) })
     }
 

@@ -33,22 +33,23 @@ mod workers;
 mod tests;
 
 pub(crate) use self::certificates::{CA_CERTIFICATE, TrialCertificate};
-pub use self::certificates::{IssuedCertificate, PkiReview, PkiWatch};
+pub use self::certificates::{
+    CertificateSettings, IssuedCertificate, LocalCa, PkiReview, PkiWatch, VaultPki,
+};
+pub use self::examine::{examine_keys, examine_name};
 pub use self::expiry::LoginFile;
 pub(crate) use self::expiry::latest_issuable_expiry;
 pub(crate) use self::files::{Stamp, is_closed_to_others};
 pub use self::network::KnownNetwork;
+pub use self::networks::DeclaredNetworks;
 pub use self::presented::PresentedCertificate;
 pub(crate) use self::server_tokens::{ShownToken, VerifiedServerToken};
+pub use self::settings::VaultSettings;
 pub(crate) use self::verifier::BrokerRefusal;
 pub use self::verifier::LegacyNames;
 pub use error::VaultError;
 pub use examine::{VaultFault, VaultSeverity, examine_fleet, own_certificate};
 pub use settings::{ClientTls, NoRandomness, PROVISIONER_USER, Security, TlsMode, VaultEnvironment};
-
-pub use crate::released::vault::{
-    CertificateSettings, LocalCa, VaultPki, VaultSettings, examine, examine_name, examine_with,
-};
 
 use std::cell::Cell;
 use std::fmt;
@@ -71,12 +72,6 @@ use zeroize::Zeroizing;
 use self::certificates::{Certifier, RemoteCa, Signing};
 use self::store::Store;
 use self::workers::Workers;
-
-// Paths of earlier releases.
-#[doc(hidden)]
-pub use crate::vault::VaultSeverity as Severity;
-#[doc(hidden)]
-pub use quartermaster_runtime::tls::Unverified;
 
 /// How long callers wait for a response. Many times what a full queue needs.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(20);

@@ -17,8 +17,9 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quartermaster_proto::choria::token::{VerifyKey, issuer_of_client};
-use quartermaster_proto::helper::{HelperReply, NetworkTrust, OwnBrokers, ServerNetwork};
-use quartermaster_proto::internal::{PolicyCaller, call_back_obstacle};
+use quartermaster_proto::helper::{
+    HelperReply, NetworkTrust, OwnBrokers, PolicyCaller, ServerNetwork, call_back_obstacle,
+};
 use quartermaster_runtime::clock;
 
 use super::Security;
@@ -109,11 +110,11 @@ impl KnownNetwork {
 
     /// Why at least one instance could not reprovision a server that has this configuration.
     pub(crate) fn call_back_obstacle(&self, reply: &HelperReply) -> Option<String> {
-        call_back_obstacle(reply, &self.current(), &self.logins())
+        call_back_obstacle(reply, &self.current(), &self.fleet_callers())
     }
 
     /// The client identities of all instances' fleet connections, our own first.
-    pub(crate) fn logins(&self) -> Vec<PolicyCaller> {
+    pub fn fleet_callers(&self) -> Vec<PolicyCaller> {
         let others = self.listed_callers.iter().map(|id| PolicyCaller::named(id));
         std::iter::once(self.login()).chain(others).collect()
     }

@@ -16,8 +16,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quartermaster_proto::helper::HelperReply;
-use quartermaster_proto::internal::out_of_reach;
+use quartermaster_proto::helper::{HelperReply, out_of_reach};
 
 use super::KnownNetwork;
 use crate::model::network::{BrokerSettings, NetworkDirectory, NetworkName, Placement};
@@ -31,6 +30,13 @@ pub struct DeclaredNetworks {
 }
 
 impl KnownNetwork {
+    /// Adds the entries of `fleet.networks` to the network `default`.
+    #[must_use]
+    pub fn with_declared(mut self, declared: DeclaredNetworks) -> Self {
+        self.declared = declared;
+        self
+    }
+
     pub(crate) fn directory(&self) -> &NetworkDirectory {
         &self.declared.directory
     }
@@ -52,8 +58,18 @@ impl KnownNetwork {
     }
 
     /// The monitored network that lists one of this configuration's brokers, or else `default`.
-    pub(crate) fn of_reply(&self, reply: &HelperReply) -> &Self {
+    pub fn destination_of(&self, reply: &HelperReply) -> &Self {
         self.of_brokers(BrokerSettings::of(reply).brokers)
+    }
+
+    /// Whether this configuration sends its server to a network that is not monitored.
+    pub fn is_destination_unmonitored(&self, reply: &HelperReply) -> bool {
+        self.placement_of(reply).is_unmonitored
+    }
+
+    /// Why a server with this configuration may not be found in any declared network.
+    pub fn destination_warning(&self, reply: &HelperReply) -> Option<String> {
+        self.directory().warning(BrokerSettings::of(reply))
     }
 
     /// `default`, followed by the other monitored networks.
@@ -63,7 +79,7 @@ impl KnownNetwork {
 
     /// Why a server with this configuration would be outside the collectives of its network. `None` also if that
     /// network is unknown or not monitored.
-    pub(crate) fn outside_collectives(&self, reply: &HelperReply) -> Option<String> {
+    pub fn outside_collectives(&self, reply: &HelperReply) -> Option<String> {
         let directory = self.directory();
         let name =
             directory.named_in(BrokerSettings::of(reply)).filter(|name| !directory.is_unmonitored(name))?;
@@ -83,7 +99,7 @@ impl KnownNetwork {
     ///
     /// `call_back_obstacle` answers this for one network: the server would be outside its collectives, or its policy
     /// would refuse a reprovision request from one of our instances.
-    pub(crate) fn renewal_obstacle(&self, reply: &HelperReply) -> Option<String> {
+    pub fn renewal_obstacle(&self, reply: &HelperReply) -> Option<String> {
         if !self.directory().has_several() {
             return self.call_back_obstacle(reply);
         }

@@ -11,7 +11,7 @@ use quartermaster_actors::control::RunState;
 use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, SeenHost, SeenPort};
 use quartermaster_actors::fleet::{
     CANNOT_CONFIRM, FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot, ForceHosts, ForgetOutcome,
-    HostQuery, RetriedHosts, RetryPolicy, RosterSettings, SharedRoster,
+    HostQuery, RetriedHosts, RetryPolicy, Roster, RosterSettings, SharedRoster,
 };
 use quartermaster_actors::host::HelperFailure;
 use quartermaster_actors::metrics::Recorder;
@@ -73,7 +73,7 @@ impl SimulatedFleet {
             cycles: hosts.context(&helper, receiver, recorder.clone()),
             threads: 0,
             host_ping_every: Duration::from_secs(10),
-            roster: SharedRoster::new(roster),
+            roster: SharedRoster::new(Roster::new(roster)),
             publish: Arc::new(publish),
         };
         tokio::task::spawn_local(Arc::clone(&settings.cycles.rollout).follow_servers());

@@ -412,7 +412,7 @@ async fn fifty_thousand_hosts() {
         scraper.recorder.call_ended(&host, "choria_provision", "jwt", took, error.as_deref());
         let reason = format!("reason {n}");
         scraper.recorder.link_event(&LinkEvent::ReplyRejected { host: host.clone(), reason });
-        let failed = CycleOutcome::Failed(CycleError::Token(format!("distinct error {n}")));
+        let failed = CycleOutcome::Failed(CycleError::invalid_token(format!("distinct error {n}")));
         scraper.recorder.cycle_ended(&host, &failed, 1, took, Some(SOON));
     }
     let after = scraper.scrape().await;

@@ -5,9 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use quartermaster_actors::vault::{
-    NoRandomness, VaultEnvironment, VaultError, VaultHandle, VaultKeeper, VaultSettings,
-};
+use quartermaster_actors::vault::{NoRandomness, VaultEnvironment, VaultError, VaultHandle, VaultSettings};
 use quartermaster_proto::choria::ecdh::KeyPair;
 use quartermaster_runtime::supervise::{Ending, Force, Overseer, OverseerSettings, release_blocked_threads};
 use secrecy::SecretString;
@@ -37,7 +35,7 @@ async fn a_full_vault_rejects_requests_until_there_is_room() {
         let _ = released.lock().unwrap().recv();
         Ok(())
     });
-    let vault = VaultKeeper::start_alone(narrow(1, 2), blocking);
+    let vault = narrow(1, 2).start_alone(blocking);
     let waiting: Vec<_> = (0..2)
         .map(|_| {
             let vault = vault.clone();
@@ -69,7 +67,7 @@ async fn a_panic_only_affects_its_request_and_keeps_the_thread() {
         bytes.fill(4);
         Ok(())
     });
-    let vault = VaultKeeper::start_alone(narrow(1, 8), faulty);
+    let vault = narrow(1, 8).start_alone(faulty);
     for _ in 0..3 {
         assert!(matches!(seal(&vault).await, Err(VaultError::Panicked)));
     }
@@ -79,13 +77,13 @@ async fn a_panic_only_affects_its_request_and_keeps_the_thread() {
 
 #[actix::test]
 async fn without_randomness_nothing_is_sealed() {
-    let vault = VaultKeeper::start_alone(narrow(1, 8), environment().with_random(|_| Err(NoRandomness)));
+    let vault = narrow(1, 8).start_alone(environment().with_random(|_| Err(NoRandomness)));
     assert!(matches!(seal(&vault).await, Err(VaultError::Randomness(NoRandomness))));
 }
 
 #[actix::test]
 async fn requests_fail_at_once_without_a_vault() {
-    let (handle, _owned) = VaultKeeper::owned(narrow(1, 8), VaultEnvironment::system());
+    let (handle, _owned) = narrow(1, 8).supervised(VaultEnvironment::system());
     let error = handle.caller().await.unwrap_err();
     assert_eq!(
         chain(&error),
@@ -95,7 +93,7 @@ async fn requests_fail_at_once_without_a_vault() {
 
 #[actix::test]
 async fn the_vault_is_restarted_after_every_kind_of_end() {
-    let (handle, owned) = VaultKeeper::owned(narrow(2, 8), environment());
+    let (handle, owned) = narrow(2, 8).supervised(environment());
     let settings = OverseerSettings {
         ping_every: Duration::from_millis(20),
         stuck_after: Duration::from_secs(3),

@@ -1,7 +1,7 @@
 //! Tests the checks of a site's key and certificate files.
 
 use quartermaster_actors::vault::{
-    ClientTls, Security, TlsMode, VaultFault, VaultSettings, VaultSeverity, examine,
+    ClientTls, Security, TlsMode, VaultFault, VaultSettings, VaultSeverity, examine_keys,
 };
 use quartermaster_kit::time::WallClock;
 
@@ -23,7 +23,7 @@ fn check(settings: &VaultSettings, expected: &[(VaultSeverity, &str, &str)]) {
 }
 
 fn check_at(settings: &VaultSettings, now: WallClock, expected: &[(VaultSeverity, &str, &str)]) {
-    let faults = examine(settings, now);
+    let faults = examine_keys(settings, VaultSeverity::Refuse, now);
     let matches = |(fault, (severity, key, part)): (&VaultFault, &(VaultSeverity, &str, &str))| {
         fault.severity == *severity && fault.key == *key && fault.message.contains(part)
     };
@@ -234,7 +234,7 @@ fn faults_contain_no_file_content() {
         site.put(name, "c0ffee c0ffee.c0ffee.c0ffee");
     }
     for settings in [site.x509(), site.issuer()] {
-        let faults = examine(&settings, TODAY);
+        let faults = examine_keys(&settings, VaultSeverity::Refuse, TODAY);
         assert!(faults.len() >= 3 && !format!("{faults:?}").contains("c0ffee"), "{faults:#?}");
     }
 }

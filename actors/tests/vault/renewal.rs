@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quartermaster_actors::vault::{VaultEnvironment, VaultError, VaultHandle, VaultKeeper};
+use quartermaster_actors::vault::{VaultEnvironment, VaultError, VaultHandle};
 use quartermaster_proto::choria::envelope::Proof;
 use quartermaster_proto::choria::sign::ed25519_verifies;
 
@@ -56,7 +56,7 @@ async fn a_deleted_file_is_an_error_until_it_exists_again() {
 #[actix::test]
 async fn a_file_overwritten_in_place_is_read_again() {
     let site = KeyFolder::new();
-    let vault = VaultKeeper::start_alone(site.issuer(), VaultEnvironment::system());
+    let vault = site.issuer().start_alone(VaultEnvironment::system());
     for seed in [OTHER_MEMBER, MEMBER, OTHER_MEMBER, MEMBER] {
         fs::write(site.path("seed"), hex::encode(seed)).unwrap();
         fs::write(site.path("token"), client_token(seed, |_| {})).unwrap();

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 
 use quartermaster_actors::vault::{
-    ClientTls, Security, TlsMode, VaultEnvironment, VaultHandle, VaultKeeper, VaultSettings,
+    ClientTls, Security, TlsMode, VaultEnvironment, VaultHandle, VaultSettings,
 };
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::chain::{issuer_signature, organisation_claim, sign_claims};
@@ -156,7 +156,7 @@ pub fn environment() -> VaultEnvironment {
 
 /// A vault without supervisor.
 pub fn vault(settings: VaultSettings) -> VaultHandle {
-    VaultKeeper::start_alone(settings, environment())
+    settings.start_alone(environment())
 }
 
 /// An error with its sources in one line.

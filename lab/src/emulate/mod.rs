@@ -22,6 +22,7 @@ pub(crate) mod server;
 #[cfg(test)]
 mod tests;
 
+pub use self::server::{EmulatedServer, ServerAction};
 pub use fault::{FAULTS, FaultKind, FaultPlan};
 pub(crate) use fleet::FleetError;
 pub use fleet::{EmulatorSettings, Fleet, ServerReport};
@@ -48,10 +49,6 @@ use serde::{Deserialize, Serialize};
 
 use self::connection::restart_without_roots;
 use crate::terminal::{complain, interrupted};
-
-// Paths of earlier releases.
-#[doc(hidden)]
-pub use crate::emulate::EmulatedHistory as ServerRecord;
 
 /// Without `--timeout`.
 const FOREVER: Duration = Duration::from_hours(24 * 366);

@@ -57,7 +57,6 @@ pub struct Configured {
 
 /// A `reprovision` request that reached a server while it was serving.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ReceivedCallBack {
     /// The identity of the provisioner that sent it.
     pub by: String,

@@ -6,7 +6,7 @@ use std::process::{Output, Stdio};
 use std::time::Instant;
 
 use quartermaster_mesh::wire::join::NamePattern;
-use quartermaster_runtime::internal::command_line;
+use quartermaster_runtime::quote::command_line;
 use quartermaster_runtime::telemetry::plain_text;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use futures::future::select_all;
 use quartermaster_mesh::bus::Bus;
-use quartermaster_mesh::client::service::NodeError;
+use quartermaster_mesh::machine::client::service::NodeError;
 use quartermaster_mesh::operator::Site;
 use quartermaster_mesh::wire::accounts::Account;
 use rustix::process::Signal;

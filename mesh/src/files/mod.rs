@@ -11,3 +11,5 @@ pub(crate) mod managed;
 pub mod offline;
 pub(crate) mod template;
 pub(crate) mod yaml_value;
+
+pub use template::jinja::fuzzing::fuzz_jinja;

@@ -7,7 +7,7 @@ use std::backtrace::Backtrace;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
-use quartermaster_mesh::client::service::{self, NodeMetrics, Settings};
+use quartermaster_mesh::machine::client::service::{self, NodeMetrics, Settings};
 use quartermaster_mesh::wire::vault::GetRequest;
 use quartermaster_runtime::telemetry::{self, LogConfig, LogFormat, LogLevel, LogTarget};
 use rustix::process::Signal;

@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quartermaster_mesh::engine::service::{DeclarationSource, EngineConfig, EngineOptions, run};
+use quartermaster_mesh::machine::engine::service::{DeclarationSource, EngineConfig, EngineOptions, run};
 use quartermaster_mesh::wire::fill::{Body, FillFile, Op, Reply, Request, Write, Written};
 use quartermaster_mesh::wire::plan::Digest;
 use quartermaster_testkit::files::write_script;

@@ -290,7 +290,6 @@ impl fmt::Display for Layer {
 
 /// Why an envelope couldn't be opened or created. Received text in messages is escaped and shortened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum WireError {
     /// A layer is not valid JSON, has the wrong fields, or exceeds a limit.
     #[error("cannot decode the {layer} layer of the Choria message")]

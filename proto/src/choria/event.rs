@@ -60,7 +60,6 @@ pub struct Event {
 
 /// Why a lifecycle event was refused. Received text in messages is escaped and shortened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum EventError {
     /// The event is not valid JSON, has the wrong fields, or exceeds a limit.
     #[error("cannot decode the lifecycle event")]

@@ -15,7 +15,6 @@ pub struct Identity(Arc<str>);
 
 /// Why a text is not a valid identity. Messages don't repeat the text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum IdentityError {
     #[error("an identity must not be empty")]
     Empty,

@@ -20,20 +20,14 @@ pub mod identity;
 pub mod ksuid;
 pub mod network;
 pub mod pem;
-pub(crate) mod question;
+pub mod question;
 pub mod rpc;
 pub mod sign;
 pub mod subject;
-pub(crate) mod throwaway;
+pub mod throwaway;
 pub mod token;
 pub mod trust;
 pub mod version;
 
 pub use envelope::Generation;
 pub use identity::{Identity, IdentityError};
-
-// Paths of earlier releases.
-#[doc(hidden)]
-pub mod generation {
-    pub use crate::choria::Generation;
-}

@@ -10,14 +10,15 @@ pub(crate) mod needs;
 pub(crate) mod policy;
 mod reply;
 
-pub use input::{ATTRS, FactsError, Features, HelperInput, PROVISION, VerifiedMachine, schema_problems};
+pub use input::{
+    ATTRS, DRY_RUN, FactsError, Features, HelperInput, PROVISION, VerifiedMachine, dry_run_json,
+    dry_run_obstacle, schema_problems,
+};
 pub use needs::{
     NetworkTrust, OwnBrokers, ReplyProblems, ReplyTarget, ServerCertainties, ServerNetwork,
-    judge_certificate, judge_reply, judge_reply_given,
+    call_back_obstacle, judge_certificate, judge_reply, judge_reply_given, out_of_reach,
+    problems_in_every_network,
 };
-pub use policy::denies_call_back;
+pub use policy::findings::{locked_out_admins, policy_findings};
+pub use policy::{CallAuthority, PolicyCaller, action_policies_allow, denies_call_back};
 pub use reply::{HelperReply, HelperReplyError, decode_reply, reply_of_outputs};
-
-// Paths of earlier releases.
-#[doc(hidden)]
-pub use crate::choria::chain::ServerClaimsOrder;

@@ -237,7 +237,6 @@ fn permissions(value: &ReplyValue<'_>) -> Result<ServerPermissions, HelperReplyE
 /// Why a helper's reply was refused. Replies contain secrets, so messages only include key names (escaped and
 /// shortened) and short numbers.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum HelperReplyError {
     /// The output is empty or consists of white space.
     #[error("zero bytes received")]

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use quartermaster_kit::provider::{
     ErrorCode, Execute, Executed, Invocation, Members, Number, ProviderError, Value,
 };
-use quartermaster_runtime::internal::spawn_blocking;
+use quartermaster_runtime::threads::spawn_blocking;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, fstat, fsync, mkdirat, open, openat, renameat, unlinkat};
 use rustix::io::Errno;
 use tokio_util::sync::CancellationToken;

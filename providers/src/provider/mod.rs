@@ -27,12 +27,23 @@ pub(crate) mod timeouts;
 #[cfg(test)]
 mod tests;
 
-pub use call::ProgressSink;
-pub use call::{CallError, CallOutcome, JsonAction, ProviderCall, ProviderReply, ProviderRequest};
+pub use self::confine::ProviderConfine;
+pub use self::environment::ProviderEnv;
+pub use self::inspect::{changed_code, declared_schema};
+pub use self::probe::{probe, probe_by_describe};
+pub use self::program::command;
+pub use self::reload::{reload, reload_error};
+pub use self::restart::Restart;
+pub use self::settings::{ProviderCompat, ProviderSettings};
+pub use self::timeouts::Timeouts;
+pub use call::{
+    CallError, CallOutcome, JsonAction, ProgressSink, ProviderCall, ProviderReply, ProviderRequest,
+};
 pub use confine::MemorySize;
 pub use environment::{Inherit, check_variables};
-pub use events::{CallEnded, Load, LogLine, ProviderEvent, ProviderSink, TraceLine, TraceSink};
-pub use events::{ProcessId, ProviderSnapshot};
+pub use events::{
+    CallEnded, Load, LogLine, ProcessId, ProviderEvent, ProviderSink, ProviderSnapshot, TraceLine, TraceSink,
+};
 pub use probe::Probed;
 pub use program::{ProgramDigest, Trust, TrustError, digest, has_schema_digest, schema_digest};
 pub use session::{absolute_path, absolute_paths};
@@ -40,9 +51,6 @@ pub use settings::{
     AllowedPrograms, DEFAULT_MAX_FRAME, HELPER_PROVIDER, HELPER_WINDOW, PinMode, PingMode, ProviderSource,
     SchemaProbe, StartMode, StrayStdout,
 };
-
-pub use crate::released::provider::{ProviderSettings, command, probe, probe_by_describe};
-pub use crate::released::sections::{ProviderCompat, ProviderConfine, ProviderEnv, Restart, Timeouts};
 
 use std::fmt;
 use std::path::Path;

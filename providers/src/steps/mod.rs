@@ -22,7 +22,12 @@ mod scope;
 #[cfg(test)]
 mod tests;
 
-pub use crate::released::steps::{StepConfig, StepsConfig};
+pub use self::config::{StepConfig, StepsConfig};
+pub use self::earlier::{EarlierRun, OutputPath, output_path, select_outputs};
+pub use self::reopen::continue_run;
+pub use self::resolve::{
+    FailingStep, KnownStep, ResolvedStep, StepProblem, failing_at_renewal, resolve_steps,
+};
 pub use call::{Boxed, Providers, StepCall, StepPort};
 pub use config::{OnFailure, StepError};
 pub use expression::{BinaryOperator, PartialValue, Scope, StepFunction, StepReference, StepTemplate};
@@ -41,7 +46,6 @@ use std::time::Duration;
 use quartermaster_kit::provider::{Members, UndoRequest};
 
 use self::call::{CallEnd, PendingCall, reason};
-use self::earlier::EarlierRun;
 
 /// How often a call that waits for its next attempt checks whether it may still start.
 const STOP_CHECK: Duration = Duration::from_secs(1);

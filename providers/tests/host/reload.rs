@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quartermaster_providers::internal::{reload, reload_error};
+use quartermaster_providers::provider::{reload, reload_error};
 
 use super::support::{RunningProvider, eventually, json, provider};
 

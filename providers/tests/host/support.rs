@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use quartermaster_kit::provider::{Execute, Executed, Limits, Members, UndoRequest, Value};
 use quartermaster_providers::provider::{
-    CallError, ProviderCall, ProviderEvent, ProviderHandle, ProviderParts, ProviderReply, ProviderRequest,
-    ProviderSettings, TraceLine,
+    CallError, ProviderCall, ProviderEvent, ProviderHandle, ProviderReply, ProviderRequest, ProviderSettings,
+    TraceLine,
 };
 use quartermaster_runtime::child::Orphans;
 use quartermaster_testkit::files::write_program;
@@ -72,7 +72,9 @@ impl PythonProvider {
         let (into, traced) = (Arc::clone(&facts), Arc::clone(&trace));
         let record = Arc::new(move |fact| into.lock().unwrap().push(fact));
 
-        let parts = ProviderParts::new(self.settings, record, Orphans::unadopted())
+        let parts = self
+            .settings
+            .into_parts(record, Orphans::unadopted())
             .traced(Arc::new(move |line| traced.lock().unwrap().push(line)));
         RunningProvider { dir: self.dir, handle: ProviderHandle::start_alone(parts), facts, trace }
     }

@@ -14,6 +14,7 @@ mod orphans;
 mod tests;
 
 pub use account::{AccountError, SETPRIV, UnixAccount};
+pub use directory::{AccountDirectory, GroupEntry, LookupError, UserEntry};
 pub use execute::{Execution, KILL_WAIT, RunEnding, RunError, RunLimits, execute, printable, read_some};
 pub use leader::{GroupLeader, Pipes};
 pub use orphans::{Orphans, OwnChild, RunMark};

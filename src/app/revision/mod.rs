@@ -12,10 +12,9 @@ use std::sync::Arc;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use parking_lot::Mutex;
-use quartermaster_actors::internal::HelperWords;
+use quartermaster_actors::helper::HelperWords;
 use quartermaster_actors::rules::Rules;
-use quartermaster_providers::internal::changed_code;
-use quartermaster_providers::provider::{HELPER_PROVIDER, ProviderHandle};
+use quartermaster_providers::provider::{HELPER_PROVIDER, ProviderHandle, changed_code};
 use serde_json::Value;
 
 use crate::config::settings::Config;

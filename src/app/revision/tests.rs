@@ -1,10 +1,10 @@
 //! What begins a revision, and what doesn't.
 
-use quartermaster_actors::internal::{CertificateSettings, LocalCa};
+use quartermaster_actors::vault::{CertificateSettings, LocalCa};
 use quartermaster_testkit::samples;
 
 use super::*;
-use crate::config::HelperCommand;
+use crate::config::sections::HelperCommand;
 
 #[test]
 fn the_digest_follows_the_script_and_the_configuration() {

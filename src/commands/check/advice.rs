@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quartermaster_actors::internal::{KnownNetworkExt as _, RulesExt as _, unknown_roots};
+use quartermaster_actors::host::unknown_roots;
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::vault::Security;
 use quartermaster_kit::time::rounded;
-use quartermaster_proto::internal::{locked_out_admins, policy_findings};
-use quartermaster_providers::internal::{StepConfig, failing_at_renewal};
+use quartermaster_proto::helper::{locked_out_admins, policy_findings};
+use quartermaster_providers::steps::{StepConfig, failing_at_renewal};
 use quartermaster_runtime::config::Faults;
 
 use crate::app::operators::admin_callers;

@@ -11,13 +11,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quartermaster_actors::internal::examine_keys;
 use quartermaster_actors::journal::StateDirError;
-use quartermaster_actors::vault::Security;
+use quartermaster_actors::vault::{Security, examine_keys};
 use quartermaster_actors::{journal, vault};
 use quartermaster_kit::provider::Schema;
-use quartermaster_providers::internal::ProviderSettings;
-use quartermaster_providers::provider::ProviderSource;
+use quartermaster_providers::provider::{ProviderSettings, ProviderSource};
 use quartermaster_runtime::child::{SETPRIV, find_program, lacks_interpreter_line, missing_interpreter};
 use quartermaster_runtime::config::{FaultKind, Faults, Severity};
 use quartermaster_runtime::telemetry::LogTarget;
@@ -34,7 +32,8 @@ use crate::account::{UnixAccount, how_to_close, how_to_read, user_name};
 use crate::app::web::{read_certificate, read_token};
 use crate::app::{fleet_networks, settings};
 use crate::config::settings::Config;
-use crate::config::{FleetConfig, ListenAddress, SECRET_KEYS, SystemContext};
+use crate::config::{FleetConfig, ListenAddress, SECRET_KEYS};
+use crate::machine::SystemContext;
 
 /// The permission bit that lets everybody write.
 const WORLD_WRITABLE: u32 = 0o002;

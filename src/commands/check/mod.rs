@@ -29,7 +29,7 @@ pub use self::render::render;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::config::{FaultKind, Faults, Severity};
 use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::internal::fold_for_stdout;
+use quartermaster_runtime::fold::fold_for_stdout;
 use quartermaster_runtime::telemetry::LogTarget;
 use quartermaster_runtime::text::chain;
 
@@ -39,10 +39,10 @@ use crate::app::{ConnectError, ConnectReport, connect_check, network_checks, pki
 use crate::config::loading::{Loaded, load};
 use crate::config::settings::Config;
 use crate::config::{
-    ListenAddress, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, closed_default, default_file,
-    initialised_file,
+    ListenAddress, PACKAGED_CHORIA_FILE, PACKAGED_FILE, closed_default, default_file, initialised_file,
 };
 use crate::machine;
+use crate::machine::SystemContext;
 use crate::operate::{Finding, FindingKind, FindingLevel};
 
 #[derive(Debug, Clone, clap::Args)]

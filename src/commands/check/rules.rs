@@ -3,11 +3,11 @@
 use std::io::IsTerminal as _;
 use std::path::Path;
 
-use quartermaster_actors::internal::{RowCounts, validate_rules};
+use quartermaster_actors::rules::{RowCounts, validate_rules};
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::config::Fault;
 use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::internal::fold_for_stdout;
+use quartermaster_runtime::fold::fold_for_stdout;
 use serde::Serialize;
 
 use super::{Style, exit_for, problem_count, render};

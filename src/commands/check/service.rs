@@ -218,7 +218,7 @@ fn capabilities(names: &str) -> CapabilitySet {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::HelperCommand;
+    use crate::config::sections::HelperCommand;
 
     #[test]
     fn every_environment_file_is_read_and_spaces_stay() {

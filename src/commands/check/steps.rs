@@ -7,15 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quartermaster_actors::internal::unknown_roots;
+use quartermaster_actors::host::unknown_roots;
 use quartermaster_kit::provider::{ActionSchema, Declared as _, Members, Schema, ValidationError, Value};
-use quartermaster_proto::helper::schema_problems;
-use quartermaster_proto::internal::dry_run_obstacle;
-use quartermaster_providers::internal::{
-    ProviderSettings, ResolvedStep, StepConfig, StepProblem, resolve_steps,
+use quartermaster_proto::helper::{dry_run_obstacle, schema_problems};
+use quartermaster_providers::provider::{CallError, HELPER_PROVIDER, ProviderSettings};
+use quartermaster_providers::steps::{
+    PartialValue, ResolvedStep, StepConfig, StepProblem, StepTemplate, resolve_steps,
 };
-use quartermaster_providers::provider::{CallError, HELPER_PROVIDER};
-use quartermaster_providers::steps::{PartialValue, StepTemplate};
 use quartermaster_runtime::config::{FaultKind, Faults};
 
 use crate::app::settings;

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::path::Path;
 
-use quartermaster_actors::internal::HelperWrapper;
+use quartermaster_actors::helper::HelperWrapper;
 use quartermaster_providers::provider::HELPER_PROVIDER;
 use quartermaster_runtime::child::{find_program, lacks_interpreter_line, missing_interpreter};
 use quartermaster_runtime::config::Faults;

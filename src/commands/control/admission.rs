@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use std::fmt::Write as _;
 
 use quartermaster_actors::admission::{InvitationView, Labels, ListedInvitation, RemovedMachine};
-use quartermaster_actors::internal::HostView;
+use quartermaster_actors::fleet::HostView;
 use quartermaster_runtime::cli::{list, table};
 use quartermaster_runtime::clock::rfc3339;
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use async_nats::{Message, StatusCode};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use quartermaster_actors::internal::BrokerClient;
+use quartermaster_actors::link::BrokerClient;
 use quartermaster_runtime::exit::Exit;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

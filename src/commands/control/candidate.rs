@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_actors::control::RunState;
-use quartermaster_actors::helper::{HelperHandle, HelperParts};
-use quartermaster_actors::internal::{ExternalPrograms, HelperWords, HelperWrapper};
+use quartermaster_actors::helper::{HelperHandle, HelperParts, HelperWords, HelperWrapper};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::{Rehearsal, RehearsalReason};
+use quartermaster_actors::preflight::ExternalPrograms;
 use quartermaster_actors::rules::Rules;
 use quartermaster_providers::provider::ProviderHandle;
 use quartermaster_runtime::child::{Orphans, find_program};
@@ -22,9 +22,10 @@ use crate::app::rehearsal::SiteDecider;
 use crate::app::settings;
 use crate::app::steps::known_steps;
 use crate::commands::check::{Style, render};
+use crate::config::HelperProtocol;
 use crate::config::loading::load;
 use crate::config::settings::Config;
-use crate::config::{HelperProtocol, SystemContext};
+use crate::machine::SystemContext;
 
 /// Bytes that Linux reads of a program's first line.
 const FIRST_LINE: u64 = 256;

@@ -9,13 +9,12 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use quartermaster_actors::internal::policy_warnings;
-use quartermaster_actors::model::{Rehearsal, RehearsalGroup, RehearsalResult};
+use quartermaster_actors::model::{Rehearsal, RehearsalGroup, RehearsalResult, policy_warnings};
 use quartermaster_actors::rollout::{RehearsalCase, RehearsalPort as _};
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::internal::fold_for_stdout;
+use quartermaster_runtime::fold::fold_for_stdout;
 use quartermaster_runtime::telemetry::plain_text;
 use serde_json::json;
 
@@ -24,7 +23,8 @@ use super::candidate::Candidate;
 use super::{AccessArgs, show};
 use crate::app::rehearsal::candidate_rehearser;
 use crate::commands::site::install::not_installed;
-use crate::config::{SystemContext, initialised_file};
+use crate::config::initialised_file;
+use crate::machine::SystemContext;
 use crate::operate::{
     DiffPage, Finding, FindingKind, FindingLevel, RequestFields, SINCE_MS, SLOW_PAGE_WITHIN, SnapshotsPage,
     servers,

@@ -5,14 +5,17 @@
 use std::fmt::Write as _;
 
 use comfy_table::{Cell, Color, ColumnConstraint};
-use quartermaster_actors::internal::{
-    ClockSkew, ConditionStatus, ExplainedAttempt, HostView, RenewalCondition, shown_cause,
+use quartermaster_actors::fleet::HostView;
+use quartermaster_actors::journal::ExplainedAttempt;
+use quartermaster_actors::model::{
+    AttemptResult, ClockSkew, ConditionStatus, CredentialView, HostState, RehearsalResult, RenewalCondition,
+    Step, shown_cause,
 };
-use quartermaster_actors::model::{AttemptResult, CredentialView, HostState, RehearsalResult, Step};
 use quartermaster_runtime::cli::screen::{Mark, Terminal};
 use quartermaster_runtime::cli::{self, table};
+use quartermaster_runtime::cli::{fitted, wrap};
 use quartermaster_runtime::clock::rfc3339;
-use quartermaster_runtime::internal::{fitted, fold_for_stdout, wrap};
+use quartermaster_runtime::fold::fold_for_stdout;
 use quartermaster_runtime::page;
 
 use super::admission;

@@ -36,8 +36,8 @@ pub(crate) use self::route::route;
 pub use self::watch::watch;
 use crate::app::Route;
 use crate::app::network::NetworkAccess;
-use crate::config::{ListenAddress, SystemContext};
-use crate::machine::system_context;
+use crate::config::ListenAddress;
+use crate::machine::{SystemContext, system_context};
 use crate::operate::{Finding, SENT_MS, invitation_file};
 
 /// Connects, runs `action`, and closes the connection.

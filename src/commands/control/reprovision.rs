@@ -7,11 +7,10 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
-use quartermaster_actors::internal::CallPlanExt as _;
 use quartermaster_actors::rollout::{CallPlan, CallProgress, LeftOut};
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::internal::fold_for_stdout;
+use quartermaster_runtime::fold::fold_for_stdout;
 use quartermaster_runtime::telemetry::plain_text;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -179,7 +178,7 @@ pub(super) fn plan(calls: &CallPlan, state: &str) -> String {
         );
     }
     list(&mut text, &plan.left_out, "skipped");
-    for warning in calls.policy_warnings() {
+    for warning in &calls.policy_warnings {
         let _ = write!(text, "\n  warning: {}", plain_text(warning, false));
     }
 

@@ -21,9 +21,9 @@ use crate::commands::check::{Style, render};
 use crate::commands::site::install::control_file;
 use crate::config::settings::Config;
 use crate::config::{
-    Brokers, ControlConfig, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, closed_default,
-    initialised_file, load_login,
+    Brokers, ControlConfig, PACKAGED_CHORIA_FILE, PACKAGED_FILE, closed_default, initialised_file, load_login,
 };
+use crate::machine::SystemContext;
 
 /// Determines how to connect, and the prefix of the subjects. Returns the exit code and a message if the
 /// options are invalid.

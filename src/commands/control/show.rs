@@ -8,7 +8,7 @@ use std::time::Duration;
 use quartermaster_kit::time::rounded;
 use quartermaster_runtime::cli::screen::Terminal;
 use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::internal::fold_for_stdout;
+use quartermaster_runtime::fold::fold_for_stdout;
 use quartermaster_runtime::telemetry::plain_text;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

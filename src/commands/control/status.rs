@@ -4,12 +4,11 @@
 //! programs get all lines of every instance, followed by the findings and the verdict. This file only renders
 //! verdicts; `operate::health` draws them.
 
-use quartermaster_actors::fleet::{CANNOT_CONFIRM, Problem};
-use quartermaster_actors::internal::{FleetOverview, shown_cause};
-use quartermaster_actors::model::{HostState, RolloutView};
+use quartermaster_actors::fleet::{CANNOT_CONFIRM, FleetOverview, Problem};
+use quartermaster_actors::model::{HostState, RolloutView, shown_cause};
 use quartermaster_runtime::cli::screen::{ProblemRow, Screen, Terminal};
 use quartermaster_runtime::clock::{now, rfc3339};
-use quartermaster_runtime::internal::fold_for_stdout;
+use quartermaster_runtime::fold::fold_for_stdout;
 use quartermaster_runtime::page;
 
 use super::ask::InstanceReplies;

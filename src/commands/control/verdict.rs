@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use clap::{Arg, ArgAction, ValueEnum, value_parser};
-use quartermaster_actors::internal::FleetOverview;
+use quartermaster_actors::fleet::FleetOverview;
 use quartermaster_runtime::exit::Exit;
 use serde_json::json;
 

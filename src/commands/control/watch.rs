@@ -8,13 +8,13 @@ use std::ops::ControlFlow;
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::cli::screen::{REDRAW, Terminal};
 use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::internal::fold_for_stdout;
+use quartermaster_runtime::fold::fold_for_stdout;
 use serde_json::Value;
 
 use super::ask::{InstanceReplies, InstanceReply, Instances};
 use super::{WatchArgs, add_finding, connected, diff, failed, print, show, status, verdict};
 use crate::app::network::NetworkAccess;
-use crate::config::SystemContext;
+use crate::machine::SystemContext;
 use crate::operate::RequestFields;
 
 /// The escape sequence that clears the terminal.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quartermaster_proto::helper::HelperInput;
-use quartermaster_proto::internal::{DRY_RUN, ThrowawayError, ThrowawayKey, throwaway_ed25519};
+use quartermaster_proto::choria::throwaway::{ThrowawayError, ThrowawayKey, throwaway_ed25519};
+use quartermaster_proto::helper::{DRY_RUN, HelperInput};
 use serde_json::value::{RawValue, to_raw_value};
 use zeroize::Zeroizing;
 

@@ -18,15 +18,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quartermaster_actors::helper::{HelperSettings, execute};
-use quartermaster_actors::internal::{HelperWords, KnownNetworkExt as _, examine_name};
+use quartermaster_actors::helper::{HelperSettings, HelperWords, execute};
 use quartermaster_actors::rules::{Rules, RulesDecision};
-use quartermaster_actors::vault::Security;
+use quartermaster_actors::vault::{Security, examine_name};
 use quartermaster_kit::provider::Value;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_proto::helper::{HelperReply, NetworkTrust, PROVISION, reply_of_outputs, schema_problems};
-use quartermaster_proto::internal::{PolicyCaller, dry_run_obstacle, locked_out_admins, policy_findings};
+use quartermaster_proto::helper::{
+    HelperReply, NetworkTrust, PROVISION, PolicyCaller, dry_run_obstacle, locked_out_admins, policy_findings,
+    reply_of_outputs, schema_problems,
+};
 use quartermaster_providers::provider::{
     CallOutcome, JsonAction, ProviderCall, ProviderEvent, ProviderHandle, ProviderReply, ProviderRequest,
 };

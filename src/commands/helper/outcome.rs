@@ -10,16 +10,16 @@
 use std::collections::BTreeSet;
 
 use quartermaster_actors::host::{
-    Features, HelperWish, OwnParts, ServerSoftware, configure_request, restart_request, update_request,
+    Features, HelperWish, OwnParts, ServerSoftware, configure_request, key_problem, restart_request,
+    update_request,
 };
-use quartermaster_actors::internal::key_problem;
 use quartermaster_proto::choria::agents::{ConfigureInput, CsrReply, ShutdownInput};
 use quartermaster_proto::choria::chain::{MIN_VALIDITY, ServerTokenOrder};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::{
-    HelperReply, ReplyTarget, ServerCertainties, ServerNetwork, judge_reply_given,
+    CallAuthority, HelperReply, PolicyCaller, ReplyTarget, ServerCertainties, ServerNetwork,
+    judge_reply_given,
 };
-use quartermaster_proto::internal::{CallAuthority, PolicyCaller};
 use quartermaster_runtime::suggest::{hint, near};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

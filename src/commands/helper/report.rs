@@ -12,8 +12,8 @@ use quartermaster_kit::time::whole_ms;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_runtime::cli::screen::Terminal;
 use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::internal::fold_for_stdout;
-use quartermaster_runtime::internal::quoted;
+use quartermaster_runtime::fold::fold_for_stdout;
+use quartermaster_runtime::quote::quoted;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 

@@ -358,7 +358,7 @@ fn a_policy_that_prevents_renewal_is_found() {
         assert_eq!(
             super::outcome::missing_policy(
                 &reply,
-                &[quartermaster_proto::internal::PolicyCaller::named("choria=qm")]
+                &[quartermaster_proto::helper::PolicyCaller::named("choria=qm")]
             )
             .is_some(),
             is_missing,

@@ -16,8 +16,7 @@ use std::path::Path;
 
 use clap::Subcommand;
 use quartermaster_kit::provider::{Limits, Members, Value};
-use quartermaster_providers::internal::{ProviderEnv, ProviderSettings};
-use quartermaster_providers::provider::{CallError, Inherit};
+use quartermaster_providers::provider::{CallError, Inherit, ProviderEnv, ProviderSettings};
 use quartermaster_runtime::child::printable;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;

@@ -11,8 +11,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quartermaster_kit::provider::{Schema, Warning};
-use quartermaster_providers::internal::{ProviderSettings, probe, probe_by_describe};
-use quartermaster_providers::provider::{CallError, Probed, digest, has_schema_digest, schema_digest};
+use quartermaster_providers::provider::{
+    CallError, Probed, ProviderSettings, digest, has_schema_digest, probe, probe_by_describe, schema_digest,
+};
 use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::durable;

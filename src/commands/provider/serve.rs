@@ -7,8 +7,7 @@ use std::num::NonZeroU32;
 
 use quartermaster_actors::helper::{HelperError, HelperSettings, execute};
 use quartermaster_kit::provider::{DoneState, ErrorCode, Execute, Executed, Members, ProviderError, Value};
-use quartermaster_proto::helper::{ATTRS, PROVISION};
-use quartermaster_proto::internal::DRY_RUN;
+use quartermaster_proto::helper::{ATTRS, DRY_RUN, PROVISION};
 use quartermaster_providers::builtin::{AsyncProvider, Builtin, Surroundings, serve};
 use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::cli::out::{Out, say};

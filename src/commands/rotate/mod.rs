@@ -23,7 +23,7 @@ use std::time::Duration;
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::duration::parse_duration;
 use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::internal::fold_for_stdout;
+use quartermaster_runtime::fold::fold_for_stdout;
 use quartermaster_runtime::text::causes;
 use serde_json::json;
 

@@ -9,7 +9,7 @@ use clap::{Subcommand, ValueEnum};
 use quartermaster_actors::link::ServerAddress;
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::internal::without_login;
+use quartermaster_runtime::login::without_login;
 
 use super::description::{address, host, operator};
 use super::install::{InstallArgs, install};

@@ -14,9 +14,9 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use quartermaster_runtime::child::AccountDirectory;
 use quartermaster_runtime::durable::{self, FileAccess};
 use quartermaster_runtime::file::{SMALL_FILE, decode_any, read_bytes};
-use quartermaster_runtime::internal::AccountDirectory;
 use zeroize::Zeroizing;
 
 use super::changes::{CHANGES, ChangeLog};
@@ -501,7 +501,7 @@ impl StateMove {
         };
 
         // Otherwise the instance would take the copy for a backup.
-        let marker = self.to.join(quartermaster_actors::internal::MOVED_FILE);
+        let marker = self.to.join(quartermaster_actors::journal::MOVED_FILE);
         replace(&marker, &[], FileAccess { mode: 0o600, user, group }).map_err(unwritable(&marker))?;
 
         // The journal comes last, because it is useless without its key.

@@ -42,7 +42,7 @@ use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::trust::ChainRefusal;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::internal::fold_for_stdout;
+use quartermaster_runtime::fold::fold_for_stdout;
 use quartermaster_runtime::text::causes;
 use zeroize::Zeroizing;
 
@@ -90,7 +90,7 @@ pub(crate) enum SiteError {
     #[error("quartermaster-mesh could not create the mesh: {0}")]
     Mesh(String),
     #[error(transparent)]
-    Account(#[from] quartermaster_runtime::internal::LookupError),
+    Account(#[from] quartermaster_runtime::child::LookupError),
     #[error("failed to create a key")]
     Key(#[from] rcgen::Error),
     #[error(transparent)]

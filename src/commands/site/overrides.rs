@@ -2,7 +2,7 @@
 //! that is not in effect.
 
 use quartermaster_proto::choria::token::parse_provisioning;
-use quartermaster_runtime::internal::without_login;
+use quartermaster_runtime::login::without_login;
 use serde_json::Value;
 
 use super::logins::IMAGE_TOKEN;

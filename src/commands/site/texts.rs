@@ -7,7 +7,7 @@
 
 use quartermaster_actors::link::ServerAddress;
 use quartermaster_proto::choria::network::BrokerFile;
-use quartermaster_runtime::internal::quoted;
+use quartermaster_runtime::quote::quoted;
 use serde_json::{Map, Value, json};
 use zeroize::Zeroizing;
 

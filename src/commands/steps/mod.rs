@@ -389,6 +389,6 @@ fn validation_call(step: &PlannedStep<'_>) -> ProviderCall {
 /// The start time and a random number, so that run ids sort by time.
 pub(crate) fn run_id() -> String {
     let seconds = quartermaster_runtime::clock::now().seconds();
-    let now = quartermaster_runtime::internal::format_utc(seconds, "%Y%m%dT%H%M%SZ").unwrap_or_default();
+    let now = quartermaster_runtime::utc::format_utc(seconds, "%Y%m%dT%H%M%SZ").unwrap_or_default();
     format!("{now}_{:08x}", rand::random::<u32>())
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use quartermaster_actors::internal::{RulesExt as _, helper_root, roots_of_row};
+use quartermaster_actors::host::{helper_root, roots_of_row};
 use quartermaster_actors::rules::Rules;
 use quartermaster_kit::provider::{Members, Segment, Value};
 use quartermaster_proto::choria::Identity;

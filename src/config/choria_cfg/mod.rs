@@ -20,10 +20,6 @@ use quartermaster_runtime::duration::{parse_cfg_duration, show_duration};
 use crate::config::SECRET_KEYS;
 use crate::machine::SystemContext;
 
-// Paths of earlier releases.
-#[doc(hidden)]
-pub use crate::config::choria_cfg::{CfgKind as Kind, CfgValue as Setting};
-
 /// The type of a setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CfgKind {

@@ -3,11 +3,9 @@
 //! Request validation still accepts an old state as a filter, commands print a deprecation warning for it, and
 //! `json.rs` still reports the old counts.
 
-use quartermaster_actors::internal::{STATE_GROUPS, state_group};
-use quartermaster_actors::model::HostState;
+use quartermaster_actors::model::{HostState, STATE_GROUPS, state_group};
 
 use crate::operate::RequestFields;
-pub use crate::released::operate::HostsRequest;
 
 /// The field of a request that has a state.
 const FIELD: &str = "state";

@@ -3,7 +3,7 @@
 //! The skew is measured from startup events, which can be forged. So the note never changes whether the summary is
 //! good or bad, and no value of `--fail-on` selects it.
 
-use quartermaster_actors::internal::ClockSkew;
+use quartermaster_actors::model::ClockSkew;
 
 use super::{Finding, FindingKind, InstanceReports, servers};
 

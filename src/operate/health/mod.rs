@@ -20,7 +20,7 @@ mod servers;
 #[cfg(test)]
 mod tests;
 
-use quartermaster_actors::internal::FleetOverview;
+use quartermaster_actors::fleet::FleetOverview;
 use quartermaster_runtime::cli::screen::Mark;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

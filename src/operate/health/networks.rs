@@ -5,7 +5,7 @@
 //! (`NetworkProblem`), and each instance includes its own in its status report. An unmonitored network is only a
 //! note.
 
-use quartermaster_actors::internal::{NetworkProblem, how_to_declare};
+use quartermaster_actors::model::{NetworkProblem, how_to_declare};
 
 use super::{Finding, FindingKind, by_number, servers};
 

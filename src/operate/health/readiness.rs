@@ -7,8 +7,9 @@
 //! while a `Note` does not.
 
 use quartermaster_actors::fleet::CANNOT_CONFIRM;
-use quartermaster_actors::internal::{ConditionGap, ConditionStatus, gaps_of};
-use quartermaster_actors::model::{Counts, RehearsalReason, RehearsalResult};
+use quartermaster_actors::model::{
+    ConditionGap, ConditionStatus, Counts, RehearsalReason, RehearsalResult, gaps_of,
+};
 
 use super::servers::{ServerFigures, blocked_renewal};
 use super::{Finding, FindingKind, FindingLevel, by_number, servers};

@@ -3,8 +3,7 @@
 //! `servers.rs` uses these sentences for the headline of the health summary, because they are true of all servers
 //! with that reason, while an error message describes only one server.
 
-use quartermaster_actors::internal::{FailureReason, decider};
-use quartermaster_actors::model::RehearsalReason;
+use quartermaster_actors::model::{FailureReason, RehearsalReason, decider};
 
 use super::{by_number, servers};
 
@@ -80,7 +79,6 @@ pub(super) const fn would_fail(reason: RehearsalReason) -> Option<&'static str> 
 
 #[cfg(test)]
 mod tests {
-    use quartermaster_actors::internal::Variants as _;
 
     use super::*;
 
@@ -99,8 +97,8 @@ mod tests {
 
     #[test]
     fn every_preflight_failure_has_a_sentence() {
-        for reason in RehearsalReason::VARIANTS {
-            assert_eq!(would_fail(*reason).is_some(), reason.is_failure(), "{reason:?}");
+        for reason in RehearsalReason::ALL {
+            assert_eq!(would_fail(reason).is_some(), reason.is_failure(), "{reason:?}");
         }
     }
 }

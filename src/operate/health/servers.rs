@@ -8,8 +8,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use quartermaster_actors::internal::{ConditionGap, FailureReason, detail_for, gaps_of};
-use quartermaster_actors::model::{Counts, FleetOutlook, HostState, RehearsalGroup, RehearsalReason};
+use quartermaster_actors::model::{
+    ConditionGap, Counts, FailureReason, FleetOutlook, HostState, RehearsalGroup, RehearsalReason,
+    detail_for, gaps_of,
+};
 
 use super::finding::shortened;
 use super::{

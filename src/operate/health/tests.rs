@@ -1,8 +1,7 @@
 //! Tests the health summary with status reports that differ from a healthy one.
 
-use quartermaster_actors::internal::{FailureReason, Variants as _};
 use quartermaster_actors::link::LinkState;
-use quartermaster_actors::model::RehearsalReason;
+use quartermaster_actors::model::{FailureReason, RehearsalReason};
 use quartermaster_actors::vault::PresentedCertificate;
 use quartermaster_runtime::supervise::{Overseer, OverseerSettings};
 use serde_json::{Value, json};
@@ -100,7 +99,7 @@ async fn stop_of_renewal_is_said_once() {
 
 #[actix::test]
 async fn findings_about_servers_have_their_reason() {
-    for reason in RehearsalReason::VARIANTS {
+    for reason in RehearsalReason::ALL {
         let result = if reason.is_failure() { "would_fail" } else { "unknown" };
         let verdict = judge(&[&report(&json!({"outlook": found(result, reason.name(), 2)}))], true);
         assert_eq!(json!(verdict)["findings"][0]["reason"], reason.name());

@@ -9,10 +9,9 @@ use std::collections::BTreeMap;
 
 use maud::Markup;
 use maud::html;
-use quartermaster_actors::internal::ExplainedAttempt;
-use quartermaster_actors::internal::{HostView, shown_cause};
-use quartermaster_actors::journal::{AttemptRecord, HelperRecord, ServerDetails};
-use quartermaster_actors::model::HostState;
+use quartermaster_actors::fleet::HostView;
+use quartermaster_actors::journal::{AttemptRecord, ExplainedAttempt, HelperRecord, ServerDetails};
+use quartermaster_actors::model::{HostState, shown_cause};
 use quartermaster_runtime::page::{Text, clock, count, short_span, span};
 
 use super::actions::{form, host_button, live_form, offered, reason_field};

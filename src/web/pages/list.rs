@@ -2,8 +2,8 @@
 //! it changes.
 
 use maud::{Markup, html};
-use quartermaster_actors::internal::{FleetOverview, HostView, shown_cause};
-use quartermaster_actors::model::{AttemptResult, HostState, Rehearsal};
+use quartermaster_actors::fleet::{FleetOverview, HostView};
+use quartermaster_actors::model::{AttemptResult, HostState, Rehearsal, shown_cause};
 use quartermaster_runtime::page::{Text, clock, count, span};
 
 use super::actions::retry_all;

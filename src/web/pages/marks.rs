@@ -4,7 +4,7 @@
 //! and the state's dot loses its green.
 
 use maud::{Markup, html};
-use quartermaster_actors::internal::HostView;
+use quartermaster_actors::fleet::HostView;
 use quartermaster_actors::model::{HostState, Rehearsal};
 
 #[derive(Debug, Clone, Copy)]

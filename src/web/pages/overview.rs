@@ -4,9 +4,8 @@
 
 use maud::Markup;
 use maud::html;
-use quartermaster_actors::fleet::{CANNOT_CONFIRM, RetriedHosts, SlowestStep};
-use quartermaster_actors::internal::{FleetOverview, shown_cause};
-use quartermaster_actors::model::{HostState, RolloutView};
+use quartermaster_actors::fleet::{CANNOT_CONFIRM, FleetOverview, RetriedHosts, SlowestStep};
+use quartermaster_actors::model::{HostState, RolloutView, shown_cause};
 use quartermaster_kit::time::WallClock;
 use quartermaster_runtime::page::{Text, clock, count, grouped, in_url, short_span, span};
 

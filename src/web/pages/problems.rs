@@ -4,8 +4,9 @@
 //! the reason why the server is not renewed. The page has it once.
 
 use maud::{Markup, html};
-use quartermaster_actors::internal::{ClockSkew, ConditionStatus, RenewalCondition, detail_for, shown_cause};
-use quartermaster_actors::model::Rehearsal;
+use quartermaster_actors::model::{
+    ClockSkew, ConditionStatus, Rehearsal, RenewalCondition, detail_for, shown_cause,
+};
 use quartermaster_runtime::page::{Text, clock};
 
 use super::manual::{remedy, with_code};

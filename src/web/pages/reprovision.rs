@@ -1,8 +1,7 @@
 //! Renders the answer to the button *Reprovision*: the rehearsal, and a confirmation or the refusal.
 
 use maud::{Markup, html};
-use quartermaster_actors::internal::{CallPlanExt as _, detail_for};
-use quartermaster_actors::model::RehearsalGroup;
+use quartermaster_actors::model::{RehearsalGroup, detail_for};
 use quartermaster_actors::rollout::CallPlan;
 use quartermaster_runtime::page::{Text, in_url};
 
@@ -77,7 +76,7 @@ fn rehearsal(group: &RehearsalGroup, calls: &CallPlan, host: &str) -> Markup {
             h2 id="rehearsal-title" { "Preflight check" }
             p.why { (badge(found.result)) " " (with_code(&detail_for(found, host))) }
             (changes(found))
-            @for warning in calls.policy_warnings() {
+            @for warning in &calls.policy_warnings {
                 p.why { strong { "Warning:" } " " (with_code(warning)) }
             }
             @if let Some(reason) = found.reason.filter(|reason| reason.is_failure()) {

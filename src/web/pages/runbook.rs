@@ -3,8 +3,7 @@
 //! The text is a page of the manual, without its introduction.
 
 use maud::{Markup, html};
-use quartermaster_actors::internal::{FailureReason, Variants as _};
-use quartermaster_actors::model::RehearsalReason;
+use quartermaster_actors::model::{FailureReason, RehearsalReason};
 
 use super::manual::{ManualPage, render};
 
@@ -26,7 +25,7 @@ pub(in crate::web) fn runbooks() -> Markup {
 /// predicted. Each is a heading in the manual.
 fn reasons() -> impl Iterator<Item = &'static str> {
     let failures = FailureReason::ALL.map(FailureReason::name);
-    let rehearsals = RehearsalReason::VARIANTS.iter().map(|reason| reason.name());
+    let rehearsals = RehearsalReason::ALL.iter().map(|reason| reason.name());
     failures.into_iter().chain(rehearsals)
 }
 

@@ -5,7 +5,7 @@
 
 use maud::{Markup, html};
 use quartermaster_actors::fleet::Problem;
-use quartermaster_actors::internal::{FailureReason, shown_cause};
+use quartermaster_actors::model::{FailureReason, shown_cause};
 use quartermaster_runtime::cli::screen::Mark;
 use quartermaster_runtime::page::{Text, count, in_url, span};
 

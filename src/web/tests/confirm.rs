@@ -3,8 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use quartermaster_actors::fleet::BindingView;
-use quartermaster_actors::internal::HostView;
+use quartermaster_actors::fleet::{BindingView, HostView};
 use quartermaster_actors::model::HostState;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::page::in_url;

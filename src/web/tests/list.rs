@@ -1,6 +1,6 @@
 //! Tests the order, the search and the marks of the list of servers.
 
-use quartermaster_actors::internal::HostView;
+use quartermaster_actors::fleet::HostView;
 use quartermaster_actors::model::{CredentialView, HostState};
 use quartermaster_proto::choria::Identity;
 

@@ -1,9 +1,12 @@
 //! Sample hosts, some with hostile text.
 
-use quartermaster_actors::fleet::{Advice, FailureView, OldestWaiting, Problem, SlowestStep};
-use quartermaster_actors::internal::{FailureGroup, FleetOverview, HostShutdown, HostView, RecentShutdowns};
+use quartermaster_actors::fleet::{
+    Advice, FailureGroup, FailureView, FleetOverview, HostView, OldestWaiting, Problem, SlowestStep,
+};
 use quartermaster_actors::journal::{AttemptRecord, HelperRecord, StepRecord};
-use quartermaster_actors::model::{AttemptResult, Counts, CredentialView, FailureReason, HostState};
+use quartermaster_actors::model::{
+    AttemptResult, Counts, CredentialView, FailureReason, HostShutdown, HostState, RecentShutdowns,
+};
 use quartermaster_proto::choria::Identity;
 
 pub(crate) const FIRST_NAME: &str = "a_host-1.example.net";
@@ -37,7 +40,11 @@ fn failed(name: &str, state: HostState) -> HostView {
         failure: Some(FailureView {
             cause: "helper".to_owned(),
             error: HOSTILE_TEXT.to_owned(),
-            advice: Advice::new(FailureReason::Helper, HOSTILE_TEXT, &Identity::parse(name).unwrap()),
+            advice: Advice::new(
+                FailureReason::Helper,
+                HOSTILE_TEXT.to_owned(),
+                &Identity::parse(name).unwrap(),
+            ),
             ago_ms: 61_000,
             helper: Some(helper()),
         }),
@@ -71,7 +78,7 @@ pub fn hosts() -> Vec<HostView> {
 
 pub fn overview() -> FleetOverview {
     let example = Identity::parse("web-3.example.net").unwrap();
-    let advice = Advice::new(FailureReason::Helper, HOSTILE_TEXT, &example);
+    let advice = Advice::new(FailureReason::Helper, HOSTILE_TEXT.to_owned(), &example);
     let name = Identity::parse("stranger.example.net").unwrap();
     let shutdown = HostShutdown { name, at_ms: 1_700_000_000_000, message: Some(HOSTILE_TEXT.to_owned()) };
     FleetOverview {

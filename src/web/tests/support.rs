@@ -7,8 +7,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quartermaster_actors::control::{ControlHandle, RunState};
-use quartermaster_actors::fleet::{FleetHandle, FleetSnapshot, RetriedHosts};
-use quartermaster_actors::internal::{FleetOverview, HostPage, HostQuery, HostView};
+use quartermaster_actors::fleet::{
+    FleetHandle, FleetOverview, FleetSnapshot, HostPage, HostQuery, HostView, RetriedHosts,
+};
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::link::LinkState;
 use quartermaster_actors::metrics::{MetricsHandle, MetricsKeeper, Recorder};

@@ -1,7 +1,7 @@
 //! Runs `manual.py` on a real Kubernetes node, with an image of today's program.
 use std::process::{Command, Stdio};
 
-use quartermaster_testkit::internal::assert_shown;
+use quartermaster_testkit::manual::assert_shown;
 use quartermaster_testkit::{repository, require};
 
 use super::support::choria;

@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 
 use quartermaster_testkit::broker::free_port;
 use quartermaster_testkit::files::write_script;
-use quartermaster_testkit::internal::code_blocks;
+use quartermaster_testkit::manual::code_blocks;
 use serde_json::Value;
 use tempfile::TempDir;
 

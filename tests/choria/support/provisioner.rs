@@ -34,7 +34,7 @@ impl Provisioner {
 
     /// Starts it with a clock that stands still in the past. The clocks of Choria's programs are not affected.
     pub fn start_with_wrong_clock(network: &Network) -> Self {
-        let library = quartermaster_testkit::internal::clock_of_samples(network.path());
+        let library = quartermaster_testkit::date::clock_of_samples(network.path());
         Self::start_with_variables(network, "provisioner.yaml", "choria.cfg", &[("LD_PRELOAD", library)])
     }
 

@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use quartermaster::app::RunOptions;
-use quartermaster::internal::{Daemon, SignalSource, ask_api, load, run_command};
+use quartermaster::app::{Daemon, RunOptions, SignalSource};
+use quartermaster::config::load;
 use quartermaster::machine::{HostNames, SystemContext};
 use quartermaster::operate::{Operator, VERBS};
+use quartermaster::simulated::{ask_api, run_command};
 use quartermaster_actors::metrics::MetricsHandle;
 use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::cli::out::Out;

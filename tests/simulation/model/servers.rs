@@ -7,9 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _};
-use quartermaster_actors::internal::Session as _;
-use quartermaster_lab::emulate::{EmulatedHistory, EmulatorSettings, ReceivedCallBack};
-use quartermaster_lab::internal::{EmulatedServer, ServerAction};
+use quartermaster_actors::link::Session as _;
+use quartermaster_lab::emulate::{
+    EmulatedHistory, EmulatedServer, EmulatorSettings, ReceivedCallBack, ServerAction,
+};
 use quartermaster_proto::choria::envelope::open_request;
 use quartermaster_proto::choria::{Identity, subject};
 use quartermaster_runtime::clock;

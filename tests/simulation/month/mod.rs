@@ -33,7 +33,7 @@ use std::panic::{AssertUnwindSafe, resume_unwind};
 
 use futures::FutureExt as _;
 use quartermaster_runtime::clock::unix_ms;
-use quartermaster_runtime::internal::is_simulated;
+use quartermaster_runtime::simulator::is_simulated;
 use tokio::time::{Instant, sleep};
 
 use self::account::{Account, Accounts, BRAKED, HELD, ask_all};

@@ -206,7 +206,7 @@ fn process_whose_overseer_ends() {
         let overseer_every = Duration::from_millis(500);
         let watching = HeartbeatSettings { overseer_every, overseer_patience: 4, ..watched_closely() };
         let options = RunOptions { heartbeats: watching, ..RunOptions::default() };
-        let app = App::start(&config, &options).unwrap();
+        let app = App::start(&config, &options, None).unwrap();
         app.overseer().force(ending);
         app.serve().await
     });

@@ -56,7 +56,7 @@ fn process_that_provisions() {
     };
     let options = RunOptions { heartbeats: watched_closely(), network: pace, ..RunOptions::default() };
     let exit = actix_rt::System::new().block_on(async move {
-        let app = App::start(&config, &options).unwrap();
+        let app = App::start(&config, &options, None).unwrap();
         let at = app.slots().clone();
         std::thread::spawn(move || obey(&at));
         app.serve().await

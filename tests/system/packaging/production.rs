@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use quartermaster_testkit::internal::assert_shown;
+use quartermaster_testkit::manual::assert_shown;
 use quartermaster_testkit::{repository, require};
 use regex::Regex;
 

@@ -19,8 +19,7 @@ mod steps;
 
 use std::collections::BTreeSet;
 
-use quartermaster_actors::internal::{FailureReason, Variants as _};
-use quartermaster_actors::model::RehearsalReason;
+use quartermaster_actors::model::{FailureReason, RehearsalReason};
 
 use self::scene::Scene;
 
@@ -168,7 +167,7 @@ const WITHOUT_DRILL: [&str; 2] = ["helper_decides", "not_rehearsed"];
 #[test]
 fn every_topic_has_a_runbook_and_a_drill() {
     let mut topics = BTreeSet::from(FailureReason::ALL.map(FailureReason::name));
-    topics.extend(RehearsalReason::VARIANTS.iter().map(|reason| reason.name()));
+    topics.extend(RehearsalReason::ALL.iter().map(|reason| reason.name()));
     topics.extend(alerts::names());
     assert_eq!(advice::runbooks().into_keys().collect::<BTreeSet<_>>(), topics);
 

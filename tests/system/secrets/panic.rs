@@ -40,7 +40,7 @@ fn process_whose_actors_panic() {
     config.roster.interval = Duration::from_secs(3);
     (config.roster.retry.first, config.roster.retry.cap) = (Duration::from_secs(1), Duration::from_secs(2));
     let exit = actix_rt::System::new().block_on(async move {
-        let app = App::start(&config, &RunOptions::default()).unwrap();
+        let app = App::start(&config, &RunOptions::default(), None).unwrap();
         let (at, mut numbers) = (app.slots().clone(), app.fleet().subscribe());
         let mut actors = app.overseer().subscribe();
         actix_rt::spawn(async move {

@@ -113,7 +113,7 @@ impl Daemon {
     }
 
     pub fn signal(&self, signal: Signal) {
-        quartermaster_testkit::internal::send_signal(&self.child, signal);
+        quartermaster_testkit::process::send_signal(&self.child, signal);
     }
 
     pub async fn ended(&mut self) -> ExitStatus {

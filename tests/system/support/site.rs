@@ -194,7 +194,7 @@ impl Process {
     }
 
     pub fn signal(&self, signal: Signal) {
-        quartermaster_testkit::internal::send_signal(&self.child, signal);
+        quartermaster_testkit::process::send_signal(&self.child, signal);
     }
 
     /// With a limit on the size of its files, its disk is as good as full. It has to ignore SIGXFSZ.
@@ -332,7 +332,7 @@ impl Inside {
         let thread = std::thread::spawn(move || {
             actix_rt::System::new().block_on(async move {
                 let options = RunOptions { heartbeats, ..RunOptions::default() };
-                let app = App::start(&config, &options).expect("it starts");
+                let app = App::start(&config, &options, None).expect("it starts");
                 let parts = (app.slots().clone(), app.overseer().clone(), app.fleet().clone());
                 assert!(tell.send(parts).is_ok());
                 while let Some(Ask::ReleaseThreads { done }) = asked.recv().await {

@@ -128,23 +128,18 @@ impl AttemptFailure<Instant> {
     pub(crate) fn reason(&self) -> FailureReason {
         match &self.parts {
             Some(parts) => parts.reason,
-            None => self.reason.map_or(FailureReason::Internal, Into::into),
+            None => self.reason.unwrap_or(FailureReason::Internal),
         }
     }
 
     /// The explanation and the fix that operators are shown for this failure.
     pub(crate) fn advice(&self, host: &Identity) -> Advice {
         let detail = self.parts.as_ref().map_or_else(|| self.error.clone(), Failure::detail);
-        Advice::about(self.reason(), detail, host)
+        Advice::new(self.reason(), detail, host)
     }
 
     pub(super) fn of(error: &CycleError, at: Instant) -> Self {
-        Self::with_parts(error, None, at)
-    }
-
-    /// Without `parts`, they are taken from the error.
-    pub(super) fn with_parts(error: &CycleError, parts: Option<Failure>, at: Instant) -> Self {
-        let parts = parts.unwrap_or_else(|| Failure::of(error));
+        let parts = Failure::of(error);
         let failure = Self::new(error.cause(), Some(parts.reason), error.message(), at);
         Self { parts: Some(parts), ..failure }
     }

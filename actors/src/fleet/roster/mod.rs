@@ -41,7 +41,7 @@ use quartermaster_proto::helper::HelperReply;
 pub use self::departures::Standing;
 pub(crate) use self::entry::{ContactPhase, RosterEntry};
 pub use self::entry::{Departure, ServerState};
-pub(crate) use self::outcomes::{AfterCycle, FailureDetails};
+pub(crate) use self::outcomes::AfterCycle;
 pub(crate) use self::provider_steps::AbandonedSteps;
 use self::queue::{Priority, Queue};
 pub(super) use self::reprovisions::OpenReprovisions;
@@ -129,7 +129,7 @@ pub struct Roster {
 }
 
 impl Roster {
-    pub(crate) fn empty(settings: RosterSettings) -> Self {
+    pub fn new(settings: RosterSettings) -> Self {
         Self {
             settings,
             reprovisions: OpenReprovisions::default(),

@@ -24,7 +24,6 @@ use super::timeouts::{REPROVISION_RETRY_CAP, with_jitter};
 use super::{ContactPhase, Departure, RESTART_GRACE, Roster, ServerState};
 use crate::host::Resume;
 use crate::journal::{AttemptFailure, HelperRecord, LastCommand};
-use crate::model::failure::Failure;
 use crate::model::reason::FailureReason;
 use crate::model::{CycleError, CycleOutcome, RetryRule};
 
@@ -54,15 +53,6 @@ pub enum AfterCycle {
     Unknown,
 }
 
-/// What an attempt knows about its failure or deferral, beside the outcome.
-#[derive(Debug, Default)]
-pub(crate) struct FailureDetails {
-    /// The parts from which the message for operators is built. `None` if the outcome's error has all of them.
-    pub parts: Option<Failure>,
-    /// The exit status and standard error of the helper, if it has run.
-    pub helper: Option<HelperRecord>,
-}
-
 impl Roster {
     /// Records what the server's next attempt needs to know. Must be called before [`Self::finish`].
     ///
@@ -82,15 +72,15 @@ impl Roster {
 
     /// Handles the end of an attempt. `random`, from 0 to 1, gives the delays their jitter.
     pub fn finish(&mut self, cycle: u64, outcome: CycleOutcome, now: Instant, random: f64) -> AfterCycle {
-        self.finish_with(cycle, outcome, FailureDetails::default(), now, random)
+        self.finish_with(cycle, outcome, None, now, random)
     }
 
-    /// Like `finish`, with the details that are stored with a failure or a deferral.
+    /// Like `finish`, with the run of the helper, which is stored with a failure or a deferral.
     pub(crate) fn finish_with(
         &mut self,
         cycle: u64,
         outcome: CycleOutcome,
-        FailureDetails { parts, helper }: FailureDetails,
+        helper: Option<HelperRecord>,
         now: Instant,
         random: f64,
     ) -> AfterCycle {
@@ -198,7 +188,7 @@ impl Roster {
                 AfterCycle::Retry { retry_in: Some(retry_in) }
             }
             CycleOutcome::Failed(error) => {
-                let failure = AttemptFailure { helper, ..AttemptFailure::with_parts(&error, parts, now) };
+                let failure = AttemptFailure { helper, ..AttemptFailure::of(&error, now) };
                 let retry_in = match error.retry() {
                     // A retry would fail in the same way, so the server waits for an operator. A server that is being
                     // reprovisioned is out of service and repeats its steps anyway, so it is retried below, unless its

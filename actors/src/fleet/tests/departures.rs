@@ -95,7 +95,7 @@ fn late_answer_means_a_new_machine() {
 fn a_lost_restart_reply_is_made_good_by_the_servers_own_event() {
     let mut b = bench();
     let (step, reason) = (Step::Restart, "no reply".into());
-    let error = CycleError::Call { step, tries: 3, reason, kind: CallFailure::NoReply };
+    let error = CycleError::Call { step, tries: 3, reason, kind: CallFailure::NoReply, refusal: None };
     b.run("a", CycleOutcome::Failed(error), 0);
     assert!(b.confirm("a", 5));
     assert_eq!(b.state("a"), "left");

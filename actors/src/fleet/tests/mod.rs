@@ -46,7 +46,11 @@ pub(super) fn configure() -> Resume {
 }
 
 pub(super) fn failed() -> CycleOutcome {
-    CycleOutcome::Failed(CycleError::Helper { reason: "it failed".into(), retry: RetryRule::Backoff })
+    CycleOutcome::Failed(CycleError::Helper {
+        reason: "it failed".into(),
+        retry: RetryRule::Backoff,
+        details: None,
+    })
 }
 
 impl ClockedRoster {

@@ -78,7 +78,13 @@ fn a_page_of_one_cause_holds_those_that_fail_for_it() {
 fn failing() -> (Roster, Instant) {
     let (mut roster, start) = waiting(&["a", "b", "c", "d"]);
     let (step, reason) = (Step::Jwt, "it failed".into());
-    let jwt = CycleOutcome::Failed(CycleError::Call { step, tries: 1, reason, kind: CallFailure::Other });
+    let jwt = CycleOutcome::Failed(CycleError::Call {
+        step,
+        tries: 1,
+        reason,
+        kind: CallFailure::Other,
+        refusal: None,
+    });
     let deferred = CycleOutcome::Deferred { message: "not before the move".into() };
     for (outcome, seconds) in [failed(), failed(), jwt, deferred].into_iter().zip(0..) {
         let now = start + Duration::from_secs(seconds);

@@ -159,7 +159,13 @@ fn in_cycle_of(mut roster: Roster) -> (Roster, Instant, u64) {
 }
 
 fn failed(step: Step) -> CycleOutcome {
-    CycleOutcome::Failed(CycleError::Call { step, tries: 1, reason: "x".into(), kind: CallFailure::NoReply })
+    CycleOutcome::Failed(CycleError::Call {
+        step,
+        tries: 1,
+        reason: "x".into(),
+        kind: CallFailure::NoReply,
+        refusal: None,
+    })
 }
 
 fn unknown_step() -> CycleOutcome {

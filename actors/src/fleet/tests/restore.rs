@@ -31,7 +31,7 @@ fn saved(state: SavedState, failures: u32, unfinished: Option<Unfinished>) -> Sa
         failure: (failures > 0).then(|| {
             Box::new(AttemptFailure {
                 cause: "helper".into(),
-                reason: Some(FailureReason::Helper.into()),
+                reason: Some(FailureReason::Helper),
                 parts: None,
                 error: "it failed".into(),
                 at: 900_000,
@@ -212,6 +212,7 @@ fn failed(step: Step) -> CycleOutcome {
         tries: 1,
         reason: "no reply".into(),
         kind: CallFailure::NoReply,
+        refusal: None,
     })
 }
 

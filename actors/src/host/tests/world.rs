@@ -26,6 +26,7 @@ use tokio::task::LocalSet;
 use tokio::time::Instant;
 
 use crate::control::{LeadingUntil, RunState};
+use crate::host::TokenRefusal;
 use crate::host::{
     ClaimPort, ClaimedHost, Commitment, CycleContext, CycleEnd, CycleEvent, CycleProgress, CycleReport,
     CycleSettings, CycleStart, Features, HelperAnswer, HelperFailure, HelperPort, HostProvisioner, LinkPort,
@@ -34,6 +35,7 @@ use crate::host::{
 use crate::journal::JournalHandle;
 use crate::link::{AgentCall, ConflictFlag, LinkError, ReservedNames};
 use crate::metrics::Recorder;
+use crate::model::FailureReason;
 use crate::model::{CALLS, CycleOutcome, Step};
 use crate::vault::{IssuedCertificate, SealedKey};
 
@@ -381,20 +383,27 @@ impl HelperPort for Stage {
 }
 
 impl VaultPort for Stage {
-    fn verify(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, String>> {
+    fn verify_token(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, TokenRefusal>> {
         self.ask("verify");
         let claims = parse_provisioning(&jwt).map(Box::new).map_err(|error| error.to_string());
         let claims = if self.world().token_ok { claims } else { Err("expired".to_owned()) };
-        Box::pin(async move { claims })
+        Box::pin(async move {
+            claims.map_err(|message| TokenRefusal { reason: FailureReason::InvalidJwt, message })
+        })
     }
 
-    fn issue(&self, order: Box<ServerTokenOrder>) -> Boxed<Result<SecretString, String>> {
+    fn sign_token(&self, order: ServerTokenOrder, _: Option<i64>) -> Boxed<Result<SecretString, String>> {
         self.ask(format!("issue for {} in {}", order.identity, order.collectives.join("+")));
         self.turn(Step::ServerToken, false);
         Box::pin(async { Ok(SecretString::from("server.jwt.text")) })
     }
 
-    fn certify(&self, _: Identity, _: String) -> Boxed<Result<IssuedCertificate, String>> {
+    fn sign_certificate(
+        &self,
+        _: Identity,
+        _: String,
+        _: Option<i64>,
+    ) -> Boxed<Result<IssuedCertificate, String>> {
         Box::pin(async { Err("there is no CA".to_owned()) })
     }
 

@@ -162,7 +162,7 @@ fn restored_reasons(format: u64, mut failure: Value) -> Vec<Option<FailureReason
     });
 
     let (_, found) = open(home.path());
-    found.hosts.into_iter().map(|host| host.server.history.failure.unwrap().reason.map(Into::into)).collect()
+    found.hosts.into_iter().map(|host| host.server.history.failure.unwrap().reason).collect()
 }
 
 #[test]

@@ -14,8 +14,9 @@ use std::collections::BTreeMap;
 
 use quartermaster_kit::provider::{Segment, Type, Value};
 use quartermaster_proto::helper::{HelperInput, HelperReply};
-use quartermaster_providers::internal::{KnownStep, failing_at_renewal};
-use quartermaster_providers::steps::{PartialValue, StepReference, StepTemplate};
+use quartermaster_providers::steps::{
+    KnownStep, PartialValue, StepReference, StepTemplate, failing_at_renewal,
+};
 
 use super::{CheckedServer, PreflightBatch, Problem};
 use crate::host::step_roots::{helper_root, unknown_roots};

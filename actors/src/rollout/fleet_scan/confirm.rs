@@ -201,7 +201,7 @@ impl FleetScanner {
         // `is_reprovisioning`: the server was sent a reprovision request, and has not been configured since.
         let requested = state.records.get(host).filter(|record| record.is_reprovisioning());
         let is_foreseen = requested.is_some_and(|record| record.is_foreseen() || record.is_withheld());
-        let has_returned_with_bad_token = requested.is_some() && matches!(error, CycleError::Token(_));
+        let has_returned_with_bad_token = requested.is_some() && matches!(error, CycleError::Token { .. });
 
         // `is_ours`: the cause is the deployment's helper or our own keys.
         if !is_foreseen && (error.is_ours() || has_returned_with_bad_token) {
@@ -218,7 +218,7 @@ impl FleetScanner {
         // We have refused to provision the server: our helper or keys have failed, or its provisioning.jwt or its
         // certificate request was not accepted.
         let is_refused = outcome.error().is_some_and(|error| {
-            error.is_ours() || matches!(error, CycleError::Token(_) | CycleError::Csr(_))
+            error.is_ours() || matches!(error, CycleError::Token { .. } | CycleError::Csr(_))
         });
 
         match record.phase() {

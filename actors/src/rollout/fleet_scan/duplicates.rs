@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::internal::spawn;
+use quartermaster_runtime::threads::spawn;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 

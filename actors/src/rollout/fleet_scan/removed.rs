@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::internal::spawn;
+use quartermaster_runtime::threads::spawn;
 use tokio::time::sleep;
 
 use super::{FleetScanner, MAX_PINGS};

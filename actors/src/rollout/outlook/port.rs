@@ -14,7 +14,6 @@ use crate::snapshot::{RouteNote, SealedSnapshot, ServerSnapshot, SnapshotKeys};
 
 /// What produces the configurations of servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Decider {
     /// The deployment's helper, which preflight checks don't run.
     Helper,

@@ -16,7 +16,7 @@
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::internal::CallAnswer;
+use quartermaster_proto::choria::question::CallAnswer;
 
 use super::Outlook;
 use super::port::RehearsalCase;

@@ -21,7 +21,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::internal::{CallAnswer, CallQuestion};
+use quartermaster_proto::choria::question::{CallAnswer, CallQuestion};
 use tokio::time::{Instant, sleep};
 
 use super::{POLL, Renewal};

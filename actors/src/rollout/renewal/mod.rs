@@ -33,7 +33,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::internal::spawn;
+use quartermaster_runtime::threads::spawn;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::fleet_scan::{FleetScanner, ScanScope};

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::internal::CallAnswer;
+use quartermaster_proto::choria::question::CallAnswer;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use utoipa::ToSchema;
@@ -70,7 +70,6 @@ pub struct LeftOut {
 
 /// The options of `quartermaster reprovision`.
 #[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
 pub struct CallOptions {
     pub dry_run: bool,
     /// Reprovision servers even if their preflight check fails.
@@ -79,7 +78,6 @@ pub struct CallOptions {
 
 /// What `reprovision` does, and what its preflight checks have found.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct CallPlan {
     /// Hosts that are reprovisioned.
     #[serde(flatten)]
@@ -101,7 +99,7 @@ pub struct CallPlan {
     pub missing: Vec<String>,
     /// What the preflight checks have found about policies, such as that unknown ones would be replaced.
     #[serde(default)]
-    pub(crate) policy_warnings: Vec<String>,
+    pub policy_warnings: Vec<String>,
     /// Why a failover may lose the request.
     #[serde(skip)]
     pub unshared: Option<String>,
@@ -109,7 +107,6 @@ pub struct CallPlan {
 
 /// How far the hosts of one `reprovision` are. Those that were forgotten, cancelled or requested again are not counted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct CallProgress {
     /// Number of hosts that wait for their reprovision request.
     pub waiting: usize,

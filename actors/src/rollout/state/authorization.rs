@@ -14,7 +14,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::internal::CallAnswer;
+use quartermaster_proto::choria::question::CallAnswer;
 use serde::{Deserialize, Serialize};
 
 use super::record::{RecordPhase, ServerRecord};

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use quartermaster_kit::provider::{Limits, Members, Value};
-use quartermaster_providers::internal::{EarlierRun, OutputPath, select_outputs};
+use quartermaster_providers::steps::{EarlierRun, OutputPath, select_outputs};
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize as _, Zeroizing};
 

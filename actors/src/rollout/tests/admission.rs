@@ -3,19 +3,14 @@
 use quartermaster_proto::choria::evidence::MachineKey;
 
 use super::*;
-use crate::admission::{AdmissionSettings, Admissions};
+use crate::admission::AdmissionSettings;
 use crate::model::{HostState, PendingMachine};
 
 async fn site_with_bound(number: usize) -> SimulatedRollout {
     let site = SimulatedRollout::start(|settings| {
         let RolloutSettings { journal, recorder, clock, .. } = &*settings;
-        let admissions = Admissions::new(
-            AdmissionSettings::default(),
-            None,
-            journal.clone(),
-            recorder.clone(),
-            Arc::clone(clock),
-        );
+        let admissions =
+            AdmissionSettings::default().open(None, journal.clone(), recorder.clone(), Arc::clone(clock));
         settings.admissions = Some(Arc::new(admissions));
     });
     site.rollout().admissions().unwrap().accept(&host(number), Some(MachineKey::unknown())).await.unwrap();
@@ -81,7 +76,7 @@ fn pending_server_counts_as_failed_until_resume() {
         assert_eq!((site.world().calls.len(), view.pending_after_call, view.renewal_held), (20, 1, None));
         assert_eq!(site.rollout().outlook.summary().failed, 1);
 
-        site.rollout().resume(false).await.unwrap();
+        site.rollout().canary.resume(false).await.unwrap();
         assert_eq!(site.rollout().outlook.summary().failed, 0);
     });
 }

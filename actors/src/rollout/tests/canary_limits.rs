@@ -21,7 +21,7 @@ fn a_bad_revision_reaches_only_the_canaries_and_resume_starts_over() {
         assert_eq!(site.rollout().expiring(Duration::ZERO), (100..105).map(host).collect());
 
         site.world().bad.clear();
-        site.rollout().resume(true).await.unwrap();
+        site.rollout().canary.resume(true).await.unwrap();
         assert_eq!(site.provision(100..105, Duration::from_secs(1)).await, 5);
         sleep(MINUTE).await;
         assert_eq!(site.world().serving.len(), 200);
@@ -85,7 +85,7 @@ fn without_the_fleet_connection_only_servers_that_come_back_count() {
         assert!(!come_back(0..10).await, "10 % is not more than 10 %");
         assert!(!come_back(0..10).await, "each server counts once");
         assert!(come_back(10..11).await);
-        site.rollout().resume(true).await.unwrap();
+        site.rollout().canary.resume(true).await.unwrap();
         assert!(!come_back(11..100).await, "they were configured before the pause");
     });
 }
@@ -250,7 +250,13 @@ fn a_failed_restart_only_counts_if_the_server_refused_it() {
     for (kind, is_paused) in [(CallFailure::Refused, true), (CallFailure::Other, false)] {
         simulate(async {
             let site = SimulatedRollout::start(|settings| settings.servers = None);
-            let error = CycleError::Call { step: Step::Restart, tries: 3, reason: "failed".into(), kind };
+            let error = CycleError::Call {
+                step: Step::Restart,
+                tries: 3,
+                reason: "failed".into(),
+                kind,
+                refusal: None,
+            };
             for host in (0..2).map(host) {
                 let change = PlannedChange::new("4f2a".to_owned(), credential(START), None);
                 assert!(site.rollout().canary.take_slot(&host, change).await);

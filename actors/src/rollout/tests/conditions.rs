@@ -1,10 +1,9 @@
 //! Tests the six conditions for a server's renewal, case by case.
 
-use quartermaster_proto::internal::CallAnswer;
+use quartermaster_proto::choria::question::CallAnswer;
 
 use super::*;
 use crate::model::conditions::{CONDITION_REASONS, ConditionKind as Kind, ConditionStatus, PreflightChecks};
-use crate::model::preflight::Variants as _;
 use crate::model::{OwnCredential, PartChange, Rehearsal};
 use crate::rollout::state::assessment::{Condition, Observations, conditions};
 use crate::rollout::state::authorization::ServerAnswer;
@@ -119,7 +118,7 @@ fn each_condition_needs_its_own_evidence() {
 
 #[test]
 fn every_preflight_problem_affects_a_condition() {
-    for reason in RehearsalReason::VARIANTS.iter().copied() {
+    for reason in RehearsalReason::ALL {
         // Only the record has these.
         if matches!(reason, ROLLED_BACK | RehearsalReason::CallRefused) {
             continue;

@@ -25,7 +25,7 @@ async fn configuring() -> SimulatedRollout {
 
 fn no_reply() -> CycleOutcome {
     let (step, kind) = (Step::Restart, CallFailure::NoReply);
-    CycleOutcome::Failed(CycleError::Call { step, tries: 3, reason: "no reply".into(), kind })
+    CycleOutcome::Failed(CycleError::Call { step, tries: 3, reason: "no reply".into(), kind, refusal: None })
 }
 
 #[test]

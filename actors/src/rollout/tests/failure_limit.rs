@@ -1,6 +1,6 @@
 //! Tests the failure limit of renewal, slow start and emergency renewal.
 
-use quartermaster_proto::internal::CallAnswer;
+use quartermaster_proto::choria::question::CallAnswer;
 
 use super::*;
 use crate::model::PartChange;
@@ -96,7 +96,7 @@ fn resume_clears_present_failures_but_not_servers_in_progress() {
         sleep(5 * MINUTE).await;
         assert_eq!((site.called().len(), site.failed()), (3, 2));
 
-        site.rollout().resume(true).await.unwrap();
+        site.rollout().canary.resume(true).await.unwrap();
         assert_eq!(site.failed(), 0);
         sleep(HOUR).await;
         assert_eq!((site.called().len(), site.failed()), (7, 5));

@@ -301,7 +301,7 @@ fn unannounced_shutdowns_stop_renewal_until_resume() {
         sleep(10 * MINUTE).await;
         assert_eq!(site.called().len(), 5);
 
-        site.rollout().resume(true).await.unwrap();
+        site.rollout().canary.resume(true).await.unwrap();
         sleep(MINUTE).await;
         assert_eq!(site.called().len(), 20);
     });

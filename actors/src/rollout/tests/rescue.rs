@@ -64,7 +64,7 @@ fn resume_or_a_day_allows_one_attempt() {
     simulate(async {
         let site = withholding(2 * MINUTE).await;
 
-        site.rollout().resume(true).await.unwrap();
+        site.rollout().canary.resume(true).await.unwrap();
         sleep(SECOND).await;
         assert_eq!(site.rescue(0, 3).await, 1);
 
@@ -92,7 +92,7 @@ fn resume_discards_rescues() {
         site.provision(0..5, LOCKED_OUT).await;
         assert_eq!(site.provision(0..5, LOCKED_OUT).await, 0);
 
-        site.rollout().resume(true).await.unwrap();
+        site.rollout().canary.resume(true).await.unwrap();
         assert_eq!(site.provision(0..0, MINUTE).await, 5);
         assert!(!site.is_paused());
     });

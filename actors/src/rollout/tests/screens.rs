@@ -1,6 +1,6 @@
 //! Tests that all commands agree about each obstacle to renewal, using real records and preflight results.
 
-use quartermaster_proto::internal::CallAnswer;
+use quartermaster_proto::choria::question::CallAnswer;
 
 use super::*;
 use crate::model::conditions::ConditionStatus;

@@ -17,7 +17,6 @@ use base64::engine::general_purpose::STANDARD;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use quartermaster_runtime::config::Faults;
 use quartermaster_runtime::text::chain;
-use quartermaster_vault_client::internal::is_paused;
 use quartermaster_vault_client::{HttpClient, HttpLimits, is_confidential, read_credential};
 use url::Url;
 use zeroize::Zeroizing;
@@ -179,7 +178,7 @@ impl HttpRows {
         match error {
             Status(429) => Some(InventoryOutage::Limited),
             // The inventory has asked for a pause with `Retry-After`, which has not ended yet.
-            Request(_) if is_paused(&self.client) => Some(InventoryOutage::Limited),
+            Request(_) if self.client.is_paused() => Some(InventoryOutage::Limited),
             Request(_) | Denied(_) | Status(408 | 500..) => Some(InventoryOutage::Down),
             _ => None,
         }

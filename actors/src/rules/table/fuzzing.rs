@@ -1,4 +1,4 @@
-//! The body of the fuzz target for inventories, which `fuzz/` and the tests of its seeds call through `internal`.
+//! The body of the fuzz target for inventories, which `fuzz/` and the tests of its seeds call.
 //!
 //! It checks that no input makes a reader panic, and that a lookup of a listed key never reports that key as unknown.
 //! A violation is reported by panicking.

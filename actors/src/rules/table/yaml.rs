@@ -18,8 +18,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use libyaml_safer::{EventData, Parser, ScalarStyle};
 use quartermaster_kit::provider::Value;
+use quartermaster_runtime::config::yaml::parse_inventory;
 use quartermaster_runtime::config::yaml::{self, YamlNode, YamlValue};
-use quartermaster_runtime::internal::parse_inventory;
 use zeroize::Zeroizing;
 
 use super::{TableError, json};

@@ -16,7 +16,6 @@ use crate::vault::{VaultError, VaultFault, VaultHandle, VaultSeverity};
 
 /// The result of checking `certificates.vault`.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct PkiReview {
     /// The problems. Anything that could not be checked is a warning.
     pub faults: Vec<VaultFault>,
@@ -77,9 +76,11 @@ impl PkiReview {
                 )
             }
             // `Unknown`: the token may neither look itself up nor renew itself, or is not valid.
-            _ => "the Vault token cannot be renewed, and its expiry was not checked: grant it \
+            TokenLife::Unknown => {
+                "the Vault token cannot be renewed, and its expiry was not checked: grant it \
                 `auth/token/lookup-self` and `auth/token/renew-self`, as Vault's `default` policy does"
-                .to_owned(),
+                    .to_owned()
+            }
         };
         self.add(VaultSeverity::Warn, VAULT_TOKEN, warning);
     }

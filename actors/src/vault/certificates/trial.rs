@@ -14,7 +14,7 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::internal::ThrowawayError;
+use quartermaster_proto::choria::throwaway::ThrowawayError;
 use quartermaster_runtime::text::chain;
 use quartermaster_vault_client::RequestError;
 use tokio::time::Instant;

@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
-use quartermaster_mesh::client::service::machine_key;
-use quartermaster_mesh::client::vault::{VaultClient, VaultReply};
+use quartermaster_mesh::machine::client::service::machine_key;
+use quartermaster_mesh::machine::client::vault::{VaultClient, VaultReply};
 use quartermaster_mesh::operator::set_config;
 use quartermaster_mesh::wire::registry::{RegistryEntry, ValueSource};
 use quartermaster_mesh::wire::report::{Outcome, Report};

@@ -6,9 +6,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quartermaster_mesh::archive::Templates;
 use quartermaster_mesh::bus::Bus;
-use quartermaster_mesh::client::service::machine_key;
+use quartermaster_mesh::files::archive::Templates;
+use quartermaster_mesh::machine::client::service::machine_key;
 use quartermaster_mesh::operator::{Site, assign_unchecked, bundle, prepare, register, set_config};
 use quartermaster_mesh::signer::SigningNkey;
 use quartermaster_mesh::vault::SecretValue;

@@ -248,7 +248,7 @@ impl DemoResults {
         for check in &self.checks {
             checks.add_row([check.what, if check.seen { "seen" } else { "NOT SEEN" }, &check.note]);
         }
-        [files, checks].map(|table| quartermaster_runtime::internal::fitted(table, usize::MAX)).join("\n\n")
+        [files, checks].map(|table| quartermaster_runtime::cli::fitted(table, usize::MAX)).join("\n\n")
     }
 }
 

@@ -54,11 +54,6 @@ use crate::wire::registry::RegistryEntry;
 use crate::wire::report::MissingReason;
 use crate::wire::revision::AssignmentScope;
 
-// Paths of earlier releases.
-mod old_paths;
-#[doc(hidden)]
-pub use old_paths::*;
-
 /// The shared parts of the client.
 struct Node {
     name: String,

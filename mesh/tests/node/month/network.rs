@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_testkit::broker::free_port;
-use quartermaster_testkit::internal::Relay;
+use quartermaster_testkit::relay::Relay;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 

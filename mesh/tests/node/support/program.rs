@@ -80,7 +80,7 @@ impl Program {
     }
 
     pub fn signal(&self, signal: Signal) {
-        quartermaster_testkit::internal::send_signal(&self.child, signal);
+        quartermaster_testkit::process::send_signal(&self.child, signal);
     }
 
     pub async fn ended(&mut self) -> ExitStatus {

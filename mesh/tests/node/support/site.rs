@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use base64::Engine as _;
 use ed25519_dalek::SigningKey;
-use quartermaster_mesh::client::service::machine_key;
+use quartermaster_mesh::machine::client::service::machine_key;
 use quartermaster_mesh::sealed::seal;
 use quartermaster_mesh::signer::SigningNkey;
 use quartermaster_mesh::vault::service::{AdminClient, AdminReply, AdminRequest};

@@ -24,7 +24,6 @@ use x509_parser::prelude::X509Certificate;
 
 /// Why Choria would refuse a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum ChainRefusal {
     #[error("a certificate in the chain is malformed: replace that certificate")]
     Damaged,
@@ -39,7 +38,6 @@ pub enum ChainRefusal {
 
 /// What is wrong with one certificate of a chain. The message continues a sentence that names it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum ChainDefect {
     #[error("expired on {}: renew it", date(*.0))]
     Expired(i64),

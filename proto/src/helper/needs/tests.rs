@@ -188,7 +188,7 @@ fn rego_without_its_files_prevents_renewal() {
         let reply = decode(&written);
 
         let obstacle = call_back_obstacle(&reply, &ServerNetwork::default(), &[PolicyCaller::default()]);
-        let warnings = crate::internal::policy_findings(&reply);
+        let warnings = crate::helper::policy_findings(&reply);
         assert_eq!((obstacle.is_some(), !warnings.is_empty()), (is_obstacle, refuses_all), "{written}");
     }
 }

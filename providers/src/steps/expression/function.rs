@@ -12,7 +12,6 @@ const NEEDS_LIST: &str = "the first argument of `contains` must be a list; use `
     text into a list";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum StepFunction {
     /// `lower(TEXT)`.
     Lower,

@@ -26,7 +26,6 @@ pub(super) enum ValueOrigin {
 /// How a value would change the text around it. Messages name at most one character, because values may be
 /// secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum InsertionProblem {
     #[error("contains {character:?}, which has a special meaning in {destination}")]
     Character { character: char, destination: &'static str },

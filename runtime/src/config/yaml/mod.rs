@@ -27,7 +27,6 @@ pub struct YamlNode {
 
 /// How a scalar is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ScalarStyle {
     /// Its spelling decides its type.
     Plain,
@@ -152,7 +151,7 @@ pub fn parse_data(text: &str, max_nodes: usize) -> Result<YamlDocument, YamlErro
 }
 
 /// Like [`parse_data`], but it accepts unknown tags, such as those of Ansible.
-pub(crate) fn parse_inventory(text: &str, max_nodes: usize) -> Result<YamlDocument, YamlError> {
+pub fn parse_inventory(text: &str, max_nodes: usize) -> Result<YamlDocument, YamlError> {
     parse_in(Dialect::Inventory, text, max_nodes)
 }
 

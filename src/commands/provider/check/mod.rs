@@ -14,14 +14,13 @@ use std::time::Duration;
 use quartermaster_kit::provider::{
     Call, Configure, Declared as _, HostHello, HostOffer, Members, Schema, ValidationError,
 };
-use quartermaster_providers::internal::{ProviderSettings, command, probe};
+use quartermaster_providers::provider::{ProviderSettings, command, probe};
 use quartermaster_runtime::child::{Launch, Orphans};
 use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::cli::table;
+use quartermaster_runtime::cli::{fitted, table};
 use quartermaster_runtime::duration::parse_cfg_duration;
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::file::{DATA_FILE, read_text};
-use quartermaster_runtime::internal::fitted;
 use serde::Serialize;
 
 use self::process::{LIMITS, TestedProcess};

@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use quartermaster::internal::NetworkAccess;
-use quartermaster_actors::internal::{ConnectFault, Session, SrvError, SrvResolver};
-use quartermaster_actors::link::{Attempt, Broker, SrvTarget};
+use quartermaster::app::NetworkAccess;
+use quartermaster_actors::link::{Attempt, Broker, ConnectFault, Session, SrvError, SrvResolver, SrvTarget};
 use quartermaster_runtime::clock;
 use tokio::time::sleep;
 

@@ -7,9 +7,10 @@ use std::time::Duration;
 use async_nats::{HeaderMap, Request, RequestErrorKind, StatusCode};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
-use quartermaster_actors::internal::{BrokerClient, Session, ValueWatch};
 use quartermaster_actors::link::fake::FakeCredentials;
-use quartermaster_actors::link::{Attempt, Broker as _, BucketSpec, NatsBroker, ServerAddress};
+use quartermaster_actors::link::{
+    Attempt, Broker as _, BrokerClient, BucketSpec, NatsBroker, ServerAddress, Session, ValueWatch,
+};
 use quartermaster_testkit::broker::{Broker, BrokerOptions};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};

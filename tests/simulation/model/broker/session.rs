@@ -12,11 +12,10 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, Stream, StreamExt as _, TryFutureExt as _, TryStreamExt as _};
-use quartermaster_actors::internal::{
-    BrokerClient, BucketFault, BucketFound, BucketValue, ClientFuture, CreateFailure, Headers, Items,
-    PublishFault, RawMessage, Session, SessionFuture, ValueWatch,
+use quartermaster_actors::link::{
+    BrokerClient, BucketFault, BucketFound, BucketSpec, BucketValue, ClientFuture, CreateFailure, Headers,
+    Items, PublishFault, RawMessage, ServerAddress, Session, SessionFuture, ValueWatch,
 };
-use quartermaster_actors::link::{BucketSpec, ServerAddress};
 use serde_json::{Value, json};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::timeout;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use quartermaster_testkit::broker::{Broker, BrokerOptions, free_port};
-use quartermaster_testkit::internal::Relay;
+use quartermaster_testkit::relay::Relay;
 use tokio::time::timeout;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use quartermaster_proto::internal::CallAnswer;
+use quartermaster_proto::choria::question::CallAnswer;
 
 use super::Obstacle;
 use crate::model::conditions::ConditionKind as Kind;

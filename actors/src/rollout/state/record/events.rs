@@ -40,7 +40,7 @@
 //! `in_next_phase` only keeps `ReprovisionSent`, without its `before`. `with_derived_out_of_service` then derives
 //! `Reconfigured` or `Updating` (an upgrade of Choria) from the new phase and the change.
 
-use quartermaster_proto::internal::CallAnswer;
+use quartermaster_proto::choria::question::CallAnswer;
 
 use super::{
     CanarySlot, LossInsight, PlannedChange, RecordPhase, ReprovisionRequest, ServerChange, ServerRecord,

@@ -1,6 +1,6 @@
 //! Looks up the owners and groups of files.
 
-use quartermaster_runtime::internal::{AccountDirectory, LookupError};
+use quartermaster_runtime::child::{AccountDirectory, LookupError};
 use quartermaster_runtime::text::causes;
 
 use crate::logged::OrLog as _;

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_runtime::internal::quoted;
+use quartermaster_runtime::quote::quoted;
 
 use super::systemctl::MAX_ERROR;
 use crate::machine::engine::ledger::UnitMark;

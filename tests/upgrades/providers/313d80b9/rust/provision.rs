@@ -3,8 +3,8 @@
 use std::io::{IsTerminal as _, stdin, stdout};
 use std::process::ExitCode;
 
-use quartermaster_proto::provider::kit::{Provider, run};
-use quartermaster_proto::provider::{ErrorCode, Execute, Executed, Members, ProviderError, Value};
+use quartermaster_kit::provider::kit::{Provider, run};
+use quartermaster_kit::provider::{ErrorCode, Execute, Executed, Members, ProviderError, Value};
 
 const SCHEMA: &str = r#"{"name":"site-helper","version":"1.0.0","protocol":"1",
 "config":{"brokers":{"type":"string","required":true}},

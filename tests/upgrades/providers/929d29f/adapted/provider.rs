@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, stdin, stdout};
 use std::process::ExitCode;
 
-use quartermaster_proto::provider::kit::{Provider, run};
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::kit::{Provider, run};
+use quartermaster_kit::provider::{
     ErrorCode, Execute, Executed, Invocation, Members, Number, ProviderError, Value,
 };
 

@@ -4,10 +4,8 @@ use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, stdin, stdout};
 use std::process::ExitCode;
 
-use quartermaster_proto::provider::kit::{Provider, run};
-use quartermaster_proto::provider::{
-    ErrorCode, Execute, Executed, Invocation, Members, Number, ProviderError, Value,
-};
+use quartermaster_kit::provider::kit::{Provider, run};
+use quartermaster_kit::provider::{ErrorCode, Execute, Executed, Invocation, Members, Number, ProviderError, Value};
 
 const SCHEMA: &str = r#"{"name":"counter","version":"1.0.0","protocol":"1","config":{"start":{"type":"number","default":0}},
 "actions":{"add":{"description":"add to a counter","attrs":{"name":{"type":"string","required":true},"by":{"type":"number","default":1}},

@@ -1,5 +1,4 @@
-//! What the Quartermaster packages share only with each other and with their tests. It is public for technical
-//! reasons, and is not part of the API: any release may change or remove it.
+//! Lets the simulation run operators' commands and API requests inside its own process, over its simulated network.
 
 use std::sync::Arc;
 
@@ -8,13 +7,8 @@ use clap::{FromArgMatches as _, Subcommand as _};
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::exit::Exit;
 
-pub use crate::app::daemon::Daemon;
-pub use crate::app::network::NetworkAccess;
-pub use crate::app::shutdown::SignalSource;
+use crate::app::NetworkAccess;
 use crate::commands::control::{VerbCommand, run_over};
-pub use crate::commands::site::fuzzing::fuzz_site;
-pub use crate::config::loading::{Loaded, load};
-pub use crate::config::settings::Config;
 use crate::machine::SystemContext;
 use crate::operate::{OperateError, Operator, RequestFields, Verb, run_for_cluster};
 

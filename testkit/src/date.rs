@@ -5,8 +5,8 @@ use std::process::Command;
 
 use crate::{repository, require};
 
-/// 2027-01-04 at 13:00 UTC, just after the newest sample was made, in Unix seconds.
-const DATE: i64 = 1_799_067_600;
+/// 2027-01-05 at 16:00 UTC, just after the newest sample was made, in Unix seconds.
+const DATE: i64 = 1_799_164_800;
 
 /// Builds a library for `LD_PRELOAD` in this folder. It stops the wall clock, except in programs written in Go.
 pub fn clock_of_samples(folder: &Path) -> PathBuf {
@@ -15,7 +15,7 @@ pub fn clock_of_samples(folder: &Path) -> PathBuf {
 
     let mut build = Command::new("cc");
     build.args(["-shared", "-fPIC", "-Wall", &format!("-DDATE={DATE}"), "-o"]).arg(&library);
-    build.arg(repository().join("testkit/src/internal/date.c"));
+    build.arg(repository().join("testkit/src/date.c"));
     assert!(build.status().unwrap().success());
     library
 }
