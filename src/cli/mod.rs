@@ -70,9 +70,9 @@ pub enum Command {
         #[command(subcommand)]
         command: StepsCommand,
     },
-    /// Run HCL scenarios
+    /// The commands of HCL scenarios, which are refused
     #[command(flatten)]
-    Scenario(Box<crate::commands::steps::scenario::ScenarioCommand>),
+    Removed(steps::removed::RemovedCommand),
 }
 
 #[derive(Debug, Subcommand)]
@@ -132,7 +132,7 @@ When invoked as choria-provisioner, this binary accepts the command line of Chor
             Self::Watch(args) => control::watch(args, &machine::system_context(), &mut out),
             Self::Provider { command } => provider::run(command, &mut out),
             Self::Steps { command } => steps::run(command, &mut out),
-            Self::Scenario(command) => crate::commands::steps::scenario::run(command),
+            Self::Removed(command) => command.refuse(),
         }
     }
 

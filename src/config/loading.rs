@@ -98,26 +98,6 @@ pub(crate) fn load_steps(yaml: &Path, system: &SystemContext<'_>) -> Loaded {
     Loaded { config, faults }
 }
 
-/// Reads the section `providers` from JSON, as if it were in the file with this absolute path. Unknown keys
-/// are errors.
-pub(crate) fn load_providers(json: &str, file: &Path) -> Loaded {
-    let mut faults = schema::faults(file, Path::new(""));
-    let parsed = yaml::parse(&format!(r#"{{"strict":true,"providers":{json}}}"#));
-    let root = match parsed {
-        Ok(document) => document.root,
-        Err(error) => faults.reject("providers", error.what, ""),
-    };
-
-    let mut config = root.and_then(|root| read_root(root, &mut faults));
-    if let Some(config) = &mut config {
-        file.clone_into(&mut config.yaml_file);
-        config.complete_steps(&mut faults);
-    }
-
-    let faults = faults.only(|fault| fault.key.as_deref().is_some_and(|key| key.starts_with("providers")));
-    Loaded { config, faults }
-}
-
 /// Reads the YAML file without checks across keys. Returns `None` and adds an error if it isn't a map.
 pub(super) fn read_yaml(file: &Path, faults: &mut Faults) -> Option<Config> {
     let refuse = |faults: &mut Faults, what: String, place, help: &str| {

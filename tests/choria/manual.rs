@@ -142,7 +142,7 @@ fn networks_are_created_joined_and_renewed() {
 }
 
 #[test]
-fn steps_and_scenarios_are_applied_and_undone() {
+fn steps_are_applied_and_undone() {
     require::programs(&["python3"]);
     let mut folder = Folder::new();
     let own = folder.file("").display().to_string();
@@ -150,18 +150,15 @@ fn steps_and_scenarios_are_applied_and_undone() {
     folder.change("examples/steps/records.yaml", "/tmp/", &own);
     folder.replacements = vec![(" /tmp", " .".into()), ("=/tmp/", format!("={own}"))];
     folder.replacements.push(("20261130T034154Z_a1a641dc", "*".into()));
-    for (page, words) in [("providers/steps", "steps plan"), ("reference/scenarios", "quartermaster plan")] {
-        let commands = lines(page, words);
-        let plan = folder.run(&commands[0]);
-        has(&plan, "record_create");
-        if page == "providers/steps" {
-            assert_shown(page, words, &plan);
-        }
-        folder.run(&commands[1]);
-        has(&folder.text("records.json"), "alias-of-");
-        folder.run(&commands[2]);
-        assert_eq!(folder.text("records.json").trim(), "{}");
-    }
+
+    let commands = lines("providers/steps", "steps plan");
+    let plan = folder.run(&commands[0]);
+    has(&plan, "record_create");
+    assert_shown("providers/steps", "steps plan", &plan);
+    folder.run(&commands[1]);
+    has(&folder.text("records.json"), "alias-of-");
+    folder.run(&commands[2]);
+    assert_eq!(folder.text("records.json").trim(), "{}");
 }
 
 /// The other examples are checked in `tests/provider`.

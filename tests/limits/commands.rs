@@ -179,24 +179,3 @@ fn facts_fail_only_where_they_are_used() {
         }
     }
 }
-
-#[test]
-fn scenarios_are_limited() {
-    for (open, close) in [
-        ("[", "]"),
-        ("(", ")"),
-        ("{a=", "}"),
-        ("!", ""),
-        ("true?1:", ""),
-        ("\"${", "}\""),
-        ("1+", ""),
-        ("a[", "]"),
-    ] {
-        let text = format!(
-            "variable \"a\" {{\n  default = {}1{}\n}}\n",
-            open.repeat(100_000),
-            close.repeat(100_000)
-        );
-        Folder::with(&[("s.hcl", &text)]).ends("plan s.hcl", 1, "s.hcl:2:");
-    }
-}

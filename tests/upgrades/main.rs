@@ -16,7 +16,6 @@ mod slow {
     pub mod instances;
     pub mod providers;
     pub mod runs;
-    pub mod scenarios;
 }
 
 use quartermaster_testkit::repository;

@@ -1,4 +1,4 @@
-//! The run records of each release are undone by `undo` and by `steps undo`.
+//! The run records of each release are undone by `steps undo`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,8 +8,7 @@ use quartermaster_testkit::{require, samples};
 
 use crate::steps_folder::StepsFolder;
 
-const RELEASES: [&str; 6] = ["929d29f", "313d80b9", "0152f7e9", "4bc09311", "626db1af", "83087a68"];
-const COMMANDS: [&[&str]; 2] = [&["undo"], &["steps", "undo"]];
+const RELEASES: [&str; 7] = ["929d29f", "313d80b9", "0152f7e9", "4bc09311", "626db1af", "83087a68", "b3269a25"];
 const RUNS: [&str; 3] = ["done", "halfway", "killed"];
 
 /// The sample of a release, with its paths changed to the folder in which it is unpacked.
@@ -37,8 +36,16 @@ impl Runs {
         fs::read_dir(self.path(run)).unwrap().next().unwrap().unwrap().path()
     }
 
-    fn undo(&self, command: &[&str], run: &str, more: &[&str]) -> Ran {
-        let mut command = self.0.command(command);
+    /// Names the providers with `--file` if a scenario made the run.
+    fn undo(&self, run: &str, more: &[&str]) -> Ran {
+        let file = format!("runs/{run}.yaml");
+        let is_scenario = self.path(&format!("{run}.hcl")).exists();
+        let file: &[&str] = if is_scenario { &["--file", &file] } else { &[] };
+        self.undo_with(run, &[file, more].concat())
+    }
+
+    fn undo_with(&self, run: &str, more: &[&str]) -> Ran {
+        let mut command = self.0.command(&["steps", "undo"]);
         Ran::of(command.arg(self.record(run)).args(more).env("XDG_STATE_HOME", self.path("state")))
     }
 
@@ -58,45 +65,44 @@ fn edit(file: &Path, from: &str, to: &str) {
     fs::write(file, text.replace(from, to)).unwrap();
 }
 
-/// Each sample with each command.
-fn each() -> impl Iterator<Item = (Runs, &'static [&'static str])> {
-    RELEASES.into_iter().flat_map(|release| COMMANDS.map(|command| (Runs::of(release), command)))
+fn each() -> impl Iterator<Item = Runs> {
+    RELEASES.into_iter().map(Runs::of)
 }
 
 #[test]
 fn finished_and_failed_runs_are_undone_once() {
-    for (runs, command) in each() {
+    for runs in each() {
         for (run, made) in [("done", &["done-1", "done-1-2"][..]), ("halfway", &["halfway-1"])] {
             assert_eq!(runs.things(run), made);
             let before = fs::read_to_string(runs.record(run)).unwrap();
             // The provider removes the first thing only if it gets the sealed secret.
-            runs.undo(command, run, &[]).ended(0).omits("test-secret");
+            runs.undo(run, &[]).ended(0).omits("test-secret");
             assert_eq!(runs.things(run), [""; 0]);
             let after = fs::read_to_string(runs.record(run)).unwrap();
             assert!(after.starts_with(&before) && !after.contains("test-secret"), "{after}");
-            runs.undo(command, run, &[]).ended(0).says(&["nothing left to undo"]);
+            runs.undo(run, &[]).ended(0).says(&["nothing left to undo"]);
         }
     }
 }
 
 #[test]
 fn killed_run_needs_a_decision_about_its_last_step() {
-    for (runs, command) in each() {
-        runs.undo(command, "killed", &[])
+    for runs in each() {
+        runs.undo("killed", &[])
             .ended(1)
             .says(&["second: the outcome of the call to things make is unknown", "--decided"]);
         assert_eq!(runs.things("killed"), ["killed-1-2"]);
-        runs.undo(command, "killed", &["--decided"]).ended(0).says(&["nothing left to undo"]);
+        runs.undo("killed", &["--decided"]).ended(0).says(&["nothing left to undo"]);
     }
 }
 
 #[test]
 fn damaged_record_undoes_nothing() {
-    for (runs, command) in each() {
+    for runs in each() {
         edit(&runs.record("halfway"), r#"{"t":"failed""#, r#"{"t":"faild""#);
         let before = fs::read(runs.record("halfway")).unwrap();
         for more in [&[][..], &["--decided"], &["--decided", "--json"]] {
-            let refused = runs.undo(command, "halfway", more).ended(1);
+            let refused = runs.undo("halfway", more).ended(1);
             refused.says(&["is damaged in line 5"]);
             assert_eq!(refused.out, "");
         }
@@ -109,23 +115,22 @@ fn damaged_record_undoes_nothing() {
 fn newer_record_is_refused() {
     let runs = Runs::of("313d80b9");
     edit(&runs.record("done"), r#""t":"began","#, r#""t":"began","format":3,"#);
-    for command in COMMANDS {
-        runs.undo(command, "done", &["--decided"])
+        runs.undo("done", &["--decided"])
             .ended(1)
             .says(&["has format 3", "the Quartermaster version that wrote the record"]);
-    }
     assert_eq!(runs.things("done").len(), 2);
 }
 
 #[test]
 fn sealed_undo_waits_for_its_key() {
-    for (runs, command) in each() {
-        let moved = runs.path("moved.key");
-        fs::rename(runs.path("state/quartermaster/record.key"), &moved).unwrap();
-        let undone = runs.undo(command, "halfway", &["--decided"]).ended(1);
+    for runs in each() {
+        let (key, moved) = (runs.path("state/quartermaster/record.key"), runs.path("moved.key"));
+        fs::rename(&key, &moved).unwrap();
+        let undone = runs.undo("halfway", &["--decided"]).ended(1);
         undone.says(&["first: the stored undo action for things cannot be read", "restore the record.key"]);
         undone.omits("nothing left");
-        runs.undo(&["undo"], "halfway", &["--record-key", moved.to_str().unwrap()]).ended(0);
+        fs::rename(&moved, &key).unwrap();
+        runs.undo("halfway", &[]).ended(0);
         assert_eq!(runs.things("halfway"), [""; 0]);
     }
 }
@@ -136,35 +141,33 @@ fn earlier_decision_does_not_hide_finished_steps() {
     let runs = Runs::of("929d29f");
     let text = fs::read_to_string(runs.record("done")).unwrap();
     fs::write(runs.record("done"), text + "{\"t\":\"decided\",\"at\":\"2026-12-25T19:00:00Z\"}\n").unwrap();
-    runs.undo(&["undo"], "done", &[]).ended(0);
+    runs.undo("done", &[]).ended(0);
     assert_eq!(runs.things("done"), [""; 0]);
 }
 
 #[test]
-fn scenario_can_be_replaced_by_yaml() {
+fn scenarios_are_refused_with_upgrade_step() {
+    const REFUSAL: &str = "HCL scenarios are no longer supported";
     let runs = Runs::of("929d29f");
-    fs::remove_file(runs.path("done.hcl")).unwrap();
-    runs.undo(&["steps", "undo"], "done", &[]).ended(1).says(&["cannot read", "done.hcl"]);
-    runs.undo(&["steps", "undo"], "done", &["--file", "runs/done.yaml"]).ended(0);
-    assert_eq!(runs.things("done"), [""; 0]);
+    let record = runs.record("done");
+
+    runs.undo_with("done", &[]).ended(1).says(&[REFUSAL, "done.hcl", "--file providers.yaml"]);
+    runs.undo_with("done", &["--file", "runs/done.hcl"]).ended(1).says(&[REFUSAL]);
+    runs.0.run(&["undo", record.to_str().unwrap()]).ended(2).says(&[REFUSAL, "steps undo RECORD --file"]);
+    for verb in ["plan", "apply"] {
+        runs.0.run(&[verb, "--var", "a=b", "runs/done.hcl"]).ended(2).says(&[REFUSAL, "as YAML steps"]);
+        runs.0.run(&["steps", verb, "runs/done.hcl"]).ended(1).says(&[REFUSAL, "as YAML steps"]);
+    }
+    assert_eq!(runs.things("done"), ["done-1", "done-1-2"]);
 }
 
 #[test]
-fn scenario_sends_what_929d29f_recorded() {
+fn incomplete_teardown_is_never_sent() {
     let runs = Runs::of("929d29f");
-    runs.0.run(&["apply", "runs/done.hcl"]).ended(0).says(&["last = \"done-1-2\""]);
-    let facts = |record: &Path| -> Vec<String> {
-        let lines = crate::steps_folder::lines(record);
-        let of_steps = lines.iter().filter(|line| line["t"] == "sent" || line["t"] == "ok");
-        let header = ["scenario", "file", "vars", "masked"].map(|name| lines[0][name].to_string());
-        let steps = of_steps.map(|line| {
-            let is_sealed = line["attrs"]["secret"]["x_sealed"].is_string();
-            format!(
-                "{} {} {} {is_sealed} {}",
-                line["step"], line["action"], line["attrs"]["name"], line["outputs"]
-            )
-        });
-        header.into_iter().chain(steps).collect()
-    };
-    assert_eq!(facts(&runs.0.record()), facts(&runs.record("done")));
+    let text = fs::read_to_string(runs.record("halfway")).unwrap();
+    let marked = regex::Regex::new(r#"("undo":\{"action":"\w+)"#).unwrap().replace_all(&text, "$1 (incomplete)");
+    fs::write(runs.record("halfway"), &*marked).unwrap();
+
+    runs.undo("halfway", &[]).ended(1).says(&["undo the step manually"]);
+    assert_eq!(runs.things("halfway"), ["halfway-1"]);
 }

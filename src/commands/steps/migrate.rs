@@ -4,16 +4,41 @@
 //! A record is only ever appended to, so its old lines stay on the disk as they are and are converted while
 //! they are read. A line `format` separates them from the lines that this version adds.
 //!
-//! `began` has the run's variables. `sent` precedes a call, and `ok` or `failed` follows it; a failure is
+//! Records of HCL scenarios are undone like any other. Their variables and outputs are not needed for that.
+//!
+//! `sent` precedes a call, and `ok` or `failed` follows it; a failure is
 //! `clean` if it certainly had no effect. `undoing` starts the rollback, whose lines have the `index` of the
 //! call among those that undo one step.
 
+use std::path::Path;
+
 use quartermaster_kit::provider::{Members, Value};
 
-use super::record::SEALED;
+use super::StepsError;
+use super::record::{RunHeader, SEALED};
 
 /// What format 1 has in place of a secret that it didn't encrypt.
 const MASKED: &str = "***";
+
+/// The recorded file that defines the providers of a run. Fails if that is an HCL scenario.
+pub(super) fn recorded_file<'h>(header: &'h RunHeader, record: &Path) -> Result<&'h Path, StepsError> {
+    if header.scenario.is_none() {
+        return Ok(Path::new(&header.file));
+    }
+
+    Err(StepsError::Input(format!(
+        "cannot read the providers from {}, because HCL scenarios are no longer supported: define them under \
+            `providers` in a YAML file, and run `quartermaster steps undo {} --file providers.yaml`",
+        header.file,
+        record.display()
+    )))
+}
+
+/// Whether a scenario recorded this undo action although it could not evaluate all of its attributes. Without
+/// them, the call could remove something else, so it must never be sent.
+pub(super) fn is_incomplete_undo(action: &str) -> bool {
+    action.ends_with(" (incomplete)")
+}
 
 /// The format of a record whose first line doesn't state it. Only format 1 calls that line `run`.
 pub fn format_of(first: &Members) -> u64 {
@@ -33,11 +58,6 @@ pub fn line(format: u64, mut line: Members) -> Option<Members> {
         "unknown" | "outputs" => return None,
         "run" => {
             line.insert("t".to_owned(), "began".into());
-            if let Some(Value::Object(variables)) = line.get_mut("vars") {
-                for value in variables.values_mut() {
-                    lose_masked(value);
-                }
-            }
         }
         "sent" => {
             line.remove("undo");

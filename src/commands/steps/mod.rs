@@ -5,21 +5,20 @@
 //! `quartermaster check` and run them like the daemon. `session.rs` starts the providers, `output.rs` shows
 //! what happens, and `record.rs` is the file that `undo.rs` needs.
 
-pub(crate) mod key;
+mod key;
 mod migrate;
-pub(crate) mod output;
+mod output;
 pub(crate) mod record;
+pub(crate) mod removed;
 mod sample;
-pub(crate) mod scenario;
-pub(crate) mod session;
-pub(crate) mod undo;
+mod session;
+mod undo;
 
 #[cfg(test)]
 mod tests;
 
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
 
 use clap::Subcommand;
 use quartermaster_actors::host::SiteSteps;
@@ -35,11 +34,11 @@ use quartermaster_runtime::signals::Signals;
 use quartermaster_runtime::text::causes;
 use tokio_util::sync::CancellationToken;
 
-use self::output::{RunOutput, StepsView, to_json, to_text};
+use self::output::{RunOutput, to_json, to_text};
 use self::record::{RecordError, RunHeader, RunRecord, RunSecrets};
 use self::sample::{refuse_unknown_values, sample};
 use self::session::{RunProviders, Schemas, StepsSession};
-use self::undo::{UndoOptions, undo};
+use self::undo::undo;
 use crate::app::steps::site;
 use crate::app::trace::{TraceError, TraceFile};
 use crate::commands::check::steps::{PlannedStep, PlannedSteps, complain, plan};
@@ -161,7 +160,7 @@ pub(crate) enum StepsError {
     /// The errors in the file were printed.
     #[error("the steps cannot run until the reported errors are fixed")]
     Faults,
-    /// A value on the command line, or in a file that it names, can't be used.
+    /// The command line can't be used.
     #[error("{0}")]
     Usage(String),
 }
@@ -171,13 +170,13 @@ pub fn run(command: &StepsCommand, out: &mut Out) -> Exit {
         StepsCommand::Plan(args) => show_plan(args, out),
         StepsCommand::Apply(args) => sample(&args.input)
             .and_then(|(sample, secrets)| actix_rt::System::new().block_on(apply(args, sample, secrets))),
-        StepsCommand::Undo(args) => actix_rt::System::new().block_on(undo(args, UndoOptions::default())),
+        StepsCommand::Undo(args) => actix_rt::System::new().block_on(undo(args)),
     };
     exit(ended)
 }
 
 /// Prints the error of a command, if there is one, and returns its exit code.
-pub(crate) fn exit(ended: Result<Exit, StepsError>) -> Exit {
+fn exit(ended: Result<Exit, StepsError>) -> Exit {
     ended.unwrap_or_else(|error| {
         say(&format!("error: {}\n", causes(&error)));
         if matches!(error, StepsError::Usage(_)) { Exit::Usage } else { Exit::Failure }
@@ -227,9 +226,9 @@ async fn apply(args: &ApplyArgs, sample: Members, secrets: RunSecrets) -> Result
 
         let header = RunHeader::new(run, &config.yaml_file, &schemas);
         let path = args.record_dir.join(format!("steps_{}.jsonl", header.run));
-        let record = RunRecord::create(&path, &header, key::read_or_create(None)?, secrets.clone())?;
+        let record = RunRecord::create(&path, &header, key::read_or_create()?, secrets.clone())?;
         let output =
-            RunOutput { json: args.output.json, secrets: secrets.clone(), view: Arc::new(StepsView) };
+            RunOutput { json: args.output.json, secrets: secrets.clone() };
         let path = record.path.display().to_string();
         output.note("record", vec![("path", path.as_str().into())], &format!("record {path}"));
 
@@ -273,7 +272,7 @@ async fn finish_run(
         session.show_unknown();
     }
 
-    session.end(status, why.as_deref(), None)?;
+    session.end(status, why.as_deref())?;
     Ok(if why.is_none() { Exit::Success } else { Exit::Failure })
 }
 
@@ -284,20 +283,17 @@ pub(crate) struct Interrupts {
     pub first: CancellationToken,
     /// Cancelled by the next one.
     pub second: CancellationToken,
-    /// The name of the first signal.
-    pub name: Arc<OnceLock<&'static str>>,
 }
 
 impl Interrupts {
     pub fn listen() -> std::io::Result<Self> {
         let mut signals = Signals::listen()?;
         let interrupts = Self::default();
-        let Self { first, second, name } = interrupts.clone();
+        let Self { first, second } = interrupts.clone();
 
         actix_rt::spawn(async move {
             for token in [first, second] {
-                let signal = signals.next().await;
-                name.get_or_init(|| signal);
+                signals.next().await;
                 token.cancel();
             }
         });
@@ -307,6 +303,7 @@ impl Interrupts {
 
 /// Loads the file. Its errors are reported together with those of the steps.
 fn load(file: &Path) -> Result<(Config, Faults), StepsError> {
+    removed::refuse_hcl(file)?;
     let loaded = load_steps(file, &system_context());
     let Some(config) = loaded.config else {
         print(&loaded.faults);
@@ -387,7 +384,7 @@ fn validation_call(step: &PlannedStep<'_>) -> ProviderCall {
 }
 
 /// The start time and a random number, so that run ids sort by time.
-pub(crate) fn run_id() -> String {
+fn run_id() -> String {
     let seconds = quartermaster_runtime::clock::now().seconds();
     let now = quartermaster_runtime::utc::format_utc(seconds, "%Y%m%dT%H%M%SZ").unwrap_or_default();
     format!("{now}_{:08x}", rand::random::<u32>())

@@ -1,11 +1,9 @@
 //! What `quartermaster steps` shows, as text or JSON: the plan before any step runs, and what happens during
 //! a run.
 //!
-//! A run reports [`RunEvent`]s to its [`RunOutput`], which masks secrets and prints. The wording comes from a
-//! [`RunView`], because the commands for HCL scenarios print other lines for the same events.
+//! A run reports [`RunEvent`]s to its [`RunOutput`], which masks secrets and prints.
 
-use std::fmt::{Debug, Write as _};
-use std::sync::Arc;
+use std::fmt::Write as _;
 
 use quartermaster_kit::provider::{Progress, UndoRequest, Value};
 use quartermaster_providers::provider::CallError;
@@ -82,7 +80,6 @@ pub enum RunEvent<'e> {
     /// A record was written. `json` is its line with secrets masked.
     Recorded {
         record: &'e LedgerRecord,
-        ledger: &'e Ledger,
         json: &'e str,
     },
     Progress {
@@ -95,7 +92,6 @@ pub enum RunEvent<'e> {
     Permanent(&'e StepEntry),
     /// A step was not undone.
     Left(&'e UnresolvedStep),
-    Warning(&'e str),
     /// An undo has nothing to do, for this reason.
     NothingToUndo(&'e str),
     /// The run or the undo has ended. `json` is the last line of the record.
@@ -106,54 +102,37 @@ pub enum RunEvent<'e> {
     },
 }
 
-/// Turns events into the lines of a command.
-pub trait RunView: Debug + Send + Sync {
-    fn show(&self, event: RunEvent<'_>, output: &RunOutput);
-}
-
-/// The lines of `quartermaster steps`.
-#[derive(Debug)]
-pub struct StepsView;
-
-impl RunView for StepsView {
-    fn show(&self, event: RunEvent<'_>, output: &RunOutput) {
-        match event {
-            RunEvent::Recorded { record, json, .. } => {
-                if let Some(text) = describe(record) {
-                    output.line(&text, json);
-                }
-            }
-            RunEvent::Progress { step, progress } => output.progress(step, progress),
-            RunEvent::CallFailed(error) => say(&format!("{}\n", output.secrets.mask(&explained(error)))),
-            RunEvent::Permanent(StepEntry { step, provider, .. }) => {
-                let members = vec![("step", step.as_str().into()), ("provider", provider.as_str().into())];
-                let text =
-                    format!("cannot be undone: {step} (the provider `{provider}` returned no undo action)");
-                output.note("permanent", members, &text);
-            }
-            RunEvent::Left(left) => {
-                let text = left.to_string();
-                output.note("left", vec![("what", text.as_str().into())], &format!("left: {text}"));
-            }
-            RunEvent::Warning(what) => say(&format!("warning: {}\n", output.secrets.mask(what))),
-            RunEvent::NothingToUndo(why) => output.note("end", vec![("status", NOTHING_TO_UNDO.into())], why),
-            RunEvent::End { status, why: None, json } => output.line(status, json),
-            RunEvent::End { status, why: Some(why), json } => output.line(&format!("{status}: {why}"), json),
-        }
-    }
-}
-
 /// Shows what happens, as text or as JSON lines.
 #[derive(Debug, Clone)]
 pub struct RunOutput {
     pub json: bool,
     pub secrets: RunSecrets,
-    pub view: Arc<dyn RunView>,
 }
 
 impl RunOutput {
     pub fn show(&self, event: RunEvent<'_>) {
-        self.view.show(event, self);
+        match event {
+            RunEvent::Recorded { record, json, .. } => {
+                if let Some(text) = describe(record) {
+                    self.line(&text, json);
+                }
+            }
+            RunEvent::Progress { step, progress } => self.progress(step, progress),
+            RunEvent::CallFailed(error) => say(&format!("{}\n", self.secrets.mask(&explained(error)))),
+            RunEvent::Permanent(StepEntry { step, provider, .. }) => {
+                let members = vec![("step", step.as_str().into()), ("provider", provider.as_str().into())];
+                let text =
+                    format!("cannot be undone: {step} (the provider `{provider}` returned no undo action)");
+                self.note("permanent", members, &text);
+            }
+            RunEvent::Left(left) => {
+                let text = left.to_string();
+                self.note("left", vec![("what", text.as_str().into())], &format!("left: {text}"));
+            }
+            RunEvent::NothingToUndo(why) => self.note("end", vec![("status", NOTHING_TO_UNDO.into())], why),
+            RunEvent::End { status, why: None, json } => self.line(status, json),
+            RunEvent::End { status, why: Some(why), json } => self.line(&format!("{status}: {why}"), json),
+        }
     }
 
     /// Shows the steps that can't be undone, because their providers returned no undo.

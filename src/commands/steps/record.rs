@@ -10,7 +10,7 @@
 //! incomplete last line, which a crash may have left, but only after all other lines were understood. So a
 //! damaged record stays as it is, and no step is undone from it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -123,21 +123,9 @@ pub struct RunHeader {
     /// The absolute path of the configuration.
     pub file: String,
     pub providers: BTreeMap<String, RecordedProvider>,
-    /// The name of the scenario, if the file is an HCL file.
+    /// Only in records of HCL scenarios, see [`migrate::recorded_file`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scenario: Option<String>,
-    #[serde(skip)]
-    pub variables: RecordedVariables,
-}
-
-/// The variables of a scenario.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RecordedVariables {
-    pub values: Members,
-    /// The names of the sensitive variables, whose values are never recorded.
-    pub masked: BTreeSet<String>,
-    /// The names of those whose recorded values can't be decrypted.
-    pub lost: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -156,7 +144,7 @@ impl RunHeader {
             run,
             file: file.to_string_lossy().into_owned(),
             providers: providers.collect(),
-            ..Self::default()
+            scenario: None,
         }
     }
 }
@@ -261,7 +249,7 @@ impl OpenedRecord {
 #[derive(Debug)]
 pub struct RunRecord {
     pub path: PathBuf,
-    /// `None` if the run isn't recorded.
+    /// `None` until all existing lines were understood.
     file: Option<File>,
     key: Option<Seal>,
     /// The id of the run, to which encrypted values are bound.
@@ -287,26 +275,12 @@ impl RunRecord {
         Ok(record)
     }
 
-    /// The line `began`, with the format, the header and the variables of a scenario.
+    /// The line `began`, with the format and the header.
     fn first_line(&self, header: &RunHeader) -> String {
-        let variables = if header.scenario.is_some() {
-            let RecordedVariables { values, masked, .. } = &header.variables;
-            let values = self.cover_each(values, SecretHandling::Encrypt);
-            let masked = masked.iter().map(|name| Value::from(name.as_str())).collect();
-            Value::object([("vars", values), ("masked", masked)]).to_json()
-        } else {
-            String::new()
-        };
-
         let began = LedgerRecord::Began { run: header.run.clone(), scope: None };
         let header = serde_json::to_string(header).unwrap_or_default();
-        let more = joined(&[&format_member(), &header, &variables]);
+        let more = joined(&[&format_member(), &header]);
         self.line(&began, &more, SecretHandling::Encrypt)
-    }
-
-    /// A record that writes nothing.
-    pub(crate) fn discarded(secrets: RunSecrets) -> Self {
-        Self { path: PathBuf::new(), file: None, key: None, run: String::new(), secrets }
     }
 
     /// Opens a record to continue it. Removes an incomplete last line, which a crash may have left. Returns
@@ -345,7 +319,7 @@ impl RunRecord {
         let record = Self { path: path.to_owned(), file: None, key, run, secrets };
 
         let first = migrate::line(format, first);
-        let header = first.and_then(|first| record.header(&first)).ok_or_else(invalid)?;
+        let header = first.and_then(|first| serde_json::from_str(&Value::from(first).to_json()).ok()).ok_or_else(invalid)?;
         let mut opened = OpenedRecord { record, header, ledger, lost: Vec::new() };
         let format = opened.apply_lines(lines, format)?;
 
@@ -361,44 +335,19 @@ impl RunRecord {
         Ok(Some(opened))
     }
 
-    /// Reads the first line.
-    fn header(&self, line: &Members) -> Option<RunHeader> {
-        let mut header: RunHeader = serde_json::from_str(&Value::from(line.clone()).to_json()).ok()?;
-        let RecordedVariables { values, masked, lost } = &mut header.variables;
-
-        let no_variables = Members::new();
-        let variables = match line.get("vars") {
-            Some(variables) => variables.as_object()?,
-            None => &no_variables,
-        };
-        for (name, value) in variables {
-            if let Some(value) = self.uncover(value) {
-                values.insert(name.clone(), value);
-            } else {
-                lost.insert(name.clone());
-            }
-        }
-
-        let names = line.get("masked").and_then(Value::as_list).unwrap_or_default();
-        masked.extend(names.iter().filter_map(Value::as_str).map(str::to_owned));
-        Some(header)
-    }
-
     /// Writes a record to the disk.
     pub fn write(&self, record: &LedgerRecord) -> Result<(), RecordError> {
         self.append(&self.line(record, "{}", SecretHandling::Encrypt))
     }
 
-    /// Writes how the run ended, with the outputs of a scenario. Only informative. Returns the line.
+    /// Writes how the run ended. Only informative. Returns the line.
     pub fn end(
         &self,
         status: &str,
         why: Option<&str>,
-        outputs: Option<Members>,
     ) -> Result<String, RecordError> {
         let why = why.map(|why| ("why", why.into()));
-        let outputs = outputs.map(|outputs| ("outputs", self.cover_each(&outputs, SecretHandling::Mask)));
-        let line: Value = [("status", status.into())].into_iter().chain(why).chain(outputs).collect();
+        let line: Value = [("status", status.into())].into_iter().chain(why).collect();
 
         let line = joined(&["{\"t\":\"end\"}", &line.to_json(), &now()]);
         self.append(&line)?;

@@ -26,6 +26,7 @@ use quartermaster_runtime::cli::out::say;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
+use super::migrate;
 use super::output::{RunEvent, RunOutput};
 use super::record::{RecordError, RunRecord, RunSecrets};
 use crate::app::providers;
@@ -44,17 +45,6 @@ const NO_OWNER: u64 = u64::MAX;
 
 /// The schemas of providers by name.
 pub type Schemas = BTreeMap<String, Arc<Schema>>;
-
-/// Appended to the action's name in an undo call whose attributes could not all be evaluated. Without them,
-/// the call could remove something else, so it is recorded but never sent.
-pub(crate) const INCOMPLETE: &str = " (incomplete)";
-
-/// Replaces the undo that a provider returns for a step, for HCL scenarios that declare their own.
-pub trait UndoOverride: std::fmt::Debug + Send + Sync {
-    /// The undo of a step that has returned these outputs; `None` keeps the provider's. `ledger` has the
-    /// earlier steps.
-    fn undo(&self, step: &str, outputs: &Members, ledger: &Ledger) -> Option<Invocation>;
-}
 
 /// The providers of a run. Each has its own thread.
 #[derive(Debug)]
@@ -141,11 +131,10 @@ pub struct StepsSession {
     providers: Providers,
     schemas: Arc<Schemas>,
     record: Arc<RunRecord>,
-    pub log: StepLog,
+    log: StepLog,
     /// Why the record can't be written any more.
     broken: Arc<Mutex<Option<RecordError>>>,
-    pub output: RunOutput,
-    pub undo_override: Option<Arc<dyn UndoOverride>>,
+    output: RunOutput,
 }
 
 impl StepsSession {
@@ -163,7 +152,6 @@ impl StepsSession {
             log: StepLog::of(ledger),
             broken: Arc::default(),
             output,
-            undo_override: None,
         }
     }
 
@@ -184,8 +172,8 @@ impl StepsSession {
                 Box::pin(std::future::ready(()))
             }),
             stops: Arc::new(move || stopped.is_cancelled()),
-            told: Arc::new(move |record, ledger| {
-                output.show(RunEvent::Recorded { record, ledger, json: &run_record.masked_line(record) });
+            told: Arc::new(move |record, _| {
+                output.show(RunEvent::Recorded { record, json: &run_record.masked_line(record) });
             }),
             mask: Arc::new(move |text| secrets.mask(text)),
             wall_ms: quartermaster_runtime::clock::unix_ms,
@@ -261,23 +249,10 @@ impl StepsSession {
     }
 
     /// Records and shows how the run ended.
-    pub fn end(&self, status: &str, why: Option<&str>, outputs: Option<Members>) -> Result<(), RecordError> {
-        let json = self.record.end(status, why, outputs)?;
+    pub fn end(&self, status: &str, why: Option<&str>) -> Result<(), RecordError> {
+        let json = self.record.end(status, why)?;
         self.output.show(RunEvent::End { status, why, json: &json });
         Ok(())
-    }
-
-    /// Applies the undo override to the result of the call with this key.
-    fn override_undo(&self, key: &str, done: &mut Executed) {
-        let Some(undo_override) = &self.undo_override else { return };
-        let undo = self.log.look(|ledger| {
-            // Undo calls have keys of their own, so they aren't found.
-            let entry = ledger.entries().iter().find(|entry| entry.key == key)?;
-            undo_override.undo(&entry.step, &done.outputs, ledger)
-        });
-        if let Some(undo) = undo {
-            done.undo = Some(undo);
-        }
     }
 }
 
@@ -293,14 +268,13 @@ impl StepPort for CancellablePort {
     }
 
     fn execute(&self, call: StepCall) -> Boxed<Result<Executed, CallError>> {
-        if call.is_undo && call.action.ends_with(INCOMPLETE) {
+        if call.is_undo && migrate::is_incomplete_undo(&call.action) {
             let why = "the attributes of the undo action could not be evaluated; undo the step manually";
             return Box::pin(std::future::ready(Err(CallError::refused(ErrorCode::InvalidRequest, why))));
         }
 
         let session = self.session.clone();
         let step = call.step.clone();
-        let key = call.key.clone();
         let (sender, mut reports) = mpsc::channel(1);
         let cancelled = self.stop.clone().cancelled_owned();
         let mut answer = self.session.providers.execute_until(call, Some(sender), cancelled);
@@ -317,10 +291,9 @@ impl StepPort for CancellablePort {
                     session.output.show(RunEvent::Progress { step: &step, progress });
                 }
 
-                let Some(mut answer) = answer else { continue };
-                match &mut answer {
-                    Ok(done) => session.override_undo(&key, done),
-                    Err(error) => session.output.show(RunEvent::CallFailed(error)),
+                let Some(answer) = answer else { continue };
+                if let Err(error) = &answer {
+                    session.output.show(RunEvent::CallFailed(error));
                 }
                 return answer;
             }
@@ -329,14 +302,7 @@ impl StepPort for CancellablePort {
 
     /// Asks the provider what became of a call whose outcome is unknown.
     fn lookup(&self, provider: String, key: String) -> Boxed<Result<LookupResult, CallError>> {
-        let session = self.session.clone();
-        Box::pin(async move {
-            let mut found = session.providers.lookup(provider, key.clone()).await?;
-            if let LookupResult::Done(done) = &mut found {
-                session.override_undo(&key, done);
-            }
-            Ok(found)
-        })
+        self.session.providers.lookup(provider, key)
     }
 
     fn repeatable(&self, provider: String, action: String) -> Boxed<Result<bool, CallError>> {

@@ -56,7 +56,7 @@ fn written(folder: &Path, key: Option<u8>) -> String {
     for known in &records() {
         record.write(known).unwrap();
     }
-    record.end("failed", Some("a test"), None).unwrap();
+    record.end("failed", Some("a test")).unwrap();
     fs::read_to_string(folder.join("steps_r1.jsonl")).unwrap()
 }
 
@@ -198,12 +198,7 @@ fn format_1_is_read_and_continued() {
     assert_eq!(left(&ledger), expected);
     assert_eq!(ledger.permanent().map(|entry| entry.step.as_str()).collect::<Vec<_>>(), ["m.stays"]);
     assert_eq!(ledger.outputs()["m.list"], Value::Null, "a masked output is lost");
-    assert_eq!(
-        (header.scenario.as_deref(), header.variables.values),
-        (Some("web"), members(r#"{"zone":"z"}"#))
-    );
-    assert_eq!(header.variables.masked, ["token".to_owned()].into());
-    assert_eq!(header.variables.lost, ["url".to_owned()].into());
+    assert_eq!(header.scenario.as_deref(), Some("web"));
 
     record.write(&LedgerRecord::Undone { step: "m.list".to_owned(), index: 2 }).unwrap();
     drop(record);

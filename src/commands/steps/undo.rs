@@ -1,4 +1,4 @@
-//! Undoes a run of `apply` from its record, for both YAML steps and HCL scenarios.
+//! Undoes a run of `apply` from its record.
 //!
 //! The record has the calls that undo each step. The file of the run is read again for the settings of the
 //! providers. A step is *left* while it isn't undone; progress is recorded, so the command can be repeated.
@@ -7,47 +7,29 @@
 //! recorded one, because an undo could then do something else.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 
 use quartermaster_kit::provider::Schema;
 use quartermaster_providers::provider::has_schema_digest;
 use quartermaster_providers::steps::{UndoResult, UnresolvedReason, UnresolvedStep};
 use quartermaster_runtime::exit::Exit;
 
-use super::output::{RunEvent, RunOutput, RunView, StepsView};
+use super::output::{RunEvent, RunOutput};
 use super::record::{OpenedRecord, RecordedProvider, RunHeader, RunRecord, RunSecrets};
 use super::session::{RunProviders, Schemas, StepsSession};
-use super::{Interrupts, StepsError, UndoArgs, key, load, print};
+use super::{Interrupts, StepsError, UndoArgs, key, load, migrate, print};
 use crate::app::trace::TraceFile;
-use crate::commands::steps::scenario::{self, VariableArgs};
 use crate::config::settings::Config;
 
 /// The status of an undo that had nothing to do.
 pub(crate) const NOTHING_TO_UNDO: &str = "nothing to undo";
 
-/// What differs between the commands that undo a run.
-#[derive(Debug)]
-pub struct UndoOptions {
-    /// The file with the key; `None` uses the user's own.
-    pub key: Option<PathBuf>,
-    /// For the run of a scenario.
-    pub variables: VariableArgs,
-    pub view: Arc<dyn RunView>,
-}
-
-impl Default for UndoOptions {
-    fn default() -> Self {
-        Self { key: None, variables: VariableArgs::default(), view: Arc::new(StepsView) }
-    }
-}
-
-pub async fn undo(args: &UndoArgs, options: UndoOptions) -> Result<Exit, StepsError> {
+pub(super) async fn undo(args: &UndoArgs) -> Result<Exit, StepsError> {
     let stop = Interrupts::listen()?.first;
     let secrets = RunSecrets::default();
-    let output = RunOutput { json: args.output.json, secrets: secrets.clone(), view: options.view };
+    let output = RunOutput { json: args.output.json, secrets: secrets.clone() };
 
-    let key = key::read(options.key.as_deref())?;
+    let key = key::read()?;
     let Some(mut opened) = RunRecord::open(&args.record, key, secrets.clone())? else {
         output.show(RunEvent::NothingToUndo("no step has run: nothing to undo"));
         return Ok(Exit::Success);
@@ -70,15 +52,11 @@ pub async fn undo(args: &UndoArgs, options: UndoOptions) -> Result<Exit, StepsEr
     // A lost undo can't be decrypted, so its provider would have nothing to do.
     let needed = left.into_iter().filter(|left| left.why != UnresolvedReason::Lost).map(|left| left.provider);
     let needed: BTreeSet<String> = needed.collect();
-    let file = args.file.as_deref().unwrap_or_else(|| Path::new(&header.file));
-    let (config, undo_override) = if scenario::is_scenario(file, &header, args.file.is_some()) {
-        // A scenario can have teardowns: its own undo calls, which replace those of the providers.
-        let (config, teardowns) =
-            scenario::load_for_undo(file, &header, &ledger, &needed, &options.variables, &output).await?;
-        (config, Some(teardowns))
-    } else {
-        (load_providers(file, &needed)?, None)
+    let file = match &args.file {
+        Some(file) => file,
+        None => migrate::recorded_file(&header, &args.record)?,
     };
+    let config = load_providers(file, &needed)?;
 
     let trace = args.output.trace_wire.as_deref().map(TraceFile::create).transpose()?;
     let providers = RunProviders::new(&config, &needed, &header.run, &secrets, trace.as_ref());
@@ -91,8 +69,7 @@ pub async fn undo(args: &UndoArgs, options: UndoOptions) -> Result<Exit, StepsEr
             refuse_changes(&header, &schemas)?;
         }
 
-        let mut session = StepsSession::new(&providers, schemas, record, ledger, output);
-        session.undo_override = undo_override;
+        let session = StepsSession::new(&providers, schemas, record, ledger, output);
         let UndoResult { left, stopped, .. } = session.undo("requested", &stop).await?;
 
         let (status, why) = if left.is_empty() {
@@ -102,7 +79,7 @@ pub async fn undo(args: &UndoArgs, options: UndoOptions) -> Result<Exit, StepsEr
         } else {
             ("not everything was undone", advice(&left))
         };
-        session.end(status, why, None)?;
+        session.end(status, why)?;
         Ok(if left.is_empty() { Exit::Success } else { Exit::Failure })
     };
 

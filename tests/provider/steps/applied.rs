@@ -2,7 +2,8 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use super::folder::{StepsFolder, lines};
+use super::folder::StepsFolder;
+use super::observed::lines;
 use super::setup::{make, step};
 
 #[test]

@@ -2,7 +2,8 @@
 
 use quartermaster_testkit::files::set_mode;
 
-use super::folder::{StepsFolder, lines};
+use super::folder::StepsFolder;
+use super::observed::lines;
 use crate::support::program;
 
 /// A provider that reports its own limits and privileges in its schema's description and its reply.

@@ -3,7 +3,8 @@
 use quartermaster_testkit::wait::eventually_blocking;
 use rustix::process::Signal;
 
-use super::folder::{StepsFolder, lines};
+use super::folder::StepsFolder;
+use super::observed::lines;
 use super::setup::{Running, make, step};
 use crate::killed::alive;
 

@@ -4,6 +4,7 @@ mod builtin;
 mod confined;
 mod folder;
 mod interrupted;
+mod observed;
 mod planned;
 mod sample;
 mod secret;

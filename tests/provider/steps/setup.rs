@@ -6,7 +6,8 @@ use std::process::{Child, Command, Stdio};
 use quartermaster_testkit::process::Ran;
 use quartermaster_testkit::require;
 
-use super::folder::{StepsFolder, lines};
+use super::folder::StepsFolder;
+use super::observed::lines;
 use crate::support::{program, text};
 
 /// The providers of every file.

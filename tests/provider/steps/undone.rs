@@ -1,6 +1,7 @@
 //! Tests what `undo` reverts, and what it reports about the rest.
 
-use super::folder::{StepsFolder, lines};
+use super::folder::StepsFolder;
+use super::observed::lines;
 use super::setup::{make, step};
 
 fn two() -> StepsFolder {

@@ -8,20 +8,6 @@ use super::facts::{Facts, Part};
 use super::network::Port;
 use super::site::CommandFolder;
 
-const SCENARIO: &str = r#"scenario "s" {
-  required_providers {
-    p = { source = "exec:p.py" }
-  }
-  variable "needed" {
-    type = string
-  }
-  action "a" "one" {}
-  output "given" {
-    value = var.needed
-  }
-}
-"#;
-
 /// Variables that change what a command does.
 fn read_by_commands(site: &CommandFolder) -> Vec<(&'static str, bool)> {
     let names = |line: &str, text: &str| {
@@ -42,7 +28,6 @@ fn read_by_commands(site: &CommandFolder) -> Vec<(&'static str, bool)> {
         ),
     );
     let puppet = "quartermaster check --config puppet.yaml --choria-config puppet.cfg";
-    site.write("s.hcl", SCENARIO);
     site.stdout("quartermaster-mesh init");
     let closed = Port::reserve();
     vec![
@@ -69,11 +54,6 @@ fn read_by_commands(site: &CommandFolder) -> Vec<(&'static str, bool)> {
             "QM_OLD_COMMAND",
             names("QM_OLD_COMMAND=1 quartermaster-mesh node status --state-dir none", "`quartermaster node`")
                 && !names("quartermaster-mesh node status --state-dir none", "`quartermaster node`"),
-        ),
-        (
-            "QM_VAR_",
-            site.succeeds("QM_VAR_needed=x quartermaster plan s.hcl")
-                && !site.succeeds("quartermaster plan s.hcl"),
         ),
     ]
 }

@@ -11,7 +11,7 @@ use super::{StepsFolder, run, source};
 #[test]
 fn stored_lock_files_pass() {
     require::programs(&["python3"]);
-    for release in ["929d29f", "313d80b9", "0152f7e9", "4bc09311", "626db1af", "83087a68"] {
+    for release in ["929d29f", "313d80b9", "0152f7e9", "4bc09311", "626db1af", "83087a68", "b3269a25"] {
         let sample = samples::unpack(release, "runs");
         let said = run(&sample.path().join("runs"), &["provider", "lock", "--check", "./things.py"], 0);
         assert!(said.contains("as locked (things 1.0.0)"), "{said}");

@@ -72,7 +72,6 @@ pub(super) static PAGES: &[ManualPage] = pages![
     "docs/reference/packages.md",
     "docs/reference/provider-protocol.md",
     "docs/reference/renewal.md",
-    "docs/reference/scenarios.md",
     "docs/reference/site.md",
     "docs/reference/state.md",
     "docs/renewal.md",
