@@ -138,16 +138,16 @@ fn what_would_stop_orchard_is_said() {
     require::programs(&["python3"]);
     let folder = TempDir::new().unwrap();
     for (flaw, case, words) in [
-        ("del schema['version']", "schema", "`version` should be"),
-        ("schema['protocol'] = 1", "schema", "not a number"),
+        ("del schema['version']", "schema", "version: expected a non-empty string"),
+        ("schema['protocol'] = 1", "schema", "protocol 1 (a number)"),
         ("schema['actions'] = {}", "schema", "at least one action"),
         (
             "schema['actions']['do']['outputs']['type'] = 'list(string)'",
             "schema",
-            "should be `object({…})` or `any`",
+            "must be `object({…})` or `any`",
         ),
         ("before = '\\n'", "describe", "a blank line"),
-        ("done['undo'] = [done['undo']]", "try", "a single action, not a list"),
+        ("done['undo'] = [done['undo']]", "try", "return a single action"),
         ("done['undo']['action'] = 'elsewhere'", "try", "which the schema does not declare"),
         ("done['undo']['attrs'] = {'x': 'many'}", "try", "`x`: expected a number"),
         ("done['outputs']['z'] = 1", "try", "`z`: unknown field"),

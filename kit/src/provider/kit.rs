@@ -10,7 +10,6 @@
 use std::io::{self, BufRead, BufReader, IsTerminal as _, Write};
 use std::process::ExitCode;
 
-use super::compat::schema::unwrapped;
 use super::pipes::PrivatePipes;
 use super::{
     Attrs, Body, Call, CallId, Declared as _, EncodedFrame, ErrorCode, Execute, Executed, Incoming,
@@ -201,8 +200,6 @@ impl Responder {
     pub fn new(schema: &str) -> Result<Self, SchemaError> {
         let described =
             Value::from_json(schema, &LIMITS).map_err(|error| SchemaError::Missing(error.to_string()))?;
-        // An older form wraps the schema as `{"schema": …}`.
-        let described = unwrapped(&described).0.clone();
         let schema = Schema::from_value(&described)?.value;
 
         Ok(Self { described, schema, is_configured: false })

@@ -3,7 +3,6 @@
 //!
 //! Suggested reading order: [`Value`]s and [`Type`]s, the [`Schema`] that a provider declares, and the messages.
 
-mod compat;
 mod convert;
 mod extension;
 mod json;
@@ -18,17 +17,13 @@ mod value;
 mod wire;
 
 pub use crate::json::Limits;
-pub use compat::names::*;
-pub use compat::schema::AttrCompat;
-pub use compat::wire::encode_with_boolean_undo;
-pub use compat::{AnyEncoding, OldForm, ValueRules};
 pub use convert::validate;
 pub use extension::{Extension, Extensions, HostHello, HostOffer, PROTOCOL};
 pub use json::SyntaxError;
 pub use lines::{Level, Lines, LogEvent, LogReader, Overlong};
 pub use mask::{Mask, excerpt};
 pub use number::{Number, NumberError};
-pub use schema::{ActionSchema, AttrSchema, Attrs, Declared, Schema, SchemaError, SchemaFault};
+pub use schema::{ActionSchema, AnyEncoding, AttrSchema, Attrs, Declared, PathMarks, Schema, SchemaError, SchemaFault};
 pub use types::{Field, MAX_NAME, MAX_TYPE_DEPTH, Type, TypeError, is_name};
 pub use value::{Members, Path, Segment, ValidationError, Value};
 pub use wire::error::{

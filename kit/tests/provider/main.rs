@@ -6,10 +6,10 @@ mod support;
 #[cfg(test)]
 mod attributes;
 #[cfg(test)]
-mod compat;
 #[cfg(test)]
 mod conversions;
 #[cfg(test)]
+mod deviations;
 mod exchange;
 #[cfg(test)]
 mod extensions;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quartermaster_kit::provider::{
     Body, CallId, DiagnosticSeverity, DoneState, ErrorCode, HostCode, Invocation, Limits, LookupResult,
-    OldForm, Path, ProviderError, Reply, Segment, Value, Warning, encode_reply,
+    Path, ProviderError, Reply, Segment, Value, Warning, encode_reply,
 };
 
 use super::support::{members, reply};
@@ -44,7 +44,6 @@ fn outputs_stand_in_their_member() {
     executes(r#"{"outputs":{"a":1},"extra":2}"#, r#"{"a":1}"#, None, &[]);
     let outside = Warning::MissingOutputs { name: "n".to_owned() };
     executes(r#"{"record_id":"r-81","n":[1],"undo":null}"#, "{}", None, &[outside]);
-    executes(r#"{"n":[1]}"#, r#"{"n":[1]}"#, None, &[OldForm::BareOutputs.into()]);
 }
 
 #[test]
@@ -73,7 +72,10 @@ fn any_other_result_of_an_action_is_a_bad_frame() {
         (r#"{"outputs":{},"undo":{"attrs":{}}}"#, undo),
         (r#"{"outputs":{},"undo":{"action":1}}"#, undo),
         (r#"{"outputs":{},"undo":{"action":"a","attrs":[]}}"#, undo),
-        (r#"{"outputs":{},"undo":[{"action":"a"},{}]}"#, undo),
+        (
+            r#"{"outputs":{},"undo":[{"action":"a"},{}]}"#,
+            "`undo` is a list; return a single action that undoes all changes",
+        ),
     ] {
         bad_frame(body(result).execute(), message);
     }

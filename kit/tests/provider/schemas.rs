@@ -88,9 +88,9 @@ fn describe_answers_with_the_schema_in_its_member() {
     assert_eq!(describe(&format!("{{\"schema\":{}}}", schema_text(""))).unwrap().value, with(""));
 
     for (result, message) in [
-        ("{}", "the response has no `schema`"),
-        ("null", "the response has no `schema`"),
-        (r#"{"name":"a"}"#, "the response has no `schema`"),
+        ("{}", "the response has no `schema`; put the schema in that field"),
+        ("null", "the response has no `schema`; put the schema in that field"),
+        (r#"{"name":"a"}"#, "the response has no `schema`; put the schema in that field"),
         (r#"{"schema":null}"#, "expected an object, found null"),
         (r#"{"schema":[]}"#, "expected an object, found a list"),
     ] {

@@ -17,7 +17,7 @@ use quartermaster_kit::provider::{
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
-use super::compat::UndoForm;
+use super::settings::UndoForm;
 use super::session::ProviderSession;
 
 /// A call to a provider.
@@ -144,14 +144,14 @@ impl ProviderCall {
         self.timeout.or(declared).filter(|limit| !limit.is_zero())
     }
 
+    pub(super) fn asks_for_undo(&self) -> bool {
+        matches!(&self.request, ProviderRequest::Execute(execute) if execute.undo.is_wanted())
+    }
+
     /// Encodes the request. Checks attributes against the schema and registers secrets for masking.
-    ///
-    /// `undo_form` is how this provider is asked for an undo: with an object, with a boolean as older ones
-    /// expect, or never.
     pub(super) fn encode(
         &self,
         id: CallId,
-        undo_form: UndoForm,
         session: &ProviderSession,
     ) -> Result<EncodedFrame, CallError> {
         if let Some(extension) = self.extension()
@@ -165,7 +165,7 @@ impl ProviderCall {
         let limit = self.limit(session);
         let call = match &self.request {
             ProviderRequest::Execute(execute) => {
-                let undo = if undo_form == UndoForm::Never { UndoRequest::Never } else { execute.undo };
+                let undo = if session.settings.compat.undo == UndoForm::Never { UndoRequest::Never } else { execute.undo };
                 Call::Execute(Execute { undo, ..session.checked(execute, limit)? })
             }
             ProviderRequest::ExecuteJson(action) => return session.encode_json_action(id, action, limit),
@@ -177,7 +177,7 @@ impl ProviderCall {
             }
         };
 
-        session.encode(&Request { id, call }, undo_form, self.name())
+        session.encode(&Request { id, call }, self.name())
     }
 
     /// Reads the reply, registers secrets in it for masking, and adds tolerated problems to `warnings`. An

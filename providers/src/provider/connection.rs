@@ -24,7 +24,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::ProviderParts;
 use super::call::{CallError, CallOutcome, ProgressSink, ProviderCall, ProviderReply};
-use super::compat::UndoForm;
 use super::events::{LogLine, ProcessId, ProviderEvent, Stderr, read_log};
 use super::process::Deadline;
 use super::session::ProviderSession;
@@ -106,8 +105,6 @@ pub struct Connection {
     status: watch::Sender<ConnectionStatus>,
     /// The schema and the agreed extensions. Set after `describe`, the first request of the handshake.
     pub session: OnceCell<ProviderSession>,
-    /// How an undo is requested from this process.
-    pub undo_form: Cell<UndoForm>,
     /// The id of the last request. Ids count from 1.
     last_id: Cell<i64>,
     /// Whoever holds the lock may write one frame.
@@ -126,7 +123,6 @@ impl Connection {
         let stderr = Stderr::new(&parts.settings.name, parts.masks.clone());
         Self {
             number,
-            undo_form: Cell::new(parts.settings.compat.undo),
             parts,
             status: watch::Sender::default(),
             session: OnceCell::new(),

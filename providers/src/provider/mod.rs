@@ -7,7 +7,6 @@
 //! defined in [`quartermaster_kit::provider`].
 
 mod call;
-pub(crate) mod compat;
 pub(crate) mod confine;
 mod connection;
 pub(crate) mod environment;

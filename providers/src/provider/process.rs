@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::call::{CallError, CallOutcome, ProviderReply};
-use super::compat::{UndoForm, switch_to_boolean};
+use super::settings::UndoForm;
 use super::connection::{ANY_SIZE, Connection, FrameWritten, OpenCall, PendingReply, Phase};
 use super::events::ProviderEvent;
 use super::pool::{Pool, QueuedCall};
@@ -150,7 +150,7 @@ async fn handshake(process: &Connection, expected: Option<Arc<Schema>>) -> Resul
     let reply = process.ask(Call::Describe, settings.timeouts.describe).await?;
     let read = reply.describe().map_err(|error| refused("describe", error))?;
     process.warn(&read.warnings);
-    let schema = Arc::new(read.value.with_rules(settings.compat.value_rules()));
+    let schema = Arc::new(read.value.with_any_encoding(settings.compat.any_encoding.unwrap_or_default()));
 
     if let Some(expected) = expected {
         require_same_schema(settings, &expected, &schema)?;
@@ -323,16 +323,18 @@ pub async fn call(
     queued: &mut QueuedCall,
     pool: &Pool,
 ) -> Option<Result<ProviderReply, CallError>> {
-    let undo_form = process.undo_form.get();
-    let mut result = send(process, queued, undo_form, pool).await?;
+    let mut result = send(process, queued, pool).await?;
 
-    // Older providers only understand a boolean where we ask for an undo, the call that reverses the action.
-    // They refuse our object before they start the action, so it is safe to send the call again.
-    if undo_form == UndoForm::Auto
-        && let Err(error) = &mut result
-        && switch_to_boolean(process, &queued.call, error)
+    // Some providers reject fields that they don't know.
+    if let Err(error) = &mut result
+        && process.parts.settings.compat.undo == UndoForm::Auto
+        && queued.call.asks_for_undo()
+        && error.outcome == CallOutcome::Failed
+        && *error.code() == ErrorCode::InvalidRequest
     {
-        return send(process, queued, UndoForm::Boolean, pool).await;
+        error.error.message.push_str(
+            "; if the provider cannot parse the field `undo`, make it accept an object, or set `compat.undo` to `never`",
+        );
     }
 
     Some(result)
@@ -342,7 +344,6 @@ pub async fn call(
 async fn send(
     process: &Rc<Connection>,
     queued: &mut QueuedCall,
-    undo_form: UndoForm,
     pool: &Pool,
 ) -> Option<Result<ProviderReply, CallError>> {
     let timeouts = process.parts.settings.timeouts;
@@ -355,7 +356,7 @@ async fn send(
 
     let session = process.session.get()?;
     let id = process.next_id();
-    let frame = match queued.call.encode(id, undo_form, session) {
+    let frame = match queued.call.encode(id, session) {
         Ok(frame) => frame,
         Err(error) => return Some(Err(error)),
     };

@@ -16,13 +16,12 @@ use quartermaster_kit::provider::{
     ActionSchema, AnyEncoding, AttrSchema, Attrs, Call, CallContext, CallId, Configure, Declared as _,
     EncodeError, EncodedFrame, ErrorCode, Execute, Executed, Extension, HostCode, HostHello, HostOffer,
     Invocation, Mask, Members, Request, Schema, Type, UndoRequest, ValidationError, Value, encode,
-    encode_raw_action, encode_with_boolean_undo, excerpt,
+    encode_raw_action, excerpt,
 };
 use quartermaster_kit::time::whole_ms;
 use serde_json::value::RawValue;
 
 use super::call::{CallError, CallOutcome, JsonAction};
-use super::compat::UndoForm;
 use super::settings::ProviderSettings;
 
 /// Configuration attributes whose names contain one of these are treated as secrets even if the schema
@@ -79,18 +78,15 @@ impl ProviderSession {
 
         let config = declared.check(&config).map_err(|complaints| self.invalid("config", &complaints))?;
         let configure = Configure { config: declared.write(config), host: self.host.clone() };
-        self.encode(&Request { id, call: Call::Configure(configure) }, UndoForm::Auto, "configure")
+        self.encode(&Request { id, call: Call::Configure(configure) }, "configure")
     }
 
-    /// Encodes a request as a frame, one line of JSON. `undo_form` says how it asks for an undo: normally
-    /// with an object, but some providers only understand `true`. `name` is for the error.
+    /// Encodes a request as a frame, one line of JSON. `name` is for the error.
     pub fn encode(
         &self,
         request: &Request,
-        undo_form: UndoForm,
         name: &str,
     ) -> Result<EncodedFrame, CallError> {
-        let encode = if undo_form == UndoForm::Boolean { encode_with_boolean_undo } else { encode };
         encode(request, &self.settings.limits()).map_err(|error| self.too_large(error, name))
     }
 
@@ -167,7 +163,6 @@ impl ProviderSession {
             Execute { action: action.clone(), attrs, undo: UndoRequest::Never, context: context.clone() };
         self.encode(
             &Request { id, call: Call::Execute(self.checked(&execute, limit)?) },
-            UndoForm::Auto,
             action,
         )
     }
@@ -175,16 +170,10 @@ impl ProviderSession {
     /// Checks the undo that a provider returned and registers its secrets for masking. Returns warnings if
     /// something is wrong with it.
     pub fn read_undo(&self, undo: &mut Option<Invocation>) -> Vec<String> {
-        let mut calls = undo.take().map(Invocation::into_calls).unwrap_or_default();
-        let mut warnings = Vec::new();
-
-        for call in &mut calls {
-            warnings.extend(self.schema.read_undo(call).map(|warning| warning.to_string()));
-            self.mask_attrs(&call.action, &call.attrs);
-        }
-
-        *undo = Invocation::all(calls);
-        warnings
+        let Some(call) = undo else { return Vec::new() };
+        let warning = self.schema.read_undo(call);
+        self.mask_attrs(&call.action, &call.attrs);
+        warning.iter().map(ToString::to_string).collect()
     }
 
     /// Converts the outputs to the types in the schema and registers sensitive ones for masking. If they
@@ -270,7 +259,7 @@ fn unchanged<'a>(declared: &'a ActionSchema, texts: &AttrTexts<'a>) -> Option<Ve
 fn accepts(attr: &AttrSchema, text: &str) -> bool {
     let fits = match attr.ty {
         // With the encoding `Cty`, the value must be wrapped as `{"value":…,"type":…}`.
-        Type::Any => attr.rules().any_encoding != AnyEncoding::Cty,
+        Type::Any => attr.any_encoding != AnyEncoding::Cty,
         Type::String => text.starts_with('"'),
         _ => false,
     };

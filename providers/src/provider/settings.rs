@@ -10,13 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::call::{CallError, CallOutcome};
-use super::compat::UndoForm;
 use super::confine::ProviderConfine;
 use super::environment::{ProviderEnv, check_variables, is_variable};
 use super::program::{ProgramDigest, Trust};
 use super::restart::Restart;
 use super::timeouts::Timeouts;
-use quartermaster_kit::provider::{AnyEncoding, HostCode, Limits, Schema, ValueRules, is_name};
+use quartermaster_kit::provider::{AnyEncoding, HostCode, Limits, Schema, is_name};
 use quartermaster_runtime::config::HiddenMembers;
 use quartermaster_runtime::config::fault::Faults;
 use quartermaster_runtime::config::setting::{SettingType, text};
@@ -137,24 +136,13 @@ section! {
         ping: PingMode = PingMode::Declared;
         /// How to get the schema. Use `describe` for a provider that has no `schema` subcommand.
         schema_probe: SchemaProbe = SchemaProbe::Schema;
-        /// What to send in the `undo` field of a request. `auto`: an object, or `true` if the provider asks for a
-        /// boolean. `boolean`: always `true`. `never`: omit the field.
+        /// What to send in the `undo` field of a request. `auto`: an object. `never`: omit the field.
         undo: UndoForm = UndoForm::Auto;
-        /// How values are interpreted. With `legacy`, `null` is replaced by the default, only `x_path` marks a
-        /// path, a string default is parsed as JSON, values of type `any` are sent as plain JSON, and outputs are
-        /// not converted.
+        /// How values are interpreted. `standard`: as the provider protocol specifies.
         values: ValueForm = ValueForm::Standard;
         /// Which values of type `any` are sent with their type. `nested`: those inside another type. `plain`: none. `cty`: all.
-        /// Default: `nested`, or `plain` with `values: legacy`.
+        /// Default: `nested`.
         any_encoding: Option<AnyEncoding> = None, example "cty";
-    }
-}
-
-impl ProviderCompat {
-    pub fn value_rules(self) -> ValueRules {
-        let is_legacy = self.values == ValueForm::Legacy;
-        let usual = if is_legacy { AnyEncoding::Plain } else { AnyEncoding::Nested };
-        ValueRules { any_encoding: self.any_encoding.unwrap_or(usual), is_legacy }
     }
 }
 
@@ -164,10 +152,70 @@ choices! {
     pub enum StrayStdout { "fail" => Fail, "log" => Log }
     pub enum PingMode { "declared" => Declared, "probe" => Probe }
     pub enum SchemaProbe { "schema" => Schema, "describe" => Describe }
-    pub enum ValueForm { "standard" => Standard, "legacy" => Legacy }
 }
-choices! {
-    UndoForm { "auto" => Auto, "boolean" => Boolean, "never" => Never }
+
+/// Whether a request asks for an undo.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UndoForm {
+    /// As the step specifies.
+    Auto,
+    /// Never. An undo that the provider returns anyway is kept.
+    Never,
+}
+
+impl SettingType for UndoForm {
+    const KIND: &'static str = "`auto` or `never`";
+
+    fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
+        let removed = ("boolean", "make the provider accept an object in `undo`, and remove this setting");
+        read_word(key, node, faults, &[("auto", Self::Auto), ("never", Self::Never)], removed)
+    }
+
+    fn show(&self) -> serde_json::Value {
+        match self {
+            Self::Auto => "auto".into(),
+            Self::Never => "never".into(),
+        }
+    }
+}
+
+/// The setting remains so that `legacy` is refused. An unknown key would only cause a warning.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ValueForm {
+    Standard,
+}
+
+impl SettingType for ValueForm {
+    const KIND: &'static str = "`standard`";
+
+    fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
+        let fix = "make the provider follow docs/reference/provider-protocol.md, and remove this setting; \
+            `any_encoding: plain` still sends values of type `any` as plain JSON";
+        read_word(key, node, faults, &[("standard", Self::Standard)], ("legacy", fix))
+    }
+
+    fn show(&self) -> serde_json::Value {
+        "standard".into()
+    }
+}
+
+/// Reads one of `words`. The error for the word `removed` has its upgrade step.
+fn read_word<T: SettingType + Copy>(
+    key: &str,
+    node: YamlNode,
+    faults: &mut Faults,
+    words: &[(&str, T)],
+    (removed, upgrade_step): (&str, &str),
+) -> Option<T> {
+    let text = text(key, node, faults)?;
+    let found = words.iter().find(|(word, _)| word.eq_ignore_ascii_case(&text));
+
+    if removed.eq_ignore_ascii_case(&text) {
+        faults.error(key, format!("`{removed}` is no longer supported"), upgrade_step);
+    } else if found.is_none() {
+        faults.error(key, format!("{text:?} is not a valid value"), &format!("use {}", T::KIND));
+    }
+    found.map(|(_, value)| *value)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

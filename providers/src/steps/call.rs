@@ -15,8 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_kit::provider::{
-    CallContext, ErrorCode, Execute, Executed, HostCode, Invocation, LookupResult, Members, ProviderError,
-    UndoRequest,
+    CallContext, ErrorCode, Execute, Executed, HostCode, LookupResult, Members, ProviderError, UndoRequest,
 };
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_kit::time::whole_ms;
@@ -94,7 +93,7 @@ impl PendingCall {
         if let Some(index) = self.undo_index {
             return LedgerRecord::Undone { step, index };
         }
-        let undo = Some(done.undo.into_iter().flat_map(Invocation::into_calls).collect());
+        let undo = Some(done.undo.into_iter().collect());
         LedgerRecord::Ok { step, ms, outputs: Some(done.outputs), undo }
     }
 
@@ -103,7 +102,7 @@ impl PendingCall {
         if let Some(index) = self.undo_index {
             return LedgerRecord::UndoFailed { step, index, error: reason };
         }
-        let undo = Some(error.more.undo.clone().into_iter().flat_map(Invocation::into_calls).collect());
+        let undo = Some(error.more.undo.clone().into_iter().collect());
         LedgerRecord::Failed { step, error: reason, clean, undo }
     }
 
@@ -188,7 +187,7 @@ impl StepContext {
             let may_retry = if was_sent && !is_undo {
                 clean && pending.retry.covers(&error.code)
             } else {
-                !is_refusal(&error.code.treated_as())
+                !is_refusal(&error.code)
             };
 
             if !self.write(pending.failed(&error, clean)).await {

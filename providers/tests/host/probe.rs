@@ -20,7 +20,7 @@ async fn valid_and_invalid_output_of_the_schema_subcommand() {
     let print = "print(json.dumps(LOOSE, indent=4))";
     for (text, expected) in [
         (print, Ok(())),
-        ("print(json.dumps({'schema': LOOSE}))", Ok(())),
+        ("print(json.dumps({'schema': LOOSE}))", Err(("host.bad_schema", "the schema itself"))),
         ("print(json.dumps({'result': LOOSE}))", Err(("host.unsupported_protocol", "not specified"))),
         ("assert sys.stdin.read() == ''\nprint(json.dumps(LOOSE))", Ok(())),
         ("pass", Err(("host.bad_schema", "invalid schema"))),

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A provider that logs its calls to `calls`. The file `form` selects a form that 929d29f accepted."""
+"""A provider that logs its calls to `calls`. The file `form` selects a deviation from the protocol."""
 
 import json
 import sys
@@ -54,7 +54,7 @@ def execute(params):
         result["inverse"] = result.pop("undo")
     elif FORM == "undo-list":
         result["undo"] = [remove, {"action": "remove", "attrs": {"name": "more"}}]
-    elif (FORM == "truth" and not undo) or (FORM == "is-true" and undo is not True):
+    elif FORM == "truth" and not undo:
         del result["undo"]
     return {"result": result}
 

@@ -1,4 +1,4 @@
-//! The forms of the protocol that 929d29f accepted, with `forms.py`.
+//! The refusals of old forms of the protocol, and the settings in `compat`, with `forms.py`.
 
 use std::fs;
 
@@ -32,41 +32,48 @@ fn calls(form: &str, settings: &str) -> String {
 }
 
 #[test]
-fn old_forms_are_applied_once_and_undone() {
-    for form in [
-        "truth",
-        "boolean",
-        "reads-config",
-        "inverse",
-        "protocol-number",
-        "no-version",
-        "map-outputs",
-        "wrapped-schema",
-        "bare-describe",
+fn old_forms_are_refused_with_their_fix() {
+    let first = "make {\"name\":\"a\"}\n";
+    for (form, fix, calls) in [
+        ("boolean", "make it accept an object", ""),
+        ("protocol-number", "protocol 1 (a number)", ""),
+        ("no-version", "version: expected a non-empty string", ""),
+        ("map-outputs", "`object({…})` or `any`", ""),
+        ("wrapped-schema", "provide the schema itself", ""),
+        ("bare-describe", "put the schema in that field", ""),
+        ("default-in-string", "`list`", ""),
+        ("inverse", "rename it to `undo`", first),
+        ("undo-list", "return a single action", first),
+        ("bare-outputs", "move the outputs into that field", first),
     ] {
-        assert_eq!(calls(form, ""), format!("{MADE}{REMOVED}"), "{form}");
+        let site = site(form, "", TWO_STEPS);
+        let said = site.apply(1);
+        assert!(said.contains(fix), "{form}: {said}");
+        assert_eq!(site.read("calls"), calls, "{form}");
+        // The action has run, so the operator must learn that it was not undone.
+        assert!(calls.is_empty() || said.contains("left: step a"), "{form}: {said}");
     }
 }
 
 #[test]
-fn undo_list_runs_in_order() {
-    let expected = REMOVED.replace('\n', "\nremove {\"name\":\"more\"}\n");
-    assert_eq!(calls("undo-list", ""), format!("{MADE}{expected}"));
+fn removed_settings_are_refused() {
+    for setting in ["undo: boolean", "values: legacy"] {
+        let site = site("", &format!("compat: {{{setting}}}"), TWO_STEPS);
+        let said = site.apply(1);
+        assert!(said.contains("is no longer supported") && said.contains("remove this"), "{said}");
+        assert_eq!(site.read("calls"), "");
+    }
 }
 
 #[test]
-fn bare_outputs_can_be_referenced() {
-    assert_eq!(calls("bare-outputs", ""), MADE);
+fn requests_suit_simple_providers() {
+    for form in ["truth", "reads-config"] {
+        assert_eq!(calls(form, "compat: {undo: auto, values: standard}"), format!("{MADE}{REMOVED}"), "{form}");
+    }
 }
 
 #[test]
-fn default_in_string_is_decoded() {
-    assert!(calls("default-in-string", "").starts_with("make {\"list\":[1,2],\"name\":\"a\"}\n"));
-}
-
-#[test]
-fn compat_undo_selects_request() {
-    assert_eq!(calls("is-true", "compat: {undo: boolean}"), format!("{MADE}{REMOVED}"));
+fn compat_undo_omits_request() {
     assert_eq!(calls("no-undo-member", "compat: {undo: never}"), format!("{MADE}{REMOVED}"));
     let said = site("no-undo-member", "", TWO_STEPS).apply(1);
     assert!(said.contains("set `compat.undo`"), "{said}");
@@ -80,14 +87,8 @@ fn other_invalid_requests_are_final() {
 }
 
 #[test]
-fn old_codes_determine_outcome() {
-    for (code, is_clean) in [
-        ("invalid_attrs", true),
-        ("invalid_config", true),
-        ("not_configured", true),
-        ("failed", false),
-        ("internal", false),
-    ] {
+fn unknown_codes_may_have_had_an_effect() {
+    for (code, is_clean) in [("validation_failed", true), ("invalid_attrs", false), ("internal", false)] {
         let site = site(&format!("error:{code}"), "", TWO_STEPS);
         let said = site.exits(&["steps", "apply", "steps.yaml", "--json"], 1);
         let mut events = said.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -104,15 +105,10 @@ fn compat_selects_values() {
     let standard = |any: &str, item: &str| {
         format!(r#"{{"any":{any},"file":"SITE/f","map":{{"x":{item}}},"text":"\"quoted\"","ttl":null}}"#)
     };
-    let legacy = |any: &str, item: &str| {
-        format!(r#"{{"any":{any},"file":"f","map":{{"x":{item}}},"text":"quoted","ttl":300}}"#)
-    };
     for (compat, attrs) in [
         ("", standard("2", one)),
         ("any_encoding: plain", standard("2", "1")),
         ("any_encoding: cty", standard(two, one)),
-        ("values: legacy", legacy("2", "1")),
-        ("values: legacy, any_encoding: cty", legacy(two, one)),
     ] {
         let site = site("values", &format!("config: {{folder: data}}, compat: {{{compat}}}"), step);
         site.apply(0);
@@ -126,12 +122,12 @@ fn compat_selects_values() {
 #[test]
 fn check_names_old_forms() {
     for (form, case, verdict, words) in [
-        ("boolean", "undo request", "odd", "only accepts `\"undo\":true`"),
+        ("boolean", "undo request", "stops_orchard", "accept an object"),
         ("no-undo-member", "undo request", "stops_orchard", "compat.undo: never"),
         ("reads-config", "configure", "stops_orchard", "if the empty field `config` is omitted"),
         ("wrapped-schema", "schema", "stops_orchard", "the schema itself"),
-        ("bare-describe", "describe", "stops_orchard", "in the field `schema`"),
-        ("default-in-string", "schema", "odd", "plain JSON"),
+        ("bare-describe", "describe", "stops_orchard", "put the schema in that field"),
+        ("default-in-string", "schema", "odd", "attrs.list.default"),
     ] {
         let site = site(form, "", "");
         let arguments = ["provider", "check", "./forms.py", "--json", "--timeout", "60"];

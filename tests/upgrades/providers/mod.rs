@@ -1,6 +1,5 @@
-//! Providers that were written for earlier releases: their forms of the protocol, their examples and their lock files.
+//! Providers that were written for earlier releases: their forms of the protocol are refused, and their lock files pass.
 
-mod examples;
 mod forms;
 mod locks;
 

@@ -4,9 +4,13 @@
 //! `{"value":…,"type":…}`. Validation works on values without wrappers, so they are removed before it and
 //! added after it.
 
+mod any;
+mod migrate;
 mod read;
 mod write;
 
+pub use any::AnyEncoding;
+pub use migrate::PathMarks;
 pub use read::{SchemaError, SchemaFault};
 
 use std::collections::BTreeMap;
@@ -15,7 +19,7 @@ use std::time::Duration;
 use super::convert::{validate_at, wrap_any};
 use super::wire::shown;
 use super::{
-    AnyEncoding, AttrCompat, Extensions, Invocation, Members, Path, Type, ValidationError, Value, Warning,
+    Extensions, Invocation, Members, Path, Type, ValidationError, Value, Warning,
 };
 use crate::text::escape_bounded;
 
@@ -95,8 +99,10 @@ pub struct AttrSchema {
     pub deprecated: Option<String>,
     /// Allowed values, converted to the type. Empty if all values are allowed.
     pub choices: Vec<Value>,
-    /// How the attribute was written, for the rules of earlier releases. Comparisons ignore it.
-    pub compat: AttrCompat,
+    /// Where values of type `any` are sent with their type. A host sets it; a schema doesn't declare it.
+    pub any_encoding: AnyEncoding,
+    /// How the schema marked a path, for stored digests. Comparisons ignore it.
+    pub path_marks: PathMarks,
 }
 
 impl AttrSchema {
@@ -115,22 +121,16 @@ impl ActionSchema {
     pub fn read_outputs(&self, outputs: &Members) -> Result<Members, Vec<ValidationError>> {
         let Some(declared @ AttrSchema { ty, .. }) = &self.outputs else { return Ok(outputs.clone()) };
 
-        // `is_legacy` is configured for providers of an early release. Their outputs are checked, but neither
-        // completed nor converted.
-        let rules = declared.rules();
         let mut outputs = outputs.clone();
         if let Type::Object(fields) = ty
-            && !rules.is_legacy
         {
             for name in fields.keys() {
                 outputs.entry(name.clone()).or_default();
             }
         }
 
-        let outputs = rules.any_encoding.read(ty, Value::Object(outputs));
-        let converted = validate_at(Path::default(), ty, &outputs)?;
-
-        match if rules.is_legacy { outputs } else { converted } {
+        let outputs = declared.any_encoding.read(ty, Value::Object(outputs));
+        match validate_at(Path::default(), ty, &outputs)? {
             Value::Object(outputs) => Ok(outputs),
             _ => Ok(Members::new()),
         }
@@ -163,12 +163,16 @@ impl Schema {
 
     /// Prepares an undo for sending. For providers.
     pub fn write_undo(&self, undo: Invocation) -> Invocation {
-        let write = |call: Invocation| match self.actions.get(&call.action) {
-            Some(declared) => Invocation { attrs: declared.attrs.write(call.attrs), ..call },
-            None => call,
-        };
-        // One undo can stand for a list of calls, each with its own action and attributes.
-        Invocation::all(undo.clone().into_calls().into_iter().map(write)).unwrap_or(undo)
+        match self.actions.get(&undo.action) {
+            Some(declared) => Invocation { attrs: declared.attrs.write(undo.attrs), ..undo },
+            None => undo,
+        }
+    }
+
+    fn all_attrs(&mut self) -> impl Iterator<Item = &mut AttrSchema> {
+        let actions = self.actions.values_mut();
+        let of_actions = actions.flat_map(|action| action.attrs.values_mut().chain(&mut action.outputs));
+        self.config.values_mut().chain(of_actions)
     }
 }
 
@@ -228,8 +232,6 @@ impl AttrSchema {
     /// Validates one attribute. Returns `None` if it is omitted.
     fn value(&self, name: &str, given: Option<&Value>) -> Result<Option<Value>, Vec<ValidationError>> {
         let complain = |message: String| Err(vec![ValidationError { path: Path::of(name), message }]);
-        // For providers of an early release, null counts as absent and gets the default.
-        let given = given.filter(|given| !(given.is_null() && self.rules().is_legacy));
         match given.or(self.default.as_ref()) {
             None | Some(Value::Null) if self.required => {
                 complain(format!("required, expected {}", escape_bounded(&self.ty.to_string(), 80)))
@@ -253,7 +255,7 @@ impl AttrSchema {
 /// Applies `change` to all declared values.
 fn map_values(attrs: &Attrs, values: Members, change: fn(AnyEncoding, &Type, Value) -> Value) -> Members {
     let each = values.into_iter().map(|(name, value)| match attrs.get(&name) {
-        Some(attr) => (name, change(attr.rules().any_encoding, &attr.ty, value)),
+        Some(attr) => (name, change(attr.any_encoding, &attr.ty, value)),
         None => (name, value),
     });
     each.collect()

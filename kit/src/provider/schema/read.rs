@@ -1,18 +1,16 @@
 //! Decodes and validates the schemas of providers.
 //!
 //! The format comes from Orchard; members that begin with `x_` are our extensions. Reading continues after a
-//! fault, so that up to `MAX_FAULTS` are reported at once, but a single one makes the schema invalid. An
-//! `OldForm`, which only our earlier releases defined, is accepted with a warning.
+//! fault, so that up to `MAX_FAULTS` are reported at once, but a single one makes the schema invalid.
 
 use std::time::Duration;
 
-use crate::provider::compat::schema::{default_in_string, unwrapped};
 use crate::provider::convert::validate_at;
 use crate::provider::extension::strings;
 use crate::provider::json::parse;
 use crate::provider::wire::shown;
 use crate::provider::{
-    ActionSchema, AttrSchema, Attrs, Decoded, Extension, Extensions, HostCode, Limits, Members, OldForm,
+    ActionSchema, AttrSchema, Attrs, Decoded, Extension, Extensions, HostCode, Limits, Members,
     PROTOCOL, Path, ProviderError, Schema, Type, Value, Warning, is_name,
 };
 use crate::text::escape_bounded;
@@ -79,20 +77,17 @@ impl Schema {
         let missing = |what: String| Err(SchemaError::Missing(what));
         let text = match std::str::from_utf8(stdout) {
             Ok(text) if text.trim_ascii().is_empty() => return missing("the output is empty".to_owned()),
+            Ok(text) if text.starts_with('\u{feff}') => {
+                return missing("the output begins with a byte order mark; print the schema without it".to_owned());
+            }
             Ok(text) => text,
             Err(error) => return missing(format!("the output is not UTF-8 at byte {}", error.valid_up_to())),
         };
 
-        let unmarked = text.strip_prefix('\u{feff}');
-        match parse(unmarked.unwrap_or(text), &Limits::PROVIDER_SCHEMA) {
+        match parse(text, &Limits::PROVIDER_SCHEMA) {
             Err(error) => missing(format!("the output is not a single JSON document: {error}")),
             Ok(parsed) => {
-                // The schema may be wrapped as `{"schema": …}`, which is accepted with a warning.
-                let (document, wrapped) = unwrapped(&parsed.value);
-                let mut read = Self::from_value(document)?;
-
-                read.warnings.extend(wrapped);
-                read.warnings.extend(unmarked.map(|_| OldForm::ByteOrderMark.into()));
+                let mut read = Self::from_value(&parsed.value)?;
                 read.warnings.extend(parsed.repeated.map(|name| Warning::Repeated { name }));
                 Ok(read)
             }
@@ -108,14 +103,13 @@ impl Schema {
             .as_object()
             .ok_or_else(|| SchemaError::Missing(format!("expected an object, found {}", document.kind())))?;
 
-        let mut reader = SchemaReader { faults: Vec::new(), warnings: Vec::new(), values: 0 };
-        match members.get("protocol") {
-            Some(Value::Number(number)) if number.as_str() == PROTOCOL => {
-                reader.tolerate(OldForm::ProtocolNumber);
-            }
-            found => protocol(found)?,
+        if members.contains_key("schema") && !members.contains_key("protocol") {
+            let what = "found an object with the field `schema`; provide the schema itself";
+            return Err(SchemaError::Missing(what.to_owned()));
         }
+        protocol(members.get("protocol"))?;
 
+        let mut reader = SchemaReader { faults: Vec::new(), warnings: Vec::new(), values: 0 };
         let schema = reader.schema(members);
         if reader.faults.is_empty() {
             Ok(Decoded { value: schema, warnings: reader.warnings })
@@ -187,12 +181,6 @@ impl SchemaReader {
         }
     }
 
-    fn tolerate(&mut self, form: OldForm) {
-        if !self.warnings.contains(&form.into()) {
-            self.warnings.push(form.into());
-        }
-    }
-
     fn schema(&mut self, members: &Members) -> Schema {
         let at = SchemaObject { place: String::new(), members };
         let name = self.text(&at, "name");
@@ -213,11 +201,12 @@ impl SchemaReader {
             schema.actions.insert(name, action);
         }
 
-        if schema.version.is_empty() {
-            self.tolerate(OldForm::NoVersion);
+        // After another fault, these may only be empty because they could not be read.
+        if schema.version.is_empty() && self.faults.is_empty() {
+            self.fault("version".to_owned(), "expected a non-empty string");
         }
-        if schema.actions.is_empty() {
-            self.tolerate(OldForm::NoActions);
+        if schema.actions.is_empty() && self.faults.is_empty() {
+            self.fault("actions".to_owned(), "expected at least one action");
         }
 
         schema.extensions = self.extensions(&at);
@@ -276,9 +265,9 @@ impl SchemaReader {
             let Some(mut attr) = self.attr(&at, &name) else { continue };
             // In Orchard, configuration attributes have the member `path`, but an action's attribute is only
             // a path if its name is `file`. `x_path` is our extension.
-            attr.compat.has_path = member == "config" && self.flag(&at, "path").unwrap_or_default();
+            attr.path_marks.has_path = member == "config" && self.flag(&at, "path").unwrap_or_default();
             attr.is_path =
-                attr.compat.has_path || attr.compat.has_x_path || (member != "config" && name == FILE);
+                attr.path_marks.has_path || attr.path_marks.has_x_path || (member != "config" && name == FILE);
             attrs.insert(name, attr);
         }
 
@@ -289,7 +278,7 @@ impl SchemaReader {
         let outputs = self.object(at, "outputs");
         let outputs = outputs.and_then(|outputs| self.attr(&outputs, "outputs"));
         if outputs.as_ref().is_some_and(|outputs| !matches!(outputs.ty, Type::Any | Type::Object(_))) {
-            self.tolerate(OldForm::OutputsType);
+            self.fault(at.inside("outputs"), "the type must be `object({…})` or `any`");
         }
 
         ActionSchema {
@@ -320,10 +309,8 @@ impl SchemaReader {
         attr.sensitive = self.flag(at, "x_sensitive").unwrap_or_default();
         attr.deprecated = Some(self.text(at, "x_deprecated")).filter(|text| !text.is_empty());
 
-        // `compat` keeps what was written, because earlier releases interpreted it differently.
-        attr.compat.has_x_path = self.flag(at, "x_path").unwrap_or_default();
-        attr.compat.default = at.get("default").cloned();
-        attr.default = at.get("default").and_then(|default| self.default(&attr.ty, default));
+        attr.path_marks.has_x_path = self.flag(at, "x_path").unwrap_or_default();
+        attr.default = at.get("default").cloned();
         let default = attr.default.as_ref().map(|default| validate_at(Path::of(name), &attr.ty, default));
         if let Some(Err(complaints)) = &default {
             // Only a warning: an invalid default matters only if the attribute is omitted, and causes an
@@ -341,17 +328,6 @@ impl SchemaReader {
             default.and_then(Result::ok).and_then(|value| self.counted(&at.inside("default"), value));
         self.choices(at, name, default.as_ref(), &mut attr);
         Some(attr)
-    }
-
-    /// Older schemas write a default as JSON in a string, such as `"[1]"`. A string is only decoded if it
-    /// isn't a valid default as it is.
-    fn default(&mut self, ty: &Type, default: &Value) -> Option<Value> {
-        let is_invalid = |_: &Value| validate_at(Path::default(), ty, default).is_err();
-        let Some(decoded) = default_in_string(ty, default).filter(is_invalid) else {
-            return Some(default.clone());
-        };
-        self.tolerate(OldForm::DefaultInString);
-        Some(decoded).filter(|decoded| !decoded.is_null())
     }
 
     fn choices(&mut self, at: &SchemaObject<'_>, name: &str, default: Option<&Value>, attr: &mut AttrSchema) {

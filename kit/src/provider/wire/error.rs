@@ -7,7 +7,6 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::named_enum;
-use crate::provider::compat::wire::undo_calls;
 use crate::provider::json::Part;
 use crate::provider::{Invocation, Members, Path, Value, Warning};
 use crate::text::escape_bounded;
@@ -134,10 +133,11 @@ impl ProviderError {
             extension_member(members, "x_retry_after_ms", warnings, Value::as_u64).map(Duration::from_millis);
         found.more.state =
             extension_member(members, "x_state", warnings, |value| DoneState::from_name(value.as_str()?));
-        // An early release allowed a list of calls as an undo. `Invocation::all` makes one of them all.
-        found.more.undo =
-            extension_member(members, "x_undo", warnings, |undo| undo_calls(undo, &mut Vec::new()))
-                .and_then(Invocation::all);
+        // Ignoring a list of calls would leave their changes in place without notice.
+        if matches!(members.get("x_undo"), Some(Value::List(_))) {
+            return Err("x_undo");
+        }
+        found.more.undo = extension_member(members, "x_undo", warnings, Invocation::from_wire);
         found.more.diagnostics =
             extension_member(members, "x_diagnostics", warnings, Diagnostic::list_from_wire)
                 .unwrap_or_default();
@@ -331,11 +331,10 @@ impl ErrorCode {
     }
 
     /// Whether the code guarantees that nothing was changed.
-    pub fn nothing_done(&self) -> bool {
-        // `treated_as` maps earlier names to today's codes, and a provider's own to `ExecuteFailed`.
+    pub const fn nothing_done(&self) -> bool {
         !matches!(
-            self.treated_as(),
-            Self::ExecuteFailed | Self::InternalError | Self::Cancelled | Self::Host(_)
+            self,
+            Self::ExecuteFailed | Self::InternalError | Self::Cancelled | Self::Other(_) | Self::Host(_)
         )
     }
 }

@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 
 use super::json::{JsonStyle, Parsed, Part, measure, parse, write};
 use super::{
-    Body, DoneState, HostCode, Limits, Members, OldForm, Progress, ProviderError, Reply, SyntaxError, Value,
+    Body, DoneState, HostCode, Limits, Members, Progress, ProviderError, Reply, SyntaxError, Value,
 };
 use crate::json::JsonError;
 use crate::text::escape_bounded;
@@ -320,9 +320,6 @@ pub enum Warning {
         /// The mismatch, as the end of a sentence: `which the schema does not declare`.
         what: String,
     },
-    /// A form that Orchard doesn't have.
-    #[error(transparent)]
-    OldForm(#[from] OldForm),
 }
 
 /// A decoded value, and deviations that were tolerated.

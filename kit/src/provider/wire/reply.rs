@@ -4,8 +4,6 @@
 //! interprets it.
 
 use super::{encode_frame, shown};
-use crate::provider::compat::schema::described;
-use crate::provider::compat::wire::{undo_calls, upgrade_result};
 use crate::provider::json::Part;
 use crate::provider::{
     CallId, Decoded, Diagnostic, EncodeError, EncodedFrame, ErrorCode, FrameError, Limits, Members, Number,
@@ -51,12 +49,8 @@ impl Body {
     /// The provider's error, `host.bad_schema` or `host.unsupported_protocol`.
     pub fn describe(self) -> Result<Decoded<Schema>, ProviderError> {
         let result = self.result()?;
-        let missing = || SchemaError::Missing("the response has no `schema`".to_owned());
-        let (document, bare) = described(&result).ok_or_else(missing)?;
-
-        let mut read = Schema::from_value(document)?;
-        read.warnings.extend(bare);
-        Ok(read)
+        let missing = || SchemaError::Missing("the response has no `schema`; put the schema in that field".to_owned());
+        Ok(Schema::from_value(result.get("schema").ok_or_else(missing)?)?)
     }
 
     /// Accepts any result.
@@ -103,7 +97,7 @@ impl Body {
             Some("absent") => Ok(Decoded::new(LookupResult::Absent)),
             Some("running") => Ok(Decoded::new(LookupResult::Running)),
             Some("done") => {
-                // Without this, a missing `outputs` would cause a warning about the other members.
+                // Without this, the other members would be taken for misplaced outputs.
                 members.entry("outputs".to_owned()).or_default();
                 let done = Executed::from_wire(Value::Object(members)).map_err(|what| bad(&what))?;
                 Ok(done.map(LookupResult::Done))
@@ -143,8 +137,7 @@ impl Body {
 
     /// Creates the reply to `execute`. For providers.
     pub fn executed(done: Executed) -> Self {
-        // One `Invocation` can stand for several calls, which are sent as a list.
-        let undo = done.undo.map(|undo| ("undo", undo.several().cloned().unwrap_or_else(|| undo.into())));
+        let undo = done.undo.map(|undo| ("undo", undo.into()));
         Self::Result([("outputs", done.outputs.into())].into_iter().chain(undo).collect())
     }
 
@@ -204,7 +197,7 @@ pub struct Invocation {
 pub struct Executed {
     /// Not converted to their declared types yet.
     pub outputs: Members,
-    /// The call that reverts the action, if it can be undone. Hosts read it with [`Invocation::into_calls`].
+    /// The call that reverts the action, if it can be undone.
     pub undo: Option<Invocation>,
 }
 
@@ -246,13 +239,7 @@ impl Invocation {
     }
 
     pub(super) fn to_part(&self) -> Part<'_> {
-        match self.several() {
-            Some(calls) => Part::Value(calls),
-            None => Part::Fields(vec![
-                ("action", Part::Text(&self.action)),
-                ("attrs", Part::Members(&self.attrs)),
-            ]),
-        }
+        Part::Fields(vec![("action", Part::Text(&self.action)), ("attrs", Part::Members(&self.attrs))])
     }
 }
 
@@ -262,15 +249,15 @@ impl Executed {
         let mut warnings = Vec::new();
         let mut members = match result {
             Value::Null => Members::new(),
-            // Older providers send bare outputs, or name the undo `inverse`.
-            Value::Object(members) => upgrade_result(members, &mut warnings),
+            Value::Object(members) => members,
             other => return Err(format!("the result must be an object but is {}", other.kind())),
         };
 
+        refuse_misplaced(&members)?;
+
         let invalid = "`undo` must be an object with `action` and `attrs`, or null";
         let undo = members.remove("undo").filter(|undo| !undo.is_null());
-        let undo = undo.map(|undo| undo_calls(&undo, &mut warnings).ok_or(invalid)).transpose()?;
-        let undo = undo.and_then(Invocation::all);
+        let undo = undo.map(|undo| Invocation::from_wire(&undo).ok_or(invalid)).transpose()?;
 
         let outputs = match members.remove("outputs") {
             Some(Value::Object(outputs)) => outputs,
@@ -285,6 +272,25 @@ impl Executed {
         };
 
         Ok(Decoded { value: Self { outputs, undo }, warnings })
+    }
+}
+
+/// Fails for a result whose undo or outputs would be lost without notice, because they are in the wrong field.
+fn refuse_misplaced(result: &Members) -> Result<(), String> {
+    let is_set = |name| result.get(name).is_some_and(|value| !value.is_null());
+    if is_set("inverse") && !is_set("undo") {
+        return Err("the result has the field `inverse`; rename it to `undo`".to_owned());
+    }
+    if matches!(result.get("undo"), Some(Value::List(_))) {
+        return Err("`undo` is a list; return a single action that undoes all changes".to_owned());
+    }
+
+    let has_known_field = result.contains_key("outputs") || result.contains_key("undo");
+    match result.keys().find(|name| !name.starts_with("x_")) {
+        Some(name) if !has_known_field => {
+            Err(format!("the result has `{}` but no `outputs`; move the outputs into that field", shown(name)))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -103,7 +103,7 @@ pub fn encode(request: &Request, limits: &Limits) -> Result<EncodedFrame, Encode
     encode_call(request.id, request.call.method(), request.call.to_params(), limits)
 }
 
-pub(in crate::provider) fn encode_call(
+fn encode_call(
     id: CallId,
     method: &str,
     params: Vec<(&str, Part<'_>)>,
@@ -128,7 +128,7 @@ impl Call {
         }
     }
 
-    pub(in crate::provider) fn to_params(&self) -> Vec<(&'static str, Part<'_>)> {
+    fn to_params(&self) -> Vec<(&'static str, Part<'_>)> {
         match self {
             Self::Describe | Self::Shutdown | Self::Ping => Vec::new(),
             Self::Configure(configure) => {

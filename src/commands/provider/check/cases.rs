@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use quartermaster_kit::provider::{
     Body, Call, CallId, Cancel, Declared as _, ErrorCode, Execute, Extension, HostCode, Invocation,
-    LookupResult, Members, OldForm, ProviderError, Request, Schema, UndoRequest, Validate, ValidationError,
-    Value, Warning, encode, encode_cancel, encode_with_boolean_undo,
+    LookupResult, Members, ProviderError, Request, Schema, UndoRequest, Validate, ValidationError,
+    Value, Warning, encode, encode_cancel,
 };
 use quartermaster_providers::provider::Probed;
 use quartermaster_runtime::child::{Launch, Orphans};
@@ -72,11 +72,7 @@ pub(crate) fn tolerated(warnings: &[Warning], remarks: Vec<String>) -> Verdict {
         }
     }
 
-    let stops_orchard =
-        warnings.iter().any(|warning| matches!(warning, Warning::OldForm(form) if form.fails_check()));
-    if stops_orchard {
-        Verdict::StopsOrchard(all.join("; "))
-    } else if all.is_empty() {
+    if all.is_empty() {
         Verdict::Good
     } else {
         Verdict::Odd(all.join("; "))
@@ -271,28 +267,8 @@ async fn more_members(setup: &CheckSetup) -> CaseResult {
     }
 }
 
-/// Sends an action like the host does: again with `"undo":true` if the provider asks for a boolean.
-async fn ask_with_undo(
-    setup: &CheckSetup,
-    process: &mut TestedProcess,
-    call: Execute,
-    warnings: &mut Vec<Warning>,
-) -> Result<Body, String> {
-    let call = Call::Execute(call);
-    let body = process.ask(call.clone(), setup.timeout).await?;
-    if !matches!(&body, Body::Error(error) if error.wants_boolean_undo()) {
-        return Ok(body);
-    }
-
-    warnings.push(OldForm::BooleanUndo.into());
-    let id = process.next_id();
-    let frame =
-        encode_with_boolean_undo(&Request { id, call }, &LIMITS).map_err(|error| error.to_string())?;
-    process.exchange(&[&frame], id, setup.timeout).await
-}
-
 async fn undo_request(setup: &CheckSetup) -> CaseResult {
-    const HINT: &str = "set `compat.undo: boolean` or `compat.undo: never` for this provider";
+    const HINT: &str = "make it accept an object there, or set `compat.undo: never` for this provider";
     let is_refusal =
         |body: &Body| matches!(body, Body::Error(error) if error.code == ErrorCode::InvalidRequest);
 
@@ -301,14 +277,13 @@ async fn undo_request(setup: &CheckSetup) -> CaseResult {
     let is_always_refused = is_refusal(&process.ask(harmless_call(), setup.timeout).await?);
 
     let call = Execute { action: NO_SUCH_ACTION.to_owned(), undo: UndoRequest::Auto, ..Execute::default() };
-    let mut warnings = Vec::new();
-    let body = ask_with_undo(setup, &mut process, call, &mut warnings).await;
+    let body = process.ask(Call::Execute(call), setup.timeout).await;
     let body = body.map_err(|error| Verdict::StopsOrchard(format!("{error}; {HINT}")))?;
 
     if is_refusal(&body) && !is_always_refused {
         return Err(Verdict::StopsOrchard(format!("the provider rejects the field `undo`; {HINT}")));
     }
-    still_answers(setup, &mut process, tolerated(&warnings, Vec::new())).await
+    still_answers(setup, &mut process, Verdict::Good).await
 }
 
 /// Executes an action that the user has named with `--try`, and its undo. `Always` goes first, because with
@@ -330,7 +305,7 @@ async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResul
     for undo in [UndoRequest::Always, UndoRequest::Auto] {
         let call = Execute { action: action.to_owned(), attrs: attrs.clone(), undo, context: None };
         let body =
-            ask_with_undo(setup, &mut process, call, &mut warnings).await.map_err(Verdict::StopsOrchard)?;
+            process.ask(Call::Execute(call), setup.timeout).await.map_err(Verdict::StopsOrchard)?;
         let done = body.execute().map_err(|error| {
             let why = format!("`{action}`: {error}");
             // A host code means that the response was invalid, and not that the provider reported a failure.
@@ -357,9 +332,7 @@ async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResul
             // Don't execute it again, because it couldn't be undone.
             break;
         };
-        for call in undo.into_calls() {
-            execute_undo(setup, &mut process, call).await?;
-        }
+        execute_undo(setup, &mut process, undo).await?;
     }
 
     Ok(tolerated(&warnings, odd))

@@ -1,3 +1,0 @@
-module example.test/provider
-
-go 1.21
