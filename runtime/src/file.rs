@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
+use encoding_rs::UTF_8;
 use zeroize::Zeroizing;
 
 /// The limit for configuration files, keys, tokens and certificates, in bytes.
@@ -17,8 +18,6 @@ pub const SMALL_FILE: u64 = 1 << 20;
 // limit: `--server`, `--helper`, `--config @FILE`: {bytes}
 // limit: a lock file: {bytes}
 pub const DATA_FILE: u64 = 16 << 20;
-
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// Reads a file. Fails with [`ErrorKind::FileTooLarge`] if it has more than `limit` bytes.
 pub fn read_bytes(path: impl AsRef<Path>, limit: u64) -> io::Result<Zeroizing<Vec<u8>>> {
@@ -69,47 +68,22 @@ pub struct NotUnicode {
     pub line: usize,
 }
 
-/// Decodes UTF-8, or UTF-16 with a byte order mark. The mark is removed.
+/// Decodes UTF-8, or UTF-16 with a byte order mark. The mark is removed. For files that users write.
 pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, NotUnicode> {
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => decode_wide(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => decode_wide(rest, u16::from_be_bytes),
-        _ => {
-            let bytes = without_mark(bytes);
-            let text = std::str::from_utf8(bytes).map_err(|error| {
-                let before = bytes.get(..error.valid_up_to()).unwrap_or_default();
-                NotUnicode { line: before.split(|byte| *byte == b'\n').count() }
-            })?;
-            Ok(Zeroizing::new(text.to_owned()))
-        }
+    let (text, _, has_errors) = UTF_8.decode(bytes);
+    let text = Zeroizing::new(text.into_owned());
+    if !has_errors {
+        return Ok(text);
     }
+
+    let line = text.lines().take_while(|line| !line.contains(char::REPLACEMENT_CHARACTER)).count() + 1;
+    Err(NotUnicode { line })
 }
 
-fn decode_wide(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Zeroizing<String>, NotUnicode> {
-    let mut text = Zeroizing::new(String::with_capacity(bytes.len() / 2 * 3));
-    let (units, rest) = bytes.as_chunks();
-    let characters = char::decode_utf16(units.iter().copied().map(unit)).map(Result::ok);
-
-    // An odd byte at the end counts as one more invalid character.
-    for character in characters.chain(rest.first().map(|_| None)) {
-        let character = character.ok_or_else(|| NotUnicode { line: text.split('\n').count() })?;
-        text.push(character);
-    }
-    Ok(text)
-}
-
-/// Like [`decode`], but anything else is read as Latin-1. For files whose content is ASCII, except for
-/// comments.
+/// Like [`decode`], but invalid bytes become U+FFFD. For files of other programs, such as PEM files, which may have
+/// such bytes in a comment. The caller must not use a value with that character, or write the text back.
 pub fn decode_any(bytes: &[u8]) -> Zeroizing<String> {
-    decode(bytes).unwrap_or_else(|_| {
-        let mut text = Zeroizing::new(String::with_capacity(bytes.len() * 2));
-        text.extend(without_mark(bytes).iter().copied().map(char::from));
-        text
-    })
-}
-
-fn without_mark(bytes: &[u8]) -> &[u8] {
-    bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes)
+    Zeroizing::new(UTF_8.decode(bytes).0.into_owned())
 }
 
 #[cfg(test)]
@@ -126,7 +100,7 @@ mod tests {
 
         assert_eq!(decode(b"a\n\xfc"), Err(NotUnicode { line: 2 }));
         assert_eq!(decode(b"\xff\xfe\n\0a"), Err(NotUnicode { line: 2 }));
-        assert_eq!(*decode_any(b"a\n\xfc"), "a\nü");
+        assert_eq!(*decode_any(b"a\n\xfc"), "a\n\u{fffd}");
     }
 
     #[test]

@@ -7,7 +7,7 @@
 use std::path::Path;
 
 use quartermaster_runtime::config::{Fault, Faults, yaml};
-use quartermaster_runtime::file::{SMALL_FILE, read_any_text};
+use quartermaster_runtime::file::{SMALL_FILE, read_text};
 use quartermaster_runtime::suggest::misspells;
 
 use super::keys::KEYS;
@@ -65,7 +65,7 @@ fn is_login_key(key: &str) -> bool {
 
 /// Reads the keys of the login from a file that is not valid YAML as a whole.
 fn read_login_part(file: &Path) -> Option<(Config, Faults)> {
-    let text = read_any_text(file, SMALL_FILE).ok()?;
+    let text = read_text(file, SMALL_FILE).ok()?;
     if yaml::parse(&text).is_ok() {
         return None;
     }

@@ -358,3 +358,20 @@ fn why_it_could_not_start_is_on_stderr_although_the_log_is_a_file() {
     assert!(said.contains("could not start") && said.contains("in use"), "{said}");
     assert!(fs::read_to_string(site.path("q.log")).unwrap().contains("in use"));
 }
+
+#[test]
+fn invalid_bytes_pass_only_in_comments_of_other_programs() {
+    let appended = |name: &str, bytes: &[u8]| {
+        let site = Site::new(&format!("{YAML}{FLEET}"), CFG);
+        let before = std::fs::read(site.path(name)).unwrap();
+        std::fs::write(site.path(name), [&before, bytes].concat()).unwrap();
+        site
+    };
+
+    for name in ["choria.cfg", "cert.pem"] {
+        appended(name, b"\n# Z\xfcrich\n").checked(0, &["No problems found"]);
+    }
+    appended("choria.cfg", b"\nplugin.nats.user = z\xfcrich\n")
+        .checked(1, &["`plugin.nats.user`", "not UTF-8"]);
+    appended("p.yaml", b"\n# Z\xfcrich\n").checked(1, &["UTF-8"]);
+}

@@ -8,7 +8,8 @@ use quartermaster_testkit::{require, samples};
 
 use crate::steps_folder::StepsFolder;
 
-const RELEASES: [&str; 7] = ["929d29f", "313d80b9", "0152f7e9", "4bc09311", "626db1af", "83087a68", "b3269a25"];
+const RELEASES: [&str; 7] =
+    ["929d29f", "313d80b9", "0152f7e9", "4bc09311", "626db1af", "83087a68", "b3269a25"];
 const RUNS: [&str; 3] = ["done", "halfway", "killed"];
 
 /// The sample of a release, with its paths changed to the folder in which it is unpacked.
@@ -115,9 +116,9 @@ fn damaged_record_undoes_nothing() {
 fn newer_record_is_refused() {
     let runs = Runs::of("313d80b9");
     edit(&runs.record("done"), r#""t":"began","#, r#""t":"began","format":3,"#);
-        runs.undo("done", &["--decided"])
-            .ended(1)
-            .says(&["has format 3", "the Quartermaster version that wrote the record"]);
+    runs.undo("done", &["--decided"])
+        .ended(1)
+        .says(&["has format 3", "the Quartermaster version that wrote the record"]);
     assert_eq!(runs.things("done").len(), 2);
 }
 
@@ -165,7 +166,8 @@ fn scenarios_are_refused_with_upgrade_step() {
 fn incomplete_teardown_is_never_sent() {
     let runs = Runs::of("929d29f");
     let text = fs::read_to_string(runs.record("halfway")).unwrap();
-    let marked = regex::Regex::new(r#"("undo":\{"action":"\w+)"#).unwrap().replace_all(&text, "$1 (incomplete)");
+    let marked =
+        regex::Regex::new(r#"("undo":\{"action":"\w+)"#).unwrap().replace_all(&text, "$1 (incomplete)");
     fs::write(runs.record("halfway"), &*marked).unwrap();
 
     runs.undo("halfway", &[]).ended(1).says(&["undo the step manually"]);

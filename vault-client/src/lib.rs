@@ -16,7 +16,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use quartermaster_runtime::file::{decode_any, read_open};
+use quartermaster_runtime::file::{decode, read_open};
 use url::{Host, Url};
 use zeroize::Zeroizing;
 
@@ -91,7 +91,8 @@ pub fn read_credential(path: &Path, is_private: IsPrivate) -> Result<Zeroizing<S
     if !is_private(path, mode) {
         return Err(SetupError::TooOpen { path: path.display().to_string(), mode });
     }
-    let mut text = decode_any(&read_open(&handle, MAX_CREDENTIAL).map_err(file)?);
+    let bytes = read_open(&handle, MAX_CREDENTIAL).map_err(file)?;
+    let mut text = decode(&bytes).map_err(|error| file(std::io::Error::other(error)))?;
     let length = text.trim_end_matches(['\r', '\n']).len();
     text.truncate(length);
     Ok(text)

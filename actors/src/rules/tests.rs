@@ -153,7 +153,6 @@ async fn tables_are_read_as_people_save_them() {
             "sep=;\nServers, by site;;\n;;\nmachine;site;note\nweb1;köln;\"a;\n\"\"b\"\"\"\n".as_bytes(),
         ),
         ("a.csv", "Exported today,by Ann\nname,site,rack\r# web1,old\rweb1,köln\r".as_bytes()),
-        ("a.csv", b"name;site\nweb1;k\xf6ln\n"),
         ("a.csv", "name, site\nweb1, \"köln\"\n".as_bytes()),
         ("a.txt", &wide),
         ("a.yml", "WEB1: {site: köln}\nweb3:\n".as_bytes()),

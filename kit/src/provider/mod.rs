@@ -23,7 +23,9 @@ pub use json::SyntaxError;
 pub use lines::{Level, Lines, LogEvent, LogReader, Overlong};
 pub use mask::{Mask, excerpt};
 pub use number::{Number, NumberError};
-pub use schema::{ActionSchema, AnyEncoding, AttrSchema, Attrs, Declared, PathMarks, Schema, SchemaError, SchemaFault};
+pub use schema::{
+    ActionSchema, AnyEncoding, AttrSchema, Attrs, Declared, PathMarks, Schema, SchemaError, SchemaFault,
+};
 pub use types::{Field, MAX_NAME, MAX_TYPE_DEPTH, Type, TypeError, is_name};
 pub use value::{Members, Path, Segment, ValidationError, Value};
 pub use wire::error::{

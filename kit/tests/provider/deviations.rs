@@ -1,6 +1,8 @@
 //! Deviations from the protocol: those that are refused, and the encodings of `any` that a host can configure.
 
-use quartermaster_kit::provider::{AnyEncoding, CallId, Frame, HostCode, Limits, Progress, Schema, decode, encode_progress};
+use quartermaster_kit::provider::{
+    AnyEncoding, CallId, Frame, HostCode, Limits, Progress, Schema, decode, encode_progress,
+};
 
 use super::support::{members, reply, schema_text};
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use quartermaster_kit::provider::{
-    Body, CallId, DiagnosticSeverity, DoneState, ErrorCode, HostCode, Invocation, Limits, LookupResult,
-    Path, ProviderError, Reply, Segment, Value, Warning, encode_reply,
+    Body, CallId, DiagnosticSeverity, DoneState, ErrorCode, HostCode, Invocation, Limits, LookupResult, Path,
+    ProviderError, Reply, Segment, Value, Warning, encode_reply,
 };
 
 use super::support::{members, reply};

@@ -8,12 +8,13 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use quartermaster_runtime::file::decode;
+
 use crate::files::archive::{
     self, ArchiveError, MAX_ENTRIES, MAX_FETCHED, MAX_TEMPLATE, MAX_UNPACKED, Templates,
 };
 use crate::files::check;
 use crate::files::check::plans::{merge_warnings, plan_faults, plan_for, plan_warnings, provision_faults};
-use crate::files::encoding::Encoding;
 use crate::files::template::{Template, near_misses};
 use crate::wire::plan::{
     Contents, Digest, ModuleFile, Placement, Plan, Planned, Reference, read_assignment, read_module_file,
@@ -59,7 +60,9 @@ pub fn read_file(path: &Path) -> Result<Vec<u8>, OfflineError> {
 
 /// Reads a module's file or an assignment as editors save it: with a byte order mark, or in UTF-16.
 pub(crate) fn read_document(path: &Path) -> Result<Vec<u8>, OfflineError> {
-    Ok(Encoding::Bytes.encode(&Encoding::decode(&read_file(path)?).1))
+    let text = decode(&read_file(path)?)
+        .map_err(|error| OfflineError::Read { path: path.to_owned(), source: io::Error::other(error) })?;
+    Ok(text.as_bytes().to_vec())
 }
 
 /// Reads templates from an archive, or from a folder with the contents of one. The same limits apply to both.

@@ -144,6 +144,10 @@ impl ChoriaServerConfig<'_> {
     }
 
     fn required(&self, name: &str) -> Result<&str, MeshError> {
+        if self.setting(name).is_some_and(|value| value.contains(char::REPLACEMENT_CHARACTER)) {
+            return Err(self.invalid(&format!("the value of {name} is not UTF-8; save the file as UTF-8")));
+        }
+
         self.setting(name).ok_or_else(|| {
             self.invalid(&format!(
                 "{name} is missing: add the settings that \

@@ -10,10 +10,13 @@ use std::path::{Path, PathBuf};
 use nkeys::KeyPairType;
 use serde_json::{Value, json};
 
+use quartermaster_runtime::file::{DATA_FILE, decode_any, read_any_text};
+
 use super::OwnBroker;
 use super::broker::{ACCOUNTS, LONG_AGO, jwt};
 use crate::bus::{is_local, wants_tls};
 use crate::error::MeshError;
+use crate::files::encoding::{Encoding, lossless};
 use crate::wire::plan::Digest;
 
 /// The brokers of a cluster reach each other at their ports plus this.
@@ -60,7 +63,7 @@ impl OwnBroker {
 
         let lacks = |path: &PathBuf| {
             !path.ends_with(SINGLE)
-                && std::fs::read_to_string(path)
+                && read_any_text(path, DATA_FILE)
                     .is_ok_and(|text| !needed.iter().all(|part| text.contains(part)))
         };
         self.configurations().into_iter().filter(lacks).collect()
@@ -91,7 +94,7 @@ impl OwnBroker {
             read => read.map_err(MeshError::read(path))?,
         };
 
-        let text = String::from_utf8_lossy(&content);
+        let text = decode_any(&content);
         let may_have_tls = text.lines().any(|line| line.starts_with("tls") || line.starts_with("include"));
         if wants_tls(&self.servers) && !may_have_tls {
             let note = "# Allows machines whose broker address still lacks tls://. Delete the next line once all of them use TLS.";
@@ -150,9 +153,14 @@ impl OwnBroker {
         };
 
         for path in self.configurations().into_iter().chain([self.site.dir.join(SINGLE)]) {
-            let text = std::fs::read_to_string(&path).map_err(MeshError::read(&path))?;
+            // The broker accepts any bytes in a comment, and these are kept.
+            let text = lossless(&std::fs::read(&path).map_err(MeshError::read(&path))?);
             let mode = if path.ends_with(SINGLE) { 0o644 } else { 0o600 };
-            self.site.replace(&path, text.lines().map(rewrite).collect::<String>().as_bytes(), mode)?;
+            self.site.replace(
+                &path,
+                &Encoding::Bytes.encode(&text.lines().map(rewrite).collect::<String>()),
+                mode,
+            )?;
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use nkeys::KeyPair;
 use quartermaster_runtime::durable;
-use quartermaster_runtime::file::{DATA_FILE, read_bytes};
+use quartermaster_runtime::file::{DATA_FILE, read_text};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -104,8 +104,8 @@ impl Site {
 
     pub(super) fn settings_in(&self, name: &str) -> Result<SiteSettings, MeshError> {
         let path = self.dir.join(name);
-        match read_bytes(&path, DATA_FILE) {
-            Ok(text) => serde_json::from_slice(&text).map_err(|_| MeshError::Settings(path)),
+        match read_text(&path, DATA_FILE) {
+            Ok(text) => serde_json::from_str(&text).map_err(|_| MeshError::Settings(path)),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(SiteSettings::default()),
             Err(source) => Err(MeshError::Read { path, source }),
         }

@@ -17,8 +17,8 @@ use quartermaster_kit::provider::{
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
-use super::settings::UndoForm;
 use super::session::ProviderSession;
+use super::settings::UndoForm;
 
 /// A call to a provider.
 #[derive(Debug, Clone)]
@@ -149,11 +149,7 @@ impl ProviderCall {
     }
 
     /// Encodes the request. Checks attributes against the schema and registers secrets for masking.
-    pub(super) fn encode(
-        &self,
-        id: CallId,
-        session: &ProviderSession,
-    ) -> Result<EncodedFrame, CallError> {
+    pub(super) fn encode(&self, id: CallId, session: &ProviderSession) -> Result<EncodedFrame, CallError> {
         if let Some(extension) = self.extension()
             && !session.has(extension)
         {
@@ -165,7 +161,11 @@ impl ProviderCall {
         let limit = self.limit(session);
         let call = match &self.request {
             ProviderRequest::Execute(execute) => {
-                let undo = if session.settings.compat.undo == UndoForm::Never { UndoRequest::Never } else { execute.undo };
+                let undo = if session.settings.compat.undo == UndoForm::Never {
+                    UndoRequest::Never
+                } else {
+                    execute.undo
+                };
                 Call::Execute(Execute { undo, ..session.checked(execute, limit)? })
             }
             ProviderRequest::ExecuteJson(action) => return session.encode_json_action(id, action, limit),

@@ -21,13 +21,13 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::call::{CallError, CallOutcome, ProviderReply};
-use super::settings::UndoForm;
 use super::connection::{ANY_SIZE, Connection, FrameWritten, OpenCall, PendingReply, Phase};
 use super::events::ProviderEvent;
 use super::pool::{Pool, QueuedCall};
 use super::program;
 use super::session::ProviderSession;
 use super::settings::ProviderSettings;
+use super::settings::UndoForm;
 use crate::provider::PingMode;
 
 /// After a process has ended or closed its output, how long to wait for the rest of its output.

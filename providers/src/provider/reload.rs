@@ -28,6 +28,7 @@ pub fn reload_error(provider: &ProviderHandle) -> Option<String> {
 /// Checks that a new process could take the place of those that have declared `expected`.
 pub(super) async fn check_program(parts: &ProviderParts, expected: &Schema) -> Result<(), CallError> {
     let found = probe_by_describe(&parts.settings, &parts.orphans).await?.schema;
-    let found = Arc::unwrap_or_clone(found).with_any_encoding(parts.settings.compat.any_encoding.unwrap_or_default());
+    let found =
+        Arc::unwrap_or_clone(found).with_any_encoding(parts.settings.compat.any_encoding.unwrap_or_default());
     require_same_schema(&parts.settings, expected, &found)
 }

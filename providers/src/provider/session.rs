@@ -82,11 +82,7 @@ impl ProviderSession {
     }
 
     /// Encodes a request as a frame, one line of JSON. `name` is for the error.
-    pub fn encode(
-        &self,
-        request: &Request,
-        name: &str,
-    ) -> Result<EncodedFrame, CallError> {
+    pub fn encode(&self, request: &Request, name: &str) -> Result<EncodedFrame, CallError> {
         encode(request, &self.settings.limits()).map_err(|error| self.too_large(error, name))
     }
 
@@ -161,10 +157,7 @@ impl ProviderSession {
 
         let execute =
             Execute { action: action.clone(), attrs, undo: UndoRequest::Never, context: context.clone() };
-        self.encode(
-            &Request { id, call: Call::Execute(self.checked(&execute, limit)?) },
-            action,
-        )
+        self.encode(&Request { id, call: Call::Execute(self.checked(&execute, limit)?) }, action)
     }
 
     /// Checks the undo that a provider returned and registers its secrets for masking. Returns warnings if

@@ -15,7 +15,7 @@ use rcgen::KeyPair;
 use zeroize::Zeroizing;
 
 use super::InitArgs;
-use crate::commands::site::files::{read, unusable};
+use crate::commands::site::files::{read, read_lossy, unusable};
 use crate::commands::site::keys::{self, ROOT_NAME, ROOT_VALIDITY, certificate_terms, password};
 use crate::commands::site::{Site, SiteError};
 
@@ -70,7 +70,7 @@ fn read_password(file: &Path) -> Result<Zeroizing<String>, SiteError> {
 fn roots(args: &InitArgs, site: &mut Site) -> Result<Option<String>, SiteError> {
     // The file may have further roots, and also a private key.
     if let Some(file) = args.broker_ca.as_ref().or(args.ca.as_ref()) {
-        return only_certificates(&read(file)?)
+        return only_certificates(&read_lossy(file)?)
             .map(Some)
             .ok_or_else(|| unusable(file, "it contains no PEM certificate"));
     }
@@ -105,13 +105,13 @@ fn prepare_image(site: &mut Site) -> Result<(), SiteError> {
 
 /// Reads the certificate or the public key that verifies provisioning.jwt.
 fn read_image_key(file: &Path) -> Result<String, SiteError> {
-    let text = read(file)?;
+    let text = read_lossy(file)?;
     match only_certificates(&text) {
         Some(certificates) => Ok(certificates),
         None if text.contains("PRIVATE KEY") => {
             Err(unusable(file, "it is a private key; pass the matching certificate to --jwt-cert"))
         }
-        None => Ok(text.to_string()),
+        None => Ok(read(file)?.to_string()),
     }
 }
 

@@ -65,7 +65,10 @@ pub(crate) async fn cached_schema(
     let cached = file.as_ref().and_then(|file| read_bytes(file, DATA_FILE).ok());
     if let Some(read) = cached.and_then(|cached| Schema::from_probe(&cached).ok()) {
         // The cache has what the program printed. How values are encoded for it depends on the settings.
-        return Ok((Arc::new(read.value.with_any_encoding(settings.compat.any_encoding.unwrap_or_default())), read.warnings));
+        return Ok((
+            Arc::new(read.value.with_any_encoding(settings.compat.any_encoding.unwrap_or_default())),
+            read.warnings,
+        ));
     }
 
     let orphans = Orphans::unadopted();
@@ -79,7 +82,8 @@ pub(crate) async fn cached_schema(
         let _ = cache(&file, &probed.printed);
     }
 
-    let schema = Arc::unwrap_or_clone(probed.schema).with_any_encoding(settings.compat.any_encoding.unwrap_or_default());
+    let schema = Arc::unwrap_or_clone(probed.schema)
+        .with_any_encoding(settings.compat.any_encoding.unwrap_or_default());
     Ok((Arc::new(schema), probed.warnings))
 }
 

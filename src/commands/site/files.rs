@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use quartermaster_runtime::cli::out::say;
 use quartermaster_runtime::durable::{self, FileAccess};
-use quartermaster_runtime::file::{DATA_FILE, read_any_text};
+use quartermaster_runtime::file::{DATA_FILE, read_any_text, read_text};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
@@ -325,7 +325,13 @@ pub(super) fn digest(bytes: &[u8]) -> String {
     hex::encode(Sha256::digest(bytes))
 }
 
+/// Reads a text file. Invalid bytes are an error, so the text may be written back.
 pub(crate) fn read(path: &Path) -> Result<Zeroizing<String>, SiteError> {
+    read_text(path, DATA_FILE).map_err(unreadable(path))
+}
+
+/// Reads a PEM file or a choria.cfg, which may have invalid bytes in a comment. The text must only be parsed.
+pub(crate) fn read_lossy(path: &Path) -> Result<Zeroizing<String>, SiteError> {
     read_any_text(path, DATA_FILE).map_err(unreadable(path))
 }
 

@@ -16,11 +16,11 @@ use std::path::{Path, PathBuf};
 
 use quartermaster_runtime::child::AccountDirectory;
 use quartermaster_runtime::durable::{self, FileAccess};
-use quartermaster_runtime::file::{SMALL_FILE, decode_any, read_bytes};
+use quartermaster_runtime::file::{SMALL_FILE, decode, read_bytes};
 use zeroize::Zeroizing;
 
 use super::changes::{CHANGES, ChangeLog};
-use super::files::{GROUP_READ, digest, read, replace, unreadable, unusable, unwritable};
+use super::files::{GROUP_READ, digest, read, read_lossy, replace, unreadable, unusable, unwritable};
 use super::layout::{SERVICE_FOLDER, SERVICE_STATE};
 use super::merge::{Conflicts, Side, join, settings, yaml};
 use super::state::{self, SecretText};
@@ -70,7 +70,7 @@ fn login_key(text: &str) -> Option<&Path> {
 
 /// The folder that the provisioner's files in `folder` are made for, if that is another one.
 pub(crate) fn destination(folder: &Path) -> Option<PathBuf> {
-    let login = read(&folder.join("choria.cfg")).ok()?;
+    let login = read_lossy(&folder.join("choria.cfg")).ok()?;
     let home = login_folder(&login)?;
 
     let is_used_in_place = home.canonicalize().ok() == folder.canonicalize().ok();
@@ -79,7 +79,7 @@ pub(crate) fn destination(folder: &Path) -> Option<PathBuf> {
 
 /// The provisioner.yaml of a site if its key is usable on this machine, otherwise the login of an admin.
 pub(crate) fn control_file(configuration: PathBuf) -> PathBuf {
-    let login = read(&configuration.with_file_name("choria.cfg")).unwrap_or_default();
+    let login = read_lossy(&configuration.with_file_name("choria.cfg")).unwrap_or_default();
     if login_key(&login).is_none_or(|key| File::open(key).is_ok()) {
         return configuration;
     }
@@ -261,7 +261,7 @@ impl Installation {
                 Some(found) if *found != new && !is_of_package(&name, found) => {
                     let mut file = InstalledFile { name: &name, path: &path, base, found: found.clone() };
                     if name == "rules.yaml" {
-                        file.follow_operators(&operators(target), &operators(source), renames);
+                        file.follow_operators(&operators(target), &operators(source), renames)?;
                     }
                     file.merge(&new, &mut conflicts)
                 }
@@ -365,17 +365,24 @@ impl InstalledFile<'_> {
     /// Applies the changes of admins and readers to an edited rules.yaml, because a removed admin must also
     /// leave the access policies that exist only here. The base gets the same changes, so that the merge
     /// doesn't take them for local edits.
-    fn follow_operators(&mut self, before: &Description, after: &Description, renames: &[(String, String)]) {
+    fn follow_operators(
+        &mut self,
+        before: &Description,
+        after: &Description,
+        renames: &[(String, String)],
+    ) -> Result<(), SiteError> {
         let is_edited = self.base != Some(version(self.name, &self.found));
         if !is_edited || before == after {
-            return;
+            return Ok(());
         }
 
-        let rules = callers::update(&decode_any(&self.found), before, after, renames);
+        let found = decode(&self.found).map_err(|error| unusable(self.path, error.to_string()))?;
+        let rules = callers::update(&found, before, after, renames);
         self.found = rules.into_bytes().into();
         if let Some(SecretText(base)) = &mut self.base {
             *base = callers::update(base, before, after, renames).into();
         }
+        Ok(())
     }
 
     /// Returns the content that the file is to have, given the site's `new` one.
@@ -403,10 +410,10 @@ impl InstalledFile<'_> {
         // Both sides have changed. They can only be merged if all three versions are known as text.
         if let Some(SecretText(base)) = &base
             && !base.starts_with(DIGEST)
-            && let Ok(found) = str::from_utf8(&found)
-            && let Ok(new) = str::from_utf8(new)
+            && let Ok(found) = decode(&found)
+            && let Ok(new) = decode(new)
         {
-            return conflicts.merge(&shown, base, found, new).as_bytes().to_vec().into();
+            return conflicts.merge(&shown, base, &found, &new).as_bytes().to_vec().into();
         }
 
         let why = "this file differs from the one in the site directory and can't be merged; --keep or \

@@ -14,7 +14,7 @@ use quartermaster_runtime::text::causes;
 use zeroize::Zeroizing;
 
 use super::SiteError;
-use super::files::{Files, read, unusable};
+use super::files::{Files, read, read_lossy, unusable};
 
 pub(crate) const ROOT_NAME: &str = "Quartermaster root CA";
 pub(crate) const ROOT_VALIDITY: Duration = Duration::from_hours(20 * 365 * 24);
@@ -86,8 +86,8 @@ pub(crate) fn load_authority(
         None => file,
     };
 
-    let key = read(key_file)?;
+    let key = read_lossy(key_file)?;
     let authority =
-        Authority::from_pem(&read(file)?, &key).map_err(|error| unusable(file, causes(&error)))?;
+        Authority::from_pem(&read_lossy(file)?, &key).map_err(|error| unusable(file, causes(&error)))?;
     Ok((authority, key))
 }

@@ -12,6 +12,7 @@ use quartermaster_proto::choria::certificate::{CERTIFICATE, blocks, leads_to};
 use quartermaster_proto::choria::chain::sign_claims;
 use quartermaster_proto::choria::evidence::FACTS_FILES;
 use quartermaster_proto::choria::network::{ClientRole, ImageToken, broker_token};
+use quartermaster_proto::choria::pem::{private_key, write_block};
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{
     ClientClaims, ClientPermissions, VerifyKey, issuer_of_client, parse_client, parse_provisioning,
@@ -159,8 +160,11 @@ impl Site {
             let terms = certificate_terms(validity)?;
             (authority.delegate(SIGNER_NAME, &key, terms)?, Zeroizing::new(key.serialize_pem()))
         } else {
-            // The CA allows no CA below it, so it signs for servers itself.
-            (authority.chain(), own_key)
+            // The CA allows no CA below it, so it signs for servers itself. Only the key is copied, because
+            // the comments in its file may not have been UTF-8.
+            let key = private_key(&own_key)
+                .map_err(|error| unusable(&self.files.path(&format!("{stem}.key")), causes(&error)))?;
+            (authority.chain(), write_block(key.label(), &[], key.der()))
         };
         self.check_signer(&chain)?;
 

@@ -174,7 +174,7 @@ impl FolderArgs {
 
         let chain = offline(files, "offline/ca.pem", ", or use --ca")?;
         let key = match &self.ca_key {
-            Some(file) => files::read(file)?,
+            Some(file) => files::read_lossy(file)?,
             None if chain.contains("PRIVATE KEY") => chain.clone(),
             None => offline(files, "offline/ca.key", ", or use --ca")?,
         };

@@ -20,7 +20,7 @@ use quartermaster_proto::choria::token::{VerifyKey, parse_client, parse_server, 
 use quartermaster_runtime::clock;
 use rcgen::{KeyPair, SubjectPublicKeyInfo};
 
-use super::files::{read, unusable};
+use super::files::{read, read_lossy, unusable};
 use super::keys::{self, SIGNER_NAME, certificate_terms, token_terms};
 use super::logins::has_signed;
 use super::merge::{join, settings};
@@ -233,7 +233,7 @@ fn renew_certificate(
     validity: Duration,
 ) -> Result<Option<String>, SiteError> {
     // Only the first certificate of each chain counts, because the signature has to be a direct one.
-    let old_chain = blocks(&read(file)?, CERTIFICATE);
+    let old_chain = blocks(&read_lossy(file)?, CERTIFICATE);
     let old = old_chain.get(..1).unwrap_or_default();
     let signer_chain = blocks(&authority.chain(), CERTIFICATE);
     let signer = signer_chain.get(..1).unwrap_or_default();

@@ -10,7 +10,8 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use quartermaster_runtime::config::{Faults, Severity};
-use quartermaster_runtime::file::{DATA_FILE, decode_any, read_bytes};
+use quartermaster_runtime::file::{DATA_FILE, decode, read_bytes};
+use regex::bytes::{NoExpand, Regex};
 use zeroize::Zeroizing;
 
 use super::SiteError;
@@ -89,14 +90,20 @@ fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// Makes absolute paths below `home` lead to the staged files.
 fn redirect_paths(staged: &Path, home: &Path) -> io::Result<()> {
     let (old, new) = (format!("{}/", home.display()), format!("{}/", staged.display()));
+    let old = Regex::new(&regex::escape(&old)).map_err(io::Error::other)?;
 
     for file in CONFIGURATIONS.map(|name| staged.join(name)) {
         // The check reports a file that is needed and can't be read.
         let Ok(bytes) = read_bytes(&file, DATA_FILE) else { continue };
-        let text = decode_any(&bytes);
-        if text.contains(&old) {
+        // Invalid bytes stay as they are, so that the check judges them as the provisioner will.
+        let text = decode(&bytes);
+        let content = text.as_ref().map_or(bytes.as_slice(), |text| text.as_bytes());
+        if old.is_match(content) {
             fs::remove_file(&file)?;
-            write_private(&file, Zeroizing::new(text.replace(&old, &new)).as_bytes())?;
+            write_private(
+                &file,
+                Zeroizing::new(old.replace_all(content, NoExpand(new.as_bytes())).into_owned()).as_slice(),
+            )?;
         }
     }
     Ok(())

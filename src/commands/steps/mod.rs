@@ -227,8 +227,7 @@ async fn apply(args: &ApplyArgs, sample: Members, secrets: RunSecrets) -> Result
         let header = RunHeader::new(run, &config.yaml_file, &schemas);
         let path = args.record_dir.join(format!("steps_{}.jsonl", header.run));
         let record = RunRecord::create(&path, &header, key::read_or_create()?, secrets.clone())?;
-        let output =
-            RunOutput { json: args.output.json, secrets: secrets.clone() };
+        let output = RunOutput { json: args.output.json, secrets: secrets.clone() };
         let path = record.path.display().to_string();
         output.note("record", vec![("path", path.as_str().into())], &format!("record {path}"));
 

@@ -319,7 +319,9 @@ impl RunRecord {
         let record = Self { path: path.to_owned(), file: None, key, run, secrets };
 
         let first = migrate::line(format, first);
-        let header = first.and_then(|first| serde_json::from_str(&Value::from(first).to_json()).ok()).ok_or_else(invalid)?;
+        let header = first
+            .and_then(|first| serde_json::from_str(&Value::from(first).to_json()).ok())
+            .ok_or_else(invalid)?;
         let mut opened = OpenedRecord { record, header, ledger, lost: Vec::new() };
         let format = opened.apply_lines(lines, format)?;
 
@@ -341,11 +343,7 @@ impl RunRecord {
     }
 
     /// Writes how the run ended. Only informative. Returns the line.
-    pub fn end(
-        &self,
-        status: &str,
-        why: Option<&str>,
-    ) -> Result<String, RecordError> {
+    pub fn end(&self, status: &str, why: Option<&str>) -> Result<String, RecordError> {
         let why = why.map(|why| ("why", why.into()));
         let line: Value = [("status", status.into())].into_iter().chain(why).collect();
 

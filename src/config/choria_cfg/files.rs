@@ -125,6 +125,7 @@ impl CfgReader<'_> {
                 faults.about_file(Severity::Warning, file, None, what, "save the file as UTF-8");
                 decode_any(&bytes)
             }
+            // Like Choria, this keeps a byte order mark as part of the first line.
             Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned().into(),
             Err(error) => {
                 let what = format!("it cannot be read: {error}");
@@ -159,7 +160,10 @@ impl CfgReader<'_> {
                     }
                     faults.add_place(&full, file, value_place);
 
-                    if applies && let Err(what) = cfg.set(&full, value, system) {
+                    // A stray byte is harmless in a comment, or in a setting that only Choria uses.
+                    if applies && is_known(&full) && value.contains(char::REPLACEMENT_CHARACTER) {
+                        faults.error(&full, "the value is not UTF-8", "save the file as UTF-8");
+                    } else if applies && let Err(what) = cfg.set(&full, value, system) {
                         faults.warning(&full, what, "");
                     }
 

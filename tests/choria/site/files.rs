@@ -447,3 +447,13 @@ fn unchecked_invitations_are_reported() {
     let report = folder.run("quartermaster site set admins=admin,amy readers=bob");
     has(&report, "Could not check all invitations created by bob:");
 }
+
+#[test]
+fn rules_in_another_encoding_are_refused_and_kept() {
+    let folder = site("");
+    let rules = [b"\n# 5 \x80\n", folder.text(RULES).as_bytes()].concat();
+    fs::write(folder.file(RULES), &rules).unwrap();
+
+    has(&fails(&folder, "quartermaster site add reader monitoring"), "line 2 is not UTF-8");
+    assert_eq!(fs::read(folder.file(RULES)).unwrap(), rules);
+}

@@ -138,7 +138,7 @@ fn failed_exports_are_refused() {
         ("h.yaml", "a.net: {}\n---\nb.net: {}", "a second YAML document"),
         ("h.yaml", "---\n", "the file is empty"),
         ("h.csv", "name,site,rack\na.net,x,y\nname,rack,site\nb.net,y,x", "a second header"),
-        ("h.csv", "PK\x03\x04\x14\0", "an Excel workbook as CSV"),
+        ("h.csv", "PK\x03\x04\x14\0", "in Excel, choose \"CSV UTF-8\""),
         ("h.ini", "[web]\na.net\n[wbe:vars]\nsite=x", "this group is not defined"),
         ("h.ini", "[a:children]\nb\n[b:children]\na", "contain each other"),
         ("h.ini", "[web\na.net", "not a valid section"),
@@ -164,11 +164,11 @@ fn short_names_stay_in_their_domain() {
 }
 
 #[test]
-fn windows_1252_keeps_its_letters() {
+fn other_encodings_are_refused() {
     let site = InventoryFolder::new();
-    site.table("h.csv", b"name;site\na.net;\x8aibenik \x96 \x80\nb.net;K\xc3\xb6ln\n", BY_SITE);
-    site.decides("a.net", "in Šibenik – €");
-    site.decides("b.net", "in Köln");
+    site.table("h.csv", b"name;site\nb.net;K\xc3\xb6ln\na.net;\x8aibenik \x96 \x80\n", BY_SITE);
+    site.check_says(1, "line 3 is not UTF-8");
+    site.check_says(1, "save the file as UTF-8");
 }
 
 #[test]

@@ -68,7 +68,11 @@ fn removed_settings_are_refused() {
 #[test]
 fn requests_suit_simple_providers() {
     for form in ["truth", "reads-config"] {
-        assert_eq!(calls(form, "compat: {undo: auto, values: standard}"), format!("{MADE}{REMOVED}"), "{form}");
+        assert_eq!(
+            calls(form, "compat: {undo: auto, values: standard}"),
+            format!("{MADE}{REMOVED}"),
+            "{form}"
+        );
     }
 }
 

@@ -16,6 +16,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use quartermaster_runtime::config::Faults;
+use quartermaster_runtime::file::decode;
 use quartermaster_runtime::text::chain;
 use quartermaster_vault_client::{HttpClient, HttpLimits, is_confidential, read_credential};
 use url::Url;
@@ -26,7 +27,6 @@ use super::{FoundRow, LookupKeys};
 use crate::model::conditions::InventoryOutage;
 use crate::rules::TrackedFiles;
 use crate::rules::table::{Table, TableError, TableFormat, TableLayout};
-use crate::rules::text::decode_text;
 use crate::vault::is_closed_to_others;
 
 const PLACEHOLDER: &str = "{key}";
@@ -58,6 +58,8 @@ pub(super) enum HttpLookupError {
     Status(u16),
     #[error("the response cannot be used: {0}")]
     Response(TableError),
+    #[error("line {0} of the response is not UTF-8; make the inventory respond in UTF-8")]
+    NotUtf8(usize),
     #[error(transparent)]
     Search(#[from] RowSearchError),
     #[error("the inventory has several rows for this server, under its full name and its short name")]
@@ -227,7 +229,7 @@ impl HttpRows {
 
         match status {
             200 => {
-                let (text, _) = decode_text(body);
+                let text = decode(&body).map_err(|error| HttpLookupError::NotUtf8(error.line))?;
                 let table = Table::of_response(text, key, &self.layout).map_err(HttpLookupError::Response)?;
                 Ok(Some((table, link)))
             }

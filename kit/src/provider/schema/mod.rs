@@ -18,9 +18,7 @@ use std::time::Duration;
 
 use super::convert::{validate_at, wrap_any};
 use super::wire::shown;
-use super::{
-    Extensions, Invocation, Members, Path, Type, ValidationError, Value, Warning,
-};
+use super::{Extensions, Invocation, Members, Path, Type, ValidationError, Value, Warning};
 use crate::text::escape_bounded;
 
 /// The attributes of a configuration or an action, by name. [`Declared`] checks values against them.
@@ -122,8 +120,7 @@ impl ActionSchema {
         let Some(declared @ AttrSchema { ty, .. }) = &self.outputs else { return Ok(outputs.clone()) };
 
         let mut outputs = outputs.clone();
-        if let Type::Object(fields) = ty
-        {
+        if let Type::Object(fields) = ty {
             for name in fields.keys() {
                 outputs.entry(name.clone()).or_default();
             }

@@ -10,8 +10,8 @@ use crate::provider::extension::strings;
 use crate::provider::json::parse;
 use crate::provider::wire::shown;
 use crate::provider::{
-    ActionSchema, AttrSchema, Attrs, Decoded, Extension, Extensions, HostCode, Limits, Members,
-    PROTOCOL, Path, ProviderError, Schema, Type, Value, Warning, is_name,
+    ActionSchema, AttrSchema, Attrs, Decoded, Extension, Extensions, HostCode, Limits, Members, PROTOCOL,
+    Path, ProviderError, Schema, Type, Value, Warning, is_name,
 };
 use crate::text::escape_bounded;
 
@@ -78,7 +78,9 @@ impl Schema {
         let text = match std::str::from_utf8(stdout) {
             Ok(text) if text.trim_ascii().is_empty() => return missing("the output is empty".to_owned()),
             Ok(text) if text.starts_with('\u{feff}') => {
-                return missing("the output begins with a byte order mark; print the schema without it".to_owned());
+                return missing(
+                    "the output begins with a byte order mark; print the schema without it".to_owned(),
+                );
             }
             Ok(text) => text,
             Err(error) => return missing(format!("the output is not UTF-8 at byte {}", error.valid_up_to())),
@@ -266,8 +268,9 @@ impl SchemaReader {
             // In Orchard, configuration attributes have the member `path`, but an action's attribute is only
             // a path if its name is `file`. `x_path` is our extension.
             attr.path_marks.has_path = member == "config" && self.flag(&at, "path").unwrap_or_default();
-            attr.is_path =
-                attr.path_marks.has_path || attr.path_marks.has_x_path || (member != "config" && name == FILE);
+            attr.is_path = attr.path_marks.has_path
+                || attr.path_marks.has_x_path
+                || (member != "config" && name == FILE);
             attrs.insert(name, attr);
         }
 

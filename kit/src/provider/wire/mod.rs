@@ -12,9 +12,7 @@ use std::fmt;
 use zeroize::Zeroizing;
 
 use super::json::{JsonStyle, Parsed, Part, measure, parse, write};
-use super::{
-    Body, DoneState, HostCode, Limits, Members, Progress, ProviderError, Reply, SyntaxError, Value,
-};
+use super::{Body, DoneState, HostCode, Limits, Members, Progress, ProviderError, Reply, SyntaxError, Value};
 use crate::json::JsonError;
 use crate::text::escape_bounded;
 

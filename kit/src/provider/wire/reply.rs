@@ -49,7 +49,8 @@ impl Body {
     /// The provider's error, `host.bad_schema` or `host.unsupported_protocol`.
     pub fn describe(self) -> Result<Decoded<Schema>, ProviderError> {
         let result = self.result()?;
-        let missing = || SchemaError::Missing("the response has no `schema`; put the schema in that field".to_owned());
+        let missing =
+            || SchemaError::Missing("the response has no `schema`; put the schema in that field".to_owned());
         Ok(Schema::from_value(result.get("schema").ok_or_else(missing)?)?)
     }
 
@@ -287,9 +288,10 @@ fn refuse_misplaced(result: &Members) -> Result<(), String> {
 
     let has_known_field = result.contains_key("outputs") || result.contains_key("undo");
     match result.keys().find(|name| !name.starts_with("x_")) {
-        Some(name) if !has_known_field => {
-            Err(format!("the result has `{}` but no `outputs`; move the outputs into that field", shown(name)))
-        }
+        Some(name) if !has_known_field => Err(format!(
+            "the result has `{}` but no `outputs`; move the outputs into that field",
+            shown(name)
+        )),
         _ => Ok(()),
     }
 }

@@ -7,10 +7,10 @@
 use std::io;
 use std::path::Path;
 
+use quartermaster_runtime::file::{decode, decode_any};
 use serde::{Deserialize, Serialize};
 
 use super::Access;
-use crate::files::encoding::Encoding;
 use crate::format::{self, Version};
 use crate::wire::join::MeshMember;
 use crate::wire::message::encode;
@@ -60,9 +60,25 @@ pub(super) fn encode_line(line: &impl Serialize) -> Vec<u8> {
     [encode(line), b"\n".to_vec()].concat()
 }
 
+/// Whether a crash may have left this line incomplete.
+///
+/// The first line is never appended. A power cut can leave zeros, but only after the last revocation, because each
+/// of those is synced.
+fn is_interrupted(writer: Writer, number: usize, line: &str) -> bool {
+    let is_incomplete = !line.ends_with('\n') || line.contains('\0');
+    writer == Writer::Service && number > 1 && is_incomplete
+}
+
 /// Returns all records with the numbers of their lines, or fails.
 pub(super) fn parse(path: &Path, bytes: &[u8], writer: Writer) -> io::Result<Vec<(usize, Line)>> {
-    let (_, text) = Encoding::decode(bytes);
+    // An interrupted write can end within a character. That line is dropped below.
+    let text = decode_any(bytes);
+    if let Err(error) = decode(bytes)
+        && let Some(line) = text.split_inclusive('\n').nth(error.line - 1)
+        && !is_interrupted(writer, error.line, line)
+    {
+        return Err(writer.unreadable(error.line, "not UTF-8; save the file as UTF-8"));
+    }
     let mut records = Vec::new();
 
     for (number, line) in (1..).zip(text.split_inclusive('\n')) {
@@ -85,11 +101,7 @@ pub(super) fn parse(path: &Path, bytes: &[u8], writer: Writer) -> io::Result<Vec
             continue;
         }
 
-        // The first line is never appended. A power cut can leave zeros, but only after the last revocation,
-        // because each of those is synced.
-        let is_incomplete = !line.ends_with('\n') || line.contains('\0');
-        let is_interrupted = writer == Writer::Service && number > 1 && is_incomplete;
-        if !is_interrupted {
+        if !is_interrupted(writer, number, line) {
             let why = if error.is_data() { "unknown record type" } else { "not valid JSON" };
             return Err(writer.unreadable(number, why));
         }

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use quartermaster_kit::provider::{
     Body, Call, CallId, Cancel, Declared as _, ErrorCode, Execute, Extension, HostCode, Invocation,
-    LookupResult, Members, ProviderError, Request, Schema, UndoRequest, Validate, ValidationError,
-    Value, Warning, encode, encode_cancel,
+    LookupResult, Members, ProviderError, Request, Schema, UndoRequest, Validate, ValidationError, Value,
+    Warning, encode, encode_cancel,
 };
 use quartermaster_providers::provider::Probed;
 use quartermaster_runtime::child::{Launch, Orphans};
@@ -72,11 +72,7 @@ pub(crate) fn tolerated(warnings: &[Warning], remarks: Vec<String>) -> Verdict {
         }
     }
 
-    if all.is_empty() {
-        Verdict::Good
-    } else {
-        Verdict::Odd(all.join("; "))
-    }
+    if all.is_empty() { Verdict::Good } else { Verdict::Odd(all.join("; ")) }
 }
 
 /// Runs all cases from `configure` on. If the provider can't be configured, the others are left out.
@@ -304,8 +300,7 @@ async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResul
     let mut odd = Vec::new();
     for undo in [UndoRequest::Always, UndoRequest::Auto] {
         let call = Execute { action: action.to_owned(), attrs: attrs.clone(), undo, context: None };
-        let body =
-            process.ask(Call::Execute(call), setup.timeout).await.map_err(Verdict::StopsOrchard)?;
+        let body = process.ask(Call::Execute(call), setup.timeout).await.map_err(Verdict::StopsOrchard)?;
         let done = body.execute().map_err(|error| {
             let why = format!("`{action}`: {error}");
             // A host code means that the response was invalid, and not that the provider reported a failure.
