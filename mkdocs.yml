@@ -14,7 +14,6 @@ theme:
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
 extra_css: [site.css]
-extra_javascript: [site.js]
 markdown_extensions: [admonition, pymdownx.superfences, toc: {permalink: true}]
 plugins:
   - search:

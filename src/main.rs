@@ -1,6 +1,5 @@
 //! The entry point of the binary `quartermaster`, which is both the daemon and the operators' commands. It selects
-//! the allocator, forwards the commands that have moved to another binary, and leaves the rest to
-//! `quartermaster::cli`.
+//! the allocator, and leaves the rest to `quartermaster::cli`.
 
 use std::process::ExitCode;
 
@@ -9,8 +8,5 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    if let Some(exit) = quartermaster::cli::moved::run_moved() {
-        return exit.into();
-    }
     quartermaster_runtime::cli::start::<quartermaster::cli::Command>()
 }

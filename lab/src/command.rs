@@ -1,14 +1,24 @@
-//! The command line of `quartermaster-lab`. `main` parses it with these definitions, after `compat` has translated
-//! old forms, and each command dispatches to its module.
+//! The command line of `quartermaster-lab`. `main` parses it with these definitions, and each command dispatches to
+//! its module.
 
 use std::ffi::OsString;
 
-use quartermaster_runtime::cli::out::say;
-use quartermaster_runtime::cli::{CommandLine, LogArgs, Program, log_to_stderr, parse};
+use clap::error::{ContextKind, ErrorKind};
+use quartermaster_runtime::cli::{CommandLine, LogArgs, Program, log_to_stderr, parse, skip_global_flags};
 use quartermaster_runtime::exit::Exit;
 
 use crate::mesh;
-use crate::{bench, compat, demo, emulate};
+use crate::{bench, demo, emulate};
+
+/// A command, its removed flag, and the fix.
+const REMOVED_FLAGS: [(&str, &str, &str); 6] = [
+    ("emulate", "--broker", "use `--server`"),
+    ("emulate", "--time-limit", "use `--timeout`"),
+    ("emulate", "--rsa-keys", "leave it out"),
+    ("demo", "--time-limit", "use `--timeout`"),
+    ("bench", "--time-limit", "use `--timeout`"),
+    ("bench", "--state", "use `--on-disk`"),
+];
 
 /// The commands of `quartermaster-lab`.
 #[derive(Debug, clap::Subcommand)]
@@ -49,10 +59,15 @@ impl Program for Command {
     }
 
     fn parse(arguments: &[OsString]) -> Result<CommandLine<Self>, clap::Error> {
-        let translated = compat::translate(arguments);
-        if let Some(notice) = &translated.notice {
-            say(notice);
-        }
-        parse(&translated.arguments)
+        parse(arguments).map_err(|error| removed_flag(arguments, &error).unwrap_or(error))
     }
+}
+
+/// An error that names the fix, if `error` is about a removed flag.
+fn removed_flag(arguments: &[OsString], error: &clap::Error) -> Option<clap::Error> {
+    let command = arguments.get(skip_global_flags(arguments, 1)?)?.to_str()?;
+    let flag = error.get(ContextKind::InvalidArg)?.to_string();
+    let (.., fix) = REMOVED_FLAGS.into_iter().find(|(of, removed, _)| *of == command && *removed == flag)?;
+
+    Some(clap::Error::raw(ErrorKind::UnknownArgument, format!("`{command} {flag}` was removed: {fix}\n")))
 }

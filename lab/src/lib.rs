@@ -5,7 +5,6 @@
 
 mod bench;
 pub mod command;
-mod compat;
 mod demo;
 pub mod emulate;
 pub mod mesh;

@@ -13,7 +13,7 @@ use quartermaster_actors::link::{
 };
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::NetworkName;
-use quartermaster_actors::vault::{PkiReview, VaultEnvironment, VaultError, VaultHandle};
+use quartermaster_actors::vault::{PkiReview, VaultEnvironment, VaultError, VaultHandle, VaultSettings};
 use quartermaster_kit::time::rounded;
 use quartermaster_runtime::supervise::{
     Overseer, OverseerHandle, OverseerSettings, RestartPolicy, Slot, SupervisedChild,
@@ -261,19 +261,36 @@ impl ControlClient {
     /// # Errors
     /// One sentence for users: what was tried and why it failed.
     pub async fn open(route: &Route, network: &NetworkAccess, timeout: Duration) -> Result<Self, String> {
-        let (mut link_settings, vault_settings) = match route {
-            Route::Server(control) => (
-                settings::plain_link(control, "quartermaster"),
-                settings::plain_vault(control, "quartermaster"),
-            ),
-            Route::Instance(config) if config.control.has_login() => {
-                (settings::control_link(config), settings::control_vault(config))
+        match route {
+            Route::Server(control) => {
+                let link = settings::plain_link(control, "quartermaster");
+                Self::connect(link, settings::plain_vault(control, "quartermaster"), network, timeout).await
             }
+            Route::Instance(config) => Self::open_as_instance(config, network, timeout).await,
+        }
+    }
+
+    /// Like [`Self::open`], with the credentials of an instance.
+    pub(super) async fn open_as_instance(
+        config: &Config,
+        network: &NetworkAccess,
+        timeout: Duration,
+    ) -> Result<Self, String> {
+        let (link, vault) = if config.control.has_login() {
+            (settings::control_link(config), settings::control_vault(config))
+        } else {
             // Don't use the instance's inbox: its replies are not for this client.
-            Route::Instance(config) => {
-                (LinkSettings { inbox: Inbox::Plain, ..settings::link(config) }, settings::vault(config))
-            }
+            (LinkSettings { inbox: Inbox::Plain, ..settings::link(config) }, settings::vault(config))
         };
+        Self::connect(link, vault, network, timeout).await
+    }
+
+    async fn connect(
+        mut link_settings: LinkSettings,
+        vault_settings: VaultSettings,
+        network: &NetworkAccess,
+        timeout: Duration,
+    ) -> Result<Self, String> {
         link_settings.connect_timeout = link_settings.connect_timeout.min(timeout);
 
         let vault = vault_settings.start_alone(VaultEnvironment::system());

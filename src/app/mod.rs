@@ -14,6 +14,7 @@ pub(crate) mod daemon;
 pub(crate) mod fleet_networks;
 pub(crate) mod network;
 pub(crate) mod operators;
+mod peer_releases;
 pub(crate) mod providers;
 pub(crate) mod rehearsal;
 pub(crate) mod responder;
@@ -50,6 +51,7 @@ pub(crate) use self::connect::{
 };
 pub use self::daemon::Daemon;
 pub use self::network::NetworkAccess;
+pub(crate) use self::peer_releases::unsupported_peers;
 pub use self::shutdown::SignalSource;
 use self::shutdown::fatal;
 use crate::config::settings::Config;
@@ -97,6 +99,14 @@ pub enum AppError {
 /// If the caller has already read the rules that decide what servers get, their inventory of
 /// servers is not read a second time.
 pub(crate) fn run(config: &Config, options: &RunOptions, rules: Option<Rules>) -> Exit {
+    let unsupported = unsupported_peers(config);
+    for problem in &unsupported {
+        fatal(&config.logfile, &format!("could not start: {}: {}", problem.text, problem.remedy));
+    }
+    if !unsupported.is_empty() {
+        return Exit::Config;
+    }
+
     actix_rt::System::new().block_on(async {
         match App::start(config, options, rules) {
             Ok(app) => app.serve().await,

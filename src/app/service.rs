@@ -164,7 +164,7 @@ pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHan
         instance: config.identity.clone(),
         site: config.site.clone(),
         cluster_mode: config.cluster.mode.word(),
-        config: crate::config::compat::with_old_members(config),
+        config: config.redacted(),
         control: parts.control.clone(),
         fleet: parts.fleet.clone(),
         journal: parts.journal.clone(),

@@ -7,7 +7,7 @@
 #[cfg(test)]
 mod tests;
 
-pub mod moved;
+mod moved;
 
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
@@ -33,7 +33,7 @@ use crate::config::{INITIALISED_FILE, initialised_file};
 use crate::{app, machine};
 
 /// When started under this name, the program accepts the command line of the Choria Provisioner.
-pub(crate) const CHORIA_NAME: &str = "choria-provisioner";
+const CHORIA_NAME: &str = "choria-provisioner";
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -139,7 +139,7 @@ When invoked as choria-provisioner, this binary accepts the command line of Chor
     fn parse(arguments: &[OsString]) -> Result<CommandLine<Self>, clap::Error> {
         let name = arguments.first().map(Path::new).and_then(Path::file_name);
         if name.is_none_or(|name| name != CHORIA_NAME) {
-            return parse(arguments);
+            return parse(arguments).map_err(|error| moved::refusal(arguments).unwrap_or(error));
         }
 
         let ChoriaCli { command: ChoriaCommand::Run, run, log } = ChoriaCli::try_parse_from(arguments)?;

@@ -9,7 +9,6 @@
 mod admission;
 mod callers;
 pub mod choria_cfg;
-pub mod compat;
 mod decisions;
 mod facts;
 pub mod keys;
@@ -41,7 +40,6 @@ use std::path::{Path, PathBuf};
 pub(crate) use self::keys::default_file;
 pub use self::loading::{Loaded, load};
 pub(crate) use self::login::load_login;
-pub(crate) use self::network::BrokerConfig;
 pub(crate) use self::networks::NetworkConfig;
 pub(crate) use self::rollout::FleetConfig;
 pub(crate) use self::schema::SECRET_KEYS;

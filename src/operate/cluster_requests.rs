@@ -10,16 +10,14 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures::future::join_all;
 use quartermaster_actors::fleet::{FleetOverview, HostPage, HostQuery, HostView};
 use quartermaster_actors::journal::ServerDetails;
 use quartermaster_actors::model::Counts;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::verb::{bad, query_response, typed};
+use super::verb::{bad, encoded, typed};
 use super::{
     ChangeReport, FleetVerdict, HostReport, HostsReport, InstanceReports, OperateError, Operator, Peers,
     RequestFields, StatusReply, Verb, VerbFuture, Via,
@@ -51,22 +49,18 @@ pub fn run_for_cluster(
         let Some(peers) = operator.peers.clone() else { return verb.run(&operator, fields, Via::Web).await };
         let request = ClusterRequest { operator, peers, verb, fields };
         match verb.name {
-            "status" => request.respond(&request.status().await?),
-            "overview" => request.respond(&request.overview().await?),
-            "hosts" => request.respond(&request.hosts().await?),
-            "host" => request.respond(&request.host().await?),
-            "retry" | "forget" | "accept" | "remove" => request.respond(&request.change().await?),
-            "reprovision" => request.respond(&request.reprovision().await?),
+            "status" => encoded(&request.status().await?),
+            "overview" => encoded(&request.overview().await?),
+            "hosts" => encoded(&request.hosts().await?),
+            "host" => encoded(&request.host().await?),
+            "retry" | "forget" | "accept" | "remove" => encoded(&request.change().await?),
+            "reprovision" => encoded(&request.reprovision().await?),
             _ => verb.run(&request.operator, request.fields, Via::Web).await,
         }
     })
 }
 
 impl ClusterRequest {
-    fn respond(&self, response: &impl Serialize) -> Result<Bytes, OperateError> {
-        query_response(self.verb.name, response)
-    }
-
     /// The response of this instance.
     async fn own<T: DeserializeOwned>(&self) -> Result<T, OperateError> {
         let response = self.verb.run(&self.operator, self.fields.clone(), Via::Web).await?;

@@ -10,7 +10,6 @@
 mod admission;
 mod change;
 mod cluster_requests;
-pub mod compat;
 mod diff;
 mod forget;
 mod health;
@@ -19,6 +18,7 @@ mod names;
 mod pause;
 mod peers;
 mod removal;
+pub(crate) mod removed_names;
 pub(crate) mod repeats;
 mod report;
 mod running;

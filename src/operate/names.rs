@@ -61,7 +61,7 @@ impl Spellings {
         names.chunks(MAX_NAMES).map(request).collect()
     }
 
-    /// Adds a response to `hosts`. Errors and the responses of earlier releases have no spellings.
+    /// Adds a response to `hosts`. An error has no spellings.
     pub fn add_response(&mut self, response: &Value) {
         let Some(names) = response.get("spellings").and_then(Value::as_array) else {
             self.is_incomplete = true;
@@ -96,7 +96,6 @@ impl Spellings {
             }
         }
 
-        // Earlier releases refuse this field, so it is only sent if it makes a difference.
         if selects_all_spellings(verb, fields) && self.known.len() > 1 {
             fields.insert(MATCH_CASE.to_owned(), true.into());
         }

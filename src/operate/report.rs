@@ -137,7 +137,7 @@ pub struct StatusReport {
     pub fleet: FleetView,
     /// Canary rollout, and expiry of the hosts' credentials.
     pub rollout: RolloutView,
-    /// What would happen if the hosts were reprovisioned. Null for instances of version 0.2.0 and earlier.
+    /// What would happen if the hosts were reprovisioned.
     #[serde(default)]
     pub outlook: Option<FleetOutlook>,
     /// Internal components (actors), in start order.

@@ -7,7 +7,7 @@
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
 
-use crate::operate::compat::states::hidden_values;
+use crate::operate::removed_names;
 
 /// Prefixes of references: in the schemas that utoipa generates for OpenAPI, and in JSON Schema.
 const COMPONENTS: &str = "#/components/schemas/";
@@ -206,9 +206,12 @@ impl RequestField {
             (FieldKind::List, Value::Array(items)) if items.iter().all(Value::is_string) => Ok(()),
             (FieldKind::List, _) => Err("the value must be a list of strings".to_owned()),
             (FieldKind::Choice(values), Value::String(text)) => {
-                // Values of earlier releases are still accepted, although the schema doesn't list them.
-                let is_valid = values.contains(text) || hidden_values(&self.name).any(|old| old == text);
-                if is_valid { Ok(()) } else { Err(format!("the value must be one of {}", values.join(", "))) }
+                // An empty state selects all servers.
+                if values.contains(text) || (self.name == "state" && text.is_empty()) {
+                    return Ok(());
+                }
+                Err(removed_names::refusal(&self.name, text)
+                    .unwrap_or_else(|| format!("the value must be one of {}", values.join(", "))))
             }
             (_, other) => Err(format!("the value must be a string but is {}", kind(other))),
         }

@@ -21,7 +21,6 @@ use utoipa::ToSchema;
 use super::change::{ChangeEffect, ChangeReport, Reason};
 use super::schema::{RequestField, TypeSchema, kind};
 use super::{OperateError, Operator, Via};
-use crate::operate::compat;
 
 /// Maximum size of a request in bytes.
 const MAX_REQUEST: usize = 64 * 1024;
@@ -133,15 +132,8 @@ pub(super) fn typed<T: DeserializeOwned>(fields: RequestFields) -> Result<T, Ope
     serde_json::from_value(Value::Object(fields)).or_else(|error| bad("", error.to_string()))
 }
 
-fn encoded(response: &impl Serialize) -> Result<Bytes, OperateError> {
+pub(super) fn encoded(response: &impl Serialize) -> Result<Bytes, OperateError> {
     serde_json::to_vec(response).map(Bytes::from).or_else(|error| bad("", error.to_string()))
-}
-
-/// Encodes the response of a query, and adds the fields of earlier releases.
-pub(super) fn query_response(verb: &str, response: &impl Serialize) -> Result<Bytes, OperateError> {
-    let mut response = serde_json::to_value(response).or_else(|error| bad("", error.to_string()))?;
-    compat::json::extend_response(verb, &mut response);
-    encoded(&response)
 }
 
 impl Verb {
@@ -161,11 +153,11 @@ impl Verb {
             Box::pin(async move {
                 let request = typed(fields)?;
                 let response = run(operator, request).await?;
-                query_response(name, &response)
+                encoded(&response)
             })
         };
 
-        let response = compat::json::extend_schema(TypeSchema::of::<R>());
+        let response = TypeSchema::of::<R>();
         Self::new(name, about, EndpointKind::Query, routes, TypeSchema::of::<Q>(), response, Box::new(run))
     }
 

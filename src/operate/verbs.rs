@@ -34,8 +34,6 @@ use super::{FleetVerdict, OperateError, Operator, StatusReport};
 
 /// How long `status` waits for the fleet actor, which may be busy.
 const OVERVIEW_LIMIT: Duration = Duration::from_millis(500);
-/// Causes of earlier releases, which are still accepted as filters.
-const OLD_CAUSES: [&str; 2] = ["take_back", "other"];
 /// The fleet actor compares each name or pattern with every server, and does nothing else meanwhile.
 // limit: a request for `hosts`: {} names and patterns
 pub(super) const MAX_NAMES: usize = 100;
@@ -217,7 +215,7 @@ pub struct StatusReply {
     /// Status of the other instances that have answered. Only in the HTTP API of a cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<StatusReport>,
-    /// The health summary of this instance and `others`. Null for instances of version 0.2.0 and earlier.
+    /// The health summary of this instance and `others`.
     #[serde(default)]
     pub verdict: Option<FleetVerdict>,
 }
@@ -307,9 +305,13 @@ pub(super) fn check_cause(cause: Option<&str>, others: &[&'static str]) -> Resul
     let Some(cause) = cause else { return Ok(()) };
     let of_preflight = || RehearsalReason::ALL.iter().map(|reason| reason.name());
     let causes = || FailureReason::selectors().chain(of_preflight()).chain(others.iter().copied());
-    let is_known = causes().chain(OLD_CAUSES).any(|known| known == cause);
+    let is_known = causes().any(|known| known == cause);
     if is_known || cause.is_empty() {
         return Ok(());
+    }
+
+    if let Some(refusal) = super::removed_names::refusal("cause", cause) {
+        return bad("/cause", refusal);
     }
 
     let advice = match near(cause, causes()) {

@@ -79,10 +79,12 @@ pub(super) async fn hosts(
         Err(denied) => return refusal_page(&site, &denied),
     };
 
-    let list = parameters.ok_or("invalid query").and_then(|parameters| parameters.into_inner().list());
+    let list = parameters
+        .ok_or_else(|| "invalid query".to_owned())
+        .and_then(|parameters| parameters.into_inner().list());
     let list = match list {
         Ok(list) => list,
-        Err(what) => return visit.message(StatusCode::BAD_REQUEST, "Invalid request", what).await,
+        Err(what) => return visit.message(StatusCode::BAD_REQUEST, "Invalid request", &what).await,
     };
 
     match list.parts(&site.state).await {

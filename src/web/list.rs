@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use super::WebState;
 use super::pages::{Part, hosts_parts};
-use crate::operate::{HOSTS_PER_MESSAGE, HostsReport, OperateError, compat};
+use crate::operate::{HOSTS_PER_MESSAGE, HostsReport, OperateError, removed_names};
 
 /// A column of the list.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -139,10 +139,10 @@ pub(super) struct HostsParameters {
 
 impl HostsParameters {
     /// The error is a message for users.
-    pub fn list(self) -> Result<HostList, &'static str> {
+    pub fn list(self) -> Result<HostList, String> {
         let Self { q, state, cause, expires, sort, after, skip } = self;
         let state = match non_empty(&state) {
-            Some(name) => Some(parse_state(&name).ok_or("unknown state")?),
+            Some(name) => Some(parse_state(&name)?),
             None => None,
         };
         let order = match non_empty(&sort) {
@@ -179,9 +179,9 @@ fn non_empty(text: &str) -> Option<String> {
     if text.is_empty() { None } else { Some(text.to_owned()) }
 }
 
-/// A state of the first release stands for the most common of those that have replaced it.
-fn parse_state(name: &str) -> Option<HostState> {
-    HostState::from_name(name).or_else(|| compat::states::current(name)?.first().copied())
+fn parse_state(name: &str) -> Result<HostState, String> {
+    HostState::from_name(name)
+        .ok_or_else(|| removed_names::refusal("state", name).unwrap_or_else(|| "unknown state".to_owned()))
 }
 
 /// One page of the list.

@@ -223,8 +223,6 @@ impl FleetParameters {
 pub(super) enum LiveView {
     /// The fleet, with a chart of this range.
     Fleet(Range),
-    /// The fleet, with its numbers instead of a chart.
-    Summary,
     Hosts(Box<HostList>),
     Host(String),
     Outdated,
@@ -237,7 +235,7 @@ pub(super) enum LiveView {
 impl LiveView {
     /// Whether the page contains this shared part. Most pages only have those of the header.
     pub fn has(&self, part: &str) -> bool {
-        matches!(self, Self::Fleet(_) | Self::Summary) || ["state", "notices"].contains(&part)
+        matches!(self, Self::Fleet(_)) || ["state", "notices"].contains(&part)
     }
 
     /// Renders the parts that only this view has. With `admin`, they contain buttons.
@@ -245,10 +243,6 @@ impl LiveView {
         let state = &site.state;
         Ok(match self {
             Self::Fleet(range) => vec![("chart", pages::chart(*range, &site.live.rates.lock().of(*range)))],
-            Self::Summary => {
-                let data = site.page_data().await;
-                vec![super::compat::numbers(&data), super::compat::all_controls(&data, admin)]
-            }
             Self::Hosts(list) => list.parts(state).await?,
             Self::Host(name) => pages::host_parts(&state.ask("host", &json!({"name": name})).await?, admin),
             Self::Outdated => {
@@ -303,11 +297,6 @@ pub(super) async fn fleet(
     events(site, &request, LiveView::Fleet(parameters.range()))
 }
 
-/// `/events`
-pub(super) async fn summary(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
-    events(site, &request, LiveView::Summary)
-}
-
 /// `/events/hosts`
 pub(super) async fn hosts(
     site: web::Data<WebSite>,
@@ -316,7 +305,7 @@ pub(super) async fn hosts(
 ) -> HttpResponse {
     match parameters.into_inner().list() {
         Ok(list) => events(site, &request, LiveView::Hosts(Box::new(list))),
-        Err(why) => plain(StatusCode::BAD_REQUEST, why),
+        Err(why) => plain(StatusCode::BAD_REQUEST, &why),
     }
 }
 

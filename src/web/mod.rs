@@ -7,7 +7,6 @@
 mod access;
 mod api;
 mod browse;
-mod compat;
 mod confirm;
 mod form;
 mod list;

@@ -47,7 +47,10 @@ pub(super) fn configure(service: &mut web::ServiceConfig) {
         )
         .service(form("/logout").route(web::to(browse::logout)))
         .service(form("/change").route(web::to(browse::change)))
-        .service(web::resource(crate::web::compat::PATH).route(web::get().to(live::summary)))
+        .service(
+            web::resource("/events")
+                .to(async || plain(StatusCode::GONE, "`/events` was removed: use `/events/`")),
+        )
         .service(web::resource("/events/").route(web::get().to(live::fleet)))
         .service(web::resource("/events/hosts").route(web::get().to(live::hosts)))
         .service(web::resource("/events/hosts/{name}").route(web::get().to(live::host)))

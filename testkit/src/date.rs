@@ -10,11 +10,16 @@ const DATE: i64 = 1_799_164_800;
 
 /// Builds a library for `LD_PRELOAD` in this folder. It stops the wall clock, except in programs written in Go.
 pub fn clock_of_samples(folder: &Path) -> PathBuf {
+    clock_at(folder, DATE)
+}
+
+/// Like [`clock_of_samples`], for a sample with data that expires sooner. `date` is in Unix seconds.
+pub fn clock_at(folder: &Path, date: i64) -> PathBuf {
     require::programs(&["cc"]);
     let library = folder.join("date.so");
 
     let mut build = Command::new("cc");
-    build.args(["-shared", "-fPIC", "-Wall", &format!("-DDATE={DATE}"), "-o"]).arg(&library);
+    build.args(["-shared", "-fPIC", "-Wall", &format!("-DDATE={date}"), "-o"]).arg(&library);
     build.arg(repository().join("testkit/src/date.c"));
     assert!(build.status().unwrap().success());
     library

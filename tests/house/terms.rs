@@ -51,7 +51,7 @@ const STABLE_TEXTS: [(&str, &str); 9] = [
 ];
 
 /// These reproduce or recognize the texts of earlier releases.
-const EARLIER_TEXTS: [&str; 3] = ["/compat", "/old_messages.rs", "src/commands/site/comments.rs"];
+const EARLIER_TEXTS: [&str; 3] = ["/compat", "model/migrate.rs", "src/commands/site/comments.rs"];
 const LOG_LINES: &str = "docs/reference/log.md";
 /// These explain the retired words that interfaces still have.
 const EXPLANATIONS: [&str; 2] = [LOG_LINES, "docs/concepts.md"];

@@ -138,7 +138,7 @@ fn automatic_pause_is_kept() {
 /// The expected values are those in the description of the sample.
 #[test]
 fn put_back_and_failed_step_are_kept() {
-    for release in ["626db1af", "83087a68"] {
+    for release in ["626db1af", "83087a68", "b3269a25"] {
         let hosts = answer(release, "renewal", "hosts", "web3.example.net");
         let of = |name: &str| entry(&hosts, name).to_string();
 
@@ -170,6 +170,8 @@ fn explanation_of_a_step_and_trimmed_outputs_open() {
 #[test]
 fn losses_requests_answers_keys_and_shutdown_are_kept() {
     let sample = Sample::unpack("83087a68", "held");
+    // An hour after the sample was made, because a shutdown is only listed for a day.
+    quartermaster_testkit::date::clock_at(sample.directory.path(), 1_799_069_000);
     let [hosts, shut_down, status, ams1, ams2] = sample.answers([
         ("hosts", "lon3.example.net"),
         ("hosts?cause=shut_down", "old1.example.net"),
@@ -204,11 +206,31 @@ fn failed_renewals_keep_renewal_stopped() {
     }
 }
 
+/// The expected values are those in the description of the sample.
+#[test]
+fn renewal_stop_request_and_networks_are_kept() {
+    let sample = Sample::unpack("b3269a25", "stopped");
+    let [hosts, status] = sample.answers([("hosts", "west1.example.net"), ("status", "renewal is stopped")]);
+
+    assert_servers_as_seen(&sample, &hosts, &["east1", "lon1", "west1"]);
+    assert_eq!(entry(&hosts, "east1")["network"], "east", "{hosts}");
+    assert_eq!(entry(&hosts, "west1")["network"], "default", "{hosts}");
+
+    assert_eq!(status["rollout"]["requested"], 1, "{status}");
+    assert_eq!(status["outlook"]["failed"], 1, "{status}");
+    assert!(status["rollout"]["renewal_held"].to_string().contains("lon1.example.net"), "{status}");
+}
+
 /// The instance has an empty state directory, so it can only know what the buckets have.
 #[test]
 fn buckets_of_a_cluster_open_without_a_journal() {
     require::programs(&["python3"]);
-    let sample = Sample::unpack("83087a68", "cluster");
+    for release in ["83087a68", "b3269a25"] {
+        check_buckets(&Sample::unpack(release, "cluster"));
+    }
+}
+
+fn check_buckets(sample: &Sample) {
     fs::write(sample.path("broker/nats.conf"), BROKER_CONFIG).unwrap();
     let accounts = sample.path("broker/streams/jetstream");
     fs::rename(accounts.join("choria"), accounts.join("$G")).unwrap();
@@ -230,7 +252,7 @@ fn buckets_of_a_cluster_open_without_a_journal() {
         ("hosts/web1.example.net", r#""result":"same""#),
     ]);
 
-    assert_servers_as_seen(&sample, &hosts, &["web1", "web2", "web3"]);
+    assert_servers_as_seen(sample, &hosts, &["web1", "web2", "web3"]);
     assert!(entry(&hosts, "web2").to_string().contains("the desk is closed"), "{hosts}");
     assert_eq!(entry(&hosts, "web3")["failure"]["detail"], "step last is still outstanding");
 

@@ -6,8 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quartermaster::operate::compat::json::extend_response;
-use quartermaster_actors::fleet::{FleetOverview, RetryPolicy, Roster, RosterSettings, ServerState};
+use quartermaster_actors::fleet::{RetryPolicy, Roster, RosterSettings, ServerState};
 use quartermaster_actors::host::Resume;
 use quartermaster_actors::journal::{Clocks, HistoryLimits, JournalHandle, RestoredState, StateDirError};
 use quartermaster_actors::metrics::Recorder;
@@ -19,7 +18,8 @@ use quartermaster_testkit::samples;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-const RELEASES: [&str; 6] = ["929d29f", "313d80b9", "0152f7e9", "4bc09311", "626db1af", "83087a68"];
+const RELEASES: [&str; 7] =
+    ["929d29f", "313d80b9", "0152f7e9", "4bc09311", "626db1af", "83087a68", "b3269a25"];
 /// The releases whose journal has an earlier format.
 const CONVERTED: [&str; 3] = ["929d29f", "313d80b9", "0152f7e9"];
 const MINUTE: Duration = Duration::from_mins(1);
@@ -141,7 +141,12 @@ fn servers_keep_state_failure_and_wait() {
         check_servers(&sample);
         // The second start reads the converted file.
         check_servers(&sample);
-        assert_eq!(sample.files(), ["audit.log", "journal.key", "journal.redb", "lock"]);
+
+        let mut files = vec!["audit.log", "journal.key", "journal.redb", "lock"];
+        if release == "b3269a25" {
+            files.insert(1, "issued-tokens.jsonl");
+        }
+        assert_eq!(sample.files(), files, "{release}");
     }
 }
 
@@ -245,7 +250,7 @@ fn pause_and_history_are_kept() {
 
 #[test]
 fn expiry_dates_are_kept() {
-    for release in ["313d80b9", "0152f7e9", "4bc09311", "626db1af", "83087a68"] {
+    for release in ["313d80b9", "0152f7e9", "4bc09311", "626db1af", "83087a68", "b3269a25"] {
         let sample = Sample::of(release);
         let values = sample.open().0.values::<Value>("");
         for number in [1, 8] {
@@ -298,27 +303,4 @@ fn failed_conversion_leaves_old_journal() {
         fs::remove_dir(sample.path("state/journal.redb.new")).unwrap();
         check_servers(&sample);
     }
-}
-
-/// Both samples are of the same scenario, so the old counts of one follow from today's counts of the other.
-#[test]
-fn old_counts_match_first_release() {
-    let (old, mut new) = (Sample::of("929d29f").seen("status"), Sample::of("313d80b9").seen("status"));
-    extend_response("status", &mut new);
-    for counts in ["/fleet", "/overview/counts"] {
-        for (name, count) in old.pointer(counts).unwrap().as_object().unwrap() {
-            assert_eq!(&new.pointer(counts).unwrap()[name], count, "{counts}/{name}");
-        }
-    }
-}
-
-#[test]
-fn failures_of_an_earlier_instance_get_reasons() {
-    let old: FleetOverview =
-        serde_json::from_value(Sample::of("313d80b9").seen("status")["overview"].clone()).unwrap();
-    let mut all = FleetOverview { counts: old.counts, ..FleetOverview::default() };
-    all.join(old);
-    let mut reasons: Vec<_> = all.problems.iter().map(|one| (&*one.advice.reason, one.hosts)).collect();
-    reasons.sort_unstable();
-    assert_eq!(reasons, [("helper", 1), ("step_unknown", 1), ("undo", 1)]);
 }

@@ -17,11 +17,12 @@ use crate::corpus::differences;
 use crate::interface::CommandFolder;
 
 /// Each release, and about when its output in `seen` ends, in seconds since 1970.
-const RELEASES: [(&str, i64); 4] = [
+const RELEASES: [(&str, i64); 5] = [
     ("0152f7e9", 1_798_493_350),
     ("4bc09311", 1_798_759_425),
     ("626db1af", 1_798_914_190),
     ("83087a68", 1_799_065_601),
+    ("b3269a25", 1_799_162_632),
 ];
 
 fn sample(release: &str) -> CommandFolder {
@@ -76,7 +77,7 @@ fn check_journal(site: &CommandFolder, seen_at: i64) {
         assert_eq!(json!(binding.labels), shown["now"]["machine"]["labels"], "{name}");
         assert_kept(name, &shown["details"], &json!(journal.details(&host)));
 
-        // The instance of 0.3.0 began another attempt for db2 before it was killed.
+        // The instances of 0.3.0 and 0.6.0 began another attempt for db2 before they were killed.
         let mut history = journal.history(&host);
         history.retain(|attempt| attempt.began_ms < seen_at * 1000);
         assert_kept(name, &shown["history"], &json!(history));

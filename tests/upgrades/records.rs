@@ -137,7 +137,7 @@ fn removals_and_ephemeral_names_are_kept() {
 /// The expected values are those in the description of the sample.
 #[test]
 fn facts_of_a_cluster_open_without_its_configuration() {
-    for release in ["83087a68", "next"] {
+    for release in ["83087a68", "b3269a25", "next"] {
         let sample = samples::unpack(release, "cluster");
         let folder = sample.path().join("cluster/state-a");
         let (journal, _) = JournalHandle::open(&folder, HistoryLimits::STANDARD, 0).unwrap();

@@ -18,8 +18,12 @@ use crate::corpus::differences;
 use crate::interface::CommandFolder;
 
 /// Each release, and about when its instance was killed, in seconds since 1970.
-const RELEASES: [(&str, i64); 3] =
-    [("4bc09311", 1_798_759_257), ("626db1af", 1_798_914_258), ("83087a68", 1_799_065_689)];
+const RELEASES: [(&str, i64); 4] = [
+    ("4bc09311", 1_798_759_257),
+    ("626db1af", 1_798_914_258),
+    ("83087a68", 1_799_065_689),
+    ("b3269a25", 1_799_163_154),
+];
 
 fn sample(release: &str) -> CommandFolder {
     CommandFolder::in_folder(samples::unpack(release, "rotation"))
@@ -35,6 +39,7 @@ fn folder_keeps_phase_keys_edits_and_operators() {
     check_folder(&sample("4bc09311"), "{enabled: true}");
     check_folder(&sample("626db1af"), "{enabled: true, put_back: true}");
     check_folder(&sample("83087a68"), "{enabled: true, put_back: true, put_back_within: 90s}");
+    check_folder(&sample("b3269a25"), "{enabled: true, put_back: true, put_back_within: 90s}");
 }
 
 /// `renewal` is the section that the release wrote. An upgrade must not enable anything in it.

@@ -4,8 +4,7 @@
 //!
 //! Choria cannot revoke credentials, so a machine that loses its name may keep running under that name. The name's
 //! entry therefore remembers the machine: as a [`Vacancy`] until the next machine is admitted, and then as part of
-//! a [`Successor`]. Each value is written in the oldest format that can express it, so that older releases can read
-//! it.
+//! a [`Successor`].
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::{MachineKey, MachineMark};
@@ -13,12 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::decision::{NameBinding, NameInvitation};
 
-/// The format of values that version 0.2.0 would misread. That version neither uses nor overwrites such values, so
-/// it admits no machine under a removed name.
+/// The format in which values are written. Stored values of format 2 have a subset of its fields.
 pub(super) const FORMAT: u64 = 3;
-/// The format of all other values, which version 0.2.0 can read. Such a value may have newer fields, such as
-/// `Successor::removal`, which that version ignores.
-const SHARED_FORMAT: u64 = 2;
 /// How long an invitation is kept after its expiry, in seconds, so that its machines get a clear reason.
 const KEEP_EXPIRED: i64 = 7 * 86_400;
 
@@ -114,17 +109,6 @@ pub(super) struct InvitationEntry {
 }
 
 impl AdmissionValue {
-    /// The format with which the value is written: the oldest one whose readers understand it.
-    pub fn format(&self) -> u64 {
-        let needs_new_format = match self {
-            Self::Name(entry) => entry.removal().is_some() || entry.ephemeral.is_some(),
-            Self::Invitation(invitation) => invitation.is_ephemeral,
-            Self::Key { .. } | Self::UnreadableKey => true,
-        };
-
-        if needs_new_format { FORMAT } else { SHARED_FORMAT }
-    }
-
     /// Whether the value has expired and can be deleted. `now` is in Unix seconds.
     pub fn is_expired(&self, now: i64) -> bool {
         match self {

@@ -112,7 +112,7 @@ impl AdmissionBucket {
 }
 
 fn as_json(entry: &AdmissionEntry) -> Result<Box<RawValue>, serde_json::Error> {
-    serde_json::from_slice(&encode_as(entry, entry.value.format())?)
+    serde_json::from_slice(&encode_as(entry, FORMAT)?)
 }
 
 /// The version in a value of the bucket, whatever its format.

@@ -22,7 +22,6 @@ use crate::journal::HelperRecord;
 use crate::model::failure::selected_cause;
 use crate::model::reason::FailureReason;
 use crate::model::shutdowns::RecentShutdowns;
-use crate::model::states::state_group;
 use crate::model::{AttemptResult, Counts, CredentialView, HostState};
 
 /// Maximum number of servers per page.
@@ -84,20 +83,16 @@ impl Serialize for HostQuery {
     }
 }
 
-/// `state` may also be empty, or the name of a group of states.
+/// `state` may also be empty, which selects all servers.
 impl<'de> Deserialize<'de> for HostQuery {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut fields = Map::deserialize(deserializer)?;
-        let state = fields.get("state").and_then(Value::as_str);
-        // A group is a name such as `cooling`, which stands for `retrying` and `deferred`.
-        let any_of = state.and_then(state_group);
-        if any_of.is_some() || state == Some("") {
+        if fields.get("state").and_then(Value::as_str) == Some("") {
             fields.remove("state");
         }
         fields.retain(|_, value| !value.is_null());
 
-        let query = Self::deserialize(Value::Object(fields)).map_err(serde::de::Error::custom)?;
-        Ok(Self { any_of, ..query })
+        Self::deserialize(Value::Object(fields)).map_err(serde::de::Error::custom)
     }
 }
 
@@ -466,12 +461,7 @@ pub struct FleetOverview {
 
 impl FleetOverview {
     /// Adds what needs attention on another instance. The counts must include that instance already.
-    pub fn join(&mut self, mut other: Self) {
-        // Earlier releases report no problems.
-        if other.problems.is_empty() {
-            other.problems = other.failures.iter().map(FailureGroup::problem).collect();
-        }
-
+    pub fn join(&mut self, other: Self) {
         let oldest = self.oldest_waiting.take().into_iter().chain(other.oldest_waiting);
         self.oldest_waiting = oldest.max_by_key(|oldest| oldest.waited_ms);
 
@@ -535,17 +525,6 @@ pub struct FailureGroup {
     pub since_ms: u64,
     /// Host that started to fail with this cause most recently.
     pub example: HostView,
-}
-
-impl FailureGroup {
-    /// Converts a group from an earlier release, which reports no reason. The reason is inferred from the message.
-    fn problem(&self) -> Problem {
-        let HostView { identity, failure, .. } = &self.example;
-        let error = failure.as_ref().map_or("", |failure| &failure.error);
-        let reason = FailureReason::of_old_message(&self.cause, error);
-        let advice = Advice::new(reason, error.to_owned(), identity);
-        Problem { hosts: self.hosts, since_ms: self.since_ms, example: identity.clone(), advice }
-    }
 }
 
 /// Host that has waited longest in the queue.

@@ -79,15 +79,9 @@ impl Cycle {
 
     /// Encrypts the snapshot for the server's record.
     pub(super) fn seal(&self, snapshot: &mut ServerSnapshot) -> Option<SealedSnapshot> {
-        let rollout = &self.context.rollout;
-        let keys = rollout.outlook.preflight_for_snapshots()?.keys();
-        // Facts are normally encrypted apart from the rest, so that they can be stored outside the record. That is not
-        // possible while an earlier release renews the cluster's servers.
-        if rollout.records.keeps_facts_in_records() {
-            keys.seal(&self.identity, snapshot)
-        } else {
-            keys.seal_apart(&self.identity, snapshot)
-        }
+        let keys = self.context.rollout.outlook.preflight_for_snapshots()?.keys();
+        // Facts are encrypted apart from the rest, so that they can be stored outside the record.
+        keys.seal_apart(&self.identity, snapshot)
     }
 
     /// Keeps the helper's input in memory when an attempt has asked the helper, but ends without a snapshot. So

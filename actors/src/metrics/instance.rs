@@ -6,14 +6,13 @@
 //!
 //! The arguments of `log_event!` are `self, level, component, variables; "message"; fields`. The component is a
 //! literal or the server's name. The variables are escaped and truncated, because they may come from other systems.
-//! `compat` has a label and a label value that only exist for dashboards of earlier releases.
 
 use std::time::Duration;
 
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
 use quartermaster_runtime::supervise::ExitCause;
 
-use super::{MetricFactory, Recorder, compat, log_event, metric_group, name, text};
+use super::{MetricFactory, Recorder, log_event, metric_group, name, text};
 use crate::model::LinkEvent;
 use crate::model::clock_skew::ClockSkew;
 
@@ -52,8 +51,8 @@ metric_group! {
         /// labels `stage` and `lane` have the same value
         dropped_sightings: IntCounterVec = counters(
             "quartermaster_dropped_sightings_total",
-            ["stage", compat::STAGE_LABEL],
-            ["discovery", "events", "queue"].into_iter().chain(compat::STAGES).map(|stage| [stage; 2])
+            ["stage", "lane"],
+            ["discovery", "events", "queue"].map(|stage| [stage; 2])
         ),
         /// Lifecycle events that were rejected as invalid. Typical causes are unknown senders, faulty servers and clock
         /// skew

@@ -10,7 +10,6 @@
 mod admission;
 mod calls;
 mod cluster;
-mod compat;
 mod instance;
 mod keeper;
 mod process;

@@ -2,8 +2,7 @@
 //! they come into service afterwards. The modules `fleet`, `host` and `rollout` report them.
 //!
 //! Metrics named `choria_provisioner_*` exist in the Choria Provisioner too. They keep its names and meanings, so that
-//! its dashboards keep working. In names, a *cycle* is a provisioning attempt. `compat::CAUSES` are released label
-//! values whose series stay at 0.
+//! its dashboards keep working. In names, a *cycle* is a provisioning attempt.
 //!
 //! `log_event!` has up to three parts, separated by `;`. The first has the level, the component (a literal, or the
 //! server's name) and the variables to escape. The second is the message, and the third has further fields.
@@ -12,7 +11,7 @@ use std::time::Duration;
 
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
-use super::{MetricFactory, Recorder, compat, log_event, metric_group, name, set, text};
+use super::{MetricFactory, Recorder, log_event, metric_group, name, set, text};
 use crate::model::{Counts, CycleOutcome, HostState, PendingMachine};
 
 metric_group! {
@@ -49,7 +48,7 @@ metric_group! {
         cycle_ends: IntCounterVec = counters(
             "quartermaster_cycle_ends_total",
             ["cause"],
-            CycleOutcome::labels().chain(compat::CAUSES).map(|label| [label])
+            CycleOutcome::labels().map(|label| [label])
         ),
         /// Time from the start of a provisioning attempt until the server was seen in service, in seconds
         confirm_seconds: Histogram = histogram("quartermaster_confirm_seconds"),

@@ -9,8 +9,8 @@ pub(crate) mod conditions;
 pub(crate) mod failure;
 mod keys;
 mod link;
+mod migrate;
 pub(crate) mod network;
-mod old_messages;
 mod outcome;
 mod pause;
 mod peer_deadlines;
@@ -45,7 +45,6 @@ pub(crate) use rollout::{RENEW_CREDENTIALS_FIX, VAULT_CA, VAULT_TOKEN, expiry_fi
 pub use shutdowns::{HostShutdown, RecentShutdowns};
 pub use skew_table::ClockSkews;
 pub use states::{Counts, HostState};
-pub use states::{STATE_GROUPS, state_group};
 pub(crate) use steps::RemoteAction;
 pub use steps::{CALLS, Step};
 pub(crate) use steps::{CONFIGURE, GEN25519, GENCSR, INVENTORY, JWT, RESTART, SHUTDOWN, UPDATE};

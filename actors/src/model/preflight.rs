@@ -739,7 +739,7 @@ pub struct FleetOutlook {
     /// Number of new hosts that have waited on this instance for the canary rollout for longer than `staging.confirm_within`.
     #[serde(default)]
     pub awaiting_canary: usize,
-    /// The serving hosts with a condition that is not true, unless a field above counts them for it. Null for versions before 0.5.0.
+    /// The serving hosts with a condition that is not true, unless a field above counts them for it.
     #[serde(default)]
     pub(crate) gaps: Option<Vec<ConditionGap>>,
 }

@@ -44,23 +44,6 @@ impl HostState {
     }
 }
 
-/// The state names of earlier releases, which filters still accept, each with the states that it stands for.
-///
-/// `known` matches no server, because a server that doesn't fit into the queue is not remembered.
-pub const STATE_GROUPS: [(&str, &[HostState]); 6] = [
-    ("known", &[]),
-    ("in_flight", &[HostState::Provisioning]),
-    ("held", &[HostState::Serving, HostState::Restarting]),
-    ("cooling", &[HostState::Retrying, HostState::Deferred]),
-    ("gave_up", &[HostState::Failed]),
-    ("done", &[HostState::Unconfirmed]),
-];
-
-/// The states of the group with this name, the most common first.
-pub fn state_group(name: &str) -> Option<&'static [HostState]> {
-    STATE_GROUPS.iter().find(|(group, _)| *group == name).map(|(_, states)| *states)
-}
-
 /// Number of hosts by state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Counts {

@@ -193,8 +193,6 @@ pub(super) fn restart_without_roots() -> io::Result<()> {
         return Ok(());
     }
     let mut again = Command::new(std::env::current_exe()?);
-    // In their current form, so that no warning is printed twice.
-    let arguments = crate::compat::translate(&std::env::args_os().collect::<Vec<_>>()).arguments;
-    again.args(arguments.iter().skip(1)).env(ROOTS_FILE, empty).env_remove(ROOTS_DIR);
+    again.args(std::env::args_os().skip(1)).env(ROOTS_FILE, empty).env_remove(ROOTS_DIR);
     Err(again.exec())
 }

@@ -140,8 +140,6 @@ pub struct EmulateArgs {
     /// With --prepare: the provisioning token
     #[arg(long, value_name = "TEXT", default_value = "s3cret")]
     pub token: String,
-    #[command(flatten)]
-    pub old: crate::compat::OldEmulateArgs,
 }
 
 /// Runs the fleet until it is told to stop. Logging must already be set up, on standard error.
@@ -247,9 +245,6 @@ fn settings(args: &EmulateArgs) -> Result<EmulatorSettings, EmulateError> {
         evidence: args.evidence,
         ..EmulatorSettings::new(network, "", args.servers)
     };
-    if let Some(size) = args.old.rsa_keys {
-        settings.keys = network::KeyPool::new(size).into();
-    }
     if let Some(file) = &args.facts {
         settings.facts = read(file)?;
     }
@@ -271,12 +266,9 @@ fn emulate(args: &EmulateArgs) -> Result<Exit, EmulateError> {
     {
         tracing::debug!(%error, "the system's certificates will be read for every connection");
     }
-    // The servers share a few RSA keys, which are made now so that the first requests don't stall. With the
-    // old option `--rsa-keys`, they are made when they are needed.
-    if args.old.rsa_keys.is_none() {
-        let filled = settings.keys.fill(&settings.network, settings.servers);
-        filled.map_err(|error| EmulateError::Start(std::io::Error::other(error)))?;
-    }
+    // The servers share a few RSA keys, which are made now so that the first requests don't stall.
+    let filled = settings.keys.fill(&settings.network, settings.servers);
+    filled.map_err(|error| EmulateError::Start(std::io::Error::other(error)))?;
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     runtime.map_err(EmulateError::Start)?.block_on(async {

@@ -20,9 +20,6 @@ use crate::init::if_first_process;
 use crate::telemetry;
 use crate::telemetry::{LogConfig, LogFormat, LogLevel, LogTarget};
 
-/// The command that does the same as `--version`.
-const VERSION: &str = "version";
-
 /// A program, defined by its commands.
 pub trait Program: Subcommand {
     const NAME: &'static str;
@@ -65,6 +62,8 @@ pub enum AnyCommand<P: Subcommand> {
     Completions(CompletionsArgs),
     /// Print the manual page
     Man(ManArgs),
+    /// Print the version
+    Version,
 }
 
 /// Log settings of every command.
@@ -129,7 +128,7 @@ pub fn parse<P: Program>(arguments: &[OsString]) -> Result<CommandLine<P>, clap:
 fn run<P: Program>() -> Exit {
     CompleteEnv::with_factory(definition::<P>).complete();
 
-    let arguments = with_version_flag(std::env::args_os().collect());
+    let arguments: Vec<_> = std::env::args_os().collect();
     let CommandLine { command, log } = match P::parse(&arguments) {
         Ok(parsed) => parsed,
         Err(error) if help::needs_summary(&error, &arguments) => {
@@ -150,19 +149,11 @@ fn run<P: Program>() -> Exit {
         AnyCommand::Own(command) => command.run(&log),
         AnyCommand::Completions(args) => completions(&args, P::NAME, &mut Out::stdout()),
         AnyCommand::Man(args) => man(&args, definition::<P>(), &mut Out::stdout()),
+        AnyCommand::Version => {
+            Out::stdout().text(&definition::<P>().render_version());
+            Exit::Success
+        }
     }
-}
-
-/// Replaces the command `version` by the flag. [`AnyCommand`] is a released type, and can't get a variant for it.
-fn with_version_flag(mut arguments: Vec<OsString>) -> Vec<OsString> {
-    let only_word =
-        skip_global_flags(&arguments, 1).filter(|at| skip_global_flags(&arguments, at + 1).is_none());
-    if let Some(word) = only_word.and_then(|at| arguments.get_mut(at))
-        && *word == *VERSION
-    {
-        *word = "--version".into();
-    }
-    arguments
 }
 
 /// Prints an error, a help or the version. On a terminal it is folded, because clap doesn't wrap all of its lines.
@@ -194,7 +185,6 @@ pub fn log_to_stderr(log: &LogArgs) {
 
 pub fn definition<P: Program>() -> clap::Command {
     let command = CommandLine::<P>::command().name(P::NAME).about(P::ABOUT);
-    let command = command.subcommand(clap::Command::new(VERSION).about("Print the version"));
     let command = command.term_width(help::width());
     let examples = P::EXAMPLES.lines().filter(|line| !line.starts_with("# "));
     // Examples of commands that this build lacks would otherwise appear in the help of the program itself.

@@ -3,7 +3,7 @@
 //! A new digest means a new revision, which ends an automatic pause. So only what the site has written counts,
 //! and neither our defaults nor the order of our keys: an upgrade must not change the digest.
 
-mod earlier;
+mod migrate;
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
@@ -92,7 +92,7 @@ impl RevisionDigest {
     pub fn new(config: &Config) -> Self {
         let relevant = relevant_settings(config);
         let mut settings = vec![relevant.to_string()];
-        settings.extend(earlier::settings(config, &relevant));
+        settings.extend(migrate::settings(config, &relevant));
         let arguments = format!("{:?}", config.helper.arguments);
 
         let mut files = Vec::new();

@@ -145,6 +145,10 @@ fn revisions_of_releases_are_recognised() {
         ("83087a68", "network"),
         ("83087a68", "rotation"),
         ("83087a68", "renewal"),
+        ("b3269a25", "network"),
+        ("b3269a25", "rotation"),
+        ("b3269a25", "renewal"),
+        ("b3269a25", "stopped"),
     ] {
         let sample = samples::unpack(release, name);
         let folder = sample.path().to_str().unwrap();

@@ -273,6 +273,9 @@ fn connect(config: &Config, faults: &mut Faults) -> Option<ConnectReport> {
     match connect_check(config) {
         Ok((report, findings)) => {
             report_findings(findings, faults);
+            for problem in crate::app::unsupported_peers(config) {
+                faults.error("cluster", problem.text, &problem.remedy);
+            }
             if report.control_open_to_all {
                 faults.warning("control.enabled", OPEN_TO_ALL, "");
             }

@@ -8,7 +8,7 @@ use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::builder::{PossibleValue, PossibleValuesParser, Resettable};
+use clap::builder::{PossibleValue, PossibleValuesParser, Resettable, TypedValueParser as _};
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Args as _, Command, FromArgMatches, Subcommand};
 use clap_complete::{ArgValueCompleter, CompletionCandidate};
@@ -24,7 +24,7 @@ use super::reprovision::ReprovisionArgs;
 use super::route::route;
 use super::verdict::FailOn;
 use crate::machine;
-use crate::operate::compat::states::hidden_values;
+use crate::operate::removed_names;
 use crate::operate::{
     FieldKind, MATCH_CASE, RequestField, RequestFields, SENT_MS, SINCE_MS, VERBS, Verb, find_verb,
 };
@@ -164,7 +164,7 @@ fn given_fields(verb: &'static Verb, matches: &ArgMatches) -> RequestFields {
     let given = fields_with_options(verb).filter_map(|field| {
         let value = match field.kind {
             FieldKind::Flag if matches.get_flag(&field.name) => Value::Bool(true),
-            // Instances of earlier releases refuse a flag that they don't know, even if it is false.
+            // An instance refuses a field that it doesn't know, even if it is false.
             FieldKind::Flag => return None,
             FieldKind::List => matches.get_many::<String>(&field.name)?.cloned().collect(),
             _ => field.value(matches.get_one::<String>(&field.name)?),
@@ -238,10 +238,12 @@ fn argument(field: &'static RequestField) -> Arg {
         }
         FieldKind::Choice(values) => {
             let shown = values.iter().map(|value| PossibleValue::new(value.as_str()));
-            // The names that states had in earlier releases are accepted, but not shown in the help.
-            let hidden = hidden_values(name).filter(|value| !value.is_empty());
-            let hidden = hidden.map(|value| PossibleValue::new(value).hide(true));
-            arg.value_parser(PossibleValuesParser::new(shown.chain(hidden)))
+            // Removed values pass the first check, so that their error can name the replacement.
+            let removed = removed_names::values(name).map(|value| PossibleValue::new(value).hide(true));
+            let field = name.to_owned();
+            let refuse_removed =
+                move |value: String| removed_names::refusal(&field, &value).map_or(Ok(value), Err);
+            arg.value_parser(PossibleValuesParser::new(shown.chain(removed)).try_map(refuse_removed))
         }
         FieldKind::Number { .. } => arg.value_parser(number),
         FieldKind::Text { .. } => arg,

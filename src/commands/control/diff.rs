@@ -207,9 +207,7 @@ impl FleetDiff {
 
         let unapplied = pages.iter().flat_map(|page| page.unapplied.clone()).collect();
         pages.sort_by_key(|page| !page.is_responsible);
-        // Instances of earlier releases would refuse a request with this time.
-        let is_understood = pages.iter().all(|page| page.since_ms.is_some());
-        let since_ms = pages.first().and_then(|page| page.since_ms).filter(|_| is_understood);
+        let since_ms = pages.first().and_then(|page| page.since_ms);
         if !needs_all {
             pages.truncate(1);
         }

@@ -17,7 +17,6 @@ mod reprovision;
 mod route;
 mod show;
 mod status;
-mod timed;
 mod verdict;
 mod watch;
 
@@ -118,10 +117,6 @@ pub async fn run_over(
     if verb.kind == EndpointKind::Command && !fields.contains_key("who") {
         fields.insert("who".to_owned(), user(system).into());
     }
-    // Warn if the request uses a name that a state had in an earlier release.
-    if let Some(notice) = crate::operate::compat::states::notice(&fields) {
-        say(&notice);
-    }
 
     // An invitation is a file with a secret that lets new machines join. It is made here, so that all
     // instances get the same one, and the secret stays on this machine.
@@ -153,9 +148,13 @@ pub async fn run_over(
             return failed(access, verb.name, &why, out);
         }
 
+        // With the time of sending, a late `pause` or `resume` can't undo a newer one.
+        if verb.field(SENT_MS).is_some() {
+            fields.insert(SENT_MS.to_owned(), quartermaster_runtime::clock::unix_ms().into());
+        }
+
         let replies = match verb.name {
             "hosts" => instances.hosts(fields).await,
-            name if verb.field(SENT_MS).is_some() => instances.ask_with_time(name, fields).await,
             name => instances.ask(name, fields).await,
         };
         let mut replies = match replies {
@@ -241,7 +240,7 @@ fn print_status(
 ) -> Exit {
     let exit = verdict::exit(replies, fail_on);
     if access.json {
-        out.escaped(&format!("{}\n", verdict::json(replies, exit)));
+        out.escaped(&format!("{}\n", verdict::json(replies)));
     } else {
         print(access, "status", replies, out);
     }

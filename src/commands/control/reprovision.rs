@@ -17,7 +17,6 @@ use tokio::time::{Instant, sleep};
 
 use super::ask::{InstanceReplies, Instances};
 use super::{diff, show};
-use crate::operate::compat::json::with_exit;
 use crate::operate::{ChangeReport, ProgressReport, RequestFields, servers};
 
 const POLL: Duration = Duration::from_secs(1);
@@ -70,7 +69,7 @@ pub(super) async fn follow(
             members.insert("ok".to_owned(), is_good.into());
             members.insert("progress".to_owned(), json!(progress));
         }
-        out.escaped(&format!("{}\n", with_exit(output, exit)));
+        out.escaped(&format!("{output}\n"));
     } else if let Some(end) = progress
         && (total > 0 || end.is_stopped)
     {

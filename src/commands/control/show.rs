@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use quartermaster_kit::time::rounded;
 use quartermaster_runtime::cli::screen::Terminal;
-use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::fold::fold_for_stdout;
 use quartermaster_runtime::telemetry::plain_text;
 use serde::de::DeserializeOwned;
@@ -15,7 +14,6 @@ use serde_json::{Value, json};
 
 use super::ask::{InstanceReplies, InstanceReply};
 use super::{admission, hosts, reprovision, status};
-use crate::operate::compat::json::with_exit;
 use crate::operate::{
     ChangeReport, ConfigReply, FleetVerdict, ForgetPreview, HostReport, HostsReport, InvitationsReport,
     RemovedReport, StatusReply, retry_summary, servers,
@@ -23,7 +21,7 @@ use crate::operate::{
 
 /// All replies as one JSON object, for scripts.
 pub fn json(replies: &InstanceReplies) -> String {
-    with_exit(json_members(replies), replies.exit()).to_string()
+    json_members(replies).to_string()
 }
 
 /// The object of `--json` without its exit code, for commands that add members to it.
@@ -46,7 +44,7 @@ pub(super) fn json_failure(verb: &str, why: &str) -> String {
     {
         members.insert("verdict".to_owned(), json!(FleetVerdict::unanswered(why)));
     }
-    with_exit(output, Exit::Failure).to_string()
+    output.to_string()
 }
 
 /// Errors, missing replies and truncated lists, one line per instance.

@@ -13,7 +13,6 @@ use serde_json::json;
 
 use super::ask::InstanceReplies;
 use super::show::{json_members, readable};
-use crate::operate::compat::json::with_exit;
 use crate::operate::{
     FindingKind, FindingLevel, FleetVerdict, InstanceReports, StatusReply, joined_overview,
 };
@@ -62,7 +61,7 @@ pub(super) fn sites(replies: &InstanceReplies) -> Vec<JudgedSite> {
 }
 
 /// The output of `status --json`: the replies, the worst verdict, and that of each site if there are several.
-pub(super) fn json(replies: &InstanceReplies, exit: Exit) -> String {
+pub(super) fn json(replies: &InstanceReplies) -> String {
     let sites = sites(replies);
     let unanswered = FleetVerdict::unanswered("no instance returned a readable status");
     let worst = sites.first().map_or(&unanswered, |site| &site.verdict);
@@ -77,7 +76,7 @@ pub(super) fn json(replies: &InstanceReplies, exit: Exit) -> String {
             );
         }
     }
-    with_exit(output, exit).to_string()
+    output.to_string()
 }
 
 pub(super) fn exit(replies: &InstanceReplies, fail_on: &[FailOn]) -> Exit {

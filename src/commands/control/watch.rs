@@ -97,7 +97,7 @@ async fn print_replies(
     }
 
     let shown = match replies {
-        Ok(replies) if args.access.json && args.name.is_none() => verdict::json(&replies, replies.exit()),
+        Ok(replies) if args.access.json && args.name.is_none() => verdict::json(&replies),
         Ok(replies) if args.access.json => show::json(&replies),
         Err(fault) if args.access.json => show::json_failure(verb, &fault.to_string()),
         Ok(mut replies) => {

@@ -34,7 +34,6 @@ use self::watch::PhaseWatch;
 use crate::commands::control::AccessArgs;
 use crate::commands::site::rotation::{KeyKind, Phase, Rotation};
 use crate::commands::site::{DESCRIPTION, FolderArgs, Site, SiteError, finish};
-use crate::operate::compat::json::with_exit;
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
@@ -101,7 +100,7 @@ pub fn run(args: &RotateArgs, out: &mut Out) -> Exit {
             None => json!(outcome),
             Some(error) => json!({"ok": false, "error": error}),
         };
-        out.escaped(&format!("{}\n", with_exit(output, exit)));
+        out.escaped(&format!("{output}\n"));
     } else if error.is_none() {
         out.text(&fold_for_stdout(&outcome.text()));
     }

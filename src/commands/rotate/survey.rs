@@ -56,25 +56,10 @@ impl Survey {
     }
 
     async fn ask_instances(&mut self, instances: &Instances<'_>) -> Result<(), String> {
-        let replies = match instances.ask("keys", RequestFields::new()).await {
-            Ok(replies) => replies,
-            Err(fault) => {
-                // Instances of earlier releases don't listen for this request, but they answer a ping.
-                let ping = instances.ask("ping", RequestFields::new()).await;
-                if ping.is_ok() {
-                    return Err("no instance reports its keys; the instances may need a newer version of \
-                         Quartermaster"
-                        .to_owned());
-                }
-                return Err(fault.to_string());
-            }
-        };
+        let replies = instances.ask("keys", RequestFields::new()).await.map_err(|fault| fault.to_string())?;
 
         for name in replies.silent {
-            self.failed.push((
-                name,
-                "does not report its keys; it may need a newer version of Quartermaster".to_owned(),
-            ));
+            self.failed.push((name, "does not report its keys".to_owned()));
         }
 
         for reply in replies.replies {

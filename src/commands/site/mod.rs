@@ -9,7 +9,6 @@
 //! after the commit. `applied` comes from the stored state, not from site.yaml, so an edit of that file is a change
 //! like any other. The directory is locked from `open` until the `Site` is dropped, if its file system allows that.
 
-mod adopt;
 mod brokers;
 mod callers;
 mod changes;
@@ -23,6 +22,7 @@ pub(crate) mod keys;
 mod layout;
 mod logins;
 mod merge;
+mod migrate;
 mod operators;
 mod overrides;
 pub(crate) mod renew;
@@ -262,9 +262,9 @@ impl Site {
             site.shared = stored.shared;
             site.history = stored.history;
             // Instances use the secrets in provisioner.yaml, so an edit there goes before the stored ones.
-            adopt::follow_edited_secrets(&mut site)?;
+            migrate::follow_edited_secrets(&mut site)?;
         } else {
-            adopt::adopt(&mut site)?;
+            migrate::adopt(&mut site)?;
         }
         site.applied_token = site.shared.token.clone();
 

@@ -24,6 +24,8 @@ pub enum FindingLevel {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum FindingKind {
+    // An instance runs a release that is too old to work with this one.
+    UnsupportedRelease,
     // An instance (a running provisioner) has no connection to the broker.
     NotConnected,
     // The broker refuses one of an instance's subscriptions.

@@ -21,6 +21,7 @@ pub(super) fn findings(reports: &InstanceReports<'_>) -> Vec<Finding> {
     findings.extend(departed(reports));
     findings.extend(leadership(reports));
     for status in &reports.instances {
+        findings.extend(Finding::unsupported_release(&status.instance, &status.version));
         // An instance without any connection also reports each network, but that is only a consequence.
         findings.extend(not_ready(status));
         findings.extend(status.findings.iter().cloned());

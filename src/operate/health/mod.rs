@@ -15,6 +15,7 @@ mod finding;
 mod instances;
 mod networks;
 mod readiness;
+mod releases;
 mod sentences;
 mod servers;
 #[cfg(test)]

@@ -7,9 +7,7 @@
 //! while a `Note` does not.
 
 use quartermaster_actors::fleet::CANNOT_CONFIRM;
-use quartermaster_actors::model::{
-    ConditionGap, ConditionStatus, Counts, RehearsalReason, RehearsalResult, gaps_of,
-};
+use quartermaster_actors::model::{ConditionGap, ConditionStatus, Counts, RehearsalReason, RehearsalResult};
 
 use super::servers::{ServerFigures, blocked_renewal};
 use super::{Finding, FindingKind, FindingLevel, by_number, servers};
@@ -20,12 +18,6 @@ const ADD_FLEET: &str = "add the `fleet` section to the configuration; see docs/
 pub(super) fn gaps(figures: &ServerFigures<'_>, clock_skew: Option<&Finding>) -> Vec<Finding> {
     if figures.answering() == 0 {
         return vec![no_server_in_service(figures, clock_skew)];
-    }
-
-    if !figures.has_outlook() {
-        let finding = Finding::note(FindingKind::Unknown, "renewal readiness unknown")
-            .text("the instances run an older release that has no preflight checks");
-        return vec![finding.remedy("upgrade the instances")];
     }
 
     if !figures.any(|outlook| outlook.sees_servers) {
@@ -126,13 +118,6 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
     if figures.any(|outlook| !outlook.renews || !outlook.sees_servers) {
         let finding = Finding::note(FindingKind::NotRenewed, "renewal is disabled on some instances");
         gaps.push(finding.remedy("give all instances the same `renewal` and `fleet` sections"));
-    }
-    if figures.any(|outlook| outlook.renews && gaps_of(outlook).is_none()) {
-        let finding = Finding::note(FindingKind::Unknown, "renewal readiness unknown").text(
-            "an instance runs an older release that does not check whether servers accept \
-                reprovision requests",
-        );
-        gaps.push(finding.remedy("upgrade the instances"));
     }
 
     // The sum covers the four results of a preflight check. `unrehearsed` counts the servers that have not been

@@ -65,11 +65,6 @@ impl<'a> ServerFigures<'a> {
         self.outlooks().any(holds)
     }
 
-    /// Whether any instance has a renewal forecast. Instances of earlier releases have none.
-    pub fn has_outlook(&self) -> bool {
-        self.outlooks().next().is_some()
-    }
-
     /// All servers, except those that were shut down on purpose.
     pub fn all(&self) -> usize {
         let all =
@@ -148,7 +143,7 @@ impl<'a> ServerFigures<'a> {
     }
 
     fn count_in_need(&self) -> usize {
-        // Instances that are busy, or of an earlier release, only report counts.
+        // Instances that are busy only report counts.
         let Counts { retrying, failed, pending, .. } = self.counts;
         let listed: usize = self.reports.overview.problems.iter().map(|problem| problem.hosts).sum();
         listed.max(retrying + failed + pending)

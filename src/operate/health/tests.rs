@@ -147,7 +147,7 @@ async fn unknown_is_named_and_not_bad() {
         &json!({"rollout": {"credentials": {"token_unknown": 2}}}),
         "✓ 9 servers in service; 2 servers must be reprovisioned once before automatic renewal can start",
     );
-    check(&json!({"outlook": null}), "✓ 9 servers came into service; renewal readiness unknown");
+    check(&json!({"version": "0.5.0"}), "✗ p1 runs an unsupported release");
     check(&json!({"outlook": {"renews": false}}), "✓ 9 servers in service; renewal is disabled");
     check(
         &json!({"outlook": {"sees_servers": false, "has_census": false}}),

@@ -32,7 +32,7 @@ use self::manual::with_code;
 pub(super) use self::manual::{DIAGRAM, DIAGRAM_URL, ManualPage, manual};
 pub(super) use self::outdated::{outdated, outdated_parts};
 pub(crate) use self::overview::{PageData, Part, host_link};
-pub(super) use self::overview::{controls, overview, parts, slowest_step, title};
+pub(super) use self::overview::{overview, parts, title};
 pub(super) use self::removed::{removed, removed_parts};
 pub(super) use self::reprovision::reprovision;
 pub(super) use self::runbook::runbooks;

@@ -289,7 +289,7 @@ fn longest(state: HostState, overview: &FleetOverview) -> Markup {
     }
 }
 
-pub(in crate::web) fn slowest_step(slowest: &SlowestStep, has_rules: bool) -> Markup {
+fn slowest_step(slowest: &SlowestStep, has_rules: bool) -> Markup {
     html! {
         "slowest " code { (Text(shown_cause(&slowest.step, has_rules))) } " " (short_span(slowest.took_ms))
         @if slowest.tries > 1 { " (try " (slowest.tries) ")" }
@@ -301,7 +301,7 @@ const fn is_on_overview(place: ButtonPlace) -> bool {
 }
 
 /// A part for each action. It is empty unless the action is available in the current run state.
-pub(in crate::web) fn controls(status: &StatusReport) -> impl Iterator<Item = Part> {
+fn controls(status: &StatusReport) -> impl Iterator<Item = Part> {
     let place = if status.run_state.paused.is_some() { ButtonPlace::Paused } else { ButtonPlace::Running };
     let is_draining = place == ButtonPlace::Running && status.run_state.draining;
 

@@ -1,16 +1,14 @@
 //! Tests removal and ephemeral names with emulated machines.
 
-use std::process::Command;
 use std::time::Duration;
 
 use quartermaster_testkit::wait::eventually_equals;
-use quartermaster_testkit::{repository, require};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::cluster::bucket;
 use super::single::{TOKEN, command, host, is_pending, secret_of, serve, showing, start};
-use crate::cluster::shared::{share, site, wait_until_sharing};
+use crate::cluster::shared::{share, site};
 use crate::cluster::site::{Member, members};
 use crate::rollout::staging::{FLEET_LOGIN, FLEET_PATIENCE};
 use crate::support::eventually_within;
@@ -301,27 +299,4 @@ async fn autoscaling_leaves_no_records() {
         }
     }
     assert_eq!(order(&site, "remove '*' --dry-run").await, "would remove 1 server\n  web3.example.net\n");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "long"]
-async fn earlier_release_admits_no_removed_machine() {
-    let program =
-        require::success("0152f7e9", Command::new(repository().join("tools/get-release")).arg("0152f7e9"));
-    let (site, _dir, mut members) = pair("");
-    members[0].start_program(&program);
-    members[1].start();
-    wait_until_sharing(&mut members).await;
-
-    let secret = secret_of(&order(&site, "invite '*' --uses 9 --instance p2.example.net").await);
-    let stolen = site.servers("web", 1, showing(1, Some(&secret))).await;
-    serves(members[1].process(), "web1").await;
-    order(&site, &format!("remove {WEB1} --revoke --reason stolen --instance p2.example.net")).await;
-    members[1].kill();
-    stolen.stop().await;
-
-    let reset = site.servers("web", 1, showing(1, Some(&secret))).await;
-    serve(&site.servers("db", 1, showing(1, Some(&secret))).await).await;
-    until("it is refused", || members[0].log().contains("upgrade this instance")).await;
-    assert_eq!(reset.stats().configures, 0);
 }

@@ -1,7 +1,6 @@
 //! Tests what operators can ask and change.
 
 mod cli;
-mod compat;
 pub mod creds;
 mod flood;
 mod forget;
@@ -10,6 +9,7 @@ mod mistakes;
 mod names;
 mod pause;
 mod permissions;
+mod replies;
 mod schema;
 mod screen;
 mod service;

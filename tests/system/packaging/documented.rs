@@ -25,41 +25,12 @@ fn every_link_of_the_documentation_leads_somewhere() {
 
 /// The web site is built from the same copy as the packages.
 #[test]
-fn links_of_releases_keep_working() {
+fn links_of_the_web_site_work() {
     let copy = tempfile::tempdir().unwrap();
     text_of(&run(format!("{REPOSITORY}/tools/copy-docs"), &[copy.path().to_str().unwrap()]));
 
-    let released = read("tests/upgrades/links.txt");
-    let redirects = redirects();
-    let moved = redirects.iter().filter_map(|(old, _)| old.strip_prefix("docs/"));
-    let broken: Vec<_> =
-        released.lines().skip(1).chain(moved).filter(|link| !leads_somewhere(copy.path(), link)).collect();
-    assert!(broken.is_empty(), "add these to docs/redirects.txt: {broken:#?}");
-
     let pages = text_of(&run("find", &[copy.path().to_str().unwrap(), "-name", "*.md"]));
     assert_links_work(pages.lines().map(PathBuf::from));
-}
-
-#[test]
-fn redirects_lead_from_what_is_gone_to_what_exists() {
-    let (repository, redirects) = (Path::new(REPOSITORY), redirects());
-    assert!(redirects.len() > 40, "{redirects:?}");
-
-    let mut faults = Vec::new();
-    for (index, (old, new)) in redirects.iter().enumerate() {
-        // A README may stay for developers after its part for operators has moved.
-        let may_stay = old.ends_with("/README.md");
-        if leads_somewhere(repository, old) && !may_stay {
-            faults.push(format!("{old} still exists"));
-        }
-        if !leads_somewhere(repository, new) {
-            faults.push(format!("{old} leads to {new}, which doesn't exist"));
-        }
-        if redirects[..index].iter().any(|(earlier, _)| earlier == old) {
-            faults.push(format!("{old} is listed twice"));
-        }
-    }
-    assert!(faults.is_empty(), "{faults:#?}");
 }
 
 /// All that an operator needs is in docs/, where the contents and the search find it.
@@ -94,13 +65,6 @@ fn pages_named_in_the_source_exist() {
 
 fn read(file: &str) -> String {
     std::fs::read_to_string(Path::new(REPOSITORY).join(file)).unwrap()
-}
-
-/// The old and the new place of each line in docs/redirects.txt.
-fn redirects() -> Vec<(String, String)> {
-    let table = read("docs/redirects.txt");
-    let places = table.lines().map(|line| line.split_once(' ').unwrap());
-    places.map(|(old, new)| (old.to_owned(), new.to_owned())).collect()
 }
 
 /// Whether `link`, which is `FILE` or `FILE#ANCHOR`, exists below `folder`.

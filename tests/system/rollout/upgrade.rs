@@ -6,17 +6,18 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use quartermaster_lab::emulate::Fleet;
 use quartermaster_testkit::{repository, require};
+use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::sleep;
 
 use super::staging::{DEAD_BROKER, FLEET_LOGIN, FLEET_PATIENCE, set_broker};
 use crate::cluster::shared::{site, wait_until_sharing};
 use crate::cluster::site::{Member, members};
-use crate::support::site::Site;
+use crate::support::site::{PATIENCE, Site};
 use crate::support::{eventually, eventually_within};
 
 /// The releases that can share a cluster with this version.
-const RELEASES: [&str; 5] = ["313d80b9", "0152f7e9", "4bc09311", "626db1af", "83087a68"];
+const RELEASES: [&str; 1] = ["b3269a25"];
 
 /// Two instances that share the work. The one at position `old` runs the release. The first one renews.
 async fn mixed(release: &str, old: usize, yaml: &str) -> (Vec<Member>, Site, TempDir) {
@@ -106,7 +107,6 @@ async fn share_limit_and_pause(release: &str) {
     assert!(stats.is_ok(), "{stats:?}\n{}", logs(&members));
     wait_until_sharing(&mut members).await;
 
-    // The old instance refuses the time of sending, and must be paused all the same.
     let pause = members[1].command(&["pause", "--why", "a move", "--json"]).await;
     assert_eq!(pause.code, Some(0), "{pause:?}");
     for member in &mut members {
@@ -114,88 +114,147 @@ async fn share_limit_and_pause(release: &str) {
     }
 }
 
-/// Prepares two instances that roll servers back. Each has rules that read these facts.
-fn with_rules(facts: [&str; 2]) -> (Vec<Member>, Site, TempDir, String) {
-    let program =
-        require::success("83087a68", Command::new(repository().join("tools/get-release")).arg("83087a68"));
-    let (site, dir) = site();
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "long"]
+async fn shared_cluster_is_upgraded_one_instance_at_a_time() {
+    for release in RELEASES {
+        upgrade_one_at_a_time(release, "shared").await;
+    }
+}
 
-    let key = site.path("facts.key");
-    std::fs::write(&key, "a secret that all instances have").unwrap();
-    for (number, fact) in (1..).zip(facts) {
-        let rules =
-            format!("rules: [{{names: ['web*'], configuration: {{role: '${{server.facts.{fact}}}'}}}}]");
-        std::fs::write(dir.path().join(format!("p{number}.own.rules.yaml")), rules).unwrap();
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "long"]
+async fn elected_cluster_is_upgraded_one_instance_at_a_time() {
+    for release in RELEASES {
+        upgrade_one_at_a_time(release, "election").await;
+    }
+}
+
+/// Before, between and after the upgrades of two instances, the cluster provisions new servers and reprovisions all.
+async fn upgrade_one_at_a_time(release: &str, mode: &str) {
+    const SERVERS: usize = 6;
+    let program =
+        require::success(release, Command::new(repository().join("tools/get-release")).arg(release));
+    let (site, dir) = site();
+    set_broker(&site, "true");
+    let yaml = format!(
+        "cluster: {{mode: {mode}, ttl: 6s}}\nstate_dir: OWN.state\nretry: {{first: 1s, cap: 2s}}\n\
+         fleet: {{collectives: [mcollective], callers: [choria=p1.example.net, choria=p2.example.net]}}\n\
+         renewal: {{enabled: true, rate: 600}}"
+    );
+    let mut members = members(&site, &dir, 2, &yaml);
+    for member in &mut members {
+        member.start_program(&program);
     }
 
-    let yaml = format!(
-        "cluster: {{mode: shared, ttl: 6s}}\nstate_dir: OWN.state\nhelper: null\nrules: OWN.rules.yaml\n\
-         fleet: {{collectives: [mcollective], callers: [choria=p1.example.net, choria=p2.example.net]}}\n\
-         renewal: {{enabled: true, rate: 600, put_back: true}}\nfacts_key_file: {}",
-        key.display()
-    );
-    (members(&site, &dir, 2, &yaml), site, dir, program)
+    let mut fleets = Vec::new();
+    for (upgraded, name) in [(None, "before"), (Some(0), "between"), (Some(1), "after")] {
+        if let Some(number) = upgraded {
+            let member: &mut Member = &mut members[number];
+            let drain =
+                member.command(&["drain", "--instance", &member.identity, "--reason", "upgrade"]).await;
+            assert_eq!(drain.code, Some(0), "{drain:?}");
+            assert_eq!(member.process().wait(PATIENCE).await.code(), Some(0), "{}", member.log());
+            member.start();
+        }
+
+        fleets.push(site.servers(name, SERVERS, |_| ()).await);
+        wait_until_in_service(&mut members, &fleets, SERVERS * fleets.len()).await;
+
+        let configures = || fleets.iter().map(|fleet| fleet.stats().configures).sum::<u64>();
+        let expected = configures() + (SERVERS * fleets.len()) as u64;
+        let request = members[0].command(&["reprovision", "--all", "--reason", "test"]).await;
+        assert_eq!(request.code, Some(0), "{name}: {request:?}");
+        eventually_within(FLEET_PATIENCE, "all are reprovisioned", || configures() >= expected).await;
+        wait_until_in_service(&mut members, &fleets, SERVERS * fleets.len()).await;
+        assert_eq!(configures(), expected, "{name}: {}", logs(&members));
+    }
+
+    for member in &mut members {
+        assert_eq!(member.process().status()["version"], env!("CARGO_PKG_VERSION"));
+    }
+    assert!(!logs(&members).contains("Pausing"), "{}", logs(&members));
 }
 
-/// The servers have no verified host key, so 0.5.0 only rolls them back if it can compare their facts.
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "long"]
-async fn old_instance_rolls_back_a_server_with_separate_facts() {
-    let (mut members, site, _dir, program) = with_rules(["role", "absent"]);
-    members[0].start();
-    members[0].becomes("sharing").await;
-    let fleet = site.servers("web", 12, |_| ()).await;
-    eventually_within(FLEET_PATIENCE, "all are checked", || {
-        let status = members[0].process().status();
-        status["fleet"]["serving"] == 12 && status["outlook"]["same"] == 12
-    })
-    .await;
+async fn wait_until_in_service(members: &mut [Member], fleets: &[Fleet], count: usize) {
+    for fleet in fleets {
+        let stats = fleet.wait_until_all_provisioned(FLEET_PATIENCE).await;
+        assert!(stats.is_ok(), "{stats:?}\n{}", logs(members));
+    }
 
-    members[1].start_program(&program);
-    wait_until_sharing(&mut members).await;
-    members[0].command(&["reprovision", "--all", "--why", "test"]).await;
+    for member in members {
+        eventually("it listens", || member.readiness().is_some()).await;
+        eventually_within(FLEET_PATIENCE, "the instance knows that all servers are in service", || {
+            let is_counted = member.process().status()["fleet"]["serving"] == count;
+            is_counted && fleets.iter().all(|fleet| knows_dates(member, fleet))
+        })
+        .await;
+    }
+}
 
-    eventually_within(FLEET_PATIENCE, "0.5.0 rolls a server back", || {
-        let log = members[1].log();
-        assert!(!log.contains("cannot be put back"), "{log}");
-        log.contains("putting it back")
+/// Answers every ping like an instance with these fields, until the task is aborted.
+async fn answer_pings(site: &Site, reply: Value) -> tokio::task::JoinHandle<()> {
+    let client = async_nats::connect(site.broker.url()).await.unwrap();
+    let mut pings = client.subscribe("quartermaster.ping").await.unwrap();
+    // After this round trip, the broker knows the subscription.
+    client.request("nobody", "".into()).await.unwrap_err();
+
+    tokio::spawn(async move {
+        while let Some(ping) = pings.next().await {
+            client.publish(ping.reply.unwrap(), reply.to_string().into()).await.unwrap();
+        }
     })
-    .await;
-    fleet.wait_until_all_provisioned(FLEET_PATIENCE).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "long"]
-async fn facts_stay_in_records_until_the_renewing_instance_is_upgraded() {
-    let (mut members, site, _dir, program) = with_rules(["role", "role"]);
-    members[0].start_program(&program);
-    members[1].start();
+async fn unsupported_peer_is_refused() {
+    let (site, dir) = site();
+    let yaml = "site: prod\ncluster: {mode: shared, ttl: 6s}\nstate_dir: OWN.state";
+    let mut member = members(&site, &dir, 1, yaml).remove(0);
+    let peer =
+        |name: &str, site: &str, version: &str| json!({"instance": name, "site": site, "version": version});
+
+    // A supported peer, another deployment, and the process that this instance replaces.
+    answer_pings(&site, peer("p2.example.net", "prod", "0.6.0")).await;
+    answer_pings(&site, peer("p3.example.net", "test", "0.5.0")).await;
+    answer_pings(&site, peer("p1.example.net", "prod", "0.5.0")).await;
+    let old = answer_pings(&site, peer("old.example.net", "prod", "0.5.0")).await;
+
+    let check = member.command(&["check", "--connect", "--json"]).await;
+    assert_eq!(check.code, Some(1), "{check:?}");
+    assert_eq!(check.out.matches("runs Quartermaster").count(), 1, "{check:?}");
+    assert!(check.out.contains("old.example.net runs Quartermaster 0.5.0"), "{check:?}");
+
+    member.start();
+    assert_eq!(member.process().wait(PATIENCE).await.code(), Some(78), "{}", member.log());
+    assert!(member.log().contains("old.example.net runs Quartermaster 0.5.0"), "{}", member.log());
+    assert!(member.log().contains("upgrade all instances to 0.6.0 first"), "{}", member.log());
+    assert!(!dir.path().join("p1.own.state/journal.redb").exists());
+
+    old.abort();
+    member.start();
+    member.becomes("sharing").await;
+}
+
+/// An instance without the control service answers no ping, but it reports its fleet scans.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn scan_report_of_an_unsupported_release_is_a_problem() {
+    let (site, dir) = site();
+    let yaml = format!("cluster: {{mode: shared, ttl: 6s}}\nstate_dir: OWN.state\n{FLEET_LOGIN}");
+    let mut members = members(&site, &dir, 2, &yaml);
+    members.iter_mut().for_each(Member::start);
     wait_until_sharing(&mut members).await;
 
     let context = async_nats::jetstream::new(async_nats::connect(site.broker.url()).await.unwrap());
     let bucket = context.get_key_value("QUARTERMASTER_FLEET").await.unwrap();
-    let has_key = async |key: String| {
-        let mut values = bucket.watch_with_history(key).await.unwrap();
-        tokio::time::timeout(FLEET_PATIENCE, values.next()).await.unwrap().unwrap().unwrap();
-    };
-    has_key("census".to_owned()).await;
+    let mut reports = bucket.watch_with_history("census").await.unwrap();
+    let stored = tokio::time::timeout(PATIENCE, reports.next()).await.unwrap().unwrap().unwrap();
+    let mut is_reported = || members[1].process().status()["warnings"].to_string().contains("before 0.6.0");
+    assert!(!is_reported());
 
-    let _fleet = site.servers("web", 12, |_| ()).await;
-    eventually_within(FLEET_PATIENCE, "0.5.0 checks all", || {
-        members[0].process().status()["outlook"]["same"] == 12
-    })
-    .await;
-    assert_ne!(members[1].process().status()["fleet"]["provisioned_total"], 0);
+    let mut report: Value = serde_json::from_slice(&stored.value).unwrap();
+    report.as_object_mut().unwrap().remove("reads_separate_facts").unwrap();
+    bucket.put("census", report.to_string().into()).await.unwrap();
 
-    members[0].kill();
-    members[0].start();
-    for number in 1..=12 {
-        has_key(format!("facts.web{number}.example.net")).await;
-    }
-    for member in &mut members {
-        eventually_within(FLEET_PATIENCE, "all are checked", || {
-            member.process().status()["outlook"]["same"] == 12
-        })
-        .await;
-    }
+    eventually("the other instance reports it", is_reported).await;
 }

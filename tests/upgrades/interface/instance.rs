@@ -9,7 +9,7 @@ use super::network::Port;
 use super::site::{CommandFolder, FILES};
 
 /// Routes that are not in the OpenAPI document.
-const PAGES: &str = "/ /hosts /hosts/node1.example.net /login /logout /change /events /events/ /events/hosts /app.css /app.js \
+const PAGES: &str = "/ /hosts /hosts/node1.example.net /login /logout /change /events/ /events/hosts /app.css /app.js \
                      /icon.svg /metrics /healthz /readyz";
 
 /// Values of the filter `state`, including hidden ones.

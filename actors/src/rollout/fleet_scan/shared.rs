@@ -110,8 +110,6 @@ impl FleetScanner {
             // Names to which several machines answer, and names under which a removed or replaced machine answers.
             cloned: state.fleet_scan.cloned.clone(),
             ousted: state.fleet_scan.ousted.clone(),
-            // Unrelated to the scan: tells the other instances that the responsible one can read servers' facts from
-            // separate keys of the bucket. Releases up to 0.5.0 only find facts that are inside of the records.
             reads_separate_facts: true,
         }
     }

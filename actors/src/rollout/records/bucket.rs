@@ -448,11 +448,10 @@ impl Records {
             ORDERS => state.change_orders(|orders| orders.merge(decode(value).unwrap_or_default())),
             SCAN_REPORT_KEY => {
                 state.fleet_scan.report = decode(value).ok();
-                // The report comes from the instance that renews, and shows whether its release only finds facts inside
-                // records.
-                let is_earlier =
-                    state.fleet_scan.report.as_ref().is_some_and(|report| !report.reads_separate_facts);
-                self.shared_facts.note_renewer(is_earlier);
+                let report = state.fleet_scan.report.as_ref();
+                let is_unsupported =
+                    report.is_some_and(|report| report.shows_unsupported_release(self.now_ms()));
+                self.shared_facts.note_renewer(is_unsupported);
             }
             LEGACY_PAUSE_KEY => {
                 state.inherit_pause(decode::<LegacyPause>(value).ok().and_then(|old| old.paused));

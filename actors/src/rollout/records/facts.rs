@@ -22,19 +22,15 @@ use crate::snapshot::{SealedFacts, SealedSnapshot, ServerSnapshot};
 /// How long a failed read is shown as a warning. Preflight checks retry sooner, so a lasting failure stays visible.
 const ERROR_LASTS: Duration = Duration::from_mins(1);
 
+const UNSUPPORTED_RENEWER: &str = "the instance that renews servers runs a release before 0.6.0, which cannot read \
+    stored facts and so cannot roll some servers back: stop or upgrade that instance";
+
 /// The store of the facts could not be read, so it is unknown whether it has them.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("stored facts cannot be read: {0}")]
 pub struct FactsUnreadable(String);
 
 impl Records {
-    /// Whether new facts have to stay in the record, because the instance that renews the cluster's servers runs an
-    /// earlier release, which only finds them there.
-    pub fn keeps_facts_in_records(&self) -> bool {
-        // The *responsible* instance is the one that renews. If that is this one, the earlier release no longer does.
-        self.shared_facts.has_earlier_renewer() && !self.is_responsible()
-    }
-
     /// Stores the facts that were attached to the server's present record.
     pub(super) fn store_facts(&self, state: &RolloutState, host: &Identity, facts: SealedFacts) {
         let journal = &self.settings.journal;
@@ -99,6 +95,10 @@ impl Records {
         let unreadable = recent.map(|(error, _)| {
             format!("{error}; servers whose preflight check needs stored facts are not reprovisioned until this is fixed")
         });
-        self.shared_facts.warning().into_iter().chain(unreadable).collect()
+        // The responsible instance is the one that renews. If that is this one, the unsupported one no longer does.
+        let is_unsupported = self.shared_facts.has_unsupported_renewer() && !self.is_responsible();
+        let unsupported = is_unsupported.then(|| UNSUPPORTED_RENEWER.to_owned());
+
+        self.shared_facts.warning().into_iter().chain(unreadable).chain(unsupported).collect()
     }
 }

@@ -20,10 +20,10 @@
 
 mod admission;
 pub(super) mod bucket;
-mod digest;
 pub(super) mod facts;
 mod guard;
 mod lookup;
+mod migrate;
 mod networks;
 mod once;
 mod reprovision;
@@ -41,9 +41,9 @@ use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
 
-use self::digest::EarlierRevisions;
 use self::facts::FactsUnreadable;
 use self::guard::SharedState;
+use self::migrate::EarlierRevisions;
 use self::shared_facts::SharedFacts;
 use self::write_locks::RecordWriteLocks;
 use crate::discovery::SeenHost;

@@ -73,8 +73,8 @@ struct SyncState {
     /// How many bytes facts may still take if the bucket has a limit, and when that was measured.
     room: Option<u64>,
     measured_at: Option<Instant>,
-    /// The instance that renews servers runs an earlier release, which only finds facts inside records.
-    has_earlier_renewer: bool,
+    /// The instance that renews servers runs an unsupported release, which doesn't find these facts.
+    has_unsupported_renewer: bool,
 }
 
 /// The state of the copying. To avoid a deadlock, take its lock after that of the records, never before.
@@ -101,13 +101,12 @@ impl SharedFacts {
         self.state.lock().is_current = false;
     }
 
-    /// Notes whether the instance that renews servers is of a release that only finds facts in records.
-    pub fn note_renewer(&self, is_earlier: bool) {
-        self.state.lock().has_earlier_renewer = is_earlier;
+    pub fn note_renewer(&self, is_unsupported: bool) {
+        self.state.lock().has_unsupported_renewer = is_unsupported;
     }
 
-    pub fn has_earlier_renewer(&self) -> bool {
-        self.state.lock().has_earlier_renewer
+    pub fn has_unsupported_renewer(&self) -> bool {
+        self.state.lock().has_unsupported_renewer
     }
 
     pub fn warning(&self) -> Option<String> {

@@ -6,6 +6,7 @@
 //! only relies on this instance's own scan.
 
 use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
@@ -81,13 +82,22 @@ pub struct CensusReport {
     pub cloned: BTreeSet<Identity>,
     /// Names under which a removed or replaced machine has answered.
     pub ousted: BTreeSet<Identity>,
-    /// Whether the reporting instance, which is the one that renews, finds facts that are stored outside of records.
-    /// The field is missing, and so false, in reports of 0.5.0 and earlier, which only find facts inside records.
+    /// Always written as true, because 0.6.0 would otherwise store facts inside records. A report without it comes
+    /// from an unsupported release.
     #[serde(default)]
     pub reads_separate_facts: bool,
     /// The networks that were scanned. If it is empty, the report is only about `default`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<NetworkReport>,
+}
+
+impl CensusReport {
+    /// Whether a running instance of a release before 0.6.0 has written this report, which has just arrived. An older
+    /// report may be left from before all instances were stopped and upgraded.
+    pub fn shows_unsupported_release(&self, now: UnixMillis) -> bool {
+        const RECENT: Duration = Duration::from_secs(30);
+        !self.reads_separate_facts && now < self.ended + RECENT
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]

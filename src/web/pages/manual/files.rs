@@ -59,7 +59,6 @@ pub(super) static PAGES: &[ManualPage] = pages![
     "docs/reference/configuration.md",
     "docs/reference/control.md",
     "docs/reference/differences.md",
-    "docs/reference/earlier-releases.md",
     "docs/reference/expressions.md",
     "docs/reference/failures.md",
     "docs/reference/faults.md",

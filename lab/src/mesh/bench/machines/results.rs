@@ -42,7 +42,7 @@ impl MeshRun {
     }
 }
 
-/// One object for each figure. The member `computed` remains from an earlier release, and is always null.
+/// One object for each figure.
 pub(super) fn as_json(runs: &[MeshRun]) -> String {
     let mut rows = Vec::new();
     for run in runs {
@@ -50,7 +50,6 @@ pub(super) fn as_json(runs: &[MeshRun]) -> String {
             json!({
                 "what": what,
                 "measured": measured,
-                "computed": null,
                 "build": run.build,
                 "machines": run.machines,
                 "growth": run.growth(runs, what),

@@ -335,7 +335,7 @@ fn reconstruct_generated(site: &mut Site, origin: PathBuf) -> Result<(), SiteErr
             "setup.sh" if is_released_vault_setup(&found) => text = found,
             "setup.sh" if found.contains("sys/auth/token/tune") => {
                 let note = "Warning: your edited vault/setup.sh raises the maximum TTL of all tokens in Vault. \
-                     Delete its line with `sys/auth/token/tune`, and see docs/reference/earlier-releases.md.";
+                     Delete its line with `sys/auth/token/tune`, and see the upgrade steps of 0.3.0 in CHANGELOG.md.";
                 site.notes.push(note.to_owned());
             }
             // An unedited script of that release is its own base, so the next merge replaces it with today's.

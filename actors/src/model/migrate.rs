@@ -1,5 +1,5 @@
 //! Derives a `FailureReason` for failures that versions up to 0.2.0 recorded, which have only a cause and a
-//! message. Journal migration uses it, as does the merging of reports from older instances.
+//! message. Journal migration uses it.
 //!
 //! Matching on message text is safe here, because the wording of those releases can no longer change. Current code
 //! must not depend on the wording of a message.
