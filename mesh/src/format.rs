@@ -18,10 +18,8 @@ use crate::wire::key;
 pub(crate) const CURRENT: u64 = 2;
 /// The version of the engine's ledger, its record of the files that it has written on a machine. It has the
 /// old values of managed keys since 3, replaced files since 4, and those of removed modules since 5.
-/// It has 6 only while a change is unfinished, which an earlier release would neither undo nor clean up.
+/// Since 6, it has unfinished changes.
 pub(crate) const LEDGER: u64 = 6;
-/// The version of a ledger without an unfinished change, so that earlier releases can still use it.
-pub(crate) const PLAIN_LEDGER: u64 = 5;
 /// The version of the state of a mesh with its own broker, and of its operator's folder. Since 3, the broker
 /// has the revocations, and the declaration and the rollouts are one record with its parts.
 pub(crate) const STATE: u64 = 3;
@@ -31,8 +29,6 @@ pub(crate) const STATE: u64 = 3;
 /// leave out of date. Its new members have defaults, so 3 needs no conversion. Since 5, the files of secrets
 /// can have `validate`.
 pub(crate) const DECLARATION: u64 = 5;
-/// The version of a declaration that has nothing of a later one, so that earlier releases can still use it.
-pub(crate) const PLAIN_DECLARATION: u64 = 4;
 
 /// The version of a rollout's progress. Since 4, it has layers, unconfirmed machines, and the time at which
 /// it last moved. A record of format 3 is read as one without these. Copies have the version of their folder.
@@ -133,8 +129,6 @@ pub(crate) fn of_key(bucket: &str, name: &str) -> u64 {
     match bucket {
         // Only the progress has changed its format in this bucket. The other keys keep the earlier version.
         key::ROLLOUTS if !name.starts_with(PROGRESS_KEYS) => STATE,
-        // The head states the version of the whole declaration.
-        key::DECLARED => PLAIN_DECLARATION,
         _ => of_bucket(bucket),
     }
 }

@@ -18,6 +18,7 @@ use quartermaster_mesh::wire::accounts::Account;
 use quartermaster_mesh::wire::plan::{Digest, Placement, read_assignment, read_module_file};
 use quartermaster_mesh::wire::records::Need;
 use quartermaster_mesh::wire::report::{Outcome, Report};
+use quartermaster_mesh::wire::version::ProgramVersion;
 use quartermaster_mesh::wire::{Kind, key};
 
 use crate::support::MeshBroker;
@@ -225,6 +226,7 @@ async fn what_clients_say_is_shown() {
         node: "web1".to_owned(),
         module: "web".to_owned(),
         run: "r".to_owned(),
+        version: ProgramVersion::CURRENT,
         revision: 1,
         at: NOW,
         outcome: Outcome::failed("why", None),

@@ -13,6 +13,7 @@ use quartermaster_mesh::wire::plan::{
 use quartermaster_mesh::wire::report::{Outcome, Report};
 use quartermaster_mesh::wire::value::Json;
 use quartermaster_mesh::wire::vault::{Binding, SecretName};
+use quartermaster_mesh::wire::version::ProgramVersion;
 use quartermaster_mesh::wire::{Kind, accounts, esc, key, signature, unesc};
 use zeroize::Zeroizing;
 
@@ -151,7 +152,7 @@ proptest! {
         let at = WallClock::from_seconds(seconds);
         let outcome = Outcome::failed(&reason, Some(at));
         let (node, module, run) = (reason.clone(), "m".to_owned(), String::new());
-        let report = Report { node, module, run, revision: 1, at, outcome };
+        let report = Report { node, module, run, version: ProgramVersion::CURRENT, revision: 1, at, outcome };
         prop_assert_eq!(Report::read(&report.encode()), Ok(report));
     }
 

@@ -295,7 +295,6 @@ impl EntryWrite {
             signature: self.signature.clone(),
             mark: self.mark,
             transition: self.transition.as_deref(),
-            format: None,
         };
         write(bus, &self.bucket, &self.key, value, headers, last).await
     }
@@ -318,27 +317,12 @@ pub(crate) async fn put(
     write(bus, bucket, key, Some(value), EntryHeaders { signature, ..EntryHeaders::default() }, last).await
 }
 
-/// Like [`put`], for an entry whose format depends on its content.
-pub(crate) async fn put_in_format(
-    bus: &Bus,
-    bucket: &str,
-    key: &str,
-    value: Vec<u8>,
-    format: u64,
-    last: u64,
-) -> Result<u64, BrokerError> {
-    let headers = EntryHeaders { format: Some(format), ..EntryHeaders::default() };
-    write(bus, bucket, key, Some(value), headers, Some(last)).await
-}
-
 /// The optional headers of an entry; see [`EntryWrite`].
 #[derive(Default)]
 struct EntryHeaders<'a> {
     signature: Option<String>,
     mark: Option<u64>,
     transition: Option<&'a str>,
-    /// In place of the usual format of its key.
-    format: Option<u64>,
 }
 
 async fn write(
@@ -346,11 +330,11 @@ async fn write(
     bucket: &str,
     key: &str,
     value: Option<Vec<u8>>,
-    EntryHeaders { signature, mark, transition, format }: EntryHeaders<'_>,
+    EntryHeaders { signature, mark, transition }: EntryHeaders<'_>,
     last: Option<u64>,
 ) -> Result<u64, BrokerError> {
     let mut headers = HeaderMap::new();
-    headers.insert(format::HEADER, format.unwrap_or_else(|| format::of_key(bucket, key)).to_string());
+    headers.insert(format::HEADER, format::of_key(bucket, key).to_string());
     if let Some(mark) = mark {
         headers.insert(MARK, mark.to_string());
     }

@@ -77,8 +77,9 @@ pub(crate) struct FilledRevision {
     pub change: u64,
     /// Identifies the plan and the values.
     pub inputs: TextId,
-    /// Identifies the secrets. It is derived with the machine's key for digests. Only 0.5.0 reads it, after a
-    /// downgrade.
+    /// Identifies the secrets. It is derived with the machine's key for digests. Nothing reads it, but 0.6.0
+    /// can't open the file without it after a downgrade.
+    #[serde(default)]
     pub secrets: TextId,
 }
 

@@ -12,8 +12,7 @@ use quartermaster_runtime::duration::parse_cfg_duration;
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::suggest::{hint, near};
 
-use super::site::{counted, escaped, fail};
-use crate::command::compat::NodeCheckArgs;
+use super::site::{counted, fail};
 use crate::command::daemon::{MetricsServer, failed, serve, systemd_credential, watched};
 use crate::machine::client::service;
 use crate::machine::client::service::{
@@ -86,9 +85,6 @@ pub enum NodeCommand {
         #[arg(long = "state-dir", value_name = "DIR", default_value = STATE)]
         state: PathBuf,
     },
-    /// Replaced by `quartermaster-mesh check`
-    #[command(hide = true)]
-    Check(NodeCheckArgs),
 }
 
 pub fn node(args: &NodeArgs, log: &LogArgs, out: &mut Out) -> Exit {
@@ -99,13 +95,6 @@ pub fn node(args: &NodeArgs, log: &LogArgs, out: &mut Out) -> Exit {
         Some(NodeCommand::Digest { file, plain, state }) => {
             print(service::digest_of(state, file, *plain), out)
         }
-        Some(NodeCommand::Check(args)) => match args.check() {
-            Ok(findings) => {
-                out.text(&args.output(&findings, escaped));
-                if findings.faults.is_empty() { Exit::Success } else { Exit::Failure }
-            }
-            Err(error) => failed(&error),
-        },
     }
 }
 

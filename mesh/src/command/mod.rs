@@ -8,7 +8,6 @@ mod arrival;
 mod bare_value;
 mod bind;
 mod client;
-mod compat;
 mod daemon;
 mod engine;
 mod file_changes;
@@ -20,6 +19,7 @@ mod kind;
 mod machines;
 mod modules;
 mod own_broker;
+mod renamed;
 mod render;
 mod reports;
 mod rollout;
@@ -37,9 +37,8 @@ pub use reports::summarize;
 
 use std::ffi::OsString;
 
-use clap::FromArgMatches as _;
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::cli::{CommandLine, LogArgs, Program, definition, log_to_stderr};
+use quartermaster_runtime::cli::out::Out;
+use quartermaster_runtime::cli::{CommandLine, LogArgs, Program, log_to_stderr, parse};
 use quartermaster_runtime::exit::Exit;
 
 use self::apply::{ApplyArgs, DiffArgs, ExportArgs, apply, diff, export};
@@ -62,7 +61,6 @@ use self::site::{Subcommands, WithSite, block_on, exit_code};
 use self::status::{StatusArgs, WatchArgs, status, watch};
 use self::values::{ConfigCommand, config};
 use self::vault::{VaultArgs, vault};
-use crate::command::compat::{Translated, translate};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum MeshCommand {
@@ -153,20 +151,8 @@ impl Program for MeshCommand {
     }
 
     fn parse(arguments: &[OsString]) -> Result<CommandLine<Self>, clap::Error> {
-        let Translated { arguments, notice } = translate(arguments, |name| std::env::var_os(name))?;
-        if let Some(notice) = notice {
-            say(&format!("{notice}\n"));
-        }
-        Self::parse_current(&arguments)
-    }
-}
-
-impl MeshCommand {
-    /// Parses a command line that has no forms of earlier releases.
-    pub(crate) fn parse_current(arguments: &[OsString]) -> Result<CommandLine<Self>, clap::Error> {
-        let mut command = definition::<Self>();
-        let matches = command.try_get_matches_from_mut(arguments)?;
-        CommandLine::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
+        renamed::refuse_old_variable(|name| std::env::var_os(name))?;
+        parse(arguments).map_err(|error| renamed::explain(error, arguments))
     }
 }
 

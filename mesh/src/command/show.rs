@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 
 use super::reports::{state_now, summarize};
 use super::site::{CommandResult, SiteArgs, escaped, print_json};
-use crate::command::compat::ShowCompat;
 use crate::operator::{AssignedModule, Selection, modules, needs, registry_faults};
 use crate::wire::accounts::Account;
 use crate::wire::plan::{Assignment, Plan};
@@ -26,8 +25,6 @@ pub struct ShowArgs {
     /// Print JSON
     #[arg(long)]
     json: bool,
-    #[command(flatten)]
-    compat: ShowCompat,
 }
 
 pub(super) async fn show(site_args: &SiteArgs, args: &ShowArgs, out: &mut Out) -> CommandResult {
@@ -54,10 +51,7 @@ pub(super) async fn show(site_args: &SiteArgs, args: &ShowArgs, out: &mut Out) -
 
     if args.json {
         let needs = needs(&bus, selection).await?;
-        let mut modules: Vec<Value> = found.iter().map(|assigned| module_json(assigned, &needs)).collect();
-        for module in &mut modules {
-            args.compat.rename_state(module);
-        }
+        let modules: Vec<Value> = found.iter().map(|assigned| module_json(assigned, &needs)).collect();
         let registry: Vec<Value> =
             registry.iter().map(|(kind, what)| json!({"kind": kind, "fault": what})).collect();
         print_json(out, &json!({"modules": modules, "registry": registry}));
@@ -255,6 +249,7 @@ mod tests {
             node: "web1".to_owned(),
             module: "forge".to_owned(),
             run: "r".to_owned(),
+            version: crate::wire::version::ProgramVersion::CURRENT,
             revision,
             at: WallClock::from_seconds(0),
             outcome: Outcome::failed("why", None),

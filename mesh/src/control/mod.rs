@@ -14,6 +14,7 @@ pub mod service;
 pub(crate) mod setup;
 pub(crate) mod state;
 pub(crate) mod survey;
+pub mod versions;
 
 /// The seeds of a simulation. `QM_SIM_SEEDS` sets another number of them. The last one printed has failed.
 #[cfg(test)]

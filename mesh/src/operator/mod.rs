@@ -10,7 +10,6 @@ mod access;
 mod assign;
 mod broker;
 mod change;
-mod convert;
 mod declare;
 pub(crate) mod folder;
 mod jinja_rules;

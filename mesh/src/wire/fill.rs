@@ -1,18 +1,17 @@
 //! The protocol of the engine's socket: one JSON object per line. Replies have the same order as requests,
-//! unless the client's greeting allows any.
+//! unless the client's `hello` allows any.
 //!
 //! The client sends the files that it has filled. The engine checks them against its own copy of the module's
 //! plan, writes them, and notifies the programs that use them.
 
-mod greeting;
 mod notice;
 mod observed;
 mod remaining;
 
-pub(crate) use greeting::Greeting;
-pub(crate) use notice::{NoticeRequest, RevisionId, RevisionNotice};
+pub(crate) use notice::RevisionId;
+pub use notice::RevisionNotice;
 pub(crate) use observed::CheckReply;
-pub(crate) use remaining::{RemainingModules, RemainingReply, RemainingRequest};
+pub(crate) use remaining::{RemainingModules, RemainingReply};
 
 use std::fmt;
 
@@ -25,10 +24,10 @@ use zeroize::Zeroizing;
 
 use super::{
     FieldError,
-    message::Fields,
+    message::{Fields, encode},
     plan::Digest,
     report::{Action, ProgramReport},
-    rollout::ProgramHealth,
+    version::ProgramVersion,
 };
 
 /// The version of the protocol.
@@ -54,11 +53,21 @@ pub enum Op {
     /// The first request on every connection.
     Hello {
         protocol: u64,
+        /// The client accepts replies in any order. Otherwise a request that waits for a slow program holds
+        /// back the replies to all later ones.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        unordered: bool,
     },
     Write(Write),
-    /// Asks for the state of a module's programs.
+    /// Asks for the state of a module's programs. The reply is a `CheckReply`.
     Check {
         module: String,
+    },
+    /// Asks which modules the engine still has. The reply is a `RemainingReply`.
+    Remaining,
+    /// Names the revision that a module has. The reply is that of a `write`.
+    Revision {
+        notice: RevisionNotice,
     },
 }
 
@@ -116,7 +125,14 @@ impl Request {
 
 fn read_op(mut fields: Fields<'_>) -> Result<Op, FieldError> {
     match fields.needed("op")?.as_str() {
-        "hello" => Ok(Op::Hello { protocol: fields.needed_count("protocol")? }),
+        "hello" => {
+            Ok(Op::Hello { protocol: fields.needed_count("protocol")?, unordered: fields.flag("unordered")? })
+        }
+        "remaining" => Ok(Op::Remaining),
+        "revision" => {
+            let notice = fields.take("notice").ok_or_else(|| fields.fault("notice", "is missing"))?;
+            Ok(Op::Revision { notice: member("notice", notice)? })
+        }
         "check" => Ok(Op::Check { module: fields.needed("module")? }),
         "write" => {
             let module = fields.needed("module")?;
@@ -129,7 +145,7 @@ fn read_op(mut fields: Fields<'_>) -> Result<Op, FieldError> {
             }
             Ok(Op::Write(Write { module, plan, revision, files }))
         }
-        _ => Err(fields.fault("op", "must be `hello`, `write` or `check`")),
+        _ => Err(fields.fault("op", "must be `hello`, `write`, `check`, `remaining` or `revision`")),
     }
 }
 
@@ -163,7 +179,7 @@ fn read_content(fields: &mut Fields<'_>) -> Result<Zeroizing<Vec<u8>>, FieldErro
     Ok(content)
 }
 
-/// A reply of the engine.
+/// The engine's reply to `hello`, `write` or `revision`, or to any request that has failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Reply {
     /// The id of the request.
@@ -180,9 +196,6 @@ pub enum Body {
     /// Reply to `write`.
     #[serde(rename = "ok")]
     Written(Written),
-    /// Reply to `check`.
-    #[serde(rename = "ok")]
-    Checked(ProgramHealth),
     /// The whole request failed.
     #[serde(rename = "err")]
     Failed(Failure<RequestCode>),
@@ -192,6 +205,9 @@ pub enum Body {
 pub struct Hello {
     pub protocol: u64,
     pub node: String,
+    /// The version of the engine.
+    #[serde(default)]
+    pub version: ProgramVersion,
 }
 
 /// The result of writing files.
@@ -293,9 +309,7 @@ named_enum! {
 impl Reply {
     /// Encodes the reply as a line, including the line feed.
     pub fn encode(&self) -> Vec<u8> {
-        let mut line = to_secret_bytes(self).to_vec();
-        line.push(b'\n');
-        line
+        line(self)
     }
 
     /// Decodes a line without its line feed.
@@ -321,11 +335,16 @@ fn read_success(ok: &RawValue) -> Result<Body, FieldError> {
 
     if members.take("protocol").is_some() {
         member("ok", ok).map(Body::Hello)
-    } else if members.take("units").is_some() {
-        member("ok", ok).map(Body::Checked)
     } else {
         member("ok", ok).map(Body::Written)
     }
+}
+
+/// Encodes a message as a line, including the line feed.
+fn line(message: &impl Serialize) -> Vec<u8> {
+    let mut line = encode(message);
+    line.push(b'\n');
+    line
 }
 
 fn member<'a, T: Deserialize<'a>>(place: &str, value: &'a RawValue) -> Result<T, FieldError> {

@@ -144,11 +144,11 @@ pub fn mesh_messages(bytes: &[u8]) {
     same::<super::relay::ReadRequest>(bytes);
     same::<ModuleHealth>(bytes);
     same::<Manifest>(bytes);
-    same::<super::fill::NoticeRequest>(bytes);
+    same::<super::version::MachineVersions>(bytes);
     same::<AssignmentScope>(bytes);
     same::<SecretContext>(bytes);
     same::<BatchRequest>(bytes);
-    same::<super::survey::SurveyRequest>(bytes);
+    same::<super::rollout::HealthRequest>(bytes);
     same::<super::survey::SurveyReply>(bytes);
     same::<super::survey::RecheckReply>(bytes);
 

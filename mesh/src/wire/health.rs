@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::message::decode;
 use super::plan::{Contents, OnChange};
 use super::rollout::{ModuleHealth, ProgramHealth};
+use super::version::UNSUPPORTED_MACHINE;
 
 /// What systemd says about a unit of an `on-change` action.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,8 +41,8 @@ pub(crate) struct Observation {
     /// The engine was restarting or reloading one of the programs, or was about to. The rest says nothing
     /// then.
     pub is_busy: bool,
-    /// How often the engine has notified or restarted these programs, for any module. `None` up to
-    /// version 0.4.
+    /// How often the engine has notified or restarted these programs, for any module. `None` if that
+    /// isn't known.
     pub actions: Option<u64>,
     /// The units that are part of those in `units` or require them, and were active before the last action.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -55,7 +56,7 @@ pub(crate) struct Observation {
     /// The units are unknown, because the machine doesn't run systemd.
     #[serde(default)]
     pub lacks_systemd: bool,
-    /// The module has no pending action. Always false up to version 0.5.
+    /// The module has no pending action.
     #[serde(default)]
     pub is_notified: bool,
 }
@@ -75,14 +76,6 @@ impl Observation {
                 Some((unit.clone(), id))
             },
         )
-    }
-
-    /// The form that clients up to version 0.4 read.
-    pub fn released(&self) -> ProgramHealth {
-        let id =
-            |condition: &_| if let UnitCondition::Running(id) = condition { Some(id.clone()) } else { None };
-        let units = self.units.iter().map(|(unit, condition)| (unit.clone(), id(condition))).collect();
-        ProgramHealth { units, check_error: self.check_error.clone() }
     }
 
     fn assess_unit(&self, unit: &str, condition: &UnitCondition) -> Assessment {
@@ -194,7 +187,7 @@ pub(crate) enum HealthCause {
     Skipped,
     /// Incomplete, because a restore from a backup has lost a value. An operator may have just set it again.
     Lost,
-    /// Any other reason, and all reasons of clients of version 0.5.
+    /// Any other reason.
     #[default]
     #[serde(other)]
     Other,
@@ -295,25 +288,19 @@ impl ChangeHealth {
         Self { verdict: worst.verdict, cause: worst.cause, units: Some(units), actions }
     }
 
-    /// Reads the reply of a client of any version.
-    pub fn read(body: &[u8]) -> Result<Self, super::FieldError> {
-        decode(body).or_else(|_| decode::<ModuleHealth>(body).map(Self::from))
+    /// Reads the reply of a client. One of an unsupported release has failed, because it would get changes
+    /// without a health check if it counted as offline.
+    pub(crate) fn read(body: &[u8]) -> Result<Self, super::FieldError> {
+        if is_from_unsupported_client(body) {
+            return Ok(Self::of(ModuleFacts::Failed(UNSUPPORTED_MACHINE.to_owned()), &[]));
+        }
+        decode(body)
     }
+}
 
-    /// The form that `serve` reads up to version 0.4.
-    pub fn released(self) -> ModuleHealth {
-        let check_error = match self.verdict {
-            Verdict::Failed(reason) => return ModuleHealth::Failed(reason),
-            Verdict::Incomplete(reason) => return ModuleHealth::Incomplete(reason),
-            Verdict::Pending(reason) => return ModuleHealth::Pending(reason),
-            Verdict::Unchecked(reason) if self.cause == HealthCause::Unreadable => {
-                return ModuleHealth::Pending(reason);
-            }
-            Verdict::CheckFailed(error) => Some(error),
-            Verdict::Unchecked(_) | Verdict::Healthy => None,
-        };
-        ModuleHealth::Applied(ProgramHealth { units: self.units.unwrap_or_default(), check_error })
-    }
+/// Whether the reply to a request with `wants_verdict` is from a client of 0.4.0 or older.
+pub(crate) fn is_from_unsupported_client(body: &[u8]) -> bool {
+    decode::<ModuleHealth>(body).is_ok()
 }
 
 impl From<ModuleHealth> for ChangeHealth {

@@ -54,8 +54,12 @@ pub(crate) const ROLLOUTS: &str = "mesh-service_rollouts";
 /// The key in that bucket with the `serve` that runs the rollouts.
 pub(crate) const LEADER: &str = "leader";
 /// Subject on which commands ask `serve` which machines it has not heard from. It is among the inboxes of
-/// `mesh-state`, because the released permissions let that login subscribe to nothing else.
-pub(crate) const UNHEARD: &str = "_INBOX_mesh-state.service.unheard";
+/// `mesh-state`, because the stored permissions let that login subscribe to nothing else.
+pub(crate) const UNHEARD: &str = "_INBOX_mesh-state.service.unheard-machines";
+/// Subject on which every instance of `serve` replies with its version.
+pub(crate) const SERVE_VERSION: &str = "_INBOX_mesh-state.service.version";
+/// Only `serve` of 0.6.0 subscribes to this subject, so the broker can tell whether any instance runs that release.
+pub(crate) const SERVE_0_6: &str = "_INBOX_mesh-state.service.unheard";
 /// The work queue of format 2, which is deleted.
 pub(crate) const ROLLOUT_QUEUE: &str = "mesh-service_queue";
 

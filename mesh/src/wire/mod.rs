@@ -33,6 +33,7 @@ pub(crate) mod survey;
 pub(crate) mod transition;
 pub mod value;
 pub mod vault;
+pub mod version;
 
 pub(crate) use key::is_bucket_name;
 pub use key::{esc, is_name, unesc};

@@ -7,6 +7,7 @@ use quartermaster_kit::text::escape_bounded;
 use quartermaster_kit::time::WallClock;
 use serde::{Deserialize, Serialize};
 
+use super::version::ProgramVersion;
 use super::{FieldError, stamp};
 
 /// Maximum length of a reason, in bytes.
@@ -18,6 +19,9 @@ pub struct Report {
     pub module: String,
     /// Identifies a run of the client process.
     pub run: String,
+    /// The version of the client, or of the engine if that is older.
+    #[serde(default)]
+    pub version: ProgramVersion,
     /// The revision of the assignment in its bucket.
     pub revision: u64,
     #[serde(with = "stamp")]
@@ -205,12 +209,13 @@ mod tests {
             node: "web1".to_owned(),
             module: "forge".to_owned(),
             run: "01JD".to_owned(),
+            version: "0.7.0".parse().unwrap(),
             revision: 81,
             at: AT,
             outcome,
         };
         let text = format!(
-            r#"{{"node":"web1","module":"forge","run":"01JD","revision":81,"at":"2026-11-29T18:00:00Z",{tail}}}"#
+            r#"{{"node":"web1","module":"forge","run":"01JD","version":"0.7.0","revision":81,"at":"2026-11-29T18:00:00Z",{tail}}}"#
         );
         assert_eq!(String::from_utf8(report.encode()).unwrap(), text);
         assert_eq!(Report::read(text.as_bytes()).as_ref(), Ok(&report));

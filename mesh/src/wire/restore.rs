@@ -80,7 +80,7 @@ pub(crate) struct UsedVersions {
 pub(crate) struct NewerInputs {
     /// It has had a plan or values that were declared later than those on the broker.
     pub has_declaration: bool,
-    /// If it refuses the assignment on the broker: the serial number of its own. `None` up to version 0.5.0.
+    /// If it refuses the assignment on the broker: the serial number of its own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub serial: Option<u64>,
     /// The secrets of which the vault has offered an older value, or none.

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::FieldError;
 use super::message::{decode, encode};
 use super::plan::{FilePlan, Plan};
 use super::restore::ModuleHistory;
@@ -162,13 +163,6 @@ pub(crate) struct SecretContext {
     pub is_rolled_back: bool,
 }
 
-impl SecretContext {
-    /// Returns `None` for the reply of an earlier release.
-    pub fn read(reply: &[u8]) -> Option<Self> {
-        decode::<RevisionMember<Self>>(reply).ok().map(|found| found.revision)
-    }
-}
-
 /// A [`GetReply`] as the vault sends it.
 #[derive(Debug, Serialize)]
 pub(crate) struct SecretAnswer {
@@ -176,6 +170,13 @@ pub(crate) struct SecretAnswer {
     pub reply: GetReply,
     #[serde(rename = "revision", skip_serializing_if = "Option::is_none")]
     pub context: Option<SecretContext>,
+}
+
+impl SecretAnswer {
+    pub(crate) fn read(body: &[u8]) -> Result<Self, FieldError> {
+        let context = decode::<RevisionMember<SecretContext>>(body).ok().map(|found| found.revision);
+        Ok(Self { reply: GetReply::read(body)?, context })
+    }
 }
 
 /// The batches in the manifests of a module. They only differ during a rollout, which stages the new secrets
@@ -205,7 +206,7 @@ pub(crate) struct ModuleBatches {
 pub(crate) struct ListedModule {
     #[serde(flatten)]
     pub batches: ModuleBatches,
-    /// Identifies the last [`ModuleHistory`] that the vault was given. `None` from version 0.4.0.
+    /// Identifies the last [`ModuleHistory`] that the vault was given. `None` before the first.
     #[serde(default)]
     pub history: Option<TextId>,
     /// The secrets that the vault withholds because they belong to a revision that the declaration has lost.
@@ -228,7 +229,6 @@ pub(crate) enum BatchRequest {
         declared: Vec<BatchId>,
         #[serde(default)]
         expected_history: Option<TextId>,
-        /// `None` from version 0.4.0.
         #[serde(default)]
         history: Option<Box<ModuleHistory>>,
     },

@@ -9,13 +9,15 @@
 //!
 //! `serve` also tells the vault about the members, each with the proof of its name.
 
-use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
+use std::collections::{BTreeMap, BTreeSet};
+use std::{fmt, str::FromStr, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
 use super::join::MeshMember;
 use super::message::{Fields, as_string};
-use super::{FieldError, nkey::PublicNkey, plan::Digest};
+use super::version::ProgramVersion;
+use super::{FieldError, plan::Digest};
 
 /// How changes of a module reach its machines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -144,8 +146,10 @@ impl fmt::Display for PolicyDuration {
 
 as_string!(PolicyDuration);
 
-/// Asks a client how a module is doing with these inputs: its assignment, config values and secrets.
+/// Asks a client how a module is doing with these inputs: its assignment, config values and secrets. The reply
+/// is a `ChangeHealth`, unless `known`, `survey` or `wants_versions` asks for something else.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "they are the fields of a message")]
 pub struct HealthRequest {
     pub module: String,
     pub expected: Vec<ExpectedInput>,
@@ -153,19 +157,25 @@ pub struct HealthRequest {
     /// request expects.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hold: bool,
-    /// Asks for a [`MachineAnswer`] instead. Earlier releases reply with a [`ModuleHealth`].
+    /// Asks for a `SurveyReply`, which covers all modules.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub survey: bool,
-}
-
-/// What a client has at this moment.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MachineAnswer {
-    /// Identifies the run of the client.
-    pub run: String,
-    /// The keys that the machine trusts to sign for the operators.
-    pub pins: Vec<PublicNkey>,
-    pub modules: BTreeMap<String, ModuleAnswer>,
+    /// In a survey: the `inputs_id` of each module that the machine should have.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub declared: BTreeSet<TextId>,
+    /// The `state` of the `SurveyReply` that the sender has. It only asks for a `RecheckReply`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub known: Option<TextId>,
+    /// Set by every sender that can read a `ChangeHealth`. Clients of 0.6.0 only send one if it is set.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub wants_verdict: bool,
+    /// The request is from `--wait`, and doesn't begin a turn in a rollout. That command asks about the
+    /// collectors of the module's items separately.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_outside_rollout: bool,
+    /// Asks for the versions of the client and the engine. Clients of 0.6.0 ignore it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub wants_versions: bool,
 }
 
 /// The inputs of a module on a machine, and what has become of them.
@@ -182,7 +192,7 @@ pub struct ModuleAnswer {
 }
 
 /// A short digest: the first 64 bits of a SHA-256 hash.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TextId(pub u64);
 
 impl TextId {
@@ -206,7 +216,7 @@ pub enum ExpectedInput {
     Secret { name: String, version: u64 },
 }
 
-/// The reply to a [`HealthRequest`]. The texts are reasons.
+/// The state of a module in a survey. The texts are reasons.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ModuleHealth {
@@ -224,6 +234,7 @@ pub enum ModuleHealth {
 pub struct ProgramHealth {
     /// The units that the plan restarts or reloads. Those that are active have an ID, which changes with each
     /// start.
+    #[serde(default)]
     pub units: BTreeMap<String, Option<String>>,
     /// Why the check command failed.
     pub check_error: Option<String>,
@@ -251,6 +262,8 @@ pub struct VaultStatus {
     pub key: SignedText,
     /// What is wrong with it.
     pub problem: Option<String>,
+    #[serde(default)]
+    pub version: ProgramVersion,
 }
 
 /// A request to the vault. Only the controller's signature lets one choose a value, and none can read one.

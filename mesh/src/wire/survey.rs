@@ -1,8 +1,8 @@
 //! The messages of a survey.
 //!
-//! The texts in a reply are for people; programs decide by the [`Cause`]. Only three places translate the
-//! fixed texts of other programs, which have no codes: this file for clients up to version 0.2,
-//! `bus/refusal.rs` for errors of the NATS protocol, and `vault/kv/wire.rs` for a lost check-and-set.
+//! The texts in a reply are for people; programs decide by the [`Cause`]. Only two places translate the
+//! fixed texts of other programs, which have no codes: `bus/refusal.rs` for errors of the NATS protocol, and
+//! `vault/kv/wire.rs` for a lost check-and-set.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,32 +10,12 @@ use serde::{Deserialize, Serialize};
 
 use super::nkey::PublicNkey;
 use super::restore::NewerInputs;
-use super::rollout::{HealthRequest, ModuleAnswer, ModuleHealth, TextId};
+use super::rollout::{ModuleAnswer, ModuleHealth, TextId};
+use super::version::ProgramVersion;
 
 /// What the vault gives as the current version of a secret that it denies to a machine. No real version is
 /// this high, so the version that the machine reports is always lower.
 pub(crate) const DENIED: u64 = u64::MAX;
-
-/// A [`HealthRequest`], with which rollouts ask a machine about its modules, with more members. Clients that
-/// don't know them ignore them, and still answer.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SurveyRequest {
-    #[serde(flatten)]
-    pub request: HealthRequest,
-    /// The [`inputs_id`] of each module that the machine should have.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub declared: BTreeSet<TextId>,
-    /// The [`SurveyReply::state`] that the sender has. It only asks for a [`RecheckReply`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub known: Option<TextId>,
-    /// Asks for a [`super::health::ChangeHealth`] instead of a [`ModuleHealth`].
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub wants_verdict: bool,
-    /// The request is from `--wait`, and doesn't begin a turn in a rollout. That command asks about the
-    /// collectors of the module's items separately.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_outside_rollout: bool,
-}
 
 /// Says whether the reply that a sender has kept is still true.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,16 +44,20 @@ pub(crate) fn inputs_id<'a>(
     TextId::of(bytes)
 }
 
-/// A [`super::rollout::MachineAnswer`] with more members.
+/// What a client has at this moment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SurveyReply {
     /// Identifies the client's process.
     pub run: String,
+    /// The version of the client.
+    #[serde(default)]
+    pub version: ProgramVersion,
     /// The keys that the machine trusts to sign for the operators.
     pub pins: Vec<PublicNkey>,
     pub modules: BTreeMap<String, ModuleAnswer>,
-    /// By module. `None` from clients up to version 0.2.
-    pub causes: Option<BTreeMap<String, Cause>>,
+    /// By module. It is written even if it is empty, or 0.6.0 would go by the texts.
+    #[serde(default)]
+    pub causes: BTreeMap<String, Cause>,
     /// The modules that are only unchecked because units are stopped, or the machine doesn't run systemd.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub skipped: BTreeSet<String>,
@@ -91,7 +75,7 @@ pub(crate) struct SurveyReply {
     /// The client has yet to load its assignments and ask its engine, so the machine may have more modules.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub starting: bool,
-    /// Changes whenever anything else in the reply does. `None` from clients up to version 0.3.
+    /// Changes whenever anything else in the reply does. `None` if the reply must not be kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<TextId>,
 }
@@ -134,22 +118,6 @@ impl SurveyReply {
     }
 
     pub fn cause(&self, module: &str) -> Option<Cause> {
-        match &self.causes {
-            Some(causes) => causes.get(module).copied(),
-            None => released_cause(&self.modules.get(module)?.health),
-        }
-    }
-}
-
-/// Translates the reply of a client that sends no causes. Those clients are released, so their texts are
-/// fixed.
-fn released_cause(health: &ModuleHealth) -> Option<Cause> {
-    match health {
-        ModuleHealth::Pending(text) if text.starts_with("it waits") => Some(Cause::Missing),
-        ModuleHealth::Pending(text) if text.starts_with("its engine has") => Some(Cause::EngineDiffers),
-        ModuleHealth::Failed(text) if text.contains("its assignment disappeared") => {
-            Some(Cause::LostAssignment)
-        }
-        _ => None,
+        self.causes.get(module).copied()
     }
 }

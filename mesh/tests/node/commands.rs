@@ -13,6 +13,7 @@ use quartermaster_mesh::bus::{Bus, BusSettings};
 use quartermaster_mesh::wire::accounts::Account;
 use quartermaster_mesh::wire::key;
 use quartermaster_mesh::wire::report::{Outcome, Report};
+use quartermaster_mesh::wire::version::ProgramVersion;
 use serde_json::{Value, json};
 
 use quartermaster_testkit::broker::{Broker, BrokerOptions};
@@ -317,6 +318,7 @@ async fn reports_are_watched() {
         node: "web1".to_owned(),
         module: module.to_owned(),
         run: "r".to_owned(),
+        version: ProgramVersion::CURRENT,
         revision: 1,
         at: WallClock::from_seconds(1_795_975_200),
         outcome,

@@ -6,7 +6,7 @@ use std::fs;
 use quartermaster_mesh::operator::Site;
 use serde_json::Value;
 
-use crate::released::sample;
+use crate::stored::sample;
 use crate::support::Team;
 
 /// The members of the sample `next`, as `export` writes them in format 2.

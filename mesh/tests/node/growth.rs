@@ -6,7 +6,6 @@ use async_nats::jetstream::{self, Context, stream};
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use quartermaster_mesh::wire::key::{CONFIG, NEEDS};
-use quartermaster_mesh::wire::rollout::HealthRequest;
 use serde_json::{Value, json};
 
 use crate::support::{Fleet, Ready, Team};
@@ -101,17 +100,6 @@ async fn survey_does_not_list_values() {
         has_answered && (1..1_000).contains(&(sent().await - before))
     })
     .await;
-}
-
-#[tokio::test]
-async fn released_survey_gets_all_values() {
-    let team = declared("web1", Value::Null).await;
-    let _machine = team.machines("web1", "first").await;
-    team.wait_for(Ready::Everything).await;
-
-    let reply = team.ask_machine("web1", &HealthRequest { survey: true, ..HealthRequest::default() }).await;
-    let reply: Value = serde_json::from_slice(&reply.unwrap()).unwrap();
-    assert!(reply["modules"]["app"]["values"]["title"].is_u64(), "{reply}");
 }
 
 async fn progress_record(state: &Context) -> Value {

@@ -4,7 +4,7 @@ use futures::StreamExt as _;
 use quartermaster_lab::mesh::fleet::EmulatedMachines;
 use quartermaster_mesh::bus::entries::read_entries;
 use quartermaster_mesh::wire::key::{CONFIG, MEMBERS, kv_subject};
-use quartermaster_mesh::wire::rollout::{HealthRequest, MachineAnswer, ModuleHealth, ProgramHealth};
+use quartermaster_mesh::wire::rollout::HealthRequest;
 use quartermaster_testkit::authority::Authority;
 use serde_json::{Value, json};
 
@@ -21,8 +21,8 @@ async fn with_app(team: &Team) -> EmulatedMachines {
 /// The number of controller's keys that a machine trusts, if it answers.
 async fn trusted_keys(team: &Team, name: &str) -> Option<usize> {
     let survey = HealthRequest { survey: true, ..HealthRequest::default() };
-    let answer: MachineAnswer = serde_json::from_slice(&team.ask_machine(name, &survey).await?).ok()?;
-    Some(answer.pins.len())
+    let answer: serde_json::Value = serde_json::from_slice(&team.ask_machine(name, &survey).await?).ok()?;
+    Some(answer["pins"].as_array()?.len())
 }
 
 #[tokio::test]
@@ -140,7 +140,7 @@ async fn rollout_skips_machine_removed_in_its_turn() {
     let web1 = login.unwrap().connect(team.servers()).await.unwrap();
     let mut requests = web1.subscribe("prov.health.web1").await.unwrap();
     let connections = team.broker().service().connect(false).await.unwrap();
-    let healthy = serde_json::to_vec(&ModuleHealth::Applied(ProgramHealth::default())).unwrap();
+    let healthy = json!({"verdict": "healthy", "units": {}, "actions": 0}).to_string();
 
     // The first step of `remove` happens when the rollout announces the change to the machine.
     let answer_as_web1 = async {

@@ -44,7 +44,7 @@ async fn keys_without_settings_keep_their_kind() {
 
 #[tokio::test]
 async fn revocations_survive_two_switches() {
-    let team = crate::released::sample("next");
+    let team = crate::stored::sample("next");
     let address = team.servers();
     let revoked = || {
         let settings: serde_json::Value =

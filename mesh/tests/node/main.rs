@@ -45,6 +45,7 @@ mod stolen;
 mod support;
 mod taking_back;
 mod team;
+mod versions;
 mod whole;
 mod works;
 mod writing;
@@ -56,12 +57,13 @@ mod slow {
     pub mod killed;
     pub mod lossy;
     pub mod month;
-    pub mod released;
     pub mod restored_parts;
     pub mod revisions;
+    pub mod rolling_upgrade;
     pub mod rollouts;
+    pub mod stored;
     pub mod unreadable;
     pub mod vaults;
 }
 
-use slow::released;
+use slow::stored;

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use quartermaster_mesh::operator::{OwnBroker, Site};
 use serde_json::Value;
 
-use crate::released::sample;
+use crate::stored::sample;
 use crate::support::{Ran, Team};
 
 const READING: [&str; 14] = [

@@ -24,7 +24,7 @@ const SET_AGAIN: &str = "apply DIR --now --secret own/app/key=FILE";
 const APPLY_NOW: &str = "apply DIR --now`";
 const WITH_OLD_VALUES: &str = "with the outdated values from the backup";
 /// The subject on which `serve` lists the machines that it has not heard from, and that of its record.
-const UNHEARD: &str = "_INBOX_mesh-state.service.unheard";
+const UNHEARD: &str = "_INBOX_mesh-state.service.unheard-machines";
 const RECORD: &str = "$KV.mesh-service_rollouts.losses";
 
 struct Restore {

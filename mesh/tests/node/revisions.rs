@@ -215,7 +215,7 @@ async fn secret_waits_for_a_late_value() {
     // It knows of no rollout, so it would help the machine to its new secret.
     team.kill("serve");
 
-    let request = HealthRequest { module: "app".to_owned(), ..HealthRequest::default() };
+    let request = HealthRequest { module: "app".to_owned(), wants_verdict: true, ..HealthRequest::default() };
     team.ask_machine("web1", &HealthRequest { hold: true, ..request.clone() }).await.unwrap();
     team.ok("vault set own/app/key --now < two").await;
 

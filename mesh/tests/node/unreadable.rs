@@ -10,7 +10,7 @@ use quartermaster_mesh::wire::plan::Digest;
 use serde_json::{Value, json};
 
 use crate::growth::{accounts, bucket};
-use crate::support::{Fleet, Team};
+use crate::support::Team;
 
 const HEAD: &str = "state.of.the.mesh";
 const REFUSAL: &str = "cannot read a plan of app";
@@ -72,27 +72,10 @@ async fn declared() -> Team {
 }
 
 #[tokio::test]
-async fn format_is_raised_by_its_content() {
+async fn declaration_and_its_copy_state_their_format() {
     let team = declared().await;
-    let apply = async |secret: Value| {
-        let file =
-            json!({"path": "/etc/a", "template": "app.conf", "owner-at-runtime": "owned", "validate": ["a"]});
-        team.write("site/modules/app/module.json", json!({"files": [file], "secrets": [secret]}).to_string());
-        team.write("key", "s3cret");
-        team.ok("apply site --now --secret own/app/key=key").await;
-        std::fs::read_to_string(team.at("mesh/copy/format.json")).unwrap()
-    };
-    let format = async || get(&team, DECLARED, HEAD).await.0;
-
-    assert_eq!(apply(json!({"name": "key", "path": "/etc/key"})).await, r#"{"format":4}"#);
-    assert_eq!(format().await, "4");
-
-    assert_eq!(apply(json!({"name": "key", "path": "/etc/key", "validate": ["a"]})).await, r#"{"format":5}"#);
-    assert_eq!(format().await, "5");
-
-    // This is how 0.4.0 has stored it.
-    set_format(&team, DECLARED, HEAD, "4").await;
-    Fleet::until("5".to_owned(), &format).await;
+    assert_eq!(get(&team, DECLARED, HEAD).await.0, "5");
+    assert_eq!(std::fs::read_to_string(team.at("mesh/copy/format.json")).unwrap(), r#"{"format":5}"#);
 }
 
 #[tokio::test]

@@ -169,15 +169,3 @@ async fn newer_entries_are_not_used() {
         assert!(refusal(line).contains("web1.motd has format 3"), "{line}");
     }
 }
-
-#[test]
-fn node_check_keeps_its_output() {
-    let sample = Sample::unpack(FIRST);
-    let check = |rest: &str| -> Value {
-        serde_json::from_str(&sample.output(&format!("node check catalogue/motd/module.json --json {rest}")))
-            .unwrap()
-    };
-    assert_eq!(check(""), json!({"faults": [], "unknown": [], "needs": []}));
-    let needs = json!([{"need": "config:greeting", "by": ["/tmp/qm-sample/mesh/web1/root/etc/motd.d/motd"]}]);
-    assert_eq!(check("--templates catalogue/motd/templates")["needs"], needs);
-}

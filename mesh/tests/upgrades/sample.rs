@@ -26,7 +26,8 @@ pub const THIRD: &str = "0152f7e9";
 pub const FOURTH: &str = "4bc09311";
 pub const FIFTH: &str = "626db1af";
 pub const SIXTH: &str = "83087a68";
-pub const RELEASES: [&str; 6] = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH];
+pub const SEVENTH: &str = "b3269a25";
+pub const RELEASES: [&str; 7] = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH];
 
 pub const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 pub const FILES: TableDefinition<'_, &str, &str> = TableDefinition::new("files");
@@ -80,7 +81,6 @@ pub fn move_ledger(transaction: &WriteTransaction, moved: impl Fn(&str) -> Strin
 }
 
 pub struct Sample {
-    release: &'static str,
     broker: Option<MeshBroker>,
     /// The engine's `--prefix`.
     pub prefix: String,
@@ -94,7 +94,7 @@ impl Sample {
         let moved = PathBuf::from(format!("{prefix}{ORIGIN}"));
         fs::create_dir_all(moved.parent().unwrap()).unwrap();
         fs::rename(folder.path().join("mesh"), moved).unwrap();
-        let sample = Self { release, broker: None, prefix, _folder: folder };
+        let sample = Self { broker: None, prefix, _folder: folder };
         fs::write(sample.at("commands/fail"), sample.moved(&sample.read("commands/fail"))).unwrap();
         sample.edit("web1/engine/ledger", |transaction| move_ledger(transaction, |text| sample.moved(text)));
         sample
@@ -177,18 +177,13 @@ impl Sample {
         Bus::connect_once(login).await.unwrap()
     }
 
-    /// A command line that runs in the sample's folder, with the names of options that its release had.
+    /// A command line that runs in the sample's folder.
     ///
     /// Signals about the size of files are ignored, so that a test can make writes fail.
     fn command(&self, line: &str) -> Command {
         let mut command = Command::new("sh");
         command.args(["-c", "trap '' XFSZ; exec \"$@\"", "sh", PROGRAM]);
-        command.args(line.split_whitespace().map(|word| match (self.release, word) {
-            (FIRST, "--server") => "--servers",
-            (FIRST, "--creds") => "--credentials",
-            (FIRST, "--state-dir") => "--state",
-            _ => word,
-        }));
+        command.args(line.split_whitespace());
         command.current_dir(self.at("")).stdin(Stdio::null());
         command
     }
@@ -207,8 +202,7 @@ impl Sample {
 
     /// The line of an operator's command.
     pub fn operator(&self, line: &str) -> String {
-        let options = format!("--site site --server {}", self.server());
-        if self.release == FIRST { format!("mesh {options} {line}") } else { format!("{line} {options}") }
+        format!("{line} --site site --server {}", self.server())
     }
 
     #[track_caller]

@@ -18,7 +18,7 @@ use rustix::process::geteuid;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::sample::{FIFTH, FOURTH, PROGRAM, SIXTH, THIRD, move_ledger};
+use super::sample::{FIFTH, FOURTH, PROGRAM, SEVENTH, SIXTH, THIRD, move_ledger};
 
 const MEMBERS: [&str; 3] = ["web1", "web2", "web3"];
 
@@ -158,7 +158,22 @@ impl Team {
         if self.root.join("commands").exists() {
             engine.arg("--commands").arg(self.root.join("commands"));
         }
+        if self.root.join(&folder).join("bin/systemctl").exists() {
+            engine = self.with_stored_systemctl(&folder, &engine);
+        }
         self.programs.push(KillOnDrop(engine.spawn().unwrap()));
+    }
+
+    /// Runs a command in a mount namespace that seems to have systemd, with the sample's script as `systemctl`.
+    fn with_stored_systemctl(&self, folder: &str, inner: &Command) -> Command {
+        let script = format!("{folder}/bin/systemctl");
+        fs::write(self.root.join(&script), self.moved(&self.read(&script))).unwrap();
+
+        let setup = r#"mount -t tmpfs none /run && mkdir -p /run/systemd/system && PATH=$0:$PATH exec "$@""#;
+        let mut command = Command::new("unshare");
+        command.args(["-m", "sh", "-c", setup]).arg(self.root.join(folder).join("bin"));
+        command.arg(inner.get_program()).args(inner.get_args()).current_dir(&self.root);
+        command
     }
 
     fn start_client(&mut self, machine: &str) {
@@ -212,6 +227,11 @@ fn mesh_of_0_5_is_kept_and_continues_slow() {
     check_mesh(SIXTH);
 }
 
+#[test]
+fn mesh_of_0_6_is_kept_and_continues_slow() {
+    check_mesh(SEVENTH);
+}
+
 fn check_mesh(release: &str) {
     let mut team = Team::open(release, "team");
     check_declaration_members_and_secrets(&mut team);
@@ -235,6 +255,11 @@ fn originals_of_0_4_are_kept_slow() {
 #[test]
 fn originals_of_0_5_are_kept_slow() {
     check_originals(SIXTH);
+}
+
+#[test]
+fn originals_of_0_6_are_kept_slow() {
+    check_originals(SEVENTH);
 }
 
 fn check_originals(release: &str) {
@@ -285,6 +310,11 @@ fn staged_secrets_of_0_5_continue_slow() {
     check_staged_secrets(SIXTH);
 }
 
+#[test]
+fn staged_secrets_of_0_6_continue_slow() {
+    check_staged_secrets(SEVENTH);
+}
+
 fn check_staged_secrets(release: &str) {
     // The original belongs to another user.
     require::root();
@@ -307,12 +337,21 @@ fn check_staged_secrets(release: &str) {
 }
 
 #[test]
-fn unfinished_change_is_undone_and_repeated_slow() {
+fn unfinished_change_of_0_5_is_undone_and_repeated_slow() {
+    check_unfinished_change(SIXTH, ".third.qm-03ec430a.old");
+}
+
+#[test]
+fn unfinished_change_of_0_6_is_undone_and_repeated_slow() {
+    check_unfinished_change(SEVENTH, ".third.qm-9f68d3fc.old");
+}
+
+fn check_unfinished_change(release: &str, backup: &str) {
     // The original belongs to another user.
     require::root();
-    let mut team = Team::open(SIXTH, "unfinished");
+    let mut team = Team::open(release, "unfinished");
     let etc = team.root.join("machines/web1/root/etc");
-    for file in ["third", ".third.qm-03ec430a.old"] {
+    for file in ["third", backup] {
         std::os::unix::fs::chown(etc.join(file), Some(1), Some(2)).unwrap();
     }
     assert_eq!(listing(&etc), team.read("seen/killed.txt"));
@@ -342,9 +381,18 @@ fn unfinished_change_is_undone_and_repeated_slow() {
 }
 
 #[test]
-fn restore_is_remembered() {
+fn restore_of_0_5_is_remembered() {
+    check_restore(SIXTH);
+}
+
+#[test]
+fn restore_of_0_6_is_remembered_slow() {
+    check_restore(SEVENTH);
+}
+
+fn check_restore(release: &str) {
     const NEW: [&str; 2] = ["new test-new\n", "new\n"];
-    let mut team = Team::open(SIXTH, "restored");
+    let mut team = Team::open(release, "restored");
     team.start("serve --site serve --state-dir serve/state");
     team.start_vault();
     team.join("web2");
@@ -391,6 +439,37 @@ fn restore_is_remembered() {
 
     team.output("apply site --now --wait --secret own/app/password=secret");
     assert_eq!([files("web1"), files("web2")], [NEW; 2]);
+}
+
+#[test]
+fn linked_rollouts_are_undone_together_slow() {
+    require::root();
+    let mut team = Team::open(SEVENTH, "linked");
+    team.assert_as_seen("rollout status first", &["id", "state", "linked"]);
+    team.assert_as_seen("rollout status second", &["id", "state", "linked"]);
+
+    let starts = |team: &Team| {
+        ["web1", "web2"].map(|name| team.read(&format!("machines/{name}/starts")).lines().count())
+    };
+    let files =
+        |team: &Team, machine| ["first", "second"].map(|name| team.file(machine, name).trim().to_owned());
+    let stored_runs = team.read("seen/report.json");
+    team.start("serve --site serve --state-dir serve/state");
+    team.boot("web1");
+    team.boot("web2");
+
+    // A new report shows that the engine has processed the module.
+    eventually_blocking("all modules are applied again", || {
+        let reports = team.json("report");
+        reports.as_array().unwrap().iter().all(|report| {
+            report["state"] == "applied" && !stored_runs.contains(report["run"].as_str().unwrap())
+        })
+    });
+    assert_eq!([files(&team, "web1"), files(&team, "web2")], [["new"; 2], ["old"; 2]]);
+    assert_eq!(starts(&team), [5, 3]);
+
+    team.output("rollout undo first");
+    eventually_blocking("both modules are rolled back", || files(&team, "web1") == ["old"; 2]);
 }
 
 /// Path, mode, owner, group and digest of each file.

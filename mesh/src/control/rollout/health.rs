@@ -148,13 +148,7 @@ impl HealthObserver {
                 return is_lasting.then_some(WatchResult::Unchecked(reason));
             }
             Verdict::Pending(reason) if now >= deadline => return failed(reason),
-            Verdict::Pending(_) => {
-                // Its files are changing, and programs of earlier releases don't count their own restarts.
-                if actions.is_none() {
-                    self.forget_ids();
-                }
-                return None;
-            }
+            Verdict::Pending(_) => return None,
             // It lacked values before too, so the change is not to blame.
             Verdict::Incomplete(_) if before.was_incomplete => {
                 let may_arrive = cause == HealthCause::Lost && now < LOST_VALUE_LIMIT;
@@ -295,7 +289,7 @@ mod tests {
             ("!!!", "the health check failed: no"),
             ("px", "a has stopped"),
             ("112", "a was restarted"),
-            ("1p2", "healthy"),
+            ("1p+222", "healthy"),
             ("11+222", "healthy"),
             ("1+!11", "healthy"),
             ("11+22x", "a has stopped"),

@@ -25,7 +25,6 @@ use crate::wire::revision::{MANIFEST, is_for_other_machine};
 use crate::wire::rollout::{
     ExpectedInput, HealthRequest, ServiceReply, ServiceRequest, StagedSecret, StagingAction,
 };
-use crate::wire::survey::SurveyRequest;
 use crate::wire::{esc, key};
 
 /// Timeout for a client's reply, which includes the check command.
@@ -168,8 +167,12 @@ impl RolloutPhase {
         expected: &[ExpectedInput],
         hold: bool,
     ) -> Result<Option<ChangeHealth>, MeshError> {
-        let asked =
-            HealthRequest { module: self.module.clone(), expected: expected.to_vec(), hold, survey: false };
+        let asked = HealthRequest {
+            module: self.module.clone(),
+            expected: expected.to_vec(),
+            hold,
+            ..HealthRequest::default()
+        };
         ask_health(&self.connections.mesh, node, &asked).await
     }
 }
@@ -184,8 +187,7 @@ pub(crate) async fn ask_health(
     node: &str,
     asked: &HealthRequest,
 ) -> Result<Option<ChangeHealth>, MeshError> {
-    let asked = SurveyRequest { request: asked.clone(), wants_verdict: true, ..SurveyRequest::default() };
-    send_request(bus, node, &asked).await
+    send_request(bus, node, &HealthRequest { wants_verdict: true, ..asked.clone() }).await
 }
 
 /// Like [`ask_health`], but leaves a rollout of the module undisturbed.
@@ -194,16 +196,15 @@ pub(crate) async fn ask_outside_rollout(
     node: &str,
     module: &str,
 ) -> Result<Option<ChangeHealth>, MeshError> {
-    let request = HealthRequest { module: module.to_owned(), ..HealthRequest::default() };
     let asked =
-        SurveyRequest { request, wants_verdict: true, is_outside_rollout: true, ..SurveyRequest::default() };
-    send_request(bus, node, &asked).await
+        HealthRequest { module: module.to_owned(), is_outside_rollout: true, ..HealthRequest::default() };
+    ask_health(bus, node, &asked).await
 }
 
 async fn send_request(
     bus: &Bus,
     node: &str,
-    asked: &SurveyRequest,
+    asked: &HealthRequest,
 ) -> Result<Option<ChangeHealth>, MeshError> {
     let node = esc(node);
     let inbox = format!("{}.{node}.{:x}", key::HEALTH_INBOX, rand::random::<u128>());

@@ -42,6 +42,7 @@ use crate::control::members::MemberRoll;
 use crate::control::serve_settings::ServeSettings;
 use crate::control::state::{StateCopy, StateStore};
 use crate::control::survey::MeshStatus;
+use crate::control::versions::tell_version;
 use crate::error::MeshError;
 use crate::local::tasks::Tasks;
 
@@ -161,6 +162,7 @@ pub(crate) async fn run(
     tasks.add("survey", &service, async |service| service.watch_machines().await);
     // Tells commands which machines they must ask themselves whether a restore has lost something.
     tasks.add("unheard", &service, async |service| service.tell_unheard_machines().await);
+    tasks.add("version", &service, async |service| tell_version(&service.connections.state).await);
     let overseer = tasks.supervise("service");
 
     on_start(RunningService {

@@ -104,17 +104,6 @@ impl StateCopy {
     /// Writes a file if `is_wanted` agrees, while no other program does. The broker has the original, so a
     /// failure is only logged.
     pub fn write(&self, name: &str, bytes: &[u8], is_wanted: impl FnOnce() -> bool) {
-        self.write_in_format(name, bytes, format::PLAIN_DECLARATION, is_wanted);
-    }
-
-    /// The same, after raising the version of the folder to `format`.
-    pub(super) fn write_in_format(
-        &self,
-        name: &str,
-        bytes: &[u8],
-        format: u64,
-        is_wanted: impl FnOnce() -> bool,
-    ) {
         if self.is_read_only {
             return;
         }
@@ -126,8 +115,11 @@ impl StateCopy {
             lock.lock()?;
 
             let version = self.read(VERSION_FILE).and_then(|text| decode::<Version>(&text).ok());
-            if version.is_none_or(|version| version.format < format) {
-                durable::replace(&self.dir.join(VERSION_FILE), &encode(&Version { format }))?;
+            if version.is_none_or(|version| version.format < format::DECLARATION) {
+                durable::replace(
+                    &self.dir.join(VERSION_FILE),
+                    &encode(&Version { format: format::DECLARATION }),
+                )?;
             }
 
             if is_wanted() { durable::replace(&path, bytes) } else { Ok(()) }

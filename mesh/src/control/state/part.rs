@@ -24,7 +24,6 @@ pub(crate) struct Part<T> {
     pub(super) settled: Option<bool>,
     pub(super) value: T,
     /// What follows from a module's plans, once somebody has asked.
-    format: OnceLock<u64>,
     unreadable_plans: OnceLock<BTreeMap<TextId, FieldError>>,
 }
 
@@ -48,22 +47,11 @@ impl<T: Serialize> Part<T> {
 
 impl<T> Part<T> {
     pub(super) const fn stored(name: PartName, bytes: Vec<u8>, settled: Option<bool>, value: T) -> Self {
-        Self {
-            name: Some(name),
-            bytes,
-            settled,
-            value,
-            format: OnceLock::new(),
-            unreadable_plans: OnceLock::new(),
-        }
+        Self { name: Some(name), bytes, settled, value, unreadable_plans: OnceLock::new() }
     }
 }
 
 impl Part<ModuleRevisions> {
-    pub(super) fn format(&self) -> u64 {
-        *self.format.get_or_init(|| self.lowest_format())
-    }
-
     /// The plans that another release has stored and this one can't read. Their rollout policies are unknown,
     /// and so is whether groups matter to them.
     pub fn unreadable_plans(&self) -> &BTreeMap<TextId, FieldError> {

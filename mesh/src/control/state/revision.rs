@@ -17,10 +17,9 @@ use serde::{Deserialize, Serialize};
 
 use super::transitions::SignedTransitions;
 use super::{Groups, Side};
-use crate::format;
 use crate::signer::SigningNkey;
 use crate::wire::message::decode;
-use crate::wire::plan::{Plan, Planned, read_assignment, validates_secrets};
+use crate::wire::plan::{Plan, Planned, read_assignment};
 use crate::wire::revision::{AssignmentScope, BatchId, MAX_BATCHES, split_target};
 use crate::wire::rollout::{RolloutPolicy, StagedSecret, TextId};
 use crate::wire::{FieldError, key};
@@ -222,12 +221,6 @@ impl ModuleRevisions {
             .into_iter()
             .filter_map(|id| Some((id, try_read_plan(self.text(id)).err()?)))
             .collect()
-    }
-
-    /// The lowest format of the declaration that can have this module.
-    pub(super) fn lowest_format(&self) -> u64 {
-        let is_plain = !self.assignments().into_iter().any(|id| validates_secrets(self.text(id)));
-        if is_plain { format::PLAIN_DECLARATION } else { format::DECLARATION }
     }
 
     /// The machines that have the module in both revisions and a policy in one, with that of the newer plan.

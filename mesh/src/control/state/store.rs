@@ -23,11 +23,10 @@ use super::{
     Declaration, DeclaredState, Groups, Head, ModuleRevisions, ModuleRollout, ModuleRolloutState,
     ModuleRollouts, ModuleSetting, PartName, StateCopy,
 };
-use crate::bus::entries::{get, get_entry, put, put_in_format, serial_after, unpack};
+use crate::bus::entries::{get, get_entry, put, serial_after, unpack};
 use crate::bus::request::purge;
 use crate::bus::{BrokerError, Bus};
 use crate::error::MeshError;
-use crate::format;
 use crate::logged::OrLog as _;
 use crate::signer::SigningNkey;
 use crate::wire::accounts::kv_stream;
@@ -165,11 +164,6 @@ impl Snapshot {
         self.modules.keys().try_for_each(|module| self.check_readable(module))
     }
 
-    /// The lowest format that can have this state.
-    fn format(&self) -> u64 {
-        self.modules.values().map(|part| part.format()).max().unwrap_or(format::PLAIN_DECLARATION)
-    }
-
     fn recency(&self) -> StateRecency {
         self.head.as_ref().map_or(StateRecency::Missing, |head| StateRecency::of(head, &self.declaration))
     }
@@ -260,9 +254,9 @@ impl StateStore {
         let latest = self.latest();
         let known = self.known_head(&latest);
 
-        let (value, revision, stated_format) = match get_entry(&self.bus, DECLARED, HEAD).await? {
-            Some(entry) => (entry.value.map(Vec::from), entry.revision, entry.format.unwrap_or_default()),
-            None => (None, 0, 0),
+        let (value, revision) = match get_entry(&self.bus, DECLARED, HEAD).await? {
+            Some(entry) => (entry.value.map(Vec::from), entry.revision),
+            None => (None, 0),
         };
         let is_unchanged = latest.revision == revision
             && latest.head.as_ref().map(encode) == value
@@ -292,12 +286,6 @@ impl StateStore {
             return Ok(Arc::new(Snapshot { revision, ..Snapshot::default() }));
         };
         let snapshot = self.complete(head, declaration, revision, &latest).await?;
-
-        // Version 0.4.0 has stored plans of format 5 under the number 4, which releases before it accept.
-        let is_understated = snapshot.format() > stated_format.max(format::PLAIN_DECLARATION);
-        if is_understated && !self.copy.is_read_only() {
-            return self.write(&snapshot, snapshot.clone(), |_| {}).await;
-        }
         Ok(self.remember(snapshot))
     }
 
@@ -429,7 +417,7 @@ impl StateStore {
         }
 
         // The closure runs while the folder is locked, so no other program can store a newer head meanwhile.
-        self.copy.write_in_format(HEAD_FILE, &encode(&snapshot.head), snapshot.format(), || {
+        self.copy.write(HEAD_FILE, &encode(&snapshot.head), || {
             let copied = self.copy.read(HEAD_FILE).and_then(|bytes| self.verified(&bytes).ok());
             let is_newer = snapshot.recency() > copied.map_or(StateRecency::Missing, |head| head.recency());
             if is_newer {
@@ -459,8 +447,7 @@ impl StateStore {
         }
 
         after.revision =
-            put_in_format(&self.bus, DECLARED, HEAD, encode(&after.head), after.format(), before.revision)
-                .await?;
+            put(&self.bus, DECLARED, HEAD, encode(&after.head), None, Some(before.revision)).await?;
 
         let after = self.remember(after);
         self.delete_parts(before, &after).await;

@@ -19,12 +19,15 @@ use super::RestoreLosses;
 use super::question::Question;
 use crate::bus::{BrokerError, Bus};
 use crate::control::state::Snapshot;
+use crate::control::versions::Release;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
+use crate::wire::health::is_from_unsupported_client;
 use crate::wire::key::{HEALTH, HEALTH_INBOX};
 use crate::wire::message::{decode, encode};
 use crate::wire::rollout::{HealthRequest, TextId};
-use crate::wire::survey::{RecheckReply, SurveyReply, SurveyRequest};
+use crate::wire::survey::{RecheckReply, SurveyReply};
+use crate::wire::version::{MachineVersions, ProgramVersion};
 use crate::wire::{esc, unesc};
 
 /// The remaining machines count as offline when none of them has replied for this long.
@@ -139,12 +142,37 @@ pub(crate) async fn online<'a>(
     Ok(ask_all(mesh, nodes, |_| request.clone(), Duration::ZERO).await?.into_keys().collect())
 }
 
+/// The releases of the machines whose client responds. Of client and engine, and of clones, the oldest counts.
+pub(crate) async fn ask_releases<'a>(
+    mesh: &Bus,
+    nodes: impl IntoIterator<Item = &'a String>,
+) -> Result<BTreeMap<String, Release>, BrokerError> {
+    // A client that doesn't know `wants_versions` reveals its age by the form of its verdict.
+    let request = encode(&HealthRequest {
+        wants_versions: true,
+        wants_verdict: true,
+        is_outside_rollout: true,
+        ..HealthRequest::default()
+    });
+    let release = |body: &Bytes| match decode::<MachineVersions>(body) {
+        Ok(versions) => Release::Supported(versions.oldest()),
+        Err(_) if is_from_unsupported_client(body) => Release::Unsupported,
+        Err(_) => Release::Supported(ProgramVersion::UNSTATED),
+    };
+
+    let replies = ask_all(mesh, nodes, |_| request.clone(), GRACE).await?;
+    Ok(replies
+        .into_iter()
+        .filter_map(|(node, bodies)| Some((node, bodies.iter().map(release).min()?)))
+        .collect())
+}
+
 /// The latest replies of the machines that respond, which make the next survey cheap.
 #[derive(Default)]
 pub(crate) struct MachineReplies {
     /// The state that the replies confirm.
     asked: Arc<Snapshot>,
-    /// A client that is too old for surveys gives `None`, and machines that share a name give several.
+    /// A client of an unsupported release gives `None`, and machines that share a name give several.
     pub by_machine: BTreeMap<String, Vec<Option<SurveyReply>>>,
     /// What a restore has lost, according to the last survey.
     pub losses: RestoreLosses,
@@ -164,14 +192,15 @@ impl MachineReplies {
         kept.retain(|_, replies| state_of(replies).is_some());
 
         let request = |node: &str| match kept.get(node).and_then(|replies| state_of(replies)) {
-            known @ Some(_) => encode(&SurveyRequest { known, ..SurveyRequest::default() }),
+            known @ Some(_) => encode(&HealthRequest { known, ..HealthRequest::default() }),
             None => encode(&question.request(node)),
         };
         let mut changed = Vec::new();
+        let mut unchanged = Vec::new();
         for (node, bodies) in ask_all(mesh, nodes, request, GRACE).await? {
             match kept.remove(&node) {
                 None => self.insert(node, &bodies),
-                Some(replies) if is_unchanged(&bodies) => drop(self.by_machine.insert(node, replies)),
+                Some(replies) if is_unchanged(&bodies) => unchanged.push((node, replies)),
                 Some(_) => changed.push(node),
             }
         }
@@ -181,6 +210,31 @@ impl MachineReplies {
                 ask_all(mesh, &changed, |node| encode(&question.request(node)), GRACE).await?
             {
                 self.insert(node, &bodies);
+            }
+        }
+
+        self.drop_unsupported(mesh).await?;
+        self.by_machine.extend(unchanged);
+        Ok(())
+    }
+
+    /// Discards the replies of clients of an unsupported release. Those have the same form as the replies of 0.6.0.
+    async fn drop_unsupported(&mut self, mesh: &Bus) -> Result<(), MeshError> {
+        let unstated =
+            self.usable().into_iter().filter(|(_, reply)| reply.version <= ProgramVersion::UNSTATED);
+        let nodes: Vec<_> = unstated.map(|(node, _)| node.clone()).collect();
+        if nodes.is_empty() {
+            return Ok(());
+        }
+
+        let releases = ask_releases(mesh, &nodes).await?;
+        for node in nodes {
+            let Some([slot]) = self.by_machine.get_mut(&node).map(Vec::as_mut_slice) else { continue };
+            match (releases.get(&node), slot) {
+                (Some(Release::Unsupported), slot) => *slot = None,
+                // The next survey asks again.
+                (None, Some(reply)) => reply.state = None,
+                _ => {}
             }
         }
         Ok(())

@@ -18,6 +18,7 @@ use crate::wire::revision::MANIFEST;
 use crate::wire::rollout::{ModuleAnswer, ModuleHealth, TextId};
 use crate::wire::survey::{Cause, DENIED, SurveyReply};
 use crate::wire::vault::SecretName;
+use crate::wire::version::UNSUPPORTED_MACHINE;
 
 /// The versions that the vault has, by machine and secret. A secret that it denies to the machine has
 /// `DENIED`, which is higher than any real version.
@@ -104,7 +105,7 @@ impl Expected<'_> {
                 ([], None) => settled(Offline, "not seen yet"),
                 ([], Some(at)) => settled(Offline, &format!("last seen {}", rfc3339(at))),
                 ([Some(reply)], _) => self.judge(module, node, reply),
-                ([None], _) => settled(Unknown, "the machine's client is too old to report its state"),
+                ([None], _) => settled(Unknown, UNSUPPORTED_MACHINE),
                 _ => settled(
                     Failed,
                     "several machines use this name: if they are clones, join each with its own name and \

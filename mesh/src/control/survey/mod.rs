@@ -16,7 +16,7 @@ mod restored;
 mod services;
 mod status;
 
-pub(crate) use ask::{MachineReplies, SILENCE, online};
+pub(crate) use ask::{MachineReplies, SILENCE, ask_releases, online};
 pub(crate) use losses::RestoreLosses;
 pub(crate) use module_losses::{ModuleLoss, module_losses};
 pub(crate) use status::{MeshStatus, Standing};

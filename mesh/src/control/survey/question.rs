@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use crate::control::state::{Inputs, ModuleRevisions, PLAN, Side, Snapshot};
 use crate::wire::rollout::{HealthRequest, ModuleAnswer, ModuleHealth, ProgramHealth, TextId};
-use crate::wire::survey::{SurveyReply, SurveyRequest, inputs_id};
+use crate::wire::survey::{SurveyReply, inputs_id};
 
 /// What was declared when a survey began, by module. The side selects the revision that counts: the new one,
 /// or the old one after a rollback.
@@ -36,13 +36,13 @@ impl<'a> Question<'a> {
         Some((plan, inputs.iter().filter(|(name, _)| *name != PLAN)))
     }
 
-    pub fn request(&self, node: &str) -> SurveyRequest {
+    pub fn request(&self, node: &str) -> HealthRequest {
         let id =
             |module: &&str| self.inputs(module, node).map(|(plan, values)| inputs_id(module, plan, values));
-        SurveyRequest {
-            request: HealthRequest { survey: true, ..HealthRequest::default() },
+        HealthRequest {
+            survey: true,
             declared: self.0.keys().filter_map(id).collect(),
-            ..SurveyRequest::default()
+            ..HealthRequest::default()
         }
     }
 

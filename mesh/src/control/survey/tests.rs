@@ -29,7 +29,7 @@ const SECRET: &str = "own/app/key";
 const MISLEADING: &str = "it waits; its assignment disappeared, restored from a backup";
 
 /// Each situation, its state, and whether sending something again can help.
-const SITUATIONS: [(&str, Condition, bool); 26] = [
+const SITUATIONS: [(&str, Condition, bool); 25] = [
     ("current", Applied, false),
     ("before its turn", Behind, false),
     ("disconnected", Offline, false),
@@ -44,7 +44,6 @@ const SITUATIONS: [(&str, Condition, bool); 26] = [
     ("denied secret", Failed, true),
     ("writing", Behind, true),
     ("no provider", Waiting, false),
-    ("no provider, released client", Waiting, false),
     ("partial revision", Waiting, true),
     ("unknown cause", Behind, true),
     ("broken", Failed, false),
@@ -70,7 +69,6 @@ fn messages(node: &str, situation: &str) -> Vec<Option<Value>> {
     let (health, causes) = match situation {
         "writing" => (json!({"pending": MISLEADING}), json!({})),
         "no provider" => (json!({"pending": "…"}), json!({"app": "missing"})),
-        "no provider, released client" => (json!({"pending": "it waits for bound db"}), Value::Null),
         "partial revision" => (json!({"pending": "…"}), json!({"app": "partial-revision"})),
         "unknown cause" => (json!({"pending": "…"}), json!({"app": "from-the-future"})),
         "broken" | "broken, missed the fix" => (json!({"failed": MISLEADING}), json!({})),
@@ -132,10 +130,9 @@ async fn survey(machines: &BTreeMap<String, &str>, has_vault: bool, random: &mut
     let declared = machines.keys().filter(|node| !machines[*node].ends_with("removal"));
     revisions.target.machines = declared.map(|node| (node.clone(), inputs.clone().into())).collect();
 
-    // Released clients send no causes, and don't shorten their replies.
     let question = Question([("app", (&revisions, Side::Target))].into());
     for (node, own) in &mut replies {
-        for reply in own.iter_mut().flatten().filter(|reply| reply.causes.is_some()) {
+        for reply in own.iter_mut().flatten() {
             reply.shorten(&question.request(node).declared);
             assert!(machines[node] != "current" || reply.modules.is_empty());
 

@@ -19,10 +19,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::local::lines::{LineError, LineReader};
 use crate::logged::OrLog as _;
 use crate::wire::fill::{
-    Body, CheckReply, Failure, Greeting, NoticeRequest, Op, PROTOCOL, RemainingModules, RemainingReply,
-    RemainingRequest, Reply, Request, RequestCode, RevisionNotice, Write, Written,
+    Body, CheckReply, Failure, Op, PROTOCOL, RemainingModules, RemainingReply, Reply, Request, RequestCode,
+    RevisionNotice, Write, Written,
 };
 use crate::wire::health::Observation;
+use crate::wire::version::{MachineVersions, ProgramVersion};
 
 /// Capacity of the queue. When it is full, callers wait.
 const QUEUE: usize = 64;
@@ -34,6 +35,8 @@ const MAX_NOTICES: usize = 32;
 const MAX_LINE: usize = 8 * 1024 * 1024;
 /// Timeout for connecting and the handshake.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a handshake that only asks for the version. A survey must not take the machine for offline.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a reply. A command may take a minute, and several may be processed before this request.
 const REPLY_TIMEOUT: Duration = Duration::from_mins(5);
 /// Timeout for a reply, including the time in the queue.
@@ -63,11 +66,18 @@ pub(super) struct EngineClient {
     queue: Mutex<Option<mpsc::Sender<EngineRequest>>>,
     socket: OnceLock<PathBuf>,
     notices: Semaphore,
+    /// The engine's version in the last handshake.
+    version: Mutex<Option<ProgramVersion>>,
 }
 
 impl Default for EngineClient {
     fn default() -> Self {
-        Self { queue: Mutex::default(), socket: OnceLock::new(), notices: Semaphore::new(MAX_NOTICES) }
+        Self {
+            queue: Mutex::default(),
+            socket: OnceLock::new(),
+            notices: Semaphore::new(MAX_NOTICES),
+            version: Mutex::default(),
+        }
     }
 }
 
@@ -105,9 +115,8 @@ impl EngineClient {
         let Ok(_permit) = self.notices.acquire().await else { return EngineReply::Unavailable };
 
         let exchange = async {
-            let mut session = EngineSession::open(socket, node).await?;
-            let request = NoticeRequest::Revision { id: session.next_id, notice };
-            session.write.write_all(&request.encode()).await?;
+            let mut session = self.connect(socket, node).await?;
+            session.send(Op::Revision { notice }).await?;
             timeout(REPLY_TIMEOUT, session.receive()).await.map_err(|_| SessionError::Silent)?
         };
 
@@ -118,6 +127,25 @@ impl EngineClient {
         }
     }
 
+    async fn connect(&self, socket: &Path, node: &str) -> Result<EngineSession, SessionError> {
+        let session = EngineSession::open(socket, node).await?;
+        *self.version.lock() = Some(session.version);
+        Ok(session)
+    }
+
+    /// The versions of this client, and of the engine when it was last reached.
+    pub(super) fn versions(&self) -> MachineVersions {
+        MachineVersions { client: ProgramVersion::CURRENT, engine: *self.version.lock() }
+    }
+
+    /// Like [`Self::versions`], after a new handshake, because the engine may have been replaced.
+    pub(super) async fn ask_versions(&self, socket: &Path, node: &str) -> MachineVersions {
+        if let Ok(session) = timeout(VERSION_TIMEOUT, self.connect(socket, node)).await {
+            session.or_log("connect to the engine");
+        }
+        self.versions()
+    }
+
     /// Sends the queued requests, and connects whenever that is needed. It refuses the engine of another
     /// node.
     pub(super) async fn run(&self, socket: &Path, node: &str) {
@@ -126,7 +154,7 @@ impl EngineClient {
         let mut is_logged = false;
 
         while let Some(request) = queue.recv().await {
-            let ended = match EngineSession::open(socket, node).await {
+            let ended = match self.connect(socket, node).await {
                 Ok(mut session) => {
                     is_logged = false;
                     session.serve(request, &mut queue).await
@@ -162,8 +190,7 @@ pub(super) async fn observe_programs(socket: &Path, node: &str, module: String) 
 /// Asks which modules have a plan or aren't completely removed. Returns `None` if the engine can't say.
 pub(super) async fn removals(socket: &Path, node: &str) -> Option<RemainingModules> {
     let mut session = EngineSession::open(socket, node).await.or_log("connect to the engine")?;
-    let request = RemainingRequest { id: session.next_id };
-    session.write.write_all(&request.encode()).await.or_log("send a request to the engine")?;
+    session.send(Op::Remaining).await.or_log("send a request to the engine")?;
 
     let line = timeout(HELLO_TIMEOUT, session.lines.next())
         .await
@@ -200,17 +227,25 @@ struct EngineSession {
     lines: LineReader<OwnedReadHalf>,
     write: OwnedWriteHalf,
     next_id: u64,
+    version: ProgramVersion,
 }
 
 impl EngineSession {
     async fn open(socket: &Path, node: &str) -> Result<Self, SessionError> {
         let open = async {
             let (read, write) = UnixStream::connect(socket).await?.into_split();
-            let mut session = Self { lines: LineReader::new(read, MAX_LINE), write, next_id: 2 };
-            session.write.write_all(&Greeting::unordered(1)).await?;
+            let mut session = Self {
+                lines: LineReader::new(read, MAX_LINE),
+                write,
+                next_id: 1,
+                version: ProgramVersion::UNSTATED,
+            };
+            session.send(Op::Hello { protocol: PROTOCOL, unordered: true }).await?;
 
             match session.receive().await?.body {
-                Body::Hello(hello) if hello.protocol == PROTOCOL && hello.node == node => Ok(session),
+                Body::Hello(hello) if hello.protocol == PROTOCOL && hello.node == node => {
+                    Ok(Self { version: hello.version, ..session })
+                }
                 Body::Hello(hello) => Err(SessionError::Other { node: hello.node, protocol: hello.protocol }),
                 _ => Err(SessionError::Invalid("the handshake is missing".to_owned())),
             }
@@ -290,9 +325,6 @@ fn hand_over(in_flight: &mut VecDeque<InFlightWrite>, reply: Reply) -> Result<()
     let reply = match reply.body {
         Body::Written(written) => EngineReply::Written(written),
         Body::Failed(failure) => EngineReply::Failed(failure),
-        Body::Checked(_) => {
-            return Err(SessionError::Invalid("an unexpected health check result".to_owned()));
-        }
         Body::Hello(_) => return Err(SessionError::Invalid("a second handshake".to_owned())),
     };
 

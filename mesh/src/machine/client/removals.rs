@@ -173,6 +173,7 @@ impl Node {
                 node: self.name.clone(),
                 module: module.clone(),
                 run: self.run.clone(),
+                version: self.engine.versions().oldest(),
                 revision,
                 at,
                 outcome,

@@ -12,8 +12,9 @@ use crate::files::template::Value;
 use crate::logged::OrLog as _;
 use crate::sealed::BoxKey;
 use crate::signer::SigningNkey;
+use crate::wire::FieldError;
 use crate::wire::registry::VaultSource;
-use crate::wire::revision::SecretContext;
+use crate::wire::revision::{SecretAnswer, SecretContext};
 use crate::wire::signature::next_serial;
 use crate::wire::vault::{GetReply, GetRequest, SecretChanged, SecretName};
 
@@ -92,13 +93,17 @@ impl VaultClient {
             return (VaultReply::NoReply, None);
         };
 
-        (self.open(&question, &answer.payload, now), SecretContext::read(&answer.payload))
+        let (reply, context) = match SecretAnswer::read(&answer.payload) {
+            Ok(SecretAnswer { reply, context }) => (Ok(reply), context),
+            Err(fault) => (Err(fault), None),
+        };
+        (self.open(&question, reply, now), context)
     }
 
-    /// Parses and decrypts a response, and checks that its value was sealed for this request.
-    fn open(&self, question: &GetRequest, reply: &[u8], now: WallClock) -> VaultReply {
+    /// Decrypts a response, and checks that its value was sealed for this request.
+    fn open(&self, question: &GetRequest, reply: Result<GetReply, FieldError>, now: WallClock) -> VaultReply {
         let name = &question.name;
-        match GetReply::read(reply) {
+        match reply {
             Ok(GetReply::Sealed { sealed, version }) => {
                 let opened = self.key.open(&sealed).unwrap_or_default();
                 let Some(value) = question.value_in(version, &opened) else {

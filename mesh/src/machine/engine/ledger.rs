@@ -28,7 +28,7 @@ use redb::{
 };
 use serde::{Deserialize, Serialize};
 
-use self::changes::{write_change, write_format};
+use self::changes::{CHANGES, write_change};
 use self::checkpoints::CHECKPOINTS;
 use self::history::HISTORIES;
 use self::taken::{TAKEN, TakenKey};
@@ -317,7 +317,7 @@ impl LedgerStore {
         transaction.open_table(HISTORIES)?;
         transaction.open_table(CHECKPOINTS)?;
         transaction.open_table(UNITS)?;
-        write_format(&transaction)?;
+        transaction.open_table(CHANGES)?;
         transaction.commit()?;
 
         let ledger = read(&database, path)?;

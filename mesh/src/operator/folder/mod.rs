@@ -3,10 +3,10 @@
 
 mod diff;
 mod export;
+mod migrate;
 mod modules;
 mod read;
 mod review;
-mod upgrade;
 
 pub(crate) use diff::{Difference, differences};
 pub(crate) use export::export;

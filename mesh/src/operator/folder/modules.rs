@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_runtime::suggest::{hint, near};
 
-use super::upgrade::keep_stored_texts;
+use super::migrate::keep_stored_texts;
 use super::{ARCHIVE, FolderAssignment, MODULES, SiteFolder, TEMPLATES};
 use crate::bus::Bus;
 use crate::bus::fetch::Fetcher;

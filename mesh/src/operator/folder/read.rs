@@ -11,7 +11,7 @@ use quartermaster_runtime::config::yaml::{YamlKey, YamlNode, YamlValue, parse_da
 use quartermaster_runtime::file::{DATA_FILE, read_text};
 use quartermaster_runtime::suggest::{hint, near};
 
-use super::upgrade::earlier_merges;
+use super::migrate::earlier_merges;
 use super::{FILE, FolderAssignment, MODULES, SiteFolder};
 use crate::control::state::{ALL, MachineGroup, ModuleSetting};
 use crate::error::MeshError;

@@ -34,6 +34,7 @@ use crate::wire::key::VAULT_SERVICE;
 use crate::wire::message::{decode, encode};
 use crate::wire::nkey::PublicNkey;
 use crate::wire::rollout::{ServiceReply, ServiceRequest, SignedText, TextId, VaultStatus};
+use crate::wire::version::ProgramVersion;
 
 /// Maximum number of concurrent requests. Further ones wait in the NATS client.
 const MAX_REQUESTS: usize = 16;
@@ -246,7 +247,7 @@ impl Responder<'_> {
         let signer = self.side.login.derive(purpose::VAULT_KEY);
         let key = SignedText::new(&signer, purpose::VAULT_KEY, &STANDARD.encode(self.key.public()));
 
-        VaultStatus { key, problem: self.service.problem_with_remedy() }
+        VaultStatus { key, problem: self.service.problem_with_remedy(), version: ProgramVersion::CURRENT }
     }
 
     /// Verifies and decrypts an operator's request. `now` is in Unix seconds.

@@ -6,8 +6,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::remaining::line;
-use crate::wire::message::decode;
 use crate::wire::rollout::TextId;
 
 /// The inputs of a module on a machine.
@@ -19,13 +17,13 @@ pub(crate) struct RevisionId {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RevisionNotice {
+pub struct RevisionNotice {
     pub module: String,
     /// The SHA-256 of the bucket entry with the plan.
     pub plan: String,
     /// The sequence number of that entry. It shows whether the client or the engine is behind.
     pub revision: u64,
-    /// As in [`RevisionId`].
+    /// As in `RevisionId`.
     pub values: Option<TextId>,
     /// The manifest is that of a rollback.
     pub is_rollback: bool,
@@ -37,22 +35,4 @@ pub(crate) struct RevisionNotice {
     /// The same, if the files only change because secrets or items were rolled back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undone_files: Option<TextId>,
-}
-
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "op", rename_all = "lowercase")]
-pub(crate) enum NoticeRequest {
-    Revision { id: u64, notice: RevisionNotice },
-}
-
-impl NoticeRequest {
-    /// Encodes the request as a line, including the line feed.
-    pub fn encode(&self) -> Vec<u8> {
-        line(self)
-    }
-
-    /// Returns `None` for any other line.
-    pub fn read(line: &[u8]) -> Option<Self> {
-        decode(line).ok()
-    }
 }

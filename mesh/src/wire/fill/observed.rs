@@ -1,14 +1,12 @@
 //! The engine's reply to the request `check`.
-//!
-//! It has the members of a [`ProgramHealth`], and the whole [`Observation`] in one more. Programs up to
-//! version 0.4 neither write nor read that one.
 
 use serde::{Deserialize, Serialize};
 
-use super::remaining::line;
-use crate::wire::health::Observation;
+use super::line;
+use crate::wire::health::{Observation, UnitCondition};
 use crate::wire::message::decode;
 use crate::wire::rollout::ProgramHealth;
+use crate::wire::version::UNSUPPORTED_MACHINE;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct CheckReply {
@@ -18,42 +16,51 @@ pub(crate) struct CheckReply {
 
 #[derive(Serialize, Deserialize)]
 struct CheckResult {
+    /// A summary of `observed`, without which a client of 0.6.0 can't read the reply.
     #[serde(flatten)]
     programs: ProgramHealth,
+    /// `None` from an engine of an unsupported release.
     observed: Option<Observation>,
 }
 
 impl CheckReply {
     /// The reply as a line, including the line feed.
-    pub fn encode(id: u64, observed: Observation) -> Vec<u8> {
-        line(&Self { id, ok: CheckResult { programs: observed.released(), observed: Some(observed) } })
+    pub(crate) fn encode(id: u64, observed: Observation) -> Vec<u8> {
+        let invocation =
+            |condition: &_| if let UnitCondition::Running(id) = condition { Some(id.clone()) } else { None };
+        let units = observed.units.iter().map(|(unit, condition)| (unit.clone(), invocation(condition)));
+        let programs = ProgramHealth { units: units.collect(), check_error: observed.check_error.clone() };
+        line(&Self { id, ok: CheckResult { programs, observed: Some(observed) } })
     }
 
     /// Returns `None` if the engine has rejected the request.
-    pub fn read(line: &[u8]) -> Option<Observation> {
-        let CheckResult { programs, observed } = decode::<Self>(line).ok()?.ok;
-        Some(observed.unwrap_or_else(|| programs.into()))
+    pub(crate) fn read(line: &[u8]) -> Option<Observation> {
+        let unsupported =
+            || Observation { check_error: Some(UNSUPPORTED_MACHINE.to_owned()), ..Observation::default() };
+        Some(decode::<Self>(line).ok()?.ok.observed.unwrap_or_else(unsupported))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
-    use crate::wire::fill::{Body, Reply};
-    use crate::wire::health::UnitCondition;
 
     #[test]
-    fn client_and_engine_may_differ_in_version() {
+    fn summary_is_written_but_not_needed() {
         let units = [("a".to_owned(), UnitCondition::Died("why".to_owned()))].into();
         let observed = Observation { units, actions: Some(3), ..Observation::default() };
-        let line = CheckReply::encode(2, observed.clone());
-        assert_eq!(CheckReply::read(&line), Some(observed));
+        let reply: Value = serde_json::from_slice(&CheckReply::encode(2, observed.clone())).unwrap();
+        assert_eq!(reply["ok"]["units"], json!({"a": null}));
 
-        let programs = ProgramHealth { units: [("a".to_owned(), None)].into(), check_error: None };
-        assert_eq!(Reply::read(&line).unwrap().body, Body::Checked(programs));
+        let without_summary = json!({"id": 2, "ok": {"observed": reply["ok"]["observed"]}});
+        assert_eq!(CheckReply::read(without_summary.to_string().as_bytes()), Some(observed));
+    }
 
-        let earlier = CheckReply::read(br#"{"id":2,"ok":{"units":{"a":"1"},"check_error":"no"}}"#).unwrap();
-        assert_eq!(earlier.units["a"], UnitCondition::Running("1".to_owned()));
-        assert_eq!((earlier.check_error.as_deref(), earlier.actions), (Some("no"), None));
+    #[test]
+    fn engine_of_an_unsupported_release_fails_the_check() {
+        let observed = CheckReply::read(br#"{"id":2,"ok":{"units":{"a":"1"},"check_error":null}}"#).unwrap();
+        assert!(observed.check_error.unwrap().contains("unsupported release"));
     }
 }

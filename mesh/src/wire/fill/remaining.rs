@@ -1,4 +1,4 @@
-//! The request `remaining` on the engine's socket, and its reply.
+//! The engine's reply to the request `remaining`.
 //!
 //! The engine writes and removes the files on a machine. With this request, the machine's client asks which
 //! modules it still has, including those whose files it has not been able to remove.
@@ -7,34 +7,12 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Failure, LIMITS, RequestCode};
-use crate::wire::message::{Fields, decode, encode};
-
-const OP: &str = "remaining";
+use super::{Failure, RequestCode, line};
+use crate::wire::message::decode;
 
 /// The modules that are assigned files or aren't completely removed, with the reason if their removal has
 /// failed.
 pub(crate) type RemainingModules = BTreeMap<String, Option<String>>;
-
-pub(crate) struct RemainingRequest {
-    pub id: u64,
-}
-
-impl RemainingRequest {
-    /// Encodes the request as a line, including the line feed.
-    pub fn encode(&self) -> Vec<u8> {
-        line(&serde_json::json!({"id": self.id, "op": OP}))
-    }
-
-    /// Returns `None` for any other line.
-    pub fn read(line: &[u8]) -> Option<Self> {
-        let mut fields = Fields::read(line, &LIMITS).ok()?;
-        let id = fields.needed_count("id").ok()?;
-        let op = fields.needed("op").ok()?;
-
-        (op == OP).then_some(Self { id })
-    }
-}
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct RemainingReply {
@@ -61,19 +39,8 @@ impl RemainingReply {
         line(self)
     }
 
-    /// The modules in a reply; `None` if the engine can't say. An engine of an earlier release doesn't know
-    /// the request. That counts as an empty list, or the client would report its removals as unfinished for
-    /// ever.
-    pub fn read(line: &[u8]) -> Option<RemainingModules> {
-        let reply: Self = decode(line).ok()?;
-        let is_unknown = reply.err.is_some_and(|failure| failure.code == RequestCode::BadRequest);
-        if is_unknown { Some(RemainingModules::new()) } else { reply.ok }
+    /// The modules in a reply; `None` if the engine can't say.
+    pub(crate) fn read(line: &[u8]) -> Option<RemainingModules> {
+        decode::<Self>(line).ok()?.ok
     }
-}
-
-/// Encodes a message as a line, including the line feed.
-pub(super) fn line(message: &impl Serialize) -> Vec<u8> {
-    let mut line = encode(message);
-    line.push(b'\n');
-    line
 }

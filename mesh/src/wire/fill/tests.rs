@@ -14,7 +14,16 @@ fn check_reply(reply: &Reply, text: &str) {
 
 #[test]
 fn requests_are_written_as_the_page_shows() {
-    check_request(&Request { id: 1, op: Op::Hello { protocol: 1 } }, r#"{"id":1,"op":"hello","protocol":1}"#);
+    let check = |op, fields: &str| check_request(&Request { id: 1, op }, &format!(r#"{{"id":1,{fields}}}"#));
+    check(Op::Hello { protocol: 1, unordered: false }, r#""op":"hello","protocol":1"#);
+    check(Op::Hello { protocol: 1, unordered: true }, r#""op":"hello","protocol":1,"unordered":true"#);
+    check(Op::Remaining, r#""op":"remaining""#);
+    let notice = r#"{"module":"a","plan":"p","revision":2,"values":3,"is_rollback":true,"is_blocked":false}"#;
+    check(
+        Op::Revision { notice: serde_json::from_str(notice).unwrap() },
+        &format!(r#""op":"revision","notice":{notice}"#),
+    );
+
     let plan = Digest::of(b"{}");
     let file = FillFile {
         path: "/etc/forge/app.ini".to_owned(),
@@ -66,8 +75,13 @@ fn content_is_plain_base64_within_its_bound() {
 
 #[test]
 fn replies_are_written_as_the_page_shows() {
-    let hello = Hello { protocol: 1, node: "web1".to_owned() };
-    check_reply(&Reply { id: 1, body: Body::Hello(hello) }, r#"{"id":1,"ok":{"protocol":1,"node":"web1"}}"#);
+    let hello = |version: &str| {
+        let hello = Hello { protocol: 1, node: "web1".to_owned(), version: version.parse().unwrap() };
+        Reply { id: 1, body: Body::Hello(hello) }
+    };
+    check_reply(&hello("0.7.0"), r#"{"id":1,"ok":{"protocol":1,"node":"web1","version":"0.7.0"}}"#);
+    assert_eq!(Reply::read(br#"{"id":1,"ok":{"protocol":1,"node":"web1"}}"#), Ok(hello("0.6.0")));
+
     let restored = FileReply {
         note: None,
         path: "/etc/forge/app.ini".to_owned(),

@@ -1,7 +1,6 @@
-//! The verdict for each kind of facts, and the forms of earlier releases.
+//! The verdict for each kind of facts.
 
 use super::*;
-use crate::wire::message::encode;
 
 fn facts(words: &str) -> ModuleFacts {
     let mut programs = Observation { actions: Some(1), ..Observation::default() };
@@ -101,24 +100,18 @@ fn resting_and_unknown_units_have_not_stopped() {
 }
 
 #[test]
-fn reply_of_0_5_is_read() {
+fn reply_without_a_cause_is_read() {
     let health = ChangeHealth::read(br#"{"verdict":{"unchecked":"why"},"units":{},"actions":1}"#).unwrap();
     assert_eq!((name(&health), health.cause), ("unchecked", HealthCause::Other));
 }
 
 #[test]
-fn earlier_releases_are_understood_and_answered() {
-    for (reply, expected) in [
-        (r#"{"applied":{"units":{"a":"1"},"check_error":null}}"#, "healthy"),
-        (r#"{"applied":{"units":{"a":null},"check_error":null}}"#, "unchecked"),
-        (r#"{"applied":{"units":{"a":"1"},"check_error":"no"}}"#, "check"),
-        (r#"{"incomplete":"why"}"#, "incomplete"),
-        (r#"{"pending":"why"}"#, "pending"),
-        (r#"{"failed":"why"}"#, "failed"),
-    ] {
-        let health = ChangeHealth::read(reply.as_bytes()).unwrap();
-        assert_eq!(name(&health), expected);
-        assert_eq!(ChangeHealth::read(&encode(&health)).as_ref(), Ok(&health));
-        assert_eq!(encode(&health.released()), reply.as_bytes());
+fn client_of_an_unsupported_release_has_failed() {
+    for reply in [r#"{"applied":{"units":{"a":"1"},"check_error":null}}"#, r#"{"pending":"why"}"#] {
+        let verdict = ChangeHealth::read(reply.as_bytes()).unwrap().verdict;
+        assert!(
+            matches!(verdict, Verdict::Failed(reason) if reason.contains("unsupported release")),
+            "{reply}"
+        );
     }
 }

@@ -20,7 +20,7 @@ pub use shape::{
     OnChange, Placement, Plan, Planned, ProvisionPlan, SecretPlan, TemplateEngine, Templates, WriteMode,
 };
 pub(crate) use shape::{CollectionPlan, JinjaRules, MarkerPlace};
-pub(crate) use validators::{CANDIDATE, Validators, read_validators, validates_secrets};
+pub(crate) use validators::{CANDIDATE, Validators, read_validators};
 
 #[cfg(test)]
 mod tests;

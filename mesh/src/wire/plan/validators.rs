@@ -27,18 +27,6 @@ pub(crate) fn read_validators(assignment: &[u8]) -> Result<Validators, FieldErro
     of_plan(plan)
 }
 
-/// Whether an assignment has a command for the file of a secret or of a credential.
-pub(crate) fn validates_secrets(assignment: &str) -> bool {
-    let read = || -> Result<bool, FieldError> {
-        let mut fields = Fields::read(assignment.as_bytes(), &Limits::FRAME)?;
-        let Some(mut plan) = fields.object("provisioning")? else { return Ok(false) };
-
-        plan.take("files");
-        Ok(!of_plan(plan)?.is_empty())
-    };
-    assignment.contains(MODE_SUFFIX) && read().unwrap_or(true)
-}
-
 /// Reads the commands of all files of a plan.
 pub(super) fn of_plan(mut plan: Fields<'_>) -> Result<Validators, FieldError> {
     let mut validators = Validators::new();

@@ -1,6 +1,6 @@
 //! What a `validate` command can refuse, and what it can only object to.
 
-use quartermaster_mesh::wire::rollout::{HealthRequest, MachineAnswer, ModuleHealth};
+use quartermaster_mesh::wire::rollout::HealthRequest;
 
 use super::*;
 
@@ -36,8 +36,14 @@ impl OneMachineMesh {
         let survey = HealthRequest { survey: true, ..HealthRequest::default() };
         Fleet::until(Some(modules), async || {
             let reply = self.0.ask_machine("web1", &survey).await?;
-            let answer: MachineAnswer = serde_json::from_slice(&reply).ok()?;
-            Some(answer.modules.values().filter(|one| matches!(one.health, ModuleHealth::Applied(_))).count())
+            let answer: serde_json::Value = serde_json::from_slice(&reply).ok()?;
+            Some(
+                answer["modules"]
+                    .as_object()?
+                    .values()
+                    .filter(|one| one["health"]["applied"].is_object())
+                    .count(),
+            )
         })
         .await;
     }

@@ -35,8 +35,12 @@ impl FakeEngine {
 
     async fn greet(&mut self, node: &str) {
         let hello = self.request().await;
-        assert_eq!(hello.op, Op::Hello { protocol: 1 });
-        self.reply(hello.id, Body::Hello(Hello { protocol: 1, node: node.to_owned() })).await;
+        assert_eq!(hello.op, Op::Hello { protocol: 1, unordered: true });
+        self.reply(
+            hello.id,
+            Body::Hello(Hello { protocol: 1, node: node.to_owned(), version: ProgramVersion::CURRENT }),
+        )
+        .await;
     }
 
     /// Receives a request and responds that nothing was done. Returns the module and the content.

@@ -555,6 +555,7 @@ impl Module {
             node: self.node.name.clone(),
             module: self.name.clone(),
             run: self.node.run.clone(),
+            version: self.node.engine.versions().oldest(),
             revision: self.revision,
             at: self.node.timers.now().wall,
             outcome,

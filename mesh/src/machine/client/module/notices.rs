@@ -15,6 +15,7 @@ use crate::wire::fill::{RequestCode, RevisionNotice};
 use crate::wire::report::MissingReason;
 use crate::wire::revision::Manifest;
 use crate::wire::rollout::TextId;
+use crate::wire::version::UNSUPPORTED_MACHINE;
 
 /// The pause after a rollback that the engine could not complete.
 const RETRY_INTERVAL: Duration = Duration::from_mins(1);
@@ -101,8 +102,9 @@ impl Module {
                     return Err(Blocked::failed(format!("the module's rollback is incomplete: {failure}")));
                 }
             }
-            // An engine of an earlier release doesn't know the request.
-            EngineReply::Failed(failure) if failure.code == RequestCode::BadRequest => {}
+            EngineReply::Failed(failure) if failure.code == RequestCode::BadRequest => {
+                return Err(Blocked::failed(UNSUPPORTED_MACHINE.to_owned()));
+            }
             EngineReply::Failed(failure) => return Err(rejection(&failure)),
             EngineReply::Unavailable => return Err(Blocked::Engine(MissingReason::NoAnswer)),
         }

@@ -21,6 +21,7 @@ use crate::wire::key;
 use crate::wire::plan::Digest;
 use crate::wire::records::{CollectionItem, Need};
 use crate::wire::report::{Outcome, Report};
+use crate::wire::version::ProgramVersion;
 
 /// Maximum number of operations that are started at once for a module. The others follow when these are done.
 const AT_ONCE: usize = 64;
@@ -496,6 +497,7 @@ impl Records {
                     node: self.node.clone(),
                     module: module.to_owned(),
                     run: self.run.clone(),
+                    version: ProgramVersion::CURRENT,
                     revision: latest.map_or(0, |report| report.revision),
                     at: now,
                     outcome: Outcome::Removed,

@@ -85,7 +85,15 @@ fn item(collection: &str) -> (String, CollectionItem) {
 
 fn report(outcome: Outcome) -> Arc<Report> {
     let (node, module, run) = ("web1".to_owned(), "forge".to_owned(), "run2".to_owned());
-    Arc::new(Report { node, module, run, revision: 3, at: NOW, outcome })
+    Arc::new(Report {
+        node,
+        module,
+        run,
+        version: crate::wire::version::ProgramVersion::CURRENT,
+        revision: 3,
+        at: NOW,
+        outcome,
+    })
 }
 
 fn waiting() -> ModuleRecords {

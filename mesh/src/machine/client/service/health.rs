@@ -29,13 +29,14 @@ use crate::wire::report::{MissingReason, MissingValue, Outcome};
 use crate::wire::restore::DECLARATION;
 use crate::wire::revision::REVISION;
 use crate::wire::rollout::{ExpectedInput, HealthRequest, ModuleHealth, ProgramHealth};
-use crate::wire::survey::{Cause, SurveyRequest};
+use crate::wire::survey::Cause;
 use crate::wire::vault::SecretName;
 use crate::wire::{Kind, esc, key};
 
 /// How long a module waits for the rest of a change, after the rollout's last request, before it uses what
 /// it has.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(30);
+const UNSUPPORTED_SERVE: &str = "`serve` runs an unsupported release of quartermaster-mesh: upgrade it";
 const NOT_PROCESSED: &str = "the client has not received or processed the change";
 
 pub(super) async fn serve_health(node: Arc<Node>, bus: Bus, settings: Settings) -> Result<(), String> {
@@ -48,16 +49,20 @@ pub(super) async fn serve_health(node: Arc<Node>, bus: Bus, settings: Settings) 
 async fn answer(node: &Node, bus: &Bus, settings: &Settings, message: Message) {
     // The sender chooses the reply subject, and must not make this machine publish anywhere else.
     let Some(reply) = message.reply.filter(|reply| reply.starts_with(key::HEALTH_INBOX)) else { return };
-    let Some(asked) = decode(&message.payload).or_log("read a request") else { return };
-    let SurveyRequest { request, declared, known, wants_verdict, is_outside_rollout } = asked;
+    let Some(request) = decode::<HealthRequest>(&message.payload).or_log("read a request") else { return };
 
-    let body = if let Some(known) = known {
+    let body = if let Some(known) = request.known {
         encode(&survey::recheck(node, bus.trusted(&settings.pins), known))
     } else if request.survey {
-        encode(&survey::reply(node, bus.trusted(&settings.pins), &declared))
+        encode(&survey::reply(node, bus.trusted(&settings.pins), &request.declared))
+    } else if request.wants_versions {
+        encode(&node.engine.ask_versions(&settings.socket, &node.name).await)
+    } else if request.wants_verdict {
+        encode(&change_health(node, settings, &request).await)
     } else {
-        let health = change_health(node, settings, &request, is_outside_rollout).await;
-        if wants_verdict { encode(&health) } else { encode(&health.released()) }
+        // A roll call doesn't read the reply. `serve` of 0.4.0 or older would take a verdict for silence, and go
+        // on with its rollout.
+        encode(&ModuleHealth::Failed(UNSUPPORTED_SERVE.to_owned()))
     };
 
     // If this fails, the sender asks again.
@@ -66,13 +71,8 @@ async fn answer(node: &Node, bus: &Bus, settings: &Settings, message: Message) {
 
 /// Judges a module together with those that it affects. The engine is asked about all whose files are
 /// applied.
-async fn change_health(
-    node: &Node,
-    settings: &Settings,
-    request: &HealthRequest,
-    is_outside_rollout: bool,
-) -> ChangeHealth {
-    let module = &request.module;
+async fn change_health(node: &Node, settings: &Settings, request: &HealthRequest) -> ChangeHealth {
+    let HealthRequest { ref module, is_outside_rollout, .. } = *request;
     // A rollout's request that expects nothing comes before a change, and only notes which units are running.
     let is_before = request.expected.is_empty() && !is_outside_rollout;
     if is_before

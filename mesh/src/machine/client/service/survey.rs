@@ -14,6 +14,7 @@ use crate::wire::nkey::PublicNkey;
 use crate::wire::report::Outcome;
 use crate::wire::rollout::{ModuleAnswer, ModuleHealth, TextId};
 use crate::wire::survey::{Cause, RecheckReply, SurveyReply};
+use crate::wire::version::ProgramVersion;
 
 /// Leaves out the details of applied modules whose inputs are those that the sender has `declared`.
 pub(super) fn reply(node: &Node, pins: Vec<PublicNkey>, declared: &BTreeSet<TextId>) -> SurveyReply {
@@ -76,9 +77,10 @@ fn without_values(node: &Node, state: &NodeState, pins: Vec<PublicNkey>) -> Surv
 
     let mut reply = SurveyReply {
         run: node.run.clone(),
+        version: ProgramVersion::CURRENT,
         pins,
         modules,
-        causes: Some(causes),
+        causes,
         skipped,
         confirmed: BTreeMap::new(),
         newer: node.newer_inputs(state),

@@ -6,14 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use redb::{ReadTransaction, ReadableTable as _, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
-use super::{EngineLedger, LedgerBatch, LedgerError, LedgerStore, META, UnreadableRow, json};
-use crate::format;
+use super::{EngineLedger, LedgerBatch, LedgerError, LedgerStore, UnreadableRow, json};
 use crate::machine::engine::disk::{FileAttributes, FilePath};
 use crate::wire::fill::RevisionId;
 use crate::wire::plan::OnChange;
 
 /// A [`ChangeRecord`] as JSON, by module. Most modules have no row.
-const CHANGES: TableDefinition<'_, &str, &str> = TableDefinition::new("changes");
+pub(super) const CHANGES: TableDefinition<'_, &str, &str> = TableDefinition::new("changes");
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -26,7 +25,7 @@ pub(crate) struct ChangeRecord {
     pub rolled_back_to: Option<RevisionId>,
     /// The files of a rollback have yet to be written.
     pub is_rollback_due: bool,
-    /// By path. An earlier release may ignore these, because their actions are pending too.
+    /// By path.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub unnotified: BTreeMap<String, UnnotifiedFile>,
 }
@@ -38,14 +37,6 @@ pub(crate) struct UnnotifiedFile {
     pub planned: Option<OnChange>,
     /// After a rollback, these include the action of the plan that was rolled back.
     pub actions: BTreeSet<OnChange>,
-}
-
-impl ChangeRecord {
-    /// No file has to be put back, and no backup deleted. An earlier release may ignore the rest of the record,
-    /// because the client's next notice renews it.
-    const fn is_finished(&self) -> bool {
-        self.steps.is_empty() && self.obsolete.is_empty()
-    }
 }
 
 /// How to undo the change of one file, whether or not it has happened.
@@ -137,22 +128,5 @@ pub(super) fn write_change(
         table.insert(module, json(record)?.as_str())?;
     }
 
-    drop(table);
-    write_format(transaction)
-}
-
-/// Gives the ledger the lowest format that can have its changes. It is part of each transaction that edits one,
-/// so no crash leaves an unfinished change for an earlier release.
-pub(super) fn write_format(transaction: &WriteTransaction) -> Result<(), LedgerError> {
-    let mut version = format::PLAIN_LEDGER;
-    for row in transaction.open_table(CHANGES)?.iter()? {
-        let (_, text) = row?;
-        let record = serde_json::from_str::<ChangeRecord>(text.value());
-        if !record.is_ok_and(|record| record.is_finished()) {
-            version = format::LEDGER;
-        }
-    }
-
-    transaction.open_table(META)?.insert(format::MEMBER, version)?;
     Ok(())
 }

@@ -80,6 +80,9 @@ fn read_old(text: &str) -> Option<FileRecord> {
     Some(FileRecord { module, write, keys, sha256, attributes, created, ..FileRecord::default() })
 }
 
+/// The first format whose rows need no conversion.
+const PRESENT_ROWS: u64 = 5;
+
 /// Converts the database at `path` in one transaction, or refuses it if it is newer. Rows of unknown shape
 /// stay as they are.
 pub(super) fn upgrade(database: &Database, path: &Path) -> Result<(), LedgerError> {
@@ -89,8 +92,9 @@ pub(super) fn upgrade(database: &Database, path: &Path) -> Result<(), LedgerErro
 
     // The copy is a backup of the database, for as long as the conversion runs.
     let copy = MigrationCopy::of(path);
-    if found.is_none_or(|found| found < format::PLAIN_LEDGER) {
-        let records = convert(&transaction)?;
+    if found.is_none_or(|found| found < format::LEDGER) {
+        let needs_conversion = found.is_none_or(|found| found < PRESENT_ROWS);
+        let records = if needs_conversion { convert(&transaction)? } else { Vec::new() };
         if !records.is_empty() {
             let failed = |source| LedgerError::File { path: copy.path().display().to_string(), source };
             copy.write(path).map_err(failed)?;
@@ -99,7 +103,7 @@ pub(super) fn upgrade(database: &Database, path: &Path) -> Result<(), LedgerErro
         for (file, record) in &records {
             transaction.open_table(FILES)?.insert(file.as_str(), json(record)?.as_str())?;
         }
-        transaction.open_table(META)?.insert(format::MEMBER, format::PLAIN_LEDGER)?;
+        transaction.open_table(META)?.insert(format::MEMBER, format::LEDGER)?;
         transaction.commit()?;
 
         if !records.is_empty() {

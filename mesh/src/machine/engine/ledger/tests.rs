@@ -16,7 +16,7 @@ pub(super) fn stored_format(database: &Database) -> u64 {
 }
 
 impl LedgerStore {
-    /// The number by which an earlier release decides whether it may use the ledger.
+    /// The format that the database states.
     pub(crate) fn stored_format(&self) -> u64 {
         stored_format(self.database.as_ref().unwrap())
     }
@@ -109,21 +109,6 @@ fn unreadable_rows_are_kept_and_listed() {
     let transaction = database.begin_read().unwrap();
     let kept = transaction.open_table(UNREADABLE).unwrap().get(("files", "/etc/future")).unwrap().unwrap();
     assert_eq!(kept.value(), future, "what took its place did not destroy it");
-}
-
-#[test]
-fn format_follows_the_changes_of_all_modules() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut store = LedgerStore::open(&folder.path().join("ledger")).unwrap();
-    store.edit_change("hub", |record| record.is_rollback_due = true).unwrap();
-    assert_eq!(store.stored_format(), 5);
-
-    store.edit_change("forge", |record| record.obsolete.push(path("/etc/.a.old"))).unwrap();
-    store.edit_change("hub", |record| record.is_rollback_due = false).unwrap();
-    assert_eq!(store.stored_format(), 6);
-
-    store.edit_change("forge", |record| record.obsolete.clear()).unwrap();
-    assert_eq!(store.stored_format(), 5);
 }
 
 #[test]

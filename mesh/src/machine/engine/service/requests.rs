@@ -15,16 +15,15 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{Semaphore, mpsc};
-use zeroize::Zeroizing;
 
 use super::Engine;
 use crate::local::lines::{LineError, LineReader};
 use crate::local::peers;
 use crate::logged::OrLog as _;
 use crate::wire::fill::{
-    Body, CheckReply, Failure, Greeting, Hello, LIMITS, NoticeRequest, Op, PROTOCOL, RemainingReply,
-    RemainingRequest, Reply, Request, RequestCode,
+    Body, CheckReply, Failure, Hello, LIMITS, Op, PROTOCOL, RemainingReply, Reply, Request, RequestCode,
 };
+use crate::wire::version::ProgramVersion;
 
 /// Maximum number of connections. Further ones wait until one is closed.
 const MAX_CONNECTIONS: usize = 128;
@@ -93,15 +92,24 @@ async fn read_requests(
             }
         };
 
-        is_unordered |= Greeting::is_unordered(&line);
-
         // A request counts against the memory until it is answered.
         let kib = u32::try_from(line.len() / 1024 + 1).unwrap_or(u32::MAX);
         let Ok(permit) = Arc::clone(&free_kib).acquire_many_owned(kib).await else { return };
 
+        let request = Request::read(&line);
+        // The line may contain secrets, so it is wiped before the request runs.
+        drop(line);
+        is_unordered |= matches!(request, Ok(Request { op: Op::Hello { unordered: true, .. }, .. }));
+
         let engine = Arc::clone(&engine);
         let reply = async move {
-            let reply = reply_to(line, engine).await;
+            let reply = match request {
+                Ok(Request { id, op }) => answer(id, op, engine).await,
+                Err((id, fault)) => {
+                    let failure = Failure::new(RequestCode::BadRequest, fault.to_string());
+                    Reply { id: id.unwrap_or_default(), body: Body::Failed(failure) }.encode()
+                }
+            };
             drop(permit);
             reply
         };
@@ -140,41 +148,22 @@ async fn write_replies(mut write: OwnedWriteHalf, mut receiver: mpsc::Receiver<P
     }
 }
 
-/// Returns the line that answers this one.
-async fn reply_to(line: Zeroizing<Vec<u8>>, engine: Arc<Engine>) -> Vec<u8> {
-    match Request::read(&line) {
-        Ok(Request { id, op }) => {
-            // The line may contain secrets, so it is wiped before the request runs.
-            drop(line);
-            answer(id, op, engine).await
-        }
-        Err((id, fault)) => {
-            // Two kinds of requests aren't variants of `Op`, and have parsers of their own. One asks which
-            // modules aren't removed yet; the other names a module's current version, for rollbacks.
-            if let Some(RemainingRequest { id }) = RemainingRequest::read(&line) {
-                return RemainingReply::new(id, engine.remaining().await).encode();
-            }
-            if let Some(NoticeRequest::Revision { id, notice }) = NoticeRequest::read(&line) {
-                return Reply { id, body: detached(engine.notice(notice)).await }.encode();
-            }
-
-            let failure = Failure::new(RequestCode::BadRequest, fault.to_string());
-            Reply { id: id.unwrap_or_default(), body: Body::Failed(failure) }.encode()
-        }
-    }
-}
-
+/// Returns the line of the reply.
 async fn answer(id: u64, op: Op, engine: Arc<Engine>) -> Vec<u8> {
     let failed = |code, reason: String| Body::Failed(Failure::new(code, reason));
     let body = match op {
-        Op::Hello { protocol: PROTOCOL } => {
-            Body::Hello(Hello { protocol: PROTOCOL, node: engine.node.clone() })
-        }
+        Op::Hello { protocol: PROTOCOL, .. } => Body::Hello(Hello {
+            protocol: PROTOCOL,
+            node: engine.node.clone(),
+            version: ProgramVersion::CURRENT,
+        }),
         Op::Hello { .. } => failed(RequestCode::BadRequest, format!("uses protocol version {PROTOCOL}")),
         Op::Check { module } => match engine.observe(&module).await {
             Ok(observed) => return CheckReply::encode(id, observed),
             Err(failure) => Body::Failed(failure),
         },
+        Op::Remaining => return RemainingReply::new(id, engine.remaining().await).encode(),
+        Op::Revision { notice } => detached(engine.notice(notice)).await,
         Op::Write(request) => detached(engine.write(request)).await,
     };
     Reply { id, body }.encode()

@@ -10,8 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 
-use super::Operator;
-use super::change::{Targets, set_inputs, values_of};
 use crate::bus::entries::{BucketEntry, EntryWrite, load_all, read_entries};
 use crate::bus::request::purge;
 use crate::control::state::{
@@ -21,6 +19,8 @@ use crate::control::state::{
 use crate::error::MeshError;
 use crate::format::check_readable;
 use crate::logged::OrLog as _;
+use crate::operator::Operator;
+use crate::operator::change::{Targets, set_inputs, values_of};
 use crate::wire::accounts::kv_stream;
 use crate::wire::key::{DECLARED, ROLLOUT_QUEUE, ROLLOUTS, kv_subject};
 use crate::wire::message::decode;
@@ -81,13 +81,13 @@ fn is_old_key(key: &str) -> bool {
 
 impl Operator {
     /// Whether the broker has a declaration of format 2.
-    pub(super) async fn has_old_declaration(&self) -> Result<bool, MeshError> {
+    pub(in crate::operator) async fn has_old_declaration(&self) -> Result<bool, MeshError> {
         let rows = read_entries(&self.connections.state, DECLARED, ">").await?;
         Ok(rows.iter().any(|row| is_old_key(&row.key)))
     }
 
     /// Does nothing in a new mesh.
-    pub(super) async fn convert(&self) -> Result<(), MeshError> {
+    pub(in crate::operator) async fn convert(&self) -> Result<(), MeshError> {
         let state = &self.connections.state;
         let before = self.store.load().await?;
         if before.exists() {

@@ -1,0 +1,138 @@
+//! Upgrades a running mesh from the binary of the last release, one process at a time.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use quartermaster_mesh::control::versions::Release;
+use quartermaster_mesh::wire::version::ProgramVersion;
+use quartermaster_testkit::files::write_program;
+use quartermaster_testkit::{repository, require};
+use rustix::process::geteuid;
+use serde_json::json;
+
+use crate::support::{Fleet, Ready, Team, file_of};
+
+const LAST_RELEASE: &str = "b3269a25";
+const OLD: &str = "0.6.0";
+const NEW: &str = env!("CARGO_PKG_VERSION");
+const MACHINES: [&str; 2] = ["web1", "web2"];
+
+/// Each process, and the versions that `serve`, the vault, web1 and web2 have after its upgrade. The standby
+/// `serve` comes last of the two, and the machines upgrade their processes in opposite orders.
+const STAGES: [(&str, [&str; 4]); 7] = [
+    ("serve leader", [OLD, OLD, OLD, OLD]),
+    ("serve standby", [NEW, OLD, OLD, OLD]),
+    ("vault", [NEW, NEW, OLD, OLD]),
+    ("engine web1", [NEW, NEW, OLD, OLD]),
+    ("node web2", [NEW, NEW, OLD, OLD]),
+    ("node web1", [NEW, NEW, NEW, OLD]),
+    ("engine web2", [NEW, NEW, NEW, NEW]),
+];
+
+fn last_release() -> PathBuf {
+    let mut command = Command::new(repository().join("tools/get-release"));
+    require::success(LAST_RELEASE, command.args([LAST_RELEASE, "quartermaster-mesh"])).into()
+}
+
+/// Starts a process such as `engine web1` with the team's present binary, in place of the running one.
+async fn start(team: &mut Team, process: &str) {
+    let (verb, name) = process.split_once(' ').unwrap_or((process, ""));
+    let line = match verb {
+        "serve" => format!("serve --state-dir {name}"),
+        "vault" => "vault".to_owned(),
+        _ => machine_command(team, verb, name),
+    };
+
+    if let Some(running) = team.programs.remove(process) {
+        running.stop().await;
+    }
+    team.start(process, &line);
+}
+
+fn machine_command(team: &Team, verb: &str, name: &str) -> String {
+    let settings = std::fs::read_to_string(team.at(name).join("mesh.env")).unwrap();
+    let pin = settings.lines().find_map(|line| line.strip_prefix("PIN=")).unwrap();
+    let common = format!("{verb} --node {name} --socket {name}.sock --server {} --pin {pin}", team.servers());
+    if verb == "node" {
+        return format!("{common} --allow-root --state-dir {name}/client --creds {name}/provisioner-broker");
+    }
+
+    let (root, commands) = (team.at(name).join("root"), team.at("commands"));
+    std::fs::create_dir_all(&root).unwrap();
+    let (root, commands, user) = (root.display(), commands.display(), geteuid().as_raw());
+    format!(
+        "{common} --state-dir {name}/engine --creds {name}/engine.creds --root {root} --prefix {root} \
+         --commands {commands} --client {user}"
+    )
+}
+
+/// Rolls out a new value and a new secret, and expects both machines to pass their health check.
+async fn deliver(team: &Team, word: &str) {
+    team.wait_for(Ready::Everything).await;
+    team.write_site("web[1-2]", word);
+    team.write("secret", word);
+    team.ok("apply site --secret own/app/key=secret").await;
+    team.ok("rollout status app --watch").await;
+
+    let rollout = team.json("rollout status app").await;
+    assert_eq!(rollout["machines"]["healthy"], json!(MACHINES), "{word}: {rollout}");
+    assert_eq!(MACHINES.map(|name| file_of(&team.at(name))), [(); 2].map(|()| format!("{word} {word}")));
+}
+
+async fn expect_versions(team: &Team, expected: [&str; 4]) {
+    let connections = team.broker().service().connect(false).await.unwrap();
+    let expected = expected.map(|version| Some(version.parse::<ProgramVersion>().unwrap()));
+
+    let releases = connections.machine_releases(&MACHINES.map(str::to_owned).into()).await.unwrap();
+    let [web1, web2] = MACHINES.map(|name| match releases.get(name) {
+        Some(Release::Supported(version)) => Some(*version),
+        _ => None,
+    });
+    let serve = connections.oldest_serve_version().await.unwrap();
+    assert_eq!([serve, connections.vault_version().await, web1, web2], expected);
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn mesh_delivers_changes_throughout_its_upgrade() {
+    let mut team = Team::empty(1);
+    let old = last_release();
+    let new = std::mem::replace(&mut team.program, old.clone());
+
+    team.ok(&format!("init --broker {}", team.servers())).await;
+    team.start_brokers();
+    start(&mut team, "serve leader").await;
+    team.logged("serve leader", "is now the leader").await;
+    start(&mut team, "serve standby").await;
+    start(&mut team, "vault").await;
+    team.wait_for(Ready::Vault).await;
+
+    team.sh("mkdir commands");
+    write_program(team.at("commands/app-healthy"), "#!/bin/sh\n");
+    team.write_app("site", "${config:title} ${secret:key}", json!({"min_healthy_time": "0s"}));
+    team.write_site("web[1-2]", "first");
+    team.write("secret", "first");
+    team.ok("apply site --secret own/app/key=secret").await;
+    for name in MACHINES {
+        team.ok(&format!("join --dir {name} < {}", team.ok(&format!("invite {name}")).await)).await;
+        start(&mut team, &format!("engine {name}")).await;
+        start(&mut team, &format!("node {name}")).await;
+        Fleet::until("first first".to_owned(), async || file_of(&team.at(name))).await;
+    }
+    expect_versions(&team, [OLD; 4]).await;
+
+    for (process, versions) in STAGES {
+        team.program.clone_from(&new);
+        start(&mut team, process).await;
+        team.program.clone_from(&old);
+        deliver(&team, &process.replace(' ', "-")).await;
+        expect_versions(&team, versions).await;
+    }
+
+    team.program = new;
+    deliver(&team, "command").await;
+
+    // A machine that is offline has the version of its last report.
+    team.programs.remove("node web1").unwrap().stop().await;
+    expect_versions(&team, [NEW; 4]).await;
+}
