@@ -121,7 +121,13 @@ pub(crate) fn rules(config: &Config) -> (Option<Rules>, Faults) {
 pub(crate) fn open_rules(config: &Config, path: &Path, table: Option<&Path>) -> (Option<Rules>, Faults) {
     // Errors in steps are reported elsewhere.
     let steps = super::steps::site(config).unwrap_or_default();
-    Rules::open_for_deployment(path, table, rules_site(config), &steps, super::operators::admin_list(config))
+    Rules::open_for_deployment(
+        path,
+        table,
+        rules_site(config),
+        steps.templates().cloned().collect(),
+        super::operators::admin_list(config),
+    )
 }
 
 /// What the rules know about the site.

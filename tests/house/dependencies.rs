@@ -231,7 +231,6 @@ pub fn imports_point_one_way(tree: &Tree) -> Vec<Offence> {
 
         for (line, path) in named {
             let (group, from, to) = match (own.as_slice(), resolve(&own, path).as_slice()) {
-                // Old paths re-export it. Its own rule forbids all other uses.
                 ([from, ..], [to, ..]) if from != to => ("", *from, *to),
                 ([group, from, ..], [_, to, ..]) if GROUPS.contains(&(package, *group)) && from != to => {
                     (*group, *from, *to)

@@ -51,7 +51,6 @@ pub(crate) use self::pinned::PinnedRules;
 pub use self::reply::RulesSite;
 pub use self::table::fuzz_inventory;
 pub use self::validate::{RowCounts, validate_rules};
-use crate::host::SiteSteps;
 use crate::model::conditions::InventoryOutage;
 use crate::vault::Stamp;
 
@@ -157,17 +156,16 @@ impl Rules {
     /// Reads and checks the rules file at `path`. Returns the rules, unless they have an error, and all problems.
     ///
     /// `table` replaces the inventory file that the rules name in `lookup.file`. `site` has the deployment's defaults
-    /// for responses. `steps` are its provider steps, whose templates may read a server's inventory row too, and
+    /// for responses. `steps` are the templates of its provider steps, which may read a server's inventory row too, and
     /// `admins` provides the value `fleet.admins`.
     pub fn open_for_deployment(
         path: &Path,
         table: Option<&Path>,
         site: RulesSite,
-        steps: &SiteSteps,
+        steps: Vec<StepTemplate>,
         admins: Option<AdminList>,
     ) -> (Option<Self>, Faults) {
         let table = table.map(Path::to_owned);
-        let steps = steps.templates().cloned().collect();
         Self::read(path, RulesSources { table, steps, admins, skips_secrets: false }, site)
     }
 
