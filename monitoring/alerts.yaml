@@ -311,7 +311,7 @@ groups:
       # Some servers have passed the end of `renewal.between` without being renewed. `quartermaster status` shows the
       # next expiry, and `quartermaster hosts --expires-within 90d` shows
       # [why each server is not renewed](renewal.md#why-a-server-is-not-renewed). If no reason is shown, check that
-      # `renewal.enabled` is set and provisioning is not paused, and raise `renewal.rate`.
+      # `renewal.enabled` is set and provisioning is not paused, and raise `renewal.max_failures` and `renewal.rate`.
       - alert: QuartermasterRenewalIsLate
         expr: 'quartermaster_credentials_overdue > 0'
         for: 60m

@@ -353,6 +353,9 @@ fn detail(fields: &RequestFields, effect: Option<&ChangeEffect>) -> Option<Strin
         parts.push(format!("labels {labels}"));
     }
     parts.extend(flags(fields));
+    if let Some(limit) = fields.get("max_failures").and_then(Value::as_u64) {
+        parts.push(format!("max failures {limit}"));
+    }
 
     if let Some(removed) = effect.and_then(|effect| effect.removed.as_ref())
         && removed.hosts > 0

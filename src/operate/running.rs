@@ -24,6 +24,8 @@ use super::{OperateError, Operator, servers};
 
 /// How many unknown names a warning lists.
 const MAX_NAMED: usize = 5;
+/// The highest value of `max_failures`.
+const MAX_FAILURE_LIMIT: usize = 1_000_000;
 /// The name of the request's field that says how old the preflight check results from `diff` may be.
 pub(crate) const SINCE_MS: &str = "since_ms";
 /// Maximum age of those results if the request has no `since_ms`, in milliseconds.
@@ -51,6 +53,10 @@ pub(super) struct ReprovisionRequest {
     expiry_unknown: bool,
     /// Reprovision servers even if their preflight check fails, for example because their stored facts are stale.
     force: bool,
+    /// Use this failure limit for these servers instead of `renewal.max_failures`. Servers in progress count toward
+    /// the limit, so a higher one is faster, and a mistake can take that many servers out of service.
+    #[schema(minimum = 1, maximum = 1_000_000)]
+    max_failures: Option<usize>,
     /// Only show what would change, how long it would take, and which servers would be skipped.
     dry_run: bool,
     /// Cancel earlier requests for all servers that are still queued.
@@ -62,7 +68,8 @@ pub(super) async fn reprovision(
     request: ReprovisionRequest,
     _: Reason,
 ) -> Result<ChangeEffect, OperateError> {
-    let ReprovisionRequest { outdated, all, expiry_unknown, cancel, dry_run, force, .. } = request;
+    let ReprovisionRequest { outdated, all, expiry_unknown, cancel, dry_run, force, max_failures, .. } =
+        request;
     let choices =
         [!request.names.is_empty(), outdated, all, request.expires_within.is_some(), expiry_unknown, cancel];
     if choices.into_iter().filter(|is_chosen| *is_chosen).count() != 1 {
@@ -71,6 +78,10 @@ pub(super) async fn reprovision(
             "specify exactly one of `names`, `outdated`, `all`, `expires_within`, \
              `expiry_unknown` and `cancel`",
         );
+    }
+
+    if max_failures.is_some_and(|limit| !(1..=MAX_FAILURE_LIMIT).contains(&limit)) {
+        return bad("/max_failures", "the failure limit must be a number from 1 to 1000000");
     }
 
     let rollout = &operator.rollout;
@@ -107,7 +118,7 @@ pub(super) async fn reprovision(
         if outdated { 0 } else { rollout.outlook.catch_up(&hosts, PREFLIGHT_BUDGET).await };
     let unknown = if outdated { count_unknown(&operator, hosts.len())? } else { 0 };
 
-    let options = CallOptions { dry_run, is_forced: force };
+    let options = CallOptions { dry_run, is_forced: force, max_failures };
     let mut request_plan = rollout.request_calls(&hosts, options).await;
     request_plan.missing = missing;
     if outdated {

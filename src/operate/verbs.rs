@@ -118,7 +118,7 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
             one_of: &["names", "outdated", "all", "expires_within", "expiry_unknown", "cancel"],
             ..Verb::change(
                 "reprovision",
-                "Provision running servers again, limited by `renewal.rate`",
+                "Provision running servers again, within the failure limit",
                 &["/reprovision"],
                 Some(Button {
                     place: ButtonPlace::InService { done: "The server will be reprovisioned." },

@@ -34,8 +34,8 @@ impl Rollout {
         let (host, record) = later.find(|(_, record)| !record.is_retired() && !record.is_unmonitored())?;
 
         let now = self.records.now_ms();
-        // The fleet-wide inputs of a renewal decision. `false, 0`: as if not paused, and with no server chosen yet.
-        let fleet = state.fleet_state(&digest, false, 0, now);
+        // The fleet-wide inputs of a renewal decision. `false`: as if not paused.
+        let fleet = state.fleet_state(&digest, false, now);
         // A rotation reaches a server by reprovisioning it, so `rotate` shows what prevents that.
         let obstacle = state.assess(host, record, now).why_not_reprovisioned(&fleet, now);
         // A record from before a restore may be outdated. A server that was rolled back needs a new configuration

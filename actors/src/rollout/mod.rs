@@ -289,7 +289,7 @@ impl Rollout {
             return Ok(None);
         }
 
-        let calls = self.request_calls(&hosts, CallOptions { dry_run, is_forced: false }).await;
+        let calls = self.request_calls(&hosts, CallOptions { dry_run, ..CallOptions::default() }).await;
         Ok(Some(calls.plan))
     }
 

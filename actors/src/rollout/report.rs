@@ -59,6 +59,8 @@ pub(super) struct CachedCredentials {
     /// Until this time, the summary is reused even if records change.
     fresh_until: Instant,
     summary: CredentialsView,
+    /// The renewals per hour that the servers need.
+    needed_renewals: f64,
 }
 
 /// Formats a number of seconds without its sign.
@@ -74,7 +76,7 @@ impl Rollout {
         let now = self.records.now_ms();
         let state = &*self.records.read();
         let revision = state.records.canary_limits().latest(&digest);
-        let credentials = self.cached_summary(state);
+        let (credentials, _) = self.cached_summary(state);
 
         // During an automatic pause: the lost servers of the revision that has caused it.
         let not_serving = match state.canary_pause(&digest, now) {
@@ -137,29 +139,32 @@ impl Rollout {
             return Some(format!("renewal is suspended, because server tokens cannot be issued: {error}"));
         }
 
-        // A *hold* is a reason for which only emergency renewals start. `false, 0` asks for the state as if the
-        // instance were not paused, and had taken no due servers from the schedule.
-        let holds = state.fleet_state(digest, false, 0, self.records.now_ms()).pace.holds;
+        // A *hold* is a reason for which only emergency renewals start. `false` asks for the state as if the
+        // instance were not paused.
+        let holds = state.fleet_state(digest, false, self.records.now_ms()).pace.holds;
         holds.first().map(ToString::to_string)
     }
 
-    /// The summary of credentials, which is cached because it visits every record.
+    /// The summary of credentials and the renewals per hour that they need. Both are cached, because computing them
+    /// visits every record.
     ///
     /// It is always reused until `fresh_until`, for 50 ms per thousand servers. After that, it is reused while no
     /// record has changed, until the next round of `report` discards it.
-    fn cached_summary(&self, state: &RolloutState) -> CredentialsView {
+    fn cached_summary(&self, state: &RolloutState) -> (CredentialsView, f64) {
         let mut last = self.credentials.lock();
         let generation = state.records.generation();
         if let Some(cached) = &*last
             && (cached.generation == generation || Instant::now() < cached.fresh_until)
         {
-            return cached.summary.clone();
+            return (cached.summary.clone(), cached.needed_renewals);
         }
 
         let summary = self.summarize(state);
+        let needed_renewals = state.needed_renewals();
         let fresh_until = Instant::now() + summary_lifetime(state.records.all().len());
-        *last = Some(CachedCredentials { generation, fresh_until, summary: summary.clone() });
-        summary
+        *last =
+            Some(CachedCredentials { generation, fresh_until, summary: summary.clone(), needed_renewals });
+        (summary, needed_renewals)
     }
 
     /// Counts the servers by the state of their credentials, except those in networks that we don't monitor.
@@ -363,6 +368,8 @@ impl Rollout {
         // An outstanding step only matters while the configuration has steps with `once`.
         warnings.extend(unreadable_steps_warning(&state).filter(|_| self.records.has_once_steps()));
         warnings.extend(self.credential_warnings(&state, &view.credentials));
+        let (_, needed_renewals) = self.cached_summary(&state);
+        warnings.extend(state.capacity_warning(needed_renewals));
         warnings
     }
 

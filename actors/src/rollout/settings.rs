@@ -76,7 +76,8 @@ section! {
         /// Maximum number of servers that are reprovisioned per minute, including those requested with
         /// `quartermaster reprovision`.
         rate: u32 = 60, in 1..=6000;
-        /// Stop renewal when this many servers have failed after reprovisioning. Default: the value of `staging.canary`.
+        /// Stop renewal when this many servers have failed after reprovisioning. Servers in progress count too, so this
+        /// also limits how many are reprovisioned at the same time. Default: the value of `staging.canary`.
         max_failures: Option<usize> = None, example "10";
         /// Enable renewal rollback. If no new configuration can be produced for a server that is being reprovisioned,
         /// the server gets its previous configuration, with credentials that expire when the old ones would have. If

@@ -13,7 +13,7 @@ use quartermaster_runtime::config::{Faults, SettingType};
 use quartermaster_runtime::section;
 use serde_json::Value as Json;
 
-use super::time::UnixSeconds;
+use super::time::{DAY, UnixSeconds};
 
 /// In the order of [`Weekday::to_monday_zero_offset`].
 const DAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
@@ -44,10 +44,23 @@ impl RenewalWindow {
         dates.take(2 * DAYS.len() + 2).filter_map(|date| self.on(date)).find(|open| time < open.end)
     }
 
+    /// The share of a week during which the window is open.
+    pub(crate) fn open_share(&self) -> f64 {
+        let WindowHours { opens, closes } = self.hours;
+        let between = opens.duration_until(closes).unsigned_abs().div_duration_f64(DAY);
+        let share_of_day = if opens < closes { between } else { 1.0 - between };
+
+        let week = Weekday::Monday.cycle_forward().take(DAYS.len());
+        week.filter(|day| self.opens_on(*day)).map(|_| share_of_day).sum::<f64>() / 7.0
+    }
+
+    fn opens_on(&self, day: Weekday) -> bool {
+        self.days.is_empty() || self.days.iter().any(|days| days.contains(day))
+    }
+
     /// The window that opens on this date. `None` if none does.
     fn on(&self, date: Date) -> Option<Range<UnixSeconds>> {
-        let is_chosen = self.days.is_empty() || self.days.iter().any(|days| days.contains(date.weekday()));
-        if !is_chosen {
+        if !self.opens_on(date.weekday()) {
             return None;
         }
 

@@ -17,6 +17,8 @@ use crate::stage::StageError;
 
 /// The highest `renewal.rate`, in servers a minute.
 const RATE: u32 = 6000;
+/// A failure limit that leaves room for all servers that are in progress at that rate.
+const MAX_FAILURES: u32 = 2000;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 #[expect(clippy::struct_field_names, reason = "they are members of the JSON output")]
@@ -41,7 +43,10 @@ impl BenchRun<'_> {
             return Ok(());
         }
 
-        let start = format!("\nrenewal: {{rate: {RATE}, ask_servers: {}, ", !self.setting.skips_questions);
+        let start = format!(
+            "\nrenewal: {{rate: {RATE}, max_failures: {MAX_FAILURES}, ask_servers: {}, ",
+            !self.setting.skips_questions
+        );
         replace_in(&network.config, "\nrenewal: {", &start)
     }
 

@@ -165,7 +165,7 @@ pub(super) fn plan(calls: &CallPlan, state: &str) -> String {
     let time = show::span(plan.seconds.saturating_mul(1000));
     let mut text = match plan.hosts {
         0 => format!("no servers to reprovision{state}"),
-        hosts => format!("{verb} {}, which takes at least {time}{state}", servers(hosts)),
+        hosts => format!("{verb} {}, which takes about {time}{state}", servers(hosts)),
     };
 
     if plan.unknown > 0 {

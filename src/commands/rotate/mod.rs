@@ -52,6 +52,9 @@ pub struct RotateArgs {
     #[arg(long, value_name = "WHOM", num_args = 0..=1, require_equals = true)]
     #[arg(value_enum, default_missing_value = "servers")]
     force: Option<ForceScope>,
+    /// Use this failure limit instead of `renewal.max_failures` for the servers that this command reprovisions
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    max_failures: Option<u32>,
     #[command(flatten)]
     folder: FolderArgs,
     #[command(flatten)]
@@ -117,9 +120,9 @@ impl RotateArgs {
             return usage("a rotation has to check all instances: omit --instance");
         }
         let can_end_phase = !matches!(self.action, RotateAction::Status | RotateAction::Rollback);
-        if !can_end_phase && (self.force.is_some() || self.wait.is_some()) {
+        if !can_end_phase && (self.force.is_some() || self.wait.is_some() || self.max_failures.is_some()) {
             return usage(
-                "--force and --wait don't apply to `status` or `rollback`; use them with \
+                "--force, --wait and --max-failures don't apply to `status` or `rollback`; use them with \
                  `quartermaster rotate continue`",
             );
         }
@@ -182,6 +185,7 @@ impl RotateArgs {
             access,
             description: site.description,
             is_forced: self.force.is_some(),
+            max_failures: self.max_failures,
         }))
     }
 

@@ -106,25 +106,34 @@ impl Survey {
     }
 
     /// Requests that these servers are provisioned again. The requests are stored, so they also reach servers
-    /// that are switched off now.
-    pub fn call_back(&self, access: &AccessArgs, names: &[String], why: &str) -> Result<(), String> {
+    /// that are switched off now. Returns the estimated duration.
+    pub fn call_back(
+        &self,
+        access: &AccessArgs,
+        names: &[String],
+        why: &str,
+        max_failures: Option<u32>,
+    ) -> Result<Duration, String> {
         let instance = &self.responsible()?.instance;
         let mut fields = RequestFields::new();
         fields.insert("who".to_owned(), user(&system_context()).into());
         fields.insert("why".to_owned(), why.into());
+        fields.extend(max_failures.map(|limit| ("max_failures".to_owned(), limit.into())));
 
         with_instances(access, async |instances| {
+            let mut time = Duration::ZERO;
             for batch in names.chunks(NAMES_PER_REQUEST) {
                 fields.insert("names".to_owned(), Value::from(batch));
                 let report: ChangeReport =
                     instances.ask_one(instance, "reprovision", &fields, Duration::ZERO).await?;
-                if report.reprovision.is_none() {
+                let Some(calls) = report.reprovision else {
                     return Err(format!(
                         "{instance} is no longer the instance that is responsible for reprovisioning"
                     ));
-                }
+                };
+                time = time.saturating_add(Duration::from_secs(calls.plan.seconds));
             }
-            Ok(())
+            Ok(time)
         })
     }
 }

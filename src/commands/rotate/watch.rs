@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use quartermaster_kit::time::rounded;
 use quartermaster_runtime::cli::out::say;
 
 use super::behind::{self, Behind, MemberKind};
@@ -29,6 +30,8 @@ pub(super) struct PhaseWatch {
     pub access: AccessArgs,
     /// The phase may end although some are behind.
     pub is_forced: bool,
+    /// Replaces `renewal.max_failures` for the servers that the watch reprovisions.
+    pub max_failures: Option<u32>,
 }
 
 pub(super) struct Observation {
@@ -129,9 +132,13 @@ impl PhaseWatch {
         }
 
         let why = format!("rotation of the {}", self.rotation.kind);
-        match seen.survey.call_back(&self.access, &names, &why) {
-            Ok(()) => {
-                say(&format!("Reprovisioning {}.\n", servers(names.len())));
+        match seen.survey.call_back(&self.access, &names, &why, self.max_failures) {
+            Ok(time) => {
+                say(&format!(
+                    "Reprovisioning {}, which takes about {}.\n",
+                    servers(names.len()),
+                    rounded(time)
+                ));
                 called.extend(names);
             }
             Err(error) => say(&format!("warning: could not request reprovisioning: {error}\n")),

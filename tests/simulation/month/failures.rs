@@ -12,7 +12,6 @@ use quartermaster_runtime::clock::unix_ms;
 
 use super::account::{Accounts, BRAKED};
 use super::deck::{Kind, Subject};
-use super::files::DUE_FROM;
 use super::hazards::{LAST_CALL, replaced_machine};
 use super::history::{IN_FLIGHT_MS, Spell};
 use super::machines::{Group, Machine};
@@ -78,8 +77,6 @@ struct Renewal {
     /// What it has received last, and when.
     received: Option<(Change, i64)>,
     standing: Standing,
-    /// It has been lost, shut down or refusing requests, or has been out of service for `confirm_within`.
-    was_broken: bool,
 }
 
 pub struct FailureJudge {
@@ -87,10 +84,6 @@ pub struct FailureJudge {
     renewals: BTreeMap<String, Renewal>,
     /// For each server, the latest reprovision request that it has accepted. These times are Unix milliseconds.
     last_requests: BTreeMap<String, i64>,
-    /// The same for requests that have led to new credentials. They complete the operator's earlier requests.
-    last_successes: BTreeMap<String, i64>,
-    /// From request to confirmation, for the renewals that have not failed.
-    durations: Vec<Range<i64>>,
     /// The settings and the number of resets of each server at the last tick.
     seen: BTreeMap<String, (u32, BTreeMap<String, String>)>,
     /// When an instance was last unable to watch the servers.
@@ -109,15 +102,6 @@ impl Renewal {
 
     const fn has_failed(&self) -> bool {
         matches!(self.standing, Standing::Failed(_))
-    }
-
-    /// Whether it has received a change that can't have worked for any server, and its dry run has shown that.
-    fn has_unproven_change(&self, world: &World) -> bool {
-        let has_dead_broker =
-            self.received.as_ref().is_some_and(|(change, _)| change.defects.dead_broker.is_some());
-        let is_later =
-            |spell: &Spell| spell.kind.is_harmful() && spell.began + IN_FLIGHT_MS > self.request.at_ms;
-        has_dead_broker && !world.history.all.iter().any(is_later)
     }
 
     /// Whether no instance can have found it failed yet.
@@ -146,8 +130,6 @@ impl FailureJudge {
             max_failures,
             renewals: BTreeMap::new(),
             last_requests: BTreeMap::new(),
-            last_successes: BTreeMap::new(),
-            durations: Vec::new(),
             seen: BTreeMap::new(),
             last_outage: 0,
             last_pause: 0,
@@ -174,7 +156,7 @@ impl FailureJudge {
         self.follow_resumes_and_losses(world, operator);
 
         for (name, renewal) in begun {
-            self.judge_limit(&name, &renewal, world, operator, tally);
+            self.judge_limit(&name, &renewal, world, tally);
             self.renewals.insert(name, renewal);
         }
     }
@@ -190,13 +172,7 @@ impl FailureJudge {
                 && self.last_requests.insert(name.clone(), request.at_ms) != Some(request.at_ms)
             {
                 let old_settings = settings.clone();
-                let renewal = Renewal {
-                    request,
-                    old_settings,
-                    received: None,
-                    standing: Standing::Open,
-                    was_broken: false,
-                };
+                let renewal = Renewal { request, old_settings, received: None, standing: Standing::Open };
                 begun.push((name.clone(), renewal));
             }
             if *settings != machine.settings {
@@ -226,17 +202,7 @@ impl FailureJudge {
             };
 
             let works = machine.serves() && !machine.refuses_requests();
-            if works && machine.record.expires > renewal.request.expires {
-                self.last_successes.insert(name.clone(), renewal.request.at_ms);
-            }
-            renewal.was_broken |= machine.refuses_requests()
-                || matches!(machine.record.phase, ServerPhase::Vanished | ServerPhase::Stopped)
-                || (!machine.serves() && machine.since.elapsed() > timing().confirm_within);
-
             let is_back = works && machine.is_confirmed;
-            if is_back && !renewal.was_broken {
-                self.durations.push(renewal.request.at_ms..unix_ms());
-            }
             if !is_back && !operator.forgotten.contains(&name) {
                 self.renewals.insert(name, renewal);
             }
@@ -286,50 +252,20 @@ impl FailureJudge {
         }
     }
 
-    /// Outside emergency and bulk renewal, no server is reprovisioned while failures and servers in progress reach
-    /// the limit. Bulk renewal only leaves out the servers in progress whose change may have worked elsewhere.
-    fn judge_limit(
-        &self,
-        name: &str,
-        renewal: &Renewal,
-        world: &World,
-        operator: &Operator,
-        tally: &mut Tally,
-    ) {
+    /// Outside emergency renewal, no server is reprovisioned while failures and servers in progress reach the limit.
+    /// The month's operator uses neither `--force` nor `--max-failures`.
+    fn judge_limit(&self, name: &str, renewal: &Renewal, world: &World, tally: &mut Tally) {
         if renewal.is_emergency() || world.history.may_have_delayed(renewal.request.at_ms) {
             return;
         }
 
-        let has_dry_runs = world.layout.has_rules || world.layout.has_dry_runs;
-        let is_bulk = has_dry_runs && self.may_be_bulk(name, renewal, world, operator);
-        let counts = |other: &Renewal| match other.standing {
-            Standing::Failed(_) => true,
-            Standing::Open => !is_bulk || other.has_unproven_change(world),
-            Standing::Uncertain => false,
-        };
-        let counted: Vec<_> = self.renewals.iter().filter(|(_, other)| counts(other)).collect();
+        let counted: Vec<_> =
+            self.renewals.iter().filter(|(_, other)| other.standing != Standing::Uncertain).collect();
 
         tally.demand(Check::FailureLimit, name, counted.len() < self.max_failures, || {
             let counted: Vec<_> = counted.iter().map(|(name, other)| (name, other.standing)).collect();
             format!("{} reprovisioned it, although these reach the limit: {counted:?}", renewal.request.by)
         });
-    }
-
-    /// Whether it may have been requested, or the backlog may take more than half of its remaining time.
-    fn may_be_bulk(&self, name: &str, renewal: &Renewal, world: &World, operator: &Operator) -> bool {
-        let due = world.machines.healthy().filter(|(_, machine)| machine.age() >= DUE_FROM);
-        let may_have_failed = self.renewals.values().filter(|other| other.was_broken).count();
-        let room = self.max_failures.saturating_sub(may_have_failed).max(1);
-        let rounds = i64::try_from(due.count().div_ceil(room)).unwrap();
-
-        let recent =
-            self.durations.iter().filter(|time| unix_ms() - time.end < 2 * millis(timing().confirm_within));
-        let round_ms = recent.map(|time| time.end - time.start).fold(millis(timing().round_trip), i64::max);
-        let left_ms = renewal.request.expires.map_or(0, |expires| expires * 1000 - renewal.request.at_ms);
-        let is_behind = rounds * round_ms > left_ms / 2;
-
-        is_behind
-            || operator.may_have_requested(name, self.last_successes.get(name).copied().unwrap_or_default())
     }
 
     /// An emergency renewal does not send a defective change with which another server has failed.

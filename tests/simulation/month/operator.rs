@@ -32,13 +32,6 @@ enum RunState {
     Unknown,
 }
 
-/// A `reprovision`, whatever its result was.
-struct Request {
-    /// A name, a pattern, or a flag that may select any server.
-    selector: String,
-    ended_ms: i64,
-}
-
 #[derive(Default)]
 pub struct Operator {
     /// No outage is under way and all instances are ready, so a command has to succeed.
@@ -50,7 +43,6 @@ pub struct Operator {
     pub resumes: usize,
     /// When it last gave a `resume` that may have cleared failures, in Unix milliseconds.
     resumed_ms: i64,
-    requests: Vec<Request>,
     pub forgotten: BTreeSet<String>,
     /// Machines that a `forget` may have reached.
     pub written_off: BTreeSet<String>,
@@ -89,15 +81,9 @@ impl Operator {
         let (code, output) =
             world.stage.command(command.iter().chain(&options).map(ToString::to_string).collect()).await;
 
-        match command {
-            ["reprovision", selector, ..] => {
-                self.requests.push(Request { selector: (*selector).to_owned(), ended_ms: unix_ms() });
-            }
-            ["resume"] if !self.has_paused() => {
-                self.resumes += 1;
-                self.resumed_ms = unix_ms();
-            }
-            _ => {}
+        if command == ["resume"] && !self.has_paused() {
+            self.resumes += 1;
+            self.resumed_ms = unix_ms();
         }
 
         let command = command.join(" ");
@@ -122,13 +108,6 @@ impl Operator {
     pub fn last_resume(&self) -> i64 {
         let may_be_under_way = matches!(self.run_state, RunState::Unknown) && self.resumes > 0;
         if may_be_under_way { unix_ms() } else { self.resumed_ms }
-    }
-
-    /// Whether a `reprovision` since this time may have selected this server.
-    pub fn may_have_requested(&self, name: &str, since_ms: i64) -> bool {
-        self.requests.iter().filter(|request| request.ended_ms >= since_ms).any(|request| {
-            request.selector.starts_with("--") || name.starts_with(request.selector.trim_end_matches('*'))
-        })
     }
 
     /// Begins or ends the operator's own pause.

@@ -226,11 +226,9 @@ misspelt_brokers! {
 }
 
 #[test]
-fn change_that_works_for_some_stops_bulk_renewal_slow() {
+fn change_that_works_for_some_costs_the_failure_limit_slow() {
     simulate(async {
-        // So 12 servers are called within `confirm_within`.
-        let locations =
-            Locations::serving(RULES, [10, 40], Calls::AtOnce, json!({"renewal": {"rate": 6}})).await;
+        let locations = Locations::serving(RULES, [10, 40], Calls::AtOnce, json!({})).await;
         write_rules(&locations.site, &json!({"loglevel": "error"}), &json!({"loglevel": "debug"}));
         locations.site.order("reprovision 'ams*' --wait").await;
         locations.site.order("reprovision 'lon*'").await;
@@ -245,7 +243,26 @@ fn change_that_works_for_some_stops_bulk_renewal_slow() {
 
         assert!(locations.hold().await.starts_with(STOPPED));
         let locked_out = london.names.iter().filter(has_new_value).count();
-        assert!(locked_out <= MAX_FAILURES + 12, "{locked_out} are locked out");
+        assert_eq!(locked_out, MAX_FAILURES);
+    });
+}
+
+#[test]
+fn limit_of_a_request_survives_a_restart_and_its_failures_stop_renewal() {
+    simulate(async {
+        let mut locations = Locations::serving(HELPER, [2, 12], Calls::AtOnce, json!({})).await;
+        locations.set_broker(MISSPELT);
+        let refused = locations.site.command("reprovision --all --max-failures 0 --reason test").await;
+        assert_eq!(refused.code, 2);
+
+        locations.site.order("reprovision 'lon*' --max-failures 7").await;
+        until_equal(LATER, "servers that are locked out", 1, async || locations.locked_out()).await;
+        locations.site.kill(0);
+        locations.site.start(0).await;
+
+        sleep(ALL_DUE).await;
+        locations.stops_at(7).await;
+        assert_eq!(locations.site.command("reprovision 'ams*' --reason test").await.code, 1);
     });
 }
 

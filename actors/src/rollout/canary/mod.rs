@@ -237,8 +237,6 @@ impl CanaryRollout {
             && state.records.authorization_checks.checks_as().is_some();
         let change = ServerChange {
             diff: planned.diff.take(),
-            // A preflight check has passed, and predicted the diff before the request.
-            has_dry_run: call.is_some_and(|call| call.has_dry_run),
             // The renewal only succeeds once the server accepts an authorization check, or that times out.
             needs_check: is_renewal && can_be_checked && planned.put_back.is_none() && !planned.is_handover,
             // In a handover, `--force` takes the server out of our reach, so it is not expected back.
@@ -384,9 +382,8 @@ impl CanaryRollout {
         let digest = self.records.digest();
         let state = self.records.read();
         let now = self.records.now_ms();
-        // `false, 0`: as if not paused, and with no server chosen for renewal. `holds` are the reasons why renewal is
-        // stopped or backing off.
-        let pace = state.fleet_state(&digest, false, 0, now).pace;
+        // `false`: as if not paused. `holds` are the reasons why renewal is stopped or backing off.
+        let pace = state.fleet_state(&digest, false, now).pace;
 
         state.inherited_pause().is_some()
             || !pace.holds.is_empty()

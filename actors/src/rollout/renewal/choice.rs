@@ -57,17 +57,11 @@ impl Renewal {
         is_emergency_renewal && schedule.may_lock_out(new) && ends_no_later && !is_forced
     }
 
-    /// The fleet-wide inputs of a renewal decision. `candidates` is the length of the list, which adds to the backlog
-    /// that sets the pace. Callers that don't depend on the pace pass 0.
-    pub(super) fn fleet_state<'a>(
-        &self,
-        state: &'a RolloutState,
-        digest: &str,
-        candidates: usize,
-    ) -> FleetState<'a> {
+    /// The fleet-wide inputs of a renewal decision.
+    pub(super) fn fleet_state<'a>(&self, state: &'a RolloutState, digest: &str) -> FleetState<'a> {
         // `admits` is false while this instance is paused or draining.
         let is_paused = !self.settings.control.state().admits();
-        state.fleet_state(digest, is_paused, candidates, self.records.now_ms())
+        state.fleet_state(digest, is_paused, self.records.now_ms())
     }
 
     /// Returns those of these candidates that are still in line.
@@ -85,7 +79,7 @@ impl Renewal {
         hosts: impl IntoIterator<Item = Identity>,
     ) -> Vec<Identity> {
         let now = self.records.now_ms();
-        let fleet = self.fleet_state(state, digest, 0);
+        let fleet = self.fleet_state(state, digest);
         let (mut in_line, mut held) = (Vec::new(), Vec::new());
         for host in hosts {
             match state.decision(&host, &fleet, now) {
@@ -104,7 +98,7 @@ impl Renewal {
     /// The servers that an operator has requested, and that are in line.
     fn requested_in_line(&self, state: &RolloutState, digest: &str) -> Vec<Identity> {
         let now = self.records.now_ms();
-        let fleet = self.fleet_state(state, digest, 0);
+        let fleet = self.fleet_state(state, digest);
         let is_in_line =
             |host: &&Identity| state.decision(host, &fleet, now).is_some_and(|found| found.is_in_line());
         state.records.requested().iter().filter(is_in_line).cloned().collect()
@@ -150,11 +144,11 @@ impl Renewal {
         let now = self.records.now_ms();
         let state = &mut *self.records.change();
         state.advance(now);
-        if !self.fleet_state(state, &digest, 0).pace.holds.is_empty() {
+        if !self.fleet_state(state, &digest).pace.holds.is_empty() {
             *candidates = self.keep_in_line(state, &digest, candidates.drain(..)).into();
         }
 
-        let fleet = self.fleet_state(state, &digest, candidates.len());
+        let fleet = self.fleet_state(state, &digest);
         let mut is_another_waiting = false;
         for (position, host) in candidates.iter().enumerate() {
             match state.decision(host, &fleet, now) {
@@ -167,7 +161,7 @@ impl Renewal {
                 Some(RenewalDecision::Reprovision { urgency }) if urgency.is_emergency() => {
                     return Some(position);
                 }
-                // Only an emergency may overtake, or bulk renewal would keep all other servers waiting.
+                // Only an emergency may overtake, or a request with a higher limit would keep all other servers waiting.
                 _ if is_another_waiting => {}
                 // The caller either reprovisions this server, or drops it from the list.
                 _ => return Some(position),

@@ -44,7 +44,7 @@ use super::state::decision::{RenewalDecision, decide};
 use super::state::pace::Urgency;
 use super::time::UnixSeconds;
 use crate::discovery::SeenHost;
-use crate::model::{Rehearsal, RenewalResult};
+use crate::model::RenewalResult;
 use crate::rollout::state::record::{RecordEvent, ServerChange};
 use crate::rollout::wiring::RolloutSettings;
 use crate::snapshot::SealedSnapshot;
@@ -146,7 +146,7 @@ impl Renewal {
                     next_request_at = Instant::now() + gap.min(POLL);
                 }
             } else if let Some(host) = candidates.remove(position) {
-                match self.reprovision_candidate(servers, host, candidates.len() + 1).await {
+                match self.reprovision_candidate(servers, host).await {
                     ReprovisionAttempt::Made(at) => next_request_at = at + gap,
                     ReprovisionAttempt::Silent => checked_at = None,
                     ReprovisionAttempt::Skipped => {}
@@ -301,13 +301,10 @@ impl Renewal {
     }
 
     /// Runs a final preflight check and ping, and then stores and sends the reprovision request.
-    ///
-    /// `candidates` is the length of the candidate list, which adds to the backlog that sets the pace.
     async fn reprovision_candidate(
         self: &Arc<Self>,
         servers: &Arc<dyn RunningServers>,
         host: Identity,
-        candidates: usize,
     ) -> ReprovisionAttempt {
         // The check is repeated, because the inventory may have changed while the server was on the list.
         let checked = self.outlook.preflight_before_reprovision(&host).await;
@@ -347,7 +344,7 @@ impl Renewal {
 
         // The answer has shown the server's network, if that was not known before.
         let Some(network) = self.records.connection_to(&host) else { return ReprovisionAttempt::Skipped };
-        let is_recorded = self.record_reprovision(&host, token.as_deref(), candidates, for_rollback.as_ref());
+        let is_recorded = self.record_reprovision(&host, token.as_deref(), for_rollback.as_ref());
         if !is_recorded {
             return ReprovisionAttempt::Skipped;
         }
@@ -394,7 +391,6 @@ impl Renewal {
         &self,
         host: &Identity,
         token: Option<&str>,
-        candidates: usize,
         for_rollback: Option<&SealedSnapshot>,
     ) -> bool {
         let digest = self.records.digest();
@@ -404,7 +400,7 @@ impl Renewal {
 
         // The inputs of the decision: those about this server, and those about the whole fleet.
         let server = state.subject(host, record, now);
-        let fleet = self.fleet_state(state, &digest, candidates);
+        let fleet = self.fleet_state(state, &digest);
         let RenewalDecision::Reprovision { urgency } = decide(&server, &fleet, now) else {
             state.plan_again(host);
             return false;
@@ -423,13 +419,10 @@ impl Renewal {
             && !is_forced
             && state.runs_recorded_configuration(host, record, token);
 
-        // What the renewal would alter in the server's configuration, if the preflight check could predict that.
-        let diff = server.diff();
         let change = ServerChange {
             started: now,
-            // A preflight check (`rehearsal`) has passed, and predicted what the renewal changes.
-            has_dry_run: diff.is_some() && !server.rehearsal.is_some_and(Rehearsal::would_fail),
-            diff,
+            // What the renewal would alter in the server's configuration, if the preflight check could predict that.
+            diff: server.diff(),
             revision: fleet.revision,
             by: self.settings.identity.clone(),
             is_renewal: true,

@@ -51,7 +51,7 @@ pub struct ReprovisionPlan {
     pub hosts: usize,
     /// Number of these whose provisioning.jwt is unknown. One of them goes first, and the others follow if it returns.
     pub unknown: usize,
-    /// Minimum time that reprovisioning takes, in seconds.
+    /// Estimated time that reprovisioning takes, in seconds.
     pub seconds: u64,
     /// Hosts that are not reprovisioned, grouped by reason.
     pub left_out: Vec<LeftOut>,
@@ -74,6 +74,8 @@ pub struct CallOptions {
     pub dry_run: bool,
     /// Reprovision servers even if their preflight check fails.
     pub is_forced: bool,
+    /// Replaces `renewal.max_failures` for the servers of this request.
+    pub max_failures: Option<usize>,
 }
 
 /// What `reprovision` does, and what its preflight checks have found.
@@ -180,9 +182,6 @@ impl Renewal {
         response.plan.dry_run = options.dry_run;
         response.policy_warnings = self.outlook.policy_warnings(hosts);
 
-        let per_minute = u64::from(self.settings.renewal.rate.max(1));
-        response.plan.seconds = (response.plan.hosts as u64 * 60).div_ceil(per_minute);
-
         if !options.dry_run {
             response.unshared = self.store_requests().await.err();
         }
@@ -194,7 +193,7 @@ impl Renewal {
     fn plan_reprovision(
         &self,
         hosts: &BTreeSet<Identity>,
-        CallOptions { dry_run, is_forced }: CallOptions,
+        CallOptions { dry_run, is_forced, max_failures }: CallOptions,
     ) -> CallPlan {
         let mut response =
             CallPlan { rehearsal: self.outlook.groups(hosts, EXAMPLES), ..CallPlan::default() };
@@ -202,7 +201,7 @@ impl Renewal {
 
         let digest = self.records.digest();
         let now = self.records.now_ms();
-        let request = ReprovisionRequest { at: now, is_forced, expects_shutdown: false };
+        let request = ReprovisionRequest { at: now, is_forced, expects_shutdown: false, max_failures };
         let mut left_out = LeftOutGroups::default();
         let state = &mut *self.records.change();
 
@@ -212,8 +211,7 @@ impl Renewal {
             state.set_unpredictable_returned(false);
         }
 
-        // The last argument adds servers to the backlog that sets the pace of renewal. The plan doesn't depend on that.
-        let fleet = self.fleet_state(state, &digest, 0);
+        let fleet = self.fleet_state(state, &digest);
         // A name without a record is assessed as a running server of which nothing else is known.
         let unrecorded = ServerRecord::sighted(now);
         let mut accepted = Vec::new();
@@ -248,6 +246,9 @@ impl Renewal {
             }
             accepted.push((host, request));
         }
+
+        let room = fleet.pace.room_for(Some(request), now.seconds());
+        response.plan.seconds = state.capacity(room).time_for(response.plan.hosts).as_secs();
 
         if !dry_run {
             for (host, request) in accepted {
@@ -307,7 +308,7 @@ impl Renewal {
 
         let may_send_routine_checks = self.may_send_routine_checks();
         let state = self.records.read();
-        let fleet = self.fleet_state(&state, &digest, 0);
+        let fleet = self.fleet_state(&state, &digest);
         let mut stuck = LeftOutGroups::default();
         let mut stopped = 0;
 
@@ -358,7 +359,7 @@ impl Renewal {
         // A hold is a reason why renewal is stopped or backing off. `stopped` counts the servers that wait for a hold
         // that only an operator can end. Emergency renewals and forced requests continue despite such a hold, so the
         // request only counts as stopped if the hold affects all of its waiting servers.
-        let needs_operator = fleet.pace.holds.iter().any(RenewalHold::needs_operator);
+        let needs_operator = stopped > 0 || fleet.pace.holds.iter().any(RenewalHold::needs_operator);
         progress.is_stopped = fleet.is_paused || (needs_operator && stopped == progress.waiting);
         progress.stuck = stuck.into_list();
         progress

@@ -12,10 +12,8 @@
 //!
 //! A renewal that goes ahead has an `Urgency`, which selects the limits that apply to it:
 //!
-//! - `Due` is a regular renewal. Slow start limits it, and every renewal in progress counts toward the failure limit as
-//!   if it would fail.
-//! - `Bulk` is faster, for operators' requests and long backlogs. Renewals whose diff is empty or has worked before
-//!   don't count toward the failure limit while they are in progress.
+//! - `Due` is a regular or requested renewal. Slow start limits it, and every renewal in progress counts toward the
+//!   failure limit as if it would fail.
 //! - `Emergency` ignores the failure limit. With `is_expected_to_wait`, it also skips slow start, because the server
 //!   will probably get no configuration and just wait in provisioning mode.
 //!
@@ -235,7 +233,7 @@ pub fn decide<'a>(
         return if is_stopped && server.has_known_bad_change(&fleet.pace.tally) {
             RenewalDecision::Blocked { because: Obstacle::ChangeIsKnownBad }
         } else {
-            RenewalDecision::Wait { until: None, because: WaitReason::Hold(hold.clone()) }
+            RenewalDecision::Wait { until: None, because: WaitReason::Hold(hold) }
         };
     }
 
@@ -289,8 +287,6 @@ fn check_obstacles<'a>(
             || server.record.put_back.is_some()
             || server.has_known_bad_change(&fleet.pace.tally);
         Urgency::Emergency { is_expected_to_wait: is_expected_to_wait && !server.is_forced(now) }
-    } else if server.request.is_some() || is_behind(server, fleet, now) {
-        Urgency::Bulk
     } else {
         Urgency::Due
     };
@@ -325,10 +321,8 @@ fn check_obstacles<'a>(
 
         // Not even an emergency overrides a failure with which the server might never reach the provisioning broker,
         // or might get the configuration of another kind of machine.
-        return if is_emergency && !reason.forbids_emergency_renewal() {
+        return if is_worth_a_try || (is_emergency && !reason.forbids_emergency_renewal()) {
             Ok(urgency)
-        } else if is_worth_a_try {
-            Ok(Urgency::Bulk)
         } else {
             Err(Obstacle::Preflight(reason, &found.detail))
         };
@@ -346,13 +340,6 @@ fn check_obstacles<'a>(
         }
         _ => Ok(urgency),
     }
-}
-
-/// Whether renewing all due servers at the regular pace would take more than half of the time that this server's
-/// credentials have left.
-fn is_behind(server: &RenewalSubject<'_>, fleet: &FleetState<'_>, now: UnixSeconds) -> bool {
-    let expires = server.record.credential.expires;
-    expires.is_some_and(|expires| expires < now || expires.since(now) / 2 < fleet.pace.backlog_takes)
 }
 
 /// The obstacle that follows from the expiry dates of the server's credentials, its provisioning.jwt, our signing key
@@ -446,13 +433,8 @@ fn fleet_delay(
         return Some(WaitReason::Paused);
     }
 
-    // Servers with an unpredictable outcome may all be unable to come back. Once one has come back, bulk renewal may
-    // take the others together.
-    let goes_alone = match urgency {
-        Urgency::Due => true,
-        Urgency::Bulk => !fleet.has_unpredictable_returned,
-        Urgency::Emergency { .. } => false,
-    };
+    // Servers with an unpredictable outcome may all be unable to come back, so they go alone until one has.
+    let goes_alone = !urgency.is_emergency() && !fleet.has_unpredictable_returned;
     if server.is_unpredictable() && fleet.is_unpredictable_in_progress && goes_alone {
         return Some(WaitReason::UnpredictableInProgress);
     }

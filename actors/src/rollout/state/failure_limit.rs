@@ -3,7 +3,8 @@
 //!
 //! [`RenewalTally`] counts the failed servers and those in progress from their records, so it is the same after a
 //! restart or a failover. The cause of a failure doesn't matter. A failure is cleared only when that server works
-//! again (`record/events.rs`), when its record is deleted, or by `resume`.
+//! again (`record/events.rs`), when its record is deleted, or by `resume`. An operator's request can replace the limit
+//! for its servers, but there is only one tally.
 //!
 //! The tally also lists the *known bad* configuration changes, which an emergency renewal must not send to more
 //! servers.
@@ -35,11 +36,6 @@ pub struct RenewalTally {
     /// When each uncleared failure happened.
     failures: Vec<UnixMillis>,
     pub in_progress: usize,
-    /// Of those in progress, the servers for which no preflight check has predicted a diff that is empty or has worked.
-    ///
-    /// Regular renewal reserves room under the failure limit for every server in progress. Bulk renewal, for an
-    /// operator's request or a long backlog, does so only for these, and can therefore be faster.
-    pub in_progress_unproven: usize,
     /// Of those in progress, the servers that slow start counts: they are expected to come back.
     pub in_slow_start: usize,
     /// The changes that have not worked yet, and that a server in progress has received. Emergency renewal uses
@@ -47,8 +43,10 @@ pub struct RenewalTally {
     pub changes_on_trial: BTreeSet<ReplyDiff>,
     /// Each known bad change, with a failed server that received it.
     known_bad: BTreeMap<ReplyDiff, Identity>,
-    /// Set while the failure limit is reached.
-    pub stop: Option<RenewalStop>,
+    /// The names of the first failed servers.
+    examples: Vec<String>,
+    /// Set if all failed servers received the same change.
+    common_change: Option<ReplyDiff>,
 }
 
 /// The failure limit has been reached.
@@ -86,6 +84,16 @@ impl RenewalTally {
 
     pub const fn failed(&self) -> usize {
         self.failures.len()
+    }
+
+    /// The stop of renewal, if the failures reach this limit.
+    pub fn stop_at(&self, limit: usize) -> Option<RenewalStop> {
+        (self.failed() >= limit).then(|| RenewalStop {
+            failed: self.failed(),
+            limit,
+            examples: self.examples.clone(),
+            common_change: self.common_change.clone(),
+        })
     }
 
     pub fn known_bad(&self, change: &ReplyDiff) -> Option<KnownBadChange> {
@@ -182,37 +190,32 @@ impl RolloutState {
                     tally.known_bad.entry(diff.clone()).or_insert_with(|| host.clone());
                 }
             } else if is_in_progress {
-                // `has_dry_run`: a preflight check that passed has predicted the diff before the reprovision request.
-                let predicted =
-                    change.filter(|change| change.has_dry_run).and_then(|change| change.diff.as_ref());
-                let is_proven = predicted.is_some_and(|diff| diff.is_empty() || has_worked(diff));
                 tally.in_progress += 1;
-                tally.in_progress_unproven += usize::from(!is_proven);
                 // `is_foreseen`: the server is expected to be shut down, to wait in provisioning mode, or to leave our
                 // reach.
                 tally.in_slow_start += usize::from(!record.is_foreseen());
             }
         }
 
-        let limit = self.max_failures();
-        if failed.len() >= limit {
-            let first_change = failed.first().and_then(|(_, change)| *change);
-            let is_common = failed.iter().all(|(_, change)| *change == first_change);
-            tally.stop = Some(RenewalStop {
-                failed: failed.len(),
-                limit,
-                examples: failed.iter().take(NAMED).map(|(host, _)| host.to_string()).collect(),
-                common_change: first_change.filter(|_| is_common).cloned(),
-            });
-        }
+        let first_change = failed.first().and_then(|(_, change)| *change);
+        let is_common = failed.iter().all(|(_, change)| *change == first_change);
+        tally.common_change = first_change.filter(|_| is_common).cloned();
+        tally.examples = failed.iter().take(NAMED).map(|(host, _)| host.to_string()).collect();
         tally
     }
 
-    /// The stop of renewal to report. `None` if automatic renewal is off and no operator's request to reprovision a
-    /// server is waiting, because a stop then has no effect.
+    /// The stop of renewal to report: that at the lowest limit of automatic renewal and of the waiting requests. `None`
+    /// if there is neither, because a stop then has no effect.
     pub fn reported_stop(&self) -> Option<RenewalStop> {
-        let has_work = self.records.schedule.renews_automatically() || !self.records.requested().is_empty();
-        self.renewal_tally().stop.clone().filter(|_| has_work)
+        let tally = self.renewal_tally();
+        if tally.failed() == 0 {
+            return None;
+        }
+
+        let configured = self.max_failures();
+        let requests = self.records.requested().iter().filter_map(|host| self.records.get(host)?.request);
+        let limits = requests.map(|request| request.max_failures.unwrap_or(configured));
+        tally.stop_at(limits.chain(self.records.schedule.renews_automatically().then_some(configured)).min()?)
     }
 
     /// `renewal.max_failures`, or its default, which is `staging.canary`.

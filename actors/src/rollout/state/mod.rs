@@ -16,6 +16,7 @@ pub(super) mod assessment;
 pub(super) mod authorization;
 pub(super) mod bucket;
 pub(super) mod canary_limit;
+mod capacity;
 pub(super) mod credential;
 pub(super) mod decision;
 pub(super) mod diffs;

@@ -33,14 +33,15 @@ const MAX_BACKOFF: Duration = Duration::from_hours(1);
 const MAX_FAILING: usize = 10_000;
 /// Each success adds this many servers to the concurrency.
 const GROWTH_PER_SUCCESS: usize = 4;
+/// How long a renewal is assumed to take until `MIN_TIMED` have been observed. Most of it is Choria's own delays.
+const USUAL_RENEWAL_TIME: Duration = Duration::from_secs(12);
+const MIN_TIMED: usize = 3;
 
 /// Why a server is reprovisioned, which decides the limits that apply to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Urgency {
-    /// The server's regular renewal is due.
+    /// The server's regular renewal is due, or an operator has requested it.
     Due,
-    /// An operator has requested the renewal, or the backlog is too long for the regular pace.
-    Bulk,
     /// The server's credentials are about to expire.
     Emergency {
         /// The server will probably get no configuration, and wait in provisioning mode instead of being locked out.
@@ -83,11 +84,9 @@ impl RenewalHold {
 pub struct Pace {
     /// Why renewal is stopped or backing off, the most serious reason first.
     pub holds: Vec<RenewalHold>,
-    /// The renewals that have failed or are in progress. Of those in progress, `in_slow_start` counts the servers that
-    /// are expected to come back, and `in_progress_unproven` those whose diff is not known to be harmless.
+    /// The renewals that have failed or are in progress.
     pub tally: Arc<RenewalTally>,
-    /// About how long the due servers take without bulk renewal.
-    pub backlog_takes: Duration,
+    /// `renewal.max_failures`, which a request can replace for its servers.
     pub max_failures: usize,
     /// The number of servers that slow start allows.
     pub concurrency: usize,
@@ -105,15 +104,30 @@ impl Pace {
         }
     }
 
+    /// The failure limit for a server with this request.
+    pub fn limit_for(&self, request: Option<ReprovisionRequest>) -> usize {
+        request.and_then(|request| request.max_failures).unwrap_or(self.max_failures)
+    }
+
+    /// How many servers may be in progress when one with this request starts, including that one.
+    pub fn room_for(&self, request: Option<ReprovisionRequest>, now: UnixSeconds) -> usize {
+        self.limit_for(request).saturating_sub(self.failures_for(request, now))
+    }
+
     /// The hold that applies to a server with this request, outside of an emergency.
-    pub fn hold_for(&self, request: Option<ReprovisionRequest>, now: UnixSeconds) -> Option<&RenewalHold> {
-        self.holds.iter().find(|hold| match hold {
-            RenewalHold::Stopped(_) => self.failures_for(request, now) >= self.max_failures,
+    pub fn hold_for(&self, request: Option<ReprovisionRequest>, now: UnixSeconds) -> Option<RenewalHold> {
+        if self.room_for(request, now) == 0 {
+            return self.tally.stop_at(self.limit_for(request)).map(RenewalHold::Stopped);
+        }
+
+        let applies = |hold: &&RenewalHold| match hold {
+            RenewalHold::Stopped(_) => false,
             // A rollback only costs a restart, so an operator may try again at once: the hold doesn't apply to a
             // request that was made after the latest rollback.
             RenewalHold::RolledBack { at, .. } => request.is_none_or(|request| request.at <= *at),
             RenewalHold::Failing(_) | RenewalHold::RevisionPaused => true,
-        })
+        };
+        self.holds.iter().find(applies).cloned()
     }
 
     pub fn is_below_max_concurrency(&self) -> bool {
@@ -124,14 +138,11 @@ impl Pace {
     pub fn has_room(&self, urgency: Urgency, request: Option<ReprovisionRequest>, now: UnixSeconds) -> bool {
         let tally = &self.tally;
         let within_slow_start = tally.in_slow_start < self.concurrency;
-        // Servers in progress count as if they would fail. Bulk renewal leaves out those whose predicted diff is
-        // empty or has worked before, so it can be faster.
-        let within_limit = |in_progress| self.failures_for(request, now) + in_progress < self.max_failures;
 
         self.is_below_max_concurrency()
             && match urgency {
-                Urgency::Due => within_slow_start && within_limit(tally.in_progress),
-                Urgency::Bulk => within_slow_start && within_limit(tally.in_progress_unproven),
+                // Servers in progress count as if they would fail.
+                Urgency::Due => within_slow_start && tally.in_progress < self.room_for(request, now),
                 // An emergency ignores the failure limit. Slow start only counts servers that are expected to come
                 // back, so it doesn't limit one that is expected to wait in provisioning mode.
                 Urgency::Emergency { is_expected_to_wait } => within_slow_start || is_expected_to_wait,
@@ -242,16 +253,15 @@ impl RenewalPace {
         (self.results.values().filter(is_new_success).count() * GROWTH_PER_SUCCESS).max(1)
     }
 
-    /// About how long this many renewals take, `at_once` at a time. Only the present slow start is a measure:
-    /// an earlier renewal may have failed, and then includes the time until its server was repaired.
-    fn time_for(&self, servers: usize, at_once: usize) -> Duration {
-        let is_recent = |result: &&ChangeResult| result.change.started >= self.slow_start_since;
-        let confirmed = self.results.values().filter(|result| result.is_confirmed()).filter(is_recent);
-        let mut times: Vec<_> = confirmed.map(|result| result.at.since(result.change.started)).collect();
+    /// The median time that recent renewals took. A server that needed more than `confirm_within` both to leave and to
+    /// come back was repaired in between, and is no measure.
+    pub fn renewal_time(&self, settings: &StagingSettings) -> Duration {
+        let confirmed = self.results.values().filter(|result| result.is_confirmed());
+        let times = confirmed.map(|result| result.at.since(result.change.started));
+        let mut times: Vec<_> = times.filter(|time| *time <= 2 * settings.confirm_within).collect();
         times.sort_unstable();
 
-        let median = times.get(times.len() / 2).copied().unwrap_or_default();
-        median.saturating_mul(u32::try_from(servers.div_ceil(at_once.max(1))).unwrap_or(u32::MAX))
+        times.get(times.len() / 2).copied().filter(|_| times.len() >= MIN_TIMED).unwrap_or(USUAL_RENEWAL_TIME)
     }
 
     /// Backs off after a failure of the helper or our keys. The cause may be specific to one server, so another is
@@ -306,31 +316,28 @@ fn rollback_cause(result: &ChangeResult) -> Option<&str> {
 }
 
 impl RolloutState {
-    /// The limits for the latest revision with this digest, while `backlog` servers are due.
+    /// The limits for the latest revision with this digest.
     ///
     /// `digest` identifies the present rules or helper and our settings. A revision is that digest, plus anything
     /// that the helper adds to it.
-    pub(super) fn pace(&self, digest: &str, revision: &str, backlog: usize, now: UnixMillis) -> Pace {
+    pub(super) fn pace(&self, digest: &str, revision: &str, now: UnixMillis) -> Pace {
         let history = &self.records.pace;
         let tally = self.renewal_tally();
-        let max_failures = self.max_failures();
         // `pause.brake` is the canary limit that has paused new servers. `may_probe` is true if the revision has worked
         // before, or if its configuration is to blame for none of the losses. The machines are then the likely cause,
         // which says nothing about renewals, so only other pauses stop renewal.
         let is_revision_paused = self.canary_pause(digest, now).is_some_and(|pause| !pause.brake.may_probe());
 
         let holds = [
-            tally.stop.clone().map(RenewalHold::Stopped),
+            tally.stop_at(self.max_failures()).map(RenewalHold::Stopped),
             history.hold_while_failing(now, &self.staging),
             is_revision_paused.then_some(RenewalHold::RevisionPaused),
             history.hold_after_rollback(revision, now, &self.staging),
         ];
         Pace {
             holds: holds.into_iter().flatten().collect(),
-            // Without bulk renewal, only as many servers are in progress as may still fail before the limit is reached.
-            backlog_takes: history.time_for(backlog, max_failures.saturating_sub(tally.failed())),
             tally,
-            max_failures,
+            max_failures: self.max_failures(),
             concurrency: history.concurrency(revision),
             max_concurrency: self.staging.max_unconfirmed,
         }

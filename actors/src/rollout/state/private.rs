@@ -3,7 +3,8 @@
 //!
 //! Running servers may be able to read and write the records that a cluster shares. So the steps with `once`, and all
 //! texts from a helper, a provider or a server, go into the [`PrivatePart`]. The public part gets fixed sentences in
-//! place of those texts, for instances that can't decrypt them.
+//! place of those texts, for instances that can't decrypt them. The encryption is authenticated, so the private part
+//! also has the failure limit of an operator's request, which must not be forged.
 //!
 //! While a reprovisioned server is being configured, the record's field `away` (why the server is out of service) can
 //! hold a nested record, `call`. That is the record as of the reprovision request, and its texts are private too.
@@ -13,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::failure::{RecordFailure, RecordFailureKind};
 use super::once::OnceSteps;
 use super::out_of_service::OutOfService;
-use super::record::{RecordPhase, ServerRecord};
+use super::record::{RecordPhase, ReprovisionRequest, ServerRecord};
+use crate::rollout::time::UnixMillis;
 
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -23,6 +25,9 @@ pub struct PrivatePart {
     texts_of_call: ForeignTexts,
     /// Which provider steps with `once` are done, and which are outstanding (`owed`).
     once: Option<Box<OnceSteps>>,
+    /// `--max-failures` of an operator's request, and the time that identifies the request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_failures: Option<(UnixMillis, usize)>,
 }
 
 /// The fields of a record that may quote a helper, a provider or a server.
@@ -58,6 +63,7 @@ impl ServerRecord {
         self.away = self.away.as_stored();
         let mut part =
             PrivatePart { texts: self.take_texts(), once: self.once.take(), ..PrivatePart::default() };
+        part.max_failures = self.requests().find_map(|request| Some((request.at, request.max_failures?)));
         if let OutOfService::Reconfigured { call: Some(call) } = &mut self.away {
             part.texts_of_call = call.take_texts();
             call.sealed = None;
@@ -69,6 +75,11 @@ impl ServerRecord {
     pub fn restore_private(&mut self, part: PrivatePart) {
         self.sealed = None;
         self.once = part.once;
+        if let Some((at, limit)) = part.max_failures {
+            for request in self.requests().filter(|request| request.at == at) {
+                request.max_failures = Some(limit);
+            }
+        }
 
         // If the issue time has changed, an instance without the key has provisioned the server since, and has kept the
         // ciphertext for the sake of its steps. Those still apply, but the texts are outdated.
@@ -79,6 +90,15 @@ impl ServerRecord {
         if let OutOfService::Reconfigured { call: Some(call) } = &mut self.away {
             call.restore_texts(part.texts_of_call);
         }
+    }
+
+    /// The operator's request in this record, and in the nested record `call`.
+    fn requests(&mut self) -> impl Iterator<Item = &mut ReprovisionRequest> {
+        let nested = match &mut self.away {
+            OutOfService::Reconfigured { call: Some(call) } => call.request.as_mut(),
+            _ => None,
+        };
+        self.request.iter_mut().chain(nested)
     }
 
     /// Removes and returns the private texts, and leaves fixed sentences for instances that can't decrypt them.

@@ -30,7 +30,7 @@ pub(super) struct RenewalState {
     /// Servers that did not respond or refused their reprovision request: when that was, and the length of their
     /// backoff.
     pub backoffs: HashMap<Identity, (UnixSeconds, Duration)>,
-    /// A server with an unpredictable outcome has come back, so bulk renewal may take such servers together.
+    /// A server with an unpredictable outcome has come back, so such servers may be reprovisioned together.
     has_unpredictable_returned: bool,
     signer_error: Option<String>,
     /// The expiry of each of this instance's own tokens and certificates.
@@ -105,15 +105,8 @@ impl RolloutState {
         }
     }
 
-    /// Gathers the fleet-wide inputs of [`decide`]. `in_line` is the number of due servers that the caller has
-    /// already taken from the schedule.
-    pub fn fleet_state(
-        &self,
-        digest: &str,
-        is_paused: bool,
-        in_line: usize,
-        now: UnixMillis,
-    ) -> FleetState<'_> {
+    /// Gathers the fleet-wide inputs of [`decide`].
+    pub fn fleet_state(&self, digest: &str, is_paused: bool, now: UnixMillis) -> FleetState<'_> {
         let revision = self.records.canary_limits.latest(digest);
         let RetryTriggers { resumed, data_changed, .. } = self.retry_triggers(&revision);
         // A change that is suspended, because the server's network is unreachable, doesn't make other servers wait.
@@ -127,7 +120,7 @@ impl RolloutState {
 
         FleetState {
             schedule: &self.records.schedule,
-            pace: self.pace(digest, &revision, in_line + self.records.schedule.backlog(), now),
+            pace: self.pace(digest, &revision, now),
             revision,
             resumed,
             data_changed,
@@ -171,8 +164,8 @@ impl RolloutState {
     /// Every server that is evaluated is scheduled again, in case it gets no new credentials. Servers that are not
     /// responding are returned too, but don't count toward `count`.
     pub fn take_due(&mut self, digest: &str, count: usize, now: UnixMillis) -> Vec<Identity> {
-        // Only the pace is needed, which doesn't depend on a pause (`false`). No server has been taken yet (0).
-        let pace = self.fleet_state(digest, false, 0, now).pace;
+        // Only the pace is needed, which doesn't depend on a pause (`false`).
+        let pace = self.fleet_state(digest, false, now).pace;
         if pace.holds.is_empty() {
             self.records.schedule.release_held();
         }

@@ -106,6 +106,10 @@ impl RenewalSchedule {
         self.settings.enabled
     }
 
+    pub const fn settings(&self) -> &RenewalSettings {
+        &self.settings
+    }
+
     /// `renewal.max_failures`. `None` if it is not set.
     pub const fn max_failures(&self) -> Option<usize> {
         self.settings.max_failures
@@ -292,11 +296,6 @@ impl RenewalSchedule {
         has_better_signer || (can_return && has_waited)
     }
 
-    /// The number of due servers that [`Self::pop_due`] has not returned yet.
-    pub fn backlog(&self) -> usize {
-        self.due.len()
-    }
-
     /// When [`Self::pop_due`] may have another server.
     pub fn next_due(&self) -> Option<UnixSeconds> {
         if self.due.is_empty() {
@@ -389,6 +388,6 @@ fn retry_delay(expires: UnixSeconds, now: UnixSeconds, longest: Duration) -> Dur
 /// network.
 ///
 /// An `Unverified` server is assumed to run: it was configured by an instance that could not ping it.
-fn is_running(record: &ServerRecord) -> bool {
+pub(super) fn is_running(record: &ServerRecord) -> bool {
     matches!(record.phase(), RecordPhase::Serving | RecordPhase::Unverified) && !record.is_unmonitored()
 }

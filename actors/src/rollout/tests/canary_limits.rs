@@ -186,7 +186,11 @@ fn one_server_goes_first_if_provisioning_tokens_are_unknown() {
             site.world().serving = (0..8).map(|number| (host(number), String::new())).collect();
             let plan =
                 site.rollout().reprovision((0..8).map(host).collect(), dry_run).await.unwrap().unwrap();
-            assert_eq!((plan.hosts, plan.unknown, plan.seconds), (8, 8, 8));
+            assert_eq!(
+                (plan.hosts, plan.unknown, plan.seconds),
+                (8, 8, 36),
+                "1, 5 and 2 servers, in 12 s each"
+            );
             sleep(10 * MINUTE).await;
             assert_eq!(site.world().calls.len(), calls);
         });

@@ -76,7 +76,11 @@ impl Case {
 
     fn requested(self, is_forced: bool) -> Self {
         Self {
-            request: Some(ReprovisionRequest { at: at(DUE).millis(), is_forced, expects_shutdown: false }),
+            request: Some(ReprovisionRequest {
+                at: at(DUE).millis(),
+                is_forced,
+                ..ReprovisionRequest::default()
+            }),
             ..self
         }
     }
@@ -102,7 +106,6 @@ impl Case {
             pace: Pace {
                 holds: Vec::new(),
                 tally: Arc::default(),
-                backlog_takes: Duration::ZERO,
                 max_failures: 5,
                 concurrency: 1,
                 max_concurrency: 2000,
@@ -135,7 +138,7 @@ fn server_is_reprovisioned_when_it_is_due_or_requested() {
     assert_eq!(Case::plain().on(DUE - 1), wait(DUE, WaitReason::NotDue));
     assert_eq!(Case::plain().on(DUE), call(Urgency::Due));
     assert_eq!(Case::plain().on(LAST_DAY), call(EMERGENCY));
-    assert_eq!(Case::plain().requested(false).on(DUE - 1), call(Urgency::Bulk));
+    assert_eq!(Case::plain().requested(false).on(DUE - 1), call(Urgency::Due));
 }
 
 #[test]
@@ -200,7 +203,7 @@ fn renewal_that_would_fail_needs_force_or_an_emergency() {
 
     assert_eq!(deferred().on(DUE), blocked(failure));
     assert_eq!(deferred().requested(false).on(DUE), blocked(failure));
-    assert_eq!(deferred().requested(true).on(DUE), call(Urgency::Bulk));
+    assert_eq!(deferred().requested(true).on(DUE), call(Urgency::Due));
     assert_eq!(deferred().on(LAST_DAY), call(EMERGENCY_WITH_WAIT));
 
     assert_eq!(Case { may_be_outdated: true, ..deferred() }.on(LAST_DAY), blocked(failure));
@@ -218,7 +221,7 @@ fn cloned_name_needs_force_or_an_emergency() {
 
     assert_eq!(cloned().on(DUE), blocked(Obstacle::Cloned));
     assert_eq!(cloned().requested(false).on(DUE), blocked(Obstacle::Cloned));
-    assert_eq!(cloned().requested(true).on(DUE), call(Urgency::Bulk));
+    assert_eq!(cloned().requested(true).on(DUE), call(Urgency::Due));
     assert_eq!(cloned().on(LAST_DAY), call(EMERGENCY));
 }
 
@@ -244,13 +247,16 @@ fn shutdown_waits_for_a_request_if_rollback_is_enabled() {
         rehearsal: Some(Rehearsal::new(None, vec![PartChange::shutdown()])),
         ..Case::new(RenewalSettings { put_back, window: None, ..RenewalSettings::default() })
     };
-    let informed =
-        Some(ReprovisionRequest { at: at(DUE).millis(), is_forced: false, expects_shutdown: true });
+    let informed = Some(ReprovisionRequest {
+        at: at(DUE).millis(),
+        expects_shutdown: true,
+        ..ReprovisionRequest::default()
+    });
 
     assert_eq!(case(false).on(DUE), call(Urgency::Due));
     assert_eq!(case(true).on(DUE), blocked(Obstacle::WouldShutDown));
     assert_eq!(case(true).on(LAST_DAY), blocked(Obstacle::WouldShutDown));
-    assert_eq!(Case { request: informed, ..case(true) }.on(DUE), call(Urgency::Bulk));
+    assert_eq!(Case { request: informed, ..case(true) }.on(DUE), call(Urgency::Due));
 }
 
 #[test]
@@ -276,7 +282,7 @@ fn only_due_servers_with_time_left_wait_for_the_window() {
     assert_eq!(case(&[]).on(DUE), wait(opens, WaitReason::Window));
     assert_eq!(case(&[]).on(opens), call(Urgency::Due));
     assert_eq!(case(&[]).on(opens + 2 * HOUR), wait(opens + DAY, WaitReason::Window));
-    assert_eq!(case(&[]).requested(false).on(DUE), call(Urgency::Bulk));
+    assert_eq!(case(&[]).requested(false).on(DUE), call(Urgency::Due));
 
     // It expires on a Saturday, and this is the Thursday of the week before.
     assert_eq!(case(&["wed"]).on(START + YEAR - 9 * DAY), call(Urgency::Due));

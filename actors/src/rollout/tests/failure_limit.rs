@@ -7,6 +7,7 @@ use crate::model::PartChange;
 use crate::rollout::state::authorization::ServerAnswer;
 use crate::rollout::state::failure::RecordFailure;
 use crate::rollout::state::record::{LossInsight, ReprovisionRequest, ServerChange};
+use crate::rollout::window::RenewalWindow;
 
 const HOUR: Duration = Duration::from_hours(1);
 /// All servers of [`SimulatedRollout::renewing`] are due by then, and none is near its expiry.
@@ -120,29 +121,87 @@ fn limit_has_its_own_key() {
     });
 }
 
-#[test]
-fn servers_in_progress_count_except_in_proven_bulk_work() {
-    use RehearsalReason::HelperDecides;
+fn limited_to(max_failures: usize) -> CallOptions {
+    CallOptions { max_failures: Some(max_failures), ..CallOptions::default() }
+}
 
-    // At one server per second, 120 are reprovisioned before the first is missed.
-    for (is_requested, finding, expected) in
-        [(false, None, 5..=5), (true, Some(HelperDecides), 5..=5), (true, None, 100..=125)]
-    {
+#[test]
+fn servers_in_progress_always_count() {
+    for (request, jump, expected) in [
+        (None, ALL_DUE, 5),
+        (Some(CallOptions::default()), 0, 5),
+        (Some(limited_to(20)), 0, 20),
+        (Some(limited_to(2)), 0, 2),
+    ] {
         simulate(async {
             let site = SimulatedRollout::with_preflight_checks(300);
             site.world().changes = vec![setting("loglevel", "warn")];
-            site.world().findings = (0..300).filter_map(|number| Some((host(number), finding?))).collect();
-            if is_requested {
-                site.rollout().reprovision((0..300).map(host).collect(), false).await.unwrap();
-            } else {
-                site.world().clock_jump = ALL_DUE;
+            site.world().clock_jump = jump;
+            if let Some(options) = request {
+                site.rollout().request_calls(&(0..300).map(host).collect(), options).await;
             }
             while site.world().configured.len() < 50 {
                 sleep(Duration::from_millis(100)).await;
             }
 
-            let cost = site.cost_of_a_new_fault().await;
-            assert!(expected.contains(&cost), "{is_requested} {finding:?}: {cost}");
+            assert_eq!(
+                (site.cost_of_a_new_fault().await, site.is_stopped()),
+                (expected, true),
+                "{request:?}"
+            );
+        });
+    }
+}
+
+#[test]
+fn limit_of_a_request_applies_only_to_its_servers() {
+    simulate(async {
+        let site = SimulatedRollout::stopped(30).await;
+        let chosen: BTreeSet<_> = site.world().serving.keys().take(10).cloned().collect();
+        let failed = site.called();
+
+        let plan = site.rollout().request_calls(&chosen, limited_to(8)).await;
+        sleep(HOUR).await;
+        assert_eq!((plan.plan.hosts, site.failed()), (10, 8), "earlier failures count toward it");
+        assert!(site.called().difference(&failed).all(|host| chosen.contains(host)));
+        assert!(site.rollout().renewal.progress(plan.request.unwrap()).is_stopped);
+    });
+}
+
+#[test]
+fn limit_of_a_request_is_only_read_from_the_private_part() {
+    let limit = |record: &ServerRecord| record.request.unwrap().max_failures;
+    let request = ReprovisionRequest { at: UnixMillis(7), max_failures: Some(50), ..Default::default() };
+    let mut record = ServerRecord::default().after(RecordEvent::Requested(request), UnixMillis(7)).unwrap();
+    let private = serde_json::to_string(&record.take_private().unwrap()).unwrap();
+
+    for (at, expected) in [(7, Some(50)), (8, None)] {
+        let forged = format!(r#"{{"request": {{"at": {at}, "max_failures": 900}}}}"#);
+        let mut read: ServerRecord = serde_json::from_str(&forged).unwrap();
+        assert_eq!(limit(&read), None);
+
+        read.restore_private(serde_json::from_str(&private).unwrap());
+        assert_eq!(limit(&read), expected);
+    }
+}
+
+#[test]
+fn short_window_is_reported_with_the_limit_to_set() {
+    // 1,000 servers need 1,000 renewals in 12 hours. Five at a time and 12 s each allow 3,000 in two hours.
+    for (hours, expected) in [("00:00-24:00", None), ("23:00-01:00", Some("`renewal.max_failures: 7`"))] {
+        simulate(async {
+            let site = SimulatedRollout::start(|settings| {
+                settings.renewal.enabled = true;
+                settings.renewal.window = Some(RenewalWindow::of(&[], hours, "UTC"));
+            });
+            for host in (0..1000).map(host) {
+                site.knows(&host, ServerCredential { expires: Some(at(START + DAY)), ..credential(START) });
+            }
+
+            let warnings = site.rollout().warnings();
+            let warning = warnings.iter().find(|warning| warning.contains("capacity"));
+            assert_eq!(warning.is_some(), expected.is_some(), "{warnings:?}");
+            assert!(warning.zip(expected).is_none_or(|(warning, fix)| warning.contains(fix)), "{warnings:?}");
         });
     }
 }
@@ -157,8 +216,10 @@ fn force_overrides_only_earlier_failures() {
         sleep(HOUR).await;
         assert_eq!((plan.plan.hosts, plan.held, site.called().len()), (0, 25, 5));
 
-        let plan =
-            site.rollout().request_calls(&spared, CallOptions { dry_run: false, is_forced: true }).await;
+        let plan = site
+            .rollout()
+            .request_calls(&spared, CallOptions { is_forced: true, ..CallOptions::default() })
+            .await;
         sleep(HOUR).await;
         assert_eq!((plan.plan.hosts, site.called().len()), (25, 10));
     });

@@ -352,7 +352,7 @@ fn unmonitored_servers_count_for_nothing() {
         assert!(!site.is_paused());
         assert_eq!(site.findings(), [NetworkProblem::Unmonitored { network: name("customer"), servers: 30 }]);
 
-        let forced = CallOptions { is_forced: true, dry_run: false };
+        let forced = CallOptions { is_forced: true, ..CallOptions::default() };
         assert_eq!(site.rollout().request_calls(&[host(0)].into(), forced).await.refused, 1);
     });
 }

@@ -58,7 +58,7 @@ impl RolloutState {
         let server = self.subject(host, record, now);
         let preflight_results = &self.records.preflight_results;
         let schedule = self.records.schedule();
-        // The renewals that have failed or are in progress. Its `stop` is set when the failure limit is reached.
+        // The renewals that have failed or are in progress.
         let tally = self.renewal_tally();
 
         let known = Observations {
@@ -67,7 +67,7 @@ impl RolloutState {
             // The deployment's files have changed since that preflight check.
             is_superseded: preflight_results.predates_change(host),
             // Renewal is stopped, and this server would get a diff with which another one has failed.
-            is_change_stopped: tally.stop.is_some() && server.has_known_bad_change(&tally),
+            is_change_stopped: tally.failed() >= self.max_failures() && server.has_known_bad_change(&tally),
             // A digest of the client identity with which we send authorization checks; `None` if they are off.
             checks_as: self.records.authorization_checks.checks_as(),
             // The expiry dates of this instance's own tokens and certificates.

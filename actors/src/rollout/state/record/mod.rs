@@ -144,9 +144,6 @@ pub struct ServerChange {
     /// preflight check. `None` if it is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub diff: Option<ReplyDiff>,
-    /// A preflight check that passed has predicted `diff` before the server was reprovisioned.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub has_dry_run: bool,
     /// An emergency renewal did not send the configuration with `diff`, so the server waits in provisioning mode.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_withheld: bool,
@@ -183,6 +180,10 @@ pub struct ReprovisionRequest {
     pub is_forced: bool,
     /// The operator was shown that the rules would shut the server down.
     pub expects_shutdown: bool,
+    /// `--max-failures`, which replaces the failure limit for this server. It is stored in the record's encrypted part
+    /// (`private.rs`), so that nobody can raise the limit by writing to a cluster's bucket.
+    #[serde(skip)]
+    pub max_failures: Option<usize>,
 }
 
 impl ReprovisionRequest {
