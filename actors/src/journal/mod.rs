@@ -259,6 +259,11 @@ impl JournalHandle {
         &self.slot
     }
 
+    /// True while there is a state directory, but entries can't be saved there.
+    pub(crate) fn is_unwritable(&self) -> bool {
+        self.directory.is_some() && !self.is_durable()
+    }
+
     /// True while entries are saved to disk.
     pub fn is_durable(&self) -> bool {
         !self.lock().has_failed

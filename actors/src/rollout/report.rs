@@ -502,6 +502,7 @@ impl Rollout {
             // An error is kept in the state, where `obstacles` finds it.
             drop(self.renewal.refresh_signer_expiry().await);
             self.renewal.refresh_own_credentials();
+            self.renewal.refresh_journal_state();
             // The counts depend on the time too, so the summary is recomputed even if no record has changed.
             self.credentials.lock().take_if(|cached| Instant::now() >= cached.fresh_until);
             {

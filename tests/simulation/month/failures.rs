@@ -218,7 +218,7 @@ impl FailureJudge {
             _ if machine.is_ambiguous => Standing::Uncertain,
             // The operator may have been told.
             ServerPhase::Stopping | ServerPhase::Stopped => Standing::Uncertain,
-            // A known bad change may have been withheld from it.
+            // It may have been sent to wait, or a known bad change may have been withheld from it.
             ServerPhase::Provisioning if is_open && renewal.is_emergency() && now - since > CHECK_MS => {
                 Standing::Uncertain
             }
@@ -259,8 +259,16 @@ impl FailureJudge {
             return;
         }
 
-        let counted: Vec<_> =
-            self.renewals.iter().filter(|(_, other)| other.standing != Standing::Uncertain).collect();
+        // An emergency renewal may have sent a server to wait in provisioning mode, which is no failure.
+        let may_wait = |name: &str, other: &Renewal| {
+            other.is_emergency() && world.machines.all[name].record.phase == ServerPhase::Provisioning
+        };
+        let counts = |name: &str, other: &Renewal| match other.standing {
+            Standing::Failed(_) => true,
+            Standing::Open => !may_wait(name, other),
+            Standing::Uncertain => false,
+        };
+        let counted: Vec<_> = self.renewals.iter().filter(|(name, other)| counts(name, other)).collect();
 
         tally.demand(Check::FailureLimit, name, counted.len() < self.max_failures, || {
             let counted: Vec<_> = counted.iter().map(|(name, other)| (name, other.standing)).collect();

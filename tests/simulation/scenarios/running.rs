@@ -129,6 +129,26 @@ fn dates_survive_a_full_disk() {
 }
 
 #[test]
+fn full_disk_allows_only_emergency_renewals_and_renewal_continues_after_a_restart() {
+    simulate(async {
+        let settings = json!({"server_jwt_validity": "30m", "renewal": {"enabled": true}});
+        let (mut site, fleet) = Site::running(settings, 3, |_| ()).await;
+
+        // All are due after 24 minutes, and emergency renewal begins after 27.
+        site.stage.set(Fault::FullDisk(0), true);
+        tokio::time::sleep(Duration::from_mins(26)).await;
+        assert_eq!(fleet.configures(), 3);
+        site.warns(SOON, 0, "renewal is suspended except in emergencies").await;
+        fleet.serves_after(Duration::from_mins(4), 6).await;
+
+        site.kill(0);
+        site.stage.set(Fault::FullDisk(0), false);
+        site.start(0).await;
+        fleet.serves_after(Duration::from_mins(26), 9).await;
+    });
+}
+
+#[test]
 fn server_is_confirmed_while_its_cycle_waits() {
     simulate(async {
         let silent = FaultPlan::parse("lose_reply/restart=all").unwrap();

@@ -51,3 +51,31 @@ async fn refused_facts_are_written_later() {
     let limited = kv::Config { max_value_size: 2600, ..kv::Config::default() };
     provisioning_continues_with(limited, "size exceeds maximum").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn facts_are_deleted_before_a_record_is_refused() {
+    let (site, dir) = site();
+    let context = jetstream::new(async_nats::connect(site.broker.url()).await.unwrap());
+    let config = kv::Config { bucket: "QUARTERMASTER_FLEET".to_owned(), history: 1, ..kv::Config::default() };
+    let mut bucket = context.create_key_value(kv::Config { max_bytes: 100_000, ..config }).await.unwrap();
+
+    let yaml = format!("cluster: {{mode: shared}}\nstate_dir: OWN.state\n{FLEET_LOGIN}");
+    let mut members = members(&site, &dir, 1, &yaml);
+    share(&mut members).await;
+    let process = members[0].process();
+    let facts = FaultPlan::parse("facter=all").unwrap();
+    let _web = site.servers("web", 8, |settings| settings.faults = facts).await;
+    eventually_within(FLEET_PATIENCE, "all are in service", || process.status()["fleet"]["serving"] == 8)
+        .await;
+
+    // From now on, the bucket has no room for another record.
+    let info = bucket.stream.info().await.unwrap().clone();
+    let max_bytes = i64::try_from(info.state.bytes).unwrap() + 500;
+    context.update_stream(stream::Config { max_bytes, ..info.config }).await.unwrap();
+
+    let _db = site.servers("db", 4, |_| ()).await;
+    eventually_within(FLEET_PATIENCE, "the new servers are in service", || {
+        process.status()["fleet"]["serving"] == 12
+    })
+    .await;
+}

@@ -363,7 +363,8 @@ impl FleetScanner {
         let is_cloned = state.is_cloned(host);
         // The token of the reply, if the record doesn't describe it. `Discovered` then starts the record afresh.
         let other = credential
-            .filter(|shown| known.is_none_or(|known| has_other_token(known, shown, is_cloned, asked)));
+            .filter(|shown| known.is_none_or(|known| has_other_token(known, shown, is_cloned, asked)))
+            .map(|shown| self.records.with_lost_details(known, shown));
         // A record from a backup is in doubt until its server shows the recorded token. `Verified` ends the doubt.
         let verifies_restored_record = known.zip(credential).is_some_and(|(known, shown)| {
             state.may_be_outdated(known) && known.credential.is_same_as(&shown)

@@ -46,6 +46,8 @@ use crate::stored::{decode, encode, why_unreadable};
 
 /// Timeout of one request to the broker.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
+/// How often one write of a record deletes facts to make room, before it fails and is repeated later.
+const MAX_EVICTIONS: usize = 32;
 /// How long changes are collected before they are written.
 const GATHER: Duration = Duration::from_millis(100);
 /// How often the orders are compared with the bucket, in case the watch is dead without saying so.
@@ -325,8 +327,21 @@ impl Records {
 
     /// Writes a server's record to the bucket, or adopts the bucket's record if that is newer. Does nothing on a
     /// single instance, whose journal writes the record at its next flush.
+    ///
+    /// If the bucket is full, stored facts are deleted until the record fits.
     pub async fn write_record(&self, host: &Identity) -> Result<(), String> {
         let Some(shared) = &self.settings.shared else { return Ok(()) };
+
+        for _ in 0..MAX_EVICTIONS {
+            let written = self.try_write_record(shared, host).await;
+            if written.is_ok() || !self.evict_facts(shared).await {
+                return written;
+            }
+        }
+        self.try_write_record(shared, host).await
+    }
+
+    async fn try_write_record(&self, shared: &SharedStore, host: &Identity) -> Result<(), String> {
         let _turn = self.write_locks.take(host).await;
 
         let own;

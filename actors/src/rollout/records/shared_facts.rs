@@ -8,7 +8,8 @@
 //!
 //! A change only queues the server's name. The loop that `bucket.rs` starts then works out in [`Records::sync_facts`]
 //! what to write or delete, so no provisioning attempt waits for it. Facts are written after their record, and never
-//! beyond three quarters of a bucket's size limit, which leaves room for records.
+//! beyond three quarters of a bucket's size limit, which leaves room for records. If records fill the rest, facts are
+//! deleted for them.
 //!
 //! A server's *snapshot* is the encrypted copy of its last provisioning, in its record. It has the key of its facts, so
 //! `snapshot.owns(facts)` tells whether they belong together. A snapshot either refers to facts that are stored apart
@@ -42,6 +43,8 @@ pub(super) const FACTS: &str = "facts.";
 const BATCH: usize = 128;
 /// How long changes are collected. Until they are written, only this instance has the facts.
 const GATHER: Duration = Duration::from_millis(5);
+/// A bucket with fewer free bytes may be too full for a record.
+const LARGEST_RECORD: u64 = 64 << 10;
 /// Maximum number of keys that are remembered. Servers may be able to write any number of them.
 const MAX_KEYS: usize = 600_000;
 
@@ -293,6 +296,30 @@ impl Records {
             facts.room = usage.max_bytes.map(|max| (max / 4 * 3).saturating_sub(usage.bytes));
             facts.measured_at = Some(Instant::now());
         }
+    }
+
+    /// Deletes the facts of one server if the bucket is nearly full, after a record could not be written. Returns
+    /// whether another write is worth a try.
+    ///
+    /// The instance that configured the server keeps its copy, and writes it again when there is room.
+    pub(super) async fn evict_facts(&self, shared: &SharedStore) -> bool {
+        let victim = {
+            let facts = self.shared_facts.state.lock();
+            let is_unlimited = facts.room.is_none() && facts.measured_at.is_some();
+            let mut stored = facts.stored.iter().filter(|(_, stamp)| stamp.digest.is_some());
+            if is_unlimited { None } else { stored.next().map(|(host, stamp)| (host.clone(), *stamp)) }
+        };
+        let Some((host, stamp)) = victim else { return false };
+
+        let usage = shared.link.bucket_usage(&shared.bucket.name, TIMEOUT).await;
+        let free = usage.ok().and_then(|usage| Some(usage.max_bytes?.saturating_sub(usage.bytes)));
+        if free.is_none_or(|free| free >= LARGEST_RECORD) {
+            return false;
+        }
+
+        let deleted = self.put_facts(shared, &host, stamp, self.snapshot_of(&host).as_ref(), &[]).await;
+        self.shared_facts.enqueue(&host);
+        deleted.is_ok()
     }
 
     fn snapshot_of(&self, host: &Identity) -> Option<SealedSnapshot> {

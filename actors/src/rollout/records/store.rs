@@ -21,6 +21,7 @@ use crate::journal::{LastCommand, SavedState};
 use crate::model::PausedBy;
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::bucket::RECORD;
+use crate::rollout::state::credential::ServerCredential;
 use crate::rollout::state::orders::OperatorOrders;
 use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::rollout::state::silence::{SILENT, SilentServers};
@@ -102,6 +103,23 @@ impl Records {
         let outdated = journal.outdated_at().filter(|_| !self.is_shared());
         let latest = journal.restored_at().max(outdated).filter(|_| self.sees_servers());
         UnixMillis(latest.unwrap_or_default())
+    }
+
+    /// Completes the token that a running server has shown with what a token doesn't say, if we issued it while the
+    /// journal could not be written. The server has the same provisioning.jwt as before, and without the expiry of that
+    /// file it would no longer be renewed.
+    pub fn with_lost_details(
+        &self,
+        known: Option<&ServerRecord>,
+        shown: ServerCredential,
+    ) -> ServerCredential {
+        let reopened = self.settings.journal.outdated_at().map(|at| UnixMillis(at).seconds());
+        let was_lost = |old: &ServerCredential| old.issued < shown.issued && Some(shown.issued) <= reopened;
+
+        match known.map(|known| known.credential).filter(was_lost) {
+            Some(old) => ServerCredential { provisioning_expires: old.provisioning_expires, ..shown },
+            None => shown,
+        }
     }
 
     /// Completes a record from the server's saved roster entry (`row`), where earlier releases stored whether it is in

@@ -102,6 +102,7 @@ impl Renewal {
 
         loop {
             sleep_until(next_request_at).await;
+            self.refresh_journal_state();
 
             // Preflight checks notice an unusable signing key too, but still allow an emergency renewal: a server
             // that is about to expire is better off waiting in provisioning mode.
@@ -185,6 +186,13 @@ impl Renewal {
         let result = expires.clone().map(drop);
         self.records.change().note_signer(expires.map(|expires| expires.map(UnixSeconds)));
         result
+    }
+
+    /// Updates the state with whether the journal is unwritable, and returns that.
+    pub fn refresh_journal_state(&self) -> bool {
+        let is_unwritable = self.settings.journal.is_unwritable();
+        self.records.change().note_journal(is_unwritable);
+        is_unwritable
     }
 
     /// Updates the state with the expiry of this instance's own credentials, and of the CA with which it signs.
@@ -344,10 +352,9 @@ impl Renewal {
 
         // The answer has shown the server's network, if that was not known before.
         let Some(network) = self.records.connection_to(&host) else { return ReprovisionAttempt::Skipped };
-        let is_recorded = self.record_reprovision(&host, token.as_deref(), for_rollback.as_ref());
-        if !is_recorded {
+        let Some(urgency) = self.record_reprovision(&host, token.as_deref(), for_rollback.as_ref()) else {
             return ReprovisionAttempt::Skipped;
-        }
+        };
         let recorded_at = Instant::now();
 
         // The request is stored before it is sent, so that the server is still expected after a crash or a failover.
@@ -359,8 +366,9 @@ impl Renewal {
         if let Err(error) = &stored {
             self.settings.recorder.reprovision_skipped(host.as_str(), error);
         }
-        // A pause may have started during the writes. `Unchanged` reverts the record.
-        if stored.is_err() || !self.settings.control.state().admits() {
+        // The journal may have failed, or a pause may have started, during the writes. `Unchanged` reverts the record.
+        let lacks_journal = self.refresh_journal_state() && !urgency.is_emergency();
+        if stored.is_err() || lacks_journal || !self.settings.control.state().admits() {
             self.records.apply(&mut self.records.change(), &host, RecordEvent::Unchanged);
             return ReprovisionAttempt::Made(Instant::now());
         }
@@ -383,7 +391,7 @@ impl Renewal {
         ReprovisionAttempt::Made(recorded_at)
     }
 
-    /// Records the reprovision request of a server that has just answered with `token`. Returns false if the server
+    /// Records the reprovision request of a server that has just answered with `token`. Returns `None` if the server
     /// may not be reprovisioned now after all.
     ///
     /// `for_rollback` is the server's snapshot with its facts attached.
@@ -392,18 +400,18 @@ impl Renewal {
         host: &Identity,
         token: Option<&str>,
         for_rollback: Option<&SealedSnapshot>,
-    ) -> bool {
+    ) -> Option<Urgency> {
         let digest = self.records.digest();
         let now = self.records.now_ms();
         let state = &mut *self.records.change();
-        let Some(record) = state.records.get(host) else { return false };
+        let record = state.records.get(host)?;
 
         // The inputs of the decision: those about this server, and those about the whole fleet.
         let server = state.subject(host, record, now);
         let fleet = self.fleet_state(state, &digest);
         let RenewalDecision::Reprovision { urgency } = decide(&server, &fleet, now) else {
             state.plan_again(host);
-            return false;
+            return None;
         };
 
         // The server will probably get no configuration, but waits in provisioning mode instead of being locked out.
@@ -437,7 +445,7 @@ impl Renewal {
         if let Some(loaded) = for_rollback.filter(|_| can_roll_back) {
             self.outlook.move_facts_into_record(state, host, loaded);
         }
-        true
+        Some(urgency)
     }
 }
 

@@ -61,6 +61,12 @@ pub enum RenewalHold {
     /// The failure limit has been reached.
     #[error("{0}")]
     Stopped(RenewalStop),
+    /// A failure that can't be stored would be forgotten at the next restart, and the limit would start afresh.
+    #[error(
+        "renewal is suspended except in emergencies, because the journal cannot be written: free some space in \
+         `state_dir`, or repair its disk"
+    )]
+    JournalUnwritable,
     /// The helper or our signing keys have recently failed for a server, with this message.
     #[error("renewal is backing off while provisioning fails: {0}")]
     Failing(String),
@@ -75,7 +81,13 @@ pub enum RenewalHold {
 impl RenewalHold {
     /// Whether the hold is unlikely to end by itself.
     pub const fn needs_operator(&self) -> bool {
-        matches!(self, Self::Stopped(_) | Self::RevisionPaused | Self::RolledBack { is_repeated: true, .. })
+        matches!(
+            self,
+            Self::Stopped(_)
+                | Self::JournalUnwritable
+                | Self::RevisionPaused
+                | Self::RolledBack { is_repeated: true, .. }
+        )
     }
 }
 
@@ -125,7 +137,7 @@ impl Pace {
             // A rollback only costs a restart, so an operator may try again at once: the hold doesn't apply to a
             // request that was made after the latest rollback.
             RenewalHold::RolledBack { at, .. } => request.is_none_or(|request| request.at <= *at),
-            RenewalHold::Failing(_) | RenewalHold::RevisionPaused => true,
+            RenewalHold::JournalUnwritable | RenewalHold::Failing(_) | RenewalHold::RevisionPaused => true,
         };
         self.holds.iter().find(applies).cloned()
     }
@@ -330,6 +342,7 @@ impl RolloutState {
 
         let holds = [
             tally.stop_at(self.max_failures()).map(RenewalHold::Stopped),
+            self.renewal.is_journal_unwritable.then_some(RenewalHold::JournalUnwritable),
             history.hold_while_failing(now, &self.staging),
             is_revision_paused.then_some(RenewalHold::RevisionPaused),
             history.hold_after_rollback(revision, now, &self.staging),

@@ -32,6 +32,8 @@ pub(super) struct RenewalState {
     pub backoffs: HashMap<Identity, (UnixSeconds, Duration)>,
     /// A server with an unpredictable outcome has come back, so such servers may be reprovisioned together.
     has_unpredictable_returned: bool,
+    /// The instance has a state directory, and its last write there has failed.
+    pub is_journal_unwritable: bool,
     signer_error: Option<String>,
     /// The expiry of each of this instance's own tokens and certificates.
     logins: Vec<OwnCredential>,
@@ -268,6 +270,12 @@ impl RolloutState {
             self.plan_again(host);
         }
         old
+    }
+
+    pub fn note_journal(&mut self, is_unwritable: bool) {
+        if std::mem::replace(&mut self.renewal.is_journal_unwritable, is_unwritable) != is_unwritable {
+            self.wake(&[Waiter::Renewal]);
+        }
     }
 
     /// Why no token can be issued.

@@ -306,6 +306,8 @@ fn failure_begins_and_ends_with_the_server_itself() {
     let foreseen = ServerChange { is_foreseen: true, ..renewal.clone() };
     let forced =
         || RecordEvent::Requested(ReprovisionRequest { is_forced: true, ..ReprovisionRequest::default() });
+    let sent_to_wait = || RecordEvent::Reprovisioning(foreseen.clone());
+    let shutdown = ReprovisionRequest { expects_shutdown: true, ..ReprovisionRequest::default() };
     let says = |says| RecordEvent::AuthorizationChecked(ServerAnswer { says, at: at(START), login: 1 });
     let (allows, refuses) = (|| says(CallAnswer::Allows), || says(CallAnswer::Refuses));
     let lost = || RecordEvent::Lost(RecordFailure::no_answer());
@@ -320,13 +322,18 @@ fn failure_begins_and_ends_with_the_server_itself() {
         (vec![called(), Retired], true),
         (vec![RecordEvent::Reprovisioning(foreseen.clone()), Retired], false),
         (vec![called(), withheld, stuck()], false),
+        (vec![sent_to_wait(), stuck()], false),
+        (vec![sent_to_wait(), stuck(), lost()], false),
+        (vec![sent_to_wait(), lost()], true),
+        (vec![sent_to_wait(), stuck(), unchecked(), Configured, lost()], true),
+        (vec![RecordEvent::Requested(shutdown), sent_to_wait(), stuck()], true),
         (vec![called(), unchecked(), Configured, lost()], true),
         (vec![called(), unchecked(), Configured, lost(), corrected], true),
         (vec![called(), unchecked(), Configured, lost(), Answered], false),
         (vec![configuring(ServerChange::default()), Configured, lost()], false),
         (vec![Expired], false),
         (vec![forced(), called(), unchecked(), Configured, lost()], true),
-        (vec![forced(), called(), configuring(foreseen), Configured, lost()], false),
+        (vec![forced(), called(), configuring(foreseen.clone()), Configured, lost()], false),
         (vec![called(), stuck(), checked(), Configured, Answered], true),
         (vec![called(), stuck(), checked(), Configured, Answered, allows()], false),
         (vec![called(), stuck(), checked(), Configured, Answered, CheckTimedOut], false),

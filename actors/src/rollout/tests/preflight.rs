@@ -109,7 +109,7 @@ fn emergency_renewal_needs_a_server_that_can_return() {
         site.world().clock_jump = 359 * DAY;
         sleep(10 * MINUTE).await;
         assert_eq!(site.called(), (0..20).map(host).collect());
-        assert_eq!(site.rollout().outlook.summary().failed, 20, "they are stuck in provisioning mode");
+        assert_eq!(site.rollout().outlook.summary().failed, 0, "they wait as predicted");
     });
 }
 

@@ -191,7 +191,7 @@ impl ServerRecord {
                 let change = if self.phase() == RecordPhase::Expected { None } else { self.change.clone() };
                 (RecordPhase::Unverified, Self { change, ..base })
             }
-            RecordEvent::Returned(why) => (RecordPhase::Returned, Self { seen: now, ..base }.failed(why)),
+            RecordEvent::Returned(why) => (RecordPhase::Returned, self.returned(base).failed(why)),
             RecordEvent::Answered => {
                 (RecordPhase::Serving, Self { away: OutOfService::No, token: None, seen: now, ..base })
             }
@@ -270,8 +270,10 @@ impl ServerRecord {
         };
 
         match event {
-            // We have kept the server in provisioning mode ourselves, or knew that it would be shut down.
-            RecordEvent::Returned(_) if self.is_withheld() => earlier,
+            // We have sent the server to wait in provisioning mode, where it may also be switched off, or we knew that
+            // it would be shut down.
+            RecordEvent::Returned(_) if self.is_meant_to_wait() => earlier,
+            RecordEvent::Lost(_) if self.is_withheld() => earlier,
             RecordEvent::Retired if self.is_foreseen() => earlier,
             RecordEvent::Lost(_) | RecordEvent::Returned(_) | RecordEvent::Retired => failed,
             RecordEvent::AuthorizationChecked(answer) => match answer.says {
@@ -451,6 +453,13 @@ impl ServerRecord {
             away,
             ..next
         }
+    }
+
+    /// The record for [`RecordEvent::Returned`]. `next` is the base for a new phase.
+    fn returned(&self, next: Self) -> Self {
+        let is_withheld = self.is_meant_to_wait();
+        let change = self.change.clone().map(|change| ServerChange { is_withheld, ..change });
+        Self { seen: next.since, change, ..next }
     }
 
     /// The record for `RecordEvent::Updating`. `next` is the base for a new phase.

@@ -144,7 +144,8 @@ pub struct ServerChange {
     /// preflight check. `None` if it is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub diff: Option<ReplyDiff>,
-    /// An emergency renewal did not send the configuration with `diff`, so the server waits in provisioning mode.
+    /// The server has reached provisioning mode in an emergency renewal, and waits there: as predicted, or because the
+    /// configuration with `diff` was not sent.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_withheld: bool,
     /// The renewal only succeeds when the server accepts an authorization check, or when that times out.
@@ -442,6 +443,13 @@ impl ServerRecord {
         self.is_reprovisioning() && self.change.as_ref().is_some_and(|change| change.is_withheld)
     }
 
+    /// Whether waiting in provisioning mode is the intended result of the server's emergency renewal. The only other
+    /// foreseen result of a reprovision request is a shutdown that an operator has asked for.
+    fn is_meant_to_wait(&self) -> bool {
+        let expects_shutdown = self.request.is_some_and(|request| request.expects_shutdown);
+        self.is_withheld() || (self.is_reprovisioning() && self.is_foreseen() && !expects_shutdown)
+    }
+
     /// Whether `--force` has let through a configuration that takes the server out of our reach. Its silence is then
     /// no failure of renewal.
     pub fn is_handed_over(&self) -> bool {
@@ -460,11 +468,10 @@ impl ServerRecord {
     /// if it is out of service after a renewal. The exceptions are a server whose settings have been corrected since,
     /// one that an emergency renewal keeps waiting, and one that an operator has forced out of our reach.
     pub fn failed_at(&self) -> Option<UnixMillis> {
-        let is_waiting = self.phase() == RecordPhase::Returned && self.is_withheld();
         let is_lost = self.phase().is_stuck_out_of_service()
             && self.counts_as_renewal()
             && self.corrected_at().is_none()
-            && !is_waiting
+            && !self.is_withheld()
             && !self.is_handed_over();
         self.failed_at.or(is_lost.then_some(self.since))
     }
