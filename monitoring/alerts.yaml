@@ -294,7 +294,7 @@ groups:
       #    `quartermaster helper test --identity NAME`. If the servers are in fact running, check that they are in one
       #    of `fleet.collectives` and that their clocks are correct.
       # 3. Fix the rules, the helper or the configuration. Provisioning resumes automatically with the new revision. If
-      #    the cause was elsewhere, run `quartermaster resume --reason TEXT`.
+      #    the cause was elsewhere, such as in the inventory, run `quartermaster resume --reason TEXT`.
       # 4. Affected servers that have the [rescue script](rescue.md) return to provisioning mode automatically.
       #    Quartermaster can't reach the others: set `plugin.choria.server.provision = true` in their configuration, and
       #    restart Choria on them. Servers that return quickly are listed with the reason `came_back` and wait for their

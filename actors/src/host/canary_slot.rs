@@ -14,9 +14,9 @@ use secrecy::{ExposeSecret as _, SecretString};
 
 use super::credentials::IssuedConfiguration;
 use super::cycle::{Cycle, CycleStop};
+use crate::model::network::BrokerSettings;
 use crate::model::{CycleOutcome, Step};
 use crate::rollout::{PlannedChange, ServerCredential};
-use crate::snapshot::SentParts;
 
 /// Maximum length of the helper's `revision`, in characters.
 const MAX_REVISION: usize = 64;
@@ -114,7 +114,7 @@ impl Cycle {
         change.earlier_facts.clone_from(&self.server.earlier_facts);
         // Whether this version of Choria can safely be sent an authorization check.
         change.accepts_checks = CallQuestion::for_version(version).is_some();
-        change.settings = Some(SentParts::settings_digest(reply, &self.identity));
+        change.brokers = Some(BrokerSettings::of(reply).digest());
         change
     }
 

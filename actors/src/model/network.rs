@@ -9,7 +9,7 @@
 //! A network is *declared* if it is `default` or an entry of `fleet.networks`, and a broker is declared if such a
 //! network lists its address. In a network that is not *monitored*, servers are neither confirmed nor renewed.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::sync::{Arc, LazyLock};
 
@@ -17,6 +17,8 @@ use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::HelperReply;
 use serde::{Deserialize, Serialize};
+
+use crate::digest::short_digest;
 
 pub const BROKERS: &str = "plugin.choria.middleware_hosts";
 pub const SRV_DOMAIN: &str = "plugin.choria.srv_domain";
@@ -99,6 +101,21 @@ impl<'a> BrokerSettings<'a> {
     pub fn of(reply: &'a HelperReply) -> Self {
         Self::read(|key| reply.configuration.get(key).map(String::as_str))
     }
+
+    /// A digest of the set of broker addresses, or of the SRV domain if no brokers are listed.
+    pub fn digest(self) -> u64 {
+        let destination = match self.brokers {
+            Some(brokers) => broker_set(&addresses(brokers).collect::<Vec<_>>().join(",")),
+            None => self.srv_domain.map(host_name).unwrap_or_default(),
+        };
+        short_digest(destination.as_bytes())
+    }
+}
+
+/// A list of brokers, sorted and without duplicates. Choria may connect to any of them, so their order is no difference.
+pub fn broker_set(brokers: &str) -> String {
+    let set: BTreeSet<_> = brokers.split(',').map(str::trim).collect();
+    Vec::from_iter(set).join(",")
 }
 
 /// The network of a server, as its record has it.
@@ -353,7 +370,7 @@ fn addresses(brokers: &str) -> impl Iterator<Item = String> {
 /// out, even if it has other addresses.
 fn shown_brokers(brokers: &str) -> String {
     let after_credentials = brokers.rsplit('@').next().unwrap_or_default();
-    escape_bounded(&addresses(after_credentials).collect::<Vec<_>>().join(","), MAX_BROKERS)
+    escape_bounded(&broker_set(&addresses(after_credentials).collect::<Vec<_>>().join(",")), MAX_BROKERS)
 }
 
 #[cfg(test)]

@@ -87,7 +87,7 @@ impl Rollout {
         };
         // How many servers may be unconfirmed at once.
         let limit = match state.records.canary_limits().get(&revision) {
-            Some(brake) => brake.limit,
+            Some(brake) => brake.limit(now, staging),
             None => staging.initial_limit(),
         };
 

@@ -21,8 +21,9 @@ section! {
         /// Enable the canary rollout. It limits how many servers may be unconfirmed (configured, but not yet seen in
         /// service) at the same time, and pauses provisioning if too many don't come into service.
         enabled: bool = true;
-        /// How many servers may be unconfirmed at the same time after the rules, the helper or the configuration
-        /// change. The limit is multiplied by four whenever nearly that many servers have been confirmed.
+        /// How many servers may be unconfirmed at the same time after a quiet period, or after the rules, the helper or
+        /// the configuration change. The limit grows to four times the number of new servers that were confirmed within
+        /// the last `confirm_within`. This is also the limit for servers with brokers that no confirmed server uses.
         canary: usize = 5, in 1..=1_000_000;
         /// The maximum to which the limit on unconfirmed servers can grow.
         max_unconfirmed: usize = 2000, in 1..=1_000_000;

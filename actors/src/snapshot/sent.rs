@@ -5,6 +5,7 @@
 //! that may be secret are only kept as digests. Data that is new each time a server is provisioned is left out:
 //! keys, signatures and dates.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_proto::choria::Identity;
@@ -15,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{key_fingerprint, root_fingerprints, short_digest, signer_fingerprint};
 use crate::journal::{REDACTED, is_displayable_setting};
 use crate::model::PartChange;
+use crate::model::network::{BROKERS, broker_set};
 
 /// The names of the parts for the key or CA that signed the credentials, and for the root CAs that the server trusts.
 const SIGNER: &str = "(signer)";
@@ -44,6 +46,11 @@ impl From<Signer> for String {
     fn from(signer: Signer) -> Self {
         signer.0
     }
+}
+
+/// The form in which a part's value is compared. Brokers are compared as a set.
+fn comparable<'a>(name: &str, value: &'a str) -> Cow<'a, str> {
+    if name == BROKERS { broker_set(value).into() } else { value.into() }
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,20 +127,11 @@ impl SentParts {
     ///
     /// The rollout uses this to find out whether other servers are in service with a lost server's configuration.
     pub fn shape(&self, name: &Identity) -> Self {
-        let shown = self.shown.iter().map(|(part, value)| (part.clone(), without_name(value, name)));
+        let shown = self
+            .shown
+            .iter()
+            .map(|(part, value)| (part.clone(), without_name(&comparable(part, value), name)));
         Self { shown: shown.collect(), hidden: self.hidden.clone() }
-    }
-
-    /// A digest of the settings that hold no secrets, without the server's own name.
-    ///
-    /// The canary rollout compares these digests to notice that a lost server's settings were corrected without a new
-    /// revision, for example in the helper's data.
-    pub fn settings_digest(reply: &HelperReply, name: &Identity) -> u64 {
-        let open =
-            reply.configuration.iter().filter(|(setting, value)| is_displayable_setting(setting, value));
-        let lines: Vec<_> =
-            open.map(|(setting, value)| format!("{setting}={}", without_name(value, name))).collect();
-        short_digest(lines.join("\n").as_bytes())
     }
 
     /// What would be different in `new`.
@@ -165,7 +163,7 @@ impl SentParts {
     }
 
     fn digest(&self, name: &str) -> Option<u64> {
-        let of_shown = self.shown.get(name).map(|value| short_digest(value.as_bytes()));
+        let of_shown = self.shown.get(name).map(|value| short_digest(comparable(name, value).as_bytes()));
         of_shown.or_else(|| self.hidden.get(name).copied())
     }
 
@@ -196,7 +194,8 @@ impl SentParts {
     }
 
     fn hide(&mut self, name: String, value: &str) {
-        self.hidden.insert(name, short_digest(value.as_bytes()));
+        let digest = short_digest(comparable(&name, value).as_bytes());
+        self.hidden.insert(name, digest);
     }
 }
 

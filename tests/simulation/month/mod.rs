@@ -292,6 +292,7 @@ impl Month {
         if self.is_clear() {
             self.operator.decide(&self.world, &mut self.tally, &self.accounts).await;
             self.respond_to_stop().await;
+            self.resume_after_correction().await;
         }
         self.respond_to_pause().await;
     }

@@ -43,6 +43,8 @@ pub struct Operator {
     pub resumes: usize,
     /// When it last gave a `resume` that may have cleared failures, in Unix milliseconds.
     resumed_ms: i64,
+    /// How many corrections of data it has followed with a `resume`.
+    pub resumed_corrections: usize,
     pub forgotten: BTreeSet<String>,
     /// Machines that a `forget` may have reached.
     pub written_off: BTreeSet<String>,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::account::Account;
+use super::account::{Account, BRAKED};
 use super::deck::Kind;
 use super::hazards::threatened;
 use super::history::IN_FLIGHT_MS;
@@ -99,6 +99,22 @@ impl Month {
         if world.history.all.last().is_some_and(|spell| spell.pick % 2 == 0) {
             operator.forget_dead(world, tally).await;
         } else if operator.order(world, tally, &["resume"]).await.is_some() {
+            failures.note_resume();
+        }
+    }
+
+    /// Corrected data starts no revision, so the operator ends an automatic pause, once for each correction.
+    pub(super) async fn resume_after_correction(&mut self) {
+        let Self { world, operator, failures, tally, accounts, .. } = self;
+        let mistakes = world.history.all.iter().filter(|spell| spell.kind == Kind::BadData);
+        let corrections = mistakes.filter(|spell| spell.ended.is_some()).count();
+        let is_paused = accounts.values().any(|account| account.fires(BRAKED));
+
+        if is_paused
+            && corrections > operator.resumed_corrections
+            && operator.order(world, tally, &["resume"]).await.is_some()
+        {
+            operator.resumed_corrections = corrections;
             failures.note_resume();
         }
     }

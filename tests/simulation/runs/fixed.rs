@@ -24,7 +24,7 @@ plans! {
         CaEndsSoon:6+1@374 SignerEndsSoon:6+1@375 Burst:13+1@564 Scale:8+135@577 Drain:6+26@599",
     end_of_a_pause_leaves_the_brake_on: "0 off 1 BadHelper:0+200@0 Pause:0+5@150",
     timestamps_end_no_pause: "0 off 1 dry_runs HelperStamps:0+1@0 BadHelper:0+200@5",
-    corrected_data_releases_the_brake_slow: "0 off 1 rules PolicyChange:0+1@0 BadData:0+200@2",
+    resume_after_corrected_data_ends_the_pause_slow: "0 off 1 rules PolicyChange:0+1@0 BadData:0+200@2",
     dead_machines_keep_no_brake_on_slow: "0 off 1 rules PolicyChange:0+1@0 BadBatch:0+150@2",
     resume_ends_a_stop_by_dead_machines: "0 off 1 max_failures=3 DieInRenewal:1+20@0",
     forget_ends_a_stop_by_dead_machines_slow: "0 off 1 DieInRenewal:0+20@0 Reprovision:0+1@600",

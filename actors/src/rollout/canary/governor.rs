@@ -59,7 +59,7 @@ impl CanaryRollout {
         while let Some(slot) = state.governor.next_spare() {
             // `ahead` is the most slots that can have been in use when this one was taken.
             let used = slot.ahead.max(state.records.slots().len());
-            let Some(cleared) = state.queue.next_request(clearances, used) else { break };
+            let Some(cleared) = state.next_request(clearances, used) else { break };
 
             state.governor.spare.pop_front();
             self.grant_slot(state, cleared, slot.number);
@@ -83,7 +83,7 @@ impl CanaryRollout {
         state.governor.was_busy |= held > 0;
 
         // If the records alone reach the limit, the governor can't permit more.
-        let is_slot_wanted = state.queue.first_cleared(clearances, held).is_some();
+        let is_slot_wanted = state.first_cleared(clearances, held).is_some();
         let needs_block = is_slot_wanted && state.governor.spare.is_empty();
         needs_block || state.bucket.has_governor_error() || state.governor.is_count_due(held)
     }
@@ -143,7 +143,7 @@ impl CanaryRollout {
     fn take_cleared(&self, clearances: &mut BTreeMap<String, Clearance>, used: usize) -> Vec<ClearedRequest> {
         let mut requests = Vec::new();
         while requests.len() < BLOCK {
-            let next = self.records.change().queue.next_request(clearances, used + requests.len());
+            let next = self.records.change().next_request(clearances, used + requests.len());
             let Some(cleared) = next else { break };
             requests.push(cleared);
         }

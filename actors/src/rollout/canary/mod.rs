@@ -5,7 +5,7 @@
 //! in service or lost. No slot is granted while the limit is reached.
 //!
 //! Each *revision*, which is a version of the rules or the helper and of our configuration, has its own limit
-//! (`state/canary_limit.rs`). The limit grows as machines are confirmed, and provisioning pauses automatically if too
+//! (`state/canary_limit.rs`). The limit follows the recent confirmations, and provisioning pauses automatically if too
 //! many don't come back. A revision's *clearance* says what it may do now: use a number of slots, nothing, or send a
 //! single *probe* machine during a pause. This file also shows that pause to operators, and handles `resume`.
 //!
@@ -39,7 +39,7 @@ use crate::rollout::state::bucket::SharedPart;
 use crate::rollout::state::canary_limit::{CanaryPause, Clearance};
 use crate::rollout::state::queue::{ClearedRequest, SlotRequest};
 use crate::rollout::state::record::{
-    CanarySlot, LossInsight, PlannedChange, RecordEvent, RecordPhase, ServerChange, ServerRecord,
+    CanarySlot, PlannedChange, RecordEvent, RecordPhase, ServerChange, ServerRecord,
 };
 use crate::rollout::state::rescue::RescueCause;
 use crate::rollout::wiring::RolloutSettings;
@@ -95,7 +95,6 @@ impl CanaryRollout {
         // A rollback resends an old configuration, so it doesn't show that the rules or the helper work.
         if planned.put_back.is_none() {
             state.note_configuration_produced(host, &planned.revision);
-            self.note_correction(state, host, &planned);
         }
 
         let record = state.records.get(host);
@@ -122,35 +121,6 @@ impl CanaryRollout {
             self.grant(state, request, slot, false);
         }
         grant
-    }
-
-    /// Detects a fix in the helper's data, which doesn't start a new revision, and marks the lost machines that it
-    /// concerns as corrected.
-    ///
-    /// For example, new machines are lost because the helper's database has a wrong broker address. An operator
-    /// corrects the database. A machine that was lost with those settings, or was waiting to receive them, now gets
-    /// other settings. That shows the fix for all machines that were lost with the same settings.
-    fn note_correction(&self, state: &mut RolloutState, host: &Identity, planned: &PlannedChange) {
-        // The digest of the settings with which a new machine was lost in this revision, unless that is corrected.
-        let lost_with = |record: &ServerRecord| {
-            let change = record.change.as_ref();
-            let change = change.filter(|change| !change.is_renewal && change.revision == planned.revision)?;
-            change.settings.filter(|_| record.phase() == RecordPhase::Lost && record.corrected_at().is_none())
-        };
-
-        // The settings of this machine's previous request, if `refresh_outdated_requests` has restarted its attempt.
-        let refreshed = state.queue.take_earlier_settings(host);
-        let earlier = refreshed.or_else(|| state.records.get(host).and_then(lost_with));
-        if earlier.is_none() || earlier == planned.settings {
-            return;
-        }
-
-        // `awaited_records` includes the records of lost machines.
-        let corrected = state.records.awaited_records().filter(|(_, record)| lost_with(record) == earlier);
-        let insight = LossInsight::Corrected(self.records.now_ms());
-        for lost in corrected.map(|(lost, _)| lost.clone()).collect::<Vec<_>>() {
-            self.records.apply(state, &lost, RecordEvent::LossExplained(insight));
-        }
     }
 
     /// Waits until a request is granted and its record is written. Returns false if the attempt has to start over.
@@ -255,7 +225,7 @@ impl CanaryRollout {
             rescue: planned.rescue,
             // For a rollback: the name under which the previous configuration is encrypted.
             way_back: planned.put_back.is_some().then(|| host.clone()),
-            settings: planned.settings,
+            brokers: planned.brokers.filter(|_| !planned.placement.is_unmonitored),
             ..ServerChange::default()
         };
 
@@ -491,7 +461,7 @@ impl CanaryRollout {
         // Each grant takes one more slot. The numbers of slots only matter in a governor.
         for (used, number) in (held..).zip(1..) {
             let state = &mut *self.records.change();
-            let Some(cleared) = state.queue.next_request(&mut clearances, used) else { return };
+            let Some(cleared) = state.next_request(&mut clearances, used) else { return };
             self.grant_slot(state, cleared, number);
         }
     }

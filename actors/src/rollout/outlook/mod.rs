@@ -153,9 +153,7 @@ impl Outlook {
                 if rehearser.have_routes_changed().await {
                     self.records.change().records.preflight_results.mark_all_stale();
                 }
-                // A new server that did not come up need not pause provisioning if it would now get other Choria
-                // settings (*corrected*), or if its configuration works on another server (*blameless*).
-                self.mark_corrected_losses();
+                // A new server that did not come up allows probes if its configuration works on another server.
                 self.mark_blameless_losses();
                 // Drops the current facts of servers that no longer have a record.
                 self.prune_facts();

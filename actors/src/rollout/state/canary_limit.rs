@@ -2,9 +2,11 @@
 //! The loop that grants slots (`canary/mod.rs`) enforces it. The results come from the servers' records, so a pause
 //! ends by itself when its missing servers come back.
 //!
-//! Each *revision* (a version of helper and configuration) has its own [`CanaryLimit`]. The limit begins at the
-//! setting `canary`, and grows as servers are confirmed. Provisioning pauses if more than the share `pause_at` are
-//! *lost*, that is, did not come into service. A single lost server never causes a pause.
+//! Each *revision* (a version of helper and configuration) has its own [`CanaryLimit`]. The limit is four times the
+//! number of new servers that were confirmed within the last `confirm_within`, and at least `canary`. So it shrinks
+//! again when that evidence gets old, because the inventory or a helper's data may have changed unnoticed. Provisioning
+//! pauses if more than the share `pause_at` are *lost*, that is, did not come into service. A single lost server never
+//! causes a pause.
 //!
 //! During a pause, single servers are tried as *probes*, and `canary` successes in a row end the pause. A revision
 //! only gets probes if the machines are the likely cause:
@@ -20,14 +22,14 @@
 //! `canary`, `pause_at`, `confirm_within` and `max_unconfirmed` are keys of the section `staging`. `confirm_within`
 //! is the time that a server has to come into service, and `max_unconfirmed` is the highest limit.
 //!
-//! For example, with a limit of 4 and `pause_at` of 10%, three confirmations raise the limit to 16, and 14 more raise
-//! it to 64. Two lost servers among the first ten results pause provisioning.
+//! For example, five confirmations raise the limit to 20, and 20 more raise it to 100. With `pause_at` of 10%,
+//! two lost servers among the first ten results pause provisioning.
 //!
 //! A *change* is one provisioning of a server, and its result is under way, confirmed or lost. `ChangeResults` is a
 //! sliding window with at most one result for each server, ordered by when the changes began. It keeps the latest 200
 //! finished results, and all that are under way. A result's `at` is the time at which it got its outcome.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use quartermaster_kit::time::rounded;
@@ -46,8 +48,8 @@ const MAX_REVISIONS: usize = 32;
 const NAMED: usize = 5;
 /// A revision is proven once it was within `pause_at` over this many servers.
 const PROVEN_AFTER: usize = 20;
-/// The factor by which the limit grows.
-const GROWTH: usize = 4;
+/// Each recent confirmation allows this many unconfirmed servers.
+const SLOTS_PER_CONFIRMATION: usize = 4;
 /// The longest backoff after probes have failed.
 const MAX_PROBE_DELAY: Duration = Duration::from_hours(1);
 
@@ -72,10 +74,8 @@ fn common_prefix(one: &Identity, other: &Identity) -> usize {
 pub struct CanaryLimit {
     revision: String,
     results: ChangeResults,
-    /// How many servers may be unconfirmed.
-    pub limit: usize,
-    /// Confirmations that have not yet been spent on raising the limit. `Tally::confirmed` counts all in the window.
-    confirmed: usize,
+    /// The new servers that were recently confirmed, by time. There may be more of them than `results` keeps.
+    confirmations: BTreeSet<(UnixMillis, Identity)>,
     /// The revision has worked for enough servers to get probes during a pause.
     pub is_proven: bool,
 }
@@ -115,45 +115,47 @@ impl CanaryLimit {
         }
     }
 
-    /// Ends a pause after enough probes, and raises the limit for each batch that is nearly all confirmed.
+    /// How many servers may be unconfirmed.
+    pub fn limit(&self, now: UnixMillis, settings: &StagingSettings) -> usize {
+        let recent =
+            self.confirmations.iter().filter(|(at, _)| now.since(*at) < settings.confirm_within).count();
+
+        // A loss only shows after `confirm_within`. Until then, the confirmations of a revision that works for most
+        // servers would raise the limit without end. So they are no evidence while the slow servers would cause a pause.
+        let Tally { confirmed, lost, slow } = self.tally(now, settings);
+        if settings.is_too_many(lost + slow, confirmed.max(recent) + lost + slow) {
+            return settings.initial_limit();
+        }
+        (recent * SLOTS_PER_CONFIRMATION).max(settings.canary).min(settings.max_unconfirmed)
+    }
+
+    /// Ends a pause after enough probes, drops old confirmations, and notices when the revision is proven.
     fn advance(&mut self, now: UnixMillis, settings: &StagingSettings) {
         // After `canary` confirmed probes in a row, the losses before them no longer count.
         if let Some(from) = self.results.latest_streak(settings.canary, |result| result.change.is_probe) {
-            self.start_over(from, settings);
+            self.start_over(from);
         }
-        if self.is_proven && self.limit >= settings.max_unconfirmed {
-            return;
-        }
+        self.drop_confirmations_before(now - settings.confirm_within);
 
-        // Slow servers may still be lost, so the limit only grows if that would cause no pause.
-        let Tally { confirmed, lost, slow } = self.tally(now, settings);
-        // `is_too_many(bad, all)`: at least two results are bad, and more than the share `pause_at`.
-        if settings.is_too_many(lost + slow, confirmed + lost + slow) {
-            return;
-        }
-        self.is_proven |= confirmed + lost >= PROVEN_AFTER;
-
-        // A batch has `limit` servers. It counts as done without the share `pause_at` and one more server, so
-        // that a few stragglers don't hold the growth up.
-        while self.limit < settings.max_unconfirmed {
-            let tolerated = self.limit * usize::from(settings.pause_at.0) / 100 + 1;
-            let needed = self.limit.saturating_sub(tolerated).max(1);
-            if self.confirmed < needed {
-                break;
-            }
-
-            self.confirmed -= needed;
-            self.limit = (self.limit * GROWTH).min(settings.max_unconfirmed);
+        if !self.is_proven {
+            let Tally { confirmed, lost, slow } = self.tally(now, settings);
+            // `is_too_many(bad, all)`: at least two results are bad, and more than the share `pause_at`.
+            let is_in_doubt = settings.is_too_many(lost + slow, confirmed + lost + slow);
+            self.is_proven = confirmed + lost >= PROVEN_AFTER && !is_in_doubt;
         }
     }
 
-    /// Disregards the finished changes that began before `from`, and returns to the initial limit. Does nothing if they
+    /// Disregards the finished changes that began before `from`, and the confirmations until then. Does nothing if they
     /// are disregarded already, so every `advance` may repeat the call.
-    fn start_over(&mut self, from: UnixMillis, settings: &StagingSettings) {
-        let is_new_start = self.results.start_over(from);
-        if is_new_start {
-            self.limit = settings.initial_limit();
-            self.confirmed = self.results.values().filter(|result| result.is_confirmed()).count();
+    fn start_over(&mut self, from: UnixMillis) {
+        if self.results.start_over(from) {
+            self.drop_confirmations_before(from);
+        }
+    }
+
+    fn drop_confirmations_before(&mut self, time: UnixMillis) {
+        while self.confirmations.first().is_some_and(|(at, _)| *at < time) {
+            self.confirmations.pop_first();
         }
     }
 
@@ -166,7 +168,7 @@ impl CanaryLimit {
     /// How many new servers this revision may have unconfirmed now, or whether it is paused.
     pub fn clearance(&self, now: UnixMillis, settings: &StagingSettings) -> Clearance {
         if self.results.lost() == 0 {
-            return Clearance::Open(self.limit);
+            return Clearance::Open(self.limit(now, settings));
         }
 
         let Tally { confirmed, lost, slow } = self.tally(now, settings);
@@ -178,7 +180,7 @@ impl CanaryLimit {
         // A lost server has freed its slot. If the slow servers would cause a pause once they are lost too, the limit
         // shrinks by those slots, so that no further servers take them while the pause is impending.
         let withheld = if settings.is_too_many(lost + slow, confirmed + lost + slow) { lost } else { 0 };
-        Clearance::Open(self.limit.saturating_sub(withheld))
+        Clearance::Open(self.limit(now, settings).saturating_sub(withheld))
     }
 
     /// When the next probe may begin: at once after a success, and with exponential backoff after failures. `None`
@@ -289,20 +291,6 @@ impl CanaryLimits {
         self.all.iter().any(|canary| canary.results.get(host).is_some_and(ChangeResult::is_lost))
     }
 
-    /// Lowers the limit of each revision that counts this server as lost, because the server would now get other
-    /// settings.
-    ///
-    /// The loss is about to be withdrawn (`set`), which can end a pause. The new settings may be just as wrong, so they
-    /// get no higher limit than a new revision.
-    pub fn note_correction(&mut self, host: &Identity) {
-        for canary in &mut self.all {
-            if canary.results.get(host).is_some_and(ChangeResult::is_lost) {
-                canary.limit = self.settings.initial_limit();
-                canary.confirmed = 0;
-            }
-        }
-    }
-
     /// The revision that was used last among those with this digest of helper and configuration. A revision
     /// begins with its digest, and the helper may add to that.
     pub fn latest(&self, digest: &str) -> String {
@@ -326,8 +314,12 @@ impl CanaryLimits {
         let mut results = ChangeResults::default();
         results.start_over(self.resumed);
 
-        let limit = self.settings.initial_limit();
-        CanaryLimit { revision: revision.to_owned(), results, limit, confirmed: 0, is_proven: false }
+        CanaryLimit {
+            revision: revision.to_owned(),
+            results,
+            confirmations: BTreeSet::new(),
+            is_proven: false,
+        }
     }
 
     /// Registers the revision of a change. Changes may arrive in any order, and the revision of the newest one is the
@@ -359,9 +351,11 @@ impl CanaryLimits {
     /// Its earlier confirmations still count, but a loss or an open change is withdrawn from every revision. That is
     /// how a pause ends when lost servers come back.
     pub fn set(&mut self, host: &Identity, result: Option<ChangeResult>) {
+        let mut was_unconfirmed = false;
         for canary in &mut self.all {
             if canary.results.get(host).is_some_and(|old| !old.is_confirmed()) {
                 canary.results.remove(host);
+                was_unconfirmed = true;
             }
         }
 
@@ -376,11 +370,16 @@ impl CanaryLimits {
         // A record is reported again whenever it changes, but one confirmation must only raise the limit once.
         let is_known =
             canary.results.get(host).is_some_and(|old| old.change.started == result.change.started);
-        let is_new_confirmation = result.is_confirmed() && !is_known;
+        // A record that is read from storage was never seen unconfirmed. Its `at` is no confirmation if it is long after
+        // the change, but the time when the server became absent or came back.
+        let is_prompt = result.at.since(result.change.started) <= 2 * self.settings.confirm_within;
+        let is_new_confirmation = result.is_confirmed() && !is_known && (was_unconfirmed || is_prompt);
+
+        let at = result.at;
         // False if the change began before the latest `start_over`.
         let is_counted = canary.results.insert(host, result);
         if is_counted && is_new_confirmation {
-            canary.confirmed += 1;
+            canary.confirmations.insert((at, host.clone()));
         }
     }
 
@@ -388,7 +387,7 @@ impl CanaryLimits {
     pub fn advance(&mut self, now: UnixMillis, resumed: UnixMillis) {
         self.resumed = resumed;
         for canary in &mut self.all {
-            canary.start_over(resumed, &self.settings);
+            canary.start_over(resumed);
             canary.advance(now, &self.settings);
         }
     }

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::results::ChangeResult;
 use crate::digest::short_digest;
 use crate::model::PartChange;
+use crate::model::network::broker_set;
 use crate::rollout::time::UnixMillis;
 
 const BROKER_SETTINGS: [&str; 2] = ["plugin.choria.middleware_hosts", "plugin.choria.srv_domain"];
@@ -43,7 +44,7 @@ impl ReplyDiff {
         let names: Vec<_> = parts.clone().map(|change| change.name.as_str()).collect();
         let brokers: Vec<_> = parts
             .filter(|change| BROKER_SETTINGS.contains(&change.name.as_str()))
-            .filter_map(|change| change.to.as_deref())
+            .filter_map(|change| change.to.as_deref().map(broker_set))
             .collect();
 
         Self { names: shortened(&names.join(", ")), brokers: shortened(&brokers.join(", ")) }
@@ -125,6 +126,7 @@ mod tests {
         assert_eq!(diff(&[("loglevel", "warn")]), diff(&[("loglevel", "debug"), ("(version)", "0.30.0")]));
         assert_ne!(diff(&[("loglevel", "warn")]), diff(&[("loglevel", "warn"), ("(a.policy)", "")]));
         assert_ne!(diff(&[(brokers, "a:4222")]), diff(&[(brokers, "b:4222")]));
+        assert_eq!(diff(&[(brokers, "a:4222,b:4222")]), diff(&[(brokers, "b:4222, a:4222")]));
         assert_ne!(diff(&[(&long, ""), ("a", "")]), diff(&[(&long, ""), ("b", "")]));
     }
 }

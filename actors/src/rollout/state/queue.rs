@@ -3,6 +3,8 @@
 //!
 //! An attempt adds a [`SlotRequest`] once the helper has produced its configuration. The loop in `canary/` grants
 //! requests in order, as far as the [`Clearance`] of their revision (the version of helper and configuration) allows.
+//! Brokers are *untried* if no confirmed server has the same set, and at most `canary` unconfirmed servers have such
+//! brokers. Servers for unmonitored networks can't be confirmed, so they only wait during a pause.
 //!
 //! A request that has waited during a pause is never granted, because its configuration may be the cause of the
 //! pause. It is *refreshed* instead: the request is dropped, so that its attempt starts over and runs the helper
@@ -18,7 +20,8 @@
 //! 2. The clearance becomes `Probe`. The refreshed attempt returns with a new request, which is granted as the probe.
 //! 3. The clearance becomes `Open`, and all outdated requests are refreshed at once.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
@@ -36,13 +39,11 @@ const REFRESH_EVERY: Duration = Duration::from_secs(10);
 const PROBE_REFRESH_EVERY: Duration = Duration::from_secs(1);
 /// The interval while the latest revision is not paused.
 const QUICK_REFRESH_EVERY: Duration = Duration::from_millis(100);
-/// Maximum number of entries in `earlier_settings`.
-const MAX_EARLIER: usize = 4096;
 
 /// An attempt's request to configure its server.
 pub struct SlotRequest {
     pub host: Identity,
-    /// What the attempt is about to send, with its revision and a digest of its settings.
+    /// What the attempt is about to send, with its revision and a digest of its brokers.
     pub planned: PlannedChange,
     /// The request has waited during a pause, so its configuration may be the cause of that pause. Such a request is
     /// never granted.
@@ -70,8 +71,6 @@ pub struct SlotQueue {
     last_refresh: Option<Instant>,
     /// The server whose request was refreshed last, until its attempt asks for a slot again.
     refreshing: Option<Identity>,
-    /// For each server whose request was refreshed, the digest of the settings in that request.
-    earlier_settings: HashMap<Identity, u64>,
 }
 
 impl SlotQueue {
@@ -106,21 +105,33 @@ impl SlotQueue {
         }
         revisions
     }
+}
 
-    /// Takes the digest of the settings in the server's refreshed request. Comparing it with that of the new request
-    /// shows whether the rules or the helper now produce other settings.
-    pub fn take_earlier_settings(&mut self, host: &Identity) -> Option<u64> {
-        self.earlier_settings.remove(host)
-    }
+impl RolloutState {
+    /// The position and the limit of the first request that may be granted while `used` slots are taken. A probe has no
+    /// limit.
+    pub fn first_cleared(
+        &self,
+        clearances: &BTreeMap<String, Clearance>,
+        used: usize,
+    ) -> Option<(usize, Option<usize>)> {
+        // At most `canary` slots go to servers with untried brokers. Any slot that no record here explains, such as one
+        // that another instance has just taken, may be one of them.
+        let untried_limit = LazyCell::new(|| self.staging.canary + self.records.slots_with_tried_brokers());
 
-    /// The position of the first request that may be granted while `used` slots are taken.
-    pub fn first_cleared(&self, clearances: &BTreeMap<String, Clearance>, used: usize) -> Option<usize> {
-        // A request whose revision has no clearance has arrived during this round, and waits for the next.
-        self.waiting.iter().position(|request| match clearances.get(&request.planned.revision) {
-            _ if request.is_outdated => false,
-            Some(Clearance::Open(limit)) => used < *limit,
-            Some(Clearance::Probe) => true,
-            Some(Clearance::Paused) | None => false,
+        let mut current = self.queue.waiting.iter().enumerate().filter(|(_, request)| !request.is_outdated);
+        current.find_map(|(position, SlotRequest { planned, .. })| {
+            // A request whose revision has no clearance has arrived during this round, and waits for the next.
+            let limit = match *clearances.get(&planned.revision)? {
+                Clearance::Paused => return None,
+                Clearance::Probe => return Some((position, None)),
+                Clearance::Open(_) if planned.placement.is_unmonitored => usize::MAX,
+                Clearance::Open(limit) if self.records.are_untried(planned.brokers) => {
+                    limit.min(*untried_limit)
+                }
+                Clearance::Open(limit) => limit,
+            };
+            (used < limit).then_some((position, Some(limit)))
         })
     }
 
@@ -131,21 +142,15 @@ impl SlotQueue {
         clearances: &mut BTreeMap<String, Clearance>,
         used: usize,
     ) -> Option<ClearedRequest> {
-        let position = self.first_cleared(clearances, used)?;
-        let request = self.waiting.remove(position)?;
+        let (position, limit) = self.first_cleared(clearances, used)?;
+        let request = self.queue.waiting.remove(position)?;
 
-        let limit = match clearances.get_mut(&request.planned.revision)? {
-            Clearance::Open(limit) => Some(*limit),
-            probe => {
-                *probe = Clearance::Paused;
-                None
-            }
-        };
+        if limit.is_none() {
+            clearances.insert(request.planned.revision.clone(), Clearance::Paused);
+        }
         Some(ClearedRequest { request, limit })
     }
-}
 
-impl RolloutState {
     /// Refreshes the outdated requests whose turn has come, and returns the clearance of each revision in the queue.
     ///
     /// `is_draining` means that the instance is stopping.
@@ -156,7 +161,7 @@ impl RolloutState {
         now: UnixMillis,
     ) -> BTreeMap<String, Clearance> {
         let Self { records, queue, inherited_pause, staging, .. } = self;
-        let SlotQueue { waiting, last_refresh, refreshing, earlier_settings } = queue;
+        let SlotQueue { waiting, last_refresh, refreshing } = queue;
         // `inherited_pause` is an automatic pause that an earlier release has stored, and `brake` is a revision's
         // canary limit. `staging.canary` is the limit with which a revision begins.
         let clearance_of = |revision: &str| match records.canary_limits.get(revision) {
@@ -209,11 +214,6 @@ impl RolloutState {
             if is_refreshed {
                 *last_refresh = Some(Instant::now());
                 *refreshing = Some(request.host.clone());
-                if earlier_settings.len() >= MAX_EARLIER {
-                    earlier_settings.clear();
-                }
-                earlier_settings
-                    .extend(request.planned.settings.map(|settings| (request.host.clone(), settings)));
             }
             !is_refreshed && !request.granted.is_closed()
         });

@@ -57,7 +57,7 @@ impl ChangeResult {
             return None;
         }
 
-        // The rules or the helper now produce other settings for this lost server, so the cause seems to be gone.
+        // An earlier release has stopped counting this loss, and an upgrade must not bring its pause back.
         if record.corrected_at().is_some() {
             return None;
         }

@@ -11,6 +11,7 @@
 //! Two similar predicates of a record begin with the reprovision request: `is_reprovisioning` holds until the server is
 //! configured, and `is_in_renewal` until it is back in service.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use quartermaster_proto::choria::Identity;
@@ -47,8 +48,11 @@ pub struct RecordTable {
     renamed: HashMap<Identity, Identity>,
     /// Servers with a change in progress, or out of service after one. The confirmation loop pings them.
     pub(super) awaited: HashMap<Identity, Awaited>,
-    /// The number of the canary rollout's slot that each new server holds until it is confirmed.
-    slots: HashMap<Identity, u64>,
+    /// The number of the canary rollout's slot that each new server holds until it is confirmed, and the digest of
+    /// the server's brokers.
+    slots: HashMap<Identity, (u64, Option<u64>)>,
+    /// The number of confirmed servers that use each set of brokers, by its digest.
+    confirmed_brokers: HashMap<u64, usize>,
     /// This instance has no fleet connection, so a change counts as good unless its server comes back in provisioning
     /// mode.
     lacks_fleet_connection: bool,
@@ -186,7 +190,39 @@ impl RecordTable {
 
     /// The numbers of the slots that servers hold.
     pub fn slots(&self) -> impl ExactSizeIterator<Item = u64> {
-        self.slots.values().copied()
+        self.slots.values().map(|(number, _)| *number)
+    }
+
+    /// Whether no confirmed server uses the brokers with this digest. False if the brokers are not known.
+    pub fn are_untried(&self, brokers: Option<u64>) -> bool {
+        brokers.is_some_and(|brokers| !self.confirmed_brokers.contains_key(&brokers))
+    }
+
+    /// The number of slots whose servers don't have untried brokers.
+    pub fn slots_with_tried_brokers(&self) -> usize {
+        self.slots.values().filter(|(_, brokers)| !self.are_untried(*brokers)).count()
+    }
+
+    /// Updates `confirmed_brokers` for a record that is about to be replaced.
+    fn count_brokers(&mut self, host: &Identity, new: Option<&ServerRecord>) {
+        let [old, new] = [self.get(host), new].map(|record| {
+            let is_confirmed = match record?.phase() {
+                RecordPhase::Serving => true,
+                RecordPhase::Restarting | RecordPhase::Unverified => self.lacks_fleet_connection,
+                _ => false,
+            };
+            record?.brokers().filter(|_| is_confirmed)
+        });
+
+        if let Some(Entry::Occupied(mut count)) = old.map(|old| self.confirmed_brokers.entry(old)) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+        if let Some(new) = new {
+            *self.confirmed_brokers.entry(new).or_default() += 1;
+        }
     }
 
     /// Sets `login`, the digest of the client identity that sends authorization checks. An answer only holds for the
@@ -285,17 +321,10 @@ impl RecordTable {
         }
         let awaited = self.awaited.remove(host);
 
-        // A loss is *corrected* once the rules or the helper produce other settings for the lost server. Those settings
-        // may be just as wrong, so the canary limit of the revision returns to its initial value.
-        let corrected_at = |record: Option<&ServerRecord>| record.and_then(ServerRecord::corrected_at);
-        if corrected_at(old.as_ref()).is_none() && corrected_at(new.as_ref()).is_some() {
-            self.canary_limits.note_correction(host);
-        }
-
         self.update_canary_limits(host, new.as_ref());
         self.update_pace(host, new.as_ref());
-        match new.as_ref().and_then(|new| new.slot) {
-            Some(slot) => self.slots.insert(host.clone(), slot.number),
+        match new.as_ref().and_then(|new| Some((new.slot?.number, new.brokers()))) {
+            Some(slot) => self.slots.insert(host.clone(), slot),
             None => self.slots.remove(host),
         };
 
@@ -373,6 +402,7 @@ impl RecordTable {
     /// Updates the indexes and the preflight results for a record that is about to be replaced.
     fn update_indexes(&mut self, host: &Identity, new: Option<&ServerRecord>) {
         self.count_network(host, new.and_then(|new| new.placement.network.as_ref()));
+        self.count_brokers(host, new);
 
         let old = self.servers.get(host);
 

@@ -8,7 +8,7 @@ fn a_bad_revision_reaches_only_the_canaries_and_resume_starts_over() {
     simulate(async {
         let site = SimulatedRollout::start(|_| ());
         assert_eq!(site.provision(0..100, MINUTE).await, 100);
-        assert_eq!(site.rollout().view().limit, Some(320), "after batches of 5, 20 and 80");
+        assert_eq!(site.rollout().view().limit, Some(400), "four for each confirmed server");
         site.world().revision = "+2".to_owned();
         site.world().bad = (100..200).collect();
         assert_eq!(site.provision(100..200, 5 * MINUTE).await, 5);
@@ -25,6 +25,62 @@ fn a_bad_revision_reaches_only_the_canaries_and_resume_starts_over() {
         assert_eq!(site.provision(100..105, Duration::from_secs(1)).await, 5);
         sleep(MINUTE).await;
         assert_eq!(site.world().serving.len(), 200);
+    });
+}
+
+#[test]
+fn limit_falls_back_when_the_confirmations_are_old() {
+    simulate(async {
+        let site = SimulatedRollout::start(|_| ());
+        assert_eq!(site.provision(0..600, MINUTE).await, 600);
+        assert_eq!(site.rollout().view().limit, Some(2000));
+
+        sleep(2 * MINUTE).await;
+        assert_eq!(site.rollout().view().limit, Some(5));
+
+        // A server that returns from an absence was not confirmed again.
+        sleep(5 * MINUTE).await;
+        for event in [RecordEvent::Silent, RecordEvent::Answered] {
+            let records = &site.rollout().records;
+            (0..50).for_each(|number| records.apply(&mut records.change(), &host(number), event.clone()));
+        }
+        site.world().bad = (600..700).collect();
+        assert_eq!(site.provision(600..700, MINUTE).await, 5);
+    });
+}
+
+#[test]
+fn many_servers_after_a_quiet_hour_need_only_a_few_rounds() {
+    simulate(async {
+        let site = SimulatedRollout::start(|_| ());
+        assert_eq!(site.provision(0..2000, 60 * MINUTE).await, 2000);
+
+        let began = Instant::now();
+        assert_eq!(site.provision(2000..4000, Duration::from_secs(30)).await, 2000);
+        eprintln!(
+            "the last server was configured after {:?}",
+            *site.world().configured.last().unwrap() - began
+        );
+    });
+}
+
+#[test]
+fn untried_brokers_reach_only_the_canaries_and_delay_no_others() {
+    simulate(async {
+        let site = SimulatedRollout::start(|_| ());
+        let send = |hosts: std::ops::Range<usize>, brokers: &str| {
+            site.world().networks.brokers.extend(hosts.map(|number| (host(number), brokers.to_owned())));
+        };
+        send(0..100, "a:4222,b:4222");
+        assert_eq!(site.provision(0..100, Duration::from_secs(20)).await, 100);
+
+        send(100..120, "a:4999");
+        send(120..140, "b:4999");
+        site.world().bad = (100..105).collect();
+        assert_eq!(site.provision(100..140, Duration::from_secs(20)).await, 5);
+
+        send(140..180, "b:4222, a:4222");
+        assert_eq!(site.provision(140..180, Duration::from_secs(1)).await, 40);
     });
 }
 
@@ -226,14 +282,14 @@ fn slot_does_not_pass_to_new_revision() {
 }
 
 #[test]
-fn partly_bad_revision_stops_in_second_batch() {
+fn partly_bad_revision_stops_before_its_losses_show() {
     simulate(async {
         let site = SimulatedRollout::start(|_| ());
         site.world().bad = (0..1000).step_by(5).collect();
         let configured = site.provision(0..1000, 5 * MINUTE).await;
         assert!(site.is_paused());
         let lost = configured - site.world().serving.len();
-        assert_eq!(lost, 20, "4 of 5 raise the limit once");
+        assert!(lost <= 20, "{lost} servers are lost");
     });
 }
 

@@ -224,10 +224,9 @@ impl SimulatedRollout {
             Some(&token),
         );
         let brokers = self.world().networks.brokers.get(&host).cloned();
-        change.placement = rollout
-            .settings
-            .directory
-            .place(BrokerSettings { brokers: brokers.as_deref(), srv_domain: None });
+        let destination = BrokerSettings { brokers: brokers.as_deref(), srv_domain: None };
+        change.placement = rollout.settings.directory.place(destination);
+        change.brokers = Some(destination.digest());
         if self.world().has_rescue {
             match rollout.canary.check_for_rescue(&host, &change, |_, _| false) {
                 Ok(rescue) => change.rescue = rescue,

@@ -137,9 +137,9 @@ pub struct ServerChange {
     /// configuration can only be decrypted with that name, and the record may move to another name meanwhile.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub way_back: Option<Identity>,
-    /// A digest of the non-secret settings in the new configuration, without the server's own name.
+    /// A digest of the set of brokers in the new configuration. `None` in an unmonitored network.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub settings: Option<u64>,
+    pub brokers: Option<u64>,
     /// What a renewal changes. Until the attempt has produced a configuration, this is the prediction of the
     /// preflight check. `None` if it is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -168,7 +168,8 @@ pub enum LossInsight {
     /// The server did not answer `configure`, or a later step has failed. So it was never told to restart with its
     /// new configuration.
     NotRestarted,
-    /// Since this time, the rules or the helper are known to produce other settings for the server.
+    /// Only in records of releases up to 0.6.0: the loss has not counted since this time, because the server would get
+    /// other settings.
     Corrected(UnixMillis),
 }
 
@@ -211,8 +212,8 @@ pub struct PlannedChange {
     /// them, and they are stored again if the attempt changes nothing.
     pub earlier_facts: Option<SealedFacts>,
     pub rescue: Option<ServerRescue>,
-    /// See [`ServerChange::settings`].
-    pub settings: Option<u64>,
+    /// See [`ServerChange::brokers`].
+    pub brokers: Option<u64>,
     /// See [`ServerChange::diff`].
     pub diff: Option<ReplyDiff>,
     /// Set if this is a rollback to the server's previous configuration.
@@ -388,6 +389,11 @@ impl ServerRecord {
         self.phase().is_under_way() && self.change.as_ref().is_some_and(|change| change.is_suspended)
     }
 
+    /// See [`ServerChange::brokers`].
+    pub fn brokers(&self) -> Option<u64> {
+        self.change.as_ref()?.brokers
+    }
+
     /// See [`ServerChange::is_foreseen`].
     pub fn is_foreseen(&self) -> bool {
         self.change.as_ref().is_some_and(|change| change.is_foreseen)
@@ -481,8 +487,7 @@ impl ServerRecord {
         self.change.as_ref()?.insight
     }
 
-    /// When the rules or the helper were found to produce other settings than those with which this server did not
-    /// come back.
+    /// See [`LossInsight::Corrected`].
     pub fn corrected_at(&self) -> Option<UnixMillis> {
         match self.insight()? {
             LossInsight::Corrected(at) if self.phase() == RecordPhase::Lost => Some(at),
