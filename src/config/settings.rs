@@ -147,8 +147,9 @@ section! {
         /// 16 characters, and be the same on all instances. Default: `admission.key_file` or
         /// `broker_provisioning_password`. See docs/diff.md#stored-facts.
         facts_key_file: Option<PathBuf> = None, example "/etc/quartermaster/facts.key";
-        /// (+) Treat unknown, duplicate and wrongly capitalized keys as errors instead of warnings. Also reject any
-        /// configuration from the rules or the helper with which a server would not come into service.
+        /// (+) Treat unknown, duplicate and wrongly capitalized keys as errors instead of warnings. Also reject a
+        /// configuration from the rules or the helper that lacks a setting which the server needs. A wrong value is always
+        /// rejected.
         strict: bool = false;
         /// Ignored. The key is accepted so that Choria Provisioner's configuration files work unchanged.
         broker_port: i64 = 0;

@@ -95,16 +95,18 @@ fn a_restart_that_the_server_refuses_is_reported_with_the_servers_words() {
     let name = "stuck.example.net";
     let mut network = Network::prepare(lab, Kind::Plain, &[name]);
     let site = Site::open(network.path());
-    let mut wrong = settings(&network, name);
-    wrong["plugin.choria.server.provision"] = json!("true");
-    site.answer(name, &json!({"configuration": wrong}));
+    site.answer(name, &json!({"configuration": settings(&network, name)}));
+    // This file overrides the configuration that the server is sent.
+    let plugins = std::path::PathBuf::from(network.server(name).path("plugin.d"));
+    std::fs::create_dir_all(&plugins).unwrap();
+    std::fs::write(plugins.join("choria.cfg"), "server.provision = true\n").unwrap();
     network.start_server(name);
     Provisioner::configure(&network, "quick.yaml", with_quick_retries);
     let mut provisioner = Provisioner::start_with(&network, "quick.yaml");
 
     provisioner.says(&[name, "enables provisioning, restart cannot continue"]);
     provisioner.shows(r#"choria_provisioner_provision_errors{site="lab"}"#, 1.0);
-    site.answer(name, &json!({"configuration": settings(&network, name)}));
+    std::fs::remove_dir_all(&plugins).unwrap();
     network.tap().within(Duration::from_secs(90), "the server to restart", 1, |h| {
         h.subject == "choria.lifecycle.event.startup.server" && h.data.contains(name)
     });

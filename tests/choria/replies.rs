@@ -158,12 +158,18 @@ fn objections(network: &Network, config: &str, name: &str) -> Vec<Value> {
         .collect()
 }
 
-fn compare(kind: Kind, rows: &[Row], collective: &str) {
+/// With `sends_all`, the servers get even the responses that Quartermaster refuses.
+fn compare(kind: Kind, rows: &[Row], collective: &str, sends_all: bool) {
     let (network, names) = prepare(kind, rows);
     Provisioner::configure(&network, "all.yaml", |yaml| yaml + "helper_timeout: 1m\nretry: {first: 15s}\n");
-    let _provisioner = Provisioner::start_with(&network, "all.yaml");
-    for name in &names {
-        network.tap().answer(name, "configure", 1);
+    let start = if sends_all { Provisioner::start_without_checks } else { Provisioner::start_with };
+    let mut provisioner = start(&network, "all.yaml");
+    for (name, (_, is_good, _)) in names.iter().zip(rows) {
+        if sends_all || *is_good {
+            network.tap().answer(name, "configure", 1);
+        } else {
+            provisioner.says(&[name, "not come into service"]);
+        }
     }
     let verdicts: Vec<_> = names.iter().map(|name| (*name, objections(&network, "all.yaml", name))).collect();
     let expected: BTreeSet<_> =
@@ -185,36 +191,64 @@ fn compare(kind: Kind, rows: &[Row], collective: &str) {
     std::thread::sleep(std::time::Duration::from_secs(4));
     seen.extend(answering());
     assert_eq!(seen, expected);
+}
+
+#[test]
+fn only_good_tokens_come_into_service() {
+    compare(Kind::Issuer, &TOKENS, "choria", false);
+}
+
+#[test]
+fn only_good_certificates_come_into_service() {
+    compare(Kind::X509, &CERTIFICATES, "mcollective", false);
+}
+
+#[test]
+#[ignore = "long: builds an earlier release"]
+fn verdicts_on_tokens_are_those_of_real_servers() {
+    compare(Kind::Issuer, &TOKENS, "choria", true);
+}
+
+#[test]
+#[ignore = "long: builds an earlier release"]
+fn verdicts_on_certificates_are_those_of_real_servers() {
+    compare(Kind::X509, &CERTIFICATES, "mcollective", true);
+}
+
+/// `settings` are added to provisioner.yaml. The rows are a good response, a wrong value and a missing one.
+fn refuses(settings: &str, refuses_missing: bool) {
+    let (network, names) = prepare(Kind::Issuer, &[TOKENS[0], TOKENS[11], TOKENS[13]]);
+    Provisioner::configure(&network, "test.yaml", |yaml| yaml + settings);
+    let mut provisioner = Provisioner::start_with(&network, "test.yaml");
+    network.tap().startup(names[0], "server", 1);
+
+    let mut is_kept_waiting = |name: &'static str, words: &str| {
+        provisioner.says(&[name, "would not come into service with this configuration", words]);
+        assert!(
+            network.tap().requests(name, "configure").is_empty() && !network.server(name).has("server.conf")
+        );
+    };
+    is_kept_waiting(names[1], "must be `choria`");
+    if refuses_missing {
+        return is_kept_waiting(names[2], "token_file");
+    }
+
+    network.tap().answer(names[2], "configure", 1);
     let warnings = answered(&network, &["status"])["warnings"].to_string();
-    let uncertain = usize::from(names.contains(&UNCERTAIN));
-    let count = format!("({} servers in total)", rows.len() - expected.len() - uncertain);
     assert!(
-        warnings.contains("will probably keep it out of service") && warnings.contains(&count),
+        warnings.contains("will probably keep it out of service") && warnings.contains(names[2]),
         "{warnings}"
     );
 }
 
 #[test]
-fn verdicts_on_tokens_are_those_of_real_servers() {
-    compare(Kind::Issuer, &TOKENS, "choria");
+fn only_a_wrong_value_is_refused_by_default() {
+    refuses("", false);
 }
 
 #[test]
-fn verdicts_on_certificates_are_those_of_real_servers() {
-    compare(Kind::X509, &CERTIFICATES, "mcollective");
-}
-
-#[test]
-fn strict_keeps_the_server_in_provisioning_mode() {
-    let (network, names) = prepare(Kind::Issuer, &[TOKENS[0], TOKENS[11]]);
-    Provisioner::configure(&network, "strict.yaml", |yaml| yaml + "strict: true\n");
-    let mut provisioner = Provisioner::start_with(&network, "strict.yaml");
-    network.tap().startup(names[0], "server", 1);
-    provisioner.says(&[names[1], "would not come into service with this configuration", "must be `choria`"]);
-    assert!(
-        network.tap().requests(names[1], "configure").is_empty()
-            && !network.server(names[1]).has("server.conf")
-    );
+fn strict_refuses_a_missing_value_too() {
+    refuses("strict: true\n", true);
 }
 
 /// Provisions a server with `strict` in one network, for another that has its own broker and its own CA or issuer.

@@ -1,16 +1,16 @@
 //! Decides whether the configuration from the rules or the helper may be sent to this server.
 //!
 //! `reply_check.rs` finds the problems of a configuration. This module chooses which of them end the attempt, and
-//! that depends on the server: a new one is only protected with `strict`, while one that we have reprovisioned never
-//! gets a configuration that is certain to lock it out, unless an operator has used `--force`. `Cycle::provision`
-//! runs these checks before any credentials are issued; `credentials.rs` and `upgrade.rs` repeat some of them.
+//! that depends on the server: none gets a wrong value unless an operator has used `--force`, and one that we have
+//! reprovisioned gets no incomplete configuration either. `Cycle::provision` runs these checks before any credentials
+//! are issued; `credentials.rs` and `upgrade.rs` repeat some of them.
 //!
 //! The checks in `settings` differ in what they reject:
 //!
 //! - `require_usable`: the server would certainly not come into service.
 //! - `require_usable_and_renewable`: the same, or the server could not be reprovisioned again.
-//! - `check_reply`: the server would certainly not come into service, and the setting `strict` is on. Otherwise,
-//!   problems are only logged.
+//! - `check_reply`: the configuration has a wrong value, or lacks a setting while `strict` is on. Other problems are
+//!   only logged.
 //! - `require_confirmable`: with `strict` and the canary rollout, the server would join none of the collectives in
 //!   which we look for it.
 //!
@@ -36,8 +36,7 @@ impl Cycle {
         self.defer_if_unreachable(decision).await
     }
 
-    /// Ends the attempt if the response has no configuration. An unusable configuration ends it too, if the server
-    /// was reprovisioned or `strict` is set.
+    /// Ends the attempt if the response has no configuration, or one that this server must not get.
     pub(super) fn check_reply(&self, decision: &HelperReply) -> Result<(), CycleError> {
         let settings = &self.context.settings;
         let now = (self.context.wall_ms)() / 1000;
@@ -51,7 +50,7 @@ impl Cycle {
             return Err(error);
         }
         self.reject_lockout(decision)?;
-        settings.check_reply(decision, self.recipient(), now)?;
+        settings.check_reply(decision, self.recipient(), self.is_forced(decision), now)?;
         // For a reprovisioned server, the preflight check has covered the collectives, and `reprovision --force` may
         // have overruled it.
         if self.is_in_renewal() { Ok(()) } else { settings.require_confirmable(decision) }
@@ -81,6 +80,14 @@ impl Cycle {
         }
 
         self.context.settings.require_usable(reply, self.recipient(), (self.context.wall_ms)() / 1000)
+    }
+
+    /// Whether an operator has reprovisioned the server with `--force`, under its name or the one that `reply` gives it.
+    pub(super) fn is_forced(&self, reply: &HelperReply) -> bool {
+        let records = &self.context.rollout.records;
+        let serves_as = reply.serves_as();
+        let mut names = std::iter::once(&self.identity).chain(&serves_as);
+        names.any(|name| records.is_in_renewal(name) && !records.is_in_unforced_renewal(name))
     }
 
     /// Whether this is an emergency renewal that was expected to fail, so that the server should wait in provisioning

@@ -1,9 +1,11 @@
 //! Checks whether a server would come into service with the configuration in the helper's response. Provisioning
 //! (`config_checks.rs`), rollback and the preflight check all use it, so they agree.
 //!
-//! A configuration with which the server would certainly not start is *unusable*. With the setting `strict`, it fails
-//! the attempt, as it does for a server that was reprovisioned without `--force`. Otherwise it is accepted for
-//! sending, and remembered for a warning in `status`.
+//! A configuration with a wrong value, with which the server would certainly not start, is *unusable*. It fails the
+//! attempt, unless an operator has used `reprovision --force`. One that only lacks a setting is *incomplete*, because
+//! `plugin.d` or a custom build of Choria could supply that. It fails the attempt with the setting `strict`, and for a
+//! server that was reprovisioned without `--force`. Whatever is sent in spite of a problem is remembered for a warning
+//! in `status`.
 //!
 //! Before a running server is reprovisioned, more is required: with renewal on, the configuration must also let us
 //! reprovision the server again.
@@ -25,7 +27,7 @@ use quartermaster_proto::choria::agents::{CsrReply, Gen25519Reply};
 use quartermaster_proto::choria::pem::encrypt_private_key;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::helper::{
-    HelperReply, NetworkTrust, ReplyTarget, ServerCertainties, judge_reply_given,
+    HelperReply, NetworkTrust, ReplyTarget, ServerCertainties, judge_reply_given, problems_in_every_network,
 };
 
 use secrecy::ExposeSecret as _;
@@ -93,8 +95,8 @@ impl ReplyCheck {
             count => format!(" ({count} servers in total)"),
         };
         Some(format!(
-            "the configuration for {name} will probably keep it out of service{others}: {problem}. Set \
-             `strict: true` to reject such configurations"
+            "the configuration for {name} will probably keep it out of service{others}: {problem}. Correct \
+             the rules or the helper"
         ))
     }
 }
@@ -118,6 +120,8 @@ enum Usability {
     /// The problem depends on something that we don't know, such as whether the reply's brokers are ours
     /// under another name.
     Doubtful(String),
+    /// A required setting is missing.
+    Incomplete(String),
     Unusable(String),
 }
 
@@ -144,7 +148,9 @@ impl CycleSettings {
         server: ReplyRecipient<'_>,
         now: i64,
     ) -> Result<(), CycleError> {
-        if let Usability::Unusable(problem) = self.usability(reply, server, now)? {
+        if let Usability::Unusable(problem) | Usability::Incomplete(problem) =
+            self.usability(reply, server, now)?
+        {
             return Err(CycleError::UnfitReply(problem));
         }
         key_problem(reply, *self.features).map_or(Ok(()), |problem| Err(CycleError::SealKey(problem)))
@@ -163,11 +169,13 @@ impl CycleSettings {
         problem.map_or(Ok(()), |problem| Err(CycleError::UnfitReply(problem)))
     }
 
-    /// With `strict`, fails if the server would certainly not come into service. Other problems are warnings.
+    /// Fails if the configuration is unusable, or with `strict` if it is incomplete. Other problems are warnings, and so
+    /// are all if the server's reprovisioning `is_forced`.
     pub(super) fn check_reply(
         &self,
         reply: &HelperReply,
         server: ReplyRecipient<'_>,
+        is_forced: bool,
         now: i64,
     ) -> Result<(), CycleError> {
         let usability = self.usability(reply, server, now)?;
@@ -183,10 +191,11 @@ impl CycleSettings {
             Usability::Usable | Usability::Doubtful(_) => {
                 unusable.remove(server.identity);
             }
-            Usability::Unusable(problem) if self.replies.is_strict => {
+            Usability::Unusable(problem) if !is_forced => return Err(CycleError::UnfitReply(problem)),
+            Usability::Incomplete(problem) if !is_forced && self.replies.is_strict => {
                 return Err(CycleError::UnfitReply(problem));
             }
-            Usability::Unusable(problem) => {
+            Usability::Unusable(problem) | Usability::Incomplete(problem) => {
                 tracing::warn!(host = %server.identity, "the server will probably not come into service with this \
                     configuration: {problem}");
                 if unusable.len() >= MAX_REMEMBERED {
@@ -220,10 +229,11 @@ impl CycleSettings {
         // The network whose brokers the configuration names, if the deployment has several.
         let destination = self.replies.network.destination_of(reply);
         let network = destination.current();
-        // Without knowing whether the network uses certificates or tokens, there is nothing to check the
-        // configuration against.
+        // Without knowing whether the network uses certificates or tokens, only the settings that don't
+        // depend on that can be checked.
         if network.trust == NetworkTrust::Unknown {
-            return Ok(Usability::Usable);
+            let problem = problems_in_every_network(reply).into_iter().next();
+            return Ok(problem.map_or(Usability::Usable, Usability::Unusable));
         }
 
         // Some problems depend on two assumptions, for which false means "not known":
@@ -233,13 +243,15 @@ impl CycleSettings {
         let certain = ServerCertainties {
             joins_network: destination.is_destination_of(reply),
             provisions_by_default: server.claims.is_some_and(|claims| claims.chpd),
+            has_no_other_settings: true,
         };
         let problem_given =
             |certain| judge_reply_given(reply, &target, &network, certain, now).errors.into_iter().next();
 
         // A problem that only appears when both assumptions are taken as true is a doubt.
         Ok(match problem_given(certain) {
-            Some(problem) => Usability::Unusable(problem),
+            Some(problem) => problem_given(ServerCertainties { has_no_other_settings: false, ..certain })
+                .map_or(Usability::Incomplete(problem), Usability::Unusable),
             None if certain == ServerCertainties::ALL => Usability::Usable,
             None => problem_given(ServerCertainties::ALL).map_or(Usability::Usable, Usability::Doubtful),
         })

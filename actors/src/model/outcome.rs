@@ -217,8 +217,8 @@ pub enum CycleError {
     ServerToken(String),
     #[error("could not issue the server's certificate: {0}")]
     Certificate(String),
-    /// The server would not come into service with the helper's configuration. That is an error with the setting
-    /// `strict`, or after the configuration has locked the server out twice.
+    /// The server would not come into service with the helper's configuration, or that configuration has locked the
+    /// server out twice.
     #[error("the server would not come into service with this configuration: {0}")]
     UnfitReply(String),
     #[error("could not encrypt the server's private key: {0}")]

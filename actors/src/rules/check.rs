@@ -108,13 +108,15 @@ impl RuleSet {
             self.set_fleet(&mut scope, network);
 
             let (shared, own) = known(rule, &scope)?;
-            let brokers = site.brokers.iter().map(|(key, value)| ((*key).to_owned(), value.as_str().into()));
+            let written = merge(shared, own);
+            let brokers =
+                site.broker_defaults(&written).map(|(key, value)| ((*key).to_owned(), value.as_str().into()));
             let defaults = Value::object([
                 ("configuration", brokers.collect()),
                 ("action_policies", RulesSite::default_policies(network)),
             ]);
             // In `merge`, the second argument overrides the first.
-            let written = merge(merge(defaults, shared), own);
+            let written = merge(defaults, written);
             let mut reply = reply_of_outputs(&normalize_reply(&written)).ok()?;
             if let Some(collective) = network.current().collectives.first() {
                 reply.configuration.entry("collectives".to_owned()).or_insert_with(|| collective.clone());

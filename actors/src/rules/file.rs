@@ -59,6 +59,8 @@ pub(super) struct RuleSet {
     pub admins: Option<String>,
     pub lookup: Option<RowLookup>,
     pub rules: Vec<Rule>,
+    /// Whether any expression refers to `fleet`.
+    pub reads_fleet: bool,
 }
 
 pub(super) struct Rule {
@@ -255,7 +257,9 @@ impl RuleSet {
         hash.update(text.as_bytes());
         hash.update(admins.as_deref().unwrap_or_default().as_bytes());
 
-        Some(Self { digest: hash.finish().as_ref().to_vec(), admins, lookup, rules })
+        let set = Self { digest: hash.finish().as_ref().to_vec(), admins, lookup, rules, reads_fleet: false };
+        let reads_fleet = set.templates().any(|template| refers_to(template, fleet::ROOT));
+        Some(Self { reads_fleet, ..set })
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! [`RulesSite`] builds the default response: the server's name, its brokers, its security settings, and a policy
 //! that lets us reprovision it. [`merge`] puts a rule's keys on top, so a rule always overrides a default.
+//! A default that would contradict another key of the rule is left out.
 //! `normalize_reply` gives the result the form that a helper would have written.
 
 use std::sync::Arc;
@@ -10,8 +11,12 @@ use quartermaster_kit::provider::{Members, Value};
 use quartermaster_proto::choria::token::{DEFAULT_OU, VerifyKey};
 use quartermaster_proto::helper::{HelperInput, NetworkTrust};
 
-use crate::model::network::BROKERS;
+use crate::model::network::{BROKERS, SRV_DOMAIN};
 use crate::vault::KnownNetwork;
+
+const USE_SRV: &str = "plugin.choria.use_srv";
+/// Choria refuses to start if this is set together with issuers.
+const TRUSTED_SIGNERS: &str = "plugin.security.choria.trusted_signers";
 
 /// What the default response needs to know about the deployment.
 #[derive(Debug, Clone, Default)]
@@ -28,7 +33,7 @@ impl RulesSite {
     /// The network to which a rule sends the server. `written` is the rule's evaluated output, without defaults, and
     /// `BROKERS` is the setting in it that lists the brokers.
     pub(super) fn destination(&self, written: &Value) -> &KnownNetwork {
-        let brokers = written.get("configuration").and_then(|settings| settings.get(BROKERS));
+        let brokers = setting(written, BROKERS);
         // With a single network there is nothing to choose, so the brokers are ignored.
         let mut brokers =
             brokers.filter(|_| self.network.directory().has_several()).cloned().unwrap_or_default();
@@ -37,8 +42,15 @@ impl RulesSite {
         self.network.of_brokers(brokers.as_str())
     }
 
-    /// The default response. Of the keys that the rule has `written`, only the brokers matter: they select the
-    /// network.
+    /// The default settings with which the server finds its brokers. SRV lookups are not turned off for a rule that
+    /// sets their domain, or that removes the list of brokers.
+    pub(super) fn broker_defaults(&self, written: &Value) -> impl Iterator<Item = &(&'static str, String)> {
+        let needs_srv = setting(written, SRV_DOMAIN).is_some_and(|domain| !domain.is_null())
+            || setting(written, BROKERS).is_some_and(Value::is_null);
+        self.brokers.iter().filter(move |(key, _)| !(needs_srv && *key == USE_SRV))
+    }
+
+    /// The default response for a rule that has `written` these keys. Its brokers select the network.
     pub(super) fn defaults(&self, input: &HelperInput, written: &Value) -> Value {
         let destination = self.destination(written);
         // The network's collectives and type of credentials, as its files describe them now.
@@ -51,7 +63,7 @@ impl RulesSite {
 
         set("identity", &input.identity);
         set("plugin.choria.server.provision", "false");
-        for (key, value) in &self.brokers {
+        for (key, value) in self.broker_defaults(written) {
             set(key, value);
         }
         if let Some(collective) = network.collectives.first() {
@@ -68,9 +80,15 @@ impl RulesSite {
             set("plugin.security.provider", "choria");
             set("plugin.security.choria.token_file", &format!("{}/server.jwt", key.directory));
             set("plugin.security.choria.seed_file", &format!("{}/server.seed", key.directory));
-            set("plugin.security.issuer.names", &organisation);
+            if setting(written, TRUSTED_SIGNERS).is_none_or(Value::is_null) {
+                set("plugin.security.issuer.names", &organisation);
+            }
             if let Some(issuer) = self.issuer(&network.trust) {
                 set(&format!("plugin.security.issuer.{organisation}.public"), &hex::encode(issuer));
+            }
+            // A server cannot join a collective that its token doesn't allow.
+            if let Some(collective) = collective_in_token(written, &network.collectives) {
+                set("collectives", collective);
             }
 
             reply.insert("server_claims".to_owned(), Value::object([("ou", organisation.into())]));
@@ -106,6 +124,21 @@ impl RulesSite {
 
         if let VerifyKey::Ed25519(key) = self.network.verify_key()? { Some(key) } else { None }
     }
+}
+
+/// A Choria setting in the output of a rule. It is null if the rule removes it.
+fn setting<'a>(written: &'a Value, key: &str) -> Option<&'a Value> {
+    written.get("configuration")?.get(key)
+}
+
+/// If the rule limits the token to certain collectives: the first `monitored` one among them, or else their first.
+/// `None` without monitored collectives, because the rules then have no default collective.
+fn collective_in_token<'a>(written: &'a Value, monitored: &'a [String]) -> Option<&'a str> {
+    let Value::List(allowed) = written.get("server_claims")?.get("collectives")? else { return None };
+    let allowed: Vec<_> = allowed.iter().filter_map(Value::as_str).collect();
+
+    let shared = monitored.iter().map(String::as_str).find(|name| allowed.contains(name));
+    shared.or_else(|| allowed.first().copied().filter(|_| !monitored.is_empty()))
 }
 
 /// Merges `above` over `below`. Mappings are merged field by field, and any other value replaces the one below it.
@@ -170,5 +203,51 @@ pub(super) fn scalar_text(value: &Value) -> Option<String> {
     match value {
         Value::Bool(_) | Value::Number(_) => Some(value.to_json()),
         other => other.as_str().map(str::to_owned),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quartermaster_kit::provider::Limits;
+    use quartermaster_proto::choria::agents::Gen25519Reply;
+    use serde_json::json;
+
+    use super::*;
+
+    /// The value of this setting for a server with a token, if the rule has these keys.
+    fn completed(rule: &serde_json::Value, key: &str) -> Option<String> {
+        let network = KnownNetwork::default().with(true, vec!["choria".to_owned(), "all".to_owned()], None);
+        let brokers = vec![(BROKERS, "nats://west:4222".to_owned()), (USE_SRV, "false".to_owned())];
+        let site = RulesSite { network: Arc::new(network), brokers, is_insecure: false };
+        let new_key = Gen25519Reply {
+            public_key: String::new(),
+            directory: "/etc".to_owned(),
+            signature: String::new(),
+        };
+        let input = HelperInput { ed25519_pubkey: Some(new_key), ..HelperInput::default() };
+
+        let written = Value::from_json(&rule.to_string(), &Limits::PROVIDER).unwrap();
+        let reply = normalize_reply(&merge(site.defaults(&input, &written), written));
+        setting(&reply, key).and_then(Value::as_str).map(str::to_owned)
+    }
+
+    #[test]
+    fn defaults_never_contradict_the_rule() {
+        const ISSUERS: &str = "plugin.security.issuer.names";
+
+        for (rule, key, expected) in [
+            (json!({}), USE_SRV, Some("false")),
+            (json!({"configuration": {SRV_DOMAIN: "east", BROKERS: null}}), USE_SRV, None),
+            (json!({"configuration": {SRV_DOMAIN: "east"}}), USE_SRV, None),
+            (json!({"configuration": {BROKERS: null}}), USE_SRV, None),
+            (json!({"configuration": {SRV_DOMAIN: "east", USE_SRV: false}}), USE_SRV, Some("false")),
+            (json!({}), ISSUERS, Some("choria")),
+            (json!({"configuration": {TRUSTED_SIGNERS: "ab"}}), ISSUERS, None),
+            (json!({"server_claims": {"collectives": ["web", "choria"]}}), "collectives", Some("choria")),
+            (json!({"server_claims": {"collectives": ["web", "all"]}}), "collectives", Some("all")),
+            (json!({"server_claims": {"collectives": ["web"]}}), "collectives", Some("web")),
+        ] {
+            assert_eq!(completed(&rule, key).as_deref(), expected, "{rule}");
+        }
     }
 }

@@ -9,6 +9,7 @@
 
 mod certificates;
 mod destination;
+mod subjects;
 
 use std::path::Path;
 
@@ -95,10 +96,14 @@ pub struct ServerCertainties {
     pub joins_network: bool,
     /// Its provisioning.jwt puts it into provisioning mode unless its configuration forbids that.
     pub provisions_by_default: bool,
+    /// It has no settings besides those of the reply. Otherwise, files in `plugin.d` or the defaults of a custom build
+    /// may supply one that is missing.
+    pub has_no_other_settings: bool,
 }
 
 impl ServerCertainties {
-    pub const ALL: Self = Self { joins_network: true, provisions_by_default: true };
+    pub const ALL: Self =
+        Self { joins_network: true, provisions_by_default: true, has_no_other_settings: true };
 }
 
 /// Like [`judge_reply_given`], with [`ServerCertainties::ALL`].
@@ -125,6 +130,7 @@ pub fn judge_reply_given(
     judge.finds_brokers();
     judge.keeps_its_name();
     judge.saves_its_policies();
+    judge.has_valid_subjects();
     judge.logs_in();
     if !reply.certificate.is_empty() {
         judge.certificate(now);
@@ -194,13 +200,18 @@ pub fn problems_in_every_network(reply: &HelperReply) -> Vec<String> {
     // Any known kind of trust makes the problems errors.
     let network =
         ServerNetwork { trust: NetworkTrust::Issuer { public_key: None }, ..ServerNetwork::default() };
-    let certain = ServerCertainties { joins_network: false, provisions_by_default: false };
+    let certain = ServerCertainties {
+        joins_network: false,
+        provisions_by_default: false,
+        has_no_other_settings: false,
+    };
 
     let mut judge =
         Judge { reply, server: &server, network: &network, certain, found: ReplyProblems::default() };
     judge.leaves_provisioning();
     judge.finds_brokers();
     judge.saves_its_policies();
+    judge.has_valid_subjects();
     judge.collectives();
     judge.found.errors
 }
@@ -267,13 +278,28 @@ impl<'a> Judge<'a> {
         }
     }
 
+    /// A problem in every network, even an unknown one.
+    fn refuse(&mut self, problem: String) {
+        self.found.errors.push(problem);
+    }
+
     fn doubt(&mut self, problem: String) {
         self.found.warnings.push(problem);
     }
 
+    /// Reports a problem of the setting `key` with `report`. If the setting is missing and the server may get it from
+    /// elsewhere, the problem is only a warning.
+    fn report_setting(&mut self, key: &str, report: fn(&mut Self, String), problem: String) {
+        if self.setting(key).is_some() || self.certain.has_no_other_settings {
+            report(self, problem);
+        } else {
+            self.doubt(problem);
+        }
+    }
+
     fn leaves_provisioning(&mut self) {
         if self.is_on(PROVISION) {
-            self.unfit(format!(
+            self.refuse(format!(
                 "`configuration[\"{PROVISION}\"]` is not false, so the server will return to provisioning mode \
                  after every restart: set it to \"false\""
             ));
@@ -283,7 +309,7 @@ impl<'a> Judge<'a> {
                  provisioning mode after every restart"
             );
             if self.certain.provisions_by_default {
-                self.unfit(problem);
+                self.report_setting(PROVISION, Self::unfit, problem);
             } else {
                 self.doubt(problem);
             }
@@ -293,7 +319,15 @@ impl<'a> Judge<'a> {
     fn finds_brokers(&mut self) {
         let Some(brokers) = self.setting(BROKERS) else {
             let uses_srv = uses_srv(self.reply);
-            if !self.network.lists_brokers || (uses_srv && self.setting(SRV_DOMAIN).is_some()) {
+            let has_domain = self.setting(SRV_DOMAIN).is_some();
+            if has_domain && !uses_srv {
+                let problem = format!(
+                    "`configuration` has no `{BROKERS}`, and the server ignores `{SRV_DOMAIN}` because `{USE_SRV}` \
+                     is off: set it to \"true\""
+                );
+                return self.report_setting(BROKERS, Self::unfit, problem);
+            }
+            if has_domain || !self.network.lists_brokers {
                 return;
             }
 
@@ -301,12 +335,13 @@ impl<'a> Judge<'a> {
             return if uses_srv {
                 self.doubt(format!("{problem} finds a broker if its domain has SRV records"));
             } else {
-                self.unfit_here(format!("{problem} tries Choria's default broker, `puppet`"));
+                let problem = format!("{problem} tries Choria's default broker, `puppet`");
+                self.report_setting(BROKERS, Self::unfit_here, problem);
             };
         };
 
         if list(brokers).any(|broker| host_and_port(broker).is_none()) {
-            self.unfit(format!(
+            self.refuse(format!(
                 "each broker in `{BROKERS}` needs a port, as in `nats://broker.example.net:4222`"
             ));
         }
@@ -337,7 +372,7 @@ impl<'a> Judge<'a> {
             ("opa_policies", &reply.opa_policies, ".rego"),
         ] {
             for name in policies.keys().filter(|name| !name.ends_with(end)) {
-                self.unfit(format!(
+                self.refuse(format!(
                     "the server will reject the policy `{}` in `{key}`: the file name must end with `{end}`",
                     shown(name)
                 ));
@@ -370,7 +405,11 @@ impl<'a> Judge<'a> {
 
         let found =
             provider.map_or_else(|| "not set".to_owned(), |provider| format!("`{}`", shown(provider)));
-        self.unfit_here(format!("`{PROVIDER}` is {found}, but must be {wanted}"));
+        self.report_setting(
+            PROVIDER,
+            Self::unfit_here,
+            format!("`{PROVIDER}` is {found}, but must be {wanted}"),
+        );
         // On the brokers of another network it may be right, so the other checks still apply.
         !self.certain.joins_network
     }
@@ -409,7 +448,10 @@ impl<'a> Judge<'a> {
                 ));
             }
             Some("puppet") | None => {
-                self.unfit(format!("set `{PROVIDER}` to `file`, or the server looks for Puppet's certificate instead of its new one"));
+                let problem = format!(
+                    "set `{PROVIDER}` to `file`, or the server looks for Puppet's certificate instead of its new one"
+                );
+                self.report_setting(PROVIDER, Self::unfit, problem);
             }
             Some("pkcs11" | "certmanager") => {}
             Some(other) => {
@@ -433,11 +475,12 @@ impl<'a> Judge<'a> {
         for (key, name) in [("token_file", "server.jwt"), ("seed_file", "server.seed")] {
             let key = format!("plugin.security.choria.{key}");
             if !self.setting(&key).is_some_and(|path| is_file_in(path, folder, name)) {
-                self.unfit(format!(
+                let problem = format!(
                     "`{key}` must be `{}/{name}`, or the server returns to provisioning mode; the directory is \
                      `ed25519_pubkey.directory` in the helper's input",
                     shown(folder)
-                ));
+                );
+                self.report_setting(&key, Self::unfit, problem);
             }
         }
 
@@ -450,9 +493,9 @@ impl<'a> Judge<'a> {
 
         match (self.setting(ISSUERS), self.setting(SIGNERS)) {
             (None, None) => {
-                self.unfit(format!(
-                    "the server exits unless `{ISSUERS}` and the issuer's public key are set"
-                ));
+                let problem =
+                    format!("the server exits unless `{ISSUERS}` and the issuer's public key are set");
+                self.report_setting(ISSUERS, Self::unfit, problem);
             }
             (Some(_), Some(_)) => {
                 self.unfit(format!("the server exits if both `{ISSUERS}` and `{SIGNERS}` are set"));
@@ -475,7 +518,8 @@ impl<'a> Judge<'a> {
             let key = format!("plugin.security.issuer.{}.public", shown(name));
             match (self.setting(&key).map(hex::decode), expected) {
                 (None | Some(Err(_)), _) => {
-                    self.unfit(format!("the server exits unless `{key}` is set to a hex-encoded public key"));
+                    let problem = format!("the server exits unless `{key}` is set to a hex-encoded public key");
+                    self.report_setting(&key, Self::unfit, problem);
                 }
                 (Some(Ok(found)), Some(expected)) if Some(name) == organisation && found != expected => self
                     .unfit_here(format!(
@@ -522,12 +566,9 @@ impl<'a> Judge<'a> {
 
     fn collectives(&mut self) {
         let (listed, joined) = listed_and_joined(self.reply);
-        if let Some(name) = listed.iter().find(|name| name.is_empty() || name.contains(char::is_whitespace)) {
-            return self.unfit(format!(
-                "the server cannot subscribe to the collective {:?} in `collectives`: a name must not be empty or \
-                 contain spaces",
-                shown(name)
-            ));
+        // `has_valid_subjects` has reported such a name.
+        if !listed.iter().all(|name| subjects::is_valid_name(name)) {
+            return;
         }
 
         if let Some(name) = listed.iter().find(|name| !joined.contains(name)) {

@@ -281,6 +281,7 @@ impl HelperOutcome {
         let certain = ServerCertainties {
             joins_network: site.joins_network,
             provisions_by_default: server.jwt.as_ref().is_some_and(|claims| claims.chpd == Some(true)),
+            has_no_other_settings: true,
         };
 
         let problems = judge_reply_given(reply, &target, &site.network, certain, site.now);

@@ -115,7 +115,7 @@ fn an_empty_configuration_fails_the_server() {
 #[test]
 fn a_server_that_would_be_provisioned_for_ever_is_pointed_out() {
     let on = json!({"configuration": {"plugin.choria.server.provision": "true"}});
-    check(&on, PLAIN, HelperDecision::Configure, &CONFIGURE, &["is not false"]);
+    check(&on, PLAIN, HelperDecision::Fail, &CONFIGURE, &["is not false"]);
     check(
         &json!({"configuration": {"a": "b"}}),
         PLAIN,

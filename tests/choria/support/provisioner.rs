@@ -44,7 +44,24 @@ impl Provisioner {
         choria: &str,
         variables: &[(&str, PathBuf)],
     ) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_quartermaster"));
+        Self::start_program(env!("CARGO_BIN_EXE_quartermaster"), network, yaml, choria, variables)
+    }
+
+    /// Starts Quartermaster 0.6.0, which sends an unusable configuration unless `strict` is set.
+    pub fn start_without_checks(network: &Network, yaml: &str) -> Self {
+        let tool = quartermaster_testkit::repository().join("tools/get-release");
+        let program = quartermaster_testkit::require::success("b3269a25", Command::new(tool).arg("b3269a25"));
+        Self::start_program(&program, network, yaml, "choria.cfg", &[])
+    }
+
+    fn start_program(
+        program: &str,
+        network: &Network,
+        yaml: &str,
+        choria: &str,
+        variables: &[(&str, PathBuf)],
+    ) -> Self {
+        let mut command = Command::new(program);
         command
             .args(["run", "--config"])
             .arg(network.file(yaml))

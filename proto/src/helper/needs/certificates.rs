@@ -33,12 +33,13 @@ impl Judge<'_> {
 
         let unset: Vec<_> =
             files.iter().map(|(name, ..)| key(name)).filter(|key| self.setting(key).is_none()).collect();
-        if !unset.is_empty() {
+        if let Some(first) = unset.first() {
             let problem = format!(
                 "without `{}`, the server exits unless Choria was built without TLS",
                 unset.join("`, `")
             );
-            return if is_certified { self.unfit(problem) } else { self.unfit_here(problem) };
+            let report = if is_certified { Self::unfit } else { Self::unfit_here };
+            return self.report_setting(first, report, problem);
         }
 
         for (name, file, is_written) in files {

@@ -159,6 +159,69 @@ fn provision_may_be_off_by_default() {
 }
 
 #[test]
+fn only_missing_settings_may_come_from_elsewhere() {
+    let may_have_others = ServerCertainties { has_no_other_settings: false, ..ServerCertainties::ALL };
+    let (certified, own_ca) = with_certificate();
+    let token = with_token("choria", [1; 32]);
+
+    for (reply, trust, key) in [
+        (&token, &OWN_ISSUER, PROVISION),
+        (&token, &OWN_ISSUER, PROVIDER),
+        (&token, &OWN_ISSUER, ISSUERS),
+        (&token, &OWN_ISSUER, "plugin.security.issuer.choria.public"),
+        (&token, &OWN_ISSUER, "plugin.security.choria.seed_file"),
+        (&certified, &own_ca, PROVIDER),
+        (&certified, &own_ca, "plugin.security.file.key"),
+    ] {
+        let is_error = |value: &str, certain| {
+            let mut reply = reply.clone();
+            reply["configuration"][key] = json!(value);
+            !judge(&reply, trust, certain, NOW).errors.is_empty()
+        };
+        let found = [
+            is_error("", ServerCertainties::ALL),
+            is_error("", may_have_others),
+            is_error("true", may_have_others),
+        ];
+        assert_eq!(found, [true, false, true], "{key}");
+    }
+}
+
+#[test]
+fn names_in_subjects_are_checked_in_every_network() {
+    for (name, is_valid) in [
+        ("web", true),
+        ("eu.web", true),
+        ("zürich", true),
+        ("*", false),
+        ("eu.>", false),
+        ("eu.", false),
+        ("a b", false),
+    ] {
+        for written in [
+            json!({"configuration": {"collectives": format!("choria,{name}")}}),
+            json!({"configuration": {"main_collective": name}}),
+            json!({"configuration": {"registration_collective": name}}),
+            json!({"configuration": {"identity": name}}),
+            json!({"server_claims": {"collectives": ["choria", name]}}),
+        ] {
+            assert_eq!(problems_in_every_network(&decode(&written)).is_empty(), is_valid, "{written}");
+        }
+    }
+}
+
+#[test]
+fn srv_domain_needs_srv_lookups() {
+    let mut reply = with_token("choria", [1; 32]);
+    reply["configuration"][BROKERS] = json!("");
+    reply["configuration"][SRV_DOMAIN] = json!("east.example.net");
+    assert_eq!(judge(&reply, &OWN_ISSUER, ELSEWHERE, NOW), ReplyProblems::default());
+
+    reply["configuration"][USE_SRV] = json!("false");
+    assert!(judge(&reply, &OWN_ISSUER, ELSEWHERE, NOW).errors[0].contains(USE_SRV));
+}
+
+#[test]
 fn clock_of_the_ca_may_be_ahead() {
     let (reply, trust) = with_certificate();
     let problems_at = |now| judge(&reply, &trust, ServerCertainties::ALL, now);
