@@ -29,7 +29,7 @@ fn credential(network: &Network) -> (String, i64) {
 fn serve_with_steps(network: &mut Network, before: &str) {
     let step = |name: &str, script: &str| {
         let script = format!("cd '{}'; {script}", network.folder.file("").display());
-        json!([{"name": name, "provider": "shell", "action": "run", "attrs": {"command": ["/bin/sh", "-c", script]}}])
+        json!([{"name": name, "provider": "shell", "action": "run", "once": false, "attrs": {"command": ["/bin/sh", "-c", script]}}])
     };
     let steps = json!({"before": step("check", before), "after": step("count", "echo ran >> steps")});
     let added = format!("providers: {{shell: {{source: builtin/exec}}}}\nsteps: {steps}\n");

@@ -11,14 +11,12 @@ use super::support::folder::block;
 const CONFIG: &str = "provisioner/provisioner.yaml";
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples");
 
-/// Leaves the key `once` out, so that each renewal runs all steps.
+/// Sets `once: false`, so that each renewal runs all steps.
 fn renew_repeatedly(steps: &str) -> Network {
     let mut network = Network::start(TOKENS, &[]);
-    let lines: String = steps.split_inclusive('\n').filter(|line| !line.contains("once:")).collect();
+    let lines = steps.replace("once: true", "once: false");
     let lines = lines.replace("HOME", network.folder.file("").to_str().unwrap());
     fs::write(network.folder.file(CONFIG), network.folder.text(CONFIG) + &lines).unwrap();
-    let checked = network.folder.attempt("quartermaster check").stdout;
-    assert!(String::from_utf8(checked).unwrap().contains("each renewal runs the step"));
     network.restart_instance();
     network.serve(&["web1"]);
 

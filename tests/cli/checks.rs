@@ -44,6 +44,22 @@ fn slow_steps_are_named_without_a_deadline() {
 }
 
 #[test]
+fn renewal_needs_once_in_every_step() {
+    let yaml = |enabled: bool, once: &str| {
+        format!(
+            "{YAML}{FLEET}features: {{jwt: true}}\njwt_verify_cert: FOLDER/cert.pem\nrenewal: {{enabled: {enabled}}}\n\
+             providers: {{run: {{source: builtin/exec}}}}\n\
+             steps: {{after: [{{name: record, provider: run, action: run, attrs: {{command: [id]}}{once}}}]}}\n"
+        )
+    };
+
+    checked(&yaml(true, ""), CFG, 1, &["error: `steps.after[0]`", "must set `once`"]);
+    for accepted in [yaml(true, ", once: true"), yaml(true, ", once: false"), yaml(false, "")] {
+        checked(&accepted, CFG, 0, &[]);
+    }
+}
+
+#[test]
 fn deadline_needs_put_back() {
     let yaml = format!("{YAML}{FLEET}renewal: {{put_back_within: 90s}}\n");
     checked(&yaml, CFG, 0, &["warning: `renewal.put_back_within`", "no effect"]);

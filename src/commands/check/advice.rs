@@ -207,15 +207,8 @@ fn shared_steps(config: &Config, faults: &mut Faults) {
     }
 }
 
-/// Warns of steps that don't say whether a renewal repeats them, or that would fail there.
+/// Warns of steps that would fail at a renewal.
 fn steps_at_renewal(config: &Config, faults: &mut Faults) {
-    for step in config.steps.all() {
-        if !faults.is_set(&format!("{}.once", step.path)) {
-            let what = format!("each renewal runs the step {:?} again, as for a new server", step.name);
-            faults.warning(&step.path, what, "add `once: true`, or `once: false` if the step is idempotent");
-        }
-    }
-
     // A step with an error fails for new servers too.
     if !faults.may_start() {
         return;

@@ -111,6 +111,7 @@ pub(crate) fn load_and_examine(
 
     if let Some(config) = &mut config {
         steps::require_rules_for_row(config, &mut faults);
+        steps::require_once_for_renewal(config, &mut faults);
         let mut schemas = faults.with_kind(FaultKind::Files, |faults| examine(config, system, faults));
         // Unless `strict` is set, an error in a setting that isn't used becomes a warning.
         config.excuse_unused(&mut faults);

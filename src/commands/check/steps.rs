@@ -66,6 +66,18 @@ pub(super) fn require_rules_for_row(config: &Config, faults: &mut Faults) {
     }
 }
 
+/// A renewal repeats a step unless it has `once: true`, and could then overwrite what the step has created.
+pub(super) fn require_once_for_renewal(config: &Config, faults: &mut Faults) {
+    for step in config.steps.all().filter(|_| config.renewal.enabled) {
+        if !faults.is_set(&format!("{}.once", step.path)) {
+            let what = format!("renewal is enabled, so the step {:?} must set `once`", step.name);
+            let help = "add `once: true` to run it only for new servers, or `once: false` if it is idempotent and \
+                        every renewal should repeat it";
+            faults.error(&step.path, what, help);
+        }
+    }
+}
+
 /// Checks all steps and evaluates them as far as possible. `sample` has the values of `server` and `helper`
 /// that are known.
 pub fn plan<'c>(config: &'c Config, sample: &Members, faults: &mut Faults) -> PlannedSteps<'c> {

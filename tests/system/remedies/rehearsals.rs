@@ -282,7 +282,7 @@ pub async fn would_refuse(scene: &mut Scene) {
 
 pub async fn step_fails(scene: &mut Scene) {
     let steps = |value: &str| {
-        let step = json!({"name": "note", "provider": "run", "action": "run", "attrs": {"command": ["echo", value]}});
+        let step = json!({"name": "note", "provider": "run", "action": "run", "once": false, "attrs": {"command": ["echo", value]}});
         format!("providers: {{run: {{source: builtin/exec}}}}\nsteps: {{before: [{step}]}}")
     };
     let machine = scene.serving().await;

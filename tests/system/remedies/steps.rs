@@ -31,8 +31,8 @@ async fn boot_with_faults(scene: &mut Scene, faults: &str) -> Machine {
         json!({"source": format!("exec:{}", program.display()), "cwd": scene.path(""), "config": config});
     let name = "${server.identity}";
     let steps = json!([
-        {"name": "record", "provider": "registry", "action": "record_create", "attrs": {"name": name}},
-        {"name": "entry", "provider": "registry", "action": "enter", "attrs": {"name": name, "certificate": "1"}},
+        {"name": "record", "provider": "registry", "action": "record_create", "once": false, "attrs": {"name": name}},
+        {"name": "entry", "provider": "registry", "action": "enter", "once": false, "attrs": {"name": name, "certificate": "1"}},
     ]);
     scene.set(&format!("providers: {{registry: {provider}}}\nsteps: {{before: {steps}}}"));
     scene.boot(|_| ()).await

@@ -118,7 +118,7 @@ async fn outage_during_a_step_keeps_the_server_back() {
     let [started, go, undone] = ["started", "go", "undone"].map(|name| deployment.dir.path().join(name));
     let wait = r#"touch "$0"; until [ -e "$1" ]; do sleep 0.1; done"#;
     let attrs = json!({"command": ["sh", "-c", wait, started, go], "undo": ["touch", undone]});
-    let steps = json!({"before": [{"name": "wait", "provider": "run", "action": "run", "attrs": attrs}]});
+    let steps = json!({"before": [{"name": "wait", "provider": "run", "action": "run", "once": false, "attrs": attrs}]});
     let yaml = format!("providers: {{run: {{source: builtin/exec}}}}\nsteps: {steps}");
     let mut instance = deployment.instances(1, "", &yaml).remove(0);
     instance.start();
