@@ -51,6 +51,28 @@ fn upgraded_system_keeps_server_in_service(option: &str, setting: &str) {
 }
 
 #[test]
+fn facts_that_provisioning_cannot_see_are_ignored() {
+    let commands = five_commands();
+    let mut folder = Folder::new();
+    folder.follow(&commands[0]);
+    folder.change(RULES, "/etc/choria/facts.json", "/etc/choria/puppet.json:/etc/choria/facts.json");
+    folder.run(&format!(r#"mkdir -p {SERVER}; echo '{{"os": "el8"}}' > {SERVER}/puppet.json"#));
+    for command in &commands[1..4] {
+        folder.follow(command);
+    }
+    folder.answer("host web1.example.net", |host| host["now"]["state"] == "serving");
+
+    folder.change(RULES, "  - names:", "  - when: '${try(server.facts.os, \"\") == \"el8\"}'\n    names:");
+    folder.answer("host web1.example.net", |host| host["rehearsal"]["reason"] == "would_defer");
+    let shown = exits(&folder, 1, "diff web1.example.net --exit-code");
+    assert!(shown.contains("`plugin.yaml`"), "{shown}");
+
+    let said = exits(&folder, 1, "reprovision web1.example.net --wait --reason test");
+    assert!(said.contains("deferred"), "{said}");
+    assert!(folder.text(&format!("{SERVER}/server.conf")).contains("puppet.json"));
+}
+
+#[test]
 fn facts_are_read_with_tokens() {
     upgraded_system_keeps_server_in_service("", "");
 }

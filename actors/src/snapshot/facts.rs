@@ -16,6 +16,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use flate2::bufread::DeflateDecoder;
 use quartermaster_proto::choria::Identity;
+use quartermaster_proto::choria::token::parse_provisioning;
 use zeroize::Zeroizing;
 
 use super::keys::{MAX_SEALED, MAX_UNCOMPRESSED, deflate, encoded_size, seal_whole};
@@ -30,7 +31,28 @@ const LABEL: &str = "facts";
 /// Compressed and encrypted facts. An empty value says that the server has none, and deletes the stored ones.
 pub type SealedFacts = Arc<[u8]>;
 
+/// The Choria setting that lists the fact files of a running server.
+const FACT_FILES: &str = "plugin.yaml";
+
+/// The items of a list of paths. Windows has semicolons.
+fn paths(list: &str) -> impl Iterator<Item = &str> {
+    list.split([':', ';']).map(str::trim).filter(|path| !path.is_empty())
+}
+
 impl ServerSnapshot {
+    /// Whether the running server may read a fact file that it doesn't read in provisioning mode, where Choria only
+    /// uses those in provisioning.jwt. Its current facts then don't predict what provisioning will see.
+    pub(crate) fn may_read_other_fact_files(&self) -> bool {
+        let Some(configured) = self.sent.setting(FACT_FILES) else {
+            // A long value is only kept as a digest.
+            return self.sent.has_setting(FACT_FILES);
+        };
+
+        let in_token =
+            parse_provisioning(&self.provisioning_jwt).map(|claims| claims.chf.clone()).unwrap_or_default();
+        paths(configured).any(|file| !paths(&in_token).any(|known| known == file))
+    }
+
     /// Whether these facts are the ones that were separated from this snapshot.
     pub(crate) fn owns(&self, facts: &[u8]) -> bool {
         self.decrypt_facts(facts).is_some()

@@ -115,6 +115,11 @@ impl SentParts {
         self.shown.get(name).map(String::as_str)
     }
 
+    /// Whether the configuration has this setting, even if its value is hidden.
+    pub(crate) fn has_setting(&self, name: &str) -> bool {
+        self.shown.contains_key(name) || self.hidden.contains_key(name)
+    }
+
     pub fn signer(&self) -> Option<String> {
         self.shown.get(SIGNER).cloned()
     }

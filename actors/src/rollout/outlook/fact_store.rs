@@ -31,6 +31,8 @@ pub(super) enum FetchResult {
     Facts(CurrentFacts),
     /// The server has refused, or its facts can't be used. Asking again soon won't help.
     Unavailable,
+    /// The server was not asked, because it may read other fact files than in provisioning mode.
+    OtherFiles,
     NoAnswer,
 }
 
@@ -52,6 +54,7 @@ pub(super) struct FactEntry {
 pub(super) enum LastFetch {
     Answered,
     Unavailable,
+    OtherFiles,
     #[default]
     NoAnswer,
 }
@@ -84,6 +87,7 @@ impl FactStore {
         let (last_fetch, facts, is_evicted) = match result {
             FetchResult::Facts(facts) => (LastFetch::Answered, Some(facts), false),
             FetchResult::Unavailable => (LastFetch::Unavailable, None, false),
+            FetchResult::OtherFiles => (LastFetch::OtherFiles, None, false),
             FetchResult::NoAnswer => (LastFetch::NoAnswer, earlier.facts, earlier.is_evicted),
         };
 

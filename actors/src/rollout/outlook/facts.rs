@@ -2,7 +2,8 @@
 //! batch through `check_cases`.
 //!
 //! Facts can change after provisioning, so the stored ones may predict the wrong result. A server is only asked if
-//! the rules, the helper or a step read facts. `fact_store.rs` caches the answers.
+//! the rules, the helper or a step read facts, and if it reads no other fact files than in provisioning mode, whose
+//! facts the check has to predict. `fact_store.rs` caches the answers.
 //!
 //! Current facts may be forged, so they only affect the result of their own server. They are merged into a temporary
 //! copy of its snapshot, and never reach its record, on which rollback and admission rely. A failure that doesn't
@@ -122,7 +123,7 @@ fn changed_facts(stored: &str, mut current: Box<RawValue>) -> Option<RawFields> 
 }
 
 /// Merges the changed facts into the stored `inventory` reply. Other facts stay, because a running server may read
-/// different fact files than one in provisioning mode.
+/// fewer fact files than one in provisioning mode.
 fn overlay(stored: &str, changed: RawFields) -> Option<String> {
     let mut facts = facts_in(stored).unwrap_or_default();
     facts.extend(changed);
@@ -313,7 +314,7 @@ impl Outlook {
                 self.is_older(entry, URGENT_REFETCH_AFTER)
             }
             LastFetch::Answered | LastFetch::NoAnswer => self.is_older(entry, REFETCH_AFTER),
-            LastFetch::Unavailable => self.is_older(entry, REFUSAL_LASTS),
+            LastFetch::Unavailable | LastFetch::OtherFiles => self.is_older(entry, REFUSAL_LASTS),
         });
         // A *silent* server did not answer the last ping or fleet scan.
         is_due && !self.records.read().is_silent(host)
@@ -346,6 +347,11 @@ impl Outlook {
         let Some(keys) = self.settings.rehearser.as_ref().map(|rehearser| rehearser.keys()) else { return };
         let Ok(Some(sealed)) = self.snapshot_with_facts(host).await else { return };
         let Some(stored) = keys.open(host, &sealed) else { return };
+
+        if stored.may_read_other_fact_files() {
+            let now = self.records.now_ms();
+            return self.facts.lock().record(host, stored.taken, FetchResult::OtherFiles, now);
+        }
 
         let answer = if !stored.has_facts() {
             // Without stored facts to merge into, those that only exist in provisioning mode might be missing. So the
@@ -410,6 +416,10 @@ impl Outlook {
         let warning = |host: &Identity| {
             let why = match self.facts.lock().get(host)?.last_fetch {
                 LastFetch::NoAnswer => "it did not answer the request for its current facts",
+                LastFetch::OtherFiles => {
+                    "its `plugin.yaml` lists fact files that it doesn't read in provisioning mode; see \
+                     docs/diff.md#current-facts"
+                }
                 LastFetch::Answered | LastFetch::Unavailable => {
                     "its current facts could not be read; see docs/policies.md#let-quartermaster-read-facts"
                 }
