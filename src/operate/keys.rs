@@ -5,6 +5,7 @@
 //! without which a server in provisioning mode rejects our requests. Both report fingerprints, never the keys
 //! themselves.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,6 +58,9 @@ pub struct KeysReport {
     pub missing: Vec<String>,
     /// While `previous_token` is set: the first hosts in provisioning mode that have not shown `token`.
     pub waiting: Vec<String>,
+    /// The brokers of the monitored entries of `fleet.networks`, as `host:port`, each with the name of its network.
+    #[serde(default)]
+    pub network_brokers: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Default, Deserialize, ToSchema)]
@@ -92,6 +96,7 @@ async fn keys(operator: Arc<Operator>, _: NoFields) -> Result<KeysReport, Operat
         knows_all_hosts: rollout.outlook.summary().has_census && !rollout.view().is_partial,
         missing: (operator.cluster)().missing,
         waiting: waiting_without_new_token(&operator, &own).await?,
+        network_brokers: rollout.further_monitored_brokers(),
         own,
     })
 }

@@ -194,6 +194,12 @@ impl NetworkDirectory {
         self.declared.get(name) == Some(&false)
     }
 
+    /// The addresses of the monitored entries of `fleet.networks`, as `host:port`, each with its network.
+    pub(crate) fn further_monitored_brokers(&self) -> BTreeMap<String, String> {
+        let monitored = self.brokers.iter().filter(|(_, name)| self.declared.get(*name) == Some(&true));
+        monitored.map(|(address, name)| (address.clone(), name.to_string())).collect()
+    }
+
     /// The network in which a server is expected. `None` if it may be in any.
     pub fn network_of<'a>(&self, placement: &'a Placement) -> Option<&'a NetworkName> {
         placement.network.as_ref().or_else(|| (!self.has_several()).then(NetworkName::of_default))

@@ -5,6 +5,7 @@
 //! `settings.rehearser`, the port that runs preflight checks, can do that: `keys().open` decrypts a snapshot, and
 //! `keys_in` returns the fingerprints of the keys in it. Without that port, no keys are known.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use quartermaster_proto::choria::Identity;
@@ -19,6 +20,12 @@ impl Rollout {
             Some(rehearser) => rehearser.own_keys().await,
             None => InstanceKeys::default(),
         }
+    }
+
+    /// The brokers of the monitored entries of `fleet.networks`, as `host:port`, each with its network. A rotation of
+    /// the CA has to wait for them.
+    pub fn further_monitored_brokers(&self) -> BTreeMap<String, String> {
+        self.settings.directory.further_monitored_brokers()
     }
 
     /// The keys of the first server after this name, whatever its state, so that callers can page through all.

@@ -52,7 +52,15 @@ impl Behind {
 }
 
 /// Judges a broker by its TLS handshake. `None` if it has reached the goal.
-pub(super) fn broker(goal: &PhaseGoal, name: &str, handshake: io::Result<Handshake>) -> Option<Behind> {
+///
+/// `network` is set for a broker of `fleet.networks`, which has no files in the site directory. Its certificate may come
+/// from an unrelated CA, so only one from the replaced CA counts against it.
+pub(super) fn broker(
+    goal: &PhaseGoal,
+    name: &str,
+    network: Option<&str>,
+    handshake: io::Result<Handshake>,
+) -> Option<Behind> {
     let behind = |why: String| Some(Behind::new(MemberKind::Broker, name, &why));
     // Only the rotation of a root CA concerns brokers.
     let root = goal.root.as_ref()?;
@@ -62,16 +70,26 @@ pub(super) fn broker(goal: &PhaseGoal, name: &str, handshake: io::Result<Handsha
     };
 
     let accepts_retired = goal.retired_root.as_ref().is_some_and(|retired| handshake.accepts(retired));
+    let has_wrong_certificate = match network {
+        None => !handshake.presents(root),
+        Some(_) => goal.replaced_root.as_ref().is_some_and(|replaced| handshake.presents(replaced)),
+    };
     let lack = if goal.brokers_verify && !handshake.accepts(root) {
         format!("does not accept the {} CA", goal.side)
-    } else if goal.brokers_present && !handshake.presents(root) {
+    } else if goal.brokers_present && has_wrong_certificate {
         format!("has no certificate from the {} CA", goal.side)
     } else if accepts_retired {
         format!("still accepts the {} CA", goal.side.other())
     } else {
         return None;
     };
-    behind(format!("{lack}; copy its files from the site directory and restart it"))
+    behind(match network {
+        None => format!("{lack}; copy its files from the site directory and restart it"),
+        Some(network) => format!(
+            "{lack}; update this broker of the network `{network}` as in docs/rotation.md#further-broker-networks, \
+             and restart it"
+        ),
+    })
 }
 
 /// The instances that are behind. All that the site names (`described`) or the cluster misses must answer.

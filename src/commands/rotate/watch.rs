@@ -4,7 +4,8 @@
 //! operator. No server is called while one of those is behind, because it could be given the keys of another
 //! phase, or be refused with those of this one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::time::{Duration, Instant};
 
 use quartermaster_kit::time::rounded;
@@ -62,16 +63,13 @@ impl PhaseWatch {
     }
 
     fn judge(&self, survey: Survey) -> Observation {
-        let Self { rotation, goal, description, access, .. } = self;
+        let Self { rotation, goal, description, .. } = self;
         let mut all = Vec::new();
 
         // Brokers only matter if the phase is about the CA that they trust, or that their certificate is
         // from.
         if goal.brokers_verify || goal.brokers_present {
-            for broker in &description.brokers {
-                let handshake = Handshake::with(broker.host(), broker.port(), access.timeout);
-                all.extend(behind::broker(goal, &format!("{}:{}", broker.host(), broker.port()), handshake));
-            }
+            all.extend(self.brokers_behind(&survey));
         }
 
         // The instances, the running provisioners, of a cluster must all answer. In Kubernetes they are pods,
@@ -86,6 +84,24 @@ impl PhaseWatch {
         };
         let (left_behind, behind) = all.into_iter().partition(is_left_behind);
         Observation { behind, left_behind, survey }
+    }
+
+    /// Checks the brokers of the site directory, and those of every further network that an instance monitors.
+    fn brokers_behind(&self, survey: &Survey) -> Vec<Behind> {
+        let timeout = self.access.timeout;
+        let own = self.description.brokers.iter().filter_map(|broker| {
+            let handshake = Handshake::with(broker.host(), broker.port(), timeout);
+            behind::broker(&self.goal, &format!("{}:{}", broker.host(), broker.port()), None, handshake)
+        });
+
+        let reported: BTreeMap<_, _> =
+            survey.instances.iter().flat_map(|report| &report.network_brokers).collect();
+        let further = reported.into_iter().filter_map(|(address, network)| {
+            let handshake =
+                host_and_port(address).and_then(|(host, port)| Handshake::with(host, port, timeout));
+            behind::broker(&self.goal, address, Some(network), handshake)
+        });
+        own.chain(further).collect()
     }
 
     /// Returns when none is behind, or when the time is over. Each server is called at most once.
@@ -144,4 +160,10 @@ impl PhaseWatch {
             Err(error) => say(&format!("warning: could not request reprovisioning: {error}\n")),
         }
     }
+}
+
+/// Splits `host:port`, and removes the brackets of an IPv6 address.
+fn host_and_port(address: &str) -> io::Result<(&str, u16)> {
+    let (host, port) = address.rsplit_once(':').ok_or(io::ErrorKind::InvalidInput)?;
+    Ok((host.trim_matches(['[', ']']), port.parse().map_err(io::Error::other)?))
 }

@@ -3,6 +3,7 @@ mod by_hand;
 mod cluster;
 pub mod network;
 
+use quartermaster_testkit::broker::free_port;
 use serde_json::json;
 
 use self::network::{CERTIFICATES, Network, TOKENS};
@@ -191,6 +192,47 @@ fn ca_with_certificates() {
     {
         let found = network.folder.run(&format!("grep -rlF -e \"$(sed -n 3p old/{key})\" ."));
         assert_eq!(found, format!("./old/{key}\n"));
+    }
+}
+
+#[test]
+fn ca_waits_for_the_brokers_of_further_networks() {
+    let mut network = Network::start(CERTIFICATES, &[]);
+    let port = free_port();
+    // This broker has its own copy of the first one's files.
+    let start_east = |network: &mut Network| {
+        network.switch_off("east");
+        network.folder.run(&format!(
+            "rm -rf east; cp -rp broker east
+             sed -i -e 's#/broker/#/east/#' -e '/network.stream/d' -e '/client_port/d' east/broker.conf
+             echo plugin.choria.network.client_port = {port} >> east/broker.conf"
+        ));
+        network.restart("east", "choria broker run --config east/broker.conf");
+    };
+    start_east(&mut network);
+
+    let networks = format!(
+        "fleet:\n  networks:\n    east: {{server: 'localhost:{port}'}}\n    \
+         customer: {{server: 'localhost:{}', monitored: false}}",
+        free_port()
+    );
+    network.folder.change("provisioner/provisioner.yaml", "\nfleet:", &format!("\n{networks}"));
+    network.restart_instance();
+
+    network.rotate("ca");
+    for (phase, lack) in
+        [("reissue", "does not accept the new CA"), ("retire", "has no certificate from the new CA")]
+    {
+        network.restart_broker();
+        network.is_held_by(&["broker"]);
+        let why = network.json("status")["behind"][0]["why"].to_string();
+        assert!(why.contains(lack) && why.contains("`east`"), "{why}");
+
+        start_east(&mut network);
+        network.reaches(phase);
+        if phase == "reissue" {
+            network.reaches("switch");
+        }
     }
 }
 

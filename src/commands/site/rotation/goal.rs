@@ -34,6 +34,8 @@ pub(crate) struct PhaseGoal {
     pub previous_token: Option<String>,
     /// The root CA that must be trusted.
     pub root: Option<String>,
+    /// The root CA that `root` replaces.
+    pub replaced_root: Option<String>,
     /// The root CA that must no longer be trusted.
     pub retired_root: Option<String>,
     /// The signer of the instances' own certificate.
@@ -82,6 +84,7 @@ impl Rotation {
                 // In a network with tokens, the CA only certifies brokers, so nothing changes for servers.
                 let uses_certificates = !site.description.uses_tokens();
                 goal.root = Some(material::root(site, key_set)?);
+                goal.replaced_root = Some(material::root(site, key_set.other())?);
                 goal.brokers_verify = uses_certificates;
                 goal.brokers_present = self.phase >= Phase::Switch;
 
@@ -93,7 +96,7 @@ impl Rotation {
                     goal.login_signer = Some(signer_of(site, "provisioner/provisioner.pem")?);
                 }
                 if self.phase == Phase::Retire {
-                    goal.retired_root = Some(material::root(site, key_set.other())?);
+                    goal.retired_root.clone_from(&goal.replaced_root);
                 }
             }
         }
