@@ -38,6 +38,27 @@ fn every_row_is_counted() {
 }
 
 #[test]
+fn rules_must_not_shut_down_everything() {
+    let unlisted = "- {when: '${row == null}', defer: unknown}\n";
+    let inverted = r#"- {names: ['*'], shutdown: '${row.state != "gone"}'}"#;
+
+    for (rules, expected) in [
+        (format!("{unlisted}{inverted}"), 1),
+        (inverted.to_owned(), 1),
+        ("- {when: '${row != null}', shutdown: true}".to_owned(), 1),
+        ("- {when: '${row != null}', shutdown: true}\n- {names: ['*.example.net']}".to_owned(), 0),
+        (format!("{unlisted}{}", inverted.replace("gone", "active")), 0),
+    ] {
+        let (code, text) = check(&with_table(&rules), "");
+        assert_eq!(
+            (code, text.contains("shut down every server")),
+            (expected, expected == 1),
+            "{rules}\n{text}"
+        );
+    }
+}
+
+#[test]
 fn failing_row_is_an_error_unless_facts_may_prevent_it() {
     let collectives = "configuration: {collectives: '${fleet.collective},${row.site}'}";
 

@@ -32,7 +32,6 @@ use crate::journal::{AttemptRecord, Clocks, LastCommand};
 use crate::model::HostState;
 use crate::model::failure::{decider, selected_cause};
 use crate::model::reason::FailureReason;
-use crate::model::shutdowns::RecentShutdowns;
 
 impl FleetKeeper {
     /// Everything that operators see of one server, from its roster entry, its running attempt and its record.
@@ -295,7 +294,7 @@ impl FleetKeeper {
     pub(super) fn overview(&self) -> FleetOverview {
         let now = now();
         let problems = self.problems(now);
-        let shutdowns = RecentShutdowns::of(self.recent_shutdowns());
+        let shutdowns = self.shutdown_overview();
         let roster = self.roster();
 
         FleetOverview {

@@ -14,10 +14,17 @@ use super::recorded::shown_state;
 use super::view::{HostPage, HostQuery, HostView};
 use super::{FleetKeeper, RosterEntry};
 use crate::model::failure::decider;
-use crate::model::shutdowns::{HostShutdown, RECENT_MS};
+use crate::model::shutdowns::{HostShutdown, RECENT_MS, RecentShutdowns};
 use crate::model::{AttemptResult, HostState};
 
 impl FleetKeeper {
+    pub(super) fn shutdown_overview(&self) -> RecentShutdowns {
+        let sent = RecentShutdowns::of(self.recent_shutdowns());
+        let roster = self.roster();
+        let withheld = self.rollout().withheld_shutdowns(|name| roster.get(name).is_some());
+        RecentShutdowns { withheld, ..sent }
+    }
+
     /// The shutdowns of the last day. Leaves out the servers that have had another attempt since, or that another
     /// instance has brought into service.
     pub(super) fn recent_shutdowns(&self) -> Vec<HostShutdown> {

@@ -41,7 +41,16 @@ impl Cycle {
     }
 
     /// Shuts the server down because the helper asks for that. A later rollback must not overrule this decision.
+    ///
+    /// A new machine is deferred instead if too many were shut down.
     pub(super) async fn shutdown_for_helper(&mut self, reason: &str) -> Result<CycleOutcome, CycleStop> {
+        if !self.is_in_renewal()
+            && let Err(why) = self.context.rollout.grant_shutdown(&self.identity)
+        {
+            let message = if reason.is_empty() { why } else { format!("{why}: {reason}") };
+            return Ok(CycleOutcome::Deferred { message: escape_bounded(&message, MAX_MESSAGE) });
+        }
+
         self.context.rollout.records.forbid_rollback(&self.identity);
         self.shutdown(reason).await
     }
@@ -72,7 +81,11 @@ impl Cycle {
             }
         };
 
-        if HelperWish::of(&decision)? == HelperWish::Defer {
+        let wish = HelperWish::of(&decision)?;
+        if wish != HelperWish::Shutdown {
+            self.context.rollout.withdraw_shutdown(&self.identity);
+        }
+        if wish == HelperWish::Defer {
             return Err(CycleOutcome::Deferred { message: escape_bounded(&decision.msg, MAX_MESSAGE) }.into());
         }
         self.decision = Some(Arc::clone(&decision));

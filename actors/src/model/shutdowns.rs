@@ -35,6 +35,9 @@ pub struct RecentShutdowns {
     pub hosts: usize,
     /// At most 100 of them, the latest first.
     pub latest: Vec<HostShutdown>,
+    /// Number of further new hosts that are deferred instead, because the limit on shutdowns is reached.
+    #[serde(default)]
+    pub withheld: usize,
 }
 
 impl RecentShutdowns {
@@ -46,7 +49,7 @@ impl RecentShutdowns {
 
         let hosts = all.len();
         all.truncate(MAX_NAMED);
-        Self { hosts, latest: all }
+        Self { hosts, latest: all, withheld: 0 }
     }
 
     /// Adds the shutdowns of another instance, and returns whether the total is exact.
@@ -59,7 +62,7 @@ impl RecentShutdowns {
 
         let mut named = std::mem::take(&mut self.latest);
         named.extend(other.latest);
-        *self = Self::of(named);
+        *self = Self { withheld: self.withheld.saturating_add(other.withheld), ..Self::of(named) };
         self.hosts = self.hosts.saturating_add(unnamed);
         is_exact
     }

@@ -39,6 +39,7 @@ mod report;
 mod scan;
 pub(crate) mod servers;
 pub(crate) mod settings;
+mod shutdown_limit;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod single;
 mod state;
@@ -83,6 +84,7 @@ use self::canary::CanaryRollout;
 use self::fleet_scan::{FleetScanner, ScanScope};
 use self::records::Records;
 use self::renewal::Renewal;
+use self::shutdown_limit::ShutdownLimit;
 use crate::admission::Admissions;
 use crate::journal::SavedState;
 use crate::model::skew_table::ClockSkews;
@@ -117,6 +119,7 @@ pub struct Rollout {
     pub(crate) renewal: Arc<Renewal>,
     /// The clock skew of servers. It is only displayed, and no decision uses it.
     pub(crate) clock_skews: Arc<ClockSkews>,
+    shutdown_limit: Mutex<ShutdownLimit>,
     /// The cached summary of the servers' credential expiries.
     credentials: Mutex<Option<report::CachedCredentials>>,
     /// The instance is about to exit or to hand over, so servers that are being reprovisioned no longer wait for the
@@ -143,6 +146,7 @@ impl wiring::RolloutSettings {
         });
 
         Arc::new(Rollout {
+            shutdown_limit: Mutex::new(ShutdownLimit::restored(&settings, &records)),
             settings,
             records,
             canary,

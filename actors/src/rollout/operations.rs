@@ -60,13 +60,20 @@ impl Rollout {
         self.canary.note_pause();
     }
 
-    /// Ends an operator's pause or, without one, an automatic pause and a stop of renewal.
+    /// Ends an operator's pause or, without one, an automatic pause and a stop of renewal. In that case, it also allows
+    /// the shutdowns that are withheld.
     ///
     /// `is_for_all` means that the command was sent to every instance. `sent_ms` is when it was sent, and identifies
     /// it, so that one instance doesn't clear failures because another has already ended the pause. Returns whether
     /// anything has changed, and whether that change is stored for the other instances.
     pub async fn resume(&self, is_for_all: bool, sent_ms: Option<u64>) -> (bool, Result<(), String>) {
-        self.canary.handle_resume(is_for_all, sent_ms).await
+        let is_paused = self.settings.control.state().paused.is_some_and(|pause| !pause.automatic);
+        let is_other_paused =
+            is_for_all && self.records.is_shared() && self.records.read().orders().is_pause_ended_by(sent_ms);
+        let has_allowed = !is_paused && !is_other_paused && self.allow_withheld_shutdowns();
+
+        let (has_changed, stored) = self.canary.handle_resume(is_for_all, sent_ms).await;
+        (has_changed || has_allowed, stored)
     }
 
     /// Deletes the stored configuration from a server's snapshot, so that the server can't be rolled back to it.

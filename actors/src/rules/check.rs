@@ -244,9 +244,12 @@ impl Rule {
         !self.endings.iter().any(|(name, template)| matches!(ending(name, template, scope), Ok(Some(_))))
     }
 
+    pub(super) fn allows_every_name(&self) -> bool {
+        self.names.is_empty() || self.names.iter().any(|name| name == "*")
+    }
+
     fn matches_every_server(&self) -> bool {
-        let allows_every_name = self.names.is_empty() || self.names.iter().any(|name| name == "*");
-        allows_every_name && self.when.is_none()
+        self.allows_every_name() && self.when.is_none()
     }
 
     fn check_values(&self, scope: &Scope, faults: &mut Faults) {

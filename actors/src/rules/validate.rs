@@ -138,7 +138,46 @@ impl RuleSet {
         }
 
         problems.report(faults);
+
+        let RowCounts { configured, deferred, shut_down, failed, undecided, .. } = counts;
+        let shuts_down_every_row = shut_down > 0 && configured + deferred + failed + undecided == 0;
+        if shuts_down_every_row && !self.may_configure_unlisted(scope) {
+            let what = "the rules shut down every server in the inventory, and configure no other server";
+            faults.error(
+                "rules",
+                what,
+                "check the conditions of the rules with `shutdown`, and the inventory",
+            );
+        }
         Some(counts)
+    }
+
+    /// Whether a server without a row may be configured, as it is if the inventory only lists retired servers.
+    fn may_configure_unlisted(&self, mut scope: Scope) -> bool {
+        scope.roots.insert("row".to_owned(), PartialValue::Known(Value::Null));
+        scope.roots.insert("server".to_owned(), server_named(None));
+
+        for rule in &self.rules {
+            // A rule that fails for every unlisted server configures none.
+            let holds = rule.condition(&scope);
+            let fails = holds.is_err() && rule.when.as_ref().is_some_and(|when| is_known(when, None));
+            if holds == Ok(Some(false)) {
+                continue;
+            }
+
+            let may_configure = match rule.result(&scope, None) {
+                Ok(RowResult::Configured | RowResult::Undecided) => rule.may_configure(&scope),
+                Ok(RowResult::Deferred | RowResult::ShutDown | RowResult::Failed) => false,
+                Err(problem) => !problem.is_certain,
+            };
+            if may_configure && !fails {
+                return true;
+            }
+            if rule.allows_every_name() && (fails || holds == Ok(Some(true))) {
+                break;
+            }
+        }
+        false
     }
 
     /// Tries each rule that may be reached with this row. The first rule that matches a server decides.

@@ -129,6 +129,7 @@ impl<'a> ServerFigures<'a> {
             self.would_shut_down(),
             self.not_adopted(),
             self.failing(),
+            self.withheld_shutdowns(),
             self.shut_down(),
             self.deferred(),
             self.awaiting_canary(),
@@ -244,6 +245,23 @@ impl<'a> ServerFigures<'a> {
             format!("{} must be reprovisioned once before automatic renewal can start", servers(count));
         let finding = Finding::note(FindingKind::Renewal, summary);
         Some(finding.remedy("quartermaster reprovision --expiry-unknown --reason REASON"))
+    }
+
+    /// New machines that the rules or the helper would shut down, if the limit on shutdowns were not reached.
+    fn withheld_shutdowns(&self) -> Option<Finding> {
+        let count = self.reports.overview.shutdowns.withheld;
+        if count == 0 {
+            return None;
+        }
+
+        let summary = format!(
+            "the shutdown of {} is withheld, because the limit for 24 hours (`staging.canary`) is reached",
+            servers(count)
+        );
+        Some(Finding::bad(FindingKind::ShutDown, summary).remedy(
+            "see `quartermaster hosts --state deferred`, and correct the rules, their inventory or the helper; if the \
+             shutdowns are intended, run: quartermaster resume --reason intended",
+        ))
     }
 
     /// Servers that the rules or the helper have shut down recently.

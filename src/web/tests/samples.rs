@@ -85,7 +85,7 @@ pub fn overview() -> FleetOverview {
         has_rules: false,
         is_approximate: false,
         listing: None,
-        shutdowns: RecentShutdowns { hosts: 1, latest: vec![shutdown] },
+        shutdowns: RecentShutdowns { hosts: 1, latest: vec![shutdown], withheld: 0 },
         problems: vec![Problem { hosts: 2, since_ms: 2_520_000, example, advice }],
         counts: Counts::default(),
         oldest_waiting: Some(OldestWaiting {

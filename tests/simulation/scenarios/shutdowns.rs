@@ -1,4 +1,4 @@
-//! Servers that were shut down stay visible for a day.
+//! Only a few new machines are shut down in a day, and they stay visible for that time.
 
 use std::time::Duration;
 
@@ -66,6 +66,49 @@ fn shutdowns_are_named_and_listed_across_a_restart() {
 }
 
 #[test]
+fn further_shutdowns_wait_for_resume() {
+    simulate(async {
+        let (mut site, _) = Site::running(json!({}), 1, |_| ()).await;
+        site.set_helper_line(REFUSES_DB);
+        let fleet = site.servers("db", 12).await;
+        site.shows(LATER, 0, "/overview/shutdowns/withheld", 7).await;
+
+        // Neither a restart nor the end of an operator's pause allows more.
+        site.stop(0).await;
+        site.start(0).await;
+        site.shows(LATER, 0, "/overview/shutdowns/withheld", 7).await;
+        site.order("pause").await;
+        site.order("resume").await;
+        sleep(Duration::from_mins(5)).await;
+        assert_eq!((fleet.count(ServerPhase::Stopped), fleet.configures()), (5, 0));
+
+        let status = site.command("status --fail-on bad").await;
+        assert!(
+            status.code == 1 && status.out.contains("the shutdown of 7 servers is withheld"),
+            "{status:?}"
+        );
+
+        site.order("resume").await;
+        fleet.reaches(LATER, ServerPhase::Stopped, 12).await;
+        site.shows(LATER, 0, "/verdict/is_good", true).await;
+    });
+}
+
+#[test]
+fn correction_brings_withheld_machines_into_service() {
+    simulate(async {
+        let (mut site, _) = Site::running(json!({}), 1, |_| ()).await;
+        site.set_helper_line(REFUSES_DB);
+        site.servers("db", 8).await;
+        site.shows(LATER, 0, "/overview/shutdowns/withheld", 3).await;
+
+        site.set_helper_line("");
+        site.shows(LATER, 0, "/fleet/serving", 4).await;
+        site.shows(SOON, 0, "/overview/shutdowns/withheld", 0).await;
+    });
+}
+
+#[test]
 #[ignore = "long: simulates a whole day"]
 fn shutdown_ends_by_return_by_forget_or_after_a_day_slow() {
     simulate(async {
@@ -91,7 +134,7 @@ fn shutdown_ends_by_return_by_forget_or_after_a_day_slow() {
 #[test]
 fn every_instance_shows_the_shutdowns_of_all() {
     simulate(async {
-        let mut site = Site::shared(json!({"cluster": {"connection": "fleet"}}));
+        let mut site = Site::shared(json!({"cluster": {"connection": "fleet"}, "staging": {"canary": 12}}));
         site.share(2).await;
         shut_down(&mut site, 12).await;
 
