@@ -61,7 +61,7 @@ pub(crate) use self::report::{ClusterView, StatusReport};
 use self::report::{HealthView, ReadyView, fleet_view, run_state_view};
 pub(crate) use self::report::{claims_view, election_view};
 pub(crate) use self::running::ProgressReport;
-pub(crate) use self::running::SINCE_MS;
+pub(crate) use self::running::{KEEP_RUNNING, SINCE_MS};
 pub(crate) use self::schema::{FieldKind, RequestField, TypeSchema};
 pub(crate) use self::unapplied::FilesInUse;
 pub use self::verb::Verb;

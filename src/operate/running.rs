@@ -28,6 +28,8 @@ const MAX_NAMED: usize = 5;
 const MAX_FAILURE_LIMIT: usize = 1_000_000;
 /// The name of the request's field that says how old the preflight check results from `diff` may be.
 pub(crate) const SINCE_MS: &str = "since_ms";
+/// The name of the request's field with which `rotate` says that no operator has chosen the names.
+pub(crate) const KEEP_RUNNING: &str = "keep_running";
 /// Maximum age of those results if the request has no `since_ms`, in milliseconds.
 const MAX_RESULT_AGE_MS: i64 = 60_000;
 /// Added to the maximum age for each server, so that the results of a slow `diff` are still recent when it ends.
@@ -39,6 +41,8 @@ const SLOW_PREFLIGHT_MS: i64 = 125;
 pub(super) struct ReprovisionRequest {
     /// Names of the servers. `*` is a wildcard.
     names: Vec<String>,
+    /// With `names`: don't let the rules or the helper shut these servers down, which an exact name otherwise allows.
+    keep_running: bool,
     /// All servers with configuration drift, as shown by `diff`, and those for which the rules produce no
     /// configuration.
     outdated: bool,
@@ -112,13 +116,16 @@ pub(super) async fn reprovision(
     // Servers that we have not provisioned are only known after a fleet scan.
     let lacks_fleet_scan = expiry_unknown && !rollout.outlook.summary().has_census;
 
+    let exact_names = request.names.iter().filter(|name| !request.keep_running && !name.contains('*'));
+    let exact_names = exact_names.map(|name| identity(name)).collect::<Result<Vec<_>, _>>()?;
     let Selection { hosts, missing } = select(&operator, request).await?;
+    let named = rollout.with_recorded_names(&exact_names);
     // Selecting the outdated servers has already run the preflight check for all of them.
     let without_preflight =
         if outdated { 0 } else { rollout.outlook.catch_up(&hosts, PREFLIGHT_BUDGET).await };
     let unknown = if outdated { count_unknown(&operator, hosts.len())? } else { 0 };
 
-    let options = CallOptions { dry_run, is_forced: force, max_failures };
+    let options = CallOptions { dry_run, named, is_forced: force, max_failures };
     let mut request_plan = rollout.request_calls(&hosts, options).await;
     request_plan.missing = missing;
     if outdated {

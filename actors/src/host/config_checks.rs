@@ -20,10 +20,13 @@
 use quartermaster_proto::helper::HelperReply;
 
 use super::cycle::{Cycle, CycleStop};
+use super::decision::HelperWish;
+use crate::model::network::{BrokerSettings, Departure};
 use crate::model::{CycleError, CycleOutcome};
 
 impl Cycle {
-    /// Ends the attempt if the configuration is unusable, or its broker network is unreachable. The configuration
+    /// Ends the attempt if the configuration is unusable, would take a running server out of our reach, or its broker
+    /// network is unreachable. The configuration
     /// need not be usable if the server `upgrades`, because it is then not sent.
     pub(super) async fn check_configuration(
         &self,
@@ -33,7 +36,30 @@ impl Cycle {
         if !upgrades {
             self.check_reply(decision)?;
         }
+        if let Some(departure) = self.unforced_departure(decision) {
+            return Err(CycleOutcome::Deferred { message: departure.to_string() }.into());
+        }
         self.defer_if_unreachable(decision).await
+    }
+
+    /// How the configuration would take a server that we have reprovisioned out of our reach, without `--force`.
+    fn unforced_departure(&self, reply: &HelperReply) -> Option<Departure> {
+        let rollout = &self.context.rollout;
+        let serves_as = reply.serves_as();
+        let mut names = std::iter::once(&self.identity).chain(&serves_as);
+
+        let name = names.find(|name| rollout.records.is_in_unforced_renewal(name))?;
+        rollout.outlook.departure(name, BrokerSettings::of(reply))
+    }
+
+    /// Whether the response has an acceptable configuration, whose network is unreachable at the moment.
+    pub(super) fn is_move_blocked(&self) -> bool {
+        let Some(reply) = &self.decision else { return false };
+        let network = self.context.settings.replies.network.placement_of(reply).network;
+
+        HelperWish::of(reply) == Ok(HelperWish::Configure)
+            && network.is_some_and(|network| self.context.rollout.records.network_problem(&network).is_some())
+            && self.unforced_departure(reply).is_none()
     }
 
     /// Ends the attempt if the response has no configuration, or one that this server must not get.

@@ -42,13 +42,21 @@ impl Cycle {
 
     /// Shuts the server down because the helper asks for that. A later rollback must not overrule this decision.
     ///
-    /// A new machine is deferred instead if too many were shut down.
+    /// A running server is deferred instead unless an operator has asked for that, and a new machine if too many were
+    /// shut down.
     pub(super) async fn shutdown_for_helper(&mut self, reason: &str) -> Result<CycleOutcome, CycleStop> {
-        if !self.is_in_renewal()
-            && let Err(why) = self.context.rollout.grant_shutdown(&self.identity)
-        {
+        let rollout = &self.context.rollout;
+        let permission = if !self.is_in_renewal() {
+            rollout.grant_shutdown(&self.identity)
+        } else if rollout.records.may_shut_down(&self.identity) {
+            Ok(())
+        } else {
+            Err("not shut down, because that needs `quartermaster reprovision` with the server's exact name"
+                .to_owned())
+        };
+        if let Err(why) = permission {
             let message = if reason.is_empty() { why } else { format!("{why}: {reason}") };
-            return Ok(CycleOutcome::Deferred { message: escape_bounded(&message, MAX_MESSAGE) });
+            return Err(CycleOutcome::Deferred { message: escape_bounded(&message, MAX_MESSAGE) }.into());
         }
 
         self.context.rollout.records.forbid_rollback(&self.identity);

@@ -24,6 +24,7 @@ use super::cycle::{Cycle, CycleStop};
 use super::rollback_gate::recoverable_failure;
 use super::rollback_trigger::{AttestationNeed, RollbackTrigger};
 use crate::model::CycleOutcome;
+use crate::rollout::Rollback;
 use crate::rollout::{ServerCredential, UnixSeconds};
 use crate::snapshot::{RollbackConfiguration, ServerSnapshot, Signer};
 use crate::vault::KnownNetwork;
@@ -221,7 +222,10 @@ impl Cycle {
         let message = failure.message().unwrap_or_default();
         let cause = if is_deferred { format!("the server was deferred: {message}") } else { message };
         tracing::warn!(host = %self.identity, "rolling the server back to its previous configuration, because {cause}");
-        self.record_rollback_change(last, &reply, token.as_ref(), cause).await?;
+        // The record's entry about this rollback, with its cause and the number of rollbacks in a row.
+        let is_for_outage = is_deferred && trigger == RollbackTrigger::Decision;
+        let put_back = self.context.rollout.records.next_rollback(&self.identity, cause, is_for_outage);
+        self.record_rollback_change(last, &reply, token.as_ref(), put_back).await?;
         self.progress.note_rollback_cause(failure);
 
         let material = self.material(&IssuedConfiguration { reply, token, key: None });
@@ -254,13 +258,12 @@ impl Cycle {
         mut snapshot: ServerSnapshot,
         reply: &HelperReply,
         token: Option<&SecretString>,
-        cause: String,
+        put_back: Rollback,
     ) -> Result<(), CycleStop> {
         // This snapshot has the facts of an earlier attempt. The journal therefore has to store this attempt's facts
         // separately, for operators to see.
         self.server.has_facts_in_snapshot = false;
 
-        let rollout = &self.context.rollout;
         let token = token.map(SecretString::expose_secret);
         // A renamed server may have returned under its other name, which is also in its certificate request.
         snapshot.input.identity = self.identity.to_string();
@@ -274,8 +277,6 @@ impl Cycle {
         snapshot.sent.set_signer(Signer::of_certificate(&reply.certificate));
         snapshot.sent.set_signer(token.and_then(Signer::of_token));
 
-        // The record's entry about this rollback, with its cause and the number of rollbacks in a row.
-        let put_back = rollout.records.next_rollback(&self.identity, cause);
         let mut change = self.plan_change(put_back.revision.clone(), reply, token);
         change.put_back = Some(put_back);
         change.snapshot = self.seal(&mut snapshot);

@@ -31,7 +31,8 @@ pub(super) enum RollbackTrigger {
         /// The rules would have configured the server whatever its facts are.
         is_accepted_by_name: bool,
     },
-    /// The inventory lookup, the rules or the helper have failed, or their configuration is unusable.
+    /// The inventory lookup, the rules or the helper have failed, or their configuration is unusable or leads to an
+    /// unreachable network.
     Decision,
     /// The upgrade of Choria has failed.
     Update,
@@ -67,7 +68,7 @@ impl RollbackTrigger {
 }
 
 impl Cycle {
-    /// Like `RollbackTrigger::of`, but also finds out `is_accepted_by_name`.
+    /// Like `RollbackTrigger::of`, but also finds out `is_accepted_by_name`, and recognizes a blocked move.
     pub(super) async fn rollback_trigger(
         &self,
         failure: &CycleOutcome,
@@ -76,6 +77,8 @@ impl Cycle {
             RollbackTrigger::NoFacts { .. } => {
                 Ok(RollbackTrigger::NoFacts { is_accepted_by_name: self.is_accepted_by_name().await? })
             }
+            // Neither the rules nor the helper have deferred this server.
+            RollbackTrigger::Deferred if self.is_move_blocked() => Ok(RollbackTrigger::Decision),
             trigger => Ok(trigger),
         }
     }

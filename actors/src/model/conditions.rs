@@ -192,6 +192,8 @@ pub struct PreflightChecks {
     pub has_limited_rollback: bool,
     /// Warnings about the policies that the server would get.
     pub warnings: Vec<String>,
+    /// The new brokers, if the configuration is only refused because they are neither declared nor the server's own.
+    pub unknown_brokers: Option<String>,
     /// Set if the inventory lookup failed because of an outage.
     pub outage: Option<InventoryOutage>,
     /// When the server's facts and provisioning.jwt were stored, in Unix seconds. `None` if they are unknown.

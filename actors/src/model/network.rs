@@ -287,6 +287,18 @@ impl NetworkDirectory {
         }
     }
 
+    /// How this configuration would take a running server out of our reach. `present` are the brokers that the server
+    /// uses now, if they are known.
+    pub(crate) fn departure(&self, settings: BrokerSettings<'_>, present: Option<&str>) -> Option<Departure> {
+        let placement = self.place(settings);
+        if placement.is_unmonitored {
+            return placement.network.map(Departure::Unmonitored);
+        }
+
+        let brokers = placement.undeclared_brokers?;
+        (!share_a_broker(&brokers, present?)).then_some(Departure::UnknownBrokers(brokers))
+    }
+
     /// Why a server with this configuration may not be found, for `check` and `helper test`.
     pub fn warning(&self, settings: BrokerSettings<'_>) -> Option<String> {
         if let Some(brokers) = self.place(settings).undeclared_brokers {
@@ -305,6 +317,24 @@ impl NetworkDirectory {
              the server in `{first}`; list the brokers of one network"
         ))
     }
+}
+
+/// How a new configuration would take a running server out of our reach. That needs an operator's `--force`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub enum Departure {
+    #[error(
+        "the server would move to the network `{0}`, which is not monitored; if that is intended, use `reprovision --force`"
+    )]
+    Unmonitored(NetworkName),
+    /// The brokers are neither declared nor the server's present ones. They are acceptable after all if another
+    /// confirmed server uses one of them, which only the records can tell.
+    #[error("no declared network and no confirmed server has the broker {}; {}", .0, how_to_declare(.0))]
+    UnknownBrokers(String),
+}
+
+/// Whether these comma-separated lists of brokers have an address in common.
+pub(crate) fn share_a_broker(one: &str, other: &str) -> bool {
+    addresses(one).any(|address| addresses(other).any(|known| known == address))
 }
 
 /// The fix for a configuration with these undeclared brokers.
@@ -458,6 +488,22 @@ mod tests {
             let directory = several();
             let updated = directory.update(&stored, || sent.map(|brokers| directory.place(listing(brokers))));
             assert_eq!(updated, expected, "{stored:?} {sent:?}");
+        }
+    }
+
+    #[test]
+    fn departure_needs_an_unmonitored_network_or_unknown_brokers() {
+        let unknown = Some(Departure::UnknownBrokers("typo:4222".to_owned()));
+
+        for (brokers, present, expected) in [
+            ("east.example.net:4222", Some("alias:4222"), None),
+            ("typo:4222,east.example.net:4222", Some("alias:4222"), None),
+            ("typo:4222, nats://ALIAS:4222", Some("other:4222,alias:4222"), None),
+            ("nats://typo:4222", Some("alias:4222"), unknown),
+            ("nats://typo:4222", None, None),
+            ("east.example.net:4333", None, Some(Departure::Unmonitored(name("customer")))),
+        ] {
+            assert_eq!(several().departure(listing(brokers), present), expected, "{brokers} {present:?}");
         }
     }
 

@@ -180,7 +180,8 @@ named_enum! {
         /// not come into service with it, or Quartermaster could not reach or reprovision the server afterwards.
         ///
         /// **Fix:** Run `quartermaster helper test --identity NAME` to see the problem, and correct the rules,
-        /// their lookup table or the helper. If you intend to move the server out of Quartermaster's reach, run
+        /// their lookup table or the helper. If the message names a broker address that is right,
+        /// [declare it](networks.md). If you intend to move the server out of Quartermaster's reach, run
         /// `quartermaster reprovision NAME --force --reason moved`.
         ReplyUnfit = "reply_unfit",
         /// Quartermaster can't issue tokens or certificates at the moment.

@@ -66,6 +66,7 @@ pub(crate) use state::diffs::ReplyDiff;
 pub(crate) use state::failure::NOT_SEEN;
 pub(crate) use state::once::OnceSteps;
 pub(crate) use state::record::PlannedChange;
+pub(crate) use state::rollback::Rollback;
 pub(crate) use time::{UnixMillis, UnixSeconds};
 
 use std::collections::BTreeSet;

@@ -76,6 +76,12 @@ impl Rollout {
         (has_changed || has_allowed, stored)
     }
 
+    /// The names of these servers' records, which differ for a server that its configuration has renamed.
+    pub fn with_recorded_names(&self, names: &[Identity]) -> BTreeSet<Identity> {
+        let records = &self.records.read().records;
+        names.iter().map(|name| records.recorded_name(name).clone()).collect()
+    }
+
     /// Deletes the stored configuration from a server's snapshot, so that the server can't be rolled back to it.
     pub fn discard_reply(&self, name: &Identity) {
         self.outlook.discard_reply(name);

@@ -212,10 +212,12 @@ impl EmulatedServer {
         judge_reply(&reply, &server, &network, now).errors.into_iter().next()
     }
 
-    /// Whether all configured brokers are in the reserved domain `invalid`. Any other name stands for the
-    /// emulator's broker.
+    /// Whether all configured brokers are in the reserved domain `invalid`, or are addressed as websockets, which the
+    /// emulator's broker doesn't offer. Any other address stands for that broker.
     fn has_dead_brokers(&self) -> bool {
-        let is_dead = |url: &str| url.trim().split(':').any(|part| part.ends_with(".invalid"));
+        let is_dead = |url: &str| {
+            url.trim().starts_with("ws://") || url.trim().split(':').any(|part| part.ends_with(".invalid"))
+        };
         self.configured_brokers().is_some_and(|urls| urls.split(',').all(is_dead))
     }
 

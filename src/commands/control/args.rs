@@ -26,7 +26,8 @@ use super::verdict::FailOn;
 use crate::machine;
 use crate::operate::removed_names;
 use crate::operate::{
-    FieldKind, MATCH_CASE, RequestField, RequestFields, SENT_MS, SINCE_MS, VERBS, Verb, find_verb,
+    FieldKind, KEEP_RUNNING, MATCH_CASE, RequestField, RequestFields, SENT_MS, SINCE_MS, VERBS, Verb,
+    find_verb,
 };
 
 /// Options of all these commands.
@@ -177,8 +178,10 @@ fn given_fields(verb: &'static Verb, matches: &ArgMatches) -> RequestFields {
 /// The fields that the user can set. `diff` only offers `names`, because it fetches all pages by itself.
 /// Times and `match_case` are added when the request is sent.
 fn fields_with_options(verb: &'static Verb) -> impl Iterator<Item = &'static RequestField> {
-    let fields =
-        verb.fields.iter().filter(|field| ![SENT_MS, SINCE_MS, MATCH_CASE].contains(&field.name.as_ref()));
+    let fields = verb
+        .fields
+        .iter()
+        .filter(|field| ![SENT_MS, SINCE_MS, MATCH_CASE, KEEP_RUNNING].contains(&field.name.as_ref()));
     fields.filter(|field| verb.name != "diff" || field.name == "names")
 }
 

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::commands::control::{AccessArgs, Instances, user, with_instances};
 use crate::machine::system_context;
-use crate::operate::{ChangeReport, HoldersPage, KeysReport, RequestFields};
+use crate::operate::{ChangeReport, HoldersPage, KEEP_RUNNING, KeysReport, RequestFields};
 
 /// So many names of the greatest length fit into one request.
 const NAMES_PER_REQUEST: usize = 200;
@@ -119,6 +119,7 @@ impl Survey {
         fields.insert("who".to_owned(), user(&system_context()).into());
         fields.insert("why".to_owned(), why.into());
         fields.extend(max_failures.map(|limit| ("max_failures".to_owned(), limit.into())));
+        fields.insert(KEEP_RUNNING.to_owned(), true.into());
 
         with_instances(access, async |instances| {
             let mut time = Duration::ZERO;

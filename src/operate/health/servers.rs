@@ -223,10 +223,12 @@ impl<'a> ServerFigures<'a> {
             return None;
         }
 
-        let finding =
-            Finding::bad(FindingKind::WouldFail, format!("renewal would shut down {}", servers(count)));
+        let finding = Finding::bad(
+            FindingKind::WouldFail,
+            format!("renewal would shut down {}, and is blocked", servers(count)),
+        );
         Some(finding.remedy(
-            "correct the rules or their lookup table, or `reprovision` these servers; see: quartermaster diff",
+            "correct the rules or their lookup table, or `reprovision` these servers by name; see: quartermaster diff",
         ))
     }
 

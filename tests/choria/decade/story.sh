@@ -183,7 +183,7 @@ wrong_port() {
 
   sed -i '/^  configuration:$/a\    plugin.choria.middleware_hosts: choria.example.net:4223' "$rules"
   install_rules
-  operate 'quartermaster reprovision --outdated --reason "another port"'
+  operate 'quartermaster reprovision --outdated --force --reason "another port"'
   eventually was_rescued
 
   sed -i /:4223/d "$rules"

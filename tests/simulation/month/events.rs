@@ -109,7 +109,7 @@ impl Month {
             Kind::DieInRenewal => drop(operator.order(world, tally, &["reprovision", "doomed*"]).await),
             Kind::RuleShutsDown => {
                 world.files.change_rules(|rules| rules.has_retired = true);
-                operator.order(world, tally, &["reprovision", "leaving*"]).await;
+                operator.retire_leaving(world, tally).await;
             }
             Kind::PolicyChange => drop(operator.order(world, tally, &["reprovision", "--outdated"]).await),
             Kind::PolicyLocksOut => world.machines.reset_locked_out(),

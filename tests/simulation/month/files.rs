@@ -27,7 +27,10 @@ pub const OVERDUE_AT: i64 = 30;
 /// In seconds.
 pub const PUT_BACK_WITHIN: u64 = 90;
 pub const CANARY: usize = 5;
-pub const DEAD_BROKER: &str = "nats://dead.invalid:4222";
+/// No server can connect to any of these. The list has the working broker of each layout with a wrong protocol, so
+/// renewal can't tell that in advance.
+pub const DEAD_BROKER: &str =
+    "nats://dead.invalid:4222,ws://broker.example.net:4000,ws://broker.example.net:4222";
 /// The name of [`BrokerNetwork::East`] in `fleet.networks`.
 pub const SECOND_NETWORK: &str = "east";
 

@@ -163,12 +163,13 @@ impl Month {
         // The request that lets the rules shut servers down has missed those that were still new. They are rightly
         // not renewed before the next one.
         let has_retired = self.world.files.rules.has_retired;
-        let is_left = |machine: &Machine| has_retired && machine.group == Group::Leaving && machine.serves();
+        let is_left =
+            |machine: &Machine| has_retired && machine.group == Group::Leaving && !machine.is_dead();
         self.wait("the fleet", |month| month.unfinished_without(is_left)).await;
         tell("the fleet has recovered");
 
         if self.world.machines.all.values().any(is_left) {
-            self.operator.order(&self.world, &mut self.tally, &["reprovision", "leaving*"]).await;
+            self.operator.retire_leaving(&self.world, &mut self.tally).await;
         }
 
         self.world.machines.retire(|machine| machine.is_broken() || machine.group == Group::Doomed);

@@ -112,6 +112,20 @@ impl Operator {
         if may_be_under_way { unix_ms() } else { self.resumed_ms }
     }
 
+    /// Reprovisions the running servers of [`Group::Leaving`] by name, which lets the rules shut them down.
+    pub async fn retire_leaving(&mut self, world: &World, tally: &mut Tally) {
+        let leaving = world.machines.all.iter().filter(|(_, machine)| {
+            machine.group == Group::Leaving
+                && !machine.is_dead()
+                && (machine.serves() || machine.record.resets > 0)
+        });
+        let command: Vec<_> =
+            std::iter::once("reprovision").chain(leaving.map(|(name, _)| name.as_str())).collect();
+        if command.len() > 1 {
+            self.order(world, tally, &command).await;
+        }
+    }
+
     /// Begins or ends the operator's own pause.
     pub async fn set_pause(&mut self, world: &mut World, tally: &mut Tally, wants_pause: bool) {
         let is_due = match self.run_state {

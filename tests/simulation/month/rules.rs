@@ -18,11 +18,12 @@ pub const ADMIN_ONLY: (&str, &str) =
 /// A Rego policy that allows nothing, and the setting that selects it.
 pub const CLOSED_REGO: &str = "package io.choria.mcorpc.authpolicy\n\ndefault allow := false\n";
 pub const USE_REGO: (&str, &str) = ("rpcauthprovider", "rego_policy");
-/// The regions whose broker can be misspelt, with the last digits of their machines' numbers.
+/// The regions whose broker can be misspelt, with the last digits of their machines' numbers. Renewal can't tell
+/// these from working lists; see `DEAD_BROKER`.
 pub const TYPOS: [(&str, &str); 3] = [
-    ("nats://paris.invalid:4222", "159"),
-    ("nats://london.invalid:4222", "26"),
-    ("nats://madrid.invalid:4222", "37"),
+    ("nats://paris.invalid:4222,ws://broker.example.net:4000,ws://broker.example.net:4222", "159"),
+    ("nats://london.invalid:4222,ws://broker.example.net:4000,ws://broker.example.net:4222", "26"),
+    ("nats://madrid.invalid:4222,ws://broker.example.net:4000,ws://broker.example.net:4222", "37"),
 ];
 
 /// The last digits of the machines in the second network. Each move selects the next entry, so that some servers
@@ -168,10 +169,10 @@ impl SiteRules {
             let retired = if self.has_retired && group == Group::Leaving { "yes" } else { "no" };
             let broker = self.broker_in_table.unwrap_or_else(|| self.right_broker_for(&name));
             let regional = typo_for(&name).unwrap_or(broker);
-            writeln!(table, "{name},{retired},{broker},{regional},\"{}\"", self.ca).unwrap();
+            writeln!(table, "{name},{retired},\"{broker}\",\"{regional}\",\"{}\"", self.ca).unwrap();
             // An instance that has lost its records only knows the name under which a server runs.
             if group == Group::Renamed {
-                writeln!(table, "ams-{name},{retired},{broker},{regional},\"{}\"", self.ca).unwrap();
+                writeln!(table, "ams-{name},{retired},\"{broker}\",\"{regional}\",\"{}\"", self.ca).unwrap();
             }
         }
         table

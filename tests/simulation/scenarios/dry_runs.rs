@@ -71,7 +71,9 @@ fn change_is_seen_and_applied() {
         let mut site = Site::of(TOKENS);
         let fleet = site.serve(2).await;
 
-        let line = format!("[ $identity != {WEB1} ] || broker=nats://other.example.net:4222\n");
+        let line = format!(
+            "[ $identity != {WEB1} ] || broker=nats://broker.example.net:4222,nats://other.example.net:4222\n"
+        );
         let helper = fs::read_to_string(site.files.path("helper")).unwrap();
         site.files.write(
             "new",
@@ -80,7 +82,8 @@ fn change_is_seen_and_applied() {
         let tried =
             site.command(&format!("diff --helper '/bin/sh {}'", site.files.path("new").display())).await;
         assert!(
-            tried.out.contains("→ nats://other.example.net:4222") && tried.out.contains(WEB1),
+            tried.out.contains("→ nats://broker.example.net:4222,nats://other.example.net:4222")
+                && tried.out.contains(WEB1),
             "{tried:?}"
         );
         assert_eq!(site.command("diff --exit-code").await.code, 0);

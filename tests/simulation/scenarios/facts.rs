@@ -295,7 +295,7 @@ fn facts_of_one_server_affect_no_other() {
         let mut site = site(HELPER);
         site.set_helper_line(
             r#"echo "$identity" >> "${0%/*}/runs"
-            case $request in *el9*) exit 1 ;; *el10*) broker=nats://other.example.net:4222 ;; esac"#,
+            case $request in *el9*) exit 1 ;; *el10*) broker=nats://broker.example.net:4222,nats://other.example.net:4222 ;; esac"#,
         );
         let web = serve_with_helper(&mut site).await;
         let others = el8_servers(&mut site, "db", 10, 11).await;
@@ -346,7 +346,7 @@ fn deferral_by_current_facts_allows_emergency_renewal() {
 
 #[test]
 fn shutdown_by_current_facts_allows_emergency_renewal() {
-    simulate(is_renewed_in_an_emergency(json!({"shutdown": true}), ServerPhase::Stopped));
+    simulate(is_renewed_in_an_emergency(json!({"shutdown": true}), ServerPhase::Provisioning));
 }
 
 #[test]

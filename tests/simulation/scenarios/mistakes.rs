@@ -22,7 +22,8 @@ const HELPER: Layout = Layout { puts_back: true, ..PLAIN };
 /// The default of `renewal.max_failures`.
 const MAX_FAILURES: usize = CANARY;
 const STOPPED: &str = "renewal is stopped";
-const MISSPELT: &str = "nats://london.invalid:4222";
+/// One address is that of the working broker, so renewal goes ahead. Its protocol is wrong.
+const MISSPELT: &str = "nats://london.invalid:4222,ws://broker.example.net:4222";
 const PUT_BACK_WITHIN_MS: i64 = 90_000;
 /// With credentials of an hour, all servers are due by then, and have had the time for their calls.
 const ALL_DUE: Duration = Duration::from_mins(30);

@@ -23,6 +23,7 @@ mod open_cycle;
 mod promise;
 mod proof;
 mod put_back;
+mod reach;
 mod records;
 mod removal;
 mod running;

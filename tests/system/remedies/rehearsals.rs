@@ -261,7 +261,8 @@ async fn retired_server_is_absent() {
 
     scene.write("rules.yaml", "rules: [{shutdown: true}]");
     scene.until("the rules are read", || scene.process().status()["outlook"]["outdated"] == 1).await;
-    scene.run("quartermaster reprovision --outdated --wait --reason drill").await.says("1 server shut down");
+    let command = format!("quartermaster reprovision {} --wait --reason drill", machine.name);
+    scene.run(&command).await.says("1 server shut down");
 
     scene.until("it is absent", || scene.process().status()["fleet"]["absent"] == 1).await;
     assert_eq!(scene.host(&machine)["state"], "absent");

@@ -89,8 +89,8 @@ fn attribute_to_facts(host: &Identity, mut current: Rehearsal, stored: &Rehearsa
     let failure = decision_failure(&current).filter(|reason| Some(*reason) != decision_failure(stored));
 
     if current.shuts_down() && !stored.shuts_down() {
-        // Unlike a failure, an expected shutdown would prevent emergency renewal. `changes` lists what reprovisioning
-        // would change, and here its only entry is the shutdown. Replace that with a failure.
+        // `changes` lists what reprovisioning would change, and here its only entry is the shutdown. Replace that with
+        // a failure that names the facts.
         current.changes.clear();
         current.checks.problems.push(changed("would be shut down"));
     } else if let Some(problem) =
@@ -252,6 +252,7 @@ impl Outlook {
             CheckTrigger::BeforeReprovision => rehearser.rehearse_calls(&cases).await,
             CheckTrigger::Background | CheckTrigger::OnDemand => rehearser.rehearse(&cases).await,
         };
+        self.accept_confirmed_brokers(&cases, &mut results);
 
         let mut in_doubt = Vec::new();
         for ((case, version), found) in stored.iter().zip(versions).zip(&mut results) {
@@ -265,7 +266,8 @@ impl Outlook {
 
         let (cases, places): (Vec<_>, Vec<_>) = in_doubt.into_iter().unzip();
         if !cases.is_empty() {
-            let with_stored_facts = rehearser.rehearse(&cases).await;
+            let mut with_stored_facts = rehearser.rehearse(&cases).await;
+            self.accept_confirmed_brokers(&cases, &mut with_stored_facts);
             for ((case, place), stored) in cases.iter().zip(places).zip(with_stored_facts) {
                 *place = attribute_to_facts(&case.host, place.clone(), &stored);
             }

@@ -17,6 +17,7 @@
 //! the snapshot (`stored_facts.rs`). *Current* facts are fetched from the running server (`facts.rs`). The *inventory*
 //! is the lookup table of the rules, which is a file or an HTTP service.
 
+mod departures;
 mod fact_store;
 mod facts;
 mod host_keys;

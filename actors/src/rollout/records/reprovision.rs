@@ -135,6 +135,12 @@ impl Records {
         self.read().records.get(host).is_some_and(|record| record.is_in_renewal() && !is_forced(record))
     }
 
+    /// Whether an operator has reprovisioned this server by its exact name, or with `--force`.
+    pub(crate) fn may_shut_down(&self, host: &Identity) -> bool {
+        let request = self.read().records.get(host).and_then(|record| record.request);
+        request.is_some_and(|request| request.expects_shutdown) || !self.is_in_unforced_renewal(host)
+    }
+
     /// Stores an operator's reprovision request in a server's record, which is created if necessary.
     pub fn request(&self, state: &mut RolloutState, host: &Identity, request: ReprovisionRequest) {
         if self.is_removed(host) {

@@ -106,7 +106,7 @@ impl Records {
     }
 
     /// The entry for this server's record after a rollback: its cause, and how many rollbacks it has had in a row.
-    pub fn next_rollback(&self, host: &Identity, cause: String) -> Rollback {
+    pub fn next_rollback(&self, host: &Identity, cause: String, is_for_outage: bool) -> Rollback {
         let digest = self.digest();
         let state = self.read();
         // `digest` identifies the helper and our settings. A revision begins with it, and the helper may add to that.
@@ -116,7 +116,7 @@ impl Records {
         // changed or an operator has run `resume` since.
         let earlier = state.records.get(host).and_then(|record| record.before_attempt().put_back.as_ref());
         let times = earlier.map_or(0, |earlier| earlier.failures(state.retry_triggers(&revision))) + 1;
-        Rollback { cause, at: self.now_ms(), revision, times }
+        Rollback { cause, at: self.now_ms(), revision, times, is_for_outage }
     }
 
     pub fn is_rolled_back(&self, host: &Identity) -> bool {

@@ -69,9 +69,11 @@ pub struct LeftOut {
 }
 
 /// The options of `quartermaster reprovision`.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct CallOptions {
     pub dry_run: bool,
+    /// The servers that the operator has selected by their exact names. The rules or the helper may shut these down.
+    pub named: BTreeSet<Identity>,
     /// Reprovision servers even if their preflight check fails.
     pub is_forced: bool,
     /// Replaces `renewal.max_failures` for the servers of this request.
@@ -178,7 +180,7 @@ impl Renewal {
 
     /// Returns what would happen to each server and, except in a dry run, stores the request.
     pub async fn request_calls(&self, hosts: &BTreeSet<Identity>, options: CallOptions) -> CallPlan {
-        let mut response = self.plan_reprovision(hosts, options);
+        let mut response = self.plan_reprovision(hosts, &options);
         response.plan.dry_run = options.dry_run;
         response.policy_warnings = self.outlook.policy_warnings(hosts);
 
@@ -190,11 +192,8 @@ impl Renewal {
 
     /// Sorts the servers into planned, blocked and refused ones. Except in a dry run, also writes the request into
     /// the records of the first two kinds.
-    fn plan_reprovision(
-        &self,
-        hosts: &BTreeSet<Identity>,
-        CallOptions { dry_run, is_forced, max_failures }: CallOptions,
-    ) -> CallPlan {
+    fn plan_reprovision(&self, hosts: &BTreeSet<Identity>, options: &CallOptions) -> CallPlan {
+        let CallOptions { dry_run, is_forced, max_failures, .. } = *options;
         let mut response =
             CallPlan { rehearsal: self.outlook.groups(hosts, EXAMPLES), ..CallPlan::default() };
         RehearsalGroup::keep_most_important(&mut response.rehearsal, MAX_GROUPS);
@@ -218,8 +217,9 @@ impl Renewal {
         for host in hosts {
             let record = state.records.get(host).unwrap_or(&unrecorded);
             let assessment = state.assess(host, record, now);
-            let request =
-                ReprovisionRequest { expects_shutdown: assessment.server.would_shut_down(), ..request };
+            let expects_shutdown =
+                options.named.contains(host) || (is_forced && assessment.server.would_shut_down());
+            let request = ReprovisionRequest { expects_shutdown, ..request };
 
             match assessment.request_outcome(request, &fleet, now) {
                 RequestOutcome::Planned => {

@@ -169,7 +169,7 @@ impl RenewalSubject<'_> {
         self.rehearsal.is_some_and(Rehearsal::shuts_down)
     }
 
-    /// Whether the server would be shut down, and the operator who requested its reprovisioning was shown that.
+    /// Whether the server would be shut down, and an operator's request allows that.
     pub fn is_meant_to_shut_down(&self) -> bool {
         self.would_shut_down() && self.request.is_some_and(|request| request.expects_shutdown)
     }
@@ -284,6 +284,7 @@ fn check_obstacles<'a>(
         let is_expected_to_wait = waits_for_signer
             || server.network_obstacle.is_some()
             || server.rehearsal.is_some_and(Rehearsal::would_fail)
+            || server.would_shut_down()
             || server.record.put_back.is_some()
             || server.has_known_bad_change(&fleet.pace.tally);
         Urgency::Emergency { is_expected_to_wait: is_expected_to_wait && !server.is_forced(now) }
@@ -328,7 +329,8 @@ fn check_obstacles<'a>(
         };
     }
 
-    if schedule.is_rollback_enabled() && server.would_shut_down() && !server.is_meant_to_shut_down() {
+    // In an emergency renewal, the attempt treats the shutdown as a deferral.
+    if !is_emergency && server.would_shut_down() && !server.is_meant_to_shut_down() {
         return Err(Obstacle::WouldShutDown);
     }
 

@@ -26,6 +26,10 @@ pub(crate) struct Rollback {
     pub revision: String,
     /// How often the server was rolled back since that revision began, or since an operator's last request.
     pub times: usize,
+    /// The server was to move to a network that was unreachable. That says nothing about other servers, and its retries
+    /// never run out.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_for_outage: bool,
 }
 
 /// The changes in the deployment that may have fixed the cause of a rollback, and so allow another retry.
@@ -54,8 +58,8 @@ impl Rollback {
 
         // New data gets the longest delay, because a table may be exported every minute, and each attempt restarts
         // the server.
-        let after_new_data = (triggers.data_changed > self.at).then_some(LONGEST_DELAY);
-        let factor = DELAYS.get(retries).copied().or(after_new_data)?;
+        let after_last = (triggers.data_changed > self.at || self.is_for_outage).then_some(LONGEST_DELAY);
+        let factor = DELAYS.get(retries).copied().or(after_last)?;
         Some(self.at + confirm_within * factor)
     }
 }

@@ -154,7 +154,7 @@ fn obstacle_counts_however_far_away() {
         |case| {
             let at = at(START).millis();
             case.record.put_back =
-                Some(Rollback { cause: String::new(), at, revision: String::new(), times: 1 });
+                Some(Rollback { cause: String::new(), at, times: 1, ..Rollback::default() });
         },
         Kind::LastAttempt,
         "put_back",

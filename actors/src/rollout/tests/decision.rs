@@ -64,8 +64,13 @@ impl Case {
     fn put_back(times: usize) -> Self {
         let mut case =
             Self::new(RenewalSettings { put_back: true, window: None, ..RenewalSettings::default() });
-        case.record.put_back =
-            Some(Rollback { cause: String::new(), at: at(DUE).millis(), revision: "4f2a".to_owned(), times });
+        case.record.put_back = Some(Rollback {
+            cause: String::new(),
+            at: at(DUE).millis(),
+            revision: "4f2a".to_owned(),
+            times,
+            is_for_outage: false,
+        });
         case
     }
 
@@ -242,7 +247,7 @@ fn token_gets_an_emergency_renewal_unless_its_server_returns_by_itself() {
 }
 
 #[test]
-fn shutdown_waits_for_a_request_if_rollback_is_enabled() {
+fn shutdown_waits_for_a_request_by_name() {
     let case = |put_back| Case {
         rehearsal: Some(Rehearsal::new(None, vec![PartChange::shutdown()])),
         ..Case::new(RenewalSettings { put_back, window: None, ..RenewalSettings::default() })
@@ -253,9 +258,9 @@ fn shutdown_waits_for_a_request_if_rollback_is_enabled() {
         ..ReprovisionRequest::default()
     });
 
-    assert_eq!(case(false).on(DUE), call(Urgency::Due));
+    assert_eq!(case(false).on(DUE), blocked(Obstacle::WouldShutDown));
     assert_eq!(case(true).on(DUE), blocked(Obstacle::WouldShutDown));
-    assert_eq!(case(true).on(LAST_DAY), blocked(Obstacle::WouldShutDown));
+    assert_eq!(case(true).on(LAST_DAY), call(Urgency::Emergency { is_expected_to_wait: true }));
     assert_eq!(Case { request: informed, ..case(true) }.on(DUE), call(Urgency::Due));
 }
 

@@ -167,7 +167,7 @@ impl fmt::Display for Obstacle<'_> {
             }
             Self::WouldShutDown => {
                 "the rules would shut the server down; if that is intended, run \
-                 `quartermaster reprovision NAME --reason REASON`"
+                 `quartermaster reprovision NAME --reason REASON` with its exact name"
             }
             Self::ChangeIsKnownBad => {
                 "renewal is stopped, and other servers failed with the configuration change that this server would \

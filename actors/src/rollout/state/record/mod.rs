@@ -180,7 +180,8 @@ pub struct ReprovisionRequest {
     /// When the request was made. All servers of one command have the same time, which identifies the command.
     pub at: UnixMillis,
     pub is_forced: bool,
-    /// The operator was shown that the rules would shut the server down.
+    /// The rules or the helper may shut the server down: the operator has given its exact name, or has forced a
+    /// shutdown that was predicted.
     pub expects_shutdown: bool,
     /// `--max-failures`, which replaces the failure limit for this server. It is stored in the record's encrypted part
     /// (`private.rs`), so that nobody can raise the limit by writing to a cluster's bucket.

@@ -1,0 +1,167 @@
+//! A running server leaves Quartermaster's reach only if an operator says so.
+
+use std::time::Duration;
+
+use quartermaster_lab::emulate::ServerPhase;
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::fleet::{Fleet, WEB1};
+use super::site::{PLAIN, Site};
+use super::wait::{LATER, SOON, until};
+use crate::model::launch::simulate;
+use crate::month::deck::Layout;
+use crate::stage::BrokerNetwork::{East, West};
+use crate::stage::{Fault, Stage as _};
+
+const DRY_RUNS: Layout = Layout { has_dry_runs: true, ..PLAIN };
+const SHUTDOWN: &str = r#"echo '{"shutdown": true}'; exit"#;
+const TYPO: &str = "broker=nats://typo.invalid:4222";
+const UNMONITORED: &str = "broker=nats://denver.example.net:4109";
+
+/// Has the unmonitored network `customer`. No renewal is due.
+fn site(layout: Layout) -> Site {
+    let mut site = Site::of(layout);
+    site.files.settings["server_jwt_validity"] = json!("2400h");
+    site.files.settings["fleet"]["networks"]["customer"] = json!({"server": West.url(), "monitored": false});
+    site
+}
+
+fn resets(fleet: &Fleet) -> u32 {
+    fleet.records().map(|record| record.resets).sum()
+}
+
+#[test]
+fn preflight_check_keeps_servers_in_service() {
+    for (mistake, words) in [
+        (SHUTDOWN, "shut the server down"),
+        (TYPO, "fleet.networks.NAME.server: typo.invalid:4222"),
+        (UNMONITORED, "not monitored"),
+    ] {
+        simulate(async move {
+            let mut site = site(DRY_RUNS);
+            let fleet = site.serve(2).await;
+            site.set_helper_line(mistake);
+
+            let output = site.command("reprovision --all --wait --reason test").await;
+            assert_eq!(output.code, 1, "{output:?}");
+            sleep(LATER).await;
+            assert_eq!((resets(&fleet), fleet.serving()), (0, 2), "{mistake}");
+            let host = site.host(0, WEB1).await.to_string();
+            assert!(host.contains(words), "{host}");
+        });
+    }
+}
+
+#[test]
+fn real_response_counts_as_a_deferral() {
+    for mistake in [SHUTDOWN, TYPO, UNMONITORED] {
+        for has_admission in [false, true] {
+            simulate(async move {
+                let mut site = site(Layout { puts_back: true, has_admission, ..PLAIN });
+                let fleet = site.serve(1).await;
+                sleep(SOON).await;
+                site.set_helper_line(mistake);
+                site.order("reprovision --all").await;
+                until(LATER, "the request", async || resets(&fleet) == 1).await;
+                sleep(SOON).await;
+
+                // Only a machine with the verified host key is rolled back.
+                let expected = if has_admission { (1, 0) } else { (0, 1) };
+                assert_eq!((fleet.serving(), fleet.count(ServerPhase::Provisioning)), expected, "{mistake}");
+            });
+        }
+    }
+}
+
+#[test]
+fn exact_name_allows_only_a_shutdown() {
+    simulate(async {
+        let mut site = site(PLAIN);
+        let fleet = site.serve(1).await;
+        site.set_helper_line(TYPO);
+        site.order(&format!("reprovision {WEB1}")).await;
+        sleep(LATER).await;
+        assert_eq!((fleet.configures(), fleet.count(ServerPhase::Provisioning)), (1, 1));
+
+        site.set_helper_line(SHUTDOWN);
+        fleet.reaches(LATER, ServerPhase::Stopped, 1).await;
+    });
+}
+
+#[test]
+fn rotation_allows_no_shutdown() {
+    simulate(async {
+        let mut site = site(PLAIN);
+        let fleet = site.serve(1).await;
+        site.set_helper_line(SHUTDOWN);
+
+        // This is the request of `rotate`.
+        site.ask(
+            0,
+            "reprovision",
+            json!({"names": [WEB1], "keep_running": true, "who": "ann", "why": "test"}),
+        )
+        .await;
+        sleep(LATER).await;
+        assert_eq!((resets(&fleet), fleet.count(ServerPhase::Provisioning)), (1, 1));
+    });
+}
+
+#[test]
+fn forced_server_that_does_not_answer_has_failed() {
+    simulate(async {
+        let mut site = site(DRY_RUNS);
+        let fleet = site.serve(1).await;
+        site.set_helper_line(TYPO);
+        site.order(&format!("reprovision {WEB1} --force")).await;
+
+        fleet.reaches(LATER, ServerPhase::Vanished, 1).await;
+        site.shows(LATER, 0, "/outlook/failed", 1).await;
+    });
+}
+
+#[test]
+fn confirmed_server_vouches_for_its_broker() {
+    simulate(async {
+        let mut site = site(DRY_RUNS);
+        let fleet = site.serve(3).await;
+        site.set_helper_line("broker=nats://alias.example.net:4222");
+        site.command("reprovision --all --reason test").await;
+        sleep(LATER).await;
+        assert_eq!(resets(&fleet), 0);
+
+        site.order(&format!("reprovision {WEB1} --force")).await;
+        fleet.serves_after(LATER, 6).await;
+    });
+}
+
+#[test]
+fn move_to_an_unreachable_network_delays_only_its_server() {
+    simulate(async {
+        let mut site = site(Layout { puts_back: true, has_second_network: true, ..PLAIN });
+        site.set_helper_line("broker=nats://broker.example.net:4000");
+        let others = site.serve(3).await;
+        let moving = site.servers("tokyo", 6).await;
+        site.shows(LATER, 0, "/fleet/serving", 9).await;
+        sleep(SOON).await;
+
+        site.stage.set(Fault::NetworkDown(East), true);
+        sleep(SOON).await;
+        site.set_helper_line(&format!(
+            "case $identity in tokyo*) broker={} ;; *) broker=nats://broker.example.net:4000 ;; esac",
+            East.url()
+        ));
+        site.order("reprovision 'tokyo*'").await;
+        moving.serves_after(2 * SOON, 12).await;
+
+        site.order("reprovision 'web*'").await;
+        others.serves_after(2 * SOON, 6).await;
+        let status = site.status(0).await;
+        assert!(status["rollout"]["renewal_held"].is_null(), "{status}");
+        assert_eq!(status["outlook"]["failed"], 0, "{status}");
+
+        sleep(Duration::from_mins(20)).await;
+        site.shows(SOON, 0, "/fleet/serving", 9).await;
+    });
+}
