@@ -137,7 +137,7 @@ fn servers_in_progress_always_count() {
             let site = SimulatedRollout::with_preflight_checks(300);
             site.world().changes = vec![setting("loglevel", "warn")];
             site.world().clock_jump = jump;
-            if let Some(options) = request {
+            if let Some(options) = request.clone() {
                 site.rollout().request_calls(&(0..300).map(host).collect(), options).await;
             }
             while site.world().configured.len() < 50 {
