@@ -174,6 +174,7 @@ pub(super) fn build(
         pki: pki.clone(),
         cluster: cluster.clone(),
         connections: [link.clone(), claims_link.clone()],
+        peers: super::service::peers(config, &service.link),
     };
 
     // What is known about provisioned servers, and which machine may have which name (`admissions`), can be
@@ -338,7 +339,12 @@ fn open_journal(config: &Config) -> Result<(JournalHandle, RestoredState), State
         return Ok((JournalHandle::in_memory(), RestoredState::default()));
     };
 
-    let (journal, restored) = JournalHandle::open(path, HistoryLimits::STANDARD, unix_ms())?;
+    let (journal, mut restored) = JournalHandle::open(path, HistoryLimits::STANDARD, unix_ms())?;
+    journal.pause_if_damaged(
+        config.fleet.is_some() || config.admission.is_some() || config.steps.all().next().is_some(),
+    );
+    restored.paused = journal.paused();
+
     let interrupted = restored.hosts.iter().filter(|host| host.interrupted.is_some()).count();
     tracing::info!(
         path = %path.display(),

@@ -68,7 +68,7 @@ pub(super) fn rehearser(
     let site = RehearsalSite {
         cycle,
         rules,
-        admission: config.admission.clone().zip(bindings),
+        admission: config.effective_admission().zip(bindings),
         network: settings::network(config),
         vault,
         keys: snapshot_keys(config, state_dir),

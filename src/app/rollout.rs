@@ -22,6 +22,10 @@ use super::network::NetworkAccess;
 use super::revision::RevisionDigest;
 use super::{service, settings};
 use crate::config::settings::Config;
+use crate::operate::Peers;
+
+/// The major and minor version of the first release that protects the names of servers.
+const PROTECTS_NAMES_SINCE: (u64, u64) = (0, 7);
 
 /// The connections to running servers, one for each collective (a Choria group of servers with subjects of
 /// its own). Their actors are added to `children`, for the supervisor.
@@ -62,6 +66,8 @@ pub(super) struct Instance {
     /// The connections without which no server can be provisioned: the one to waiting servers, and the one on
     /// which instances claim servers for themselves.
     pub connections: [LinkHandle; 2],
+    /// `None` unless other instances can be asked.
+    pub peers: Option<Arc<Peers>>,
 }
 
 impl InstancePort for Instance {
@@ -90,6 +96,13 @@ impl InstancePort for Instance {
     fn renews(&self) -> bool {
         // Only one of the instances that share the work renews.
         self.cluster.is_first(&self.identity)
+    }
+
+    fn has_unprotecting_peer(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async {
+            let Some(peers) = &self.peers else { return false };
+            peers.has_release_before(PROTECTS_NAMES_SINCE).await
+        })
     }
 
     fn can_provision(&self) -> bool {
@@ -136,14 +149,14 @@ pub(super) fn shared_store(config: &Config, link: &LinkHandle) -> SharedStore {
     }
 }
 
-/// The store that says which machine may have which name; `None` without a section `admission`.
+/// The store that says which machine may have which name; `None` if any machine may have any name.
 pub(super) fn admissions(
     config: &Config,
     shared: Option<&SharedStore>,
     journal: &JournalHandle,
     recorder: &Recorder,
 ) -> Option<Arc<Admissions>> {
-    let settings = config.admission.clone()?;
+    let settings = config.effective_admission()?;
     let clock = Arc::new(quartermaster_runtime::clock::now);
     let bucket = shared
         .map(|shared| AdmissionBucket::new(shared.link.clone(), shared.bucket.clone(), &settings.secret));

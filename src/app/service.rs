@@ -231,7 +231,7 @@ fn advice_source(service: Option<ServiceHandle>) -> StatusSource<Vec<String>> {
 }
 
 /// The client for the other instances of a cluster, which needs the control service.
-fn peers(config: &Config, link: &LinkHandle) -> Option<Arc<Peers>> {
+pub(super) fn peers(config: &Config, link: &LinkHandle) -> Option<Arc<Peers>> {
     if config.cluster.mode == ClusterMode::Off || !config.control.enabled {
         return None;
     }

@@ -179,7 +179,10 @@ fn run_provisioner(args: &RunArgs, log: &LogArgs) -> Exit {
         check::copy::note_destination(&file);
     }
 
-    let (config, rules, faults) = load_and_examine(&file, args.choria_config.as_deref(), &system);
+    let (config, rules, mut faults) = load_and_examine(&file, args.choria_config.as_deref(), &system);
+    if let Some(config) = &config {
+        config.check_storage(config.state_dir.is_some(), &mut faults);
+    }
     let config = match config {
         Some(config) if faults.may_start() => config,
         _ => {

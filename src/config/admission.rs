@@ -2,6 +2,8 @@
 //!
 //! The secret authenticates the bindings, which the instances of a cluster share (docs/admission.md).
 
+use quartermaster_actors::admission::{AdmissionSettings, EvidenceRequirement, NewNames};
+use quartermaster_actors::rollout::DuplicatePolicy;
 use quartermaster_runtime::config::{FaultKind, Faults};
 use quartermaster_runtime::file::{SMALL_FILE, read_text};
 use secrecy::ExposeSecret as _;
@@ -14,6 +16,60 @@ use crate::config::settings::Config;
 pub(super) const MIN_SECRET: usize = 16;
 
 impl Config {
+    /// The settings by which machines get names: the section `admission`, or implicit ones that only protect the names
+    /// of confirmed servers. `None` if any machine may have any name.
+    pub(crate) fn effective_admission(&self) -> Option<AdmissionSettings> {
+        let protects_names = self.fleet.is_some();
+        if let Some(section) = &self.admission {
+            return Some(AdmissionSettings { protects_names, ..section.clone() });
+        }
+
+        let is_wanted = protects_names && self.duplicates != DuplicatePolicy::Allow;
+        (is_wanted && !self.lacks_shared_secret()).then(|| AdmissionSettings {
+            new: NewNames::Anyone,
+            machine_keys: EvidenceRequirement::Optional,
+            // The last secret is the broker's password if that is usable. A section that is added later has the same.
+            secret: self.facts_secrets.last().cloned().unwrap_or_default(),
+            is_implicit: true,
+            protects_names,
+            ..AdmissionSettings::default()
+        })
+    }
+
+    /// Whether instances share their state, and have no secret with which to authenticate it.
+    const fn lacks_shared_secret(&self) -> bool {
+        self.staging.shared && self.facts_secrets.is_empty()
+    }
+
+    /// Reports what keeps an instance from storing or protecting its state. Only `run` and `check` do so, because other
+    /// commands don't see the `STATE_DIRECTORY` of the service.
+    pub(crate) fn check_storage(&self, has_state_dir: bool, faults: &mut Faults) {
+        let features = [
+            ("renewal.enabled", self.renewal.enabled, "when credentials expire, and would not renew them"),
+            ("admission", self.admission.is_some(), "its host key bindings and removals"),
+        ];
+        for (key, is_enabled, lost) in features {
+            if is_enabled && !has_state_dir && !self.staging.shared {
+                let what =
+                    format!("`state_dir` is not set, so after a restart this instance would not know {lost}");
+                faults.error(key, what, "set `state_dir`, for example to /var/lib/quartermaster");
+            }
+        }
+
+        if self.fleet.is_some()
+            && self.duplicates != DuplicatePolicy::Allow
+            && self.effective_admission().is_none()
+        {
+            let what = format!(
+                "the names of servers are not protected, because the instances share no secret of at least \
+                 {MIN_SECRET} characters"
+            );
+            let help = "write the output of `openssl rand -hex 32` to a file, and set facts_key_file to a copy of it \
+                on every instance";
+            faults.warning("facts_key_file", what, help);
+        }
+    }
+
     pub(super) fn complete_admission(&mut self, faults: &mut Faults) {
         let folder = self.folder();
         let Some(admission) = &mut self.admission else { return };
@@ -37,10 +93,6 @@ impl Config {
                 "the instances of this cluster would not share their host key bindings",
                 help,
             );
-        }
-        if self.state_dir.is_none() {
-            let what = "without `state_dir`, this instance does not save its host key bindings to disk";
-            faults.warning("admission", what, "set state_dir, unless systemd provides it");
         }
 
         admission.key_file = admission.key_file.take().map(|file| folder.join(file));

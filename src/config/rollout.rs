@@ -62,6 +62,13 @@ impl Config {
             return;
         };
 
+        if !faults.is_set("duplicates") {
+            self.duplicates = DuplicatePolicy::Wait;
+        }
+        if !faults.is_set("renewal.put_back") {
+            self.renewal.put_back = true;
+        }
+
         // The provisioners of a cluster must agree on limits, pauses and expiry dates, so they share them.
         self.staging.shared |= self.cluster.mode != ClusterMode::Off;
         if fleet.collectives.is_empty() {
@@ -90,6 +97,16 @@ impl Config {
             let what = "renewal requires the canary rollout (`staging`), which detects servers that don't come back \
                 after reprovisioning";
             faults.error("renewal.enabled", what, "remove staging.enabled");
+        }
+        for key in ["renewal.between", "renewal.window"] {
+            if faults.is_set(key) && !faults.is_set("renewal.enabled") {
+                let what = "this schedule has no effect, because `renewal.enabled` is not set";
+                faults.error(
+                    key,
+                    what,
+                    "add `enabled: true` under `renewal`, or `enabled: false` to keep renewal off",
+                );
+            }
         }
         if self.renewal.max_failures == Some(0) {
             let what = "with a limit of 0, renewal would always be stopped";

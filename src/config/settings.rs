@@ -73,7 +73,9 @@ section! {
         renewal: RenewalSettings = RenewalSettings::default();
         /// (+) How to handle a machine in provisioning mode, such as a clone, that has the same name as a server in
         /// service. `allow` logs a warning and provisions the machine, `wait` leaves it in provisioning mode, and
-        /// `shutdown` shuts it down. `wait` and `shutdown` require the `fleet` section.
+        /// `shutdown` shuts it down. `wait` and `shutdown` require the `fleet` section, with which the default is
+        /// `wait`. Without `admission`, `allow` also gives the name of a server that is switched off to any machine that
+        /// claims it.
         duplicates: DuplicatePolicy = DuplicatePolicy::Allow;
         /// (+) Admission control for enrollment. Each server name is bound to the SSH host key of its machine, so that
         /// another machine cannot get credentials for that name. Setting any key in this section enables it. See

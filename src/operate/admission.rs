@@ -3,7 +3,7 @@
 //!
 //! An invitation is a join token for new machines, and `accept` binds a name to a machine's SSH host key. This file
 //! validates the requests and passes them to `Admissions`, which owns that state. Only the digest of an
-//! invitation's secret is stored. A change responds once it is on disk, or else with a warning.
+//! invitation's secret is stored. A change responds once it is on disk, or says that it is not.
 
 use std::sync::Arc;
 
@@ -31,6 +31,8 @@ const MAX_LABELS: usize = 32;
 const MAX_LABEL: usize = 256;
 /// Maximum number of invitations in a response; few enough for the default message size limit of brokers.
 const MAX_LISTED: usize = 100;
+const UNPROTECTED: &str = "giving any name to any machine that claims it: add an `admission` section to its \
+    configuration, or a `fleet` section without `duplicates: allow`; see docs/admission.md";
 
 pub(super) fn verbs() -> [Verb; 4] {
     let button = |place, label, class, needs_reason| Some(Button { place, label, class, needs_reason });
@@ -162,9 +164,8 @@ pub fn invitation_file() -> (Zeroizing<String>, InvitationDigest) {
 }
 
 impl Operator {
-    fn admissions(&self) -> Result<&Admissions, OperateError> {
-        let state = "running without an `admission` section in its configuration; see docs/admission.md";
-        self.rollout.admissions().ok_or_else(|| OperateError::not_now(state))
+    pub(super) fn admissions(&self) -> Result<&Admissions, OperateError> {
+        self.rollout.admissions().ok_or_else(|| OperateError::not_now(UNPROTECTED))
     }
 }
 
@@ -174,13 +175,9 @@ impl From<OrderError> for OperateError {
     }
 }
 
-/// Waits until a change is on disk, and returns its effect, with a warning if it could not be saved.
+/// Waits until a change is on disk, and returns its effect, which says if it could not be saved.
 pub(super) async fn saved(admissions: &Admissions, changed: bool) -> ChangeEffect {
-    let is_saved = admissions.saved().await;
-    let warning = (!is_saved).then(|| {
-        "the change could not be saved to disk, and will be lost when this instance restarts".to_owned()
-    });
-    ChangeEffect { warning, ..changed.into() }
+    ChangeEffect::from(changed).unsaved_if(!admissions.saved().await)
 }
 
 pub(super) fn check_pattern(pattern: &str) -> Result<(), OperateError> {

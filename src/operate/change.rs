@@ -37,6 +37,9 @@ pub(crate) const MAX_WHO: usize = 200;
 /// How long a change waits for the previous one.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
+const UNSAVED: &str = "the change is in effect, but could not be saved to disk, so a restart of this instance would \
+    lose it: check `state_dir` and its disk";
+
 /// How a change was requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Via {
@@ -111,6 +114,19 @@ pub struct ChangeEffect {
     pub would_remove: Option<ForgetPreview>,
     pub invited: Option<NewInvitation>,
     pub warning: Option<String>,
+    pub unsaved: bool,
+}
+
+impl ChangeEffect {
+    /// Marks the change as one that a restart would lose, if `is_unsaved`.
+    pub(super) fn unsaved_if(mut self, is_unsaved: bool) -> Self {
+        if is_unsaved {
+            let warnings = [Some(UNSAVED.to_owned()), self.warning.take()];
+            self.warning = Some(warnings.into_iter().flatten().collect::<Vec<_>>().join("; "));
+            self.unsaved = true;
+        }
+        self
+    }
 }
 
 impl From<bool> for ChangeEffect {
@@ -157,6 +173,9 @@ pub struct ChangeReport {
     /// Why the change may not last. Missing if it is stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
+    /// True if the change is in effect, but a restart of the instance would lose it. Missing otherwise.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unsaved: bool,
     /// False if there was nothing to do, for example because the instance was already paused.
     pub changed: bool,
     /// Run state after the change.
@@ -213,6 +232,17 @@ impl Operator {
             .await;
 
         Ok(self.change_report(verb, host, result?))
+    }
+
+    /// Waits for the journal, and returns whether its disk has failed, so that a restart would lose a change of the
+    /// servers' records. A cluster has its records in a bucket.
+    pub(super) async fn would_lose_records(&self) -> bool {
+        !self.rollout.shares_records() && self.is_journal_failing().await
+    }
+
+    /// Waits for the journal, and returns whether its disk has failed or doesn't respond.
+    pub(super) async fn is_journal_failing(&self) -> bool {
+        tokio::time::timeout(WRITE_LIMIT, self.journal.fails_to_flush()).await.unwrap_or(true)
     }
 
     /// Logs and audits a change that was denied, because the requester only has the role of a reader. The fields
@@ -282,6 +312,7 @@ impl Operator {
             would_remove,
             invited,
             warning,
+            unsaved,
         } = effect;
         ChangeReport {
             instance: self.instance.clone(),
@@ -296,6 +327,7 @@ impl Operator {
             would_remove,
             invited,
             warning,
+            unsaved,
             changed,
             run_state: run_state_view(&self.control.state()),
             in_flight: self.fleet.snapshot().counts.provisioning,

@@ -267,6 +267,10 @@ fn joined_change(mut report: ChangeReport, other: ChangeReport) -> ChangeReport 
     // Instances that share their records forget the same servers.
     report.forgotten = report.forgotten.max(other.forgotten);
     report.changed |= other.changed;
+    if other.unsaved && !report.unsaved {
+        report.unsaved = true;
+        report.warning = other.warning.map(|warning| format!("{}: {warning}", other.instance));
+    }
     report
 }
 

@@ -1,12 +1,15 @@
 //! The operation `forget`, which deletes servers and their history from an instance, and its dry run. The table in
 //! `verbs.rs` offers it to operators.
 //!
-//! Unlike `remove`, `forget` doesn't block the machines from enrolling again. A *committed* server is never
+//! Without the section `admission`, it also frees the servers' names for other machines. Unlike `remove`, `forget`
+//! doesn't block the machines from enrolling again. A *committed* server is never
 //! forgotten: `configure` may have been sent to it, so it must still be told to restart.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures::future::try_join_all;
+use quartermaster_actors::admission::OrderError;
 use quartermaster_actors::fleet::{ForgetOutcome, HostPage, HostQuery};
 use quartermaster_actors::model::HostState;
 use quartermaster_actors::model::RehearsalReason;
@@ -23,6 +26,8 @@ use super::{OperateError, Operator};
 const MAX_NAMED: usize = 2000;
 /// Number of servers that are requested from the fleet at a time.
 pub(super) const FLEET_PAGE: usize = 1000;
+/// Number of names that are freed concurrently.
+const FREE_BATCH: usize = 64;
 
 /// At least one of `name`, `state` and `cause`. All that are given have to match.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -119,11 +124,50 @@ pub(super) async fn forget(
 
 async fn forget_one(operator: &Operator, host: Identity) -> Result<ChangeEffect, OperateError> {
     let name = host.to_string();
-    match operator.fleet.forget(host).await? {
-        ForgetOutcome::Forgotten => Ok(true.into()),
-        ForgetOutcome::Unknown => Err(OperateError::UnknownHost { name }),
-        ForgetOutcome::Committed => Err(OperateError::Committed { name }),
+    let protected = protected_names(operator, &host);
+    let is_pending =
+        operator.fleet.host(host.clone()).await?.is_some_and(|host| host.state == HostState::Pending);
+    let outcome = operator.fleet.forget(host.clone()).await?;
+    if outcome == ForgetOutcome::Committed {
+        return Err(OperateError::Committed { name });
     }
+
+    // The first call only drops a machine that is pending under the name, if there is one.
+    if !protected.is_empty()
+        && is_pending
+        && operator.fleet.forget(host.clone()).await? == ForgetOutcome::Committed
+    {
+        return Err(OperateError::Committed { name });
+    }
+
+    let is_freed = free_names(operator, &host, protected).await?;
+    if outcome == ForgetOutcome::Unknown && !is_freed {
+        return Err(OperateError::UnknownHost { name });
+    }
+    Ok(ChangeEffect::from(true).unsaved_if(operator.would_lose_records().await))
+}
+
+/// The names of this server that forgetting it frees.
+fn protected_names(operator: &Operator, host: &Identity) -> Vec<Identity> {
+    let Some(admissions) = operator.rollout.admissions() else { return Vec::new() };
+    let names = std::iter::once(host.clone()).chain(operator.rollout.alias(host));
+    names.filter(|name| admissions.can_free(name)).collect()
+}
+
+/// Frees these names of a server, unless it still has a record. Returns whether any was freed.
+async fn free_names(
+    operator: &Operator,
+    host: &Identity,
+    names: Vec<Identity>,
+) -> Result<bool, OperateError> {
+    let has_record = operator.rollout.state(host).is_some() || operator.rollout.alias(host).is_some();
+    let Some(admissions) = operator.rollout.admissions().filter(|_| !has_record) else { return Ok(false) };
+
+    let mut is_freed = false;
+    for name in names {
+        is_freed |= admissions.free(&name).await.map_err(OrderError::from)?;
+    }
+    Ok(is_freed)
 }
 
 async fn preview_one(operator: &Operator, host: Identity) -> Result<ChangeEffect, OperateError> {
@@ -133,20 +177,52 @@ async fn preview_one(operator: &Operator, host: Identity) -> Result<ChangeEffect
     }
 
     let has_history = !operator.journal.history(&host).is_empty();
-    if !has_history && operator.fleet.host(host).await?.is_none() {
+    if !has_history
+        && protected_names(operator, &host).is_empty()
+        && operator.fleet.host(host).await?.is_none()
+    {
         return Err(OperateError::UnknownHost { name });
     }
     Ok(ForgetPreview { hosts: 1, names: [name].into() }.into())
 }
 
 async fn forget_all(operator: &Operator, query: HostQuery) -> Result<ChangeEffect, OperateError> {
+    let protected = protected_among(operator, query.clone()).await?;
     let (forgotten, committed) = operator.fleet.forget_all(query).await?;
+    for batch in protected.chunks(FREE_BATCH) {
+        try_join_all(batch.iter().map(|(host, names)| free_names(operator, host, names.clone()))).await?;
+    }
 
     let mut effect = ChangeEffect { forgotten: Some(forgotten), ..(forgotten > 0).into() };
     for host in &committed {
         effect.left_out.get_or_insert_default().add(host);
     }
-    Ok(effect)
+    Ok(effect.unsaved_if(forgotten > 0 && operator.would_lose_records().await))
+}
+
+/// The selected servers that have protected names, with those names. A pending machine or a duplicate is left
+/// out, because anybody
+/// can claim a name, and a command that clears such machines must not free it.
+async fn protected_among(
+    operator: &Operator,
+    mut query: HostQuery,
+) -> Result<Vec<(Identity, Vec<Identity>)>, OperateError> {
+    let mut protected = Vec::new();
+    query.most = FLEET_PAGE;
+    while operator.rollout.admissions().is_some() {
+        let HostPage { hosts, next, .. } = operator.fleet.hosts(query.clone()).await?;
+        for host in hosts
+            .into_iter()
+            .filter(|host| host.state != HostState::Pending && host.state != HostState::Retrying)
+        {
+            let names = protected_names(operator, &host.identity);
+            protected.extend((!names.is_empty()).then_some((host.identity, names)));
+        }
+
+        let Some(next) = next else { break };
+        query.after = Some(next.to_string());
+    }
+    Ok(protected)
 }
 
 async fn preview_all(operator: &Operator, mut query: HostQuery) -> Result<ChangeEffect, OperateError> {

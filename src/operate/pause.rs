@@ -53,23 +53,24 @@ pub(super) async fn pause(
     let Reason { who, why, is_for_all } = reason;
     let changed = !operator.control.state().paused.is_some_and(|by| by.who == who && by.why == why);
 
-    let mut warning = None;
     if changed {
-        let is_saved = operator.control.pause(who, why, quartermaster_runtime::clock::now().seconds()).await;
+        operator.control.pause(who, why, quartermaster_runtime::clock::now().seconds()).await;
         operator.rollout.note_pause();
-        if !is_saved {
-            warning = Some(
-                "the pause could not be saved to disk, and will end when this instance restarts".to_owned(),
-            );
-        }
     }
+
+    let is_in_memory = operator.config.get("state_dir").is_none_or(serde_json::Value::is_null);
+    let mut warning = (changed && is_in_memory)
+        .then(|| "the pause could not be saved to disk, and will end when this instance restarts".to_owned());
 
     // A pause of all instances is also stored where they share their state, for those that start later.
     let pause = operator.control.state().paused.as_deref().cloned();
+    let mut is_shared = is_for_all && operator.rollout.shares_records();
     if is_for_all && let Err(error) = operator.rollout.pause_all(pause).await {
+        is_shared = false;
         warning = Some(format!("instances that start later may not learn of the pause: {error}"));
     }
-    Ok(ChangeEffect { warning, ..changed.into() })
+    Ok(ChangeEffect { warning, ..changed.into() }
+        .unsaved_if(!is_shared && operator.is_journal_failing().await))
 }
 
 /// Ends an operator's pause. If there is none, ends the automatic pause of the canary rollout and restarts a
@@ -82,10 +83,12 @@ pub(super) async fn resume(
     request.refuse_if_late(&operator, &reason.who)?;
 
     let (changed, stored) = operator.rollout.resume(reason.is_for_all, request.sent_ms).await;
+    let is_shared = reason.is_for_all && operator.rollout.shares_records() && stored.is_ok();
     let warning = stored.err().map(|error| {
         format!("other instances will only see this change once JetStream is available: {error}")
     });
-    Ok(ChangeEffect { warning, ..changed.into() })
+    Ok(ChangeEffect { warning, ..changed.into() }
+        .unsaved_if(changed && !is_shared && operator.is_journal_failing().await))
 }
 
 pub(super) async fn flip(

@@ -101,13 +101,20 @@ pub struct Peers {
 struct Pong {
     instance: String,
     site: String,
+    #[serde(default)]
+    version: String,
 }
 
 impl Peers {
     /// Instances with another `site` in their configuration may use the same `prefix` of subjects. They are
     /// left out.
     pub fn new(link: LinkHandle, prefix: String, instance: String, site: String) -> Self {
-        Self { link, prefix, own: Pong { instance, site }, known: watch::Sender::default() }
+        Self {
+            link,
+            prefix,
+            own: Pong { instance, site, version: env!("CARGO_PKG_VERSION").to_owned() },
+            known: watch::Sender::default(),
+        }
     }
 
     /// Why the latest answers were incomplete.
@@ -201,6 +208,25 @@ impl Peers {
         }
 
         self.known.borrow().answering()
+    }
+
+    /// Whether an instance of this deployment answers a ping with an earlier major and minor version than `release`.
+    pub(crate) async fn has_release_before(&self, release: (u64, u64)) -> bool {
+        let is_earlier = |pong: Pong| {
+            let mut numbers = pong.version.split('.').map_while(|number| number.parse::<u64>().ok());
+            pong.site == self.own.site
+                && numbers.next().zip(numbers.next()).is_some_and(|found| found < release)
+        };
+        let search = async {
+            let client = client_of(&self.link)?;
+            let inbox = inbox();
+            let mut replies = client.subscribe(inbox.clone()).await.ok()?;
+            client.publish_with_reply(format!("{}.ping", self.prefix), inbox, Bytes::new()).await.ok()?;
+
+            while !serde_json::from_slice(&replies.next().await?.payload).is_ok_and(is_earlier) {}
+            Some(())
+        };
+        timeout(QUERY_LIMIT, search).await.is_ok_and(|found| found.is_some())
     }
 
     /// Waits until the ping is answered or refused, and a little longer for slower instances.

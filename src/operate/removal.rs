@@ -35,10 +35,6 @@ const MAX_WHY: usize = 100;
 const BATCH: usize = 64;
 /// Stands for the key of a machine whose name was not bound.
 const UNKNOWN_KEY: &str = "unknown";
-const WITHOUT_ADMISSION: &str = "running without an `admission` section, so nothing would stop the machine from \
-    enrolling again. Add \
-    `admission: {new: anyone, machine_keys: optional}` to its configuration and restart it; the servers need no \
-    change, see docs/admission.md#decommission-a-server. For a machine that no longer exists, `forget` is enough";
 
 pub(super) fn verbs() -> [Verb; 2] {
     let place =
@@ -110,8 +106,7 @@ impl Operator {
     /// Whether the machine that is pending under this name is one that was removed, or may be.
     pub(super) fn may_be_removed(&self, host: &HostView) -> bool {
         let Some(admissions) = self.rollout.admissions() else { return false };
-        pending_key(host).is_some_and(|key| admissions.is_barred(&key))
-            || admissions.is_removed(&host.identity)
+        admissions.may_be_removed(&host.identity, pending_key(host).as_ref())
     }
 
     pub(super) fn removed_among(&self, hosts: &[HostView]) -> Vec<String> {
@@ -152,9 +147,7 @@ async fn remove(
             "a host key identifies one machine, so specify an exact name instead of a pattern",
         );
     }
-    let Some(admissions) = operator.rollout.admissions() else {
-        return Err(OperateError::not_now(WITHOUT_ADMISSION));
-    };
+    let admissions = operator.admissions()?;
 
     // The request is about a machine without a bound key. If the name has been bound since, that machine stays.
     let is_for_unbound = request.key.as_deref() == Some(UNKNOWN_KEY);
@@ -163,7 +156,9 @@ async fn remove(
     }
 
     let targets = select(&operator, admissions, &request, key).await?;
-    if targets.is_empty() && !is_pattern {
+    // Every instance of a cluster gets the command, so another one may just have removed the servers.
+    let was_removed = || admissions.removed_names().iter().any(|name| name.matches(&request.name));
+    if targets.is_empty() && !(is_pattern && (request.dry_run || was_removed())) {
         return Err(OperateError::UnknownHost { name: request.name });
     }
 

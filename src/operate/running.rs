@@ -93,7 +93,8 @@ pub(super) async fn reprovision(
         let changed = if dry_run { false } else { rollout.cancel_requests() };
         let stored = rollout.store_requests().await;
         let warning = stored.err().as_deref().map(failover_warning);
-        return Ok(ChangeEffect { warning, ..changed.into() });
+        return Ok(ChangeEffect { warning, ..changed.into() }
+            .unsaved_if(changed && operator.would_lose_records().await));
     }
 
     // Every instance rejects an invalid request, even if another instance would carry it out.
@@ -136,7 +137,8 @@ pub(super) async fn reprovision(
     // `held` counts the servers that are blocked for now, because reprovisioning would fail. Their request is
     // stored too.
     let changed = request_plan.plan.hosts + request_plan.held > 0 && !dry_run;
-    Ok(ChangeEffect { warning, reprovision: Some(request_plan), ..changed.into() })
+    let effect = ChangeEffect { warning, reprovision: Some(request_plan), ..changed.into() };
+    Ok(effect.unsaved_if(changed && operator.would_lose_records().await))
 }
 
 /// Lists the servers whose inventory lookup or helper has failed as skipped. They are not known to be outdated, so

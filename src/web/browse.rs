@@ -285,6 +285,9 @@ pub(super) async fn change(
     match site.state.ask(verb.name, fields).await {
         Ok(ChangeReport { invited: Some(invited), .. }) => visit.invitations(Some(&invited)).await,
         Ok(change) if verb.name == "remove" => visit.removed(Some(&change)).await,
+        Ok(ChangeReport { unsaved: true, warning: Some(warning), .. }) => {
+            visit.message(StatusCode::OK, "Not saved", &warning).await
+        }
         Ok(_) if button.place == ButtonPlace::Invitations => redirect("/invitations"),
         Ok(ChangeReport { host: Some(host), .. }) => {
             redirect(&format!("/hosts/{}?done={}", in_url(&host), verb.name))

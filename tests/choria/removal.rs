@@ -82,13 +82,6 @@ fn site_without_admission(option: &str) {
     let [web1, web2] = ["web1", "web2"].map(|name| site.boot("true", name, Shows::Nothing, None));
     site.serves(&web1);
     site.serves(&web2);
-    let refused = site.folder.attempt(&block("admission", "--revoke"));
-    assert!(!refused.status.success());
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("machine_keys: optional"));
-
-    site.folder.run(&block("admission", "new: anyone"));
-    site.restart_with("# no admission", "");
-    site.serves(&web1);
     site.folder.run(&block("admission", "--revoke"));
     site.renews(&web1);
     site.ignores_web2();

@@ -40,7 +40,7 @@ fn slow_steps_are_named_without_a_deadline() {
 
     assert_eq!(slow_steps("{enabled: true, put_back: true}"), [true, false, true]);
     assert_eq!(slow_steps("{enabled: true, put_back: true, put_back_within: 90s}"), [false; 3]);
-    assert_eq!(slow_steps("{enabled: true, put_back_within: 90s}"), [true, false, true]);
+    assert_eq!(slow_steps("{enabled: true, put_back: false, put_back_within: 90s}"), [true, false, true]);
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn renewal_needs_once_in_every_step() {
 
 #[test]
 fn deadline_needs_put_back() {
-    let yaml = format!("{YAML}{FLEET}renewal: {{put_back_within: 90s}}\n");
+    let yaml = format!("{YAML}{FLEET}renewal: {{put_back: false, put_back_within: 90s}}\n");
     checked(&yaml, CFG, 0, &["warning: `renewal.put_back_within`", "no effect"]);
     checked(&yaml.replace("90s", "0s"), CFG, 1, &["error: `renewal.put_back_within`"]);
 }
@@ -223,18 +223,26 @@ fn a_web_listener_that_others_reach_is_warned_about() {
 }
 
 #[test]
-fn put_back_with_only_a_helper_is_warned_about() {
-    let signs =
-        "certificates: {names: ['*.example.net'], ca: {certificate: FOLDER/ca.pem, key: FOLDER/key.pem}}\n";
-    let with_rules = YAML.replace("helper: FOLDER/helper --site london", "rules: FOLDER/rules.yaml");
+fn renewal_and_admission_need_a_state_directory_and_a_decision() {
+    for (section, key) in [
+        ("renewal: {enabled: true}", "renewal.enabled"),
+        ("admission: {new: anyone}", "admission"),
+        ("renewal: {between: [2%, 3%]}", "renewal.between"),
+    ] {
+        let errors = |more: &str| {
+            let output = Site::new(&format!("{YAML}{FLEET}{section}\n{more}"), CFG).check(&["--json"]);
+            let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+            let faults = report["faults"].as_array().unwrap().iter();
+            faults.filter(|fault| fault["key"] == key && fault["severity"] == "error").count()
+        };
 
-    for (decider, puts_back, warns) in [(YAML, true, true), (YAML, false, false), (&with_rules, true, false)]
-    {
-        let site = Site::new(&format!("{decider}{FLEET}{signs}renewal: {{put_back: {puts_back}}}\n"), CFG);
-        site.write("rules.yaml", "rules: [{names: ['*.example.net']}]\n", 0o640);
-
-        let said = stdout(&site.check(&["--json"]));
-        assert_eq!(said.contains("own facts made the helper fail"), warns, "{said}");
+        let is_about_storage = key != "renewal.between";
+        assert_eq!(
+            errors("") - errors("state_dir: FOLDER/state\n"),
+            usize::from(is_about_storage),
+            "{section}"
+        );
+        assert!(errors("") > 0, "{section}");
     }
 }
 

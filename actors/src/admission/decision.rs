@@ -86,8 +86,14 @@ pub enum PendingReason {
     OtherKey(MachineKey),
     #[error("the name is bound to the host key {0}, and {1}")]
     Unproven(MachineKey, EvidenceError),
+    /// Contains the expiry of that server's credentials.
     #[error(
-        "this machine would be given the identity {0}, which is bound to another machine's host key: run \
+        "the name belongs to a server that has been in service{}, and this may be another machine",
+        .0.map(|expires| format!(" and has credentials until {}", rfc3339(expires))).unwrap_or_default()
+    )]
+    Reserved(Option<i64>),
+    #[error(
+        "this machine would be given the identity {0}, which belongs to another machine: run \
         `accept` for that name to give it to this machine, or `remove` to decommission the other one"
     )]
     ServesAsOther(Identity),
@@ -111,9 +117,9 @@ pub enum PendingReason {
 }
 
 impl PendingReason {
-    /// Whether the name is already bound, so that the pending machine may be one of the deployment's own servers.
+    /// Whether the name is bound or reserved, so that the pending machine may be one of the deployment's own servers.
     pub const fn is_bound(&self) -> bool {
-        matches!(self, Self::OtherKey(_) | Self::Unproven(..) | Self::ServesAsOther(_))
+        matches!(self, Self::OtherKey(_) | Self::Unproven(..) | Self::Reserved(_) | Self::ServesAsOther(_))
     }
 }
 

@@ -14,7 +14,8 @@ use super::decision::{NameBinding, NameInvitation};
 
 /// The format in which values are written. Stored values of format 2 have a subset of its fields.
 pub(super) const FORMAT: u64 = 3;
-/// How long an invitation is kept after its expiry, in seconds, so that its machines get a clear reason.
+/// How long an invitation or a reservation is kept after its expiry, in seconds. Machines with the invitation get a
+/// clear reason meanwhile.
 const KEEP_EXPIRED: i64 = 7 * 86_400;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +56,27 @@ pub(super) struct NameEntry {
     /// the empty entry tells other instances that the name is free.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kept_until: Option<i64>,
+    /// Set once a server has been confirmed under the name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub protection: Option<Protection>,
+}
+
+/// What keeps the name of a confirmed server from going to another machine. Times are Unix seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Protection {
+    /// When the server's latest confirmed snapshot was taken. Earlier snapshots no longer change the entry.
+    pub configured: i64,
+    /// When the server's credentials expire, which frees a name that is not bound. `None` if they never do.
+    pub expires: Option<i64>,
+    /// The reprovision request that opens a name that is not bound, until the server is confirmed again.
+    pub request: Option<ReprovisionNote>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ReprovisionNote {
+    pub at: i64,
+    /// The server has replied that it accepts the request, or an attempt has configured it since.
+    pub is_accepted: bool,
 }
 
 /// Records that a machine has lost the name, and that no machine was admitted since. Any server that runs under the
@@ -112,7 +134,9 @@ impl AdmissionValue {
     /// Whether the value has expired and can be deleted. `now` is in Unix seconds.
     pub fn is_expired(&self, now: i64) -> bool {
         match self {
-            Self::Name(entry) => entry.kept_until.is_some_and(|until| until < now),
+            Self::Name(entry) => {
+                entry.kept_until.or_else(|| entry.reserved_until()).is_some_and(|until| until < now)
+            }
             Self::Invitation(invitation) => invitation.terms.expires.saturating_add(KEEP_EXPIRED) < now,
             Self::Key { .. } | Self::UnreadableKey => false,
         }
@@ -127,6 +151,13 @@ impl NameEntry {
             Some(AdmissionValue::Name(entry)) => Self { kept_until: None, ..entry.clone() },
             _ => Self::default(),
         }
+    }
+
+    /// When an entry that only reserves its name can be deleted.
+    fn reserved_until(&self) -> Option<i64> {
+        let expires = self.protection?.expires?;
+        let only_reserves = *self == Self { protection: self.protection, ..Self::default() };
+        only_reserves.then(|| expires.saturating_add(KEEP_EXPIRED))
     }
 
     /// The removal of the last owner, if no machine was admitted since.

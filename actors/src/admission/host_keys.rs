@@ -44,8 +44,7 @@ impl Admissions {
         // reads each entry from the cluster's bucket.
         if keys.len() > 1 {
             let store_keys: Vec<_> = keys.iter().map(fingerprint_key).chain([name_key(name)]).collect();
-            let reads: Vec<_> = store_keys.iter().map(|key| self.store.refresh(key)).collect();
-            futures::future::try_join_all(reads).await?;
+            self.read_latest(name, &store_keys).await?;
         }
 
         let entry = self.entry(name);

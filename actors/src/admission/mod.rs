@@ -1,6 +1,9 @@
 //! Admission control: ensures that a server name belongs to one machine, by *binding* the name to that machine's
 //! SSH host key. A new machine normally needs an invitation (a join token). See docs/admission.md.
 //!
+//! Without the section `admission`, a deployment with a fleet connection has *implicit* settings: new names are open,
+//! and a name is only bound or reserved once its server is confirmed (`protection.rs`).
+//!
 //! A provisioning attempt (`host/admission.rs`) asks twice: `examine` before the rules or the helper run, and
 //! `admit` before credentials are issued. Only `admit` binds the name and counts a use of the invitation, so a
 //! machine that the helper turns down uses up neither.
@@ -22,6 +25,7 @@ mod entry;
 mod ephemeral;
 mod host_keys;
 mod orders;
+mod protection;
 mod removal;
 pub(crate) mod settings;
 mod store;
@@ -32,6 +36,7 @@ mod tests;
 pub use self::settings::AdmissionSettings;
 pub use decision::{Applicant, Labels, NameBinding, NameInvitation, PendingReason};
 pub use orders::{Acceptance, InvitationView, ListedInvitation, OrderError, new_invitation};
+pub(crate) use protection::ConfirmedServer;
 pub use removal::{RemovalOrder, RemovedMachine};
 pub use settings::{EVIDENCE_WITHIN, EvidenceRequirement, NewNames};
 pub use store::AdmissionBucket;
@@ -173,8 +178,7 @@ impl Admissions {
             // The entry of the host key says whether its machine was removed.
             keys.push(fingerprint_key(key));
         }
-        let reads: Vec<_> = keys.iter().map(|key| self.store.refresh(key)).collect();
-        futures::future::try_join_all(reads).await?;
+        self.read_latest(&applicant.name, &keys).await?;
 
         let entry = self.entry(&applicant.name);
         // The invitation is only fetched if it could give the machine this name: the name is not bound, or its owner
@@ -185,6 +189,23 @@ impl Admissions {
         }
 
         Ok(self.decide(applicant)?.labels)
+    }
+
+    /// Reads these entries from the cluster's bucket, for a decision about this name.
+    ///
+    /// With implicit settings, our copy is enough for a protected name while the bucket is unavailable, so that an outage
+    /// of JetStream keeps no reprovisioned server out of service.
+    async fn read_latest(&self, name: &Identity, keys: &[String]) -> Result<(), BucketError> {
+        let reads: Vec<_> = keys.iter().map(|key| self.store.refresh(key)).collect();
+        match futures::future::try_join_all(reads).await {
+            Err(error) if !self.settings.is_implicit || !self.is_protected(name) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether any name, invitation or removal is stored.
+    pub(crate) fn has_entries(&self) -> bool {
+        self.store.len() > 0
     }
 
     /// Decides with this instance's copy of the entries, without asking the bucket.
@@ -204,6 +225,7 @@ impl Admissions {
         // Keep out machines that an operator has removed.
         self.reject_removed_key(applicant, &entry, valid)?;
         self.reject_removed_from_name(applicant, &entry, valid)?;
+        self.reject_reserved(applicant, &entry)?;
 
         // For a machine with an ephemeral invitation, a reclaimable name counts as free.
         let is_ephemeral = valid.is_some_and(|invitation| invitation.is_ephemeral);
@@ -216,7 +238,9 @@ impl Admissions {
         let terms = shown.map(|invitation| &invitation.terms);
         // The rules in `decision.rs`. `is_called` tells them that the server was sent a reprovision request.
         let admitted = applicant.decide(&self.settings, &binding, terms, now)?;
-        if admitted != AdmittedAs::Owner && self.store.len() >= MAX_ENTRIES {
+        let needs_room = admitted == AdmittedAs::Invited
+            || (admitted == AdmittedAs::Permitted && !self.settings.is_implicit);
+        if needs_room && self.store.len() >= MAX_ENTRIES {
             return Err(PendingReason::Full.into());
         }
 
@@ -258,7 +282,7 @@ impl Admissions {
 
         let other_name = serves_as.filter(|name| name_key(name) != name_key(&applicant.name));
         if let Some(name) = other_name {
-            self.store.refresh(&name_key(name)).await?;
+            self.read_latest(name, &[name_key(name)]).await?;
             self.check_grant(applicant, &grant, &self.entry(name)).map_err(|refusal| match refusal {
                 Refusal::NotAdmitted(_) => PendingReason::ServesAsOther(name.clone()).into(),
                 removed @ Refusal::Removed(_) => removed,
@@ -303,6 +327,7 @@ impl Admissions {
     /// other name.
     fn check_grant(&self, applicant: &Applicant, grant: &Grant, entry: &NameEntry) -> Result<(), Refusal> {
         self.reject_removed_from_name(applicant, entry, grant.invitation.as_ref())?;
+        self.reject_reserved(applicant, entry)?;
 
         // The name still belongs to the unresponsive ephemeral machine that the decision replaces.
         let takes_over = entry.ephemeral.is_some() && entry.binding.key == grant.replaces;
@@ -339,13 +364,17 @@ impl Admissions {
                 successor,
                 alias: alias.cloned(),
                 ephemeral: grant.is_ephemeral.then(|| name.clone()),
+                protection: old.protection,
                 ..NameEntry::default()
             }
         };
 
         // No write is needed if our copy of the entry would stay the same.
         let known = self.entry(name);
-        if updated(&known) == known {
+        // With implicit settings, a name is only bound this early if an operator or an invitation has given it away.
+        let is_given =
+            grant.admitted == AdmittedAs::Invited || known.vacancy.is_some() || known.successor.is_some();
+        if (self.settings.is_implicit && !is_given) || updated(&known) == known {
             return Ok(());
         }
 
@@ -367,8 +396,12 @@ impl Admissions {
 
     /// Records that a server is about to be reprovisioned, so that it is admitted although its name is not bound.
     pub(crate) async fn note_reprovision_request(&self, name: &Identity) -> Result<(), BucketError> {
-        // Without a bucket the server's record is trusted, and a bound name is admitted by its key.
-        if self.store.bucket.is_none() || self.binding(name).key.is_some() {
+        self.note_request_sent(name).await?;
+
+        // Without a bucket the server's record is trusted, and a bound name is admitted by its key. Implicit settings
+        // only refuse a name that is not reserved if a machine was removed from it.
+        let is_open = self.settings.is_implicit && self.entry(name).earlier_removal().is_none();
+        if self.store.bucket.is_none() || self.binding(name).key.is_some() || is_open {
             return Ok(());
         }
 

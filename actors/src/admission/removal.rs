@@ -342,6 +342,11 @@ impl Admissions {
         !matches!(self.store.get(&fingerprint_key(key)), None | Some(AdmissionValue::Key { removal: None }))
     }
 
+    /// Whether a machine that claims this name with this host key is one that was removed, or may be.
+    pub fn may_be_removed(&self, name: &Identity, key: Option<&MachineKey>) -> bool {
+        key.is_some_and(|key| self.is_barred(key)) || self.is_removed(name)
+    }
+
     /// The names that have or had a machine, in lower case, each with the key to which it is bound.
     pub fn names(&self) -> Vec<(Identity, Option<MachineKey>)> {
         let mut names = Vec::new();
@@ -357,7 +362,7 @@ impl Admissions {
     }
 
     /// The names for which [`Self::is_removed`] holds, as their machines spell them.
-    pub(crate) fn removed_names(&self) -> Vec<Identity> {
+    pub fn removed_names(&self) -> Vec<Identity> {
         let now = self.store.now();
         let mut names = Vec::new();
         self.store.for_each(|_, value| {

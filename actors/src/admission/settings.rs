@@ -42,6 +42,11 @@ section! {
     and {
         /// The content of `key_file`, or its default.
         secret: SecretString = SecretString::default();
+        /// The configuration has no section `admission`, so new names are open and only confirmed servers are
+        /// protected.
+        is_implicit: bool = false;
+        /// The names of confirmed servers are protected. That needs the fleet connection, which confirms them.
+        protects_names: bool = false;
     }
 }
 

@@ -294,3 +294,36 @@ async fn known_key_stands_for_the_machine() {
     admissions.remove_machine(&name("old"), order).await.unwrap();
     assert_eq!(deciding("web1").await, key(3));
 }
+
+#[tokio::test]
+async fn stored_reservations_hold_against_a_forged_record() {
+    let sample = include_str!("../../../tests/upgrades/stored/next/names.json");
+    let values: HashMap<String, serde_json::Value> = serde_json::from_str(sample).unwrap();
+    let texts: Vec<_> = values.iter().map(|(key, value)| (key.as_str(), value.to_string())).collect();
+    let dir = tempfile::tempdir().unwrap();
+    let mut admissions =
+        stored(dir.path(), &Vec::from_iter(texts.iter().map(|(key, text)| (*key, text.as_str()))));
+    admissions.settings.protects_names = true;
+
+    let forged = ConfirmedServer {
+        configured: START,
+        expires: Some(1),
+        machine: None,
+        is_ours: true,
+        is_in_renewal: false,
+    };
+    admissions.protect(&name("closed"), &forged).await.unwrap();
+
+    // Whether the name is given away if the record is silent, and if it claims a reprovision request.
+    for (text, expected) in [
+        ("closed", [false, false]),
+        ("unanswered", [false, true]),
+        ("renewing", [true; 2]),
+        ("expired", [true; 2]),
+    ] {
+        for (is_called, expected) in [false, true].into_iter().zip(expected) {
+            let examined = admissions.examine(&Applicant { is_called, ..applicant(text, Some(1)) }).await;
+            assert_eq!(examined.is_ok(), expected, "{text}, {is_called}");
+        }
+    }
+}

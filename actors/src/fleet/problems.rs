@@ -12,6 +12,8 @@ use std::time::Instant;
 
 use quartermaster_kit::time::whole_ms;
 
+use quartermaster_proto::choria::Identity;
+
 use super::listing::{HostListing, ListedHost, MAX_LISTED};
 use super::view::rank;
 use super::{Advice, FleetKeeper, Problem, Roster, RosterEntry};
@@ -76,14 +78,34 @@ impl FleetKeeper {
             // The example is the server that has had the problem longest, so that it doesn't change with each
             // attempt.
             let (host, failure) = *hosts.iter().min_by_key(|(host, failure)| (failure.since, *host))?;
+            let mut advice = failure.advice(host);
+            if failure.reason() == FailureReason::Pending
+                && let Some(fix) = roster.get(host).and_then(|entry| self.accept_fix(host, entry))
+            {
+                advice.remedy = fix;
+            }
+
             Some(Problem {
                 hosts: hosts.len(),
                 since_ms: whole_ms(now.saturating_duration_since(failure.since)),
                 example: host.clone(),
-                advice: failure.advice(host),
+                advice,
             })
         });
         problems.collect()
+    }
+
+    /// The fix for a pending machine. `None` if the machine may have been removed, because the command would let it back
+    /// in.
+    fn accept_fix(&self, host: &Identity, entry: &RosterEntry) -> Option<String> {
+        let admissions = self.rollout().admissions()?;
+        let key = entry.shown_key.as_ref();
+        if admissions.may_be_removed(host, key) {
+            return None;
+        }
+
+        let option = key.map_or_else(|| "--without-key".to_owned(), |key| format!("--key {key}"));
+        Some(format!("if this machine is yours, run: quartermaster accept {host} {option} --reason checked"))
     }
 
     /// Adds the servers in service that have an outstanding step, unless the roster has a failure for them.

@@ -2,14 +2,15 @@
 //!
 //! The host key attestation is among the server's facts: a script signs the key that the server has created in this
 //! attempt with the machine's SSH host keys. A machine without an attestation costs `evidence_within` of waiting in
-//! each attempt, and other attempts may start meanwhile. If the host key is only needed for rollback, the attempt
-//! waits only for a machine that has attested a key before.
+//! each attempt, and other attempts may start meanwhile. If the host key is only needed for rollback or to protect
+//! the name, the attempt waits only for a machine that has attested a key before, or whose facts announce the
+//! attestation. The install script announces it with an attestation that covers no key.
 //!
 //! `Cycle::provision` has two steps here. A machine that may not have the name becomes *pending* before the helper
 //! runs, and takes no canary slot. With admission, the name is bound to the host key after the helper has returned a
 //! configuration, and before `configure`.
 //!
-//! `admissions` is `None` unless admission is configured. `evidence` is the attestation, and `evidence_within` the time
+//! `admissions` is `None` if any machine may have any name. `evidence` is the attestation, and `evidence_within` the time
 //! to wait for it. Three kinds of key occur: the *fresh* key that Choria has just created, the machine's SSH host keys,
 //! which sign it, and `applicant.key`, the one host key by which admission judges the machine.
 //!
@@ -25,7 +26,7 @@ use tokio::time::{Instant, sleep};
 
 use super::CycleEvent;
 use super::cycle::{Cycle, CycleStop};
-use crate::admission::{Applicant, EVIDENCE_WITHIN, Labels, NotAdmitted, Refusal};
+use crate::admission::{Applicant, EVIDENCE_WITHIN, Labels, NotAdmitted, PendingReason, Refusal};
 use crate::model::{CycleError, CycleOutcome, PendingMachine, Step};
 
 /// The first and the longest pause between two calls of `inventory`. The script takes 50 to 500 ms.
@@ -43,15 +44,18 @@ impl Cycle {
             || settings.steps.refer_to("machine")
     }
 
-    /// Whether the machine's host key is of any use. Some rollbacks need it, even if nothing else does.
+    /// Whether the machine's host key is of any use. It protects the name, and some rollbacks need it.
     pub(super) fn uses_attestation(&self) -> bool {
-        self.needs_attestation() || self.context.rollout.records.is_rollback_enabled()
+        let records = &self.context.rollout.records;
+        self.needs_attestation() || records.admissions().is_some() || records.is_rollback_enabled()
     }
 
     /// Whether it is worth waiting for an attestation although the facts have none yet.
     fn expects_attestation(&self) -> bool {
         let has_attested_before = || self.context.rollout.outlook.proven_key(&self.identity).is_some();
-        self.needs_attestation() || (self.is_in_renewal() && has_attested_before())
+        self.needs_attestation()
+            || self.context.rollout.records.is_bound(&self.identity)
+            || (self.is_in_renewal() && has_attested_before())
     }
 
     /// The key that the server has created in this attempt, which its attestation has to sign.
@@ -73,6 +77,7 @@ impl Cycle {
 
         let mut labels = Labels::new();
         if let Some(admissions) = rollout.admissions() {
+            self.update_protection(&applicant, &self.identity).await?;
             self.choose_key(&mut applicant, &self.identity).await?;
             // If the name belongs to an ephemeral machine that has long been silent, the applicant may take it. So that
             // owner is pinged one last time.
@@ -86,7 +91,17 @@ impl Cycle {
                 // Operators would otherwise see the replacement as pending.
                 rollout.fleet_scan.shut_down_removed_machine(&self.identity);
             }
-            labels = examined.map_err(|refusal| not_admitted(&applicant, refusal))?;
+            labels = match examined {
+                Ok(labels) => labels,
+                // A clone of a running server is handled as `duplicates` says, so that check comes first.
+                Err(Refusal::NotAdmitted(NotAdmitted::Pending(reason)))
+                    if admissions.settings.is_implicit || matches!(reason, PendingReason::Reserved(_)) =>
+                {
+                    self.server.refusal = Some(pending(&applicant, &reason));
+                    return Ok(());
+                }
+                Err(refusal) => return Err(not_admitted(&applicant, refusal)),
+            };
 
             // Only the machine that owns the name can end the absence that is recorded for the name.
             let is_bound_key = applicant.key.as_ref().ok() == admissions.binding(&self.identity).key.as_ref();
@@ -107,6 +122,59 @@ impl Cycle {
         }
         self.server.applicant = Some(applicant);
         Ok(())
+    }
+
+    /// Protects this name now if its server has just been confirmed, or was confirmed by an earlier release.
+    async fn update_protection(&self, applicant: &Applicant, name: &Identity) -> Result<(), CycleStop> {
+        let protected = self.unless_stopped(self.context.rollout.records.protect_name(name)).await?;
+        protected.map_err(|error| not_admitted(applicant, error.into()))
+    }
+
+    /// Ends the attempt if the name belongs to a confirmed server, and this may be another machine.
+    pub(super) async fn refuse_protected_name(&mut self) -> Result<(), CycleStop> {
+        if let Some(machine) = self.server.refusal.take() {
+            return Err(CycleOutcome::Pending(machine).into());
+        }
+
+        // A server that has not replied to its reprovision request may never have received it.
+        let rollout = &self.context.rollout;
+        let running = rollout.records.read().records.running_name(&self.identity);
+        let is_unanswered =
+            rollout.admissions().is_some_and(|admissions| admissions.has_unanswered_request(&running));
+        if is_unanswered
+            && self.unless_stopped(rollout.fleet_scan.original_still_runs(&self.identity)).await?
+        {
+            return Err(CycleError::Duplicate.into());
+        }
+        Ok(())
+    }
+
+    /// Whether a machine whose facts can't be read may have its name.
+    pub(super) async fn is_admitted_without_facts(&self) -> Result<bool, CycleStop> {
+        let Some(admissions) = self.context.rollout.admissions() else { return Ok(true) };
+        if !admissions.settings.is_implicit {
+            return Ok(false);
+        }
+
+        let running = self.context.rollout.records.read().records.running_name(&self.identity);
+        let key = match admissions.binding(&running).key {
+            Some(bound) => self.unless_stopped(self.attests_alone(&bound)).await?.then_some(bound),
+            None => None,
+        };
+        let applicant = Applicant {
+            name: running,
+            key: key.ok_or(EvidenceError::Missing),
+            invitation: None,
+            is_called: self.is_expected_back(),
+        };
+        Ok(self.unless_stopped(admissions.examine(&applicant)).await?.is_ok())
+    }
+
+    /// Whether the server's record says that we have reprovisioned it, so that a machine is expected under its name.
+    fn is_expected_back(&self) -> bool {
+        let records = &self.context.rollout.records;
+        records.is_out_after_reprovision(&self.identity)
+            || (!records.has_admission_section() && records.is_in_renewal_as(&self.identity))
     }
 
     /// Chooses the host key by which admission judges the machine.
@@ -133,6 +201,7 @@ impl Cycle {
             return Ok(());
         }
 
+        self.update_protection(&applicant, alias).await?;
         self.choose_key(&mut applicant, alias).await?;
         if let Some(machine) = &mut self.server.machine {
             machine.key = applicant.key.clone().ok();
@@ -149,6 +218,7 @@ impl Cycle {
         let admissions = self.context.rollout.admissions();
         let timeout = admissions.map_or(EVIDENCE_WITHIN, |admissions| admissions.settings.evidence_within);
         let deadline = Instant::now() + timeout;
+        let uses_invitations = admissions.is_some();
         let mut pause = FIRST_PAUSE;
         let mut reported_silent = false;
 
@@ -160,8 +230,10 @@ impl Cycle {
             };
 
             let left = deadline.saturating_duration_since(Instant::now());
-            // An attestation for an earlier key shows that the machine has the script.
-            let is_coming = is_expected || keys == Err(EvidenceError::OtherKey);
+            // An attestation for an earlier key, or for none, shows that the machine has the script. An invitation only
+            // counts with an attestation.
+            let is_invited = uses_invitations && facts.invitation.is_some();
+            let is_coming = is_expected || is_invited || keys == Err(EvidenceError::OtherKey);
             // `may_pass`: the attestation is missing or for an earlier key, which a later `inventory` can change.
             let may_come_later =
                 is_coming && fresh.is_some() && keys.as_ref().is_err_and(EvidenceError::may_pass);
@@ -174,8 +246,7 @@ impl Cycle {
                 self.server.host_keys = keys.clone().unwrap_or_default();
 
                 let key = keys.and_then(|keys| keys.into_iter().next().ok_or(EvidenceError::Missing));
-                // Whether we have reprovisioned the server, and it is still unconfigured or did not come back.
-                let is_called = self.context.rollout.records.is_out_after_reprovision(&self.identity);
+                let is_called = self.is_expected_back();
                 return Ok(Applicant {
                     name: self.identity.clone(),
                     key,
@@ -202,17 +273,21 @@ impl Cycle {
             self.choose_key_for_alias(alias).await?;
         }
 
-        let (Some(admissions), Some(applicant), Some(machine)) =
-            (self.context.rollout.admissions(), &self.server.applicant, &self.server.machine)
+        let (Some(admissions), Some(applicant)) = (self.context.rollout.admissions(), &self.server.applicant)
         else {
             return Ok(());
+        };
+        // `machine` is unset if the attempt has not waited for an attestation. The helper has then seen no labels.
+        let labels = match &self.server.machine {
+            Some(machine) => machine.labels.clone(),
+            None => admissions.binding(&self.identity).labels,
         };
 
         // The mark is a piece of the attestation. Requests filter on it to exclude earlier machines with this name,
         // which only works if the new configuration keeps the attestation among the server's facts.
         let has_mark = applicant.key.is_ok() && keeps_attestation(decision);
         let mark = if has_mark { self.server.mark.as_ref() } else { None };
-        match admissions.admit(applicant, &machine.labels, serves_as.as_ref(), mark).await {
+        match admissions.admit(applicant, &labels, serves_as.as_ref(), mark).await {
             Ok(true) => Ok(()),
             // The machine's labels have changed since the helper saw them, so the helper has to run again.
             Ok(false) => Err(CycleOutcome::Interrupted.into()),
@@ -246,6 +321,11 @@ pub(super) fn has_attestation_file(files: &str) -> bool {
     files.split(':').any(|file| file == ATTESTATION_FILE)
 }
 
+fn pending(applicant: &Applicant, reason: &PendingReason) -> PendingMachine {
+    let is_known = applicant.is_called || reason.is_bound();
+    PendingMachine { reason: reason.to_string(), key: applicant.key.clone().ok(), is_known }
+}
+
 /// The end of the attempt for a machine that admission has refused.
 ///
 /// The list of pending machines is limited. `is_known` exempts those that may be servers of ours, because we have
@@ -257,9 +337,7 @@ fn not_admitted(applicant: &Applicant, refusal: Refusal) -> CycleStop {
             CycleOutcome::Pending(PendingMachine { reason, key, is_known: applicant.is_called }).into()
         }
         Refusal::NotAdmitted(NotAdmitted::Pending(reason)) => {
-            let key = applicant.key.clone().ok();
-            let is_known = applicant.is_called || reason.is_bound();
-            CycleOutcome::Pending(PendingMachine { reason: reason.to_string(), key, is_known }).into()
+            CycleOutcome::Pending(pending(applicant, &reason)).into()
         }
         // The store of the bindings has failed, which says nothing about the machine.
         Refusal::NotAdmitted(NotAdmitted::Bucket(error)) => CycleError::Connection {

@@ -1,4 +1,5 @@
-//! Verifies the SSH host key of a new machine in the background, so that a later rollback can recognize the machine.
+//! Verifies the SSH host key of a new machine in the background, so that its name is bound to that key and a later
+//! rollback can recognize the machine. A machine whose facts announce the attestation is verified in its attempt instead.
 //!
 //! A machine attests its host key by signing its new Choria key, and publishes the signature as a fact. When the
 //! machine has just created its first Choria key, that fact doesn't exist yet, and nothing shows whether it ever will.
@@ -36,7 +37,7 @@ impl Cycle {
         // `chf` in provisioning.jwt lists the files from which the server reads its facts.
         let can_attest = self.server.claims.as_ref().is_some_and(|claims| has_attestation_file(&claims.chf));
         // `machine` is set if the attempt has already verified the machine.
-        let is_wanted = self.server.machine.is_none() && rollout.records.is_rollback_enabled();
+        let is_wanted = self.server.machine.is_none() && self.uses_attestation();
         // The rules or helper have not accepted a machine that was rolled back, so its host key must not be stored as
         // the server's.
         if !can_attest || !is_wanted || rollout.records.is_rolled_back(&self.identity) {
@@ -55,6 +56,16 @@ impl Cycle {
             }
         });
     }
+
+    /// Whether the machine attests this host key, if it is asked for that one fact. This is for a machine whose facts
+    /// can't be read as a whole. The attempt has waited for those, so the attestation has had time to appear.
+    pub(super) async fn attests_alone(&self, key: &MachineKey) -> bool {
+        let Some(fresh) = self.fresh_key() else { return false };
+        let facts = fetch_attestation(self.context.link.as_ref(), &self.identity, &self.conflict).await;
+        facts.is_some_and(|facts| {
+            facts.verify_all(&self.identity, &fresh).is_ok_and(|keys| keys.contains(key))
+        })
+    }
 }
 
 /// Polls for an attestation that signs `fresh`, the server's new key, and returns the host key that has signed it.
@@ -70,16 +81,8 @@ async fn late_key(
 
     for look in POLL_TIMES {
         sleep_until(told_to_restart + look).await;
-        let call = AgentCall {
-            identity: host.clone(),
-            agent: "rpcutil",
-            action: "get_fact",
-            data: json!({"fact": EVIDENCE_FACT}).to_string().into(),
-            conflict: conflict.clone(),
-        };
-        let payload = timeout_at(deadline, link.call(call)).await.ok()?.ok()?;
-
-        let verified = decode_attestation(&payload)?.verify(host, fresh);
+        let verified =
+            timeout_at(deadline, fetch_attestation(link, host, &conflict)).await.ok()??.verify(host, fresh);
         match verified {
             Ok(key) => {
                 // Any machine can sign the server's public key with its own host key. So wait for the replies of other
@@ -93,6 +96,21 @@ async fn late_key(
         }
     }
     None
+}
+
+async fn fetch_attestation(
+    link: &dyn LinkPort,
+    host: &Identity,
+    conflict: &ConflictFlag,
+) -> Option<AdmissionFacts> {
+    let call = AgentCall {
+        identity: host.clone(),
+        agent: "rpcutil",
+        action: "get_fact",
+        data: json!({"fact": EVIDENCE_FACT}).to_string().into(),
+        conflict: conflict.clone(),
+    };
+    decode_attestation(&link.call(call).await.ok()?)
 }
 
 /// Reads a reply to `get_fact`. The result is empty if the server lacks the fact, and `None` if the reply is an error

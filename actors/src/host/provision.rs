@@ -46,6 +46,7 @@ impl Cycle {
             self.inventory_and_admission().await.or_else(|stop| self.postpone_for_rollback(stop))?;
         }
         self.refuse_duplicate(duplicate).await?;
+        self.refuse_protected_name().await?; // it may belong to a server that is switched off
         self.allow_rollback().await?; // from here on, a failed renewal may be rolled back
 
         let (decision, digest) = self.ask_helper().await?; // ends the attempt if the server is deferred

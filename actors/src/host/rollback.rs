@@ -157,7 +157,7 @@ impl Cycle {
             reprovisioned_as: &target.name,
             host_keys: &self.server.host_keys,
             machine: self.server.machine.as_ref(),
-            has_admission: rollout.admissions().is_some(),
+            has_admission: rollout.records.has_admission_section(),
             attestation_need: self.attestation_need(trigger, &last),
             restored: target.restored,
             now: rollout.records.now(),

@@ -4,14 +4,14 @@
 //! A rollback issues credentials without a decision of the rules or the helper. A machine that could make them fail,
 //! for example by reporting other facts, could thus get the credentials of a reprovisioned server unchecked. So after
 //! any failure that the machine may have caused, it has to attest the host key that the server had before.
-//! The exception is the failure of a helper; see `is_same_to_rules`.
 //!
 //! The machine can't have caused a failure if all values that the failing part reads are the same as in the server's
-//! snapshot. A `StepReference` is the path of one such value in a rule or a provider step, such as `server.facts.rack`.
+//! snapshot. What a helper reads is unknown, so with a helper, all facts and provisioning.jwt must be the same.
+//! A `StepReference` is the path of one such value in a rule or a provider step, such as `server.facts.rack`.
 //! `needs_inventory_rpc` says that the value comes from Choria's action `inventory`, which returns the facts.
 //! `comes_with_facts` also covers the root `machine`, because the attestation is one of the facts.
 
-use quartermaster_kit::provider::Members;
+use quartermaster_kit::provider::{Members, Segment};
 use quartermaster_proto::choria::agents::{CsrReply, Gen25519Reply};
 use quartermaster_proto::helper::HelperInput;
 use quartermaster_providers::steps::{StepReference, StepTemplate, pruned};
@@ -47,7 +47,7 @@ pub(super) enum AttestationNeed {
     Deferred,
     #[error("the server's facts cannot be read")]
     UnreadableFacts,
-    #[error("changed facts may have caused the failure")]
+    #[error("changed facts or another provisioning.jwt may have caused the failure")]
     ChangedFacts,
 }
 
@@ -87,7 +87,7 @@ impl Cycle {
     /// provider step may judge a machine by its facts.
     async fn is_accepted_by_name(&self) -> Result<bool, CycleStop> {
         let steps_read_facts = self.read_by_steps().iter().any(comes_with_facts);
-        if steps_read_facts || self.context.rollout.admissions().is_some() {
+        if steps_read_facts || !self.is_admitted_without_facts().await? {
             return Ok(false);
         }
 
@@ -111,19 +111,19 @@ impl Cycle {
             RollbackTrigger::NoFacts { is_accepted_by_name: true } => return None,
             RollbackTrigger::Decision => self.is_same_to_rules(last),
             RollbackTrigger::Update => self.is_same_to_rules(last) && self.has_same_software(last),
-            RollbackTrigger::Step => self.reports_the_same(last, &self.read_by_steps()),
+            RollbackTrigger::Step => {
+                (self.context.helper.is_rules() || self.is_same_to_helper(last))
+                    && self.reports_the_same(last, &self.read_by_steps())
+            }
         };
         (!is_unchanged).then_some(AttestationNeed::ChangedFacts)
     }
 
-    /// Whether all values that the rules read are unchanged.
-    ///
-    /// Always true with a helper, because what a helper reads is unknown. A machine that makes a helper fail is thus
-    /// rolled back without attestation, which SECURITY.md describes as a risk.
+    /// Whether all values that the rules or the helper read are unchanged.
     fn is_same_to_rules(&self, last: &ServerSnapshot) -> bool {
         let helper = &self.context.helper;
         if !helper.is_rules() {
-            return true;
+            return self.is_same_to_helper(last);
         }
 
         // Every configuration from the rules has the directory in which the server keeps its key. The server reports
@@ -134,6 +134,13 @@ impl Cycle {
             && requests.is_none_or(|(now, then)| now.ssldir == then.ssldir);
 
         has_same_directories && self.reports_the_same(last, &helper.references(&self.identity))
+    }
+
+    /// Whether the server has the same facts and the same provisioning.jwt as in `last`.
+    fn is_same_to_helper(&self, last: &ServerSnapshot) -> bool {
+        let facts =
+            StepReference { path: ["server", "facts"].map(|name| Segment::Key(name.to_owned())).into() };
+        *self.server.provisioning_jwt == last.provisioning_jwt && self.reports_the_same(last, &[facts])
     }
 
     /// Whether the server has the same version of Choria as in `last`, and allows upgrades as it did then.
@@ -200,7 +207,6 @@ fn without_keys(input: HelperInput) -> HelperInput {
 
 #[cfg(test)]
 mod tests {
-    use quartermaster_kit::provider::Segment;
     use quartermaster_proto::choria::evidence::MachineKey;
     use quartermaster_proto::helper::VerifiedMachine;
 

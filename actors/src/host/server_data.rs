@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 use super::ReplyRecipient;
 use super::cycle::Cycle;
 use crate::admission::Applicant;
-use crate::model::CycleError;
+use crate::model::{CycleError, PendingMachine};
 use crate::snapshot::SealedFacts;
 
 /// What the server has sent in this attempt.
@@ -49,6 +49,8 @@ pub(super) struct ServerData {
     pub(super) csr_key: Option<FreshKey>,
     /// The machine's request for admission: its name, host key and invitation. `None` if nothing depends on it.
     pub(super) applicant: Option<Applicant>,
+    /// Why the machine may not have the name of a confirmed server. It is raised after the check for duplicates.
+    pub(super) refusal: Option<PendingMachine>,
     /// The verified host key and the labels from admission. `None` if the attempt has not established them.
     pub(super) machine: Option<VerifiedMachine>,
     /// All host keys that the machine has attested. `applicant` has the one by which admission decides.

@@ -188,7 +188,7 @@ impl JournalHandle {
                 return Err(StateDirError::Newer { path: path.join(FILE), found });
             }
             Err(source @ StoreError::Format(_)) => return Err(not_converted(source)),
-            Err(error) => (Journal::new(limits), start_over(&directory, &error, now_ms)),
+            Err(error) => (after_damage(limits, now_ms), start_over(&directory, &error, now_ms)),
         };
 
         // Pauses if the marker declares a restore, or if the stamp differs from the stored one and no file `moved`
@@ -267,6 +267,11 @@ impl JournalHandle {
     /// True while entries are saved to disk.
     pub fn is_durable(&self) -> bool {
         !self.lock().has_failed
+    }
+
+    /// Waits like [`Self::flushed`]. Returns true if the journal has a state directory, and could not write to it.
+    pub async fn fails_to_flush(&self) -> bool {
+        self.directory.is_some() && !self.flushed().await
     }
 
     /// Returns a receiver that tells whether there is room for the entries of new attempts.
@@ -503,6 +508,7 @@ fn read(
         return Ok((journal, file));
     }
 
+    let is_lost = directory.has_lost_journal();
     let file = match directory.open() {
         Err(StoreError::Io(error)) if is_full(&error) => {
             // Opening a database writes to it. `inspect` reads it without doing so.
@@ -515,9 +521,16 @@ fn read(
         opened => opened?,
     };
 
-    let mut journal = Journal::new(limits);
+    let mut journal = if is_lost { after_damage(limits, now_ms) } else { Journal::new(limits) };
     file.read(&mut journal)?;
     Ok((journal, Some(file)))
+}
+
+/// The empty journal that replaces a damaged one.
+fn after_damage(limits: HistoryLimits, now_ms: i64) -> Journal {
+    let mut journal = Journal::new(limits);
+    journal.set_value(origin::DAMAGED_AT.to_owned(), Some(now_ms.to_string()));
+    journal
 }
 
 /// Takes the values and the pause from a file that was set aside. Its attempts and provider steps may have ended

@@ -1,4 +1,4 @@
-//! Detects at startup that the journal (the instance's local database) was restored from a backup or copied.
+//! Detects at startup that the journal (the instance's local database) was restored from a backup, copied or damaged.
 //! Servers may have changed since such a journal was written, so the instance then starts paused.
 //!
 //! The journal stores a *stamp* of its own file (birth time or inode), which a copy doesn't keep. A snapshot of a
@@ -10,6 +10,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
+use super::JournalHandle;
 use super::journal::{Journal, RowChange};
 use super::state_dir::FILE;
 use super::store::JournalFile;
@@ -18,6 +19,8 @@ use crate::model::PausedBy;
 
 const RESTORED_FILE: &str = "restored";
 pub const MOVED_FILE: &str = "moved";
+/// Who has ordered the pauses that begin here.
+const OWN_NAME: &str = "quartermaster";
 
 /// Keys among the journal's values. The times are Unix milliseconds.
 const STAMP: &str = "origin.file";
@@ -25,6 +28,36 @@ const STAMP: &str = "origin.file";
 pub(super) const RESTORED_AT: &str = "origin.restored";
 /// When the state was last recovered from a file that lacks the changes after a disk error.
 pub(super) const OUTDATED_AT: &str = "origin.outdated";
+/// When a damaged journal was replaced by an empty one. Deleted when the instance has decided whether to pause.
+pub(super) const DAMAGED_AT: &str = "origin.damaged";
+/// The start of the pause after that, in Unix seconds.
+const DAMAGE_PAUSE: &str = "origin.damage_pause";
+
+impl JournalHandle {
+    /// Pauses provisioning if a damaged journal was replaced, unless this instance had nothing in it whose loss could
+    /// do harm.
+    pub fn pause_if_damaged(&self, had_state: bool) {
+        let Some((_, at_ms)) = self.values::<i64>(DAMAGED_AT).pop() else { return };
+
+        self.change(|journal| {
+            journal.set_value(DAMAGED_AT.to_owned(), None);
+            if had_state && journal.paused.is_none() {
+                let why = "the journal was damaged, so removals and host key bindings may be lost; see \
+                    docs/production.md#after-a-damaged-journal"
+                    .to_owned();
+                let since = at_ms / 1000;
+                journal.set_value(DAMAGE_PAUSE.to_owned(), Some(since.to_string()));
+                journal.pause(Some(PausedBy { who: OWN_NAME.to_owned(), why, since, automatic: false }));
+            }
+        });
+    }
+
+    /// Whether the present pause is the one that [`Self::pause_if_damaged`] has begun.
+    pub(crate) fn is_paused_for_damage(&self) -> bool {
+        let since = self.values::<i64>(DAMAGE_PAUSE).pop().map(|(_, since)| since);
+        self.paused().is_some_and(|pause| pause.who == OWN_NAME && Some(pause.since) == since)
+    }
+}
 
 /// The stamp that distinguishes this file from a copy, as JSON. The birth time is preferred, because some file
 /// systems reuse inodes at once, and others renumber them.
@@ -94,7 +127,7 @@ pub(super) fn pause_if_restored(
             let why = "the state directory was restored or copied; see docs/production.md#restore-a-backup"
                 .to_owned();
             journal.pause(Some(PausedBy {
-                who: "quartermaster".to_owned(),
+                who: OWN_NAME.to_owned(),
                 why,
                 since: now_ms / 1000,
                 // Like an operator's pause. `automatic` is for the pause after too many servers did not come back.

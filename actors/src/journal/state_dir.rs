@@ -227,6 +227,14 @@ impl StateDirectory {
         Ok(files)
     }
 
+    /// Whether the journal has lost its content without an error: its file is empty, or was set aside and not replaced.
+    pub(super) fn has_lost_journal(&self) -> bool {
+        match self.path.join(FILE).metadata() {
+            Ok(file) => file.len() == 0,
+            Err(_) => self.files_aside().is_ok_and(|files| !files.is_empty()),
+        }
+    }
+
     /// Opens the journal, or else the last file that was set aside, only for reading.
     pub(super) fn last_reader(&self) -> JournalReader {
         let journal = Some(self.path.join(FILE)).filter(|file| file.exists());

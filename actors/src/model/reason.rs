@@ -211,8 +211,8 @@ named_enum! {
         Internal = "internal",
         /// The machine was not admitted under its name, and is waiting for an operator's approval.
         ///
-        /// **Likely cause:** The name is new and the machine has no valid invitation, or the name is bound to
-        /// a different SSH host key, for example because the machine was reinstalled.
+        /// **Likely cause:** The name is new and the machine has no valid invitation, or the name belongs to
+        /// another server, for example because the machine was reinstalled.
         ///
         /// **Fix:** Run `quartermaster host NAME`, which shows the cause and prints an `accept` command.
         /// Before you run that command, compare its key with the output of

@@ -107,6 +107,10 @@ pub trait InstancePort: Send + Sync {
     fn renews(&self) -> bool;
     /// Whether a server that enters provisioning mode now could be provisioned.
     fn can_provision(&self) -> bool;
+    /// Whether another instance of the cluster runs a release that doesn't protect the names of servers.
+    fn has_unprotecting_peer(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { false })
+    }
 }
 
 /// The handle to the canary rollout, the fleet scan and renewal of one instance.
@@ -188,7 +192,8 @@ impl Rollout {
         })
     }
 
-    /// The bindings of names to SSH host keys. `None` without a section `admission`.
+    /// The bindings of names to SSH host keys. `None` if names are not protected, and there is no section
+    /// `admission`.
     pub fn admissions(&self) -> Option<&Admissions> {
         self.records.admissions()
     }

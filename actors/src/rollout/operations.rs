@@ -27,6 +27,11 @@ impl Rollout {
         link.report_answers(&self.clock_skews);
     }
 
+    /// Whether the records are in a cluster's bucket.
+    pub fn shares_records(&self) -> bool {
+        self.records.is_shared()
+    }
+
     pub fn clock_skews(&self) -> ClockSkewSummary {
         self.clock_skews.summary(tokio::time::Instant::now().into_std())
     }

@@ -106,7 +106,7 @@ impl Rollout {
             requested: state.records.requested().len(),
             renewal_held: self.renewal_hold(state, &digest, &credentials),
             is_partial: self.settings.is_partial,
-            has_admission: self.admissions().is_some(),
+            has_admission: self.records.has_admission_section(),
             // Reprovisioned servers that wait in provisioning mode, because admission has not accepted their machines.
             pending_after_call: state
                 .records

@@ -65,9 +65,13 @@ pub trait RunningServers: Send + Sync {
         self.ping(host)
     }
 
-    /// Tells a server to restart in provisioning mode. Fails only if the server certainly won't.
-    fn reprovision<'a>(&'a self, host: &'a Identity, route: ServerRoute)
-    -> BoxFuture<'a, Result<(), String>>;
+    /// Tells a server to restart in provisioning mode. Returns whether it has replied that it will, and fails only
+    /// if it certainly won't.
+    fn reprovision<'a>(
+        &'a self,
+        host: &'a Identity,
+        route: ServerRoute,
+    ) -> BoxFuture<'a, Result<bool, String>>;
 
     /// Pings a machine in provisioning mode.
     fn ping_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult>;
@@ -144,7 +148,7 @@ impl RunningServers for FleetLogin {
         &'a self,
         host: &'a Identity,
         route: ServerRoute,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<bool, String>> {
         Box::pin(async move {
             let link = route.link.clone().ok_or("the server's collective is unknown")?;
             self.send_with_token(&link, host, "reprovision", route).await
@@ -152,7 +156,9 @@ impl RunningServers for FleetLogin {
     }
 
     fn shut_down_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(self.send_with_token(&self.provisioning, host, "shutdown", ServerRoute::default()))
+        Box::pin(async move {
+            self.send_with_token(&self.provisioning, host, "shutdown", ServerRoute::default()).await.map(drop)
+        })
     }
 
     fn census(&self) -> BoxFuture<'_, Result<ScanReplies, LinkError>> {
@@ -183,14 +189,14 @@ impl RunningServers for FleetLogin {
 
 impl FleetLogin {
     /// Calls an action that takes only the provisioning token. The server may exit before it replies, so only an
-    /// explicit refusal is an error.
+    /// explicit refusal is an error. Returns whether the server has replied.
     async fn send_with_token(
         &self,
         link: &LinkHandle,
         host: &Identity,
         action: &'static str,
         route: ServerRoute,
-    ) -> Result<(), String> {
+    ) -> Result<bool, String> {
         let previous = self.vault.previous_token();
         let mut refusal = String::new();
         let mut may_have_accepted = false;
@@ -210,12 +216,12 @@ impl FleetLogin {
 
             let output =
                 rpc::decode_reply(&reply.payload).and_then(|reply| decode_output::<MessageReply>(&reply));
-            let Err(RpcError::Refused { message, .. }) = output else { return Ok(()) };
+            let Err(RpcError::Refused { message, .. }) = output else { return Ok(true) };
             refusal = escape_bounded(&message, MAX_MESSAGE);
         }
 
         if may_have_accepted {
-            return Ok(());
+            return Ok(false);
         }
         Err(format!("the server refused `{action}`: {refusal}; check its action policy and `token`"))
     }

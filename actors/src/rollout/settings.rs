@@ -81,8 +81,8 @@ section! {
         /// also limits how many are reprovisioned at the same time. Default: the value of `staging.canary`.
         max_failures: Option<usize> = None, example "10";
         /// Enable renewal rollback. If no new configuration can be produced for a server that is being reprovisioned,
-        /// the server gets its previous configuration, with credentials that expire when the old ones would have. If
-        /// you use neither rules nor `admission`, read SECURITY.md first.
+        /// the server gets its previous configuration, with credentials that expire when the old ones would have.
+        /// Default: `true` with the `fleet` section.
         put_back: bool = false;
         /// Roll a server back if the helper, the rules or the steps have not finished this long after the server
         /// entered provisioning mode. The minimum is 10s. Requires `put_back`. See

@@ -49,7 +49,7 @@ pub struct RolloutSettings {
     pub directory: Arc<NetworkDirectory>,
     /// The JetStream storage through which instances share records. `None` if the records are in the local journal.
     pub shared: Option<SharedStore>,
-    /// Which machine may have which name. `None` without a section `admission`.
+    /// Which machine may have which name. `None` if any machine may have any name.
     pub admissions: Option<Arc<Admissions>>,
     /// Tells the actor that schedules provisioning attempts about confirmed and reprovisioned servers. Despite its
     /// name, this is not the fleet connection.

@@ -124,26 +124,13 @@ fn way_back(config: &Config, faults: &mut Faults) {
     let renewal = &config.renewal;
     let signs = config.cycle.features.ed25519 || config.vault.certificates.is_some();
     let can_put_back = config.fleet.is_some() && signs;
-    // A helper without admission may be the only check of who gets credentials, so that site has to decide.
-    let is_safe = config.rules.is_some() || config.admission.is_some();
 
-    if renewal.put_back && !can_put_back {
+    if renewal.put_back && faults.is_set("renewal.put_back") && !can_put_back {
         let what =
             "rollback has no effect unless Quartermaster can reprovision servers and sign their credentials";
         faults.warning("renewal.put_back", what, "add `fleet`, and `certificates` or `features.ed25519`");
-    } else if config.renewal.enabled && can_put_back && is_safe && !faults.is_set("renewal.put_back") {
-        let what = "rollback is not enabled, so a server stays out of service if its renewal fails after it has \
-                    entered provisioning mode";
-        faults.warning("renewal.put_back", what, "set it to true, see docs/renewal.md#renewal-rollback");
-    } else if renewal.put_back && !is_safe {
-        let what = "rollback without `admission` is unsafe: if the helper fails, any machine with provisioning.jwt can \
-                    get the credentials of a server that is being reprovisioned, even if that machine's own facts \
-                    made the helper fail";
-        let help = "add `admission`, or make the helper return `defer` for any facts that it can't use; see \
-                    SECURITY.md#renewal-rollback";
-        faults.warning("renewal.put_back", what, help);
     }
-    if renewal.window.is_some() && !config.renewal.enabled {
+    if renewal.window.is_some() && !config.renewal.enabled && faults.is_set("renewal.enabled") {
         faults.warning(
             "renewal.window",
             "the window has no effect, because automatic renewal is disabled and manual requests ignore the window",
@@ -177,8 +164,7 @@ fn deadline(config: &Config, faults: &mut Faults) {
         };
         let what =
             format!("during renewal, the step {:?} can keep a server out of service {how_long}", step.name);
-        let help = "lower the step's `timeout`, or enable rollback with `put_back: true` and `put_back_within: 90s` \
-                    under `renewal`";
+        let help = "lower the step's `timeout`, or set `put_back_within: 90s` under `renewal`, with rollback enabled";
         faults.warning(&step.path, what, help);
     }
 }

@@ -217,6 +217,9 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
     let mut tested_in_vault = Vec::new();
     let mut untested = if args.connect { " Fix the errors to test the broker connection." } else { "" };
     if let Some(config) = &config {
+        // The packaged unit gives the service a state directory, which a check by another user doesn't see.
+        let is_packaged = service.is_none() && yaml == Path::new(PACKAGED_FILE);
+        config.check_storage(config.state_dir.is_some() || is_packaged, &mut faults);
         advice::warn(config, rules.as_ref(), &mut faults);
         faults.with_kind(FaultKind::Files, |faults| examine_startup(config, service, faults));
 

@@ -85,9 +85,10 @@ pub struct InstanceReplies {
 }
 
 impl InstanceReplies {
-    /// True if all known instances replied without an error.
+    /// True if all known instances replied without an error, and none would lose the change at a restart.
     pub(crate) fn is_success(&self) -> bool {
-        self.silent.is_empty() && self.replies.iter().all(|reply| reply.body.is_ok())
+        let is_lasting = |body: &Value| body.get("unsaved") != Some(&Value::Bool(true));
+        self.silent.is_empty() && self.replies.iter().all(|reply| reply.body.as_ref().is_ok_and(is_lasting))
     }
 
     pub fn exit(&self) -> Exit {

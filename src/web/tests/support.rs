@@ -156,6 +156,7 @@ impl FakeDesk {
             removed: None,
             would_remove: preview,
             warning: None,
+            unsaved: false,
             reprovision: serde_json::from_value(plan).unwrap(),
             instance,
             verb,

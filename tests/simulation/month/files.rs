@@ -182,7 +182,6 @@ impl Files {
             "features": {"jwt": true, "pki": layout.has_certificates, "ed25519": !layout.has_certificates},
             "jwt_verify_cert": self.path("verify.public"),
             "fleet": {"collectives": ["mcollective"]},
-            "duplicates": "wait",
             "renewal": {"enabled": true, "between": [format!("{DUE_FROM}%"), format!("{OVERDUE_AT}%")]},
             "cluster": {"mode": layout.mode},
         });
@@ -190,6 +189,8 @@ impl Files {
         if layout.puts_back {
             settings["renewal"]["put_back"] = json!(true);
             settings["renewal"]["put_back_within"] = json!(format!("{PUT_BACK_WITHIN}s"));
+        } else {
+            settings["renewal"]["put_back"] = json!(false);
         }
 
         if layout.has_dry_runs {

@@ -290,6 +290,7 @@ impl Month {
         steps::judge(world, operator.is_steady, tally);
         put_back::judge(world, accounts, operator.is_steady, tally);
 
+        self.operator.accept_reset_machines(&self.world, &mut self.tally, &self.accounts).await;
         if self.is_clear() {
             self.operator.decide(&self.world, &mut self.tally, &self.accounts).await;
             self.respond_to_stop().await;

@@ -268,6 +268,26 @@ impl Operator {
         }
     }
 
+    /// Accepts a pending machine that its administrator has reset, or whose reprovision request was lost with the records.
+    /// Without a host key, only a person can tell it from an impostor.
+    pub async fn accept_reset_machines(&mut self, world: &World, tally: &mut Tally, accounts: &Accounts) {
+        if world.layout.has_admission || !self.is_steady {
+            return;
+        }
+
+        for (name, machine) in world.machines.healthy().filter(|(_, machine)| !machine.serves()) {
+            let listed = accounts.values().filter_map(|account| account.host(name));
+            let Some(pending) = listed.into_iter().find(|host| host["state"] == "pending") else { continue };
+
+            let obeyed = world.machines.call_backs(name).iter().filter(|call| call.is_obeyed).count();
+            let was_reset = usize::try_from(machine.record.resets).unwrap() > obeyed;
+            if (was_reset || !world.memory.gaps.is_empty()) && world.machines.waiting_clone() != Some(name) {
+                self.order(world, tally, &["accept", pending["identity"].as_str().unwrap(), "--without-key"])
+                    .await;
+            }
+        }
+    }
+
     pub fn has_requests(&self) -> bool {
         !self.requested.is_empty()
     }

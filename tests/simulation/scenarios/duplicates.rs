@@ -28,9 +28,9 @@ async fn clone_waits(site: &Site) {
 }
 
 #[test]
-fn duplicate_waits_until_the_original_is_gone() {
+fn duplicate_waits_and_is_pending_when_the_original_is_gone() {
     simulate(async {
-        let (site, original, clone) = with_clone(json!({"duplicates": "wait"})).await;
+        let (site, original, clone) = with_clone(json!({})).await;
 
         clone_waits(&site).await;
         until(SOON, "it is counted", async || site.metric(0, "quartermaster_duplicates_total", "").await > 0)
@@ -39,7 +39,8 @@ fn duplicate_waits_until_the_original_is_gone() {
         assert_eq!(clone.configures(), 0);
 
         original.power_off(WEB1);
-        clone.serves(LATER).await;
+        site.shows(LATER, 0, "/fleet/pending", 1).await;
+        assert_eq!(clone.configures(), 0);
     });
 }
 
@@ -77,7 +78,7 @@ fn shutdown_needs_no_command() {
 #[test]
 fn allowed_duplicate_is_reported() {
     simulate(async {
-        let (mut site, _, clone) = with_clone(json!({})).await;
+        let (mut site, _, clone) = with_clone(json!({"duplicates": "allow"})).await;
         clone.serves(SOON).await;
 
         site.restart(0).await;

@@ -190,6 +190,7 @@ fn debt_keeps_no_reinstalled_server_out_of_service() {
         site.start(0).await;
 
         fleet.servers.switch(WEB1, Power::Reset);
+        site.order(&format!("accept {WEB1} --without-key")).await;
 
         fleet.serves_after(LATER, 2).await;
         site.counts(0, "serving", 1).await;

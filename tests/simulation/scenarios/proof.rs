@@ -14,6 +14,7 @@ use super::wait::{SOON, until};
 use crate::model::launch::simulate;
 use crate::month::deck::Layout;
 use crate::month::rules::BROKER;
+use crate::stage::{Dialler, Stage as _};
 
 const HELPER: Layout = Layout { puts_back: true, has_certificates: true, ..PLAIN };
 const RULES: Layout = Layout { has_rules: true, ..HELPER };
@@ -146,6 +147,43 @@ fn facts_that_nothing_reads_may_change() {
 }
 
 #[test]
+fn machine_that_makes_the_helper_fail_stays_out() {
+    simulate(async {
+        let mut site = Site::of(HELPER);
+        let fleet = serve(&mut site, None).await;
+
+        fleet.servers.alter(&|settings| settings.facts = json!({"serial": "SN-9999"}).to_string());
+        call(&site, &fleet, "exit 1", "").await;
+        stays_out(&fleet).await;
+    });
+}
+
+#[test]
+fn other_provisioning_jwt_gets_no_rollback_from_a_helper() {
+    simulate(async {
+        let mut site = Site::of(HELPER);
+        let fleet = serve(&mut site, None).await;
+
+        let network = site.files.network_for(86_400, &site.stage.urls(Dialler::Anybody));
+        fleet.servers.alter(&|settings| settings.network = network.clone());
+        call(&site, &fleet, "exit 1", "").await;
+        stays_out(&fleet).await;
+    });
+}
+
+#[test]
+fn bound_server_with_unreadable_facts_is_rolled_back() {
+    simulate(async {
+        let mut site = with_rule(RULES, BY_NAME);
+        let fleet = serve(&mut site, Some(Duration::ZERO)).await;
+        fleet.servers.alter(&|settings| settings.faults = FaultPlan::parse("facts=2MiB").unwrap());
+
+        call(&site, &fleet, "", "").await;
+        is_put_back(&site, &fleet).await;
+    });
+}
+
+#[test]
 fn put_back_records_no_new_key() {
     simulate(async {
         let mut site = Site::of(HELPER);
@@ -223,7 +261,7 @@ fn status_ignores_host_keys_where_nothing_is_rolled_back() {
         assert_eq!(rollback_advice(&site).await.len(), 1);
 
         // The first server still has its stored configuration.
-        site.files.settings["renewal"] = json!({"enabled": true});
+        site.files.settings["renewal"] = json!({"enabled": true, "put_back": false});
         site.restart(0).await;
         let _later = site.servers("db", 1).await;
         site.counts(0, "serving", 2).await;

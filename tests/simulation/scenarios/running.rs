@@ -115,7 +115,8 @@ fn dates_survive_a_full_disk() {
         site.stage.set(Fault::FullDisk(0), true);
         site.servers("db", 1).await.serves(SOON).await;
         site.warns(SOON, 0, "journal").await;
-        assert!(site.order("pause").await.contains("could not be saved to disk"));
+        let paused = site.command("pause --reason test").await;
+        assert!(paused.code == 1 && paused.out.contains("could not be saved to disk"), "{paused:?}");
 
         site.kill(0);
         site.stage.set(Fault::FullDisk(0), false);

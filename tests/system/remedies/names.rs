@@ -9,6 +9,8 @@ use super::scene::Scene;
 use crate::admission::single::showing;
 
 pub async fn unexpected_return(scene: &mut Scene) {
+    // By default, a machine without a host key would be pending.
+    scene.restart("duplicates: allow").await;
     let machine = scene.serving().await;
     machine.start_in_provisioning_mode();
     let runbook = scene.alerts("UnexpectedReturns").await;
@@ -84,8 +86,7 @@ pub async fn pending(scene: &mut Scene) {
     let machine = scene.boot(showing(1, None)).await;
 
     let remedy = scene.reports("pending").await;
-    let shown = scene.run(&remedy.command("host")).await;
-    scene.run(&shown.command("accept")).await;
+    scene.run(&remedy.command("accept")).await;
     scene.recovers(&machine, 1).await;
 }
 

@@ -427,8 +427,10 @@ impl FleetScanner {
                         });
                     }
                 }
-                // A name that is bound to a host key still belongs to its machine, so its record is kept.
-                RecordPhase::Absent if !self.records.is_bound(host) && kept_until(record) < now => {
+                // A protected name still belongs to its machine, so its record is kept.
+                RecordPhase::Absent
+                    if kept_until(record) < now && !self.records.is_protected(host, record) =>
+                {
                     gone.push(host.clone());
                 }
                 _ => {}

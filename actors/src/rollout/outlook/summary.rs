@@ -172,7 +172,7 @@ impl Outlook {
 
     fn summarize(&self, state: &RolloutState) -> FleetOutlook {
         let now = self.records.now_ms();
-        let has_admission = self.records.admissions().is_some();
+        let has_admission = self.records.has_admission_section();
         let mut counts = OutlookCounts::default();
         let mut unbound = 0;
 

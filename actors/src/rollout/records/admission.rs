@@ -1,8 +1,9 @@
 //! Connects the servers' records with admission, for the fleet scan, renewal and `host/admission.rs`.
 //!
 //! With the section `admission`, each name is *bound* to the SSH host key of one machine, until an operator removes
-//! the machine or gives the name to another key. Any machine can claim a name, so one that is not admitted never
-//! changes the record of a server in service. Without that section, no name is bound or removed.
+//! the machine or gives the name to another key. Without that section, only the names of confirmed servers are
+//! (`protection.rs`). Any machine can claim a name, so one that is not admitted never changes the record of a server
+//! in service.
 //!
 //! `read()` and `change()` take the lock on the rollout's state. A *clone* is one of several machines that answer to
 //! the same name.
@@ -32,6 +33,17 @@ impl Records {
         let has_failed =
             |record: &ServerRecord| record.is_in_renewal() && record.phase().is_stuck_out_of_service();
         self.expects(host) || self.read().records.get(host).is_some_and(has_failed)
+    }
+
+    /// Whether the configuration has the section `admission`.
+    pub fn has_admission_section(&self) -> bool {
+        self.admissions().is_some_and(|admissions| !admissions.settings.is_implicit)
+    }
+
+    /// Whether the name under which this server runs is bound to a host key, or reserved for it.
+    pub fn is_protected(&self, host: &Identity, record: &ServerRecord) -> bool {
+        self.admissions()
+            .is_some_and(|admissions| admissions.is_protected(record.serves_as.as_ref().unwrap_or(host)))
     }
 
     /// Whether the name is bound to a host key.
@@ -149,6 +161,9 @@ impl Records {
     /// It may return under either name.
     pub async fn note_reprovision_request(&self, host: &Identity, running: &Identity) -> Result<(), String> {
         let Some(admissions) = self.admissions() else { return Ok(()) };
+
+        // A server that was confirmed a moment ago must not get a protection later that lacks this request.
+        self.protect_name(host).await.map_err(|error| error.to_string())?;
 
         let new_name = (running != host).then_some(running);
         for name in std::iter::once(host).chain(new_name) {

@@ -20,12 +20,14 @@
 
 mod admission;
 pub(super) mod bucket;
+mod damage;
 pub(super) mod facts;
 mod guard;
 mod lookup;
 mod migrate;
 mod networks;
 mod once;
+mod protection;
 mod reprovision;
 pub(super) mod rollback;
 mod seal;
@@ -44,6 +46,7 @@ use tokio::time::Instant;
 use self::facts::FactsUnreadable;
 use self::guard::SharedState;
 use self::migrate::EarlierRevisions;
+use self::protection::ProtectionQueue;
 use self::shared_facts::SharedFacts;
 use self::write_locks::RecordWriteLocks;
 use crate::discovery::SeenHost;
@@ -70,6 +73,7 @@ pub struct Records {
     /// The digests of earlier releases that stay in use, so that an upgrade starts no new revision.
     earlier: EarlierRevisions,
     opened_at: Instant,
+    protection_queue: ProtectionQueue,
     /// Which servers' facts the bucket has, and which still have to be written.
     shared_facts: SharedFacts,
     /// Why and when the last read of stored facts failed, if it did.
@@ -99,6 +103,7 @@ impl Records {
             write_locks: RecordWriteLocks::default(),
             earlier,
             opened_at: Instant::now(),
+            protection_queue: ProtectionQueue::default(),
             shared_facts: SharedFacts::default(),
             facts_read_error: Mutex::default(),
         };
@@ -115,7 +120,12 @@ impl Records {
         };
 
         let admissions = self.admissions().map(|admissions| admissions.run(bindings.is_some()));
-        tokio::join!(self.share_records(bindings), OptionFuture::from(admissions));
+        tokio::join!(
+            self.share_records(bindings),
+            OptionFuture::from(admissions),
+            self.protect_names(),
+            self.resume_if_bucket_has_state()
+        );
     }
 
     pub fn now(&self) -> UnixSeconds {
@@ -177,6 +187,13 @@ impl Records {
             && let Some(admissions) = self.admissions()
         {
             admissions.end_keyless_admission(host);
+            // `accept --without-key` may have been for the name that the configuration gives the server.
+            if let Some(running) = old.as_ref().and_then(|old| old.serves_as.as_ref()) {
+                admissions.end_keyless_admission(running);
+            }
+        }
+        if let Some((old, new)) = old.as_ref().zip(state.records.get(host)) {
+            self.follow_renewal(host, old, new);
         }
 
         // In a cluster, slots come from a shared semaphore, the governor, and have to be given back.
@@ -209,6 +226,9 @@ impl Records {
             self.share_snapshot(host, state.records.get(host), record.as_ref());
         }
         let old = state.set_record(host, record);
+        if let Some(new) = state.records.get(host) {
+            self.queue_protection(host, old.as_ref(), new);
+        }
 
         if let Some(old) = &old
             && let Some(new) = state.records.get(host)

@@ -381,7 +381,12 @@ impl Renewal {
         spawn(async move {
             match network.reprovision(&running, route).await {
                 // This tells the fleet actor that the server was sent a reprovision request.
-                Ok(()) => records.tell_fleet(SeenHost::CalledBack(host)),
+                Ok(is_accepted) => {
+                    records.tell_fleet(SeenHost::CalledBack(host));
+                    if is_accepted {
+                        records.note_request_accepted(&running).await;
+                    }
+                }
                 Err(why) => {
                     // This reverts the record, and stores the refusal.
                     records.reprovision_refused(&mut records.change(), &host, RenewalResult::Refused, &why);

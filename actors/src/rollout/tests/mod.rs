@@ -309,18 +309,18 @@ impl RunningServers for SimulatedRollout {
         }))
     }
 
-    fn reprovision<'a>(&'a self, host: &'a Identity, _: ServerRoute) -> BoxFuture<'a, Result<(), String>> {
+    fn reprovision<'a>(&'a self, host: &'a Identity, _: ServerRoute) -> BoxFuture<'a, Result<bool, String>> {
         let mut world = self.world();
         world.calls.push((Instant::now(), host.clone()));
         if world.refusing.contains(host) || world.deaf.contains(host) {
-            let reply = if world.deaf.contains(host) { Ok(()) } else { Err("not authorized".to_owned()) };
+            let reply = if world.deaf.contains(host) { Ok(false) } else { Err("not authorized".to_owned()) };
             return Box::pin(std::future::ready(reply));
         }
         world.serving.remove(host);
         if !world.never_return {
             tokio::spawn(self.clone().cycle(host.clone()));
         }
-        Box::pin(async { Ok(()) })
+        Box::pin(async { Ok(true) })
     }
 
     fn ping_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult> {

@@ -63,7 +63,7 @@ impl RunningServers for SimulatedNetwork {
         &'a self,
         host: &'a Identity,
         route: ServerRoute,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<bool, String>> {
         self.site.world().networks.requests.push((self.name, host.clone()));
         self.site.reprovision(host, route)
     }
