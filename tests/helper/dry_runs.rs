@@ -21,15 +21,26 @@ fn report_says_which_run_it_was() {
     let recorded = repository().join("proto/tests/vectors/v2.helper-input.json");
 
     for whom in [["--identity", IDENTITY], ["--server", recorded.to_str().unwrap()]] {
-        let real = String::from_utf8(site.test(&whom).stdout).unwrap();
-        assert!(real.contains("this was a real run") && real.contains("--dry-run"), "{real}");
+        let real = String::from_utf8(site.test(&[&whom[..], &["--real"]].concat()).stdout).unwrap();
+        assert!(real.contains("this was a real run"), "{real}");
         let mut expected = input(&site);
         assert_eq!(expected.as_object_mut().unwrap().insert("dry_run".to_owned(), json!(true)), None);
 
-        let (report, code) = site.json(&[&whom[..], &["--dry-run"]].concat());
-        assert_eq!((&report["dry_run"], code), (&json!(true), Some(0)), "{report:#}");
-        assert_eq!(input(&site), expected);
+        for option in [&[][..], &["--dry-run"]] {
+            let (report, code) = site.json(&[&whom[..], option].concat());
+            assert_eq!((&report["dry_run"], code), (&json!(true), Some(0)), "{report:#}");
+            assert_eq!(input(&site), expected);
+        }
     }
+}
+
+#[test]
+fn undeclared_helper_is_told_too() {
+    let site = HelperFolder::script(NOTE_INPUT, "");
+    let report = String::from_utf8(site.test(&["--identity", IDENTITY]).stdout).unwrap();
+
+    assert_eq!(input(&site)["dry_run"], true);
+    assert!(report.contains("a helper that ignores `dry_run` has had its side effects"), "{report}");
 }
 
 #[test]
@@ -74,7 +85,7 @@ fn provider_without_the_sign_is_not_run() {
 
     let recorded = site.path("recorded.json");
     fs::write(&recorded, json!({"identity": IDENTITY, "dry_run": true}).to_string()).unwrap();
-    for arguments in [&["--identity", IDENTITY, "--dry-run"][..], &["--server", recorded.to_str().unwrap()]] {
+    for arguments in [&["--identity", IDENTITY][..], &["--server", recorded.to_str().unwrap()]] {
         let (report, code) = site.json(arguments);
         assert!(code == Some(1) && report["errors"].to_string().contains(WHY), "{report:#}");
         assert!(fs::read_to_string(site.path("provider.got")).unwrap().contains("shutdown"));

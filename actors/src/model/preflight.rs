@@ -55,7 +55,7 @@ named_enum! {
         /// helper's error.
         ///
         /// **Fix:** Reproduce the error with `quartermaster helper test --identity NAME --dry-run`, and correct
-        /// the helper. Without `--dry-run`, that command makes a real run, with all side effects. If only the dry
+        /// the helper. With `--real` instead, that command makes a real run, with all side effects. If only the dry
         /// run fails, correct how the helper handles `dry_run`.
         HelperFails = "helper_fails",
         /// The rules read the server's admission labels, but Quartermaster no longer has them.
@@ -220,7 +220,7 @@ named_enum! {
         /// attribute `dry_run`.
         ///
         /// **Fix:** Allow dry runs, or test one server with `quartermaster helper test --identity NAME`. That
-        /// command makes a real run with the server's input.
+        /// command runs the helper with the server's input.
         HelperDecides = "helper_decides",
         /// The input of a provider step that runs at every renewal can't be evaluated for this server.
         ///

@@ -60,9 +60,9 @@ const RELEVANT_KEYS: [&str; 4] = ["helper", "features", "rules", "certificates"]
 #[derive(Debug, Clone, clap::Args)]
 #[command(
     group = clap::ArgGroup::new("whom").required(true),
-    after_help = "Nothing is sent to any server, but without --dry-run the helper runs with all its side \
-         effects. The command succeeds if the rules or the helper produce a working configuration, or if they \
-         defer or shut down the server."
+    after_help = "Nothing is sent to any server. Unless you pass --real, the helper's input says that this is a \
+         dry run; a helper that ignores this still has its side effects. The command succeeds if the rules or the \
+         helper produce a working configuration, or if they defer or shut down the server."
 )]
 pub struct HelperTestArgs {
     /// YAML configuration file; only the helper's settings must be valid [default: provisioner/provisioner.yaml
@@ -73,7 +73,7 @@ pub struct HelperTestArgs {
     /// problems are only warnings
     #[arg(long, value_name = "FILE")]
     pub choria_config: Option<PathBuf>,
-    /// Pass this JSON file to the helper as its input, unchanged (- is standard input)
+    /// Pass this JSON file to the helper as its input (- is standard input)
     #[arg(long, value_name = "FILE", group = "whom")]
     pub server: Option<PathBuf>,
     /// Test this server, with its real data if a running instance has it, otherwise with sample facts
@@ -82,7 +82,10 @@ pub struct HelperTestArgs {
     /// Use sample facts without querying a running instance
     #[arg(long, requires = "identity", conflicts_with = "server")]
     pub sample: bool,
-    /// Tell the helper that this is a dry run, as `diff` does; needs `helper_dry_run`
+    /// Don't tell the helper that this is a dry run, so that it runs with all its side effects
+    #[arg(long, conflicts_with = "dry_run")]
+    pub real: bool,
+    /// Run the helper only if `helper_dry_run` says that its dry runs have no side effects
     #[arg(long)]
     pub dry_run: bool,
     /// Show tokens, keys, passwords and the helper's arguments
@@ -216,6 +219,11 @@ fn certifies(config: &Config, name: &Identity, reply: &HelperReply) -> Result<bo
     }
 }
 
+/// Whether the helper is told that this is a dry run. Rules have no side effects, so they need not know.
+const fn is_dry_run(args: &HelperTestArgs, config: &Config) -> bool {
+    !args.real && config.rules.is_none()
+}
+
 /// Gets the input, asks the helper or the rules, and judges the reply.
 fn test(args: &HelperTestArgs, config: &Config, rules: Option<&Rules>) -> Result<HelperReport, TestError> {
     let may_be_dry = config.helper_dry_run || rules.is_some();
@@ -224,14 +232,15 @@ fn test(args: &HelperTestArgs, config: &Config, rules: Option<&Rules>) -> Result
     }
 
     let (mut input, server, origin) = input(args, config, quartermaster_runtime::clock::now().seconds())?;
-    if args.dry_run && rules.is_none() {
+    if is_dry_run(args, config) {
         input = dry_run::with_sign(&input)?;
     }
 
     let settings = settings::helper(config);
     let mut report = HelperReport::new(&settings, &server.identity, args.server.as_deref(), &input);
     report.note_origin(origin);
-    report.dry_run = rules.is_none().then(|| may_be_dry && dry_run::has_sign(&input));
+    report.dry_run = rules.is_none().then(|| dry_run::has_sign(&input));
+    report.may_ignore_dry_run = !config.helper_dry_run;
 
     let reply = match (rules, config.helper_protocol) {
         (Some(rules), _) => apply_rules(rules, &input, &mut report)?,
@@ -272,7 +281,7 @@ fn judge(
     // As in a rehearsal, a helper that signs may leave that out in a dry run.
     let certifies = certifies(config, &server.identity, reply);
     let is_unsigned = config.cycle.features.pki && reply.certificate.is_empty() && certifies == Ok(false);
-    let would_sign = is_unsigned && report.dry_run == Some(true);
+    let would_sign = is_unsigned && config.helper_dry_run && report.dry_run == Some(true);
 
     let networks = settings::network(config);
     let network = networks.destination_of(reply);
@@ -422,7 +431,7 @@ fn input(
         input.machine = None;
     }
 
-    if args.dry_run && matches!(origin, InputOrigin::Real(_)) {
+    if is_dry_run(args, config) && matches!(origin, InputOrigin::Real(_)) {
         dry_run::replace_keys(&mut input).map_err(sample::SampleError::from)?;
     }
 
@@ -500,7 +509,7 @@ async fn provision(
 
     if let Some(why) = dry_run_obstacle(&schema).filter(|_| dry_run::has_sign(input)) {
         report.dry_run = None;
-        return Err(why.to_owned());
+        return Err(format!("{why}; declare it, or run the helper with its side effects by adding --real"));
     }
 
     let action = JsonAction { action: PROVISION.to_owned(), attrs: input.to_vec().into(), context: None };

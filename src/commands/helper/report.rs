@@ -20,8 +20,9 @@ use serde_json::Value;
 use super::outcome::{HelperDecision, HelperOutcome};
 use crate::redact::{REDACTED, redact};
 
-const REAL_RUN_NOTE: &str =
-    "note: this was a real run, so the helper may have had side effects; see --dry-run";
+const REAL_RUN_NOTE: &str = "note: this was a real run, so the helper may have had side effects";
+const IGNORED_DRY_RUN_NOTE: &str =
+    "note: this was a dry run, but a helper that ignores `dry_run` has had its side effects";
 const DRY_RUN_NOTE: &str = "note: this was a dry run";
 
 /// How the process ended.
@@ -61,6 +62,9 @@ pub struct HelperReport {
     /// `None` for rules, which have no side effects, and for a dry run that was not made.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dry_run: Option<bool>,
+    /// The configuration doesn't say that the helper supports dry runs.
+    #[serde(skip)]
+    pub may_ignore_dry_run: bool,
     identity: String,
     input_from: String,
     /// Why a sample stands in for the real server.
@@ -97,6 +101,7 @@ impl HelperReport {
             command,
             is_redacted: false,
             dry_run: None,
+            may_ignore_dry_run: false,
             identity: identity.to_string(),
             input_from,
             invented_because: None,
@@ -256,7 +261,12 @@ impl HelperReport {
     /// The last line is the verdict.
     fn conclusion(&self) -> Vec<String> {
         let mut lines = vec![String::new()];
-        lines.extend(self.dry_run.map(|is_dry| if is_dry { DRY_RUN_NOTE } else { REAL_RUN_NOTE }.to_owned()));
+        let kind_of_run = self.dry_run.map(|is_dry| match is_dry {
+            true if self.may_ignore_dry_run => IGNORED_DRY_RUN_NOTE,
+            true => DRY_RUN_NOTE,
+            false => REAL_RUN_NOTE,
+        });
+        lines.extend(kind_of_run.map(str::to_owned));
         if let Some(why) = &self.invented_because {
             lines.push(format!(
                 "note: this test used sample facts, so the real server may get a different result ({})",

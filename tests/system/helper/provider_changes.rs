@@ -187,6 +187,6 @@ async fn dry_test_has_a_throwaway_key() {
         assert!(report["input_from"].as_str().unwrap().starts_with("the server's real input"));
         report["input"]["ed25519_pubkey"]["public_key"].as_str().unwrap().to_owned()
     };
-    assert_ne!(key("--dry-run").await, key("").await);
+    assert_ne!(key("").await, key("--real").await);
     assert_eq!(scene.read("runs").matches("real").count(), 2);
 }
