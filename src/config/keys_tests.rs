@@ -69,6 +69,10 @@ mod unknown_keys {
     #[test] fn dashes() { fault("broker-provisioning-password: x\n", Warning, 1, "broker-provisioning-password", &["`broker_provisioning_password`"]) }
     #[test] fn a_swapped_letter() { fault("tokne: x\n", Warning, 1, "tokne", &["`token`"]) }
     #[test] fn far_from_everything() { fault("management: {}\n", Warning, 1, "management", &["--print-default"]) }
+    #[test] fn like_an_own_key() { fault("admision: {new: invited}\n", Error, 1, "admision", &["unknown key", "`admission`"]) }
+    #[test] fn own_key_outside_its_section() { fault("put_back: true\n", Error, 1, "put_back", &["`renewal.put_back`"]) }
+    #[test] fn in_an_own_section() { fault("renewal:\n  zzz: 1\n", Error, 2, "renewal.zzz", &["unknown key", "--print-default"]) }
+    #[test] fn feature_of_earlier_choria_provisioners() { fault("features:\n  broker: true\n", Warning, 2, "features.broker", &["it is ignored"]) }
     #[test] fn strict_refuses() { fault("strict: true\nworkerz: 1\n", Error, 2, "workerz", &["`workers`"]) }
 }
 
@@ -89,6 +93,15 @@ mod spelling {
         assert_eq!(read("workers: null\nWorkers: 3\n").0.workers, 3);
     }
     #[test] fn strict_refuses_a_doubled_key() { fault("strict: true\nworkers: 1\nworkers: 2\n", Error, 3, "workers", &["more than once"]) }
+}
+
+#[test]
+fn inherited_keys_are_those_without_a_mark() {
+    let unmarked = KEYS.iter().filter(|key| !key.description.starts_with("(+)"));
+    let mut paths: Vec<_> = unmarked.map(|key| key.path.as_str()).collect();
+    paths.retain(|path| !path.contains('.') || path.starts_with("features."));
+    paths.sort_unstable();
+    assert_eq!(paths, crate::config::schema::INHERITED_KEYS);
 }
 
 #[test]

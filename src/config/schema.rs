@@ -17,12 +17,43 @@ pub(crate) static SECRET_KEYS: LazyLock<Vec<&str>> = LazyLock::new(|| {
     yaml.chain(choria).collect()
 });
 
+/// The keys that the Choria Provisioner has too.
+pub(super) const INHERITED_KEYS: &[&str] = &[
+    "broker_port",
+    "broker_provisioning_password",
+    "cert_deny_list",
+    "choria_insecure",
+    "features",
+    "features.ed25519",
+    "features.jwt",
+    "features.pki",
+    "features.upgrades",
+    "helper",
+    "interval",
+    "jwt_signing_key",
+    "jwt_signing_token",
+    "jwt_verify_cert",
+    "leader_election",
+    "lifecycle_component",
+    "logfile",
+    "loglevel",
+    "monitor_port",
+    "rego_policy",
+    "server_jwt_validity",
+    "site",
+    "token",
+    "upgrades_optional",
+    "upgrades_repository",
+    "workers",
+];
+
 /// An empty list of problems with these two files.
 pub(super) fn faults(yaml: &Path, choria: &Path) -> Faults {
     let schema = ConfigSchema {
         keys: &KEYS,
         choria_keys: SETTINGS.iter().map(|(name, ..)| *name).collect(),
         secret_keys: &SECRET_KEYS,
+        inherited_keys: INHERITED_KEYS,
         unknown_key_help: "remove it; `quartermaster check --print-default` lists every key",
     };
     Faults::of(schema, yaml, choria)

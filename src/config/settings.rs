@@ -149,7 +149,7 @@ section! {
         /// 16 characters, and be the same on all instances. Default: `admission.key_file` or
         /// `broker_provisioning_password`. See docs/diff.md#stored-facts.
         facts_key_file: Option<PathBuf> = None, example "/etc/quartermaster/facts.key";
-        /// (+) Treat unknown, duplicate and wrongly capitalized keys as errors instead of warnings. Also reject a
+        /// (+) Treat all unknown, duplicate and wrongly capitalized keys as errors instead of warnings. Also reject a
         /// configuration from the rules or the helper that lacks a setting which the server needs. A wrong value is always
         /// rejected.
         strict: bool = false;

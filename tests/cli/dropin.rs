@@ -20,6 +20,11 @@ fn unused_settings_only_warn() {
 }
 
 #[test]
+fn unknown_key_in_an_unused_section_is_an_error() {
+    Site::new(&format!("{YAML}web: {{anonymus_read: true}}\n"), CFG).checked(1, &["`web.anonymous_read`"]);
+}
+
+#[test]
 fn own_identity_is_made_usable() {
     for (written, used) in [
         ("prov@site1", "prov_site1"),

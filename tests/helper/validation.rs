@@ -127,6 +127,26 @@ fn exit_code_tells_a_missing_file_from_wrong_usage() {
 }
 
 #[test]
+fn check_of_a_deployment_fails_for_a_row() {
+    let dir = initialised("");
+    let rules =
+        with_table("- {names: ['*'], configuration: {collectives: ['${fleet.collective}', '${row.site}']}}");
+    fs::write(dir.path().join("provisioner/rules.yaml"), rules).unwrap();
+
+    for (site, fails) in [("london", false), ("\"london,paris\"", true)] {
+        fs::write(dir.path().join("provisioner/hosts.csv"), format!("name,site\nweb1.example.net,{site}\n"))
+            .unwrap();
+        let (_, text) = quartermaster(dir.path(), "check --json");
+        let report: Value = serde_json::from_str(&text).unwrap();
+
+        let mut faults = report["faults"].as_array().unwrap().iter();
+        let error = faults.find(|fault| fault["what"].to_string().contains("fails for web1.example.net"));
+        assert_eq!(error.map(|fault| &fault["severity"]), fails.then_some(&json!("error")), "{text}");
+        assert!(!fails || report["exit"] == 1, "{text}");
+    }
+}
+
+#[test]
 fn install_refuses_files_that_prevent_a_start() {
     let dir = initialised("");
     let (source, target) = (dir.path().join("provisioner"), dir.path().join("etc/quartermaster"));
@@ -149,6 +169,9 @@ fn install_refuses_files_that_prevent_a_start() {
     for (file, broken) in [
         ("rules.yaml", "rules: [{name: a}]\n".to_owned()),
         ("inside.csv", "\0\0".to_owned()),
+        ("signer.seed", String::new()),
+        ("fleet.jwt", "damaged".to_owned()),
+        ("read.token", "short".to_owned()),
         ("provisioner.yaml", format!("{configuration}workers: many\n")),
         ("choria.cfg", format!("{login}plugin.security.provider = other\n")),
     ] {

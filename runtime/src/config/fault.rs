@@ -96,6 +96,9 @@ pub struct ConfigSchema {
     pub choria_keys: Vec<&'static str>,
     /// The keys of both files whose values are secrets.
     pub secret_keys: &'static [&'static str],
+    /// The keys of the Choria Provisioner, whose files have to keep working. An unknown key is only a warning if it
+    /// is beside these, and resembles none of the other keys.
+    pub inherited_keys: &'static [&'static str],
     /// The advice for a key that is like no other.
     pub unknown_key_help: &'static str,
 }
@@ -115,6 +118,8 @@ pub struct Faults {
     texts: BTreeMap<PathBuf, String>,
     places: BTreeMap<String, (PathBuf, TextPosition)>,
     files: Box<ConfigFiles>,
+    /// The unknown keys that are errors. They may be meant for a feature that is used, so they are never excused.
+    refused_keys: Vec<String>,
     /// The kind of the problems that are added next.
     kind: FaultKind,
     /// Unknown, duplicate and differently capitalized keys are errors instead of warnings.
@@ -275,13 +280,22 @@ impl Faults {
     pub fn excuse(&mut self, unused: impl Fn(&str) -> Option<&'static str>) -> Vec<String> {
         let mut excused = Vec::new();
         for fault in self.list.iter_mut().filter(|fault| fault.severity == Severity::Error) {
-            if let Some(why) = fault.key.as_deref().and_then(&unused) {
+            let key = fault.key.as_ref().filter(|key| !self.refused_keys.contains(key));
+            if let Some(why) = key.and_then(|key| unused(key)) {
                 fault.severity = Severity::Warning;
                 fault.what = format!("{} (not used, because {why})", fault.what);
                 excused.extend(fault.key.clone());
             }
         }
         excused
+    }
+
+    /// Adds an error for an unknown key.
+    pub(crate) fn refuse_unknown(&mut self, key: &str, help: &str) {
+        self.error(key, "unknown key", help);
+        if self.refused_keys.len() <= MAX_FAULTS {
+            self.refused_keys.push(key.to_owned());
+        }
     }
 
     /// Adds a warning, or an error with `strict: true`.

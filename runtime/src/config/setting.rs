@@ -419,15 +419,24 @@ impl<'f> Map<'f> {
     /// Reports all keys that were not read as unknown.
     pub fn close(self) {
         let schema = self.faults.schema();
+        let is_inherited = |key: &str| schema.inherited_keys.contains(&key);
+        let is_own_section = !self.path.is_empty() && !is_inherited(&self.path);
+
         for (key, _) in &self.entries {
             let path = join(&self.path, &key.text);
             self.faults.locate(&path, key.place);
-            let help = match nearest(&self.path, &self.known, schema.keys, &key.text) {
+            let similar = nearest(&self.path, &self.known, schema.keys, &key.text);
+            let help = match &similar {
                 Some(known) => format!("did you mean `{known}`?"),
                 None => schema.unknown_key_help.to_owned(),
             };
-            let what = if self.faults.strict { "unknown key" } else { "unknown key; it is ignored" };
-            self.faults.error_if_strict(&path, what, &help);
+
+            let resembles_own_key = similar.is_some_and(|known| !is_inherited(&known));
+            if self.faults.strict || is_own_section || resembles_own_key {
+                self.faults.refuse_unknown(&path, &help);
+            } else {
+                self.faults.warning(&path, "unknown key; it is ignored", &help);
+            }
         }
     }
 }

@@ -79,6 +79,12 @@ pub fn examine(
     schemas
 }
 
+/// Loads only the keys, tokens and certificates.
+pub(crate) fn examine_credentials(config: &Config, faults: &mut Faults) {
+    secrets(config, faults);
+    web_files(config, faults);
+}
+
 /// Checks that the journal, the daemon's database, can use its folder.
 fn state_dir(config: &Config, faults: &mut Faults) {
     let Some(folder) = &config.state_dir else { return };

@@ -24,6 +24,7 @@ use rustix::process::geteuid;
 use serde::Serialize;
 
 pub use self::examine::examine;
+pub(crate) use self::examine::examine_credentials;
 pub(crate) use self::render::Style;
 pub use self::render::render;
 use quartermaster_runtime::cli::out::{Out, say};
@@ -236,6 +237,10 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
             } else {
                 untested = " Add --connect to test the broker connection.";
             }
+        }
+        // This comes last, because an instance starts and connects even if the rules fail for some servers.
+        if let (Some(file), Some(_)) = (&config.rules, &rules) {
+            faults.absorb(rules::failing_rows(file));
         }
         faults.sort();
     }

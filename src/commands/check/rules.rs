@@ -5,7 +5,7 @@ use std::path::Path;
 
 use quartermaster_actors::rules::{RowCounts, validate_rules};
 use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::config::Fault;
+use quartermaster_runtime::config::{Fault, Faults, Severity};
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::fold::fold_for_stdout;
 use serde::Serialize;
@@ -41,6 +41,12 @@ pub(super) fn run(file: &Path, prints_json: bool, out: &mut Out) -> Exit {
     };
     out.text(&fold_for_stdout(&format!("{}{rows}{}.\n", render(&faults, style), problem_count(&faults))));
     exit_for(ok)
+}
+
+/// The errors that evaluating valid rules for each row of their inventory reveals.
+pub(super) fn failing_rows(file: &Path) -> Faults {
+    let (_, faults) = validate_rules(file);
+    faults.only(|fault| fault.severity == Severity::Error)
 }
 
 fn describe(rows: RowCounts) -> String {

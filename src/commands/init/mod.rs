@@ -87,7 +87,7 @@ pub struct InitArgs {
     /// File with the CA's private key [default: the --ca file with the extension .key, else the --ca file itself]
     #[arg(long, value_name = "FILE", requires = "ca", help_heading = "An existing network")]
     ca_key: Option<PathBuf>,
-    /// With --issuer: file with the CA certificate that verifies the brokers
+    /// File with the CA certificate that verifies the brokers; required with --issuer
     #[arg(
         long,
         value_name = "FILE",

@@ -26,6 +26,12 @@ pub(super) fn prepare(args: &InitArgs, site: &mut Site) -> Result<(), SiteError>
              an issuer, use --broker-ca";
         return Err(SiteError::Usage(why.to_owned()));
     }
+    if args.issuer.is_some() && args.broker_ca.is_none() {
+        let why = "--issuer needs --broker-ca, or Quartermaster would send its password to any machine that answers \
+             at a broker's address. Pass the CA certificate that signed the brokers' certificates, or a broker's \
+             own certificate if it is self-signed";
+        return Err(SiteError::Usage(why.to_owned()));
+    }
     if args.jwt.is_some() && args.issuer.is_none() && args.jwt_cert.is_none() {
         return Err(SiteError::Usage("--jwt needs --issuer, or --ca and --jwt-cert".to_owned()));
     }
@@ -66,16 +72,13 @@ fn read_password(file: &Path) -> Result<Zeroizing<String>, SiteError> {
     Ok(password)
 }
 
-/// The trusted roots in PEM. A new network gets a new CA. `None` for an existing one whose CA was not given.
+/// The trusted roots in PEM. A new network gets a new CA.
 fn roots(args: &InitArgs, site: &mut Site) -> Result<Option<String>, SiteError> {
     // The file may have further roots, and also a private key.
     if let Some(file) = args.broker_ca.as_ref().or(args.ca.as_ref()) {
         return only_certificates(&read_lossy(file)?)
             .map(Some)
             .ok_or_else(|| unusable(file, "it contains no PEM certificate"));
-    }
-    if site.description.joined {
-        return Ok(None);
     }
 
     let key = KeyPair::generate()?;

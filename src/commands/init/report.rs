@@ -119,12 +119,6 @@ fn warnings(args: &InitArgs, site: &Site) -> Vec<String> {
              intermediate CA, or a copy of your CA's key if your CA does not allow intermediate CAs.";
         warnings.push(warning.to_owned());
     }
-    if site.shared.trusted.is_none() {
-        warnings.push(
-            "The brokers' TLS certificates will not be verified, because you did not pass --broker-ca."
-                .to_owned(),
-        );
-    }
     if site.description.joined {
         warnings.push(PUPPET_WARNING.to_owned());
     }

@@ -134,7 +134,7 @@ pub(super) fn install(
     let state_dir = absolute(args.state.as_deref().unwrap_or(Path::new(state_dir)))?;
     let state = StateMove::prepare(source.join("state"), state_dir)?;
     let installation = Installation::prepare(&source, &target, options, is_forced)?;
-    if !is_forced && !installation.writes.is_empty() {
+    if !is_forced {
         let writes = installation.writes.iter().map(|write| (write.path.as_path(), write.bytes.as_slice()));
         staged::require_valid(&target, &home, &writes.collect::<Vec<_>>())?;
     }

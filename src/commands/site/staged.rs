@@ -1,8 +1,8 @@
 //! Checks the files that `site install` is about to install, before any of them is written.
 //!
 //! The installation is assembled in a temporary directory: changed files are copies, and all others are links to the
-//! installed ones. The configuration, the rules and the inventory are read from there as an instance would read them.
-//! Keys and helpers are left to `check`, which needs the rights of the service for them.
+//! installed ones. The configuration, the keys, the rules and the inventory are read from there as an instance would read
+//! them. Helpers and file permissions are left to `check`, which needs the rights of the service for them.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 use super::SiteError;
 use super::files::unwritable;
 use crate::app::settings;
-use crate::commands::check::{Style, render};
+use crate::commands::check::{Style, examine_credentials, render};
 use crate::config::loading::{Loaded, load};
 use crate::machine;
 
@@ -114,8 +114,10 @@ fn errors_in(staged: &Path) -> Faults {
     let Loaded { config, mut faults } =
         load(&staged.join("provisioner.yaml"), choria.as_deref(), &machine::system_context());
 
-    if let Some(config) = &config {
-        faults.absorb(settings::rules(config).1);
+    if let Some(mut config) = config {
+        faults.absorb(settings::rules(&config).1);
+        examine_credentials(&config, &mut faults);
+        config.excuse_unused(&mut faults);
     }
     faults.only(|fault| fault.severity == Severity::Error)
 }

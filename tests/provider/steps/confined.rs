@@ -102,7 +102,7 @@ fn unavailable_limits_are_reported_by_name() {
         site.run(&["steps", "plan", "steps.yaml"]).ended(1).says(&["confine", words]);
     }
     let misspelt = site("rights: 1");
-    misspelt.run(&["steps", "plan", "steps.yaml"]).ended(0).says(&["confine.rights", "unknown key"]);
+    misspelt.run(&["steps", "plan", "steps.yaml"]).ended(1).says(&["confine.rights", "unknown key"]);
     // Exceeded limits appear as errors of the provider.
     let site = site("memory: 8M");
     let ran = site.run(&["steps", "plan", "steps.yaml"]);
