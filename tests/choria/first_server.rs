@@ -162,6 +162,18 @@ fn readme_with_vault_slow() {
     );
 }
 
+/// Gives web1 a host key and the announcement of the install script. A loop stands for its path unit.
+fn attest(folder: &mut Folder) {
+    folder.run(&format!(
+        r#"mkdir -p {SERVER}; ssh-keygen -qt ed25519 -N '' -f {SERVER}/host
+           sed -n "s/^announcement='\(.*\)'$/\1/p" image/install.sh > {SERVER}/evidence.json"#
+    ));
+    folder.start(&format!(
+        "sh -c 'cd {SERVER}; while sleep 0.1; do \
+         if [ server.seed -nt evidence.json ]; then ~/image/quartermaster-evidence . host web1.example.net; fi; done'"
+    ));
+}
+
 /// Runs each step of the tutorial, and compares what it prints with the page.
 fn follow_the_tutorial(folder: &mut Folder) {
     let [_, broker, run, switch_on, hosts] = <[String; 5]>::try_from(five_commands()).unwrap();
@@ -176,6 +188,7 @@ fn follow_the_tutorial(folder: &mut Folder) {
     let log = folder.processes[1].output().replace(&address, "choria.example.net:4222");
     assert_shown("tutorial", &run, &log);
 
+    attest(folder);
     folder.follow(&switch_on);
     folder.follow(&hosts);
     assert_shown("tutorial", &hosts, &folder.paste(&format!("{hosts}\n")).1);

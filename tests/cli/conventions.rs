@@ -157,6 +157,5 @@ fn next_steps_of_init_fit_80_columns() {
     let shown = on_terminal(command(line).current_dir(folder.path()), 80);
     let (_, steps) = shown.split_once("\nNext:\n").unwrap();
     assert_fits(steps, 80);
-    let ssh = "ssh SERVER \\\n    'systemctl enable choria-server && systemctl restart choria-server' &&\n";
-    assert!(steps.contains(ssh), "{steps}");
+    assert!(steps.contains("  scp -r image SERVER: &&\n  ssh SERVER image/install.sh &&\n"), "{steps}");
 }

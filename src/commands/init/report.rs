@@ -58,18 +58,10 @@ fn folders(args: &InitArgs, site: &Site) -> Vec<String> {
         description.provisioner_home(dir)
     );
 
-    let image = match (files.has("image/provisioning.jwt"), args.admission) {
-        (_, true) => {
-            "files for the machine image of every server; docs/admission.md says where each file goes"
-        }
-        (true, false) => {
-            "copy provisioning.jwt to /etc/choria on every server; any machine with this file can enroll under \
-             an allowed name"
-        }
-        (false, false) => {
-            "quartermaster-evidence attests a server's SSH host key, so that its name can be \
-             bound to that key, see docs/admission.md"
-        }
+    let image = if files.has("image/provisioning.jwt") && !args.admission {
+        "install.sh prepares a server or a machine image; any machine with these files can enroll under a new name"
+    } else {
+        "install.sh prepares a server or a machine image"
     };
 
     let folders = [
@@ -80,7 +72,6 @@ fn folders(args: &InitArgs, site: &Site) -> Vec<String> {
         ("broker/", broker.as_str()),
         ("provisioner/", &provisioner),
         ("image/", image),
-        ("", "quartermaster-rescue returns a locked-out server to provisioning mode, see docs/rescue.md"),
         ("client/", "your admin credentials; try them with: client/choria ping"),
         ("vault/", "setup.sh moves the intermediate CA that signs server certificates into Vault"),
         (
@@ -91,7 +82,6 @@ fn folders(args: &InitArgs, site: &Site) -> Vec<String> {
     ];
 
     let mut written = folders.to_vec();
-    // The line without a name continues that of `image/`, and always stays.
     written.retain(|(folder, _)| files.names().any(|name| name.starts_with(folder)));
     if args.mesh.is_some() {
         written.push((
@@ -155,10 +145,9 @@ fn commands(args: &InitArgs, site: &Site) -> Vec<String> {
         let names = quoted(args.names.first().map_or("", String::as_str));
         next(&format!("quartermaster invite {names} > invitation.json"));
     } else if args.jwt.is_none() {
-        // With `--jwt`, the images would have the file already. Both `enable` and `restart` are needed:
-        // Choria's rpm doesn't enable the server, and its deb has started it without the file.
-        next("scp image/provisioning.jwt SERVER:/etc/choria/");
-        next("ssh SERVER 'systemctl enable choria-server && systemctl restart choria-server'");
+        // With `--jwt`, the images enroll their machines already.
+        next("scp -r image SERVER:");
+        next("ssh SERVER image/install.sh");
     }
     next("quartermaster hosts");
     commands

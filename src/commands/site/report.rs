@@ -377,7 +377,7 @@ impl Steps<'_> {
         }
         if self.changed_in("image").iter().any(|file| *file != "provisioning.jwt") {
             self.add(
-                "The scripts and units in image/ are optional; see docs/admission.md and docs/rescue.md.",
+                "To update the attestation and rescue scripts, run image/install.sh for your machine images.",
             );
         }
         if after.upgrades != before.upgrades {

@@ -31,6 +31,7 @@ const PROGRAM: u32 = 0o755;
 
 /// Name, text and mode of the scripts and units for the image of servers.
 const IMAGE: &[(&str, &str, u32)] = &[
+    ("install.sh", include_str!("../init/image/install.sh"), PROGRAM),
     ("quartermaster-evidence", include_str!("../init/image/quartermaster-evidence"), PROGRAM),
     ("quartermaster-evidence.path", include_str!("../init/image/quartermaster-evidence.path"), PUBLIC),
     ("quartermaster-evidence.service", include_str!("../init/image/quartermaster-evidence.service"), PUBLIC),

@@ -26,13 +26,17 @@ const PROGRAMS: [(&str, &str); 4] = [
         r#"choria="$HOME/bin/choria-${1##*/}"; [ -e "$choria" ] || choria="$HOME/bin/choria"
            exec on-machine "$1" "$choria" server --config=/etc/choria/server.conf"#,
     ),
+    // These two only deliver provisioning.jwt and start Choria. tests/system/admission/install.rs runs the real
+    // install script, which needs systemd.
     (
         "scp",
-        r#"server="$HOME/servers/${2%:/etc/choria/}.example.net"; mkdir -p "$server" && cp "$1" "$server""#,
+        r#"[ "$1" != -r ] || set -- "$2/provisioning.jwt" "$3"
+           server="$HOME/servers/${2%%:*}.example.net"; mkdir -p "$server" && cp "$1" "$server""#,
     ),
     (
         "ssh",
-        r#"case "$*" in *" systemctl restart choria-server") ;; *) exit 1 ;; esac; exec boot "$HOME/servers/$1.example.net""#,
+        r#"case "$*" in *" systemctl restart choria-server" | *" image/install.sh") ;; *) exit 1 ;; esac
+           exec boot "$HOME/servers/$1.example.net""#,
     ),
 ];
 

@@ -59,14 +59,9 @@ fn from_power_on_to_files(option: &str) {
     machine.put("/srv/site/site/modules/app/templates/app.conf", "${secret:password}");
     let module = r#"{"files": [{"path": "/etc/app.conf", "template": "app.conf", "owner-at-runtime": "owned"}], "secrets": [{"name": "password"}]}"#;
     machine.put("/srv/site/site/modules/app/module.json", module);
-    let [image, init, network] = ["quartermaster-evidence.path", "--mesh", "own/app/password"]
+    let [image, init, network] = ["install.sh", "--mesh", "own/app/password"]
         .map(|word| blocks.iter().find(|block| block.contains(word)).unwrap());
     init.lines().chain(network.lines()).filter(|line| !line.starts_with("export")).for_each(operator);
-    operator(&format!("{image}systemctl enable quartermaster-join"));
-    // The machine on which the image was built is switched off.
-    machine.must(
-        "systemctl is-active quartermaster-evidence.path && systemctl stop quartermaster-evidence.path",
-    );
 
     let user_data =
         self::blocks("yaml").into_iter().find(|block| block.starts_with("#cloud-config")).unwrap();
@@ -85,6 +80,7 @@ fn from_power_on_to_files(option: &str) {
         "[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=/bin/sh -ec 'sleep 1; . /usr/local/bin/cloud-init'",
     );
     unit("choria-server", &format!("[Service]\nExecStart={program} server --config=/etc/choria/server.conf"));
+    operator(&format!("{image}systemctl enable quartermaster-join"));
 
     // The boot. From here on, the test only looks.
     machine.must("systemctl start --no-block multi-user.target");

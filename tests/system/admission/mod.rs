@@ -2,5 +2,6 @@
 
 pub mod boot;
 mod cluster;
+mod install;
 mod removal;
 pub mod single;

@@ -65,8 +65,9 @@ add_server() {
   mkdir -p /etc/ssh
   rm -f /etc/ssh/ssh_host_*
   ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/ssh_host_ed25519_key
-  follow admission quartermaster-evidence.path
-  follow rescue quartermaster-rescue.timer
+  follow production 'install.sh --image'
+  # As if the machine had booted from that image.
+  systemctl start quartermaster-evidence.path quartermaster-rescue.timer
 
   follow production 'quartermaster invite'
   eventually is_good

@@ -34,7 +34,6 @@ impl RescueMachine {
         site.must(&format!(
             "quartermaster init --broker {} --names '*.example.net' --listen 127.0.0.1:{} {init}
              echo 'staging: {{confirm_within: 5s}}\nretry: {{first: 1s, cap: 2s}}' >> provisioner/provisioner.yaml
-             cp image/provisioning.jwt /etc/choria/
              echo '{{\"role\": \"web\"}}' > /etc/choria/facts.json",
             site.broker,
             free_port(),
@@ -47,13 +46,14 @@ impl RescueMachine {
 
         site.must(
             PAGE.split("```sh\n")
-                .find(|block| block.starts_with("install"))
+                .find(|block| block.starts_with("image/install.sh"))
                 .unwrap()
                 .split("```")
                 .next()
                 .unwrap(),
         );
-        site.must("systemctl stop quartermaster-rescue.timer");
+        // These servers don't attest a host key.
+        site.must("rm -f /etc/choria/evidence.json; systemctl daemon-reload");
         site.edit(
             "service",
             "[Service]\nEnvironment=QM_RESCUE_AFTER=2 QM_RESCUE_MAX_AFTER=2 QM_RESCUE_WAIT=2",
