@@ -76,7 +76,7 @@ def measure(program: Path, kind: str, rows: int) -> Usage:
         subprocess.run([program, *init], cwd=folder, check=True, capture_output=True)
 
         config = Path(folder, "provisioner/provisioner.yaml")
-        config.write_text(re.sub(r"(?m)^(listen:|web:|  admin_token_file:).*\n", "", config.read_text()))
+        config.write_text(re.sub(r"(?m)^(listen:|web:|  (admin|read)_token_file:).*\n", "", config.read_text()))
         table = config.with_name(f"hosts.{kind}")
         table.write_text("\n".join(lines(kind, rows)) + "\n")
         config.with_name("rules.yaml").write_text(f"lookup: {{file: {table.name}}}{RULES}")

@@ -93,6 +93,7 @@ fn spawns(criterion: &mut Criterion) {
         directory: None,
         user: None,
     };
+    let mask = quartermaster_kit::provider::Mask::default();
     let limits = RunLimits {
         timeout: Duration::from_secs(10),
         grace: Duration::from_secs(1),
@@ -105,8 +106,9 @@ fn spawns(criterion: &mut Criterion) {
         group.bench_with_input(BenchmarkId::new("ours, at once", at_once), &at_once, |bench, at_once| {
             bench.iter(|| {
                 runtime.block_on(async {
-                    let run =
-                        || execute(&launch, &limits, &orphans, b"{\"identity\":\"x\"}", |_| true, |_| {});
+                    let run = || {
+                        execute(&launch, &limits, &orphans, b"{\"identity\":\"x\"}", |_| true, &mask, |_| {})
+                    };
                     let ran = futures::future::join_all((0..*at_once).map(|_| run())).await;
                     for run in ran {
                         assert!(run.unwrap().status.is_some_and(|status| status.success()));

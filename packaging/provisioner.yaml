@@ -12,8 +12,11 @@
 # The password of the broker's user `provisioner`.
 #broker_provisioning_password: ""
 
-# The web page and metrics, only for this machine.
+# The web UI and the metrics, only for this machine.
 listen: 127.0.0.1:8322
+
+# The web UI requires a token. Its login page shows how to create one.
+#web: {read_token_file: /etc/quartermaster/read.token}
 
 logfile: /var/log/quartermaster/quartermaster.log
 loglevel: info

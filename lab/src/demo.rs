@@ -2,14 +2,14 @@
 //! they are provisioned. It is one run of `bench`, explained as it goes.
 
 use std::io::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quartermaster_runtime::duration::parse_cfg_duration;
 use quartermaster_runtime::exit::Exit;
 use serde_json::json;
 
-use crate::bench::{BenchPrograms, BenchRun, BenchSetting, Children, RunFigures};
+use crate::bench::{BenchPrograms, BenchRun, BenchSetting, Children, RunFigures, set_key};
 use crate::program;
 use crate::stage::{NatsServerArg, ProgressView, StageError, block_on, until_interrupted, work_dir};
 use crate::terminal::wait_for_key;
@@ -95,6 +95,7 @@ async fn demo(args: &DemoArgs) -> Result<Exit, StageError> {
         let uses_rules = args.network.is_none() && args.helper.is_none();
         let setup =
             if uses_rules { run.initialise(&mut children).await? } else { run.stage(&mut children).await? };
+        allow_anonymous_reading(&setup.network.config, setup.monitor)?;
         let page = format!("http://127.0.0.1:{}/", setup.monitor);
         let decided =
             if uses_rules { "configured by rules".to_owned() } else { format!("helper {}", setting.helper) };
@@ -165,4 +166,11 @@ fn as_text(figures: &RunFigures) -> String {
         ("provisioner's peak memory", format!("{:.0} MiB", figures.provisioner.peak_rss_mib.ceil())),
     ];
     rows.map(|(name, value)| format!("{name:<30}{value:>12}")).join("\n")
+}
+
+/// Lets users of this machine open the web UI without a token. It shows only emulated servers.
+fn allow_anonymous_reading(config: &Path, port: u16) -> Result<(), StageError> {
+    let admin_token = Some(config.with_file_name("admin.token")).filter(|file| file.exists());
+    set_key(config, "web", &json!({"anonymous_read": true, "admin_token_file": admin_token}))?;
+    set_key(config, "listen", &json!(format!("127.0.0.1:{port}")))
 }

@@ -209,6 +209,7 @@ pub(crate) fn helper_provider(config: &Config) -> ProviderSettings {
     set_helper_command(&mut settings, &config.helper.program, &config.helper.arguments);
 
     settings.user.clone_from(&config.helper_runs.user);
+    settings.mask.clone_from(&config.helper_runs.mask);
     // `at_once` starts as many processes as that many calls need. It would override `instances`, so it is
     // not set if the site has chosen a number of processes.
     settings.at_once = if settings.instances.get() == 1 { Some(workers) } else { None };

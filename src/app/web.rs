@@ -51,6 +51,7 @@ pub(super) fn serve(
     let access = AccessSettings {
         admin: config.web.admin_token_file.clone().map(source),
         read: config.web.read_token_file.clone().map(source),
+        anonymous_read: config.web.anonymous_read,
         names: config.web.names.clone(),
         tls: tls.is_some(),
     };

@@ -195,10 +195,7 @@ mod warned {
     #[test] fn no_password() { case(HELPER, FILES).fault(Warning, "broker_provisioning_password", "client_password") }
     #[test] fn an_unknown_level() { yaml("loglevel: loud\n").fault(Warning, "loglevel", "warn is used") }
     #[test] fn upgrades_without_a_repository() { yaml("features: {upgrades: true}\n").fault(Warning, "features.upgrades", "upgrades_repository") }
-    #[test] fn a_listener_for_everybody() { yaml("monitor_port: 9090\n").fault(Warning, "monitor_port", "without TLS and without a read token"); yaml("listen: 0.0.0.0:1\n").fault(Warning, "listen", "listen: 127.0.0.1") }
     #[test] fn an_open_listener_without_tls() { yaml("listen: '[::]:1'\nweb: {read_token_file: /t}\n").fault(Warning, "listen", "without TLS") }
-    #[test] fn an_open_listener_without_a_token() { yaml("listen: 10.1.2.3:1\nlisten_tls: {certificate: /c, key: /k}\n").fault(Warning, "listen", "without \
-        a read token"); }
     #[test] fn a_token_without_a_listener() { yaml("web: {admin_token_file: /t}\n").fault(Warning, "web.admin_token_file", "no effect") }
     #[test] fn an_address_without_a_port() { yaml("listen: 127.0.0.1\n").fault(Warning, "listen", "no port") }
     #[test] fn a_short_ttl_in_protocol_1() { cfg(&format!("{FILES}ttl = 10\n")).fault(Warning, "ttl", "30 seconds") }

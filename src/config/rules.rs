@@ -9,12 +9,14 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use quartermaster_actors::link::ServerAddress;
+use quartermaster_kit::provider::{Mask, Value};
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::csr::IDENTITY;
 use quartermaster_providers::provider::{HELPER_PROVIDER, HELPER_WINDOW, ProviderSource, check_variables};
 use quartermaster_runtime::config::FaultKind;
 use quartermaster_runtime::config::fault::Faults;
 use quartermaster_runtime::config::setting::Choice as _;
+use secrecy::ExposeSecret;
 
 use super::pattern::default_deny_list;
 use super::sections::{
@@ -27,6 +29,8 @@ use crate::machine::SystemContext;
 const IN_FLIGHT_PER_WORKER: usize = 32;
 /// Maximum length of `control.subject_prefix`, which leaves room for the rest of a subject.
 const MAX_PREFIX: usize = 100;
+/// A shorter secret is not masked, in bytes. It would match parts of ordinary words, and so be revealed.
+const MIN_MASKED: usize = 4;
 /// Maximum number of `web.names`.
 const MAX_NAMES: usize = 64;
 
@@ -65,6 +69,26 @@ impl Config {
         self.complete_listen(faults);
         self.complete_listen_tls(faults);
         self.complete_web(faults);
+        self.complete_masks();
+    }
+
+    /// Hides this instance's secrets in what helpers and providers print. A helper's input has the provisioning
+    /// token, and both can usually read the configuration file.
+    fn complete_masks(&mut self) {
+        let secrets = [&self.cycle.token, &self.cycle.previous_token, &self.broker_provisioning_password]
+            .into_iter()
+            .chain(&self.broker.password)
+            .chain(&self.control.password)
+            .chain(self.admission.iter().map(|admission| &admission.secret))
+            .chain(&self.facts_secrets)
+            .map(ExposeSecret::expose_secret)
+            .filter(|secret| secret.len() >= MIN_MASKED);
+        let mask = Mask::new(&secrets.map(Value::from).collect::<Vec<_>>());
+
+        for provider in self.providers.values_mut() {
+            provider.mask = mask.clone();
+        }
+        self.helper_runs.mask = mask;
     }
 
     /// Checks `providers` and `steps`.
@@ -324,27 +348,17 @@ impl Config {
         }
     }
 
-    /// Warns if other machines can reach the listener without TLS or without a token.
+    /// Warns if other machines would send an access token to the listener without TLS.
     fn warn_of_open_listener(&self, faults: &mut Faults) {
-        let what = match (&self.listen_tls, &self.web.read_token_file) {
-            (Some(_), Some(_)) => return,
-            (None, Some(_)) => {
-                "the web listener is open to other machines without TLS: others on the network can read its access \
-                 tokens and pages"
-            }
-            (Some(_), None) => {
-                "the web listener is open to other machines without a read token: everybody can read server \
-                 names, failures and helper output"
-            }
-            (None, None) => {
-                "the web listener is open to other machines without TLS and without a read token: everybody can \
-                 read server names, failures and helper output"
-            }
-        };
+        let has_token = self.web.admin_token_file.is_some() || self.web.read_token_file.is_some();
+        if !has_token || self.listen_tls.is_some() {
+            return;
+        }
 
         let key = if faults.is_set("listen") { "listen" } else { "monitor_port" };
-        let help = "set `listen: 127.0.0.1:PORT`, or set listen_tls and web.read_token_file";
-        faults.warning(key, what, help);
+        let what = "the web listener is open to other machines without TLS: others on the network can read its \
+                    access tokens and pages";
+        faults.warning(key, what, "set `listen: 127.0.0.1:PORT`, or set listen_tls");
     }
 
     fn complete_state_dir(&mut self, system: &SystemContext<'_>, faults: &mut Faults) {

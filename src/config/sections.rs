@@ -179,9 +179,12 @@ section! {
         /// File with the admin token, which authorizes changes such as pause and retry. If it is not set, the web UI
         /// and the HTTP API are read-only.
         admin_token_file: Option<PathBuf> = None, example "/etc/quartermaster/admin.token";
-        /// File with the token for read access. The admin token also grants read access. If this key is not set, anyone
-        /// who can reach the listener can read.
+        /// File with the token for read access. The admin token also grants read access. Without a token, the listener
+        /// serves only the metrics, the health checks and the manual.
         read_token_file: Option<PathBuf> = None, example "/etc/quartermaster/read.token";
+        /// Let anyone who can reach the listener read without a token. That includes the names and facts of servers,
+        /// and the output of helpers.
+        anonymous_read: bool = false;
         /// Additional host names under which the web UI may be opened. IP addresses, localhost and the instance's
         /// identity are always accepted.
         names: Vec<String> = Vec::new(), example "[quartermaster.example.net]";

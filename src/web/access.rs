@@ -1,8 +1,8 @@
 //! Decides whether a request may read or make changes, by its token, session and origin.
 //!
-//! There are two optional tokens: the admin token allows changes, and the read token, if it is set, is needed
-//! for reading. Programs send a token with each request. Browsers exchange it for a session cookie, and their
-//! forms carry the session's CSRF token.
+//! There are two optional tokens: the admin token allows changes, and the read token only allows reading. Nobody
+//! reads without one of them, unless `web.anonymous_read` is set. Programs send a token with each request. Browsers
+//! exchange it for a session cookie, and their forms carry the session's CSRF token.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -47,7 +47,7 @@ impl Denied {
             Self::Misdirected => {
                 "the host name in the request is not allowed: use the IP address, or add the name to `web.names` in the configuration"
             }
-            Self::NoToken => "a token is required",
+            Self::NoToken => "a token is required, see docs/control.md#access",
             Self::WrongToken => "the token is wrong",
             Self::ReadOnly => "the read token does not allow changes; use the admin token",
             Self::Foreign => "the form does not belong to this session: reload the page and try again",
@@ -95,13 +95,23 @@ impl Visitor {
     }
 }
 
+/// What an event stream was opened with. The stream ends when that is no longer valid.
+pub(super) enum StreamCredential {
+    Anonymous,
+    /// The session ID from the cookie.
+    Session(SecretString),
+    Token(SecretDigest),
+}
+
 /// Tokens and allowed host names of the listener.
 #[derive(Clone, Default)]
 pub struct AccessSettings {
     /// The token that allows changes; `None` disables changes.
     pub admin: Option<TokenSource>,
-    /// The token that allows reading; `None` allows everybody to read.
+    /// The token that only allows reading.
     pub read: Option<TokenSource>,
+    /// Everybody may read without a token.
+    pub anonymous_read: bool,
     /// Host names allowed in requests, in addition to IP addresses and `localhost`.
     pub names: Vec<String>,
     /// True if the listener itself uses TLS.
@@ -123,6 +133,13 @@ fn header(request: &HttpRequest, name: impl AsHeaderName) -> Option<&str> {
 fn host(request: &HttpRequest) -> &str {
     let authority = request.uri().authority().map(actix_web::http::uri::Authority::as_str);
     authority.or_else(|| header(request, HOST)).unwrap_or_default()
+}
+
+/// The bearer token in the `Authorization` header. Other schemes are ignored, because a proxy may pass on
+/// credentials of its own.
+fn bearer_token(request: &HttpRequest) -> Option<&str> {
+    let (scheme, token) = header(request, AUTHORIZATION)?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then_some(token)
 }
 
 fn address(request: &HttpRequest) -> IpAddr {
@@ -171,10 +188,12 @@ impl AccessControl {
     fn find_visitor(&self, request: &HttpRequest, extends_session: bool) -> Result<Visitor, Denied> {
         self.check_host(request)?;
 
-        let session = self.cookie_of(request).and_then(|id| {
-            self.sessions.lock().find(id, Instant::now(), extends_session, |right| self.token_digest(right))
-        });
+        let session = self.cookie_of(request).and_then(|id| self.find_session(id, extends_session));
         Ok(Visitor { session })
+    }
+
+    fn find_session(&self, id: &str, extends_session: bool) -> Option<LoginSession> {
+        self.sessions.lock().find(id, Instant::now(), extends_session, |right| self.token_digest(right))
     }
 
     /// The visitor, if they may read.
@@ -187,15 +206,36 @@ impl AccessControl {
     }
 
     /// Like [`AccessControl::reader`], but for event streams: doesn't extend the session.
-    pub fn watcher(&self, request: &HttpRequest) -> Result<Visitor, Denied> {
-        self.require_read_access(self.find_visitor(request, false)?)
+    pub async fn watcher(&self, request: &HttpRequest) -> Result<(Visitor, StreamCredential), Denied> {
+        if let Some(token) = bearer_token(request).filter(|_| self.has_login()) {
+            self.check_token(request, token).await?;
+            return Ok((
+                Visitor::default(),
+                StreamCredential::Token(SecretDigest::of(token.trim().as_bytes())),
+            ));
+        }
+
+        let visitor = self.require_read_access(self.find_visitor(request, false)?)?;
+        let id = self.cookie_of(request).filter(|_| visitor.session.is_some());
+        Ok((visitor, id.map_or(StreamCredential::Anonymous, |id| StreamCredential::Session(id.into()))))
+    }
+
+    /// False once the session has ended, or the token has been replaced.
+    pub fn is_valid(&self, credential: &StreamCredential) -> bool {
+        match credential {
+            StreamCredential::Anonymous => self.settings.anonymous_read,
+            StreamCredential::Session(id) => self.find_session(id.expose_secret(), false).is_some(),
+            StreamCredential::Token(presented) => [Right::Admin, Right::Read]
+                .into_iter()
+                .any(|right| self.token_digest(right).is_some_and(|token| token.equals(presented))),
+        }
     }
 
     fn require_read_access(&self, visitor: Visitor) -> Result<Visitor, Denied> {
-        if self.settings.read.is_some() && visitor.session.is_none() {
-            Err(Denied::NoToken)
-        } else {
+        if self.settings.anonymous_read || visitor.session.is_some() {
             Ok(visitor)
+        } else {
+            Err(Denied::NoToken)
         }
     }
 
@@ -265,15 +305,11 @@ impl AccessControl {
         Ok(self.set_cookie("", "; Max-Age=0"))
     }
 
-    /// The permission granted by the bearer token in the `Authorization` header. Other schemes are ignored,
-    /// because a proxy may pass on credentials of its own.
+    /// The permission granted by the bearer token, if the request has one.
     async fn bearer(&self, request: &HttpRequest) -> Result<Option<Right>, Denied> {
-        let presented = header(request, AUTHORIZATION).and_then(|value| value.split_once(' '));
-        match presented {
-            Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
-                self.check_token(request, token).await.map(Some)
-            }
-            _ => Ok(None),
+        match bearer_token(request) {
+            Some(token) => self.check_token(request, token).await.map(Some),
+            None => Ok(None),
         }
     }
 

@@ -92,8 +92,8 @@ fn fields(verb: &Verb, request: &HttpRequest, body: &[u8]) -> Result<RequestFiel
 }
 
 async fn document(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
-    match site.access.check_host(&request) {
-        Ok(()) => json(StatusCode::OK, &openapi()),
+    match site.access.reader(&request).await {
+        Ok(_) => json(StatusCode::OK, &openapi()),
         Err(refusal) => denied(&refusal),
     }
 }
@@ -102,7 +102,7 @@ async fn document(site: web::Data<WebSite>, request: HttpRequest) -> HttpRespons
 const DOCUMENT_PATH: &str = "/api/v1/openapi.json";
 
 const ABOUT: &str = "State and control of one Quartermaster instance. Changes require the admin token as `Authorization: Bearer`; \
-                     reading requires the read token or the admin token if a read token is configured. Requests with a host name \
+                     reading requires the read token or the admin token, unless `web.anonymous_read` is set. Requests with a host name \
                      that is not allowed get status 421.";
 
 /// Error responses of all operations.
@@ -152,10 +152,14 @@ fn openapi() -> Value {
             {"name": "watch", "description": "Read-only requests"},
             {"name": "change", "description": "Changes, which are recorded in the audit log with the user's name and reason"},
         ],
+        "security": [{"read": []}, {"admin": []}],
         "paths": paths,
         "components": {
             "schemas": schemas,
-            "securitySchemes": {"admin": {"type": "http", "scheme": "bearer"}},
+            "securitySchemes": {
+                "read": {"type": "http", "scheme": "bearer"},
+                "admin": {"type": "http", "scheme": "bearer"},
+            },
         },
     })
 }

@@ -53,7 +53,7 @@ pub(super) async fn overview(
 ) -> HttpResponse {
     let visitor = match site.access.reader(&request).await {
         Ok(visitor) => visitor,
-        Err(denied) => return refusal_page(&site, &denied),
+        Err(denied) => return refusal_page(&denied),
     };
 
     let parameters = parameters.map(web::Query::into_inner).unwrap_or_default();
@@ -76,7 +76,7 @@ pub(super) async fn hosts(
 ) -> HttpResponse {
     let visit = match site.access.reader(&request).await {
         Ok(visitor) => Visit { site: &site, visitor },
-        Err(denied) => return refusal_page(&site, &denied),
+        Err(denied) => return refusal_page(&denied),
     };
 
     let list = parameters
@@ -106,7 +106,7 @@ pub(super) async fn host(
 ) -> HttpResponse {
     let visit = match site.access.reader(&request).await {
         Ok(visitor) => Visit { site: &site, visitor },
-        Err(denied) => return refusal_page(&site, &denied),
+        Err(denied) => return refusal_page(&denied),
     };
 
     let name = name.into_inner();
@@ -142,7 +142,7 @@ fn done_message(verb: &Verb) -> Option<&'static str> {
 pub(super) async fn outdated(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
     let visit = match site.access.reader(&request).await {
         Ok(visitor) => Visit { site: &site, visitor },
-        Err(denied) => return refusal_page(&site, &denied),
+        Err(denied) => return refusal_page(&denied),
     };
 
     match LiveView::Outdated.parts(&site, false).await {
@@ -157,7 +157,7 @@ pub(super) async fn outdated(site: web::Data<WebSite>, request: HttpRequest) -> 
 pub(super) async fn invitations(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
     match site.access.reader(&request).await {
         Ok(visitor) => Visit { site: &site, visitor }.invitations(None).await,
-        Err(denied) => refusal_page(&site, &denied),
+        Err(denied) => refusal_page(&denied),
     }
 }
 
@@ -165,19 +165,13 @@ pub(super) async fn invitations(site: web::Data<WebSite>, request: HttpRequest) 
 pub(super) async fn removed(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
     match site.access.reader(&request).await {
         Ok(visitor) => Visit { site: &site, visitor }.removed(None).await,
-        Err(denied) => refusal_page(&site, &denied),
+        Err(denied) => refusal_page(&denied),
     }
 }
 
 /// `/runbook`
 pub(super) async fn runbook(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
-    match site.access.reader(&request).await {
-        Ok(visitor) => {
-            let visit = Visit { site: &site, visitor };
-            visit.page(StatusCode::OK, PageKind::Other, "Runbook", &pages::runbooks()).await
-        }
-        Err(denied) => refusal_page(&site, &denied),
-    }
+    manual_page(&site, &request, StatusCode::OK, "Runbook", &pages::runbooks()).await
 }
 
 /// `/docs/{name}`: a page of the manual.
@@ -186,24 +180,38 @@ pub(super) async fn manual(
     request: HttpRequest,
     name: web::Path<String>,
 ) -> HttpResponse {
-    let visit = match site.access.reader(&request).await {
-        Ok(visitor) => Visit { site: &site, visitor },
-        Err(denied) => return refusal_page(&site, &denied),
-    };
-
     if let Some(page) = ManualPage::named(&name) {
-        return visit.page(StatusCode::OK, PageKind::Other, page.title(), &pages::manual(page)).await;
+        return manual_page(&site, &request, StatusCode::OK, page.title(), &pages::manual(page)).await;
     }
-    let what = "The manual has no such page. Its pages are listed in docs/contents.md.";
-    visit.message(StatusCode::NOT_FOUND, "Unknown page", what).await
+
+    let title = "Unknown page";
+    let content =
+        pages::message(title, "The manual has no such page. Its pages are listed in docs/contents.md.");
+    manual_page(&site, &request, StatusCode::NOT_FOUND, title, &content).await
+}
+
+/// Everybody may read the manual, but only a visitor with read access gets the header with the fleet's status.
+async fn manual_page(
+    site: &WebSite,
+    request: &HttpRequest,
+    status: StatusCode,
+    title: &str,
+    content: &Markup,
+) -> HttpResponse {
+    match site.access.reader(request).await {
+        Ok(visitor) => Visit { site, visitor }.page(status, PageKind::Other, title, content).await,
+        Err(Denied::NoToken) => public_page(status, title, content),
+        Err(denied) => refusal_page(&denied),
+    }
 }
 
 /// `GET /login`
 pub(super) async fn login_page(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
     match site.access.visitor(&request) {
         Ok(visitor) if visitor.session.is_some() => redirect("/"),
-        Ok(_) => login_form(StatusCode::OK, None, ""),
-        Err(denied) => refusal_page(&site, &denied),
+        Ok(_) if site.access.has_login() => login_form(StatusCode::OK, None, ""),
+        Ok(_) => public_page(StatusCode::OK, "Create a token", &pages::create_token()),
+        Err(denied) => refusal_page(&denied),
     }
 }
 
@@ -226,7 +234,7 @@ pub(super) async fn login(
         Err(denied @ (Denied::WrongToken | Denied::Closed | Denied::Unusable)) => {
             login_form(denied.status(), Some(denied.message()), &who)
         }
-        Err(denied) => refusal_page(&site, &denied),
+        Err(denied) => refusal_page(&denied),
     }
 }
 
@@ -239,7 +247,7 @@ pub(super) async fn logout(
     let Some(web::Form(LogoutForm { csrf })) = form else { return invalid_form() };
     match site.access.logout(&request, &csrf) {
         Ok(cookie) => redirect_with_cookie(&cookie),
-        Err(denied) => refusal_page(&site, &denied),
+        Err(denied) => refusal_page(&denied),
     }
 }
 
@@ -258,7 +266,7 @@ pub(super) async fn change(
             if let (Denied::ReadOnly, Some(change)) = (&denied, form.request("")) {
                 site.note_refusal(change.verb, &change.fields).await;
             }
-            return refusal_page(&site, &denied);
+            return refusal_page(&denied);
         }
     };
     let Some(requested) = form.request(&session.who) else { return invalid_form() };
@@ -409,8 +417,8 @@ fn login_form(status: StatusCode, error: Option<&str>, who: &str) -> HttpRespons
     public_page(status, "Log in", &pages::login(error, who))
 }
 
-fn refusal_page(site: &WebSite, denied: &Denied) -> HttpResponse {
-    if matches!(denied, Denied::NoToken) && site.access.has_login() {
+fn refusal_page(denied: &Denied) -> HttpResponse {
+    if matches!(denied, Denied::NoToken) {
         return redirect("/login");
     }
     public_page(denied.status(), "Access denied", &pages::message("Access denied", denied.message()))

@@ -5,8 +5,8 @@
 //! *frame*, at regular intervals and when the run state (working, paused, on standby, stopping) changes.
 //!
 //! Each stream's `sent` has what its page shows, and only parts that differ from it are sent. No frame is
-//! rendered while nobody watches, so a new stream renders one first. Streams end after `STREAM_LIMIT`, so a
-//! viewer's permission is checked again when the browser reconnects.
+//! rendered while nobody watches, so a new stream renders one first. A viewer's permission is checked again
+//! before each event, so nothing is sent after a logout or the replacement of a token.
 //!
 //! Ordinary page loads (`browse.rs`) use the page data and the query parameters defined here, too.
 
@@ -28,6 +28,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
+use super::access::StreamCredential;
 use super::list::{HostList, HostsParameters};
 use super::pages::{PageData, Part, parts, title};
 use super::rate::{Range, Rates, SAMPLE_EVERY};
@@ -271,8 +272,11 @@ const MAX_PAUSE: Duration = Duration::from_secs(20);
 /// An event is sent at least this often, so that both sides detect a broken connection.
 const BEAT_EVERY: Duration = Duration::from_secs(10);
 /// A stream ends after this time, before its connection reaches its time limit, and the browser opens a new
-/// one. This also ends the streams of users whose permission was revoked.
+/// one.
 const STREAM_LIMIT: Duration = CONNECTION_LIMIT.saturating_sub(BEAT_EVERY.saturating_mul(2));
+
+/// The last event of a stream whose session has ended, or whose token was replaced.
+const LOGOUT: &[u8] = b"event: logout\ndata: {}\n\n";
 
 /// The event stream of one open page.
 struct Watcher {
@@ -280,6 +284,7 @@ struct Watcher {
     view: LiveView,
     frames: watch::Receiver<LiveFrame>,
     admin: bool,
+    credential: StreamCredential,
     /// What the page has, by the ID of each part.
     sent: BTreeMap<&'static str, Arc<str>>,
     /// When the parts that only this page has may be rendered again.
@@ -294,7 +299,7 @@ pub(super) async fn fleet(
     request: HttpRequest,
     parameters: web::Query<FleetParameters>,
 ) -> HttpResponse {
-    events(site, &request, LiveView::Fleet(parameters.range()))
+    events(site, &request, LiveView::Fleet(parameters.range())).await
 }
 
 /// `/events/hosts`
@@ -304,7 +309,7 @@ pub(super) async fn hosts(
     parameters: web::Query<HostsParameters>,
 ) -> HttpResponse {
     match parameters.into_inner().list() {
-        Ok(list) => events(site, &request, LiveView::Hosts(Box::new(list))),
+        Ok(list) => events(site, &request, LiveView::Hosts(Box::new(list))).await,
         Err(why) => plain(StatusCode::BAD_REQUEST, &why),
     }
 }
@@ -315,33 +320,33 @@ pub(super) async fn host(
     request: HttpRequest,
     name: web::Path<String>,
 ) -> HttpResponse {
-    events(site, &request, LiveView::Host(name.into_inner()))
+    events(site, &request, LiveView::Host(name.into_inner())).await
 }
 
 /// `/events/outdated`
 pub(super) async fn outdated(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
-    events(site, &request, LiveView::Outdated)
+    events(site, &request, LiveView::Outdated).await
 }
 
 /// `/events/invitations`
 pub(super) async fn invitations(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
-    events(site, &request, LiveView::Invitations)
+    events(site, &request, LiveView::Invitations).await
 }
 
 /// `/events/removed`
 pub(super) async fn removed(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
-    events(site, &request, LiveView::Removed)
+    events(site, &request, LiveView::Removed).await
 }
 
 /// `/events/header`
 pub(super) async fn header(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
-    events(site, &request, LiveView::Header)
+    events(site, &request, LiveView::Header).await
 }
 
 /// Opens the event stream for a page, if the visitor may read and not too many are open.
-fn events(site: web::Data<WebSite>, request: &HttpRequest, view: LiveView) -> HttpResponse {
-    let visitor = match site.access.watcher(request) {
-        Ok(visitor) => visitor,
+async fn events(site: web::Data<WebSite>, request: &HttpRequest, view: LiveView) -> HttpResponse {
+    let (visitor, credential) = match site.access.watcher(request).await {
+        Ok(allowed) => allowed,
         Err(denied) => return plain(denied.status(), denied.message()),
     };
     let Ok(permit) = Arc::clone(&site.live.viewers).try_acquire_owned() else {
@@ -356,6 +361,7 @@ fn events(site: web::Data<WebSite>, request: &HttpRequest, view: LiveView) -> Ht
     let watcher = Watcher {
         frames: site.live.frames.subscribe(),
         admin: visitor.admin().is_some(),
+        credential,
         sent: BTreeMap::new(),
         own_due: Instant::now(),
         until: Instant::now() + STREAM_LIMIT,
@@ -371,9 +377,15 @@ fn events(site: web::Data<WebSite>, request: &HttpRequest, view: LiveView) -> Ht
 }
 
 fn stream(watcher: Watcher) -> impl Stream<Item = Result<Bytes, actix_web::Error>> {
-    futures::stream::unfold(watcher, |mut watcher| async move {
+    futures::stream::unfold(Some(watcher), |watcher| async move {
+        let mut watcher = watcher?;
         let message = watcher.next().await?;
-        Some((Ok(message), watcher))
+
+        if watcher.site.access.is_valid(&watcher.credential) {
+            Some((Ok(message), Some(watcher)))
+        } else {
+            Some((Ok(Bytes::from_static(LOGOUT)), None))
+        }
     })
 }
 

@@ -113,7 +113,10 @@ fn diff_predicts_what_servers_get() {
     let listed = site.exits(0, "hosts --outdated");
     assert!(listed.contains("web1") && !listed.contains("web2"), "{listed}");
     assert!(site.exits(0, "reprovision 'web*' --dry-run").contains("london → "));
-    let get = |path: &str| site.folder.run(&format!("curl -sf --noproxy '*' http://$LISTEN{path}"));
+    let get = |path: &str| {
+        let login = "Authorization: Bearer $(cat provisioner/read.token)";
+        site.folder.run(&format!("curl -sf --noproxy '*' -H \"{login}\" http://$LISTEN{path}"))
+    };
     assert!(get("/outdated").contains("london → "));
     eventually_blocking_within(PATIENCE, "the metric", || {
         let is_one = |line: &str| line.starts_with("quartermaster_hosts_outdated") && line.ends_with(" 1");

@@ -212,13 +212,8 @@ fn the_file_modes_that_the_documentation_gives_are_not_warned_about() {
 }
 
 #[test]
-fn a_web_listener_that_others_reach_is_warned_about() {
-    checked(
-        &format!("{YAML}monitor_port: 9090\n"),
-        CFG,
-        0,
-        &["warning: `monitor_port`", "without TLS and without a read token"],
-    );
+fn listener_without_a_token_needs_no_warning() {
+    checked(&format!("{YAML}{FLEET}monitor_port: 9090\n"), CFG, 0, &["No problems found"]);
     checked(&format!("{YAML}{FLEET}listen: 9090\n"), CFG, 0, &["No problems found"]);
 }
 

@@ -18,8 +18,9 @@ impl Deployment {
         let deployment = Self(initialised(option));
         // `check` would try the port of the web listener, which all tests share.
         deployment.configure(|yaml| {
-            let is_for_web =
-                |line: &str| ["listen:", "web:", "  admin_token"].iter().any(|key| line.starts_with(key));
+            let is_for_web = |line: &str| {
+                ["listen:", "web:", "  admin_token", "  read_token"].iter().any(|key| line.starts_with(key))
+            };
             yaml.split_inclusive('\n').filter(|line| !is_for_web(line)).collect()
         });
         deployment

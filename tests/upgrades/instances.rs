@@ -35,13 +35,14 @@ fi
 echo 'workers: 2' >>provisioner/provisioner.yaml
 LD_PRELOAD=/tmp/qm-sample/date.so /tmp/quartermaster run &
 
+login="Authorization: Bearer $(cat provisioner/admin.token)"
 ask() {
   for _ in $(seq 300); do
     [ "$1" = streams ] && grep -rqaF "$2" broker/streams && echo null && return
-    curl -sf --noproxy '*' "http://127.0.0.1:8322/api/v1/$1" | grep -F "$2" && return
+    curl -sf --noproxy '*' -H "$login" "http://127.0.0.1:8322/api/v1/$1" | grep -F "$2" && return
     sleep 0.2
   done
-  curl -s --noproxy '*' "http://127.0.0.1:8322/api/v1/$1"
+  curl -s --noproxy '*' -H "$login" "http://127.0.0.1:8322/api/v1/$1"
   exit 1
 }
 while [ $# -gt 0 ]; do

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::Actor as _;
+use quartermaster_kit::provider::Mask;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::{HelperInput, HelperReply, dry_run_json};
 use quartermaster_runtime::section;
@@ -67,6 +68,8 @@ section! {
         max_stdout: usize = 16 * 1024 * 1024;
         /// The helper's complete environment.
         environment: Vec<(OsString, OsString)> = Vec::new();
+        /// Hides our own secrets in the helper's standard error and in its messages.
+        mask: Mask = Mask::default();
     }
 }
 

@@ -57,9 +57,11 @@ pub async fn execute(
 
     // A child of the helper may keep the pipe open after the helper's exit. A whole reply ends that wait.
     let complete = |output: &[u8]| decode_reply(output).is_ok();
-    child::execute(&launch, &limits, orphans, input, complete, log).await.map_err(|error| match error {
-        RunError::Start(source) => HelperError::Start { program: settings.program.clone(), source },
-        RunError::Follow(source) => HelperError::Follow { program: settings.name(), source },
+    child::execute(&launch, &limits, orphans, input, complete, &settings.mask, log).await.map_err(|error| {
+        match error {
+            RunError::Start(source) => HelperError::Start { program: settings.program.clone(), source },
+            RunError::Follow(source) => HelperError::Follow { program: settings.name(), source },
+        }
     })
 }
 
@@ -104,7 +106,15 @@ impl HelperSettings {
         if run.stdout.is_empty() {
             return Err(HelperError::Silent { program, stderr });
         }
-        decode_reply(&run.stdout).map_err(|source| HelperError::Reply { program, source, stderr })
+        let reply =
+            decode_reply(&run.stdout).map_err(|source| HelperError::Reply { program, source, stderr })?;
+        Ok(self.with_masked_message(reply))
+    }
+
+    /// The reason for a deferral or a shutdown is logged and shown to operators.
+    fn with_masked_message(&self, mut reply: HelperReply) -> HelperReply {
+        reply.msg = self.mask.text(&reply.msg);
+        reply
     }
 }
 
@@ -142,11 +152,12 @@ pub(super) async fn provision(
     let answer = provider.call(call, None).await;
     let done =
         answer.map_err(|error| convert_call_error(settings, error))?.executed().ok_or(HelperError::Lost)?;
-    reply_of_outputs(&Value::Object(done.outputs)).map_err(|source| HelperError::Reply {
+    let reply = reply_of_outputs(&Value::Object(done.outputs)).map_err(|source| HelperError::Reply {
         program: settings.name(),
         source,
         stderr: Vec::new(),
-    })
+    })?;
+    Ok(settings.with_masked_message(reply))
 }
 
 /// Completes when this instance is paused and no process is running that could have received the call.

@@ -18,7 +18,7 @@ pub(super) fn filled(words: &[String], values: &[(&str, &str)]) -> Command {
 }
 
 /// Sets a top-level key of the provisioner's configuration. Null removes it.
-pub(super) fn set_key(file: &Path, key: &str, value: &serde_json::Value) -> Result<(), StageError> {
+pub(crate) fn set_key(file: &Path, key: &str, value: &serde_json::Value) -> Result<(), StageError> {
     // The old entry is the key's line and the indented lines after it. The new one is appended as JSON, which
     // is valid YAML.
     let mut is_inside = false;

@@ -22,6 +22,7 @@ mod soak;
 pub(crate) mod table;
 
 pub(crate) use figures::RunFigures;
+pub(crate) use files::set_key;
 pub(crate) use measure::{BenchPrograms, BenchRun, Children};
 
 use std::io::Write as _;

@@ -7,7 +7,8 @@
 use std::time::Duration;
 
 use quartermaster_kit::provider::{
-    DoneState, ErrorCode, Execute, Executed, Invocation, LogEvent, LogReader, Members, ProviderError, Value,
+    DoneState, ErrorCode, Execute, Executed, Invocation, LogEvent, LogReader, Mask, Members, ProviderError,
+    Value,
 };
 use quartermaster_runtime::child::{Execution, Launch, RunEnding, RunError, RunLimits, execute};
 use tokio::sync::mpsc;
@@ -97,7 +98,8 @@ async fn run(exec: &Exec, call: &Execute) -> Result<Executed, ProviderError> {
         let _ = exec.log.try_send(server.map_or_else(|| line.clone(), |server| naming_server(&line, server)));
     };
 
-    match execute(&launch, &limits, &surroundings.orphans, input, |_| true, say).await {
+    // The host of this provider knows the secrets, and masks them.
+    match execute(&launch, &limits, &surroundings.orphans, input, |_| true, &Mask::default(), say).await {
         Ok(run) => ended(&program, &run, attrs).inspect_err(|_| {
             if exec.logs_stdout {
                 last_lines(&run.stdout).into_iter().for_each(say);

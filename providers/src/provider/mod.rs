@@ -266,9 +266,9 @@ impl settings::ProviderSettings {
     pub fn into_parts(self, record: ProviderSink, orphans: Orphans) -> ProviderParts {
         ProviderParts {
             code: LoadedCode::new(&self.code),
+            masks: Masks::of(&self.mask),
             settings: Arc::new(self),
             orphans,
-            masks: Masks::default(),
             record,
             trace: None,
             created: Instant::now(),

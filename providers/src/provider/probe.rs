@@ -116,16 +116,18 @@ impl ProbeRun<'_> {
         };
         let launch = command(self.settings, &verified.path, arguments);
 
-        execute(&launch, &limits, self.orphans, input, is_complete, |_| {}).await.map_err(|error| {
-            let (RunError::Start(source) | RunError::Follow(source)) = &error;
-            self.failed(
-                ProviderError::new(
-                    HostCode::SpawnFailed,
-                    format!("{error}: {}", not_started(self.settings, source)),
-                ),
-                &[],
-            )
-        })
+        execute(&launch, &limits, self.orphans, input, is_complete, &self.settings.mask, |_| {})
+            .await
+            .map_err(|error| {
+                let (RunError::Start(source) | RunError::Follow(source)) = &error;
+                self.failed(
+                    ProviderError::new(
+                        HostCode::SpawnFailed,
+                        format!("{error}: {}", not_started(self.settings, source)),
+                    ),
+                    &[],
+                )
+            })
     }
 
     /// Fails if the program had to be stopped.

@@ -284,6 +284,12 @@ struct MaskState {
 }
 
 impl Masks {
+    /// Begins with these permanent secrets.
+    pub(super) fn of(mask: &Mask) -> Self {
+        let state = MaskState { config: mask.clone(), all: mask.clone(), newer: mask.clone(), calls: 0 };
+        Self { state: Arc::new(Mutex::new(state)) }
+    }
+
     /// Masks these values permanently.
     pub(crate) fn cover_config<'a>(&self, values: impl IntoIterator<Item = &'a Value> + Clone) {
         let mut state = self.lock();

@@ -15,7 +15,7 @@ use super::environment::{ProviderEnv, check_variables, is_variable};
 use super::program::{ProgramDigest, Trust};
 use super::restart::Restart;
 use super::timeouts::Timeouts;
-use quartermaster_kit::provider::{AnyEncoding, HostCode, Limits, Schema, is_name};
+use quartermaster_kit::provider::{AnyEncoding, HostCode, Limits, Mask, Schema, is_name};
 use quartermaster_runtime::config::HiddenMembers;
 use quartermaster_runtime::config::fault::Faults;
 use quartermaster_runtime::config::setting::{SettingType, text};
@@ -97,6 +97,8 @@ section! {
         queue: usize = 1_024;
         /// The complete environment of its processes, except for the variables that are always set.
         environment: Vec<(OsString, OsString)> = Vec::new();
+        /// The secrets of the host, which are hidden like the provider's own.
+        mask: Mask = Mask::default();
         /// The run id, for `X_PROVIDER_RUN` and the log.
         run: String = String::new();
         /// The output of its `schema` subcommand, if it was run. A process that declares something else causes a warning.

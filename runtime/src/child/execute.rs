@@ -6,6 +6,7 @@ use std::io;
 use std::process::{ExitStatus, Output};
 use std::time::Duration;
 
+use quartermaster_kit::provider::Mask;
 use rustix::process::Signal;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{ChildStderr, ChildStdin, ChildStdout};
@@ -71,20 +72,22 @@ pub struct RunLimits {
 }
 
 /// Runs a program once with `input` as its standard input. Passes its standard error to `log` in lines of
-/// limited length and number. `complete` returns whether the output so far can be a complete answer.
+/// limited length and number, without the secrets of `mask`. `complete` returns whether the output so far can be a
+/// complete answer.
 pub async fn execute(
     launch: &Launch,
     limits: &RunLimits,
     orphans: &Orphans,
     input: &[u8],
     complete: impl Fn(&[u8]) -> bool,
+    mask: &Mask,
     log: impl FnMut(String),
 ) -> Result<Execution, RunError> {
     let simulated =
         simulator::current().map(|system| system.execute(&launch.program, &launch.arguments, input));
     if let Some(run) = simulated {
         let Output { status, stdout, stderr } = run.await.map_err(RunError::Start)?;
-        let stderr = String::from_utf8_lossy(&stderr).lines().map(str::to_owned).collect();
+        let stderr = String::from_utf8_lossy(&stderr).lines().map(|line| mask.text(line)).collect();
         return Ok(Execution {
             ending: RunEnding::Ended,
             status: Some(status),
@@ -106,7 +109,7 @@ pub async fn execute(
         stdout: Some(pipes.stdout),
         stderr: Some(pipes.stderr),
         output: Zeroizing::new(Vec::new()),
-        lines: StderrLines::default(),
+        lines: StderrLines { mask: mask.clone(), ..StderrLines::default() },
         log,
         success: None,
         has_overflowed: false,
@@ -246,6 +249,8 @@ pub async fn read_some(pipe: &mut Option<impl AsyncRead + Unpin>, buffer: &mut [
 
 /// The longest line, in bytes before escaping. The rest of a longer line is dropped.
 pub const MAX_LINE: usize = 2 * 1024;
+/// How many bytes beyond [`MAX_LINE`] are read, so that a secret is recognized where the line is cut.
+const LOOKAHEAD: usize = 2 * 1024;
 /// Maximum number of lines logged per run.
 pub const MAX_LINES: usize = 200;
 /// Maximum number of bytes logged per run.
@@ -258,6 +263,7 @@ pub const TAIL_LINE: usize = 512;
 /// Turns the bytes of a run's standard error into lines.
 #[derive(Debug, Default)]
 pub struct StderrLines {
+    pub(super) mask: Mask,
     line: Vec<u8>,
     /// Number of bytes dropped from the current line.
     cut: usize,
@@ -295,7 +301,7 @@ impl StderrLines {
     }
 
     fn keep(&mut self, bytes: &[u8]) {
-        let room = MAX_LINE.saturating_sub(self.line.len());
+        let room = (MAX_LINE + LOOKAHEAD).saturating_sub(self.line.len());
         let (kept, cut) = bytes.split_at(room.min(bytes.len()));
         self.line.extend_from_slice(kept);
         self.cut += cut.len();
@@ -303,9 +309,12 @@ impl StderrLines {
 
     fn end_line(&mut self, log: &mut impl FnMut(String)) {
         let length = self.line.len() + self.cut;
-        let mut text = printable(self.line.strip_suffix(b"\r").unwrap_or(&self.line));
-        if self.cut > 0 {
-            text = format!("{text}… ({} more bytes)", self.cut);
+        let line = String::from_utf8_lossy(self.line.strip_suffix(b"\r").unwrap_or(&self.line));
+        // An invalid byte has become a longer character, so the place of the cut has moved.
+        let shown = self.line.get(..MAX_LINE).map_or(line.len(), |kept| String::from_utf8_lossy(kept).len());
+        let mut text = printable(self.mask.beginning(&line, shown).as_bytes());
+        if length > MAX_LINE {
+            text = format!("{text}… ({} more bytes)", length - MAX_LINE);
         }
 
         self.line.clear();

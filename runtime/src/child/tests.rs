@@ -2,8 +2,10 @@
 
 use std::ffi::OsString;
 
+use quartermaster_kit::provider::{Mask, Value};
+
 use super::allowed_environment;
-use super::execute::{MAX_BYTES, MAX_LINE, MAX_LINES, StderrLines, TAIL_LINES};
+use super::execute::{MAX_BYTES, MAX_LINE, MAX_LINES, StderrLines, TAIL_LINE, TAIL_LINES};
 
 /// Feeds chunks and returns the logged lines and the last lines.
 fn lines(chunks: &[&[u8]]) -> (Vec<String>, Vec<String>) {
@@ -20,6 +22,23 @@ fn lines(chunks: &[&[u8]]) -> (Vec<String>, Vec<String>) {
 #[track_caller]
 fn check_lines(chunks: &[&[u8]], expected: &[&str]) {
     assert_eq!(lines(chunks).0, expected);
+}
+
+#[test]
+fn secret_is_masked_where_its_line_is_cut() {
+    let mut lines = StderrLines::default();
+    lines.mask = Mask::new([&Value::from("s3cret-token")]);
+    let mut logged = Vec::new();
+
+    for length in [0, TAIL_LINE - 6, MAX_LINE - 6] {
+        let line = format!("{}s3cret-token\n", ".".repeat(length));
+        lines.push(line.as_bytes(), &mut |line| logged.push(line));
+    }
+    let tail = lines.finish(&mut drop);
+
+    let shown: Vec<_> = logged.iter().map(|line| line.trim_start_matches('.')).collect();
+    assert_eq!(shown, ["***", "***", "***… (6 more bytes)"]);
+    assert!(!tail.concat().contains("s3"), "{tail:?}");
 }
 
 #[test]

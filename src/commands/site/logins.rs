@@ -25,7 +25,7 @@ use zeroize::Zeroizing;
 
 use super::files::unusable;
 use super::keys::{self, ROOT_VALIDITY, SIGNER_NAME, certificate_terms, token_terms};
-use super::{Description, Site, SiteError, offline};
+use super::{Description, Site, SiteError, offline, texts};
 use crate::app::operators::{OperatorRole, REPLIES, REQUESTS};
 
 pub(crate) const IMAGE_TOKEN: &str = "image/provisioning.jwt";
@@ -117,6 +117,9 @@ impl Site {
 
         if self.lacks("provisioner/admin", ["token"]) {
             self.files.secret("provisioner/admin.token", keys::password()?);
+        }
+        if texts::has_read_token(self) && self.lacks("provisioner/read", ["token"]) {
+            self.files.secret("provisioner/read.token", keys::password()?);
         }
         self.allow_commands()?;
         self.update_image_token()

@@ -318,12 +318,16 @@ fn reconstruct_generated(site: &mut Site, origin: PathBuf) -> Result<(), SiteErr
         // Today's texts are the starting point. These are the ways in which the earlier ones differ.
         match file.name.rsplit('/').next().unwrap_or_default() {
             // The earlier `init` did not write these files.
-            "choria" | "choria.conf" => continue,
+            "choria" | "choria.conf" | "install.sh" => continue,
             name if name.starts_with("quartermaster-rescue") => continue,
             "client.conf" if settings::value(&found, "loglevel").is_none() => {
                 text = text.replace("loglevel = warn\n", "").into();
             }
-            "provisioner.yaml" => text = text.replace(", put_back: true, put_back_within: 90s}", "}").into(),
+            "provisioner.yaml" => {
+                let lines = text.split_inclusive('\n').filter(|line| !line.starts_with("  read_token_file:"));
+                text =
+                    lines.collect::<String>().replace(", put_back: true, put_back_within: 90s}", "}").into();
+            }
             "rules.yaml" => text = text.replace(&callers::facts_line(&site.description), "").into(),
             "broker.conf" => {
                 for key in ["plugin.choria.network.tls_timeout", "plugin.choria.network.auth_timeout"] {

@@ -178,6 +178,9 @@ fn provisioner(site: &Site) -> Result<String, SiteError> {
 
     let listen = if description.kubernetes { POD_ADDRESS.to_owned() } else { description.listen.to_string() };
     text.push(format!("listen: \"{listen}\"\nweb:\n  admin_token_file: {}", path("admin.token")));
+    if has_read_token(site) {
+        text.push(format!("  read_token_file: {}", path("read.token")));
+    }
 
     let state_and_log = if description.kubernetes {
         format!("state_dir: {SERVICE_STATE}\nlogfile: stdout")
@@ -195,6 +198,11 @@ fn provisioner(site: &Site) -> Result<String, SiteError> {
 fn began_with(site: &Site, key: &str) -> bool {
     let Some(earlier) = site.history.generated.get(INITIALISED_FILE) else { return true };
     yaml::values(&earlier.0).is_ok_and(|values| values.pointer(key).is_some())
+}
+
+/// Only `init` adds a read token, because an older site may have one of its own.
+pub(super) fn has_read_token(site: &Site) -> bool {
+    began_with(site, "/web/read_token_file")
 }
 
 /// operators.json, from which instances know the role and the control key of each operator.

@@ -111,6 +111,11 @@
       hear();
       for (const [id, markup] of Object.entries(JSON.parse(event.data))) put(id, markup);
     });
+    // The session has ended. Loading the page again removes its data, and shows the login form if one is needed.
+    source.addEventListener("logout", () => {
+      source.close();
+      location.replace(document.getElementById("refresh")?.href ?? "/");
+    });
     source.addEventListener("error", () => {
       // The server refused the stream. Browsers only reconnect automatically after an interruption.
       if (source.readyState === EventSource.CLOSED) setTimeout(connect, 10000);

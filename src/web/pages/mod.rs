@@ -201,8 +201,25 @@ pub(super) fn login(error: Option<&str>, who: &str) -> Markup {
             }
             p.calm {
                 "Use the token from the file configured as " code { "web.admin_token_file" }
-                " or " code { "web.read_token_file" } "."
+                " or " code { "web.read_token_file" } ". In a site directory, these are "
+                code { "provisioner/admin.token" } " and " code { "provisioner/read.token" } "."
             }
+        }
+    }
+}
+
+/// Takes the place of the login form if no token is configured.
+pub(super) fn create_token() -> Markup {
+    html! {
+        article.manual {
+            h1 { "Create a token" }
+            p { "The web UI and the HTTP API require a token, and this instance has none. Create one as root:" }
+            pre tabindex="0" {
+                code { "openssl rand -hex 32 | install -m 0640 -g quartermaster /dev/stdin /etc/quartermaster/read.token" }
+            }
+            p { "Add it to provisioner.yaml, restart Quartermaster, and log in on this page:" }
+            pre tabindex="0" { code { "web:\n  read_token_file: /etc/quartermaster/read.token" } }
+            p { a href="/docs/control.md#access" { "Access" } " in the manual describes the other options." }
         }
     }
 }

@@ -207,6 +207,32 @@ async fn with_a_read_token_nobody_looks_without_one_but_monitors() {
 }
 
 #[actix_web::test]
+async fn server_data_needs_a_token_by_default() {
+    let with_admin_token = crate::web::AccessSettings { anonymous_read: false, ..tokens(true, false) };
+    for (access, advice) in
+        [(crate::web::AccessSettings::default(), "Create a token"), (with_admin_token, "Log in")]
+    {
+        let site = TestServer::open_with(access, None).await;
+
+        for path in ["/", "/hosts", "/hosts/web-3.example.net", "/outdated", "/removed", "/invitations"] {
+            let answer = site.get(path).await;
+            assert_eq!((answer.status, answer.header("location")), (303, Some("/login")), "{path}");
+        }
+        for path in ["/events/", "/events/header", "/api/v1/status", "/api/v1/hosts", "/api/v1/openapi.json"]
+        {
+            assert_eq!(site.get(path).await.status, 401, "{path}");
+        }
+        for path in ["/login", "/docs/contents.md", "/runbook"] {
+            let answer = site.get(path).await;
+            assert!(answer.status == 200 && !answer.body.contains("prov1"), "{path}: {answer:?}");
+            assert!(!answer.body.contains(WARNING), "{path}");
+        }
+        assert!(site.get("/login").await.body.contains(&format!("<h1>{advice}</h1>")));
+        site.close().await;
+    }
+}
+
+#[actix_web::test]
 async fn a_password_meant_for_a_proxy_is_no_wrong_token() {
     for site in [TestServer::open().await, TestServer::open_for_admins().await] {
         for path in ["/", "/api/v1/status"] {

@@ -2,11 +2,13 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
+use std::sync::{Arc, Mutex};
 
 use quartermaster_actors::control::RunState;
 
 use super::support::*;
 use crate::web::live::MAX_VIEWERS;
+use crate::web::{AccessSettings, TokenSource};
 
 /// An event stream, read line by line.
 struct Events {
@@ -95,6 +97,60 @@ async fn buttons_are_for_admins_and_no_event_holds_the_token_of_a_form() {
     assert!(admin.contains("pause") && admin.contains(">Retry all<"));
     assert!(!reader.contains("<button"));
     assert!(!admin.contains(&csrf));
+    site.close().await;
+}
+
+/// Opens a stream with this header, and waits for its first data.
+async fn watching(site: &TestServer, header: &str) -> Events {
+    let mut events = Events::open(site, &format!("{header}\r\n"));
+    let first = move || {
+        events.parts();
+        events
+    };
+    tokio::task::spawn_blocking(first).await.unwrap()
+}
+
+/// Pauses the instance, and requires that the streams end without showing that.
+async fn assert_ended(site: &TestServer, streams: Vec<Events>) {
+    site.run_state.send_replace(paused());
+    let read = move || {
+        for events in streams {
+            // The last chunk of a response has the length 0.
+            let lines: Vec<_> =
+                events.lines.lines().map(Result::unwrap).take_while(|line| line != "0").collect();
+            let rest = lines.join("\n");
+            assert!(rest.contains("event: logout") && !rest.contains("maintenance"), "{rest}");
+        }
+    };
+    tokio::task::spawn_blocking(read).await.unwrap();
+}
+
+#[actix_web::test]
+async fn logout_ends_the_stream() {
+    let site = TestServer::open_with(tokens(true, true), None).await;
+    let cookie = site.login(READER).await;
+    let csrf = site.send("GET", "/", &[("Cookie", &cookie)], "").await.csrf();
+    let events = watching(&site, &format!("Cookie: {cookie}")).await;
+
+    site.form("/logout", &[("Cookie", &cookie)], &format!("csrf={csrf}")).await;
+
+    assert_ended(&site, vec![events]).await;
+    site.close().await;
+}
+
+#[actix_web::test]
+async fn replaced_token_ends_its_streams() {
+    let token = Arc::new(Mutex::new(READER));
+    let current = Arc::clone(&token);
+    let read: TokenSource = Arc::new(move || Ok((*current.lock().unwrap()).into()));
+    let site =
+        TestServer::open_with(AccessSettings { read: Some(read), ..AccessSettings::default() }, None).await;
+    let browser = watching(&site, &format!("Cookie: {}", site.login(READER).await)).await;
+    let script = watching(&site, &format!("Authorization: Bearer {READER}")).await;
+
+    *token.lock().unwrap() = "another-token-of-the-test";
+
+    assert_ended(&site, vec![browser, script]).await;
     site.close().await;
 }
 

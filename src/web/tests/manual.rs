@@ -78,16 +78,11 @@ async fn every_page_is_served_and_every_link_works() {
 }
 
 #[actix_web::test]
-async fn manual_has_only_its_pages_and_needs_read_access() {
+async fn manual_has_only_its_pages() {
     let open = TestServer::open().await;
     for path in ["/docs/", concat!("/docs/", "missing.md"), "/docs/../Cargo.toml"] {
         let page = open.get(path).await;
         assert!(page.status == 404 && page.body.contains("The manual has no such page"), "{page:?}");
     }
     open.close().await;
-
-    // Its header shows the state of the fleet.
-    let closed = TestServer::open_with(tokens(true, true), None).await;
-    assert_eq!(closed.get("/docs/rules.md").await.header("location"), Some("/login"));
-    closed.close().await;
 }

@@ -227,12 +227,13 @@ fn host(hosts: Vec<HostView>, name: &str) -> Result<Value, OperateError> {
     Ok(serde_json::to_value(report).unwrap())
 }
 
-/// Settings with or without an admin token and a read token.
+/// Settings with or without an admin token and a read token. Without a read token, everybody may read.
 pub fn tokens(admin: bool, read: bool) -> AccessSettings {
     let source = |token: &'static str| -> TokenSource { Arc::new(move || Ok(SecretString::from(token))) };
     AccessSettings {
         admin: admin.then(|| source(ADMIN)),
         read: read.then(|| source(READER)),
+        anonymous_read: !read,
         names: vec!["prov1.example.net".to_owned()],
         tls: false,
     }

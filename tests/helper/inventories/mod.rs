@@ -27,8 +27,11 @@ impl InventoryFolder {
 
         // `check` would try the port of the web listener, which all tests share.
         let config = fs::read_to_string(site.path("provisioner.yaml")).unwrap();
-        let is_for_web =
-            |line: &str| ["listen:", "web:", "  admin_token_file:"].iter().any(|key| line.starts_with(key));
+        let is_for_web = |line: &str| {
+            ["listen:", "web:", "  admin_token_file:", "  read_token_file:"]
+                .iter()
+                .any(|key| line.starts_with(key))
+        };
         site.write(
             "provisioner.yaml",
             config.split_inclusive('\n').filter(|line| !is_for_web(line)).collect::<String>(),

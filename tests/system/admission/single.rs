@@ -50,7 +50,7 @@ pub async fn start(site: &Site, yaml: &str) -> Process {
     let token = site.path("admin.token");
     write_private(&token, TOKEN);
     site.yaml(&format!(
-        "state_dir: {}\nweb: {{admin_token_file: {}}}\n{yaml}",
+        "state_dir: {}\nweb: {{anonymous_read: true, admin_token_file: {}}}\n{yaml}",
         site.path("state").display(),
         token.display()
     ));

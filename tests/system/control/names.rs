@@ -26,7 +26,7 @@ async fn cluster() -> (Vec<Member>, Vec<Fleet>, Site, TempDir) {
     let facts_key = site.path("facts.key");
     write_private(&facts_key, "a secret that all instances have");
     let yaml = format!(
-        "cluster: {{mode: shared, ttl: 10m}}\nretry: {{first: 10m}}\nweb: {{admin_token_file: {}}}\n\
+        "cluster: {{mode: shared, ttl: 10m}}\nretry: {{first: 10m}}\nweb: {{anonymous_read: true, admin_token_file: {}}}\n\
          facts_key_file: {}\n{FLEET_LOGIN}",
         token.display(),
         facts_key.display()

@@ -140,7 +140,7 @@ impl Cluster {
             append(
                 &files.config,
                 &format!(
-                    "listen: 127.0.0.1:{monitor}\nstate_dir: {}\nretry: {{first: 300ms, cap: 1s}}\n{}\nbroker_provisioning_password: s3cret\n",
+                    "listen: 127.0.0.1:{monitor}\nweb: {{anonymous_read: true}}\nstate_dir: {}\nretry: {{first: 300ms, cap: 1s}}\n{}\nbroker_provisioning_password: s3cret\n",
                     own.join("state").display(),
                     mode.yaml()
                 ),

@@ -162,7 +162,7 @@ impl Stage {
         append(
             &files.config,
             &format!(
-                "listen: 127.0.0.1:{monitor}\nstate_dir: {}\nretry: {{first: 300ms, cap: 1s}}\n{}\n",
+                "listen: 127.0.0.1:{monitor}\nweb: {{anonymous_read: true}}\nstate_dir: {}\nretry: {{first: 300ms, cap: 1s}}\n{}\n",
                 dir.path().join("state").display(),
                 row.yaml
             ),

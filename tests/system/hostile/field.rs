@@ -77,7 +77,7 @@ impl Field {
         let prepared = prepare(dir.path(), &settings).unwrap();
         let files = if kind == Kind::Issuer { prepared.issuer } else { prepared.plain };
         // Only one attempt per server: the next one would start long after the test.
-        append(&files.config, "listen: 127.0.0.1:0\nretry:\n  first: 10m\n");
+        append(&files.config, "listen: 127.0.0.1:0\nweb: {anonymous_read: true}\nretry:\n  first: 10m\n");
         if kind == Kind::PlainPki {
             replace(&files.config, "  ed25519: true", "  pki: true");
         }

@@ -75,7 +75,7 @@ add_server() {
 }
 
 set_up_alerts() {
-  follow production read.token
+  follow production listen=
   eventually is_good
   follow production --fail-on
 

@@ -89,7 +89,7 @@ impl Scene {
         scene.write("../provisioner/provisioner.yaml", prepared.split("features:").next().unwrap());
         scene.set(&scene.read("fleet.yaml"));
         scene.set(&format!(
-            "features: {{jwt: true, {feature}: true}}\nlisten: 127.0.0.1:{}",
+            "features: {{jwt: true, {feature}: true}}\nweb: {{anonymous_read: true}}\nlisten: 127.0.0.1:{}",
             scene.site.monitor
         ));
         scene.set(

@@ -23,7 +23,7 @@ async fn cluster() -> (Vec<Member>, [Fleet; 2], Site, TempDir) {
     write_private(&token, TOKEN);
     site.helper_also(&format!("case $identity in db*) [ -e {} ] && exit 3;; esac", broken.display()));
     let yaml = format!(
-        "cluster: {{mode: shared, ttl: 10m}}\nretry: {{first: 10m}}\nweb: {{admin_token_file: {}}}\n{FLEET_LOGIN}",
+        "cluster: {{mode: shared, ttl: 10m}}\nretry: {{first: 10m}}\nweb: {{anonymous_read: true, admin_token_file: {}}}\n{FLEET_LOGIN}",
         token.display()
     );
     let mut members = members(&site, &dir, 2, &yaml);

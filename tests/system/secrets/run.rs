@@ -135,7 +135,7 @@ impl Scene {
         let helper_key = authority.client_rsa("node").key;
         canaries.key("the helper's key", &helper_key);
         write_helper(&files, &helper_key);
-        append(&files.config, "listen: 127.0.0.1:0\nretry:\n  first: 10m\n");
+        append(&files.config, "listen: 127.0.0.1:0\nweb: {anonymous_read: true}\nretry:\n  first: 10m\n");
         replace(&files.config, "loglevel: info", "loglevel: debug");
         if x509 {
             let own = authority.client_rsa("provisioner.mcollective");

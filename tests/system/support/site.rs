@@ -56,7 +56,8 @@ impl Site {
         let files = prepare(dir.path(), &settings).unwrap().plain;
         let monitor = free_port();
         let site = Self { broker, files, monitor, dir };
-        site.yaml(&format!("listen: 127.0.0.1:{monitor}"));
+        // Most tests observe the instance through its API. Those in `web::access` have the default.
+        site.yaml(&format!("listen: 127.0.0.1:{monitor}\nweb: {{anonymous_read: true}}"));
         site
     }
 

@@ -49,7 +49,7 @@ impl Watched {
         write_private(&token, TOKEN);
         replace(&files.config, "site: emulated", "site: lab");
         let web = format!(
-            "listen: 127.0.0.1:0\nin_flight: 24\nretry:\n  first: 10m\nweb:\n  admin_token_file: {}\n",
+            "listen: 127.0.0.1:0\nin_flight: 24\nretry:\n  first: 10m\nweb:\n  anonymous_read: true\n  admin_token_file: {}\n",
             token.display()
         );
         append(&files.config, &(web + yaml));

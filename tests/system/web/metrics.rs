@@ -39,7 +39,7 @@ impl Watched {
         };
         let files = prepare(dir.path(), &settings).unwrap().plain;
         replace(&files.config, "site: emulated", "site: lab");
-        append(&files.config, "listen: 127.0.0.1:0\nretry:\n  first: 10m\n");
+        append(&files.config, "listen: 127.0.0.1:0\nweb: {anonymous_read: true}\nretry:\n  first: 10m\n");
         let mut daemon = Daemon::start(&files);
         daemon.listens().await;
         Self { broker, daemon, files, _dir: dir }

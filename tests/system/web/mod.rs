@@ -1,5 +1,6 @@
 //! Tests the web listener and its pages.
 
+mod access;
 mod metrics;
 mod tls;
 

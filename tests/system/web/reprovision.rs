@@ -21,7 +21,9 @@ async fn an_admin_reprovisions_after_a_rehearsal() {
     let axe = std::fs::read_to_string(require::fetched("axe")).unwrap();
     let mut scene = Scene::tokens();
     scene.write("admin.token", TOKEN);
-    scene.set("web: {admin_token_file: DIR/admin.token}\nstaging: {confirm_within: 10m}");
+    scene.set(
+        "web: {anonymous_read: true, admin_token_file: DIR/admin.token}\nstaging: {confirm_within: 10m}",
+    );
     let machine = scene.serving().await;
     let page = |path: &str| format!("http://127.0.0.1:{}{path}", scene.site.monitor);
     let browser = Browser::start(browsers).await;

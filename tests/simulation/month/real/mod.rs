@@ -102,6 +102,7 @@ impl Stage for RealStage {
     fn settings(&self, instance: usize) -> Value {
         json!({
             "listen": format!("127.0.0.1:{}", self.ports[instance]),
+            "web": {"anonymous_read": true},
             "renewal": {"rate": 1200},
             "staging": {"confirm_within": format!("{}s", timing().confirm_within.as_secs())},
             "retry": {"first": "3s", "cap": "12s"},
