@@ -4,6 +4,8 @@
 //! the operations that the daemon offers to operators. The provisioning itself is in the package
 //! `quartermaster-actors`.
 
+#![warn(unreachable_pub)]
+
 mod account;
 pub mod app;
 pub mod cli;

@@ -18,7 +18,7 @@ const PATH_ENDINGS: [&str; 5] = ["file", "path", "dir", "directory", "credential
 /// Stands for the private key in the requests that a report shows.
 pub(crate) const KEY_PLACEHOLDER: &str = "(the private key, encrypted for this server)";
 
-pub const REDACTED: &str = "(secret, use --show-secrets)";
+pub(crate) const REDACTED: &str = "(secret, use --show-secrets)";
 
 /// Replaces all secrets in `value`, at any depth.
 pub(crate) fn redact(value: &mut Value) {

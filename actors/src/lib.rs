@@ -17,6 +17,8 @@
 //!           └─ FleetKeeper ── HostProvisioner ×N
 //! ```
 
+#![warn(unreachable_pub)]
+
 mod mirror;
 mod stored;
 

@@ -23,12 +23,12 @@ const BATCH: usize = 128;
 /// How often a change is tried while others write the same key.
 const MAX_TRIES: usize = 50;
 /// A new watch has delivered all values if it stays quiet for this long, although the broker answers.
-pub const QUIET: Duration = Duration::from_secs(1);
+pub(crate) const QUIET: Duration = Duration::from_secs(1);
 /// How long a watch may take to start before its silence counts as an empty bucket. A broker that refuses a watch
 /// doesn't respond.
 const START_WITHIN: Duration = Duration::from_secs(3);
 /// The longest time between two rounds of [`write_back`], and the delay after a failed round.
-pub const ROUND: Duration = Duration::from_secs(1);
+pub(crate) const ROUND: Duration = Duration::from_secs(1);
 /// A key that is only read to learn whether the broker responds. It need not exist.
 const PROBE_KEY: &str = "probe";
 
@@ -41,7 +41,7 @@ type Watch = BoxStream<'static, Option<KvSeen>>;
 pub struct BucketError(pub String);
 
 /// An instance's copy of some keys of a bucket. It ignores all other keys.
-pub trait BucketCopy {
+pub(crate) trait BucketCopy {
     /// Called before all values are delivered again. The bucket may be a new one, with other sequence numbers.
     fn watch_restarted(&self) {}
 
@@ -56,7 +56,7 @@ pub trait BucketCopy {
 
 /// A bucket, and the connection over which it is reached.
 #[derive(Clone, Copy)]
-pub struct MirroredBucket<'a> {
+pub(crate) struct MirroredBucket<'a> {
     pub link: &'a LinkHandle,
     pub spec: &'a BucketSpec,
     pub request_timeout: Duration,
@@ -64,7 +64,7 @@ pub struct MirroredBucket<'a> {
 
 impl MirroredBucket<'_> {
     /// Adds the name of the bucket to an error.
-    pub fn failed(self, error: &dyn Display) -> BucketError {
+    pub(crate) fn failed(self, error: &dyn Display) -> BucketError {
         BucketError(format!("bucket {}: {error}", self.spec.name))
     }
 
@@ -73,7 +73,7 @@ impl MirroredBucket<'_> {
     }
 
     /// The sequence number and the value of a key; 0 and empty if there is none. Creates a missing bucket.
-    pub async fn read(self, key: &str) -> Result<(u64, Vec<u8>), BucketError> {
+    pub(crate) async fn read(self, key: &str) -> Result<(u64, Vec<u8>), BucketError> {
         let cas_key = self.cas_key(key);
         let mut read = self.link.cas_read(&cas_key, self.request_timeout).await;
 
@@ -91,7 +91,7 @@ impl MirroredBucket<'_> {
     ///
     /// `expected` saves a read: the first attempt assumes this sequence number, and passes an empty value to
     /// `change`. After a conflict, the key is read and `change` is called again.
-    pub async fn update<E: From<BucketError>>(
+    pub(crate) async fn update<E: From<BucketError>>(
         self,
         key: &str,
         mut expected: Option<u64>,
@@ -121,14 +121,14 @@ impl MirroredBucket<'_> {
     }
 
     /// Removes the values of a key up to this sequence number. No watch reports that.
-    pub async fn purge(self, key: &str, up_to: u64) -> Result<(), BucketError> {
+    pub(crate) async fn purge(self, key: &str, up_to: u64) -> Result<(), BucketError> {
         let purged = self.link.purge_key(&self.spec.name, key, up_to, self.request_timeout).await;
         purged.map_err(|error| self.failed(&error))
     }
 
     /// Delivers the values of `keys` and all their changes to the copies, and lets them compare after each
     /// interruption. Never returns.
-    pub async fn follow(self, keys: &str, copies: &[&dyn BucketCopy]) {
+    pub(crate) async fn follow(self, keys: &str, copies: &[&dyn BucketCopy]) {
         let mut watch = self.watch(keys);
 
         loop {
@@ -146,7 +146,7 @@ impl MirroredBucket<'_> {
 
     /// Delivers the current values of `keys` through a temporary watch, and lets the copy compare. `admission` calls
     /// this periodically, in addition to `follow`.
-    pub async fn reread(self, keys: &str, copy: &dyn BucketCopy) {
+    pub(crate) async fn reread(self, keys: &str, copy: &dyn BucketCopy) {
         let mut watch = self.watch(keys);
         self.catch_up(&mut watch, &[copy]).await;
     }
@@ -228,7 +228,7 @@ impl MirroredBucket<'_> {
 
 /// Calls `write` whenever `changed` is notified or a [`ROUND`] has passed. Before each further call, it waits
 /// for the time `gather`, so that more changes are written together. Never ends.
-pub async fn write_back<E>(
+pub(crate) async fn write_back<E>(
     changed: &Notify,
     gather: Duration,
     mut write: impl AsyncFnMut() -> Result<(), E>,
@@ -245,7 +245,7 @@ pub async fn write_back<E>(
 }
 
 /// Makes a request for each item, many at once. Stops after the first batch in which one fails.
-pub async fn in_batches<'a, T, E, F>(items: &'a [T], request: impl Fn(&'a T) -> F) -> Result<(), E>
+pub(crate) async fn in_batches<'a, T, E, F>(items: &'a [T], request: impl Fn(&'a T) -> F) -> Result<(), E>
 where
     F: Future<Output = Result<(), E>>,
 {

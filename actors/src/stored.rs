@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 const FORMAT: u64 = 2;
 
 #[derive(Debug, thiserror::Error)]
-pub enum StoredError {
+pub(crate) enum StoredError {
     /// Such a value must be neither used nor overwritten.
     #[error(
         "the stored value has format {0}, but this version reads only format {FORMAT}: upgrade this instance"
@@ -40,17 +40,17 @@ struct Version {
 }
 
 /// Encodes a struct with its format.
-pub fn encode(value: &impl Serialize) -> Result<Vec<u8>, serde_json::Error> {
+pub(crate) fn encode(value: &impl Serialize) -> Result<Vec<u8>, serde_json::Error> {
     encode_as(value, FORMAT)
 }
 
 /// Like [`encode`], for a kind of value that has a format of its own.
-pub fn encode_as(value: &impl Serialize, format: u64) -> Result<Vec<u8>, serde_json::Error> {
+pub(crate) fn encode_as(value: &impl Serialize, format: u64) -> Result<Vec<u8>, serde_json::Error> {
     serde_json::to_vec(&Versioned { value, format })
 }
 
 /// Checks the format of a value and decodes it.
-pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, StoredError> {
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, StoredError> {
     decode_up_to(bytes, FORMAT)
 }
 
@@ -58,14 +58,14 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, StoredError> {
 ///
 /// `None` if the value is readable, or doesn't even state a format. In the latter case it is damaged and may be
 /// replaced.
-pub fn why_unreadable<T: DeserializeOwned>(bytes: &[u8]) -> Option<StoredError> {
+pub(crate) fn why_unreadable<T: DeserializeOwned>(bytes: &[u8]) -> Option<StoredError> {
     let error = decode::<T>(bytes).err()?;
     let version: Version = serde_json::from_slice(bytes).ok()?;
     version.format.map(|_| error)
 }
 
 /// Like [`decode`], for a kind of value whose latest known format is `newest`.
-pub fn decode_up_to<T: DeserializeOwned>(bytes: &[u8], newest: u64) -> Result<T, StoredError> {
+pub(crate) fn decode_up_to<T: DeserializeOwned>(bytes: &[u8], newest: u64) -> Result<T, StoredError> {
     // Our own values end with their format, so they need only be parsed once.
     if bytes.ends_with(format!(r#","format":{newest}}}"#).as_bytes()) {
         return serde_json::from_slice(bytes).map_err(StoredError::Invalid);

@@ -7,8 +7,7 @@ use clap::error::{ContextKind, ErrorKind};
 use quartermaster_runtime::cli::{CommandLine, LogArgs, Program, log_to_stderr, parse, skip_global_flags};
 use quartermaster_runtime::exit::Exit;
 
-use crate::mesh;
-use crate::{bench, demo, emulate};
+use crate::{bench, demo, emulate, mesh};
 
 /// A command, its removed flag, and the fix.
 const REMOVED_FLAGS: [(&str, &str, &str); 6] = [

@@ -59,7 +59,7 @@ pub struct DemoArgs {
     keep: Option<PathBuf>,
 }
 
-pub fn run(args: &DemoArgs) -> Exit {
+pub(crate) fn run(args: &DemoArgs) -> Exit {
     block_on(demo(args))
 }
 

@@ -1,6 +1,7 @@
 //! The binary `quartermaster-lab` as a library: emulated Choria servers, demos and benchmarks, for the provisioner
 //! and the mesh. Tests use its emulated servers too. It is not needed in production.
 
+#![warn(unreachable_pub)]
 #![expect(clippy::cast_precision_loss, reason = "measured counts are far below 2^52")]
 
 mod bench;

@@ -8,6 +8,8 @@
 //! Reading order for the client: `files::template`, [`files::archive`], [`files::check`] (validates a plan with its
 //! templates), and `machine::client::module`, whose `Module::reconcile` brings the files of one module up to date.
 
+#![warn(unreachable_pub)]
+
 pub mod bus;
 pub mod command;
 pub mod control;

@@ -21,11 +21,12 @@ use crate::helper;
 mod provider;
 mod signing;
 
-pub use provider::{
+pub(crate) use provider::{
     provider_lines, provider_log, provider_reply, provider_request, provider_schema, provider_type,
     provider_value,
 };
-pub use signing::{signed_names, signing_requests};
+pub(crate) use signing::signed_names;
+pub use signing::signing_requests;
 
 /// The name of a fuzz target and its function.
 pub type Body = (&'static str, fn(&[u8]));
@@ -231,7 +232,7 @@ pub fn json_sorted(bytes: &[u8]) {
 
 /// Valid names of servers are safe in subjects and logs, ids have one spelling, and versions compare
 /// consistently.
-pub fn names(bytes: &[u8]) {
+pub(crate) fn names(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
 
     match Identity::parse(text) {
@@ -253,7 +254,7 @@ pub fn names(bytes: &[u8]) {
 }
 
 /// Escaped text respects the maximum length and contains no control characters.
-pub fn texts(bytes: &[u8]) {
+pub(crate) fn texts(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     for max in [0, 1, 7, 300] {
         let safe = escape_bounded(&text, max);

@@ -4,6 +4,8 @@
 //! All received data is treated as hostile: limits are checked before allocating, and decoders return errors
 //! instead of panicking.
 
+#![warn(unreachable_pub)]
+
 pub mod choria;
 mod date;
 pub mod escape;

@@ -4,6 +4,8 @@
 //! [`provider`] manages the processes, [`builtin`] has the providers that need no process, and [`steps`] calls
 //! providers in order and undoes what they did.
 
+#![warn(unreachable_pub)]
+
 pub mod builtin;
 pub mod provider;
 pub mod steps;

@@ -2,6 +2,8 @@
 //! the command line, exit codes and the HTTP listener. This package knows nothing about servers, providers or the
 //! mesh.
 
+#![warn(unreachable_pub)]
+
 pub mod backoff;
 pub mod child;
 pub mod cli;

@@ -14,7 +14,7 @@ const STATUS_EVERY: Duration = Duration::from_secs(5);
 const CHECKS_PER_WATCHDOG_PERIOD: u32 = 4;
 
 /// True if a service manager expects notifications.
-pub fn is_managed() -> bool {
+pub(crate) fn is_managed() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
@@ -23,7 +23,7 @@ pub fn ready() {
 }
 
 /// Reports that the instance starts to reload; [`ready`] has to follow.
-pub fn reloading() {
+pub(crate) fn reloading() {
     // Newer versions of systemd require the time. Without a clock, send the rest.
     match NotifyState::monotonic_usec_now() {
         Ok(now) => send(&[NotifyState::Reloading, now]),

@@ -29,7 +29,7 @@ const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Takes part in the election and changes the run state when this instance becomes the leader or stops being
 /// it. `until` is the shared deadline of its leadership, which each renewal extends. The election is the one
 /// that the Choria Provisioner (the `peer`) uses.
-pub fn election(
+pub(crate) fn election(
     config: &Config,
     link: &LinkHandle,
     control: &ControlHandle,
@@ -42,7 +42,7 @@ pub fn election(
 
 /// With `cluster.mode: shared`, claims hosts in a key-value bucket and passes the claimed ones to `fleet`,
 /// the actor that queues and provisions them.
-pub fn claims(
+pub(crate) fn claims(
     config: &Config,
     link: &LinkHandle,
     control: &ControlHandle,
@@ -78,14 +78,14 @@ pub fn claims(
 
 /// The actors that only an instance in a cluster has. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct ClusterActors {
+pub(super) struct ClusterActors {
     pub election: Option<ElectionHandle>,
     pub claims: Option<ClaimHandle>,
 }
 
 impl ClusterActors {
     /// The child specs of its actors.
-    pub fn children(&self) -> Vec<Box<dyn SupervisedChild>> {
+    pub(super) fn children(&self) -> Vec<Box<dyn SupervisedChild>> {
         let mut children: Vec<Box<dyn SupervisedChild>> = Vec::new();
         if let Some(election) = &self.election {
             children.push(Box::new(election.child(RestartPolicy::standard())));
@@ -113,13 +113,13 @@ impl ClusterActors {
 
     /// Whether this instance is the first of those that share the work, or shares it with nobody. The first
     /// one does what must only be done once, such as renewing the credentials of running servers.
-    pub fn is_first(&self, identity: &str) -> bool {
+    pub(crate) fn is_first(&self, identity: &str) -> bool {
         let Some(claims) = &self.claims else { return true };
         claims.snapshot().members.first().is_some_and(|first| first == identity)
     }
 
     /// The cluster as this instance sees it.
-    pub fn view(&self) -> ClusterView {
+    pub(super) fn view(&self) -> ClusterView {
         let missing = self.election.iter().flat_map(ElectionHandle::missing);
         ClusterView {
             election: self.election.as_ref().map(|election| election_view(election.snapshot())),
@@ -130,7 +130,7 @@ impl ClusterActors {
     }
 
     /// Releases claims and leadership, so that other instances needn't wait until they expire.
-    pub async fn leave(&self, timeout: Duration) {
+    pub(super) async fn leave(&self, timeout: Duration) {
         if let Some(claims) = &self.claims
             && !claims.leave(timeout).await
         {

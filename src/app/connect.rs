@@ -42,7 +42,7 @@ type LoginFindings = Vec<(&'static str, Finding)>;
 
 /// Result of a successful login.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-pub struct ConnectReport {
+pub(crate) struct ConnectReport {
     /// The broker that answered, as `host:port`.
     pub broker: String,
     pub name: String,
@@ -54,7 +54,7 @@ pub struct ConnectReport {
 
 /// Why a test login failed, and what to do about it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ConnectError {
+pub(crate) struct ConnectError {
     /// The configuration key that most likely needs a change.
     pub key: &'static str,
     pub what: String,
@@ -241,7 +241,7 @@ async fn connected(link: &LinkHandle, hints: ConnectHints) -> Result<ConnectRepo
 
 /// How a command reaches the control service of running instances.
 #[derive(Debug, Clone)]
-pub enum Route {
+pub(crate) enum Route {
     /// With this login and these brokers.
     Server(Box<ControlConfig>),
     /// With the configuration of an instance.
@@ -250,7 +250,7 @@ pub enum Route {
 
 /// A command's connection to the broker, with the supervisor that runs it.
 #[derive(Debug)]
-pub struct ControlClient {
+pub(crate) struct ControlClient {
     link: LinkHandle,
     overseer: OverseerHandle,
 }
@@ -260,7 +260,11 @@ impl ControlClient {
     ///
     /// # Errors
     /// One sentence for users: what was tried and why it failed.
-    pub async fn open(route: &Route, network: &NetworkAccess, timeout: Duration) -> Result<Self, String> {
+    pub(crate) async fn open(
+        route: &Route,
+        network: &NetworkAccess,
+        timeout: Duration,
+    ) -> Result<Self, String> {
         match route {
             Route::Server(control) => {
                 let link = settings::plain_link(control, "quartermaster");
@@ -324,11 +328,11 @@ impl ControlClient {
     }
 
     /// The client of the current connection; `None` while disconnected.
-    pub fn client(&self) -> Option<Arc<dyn BrokerClient>> {
+    pub(crate) fn client(&self) -> Option<Arc<dyn BrokerClient>> {
         client_of(&self.link)
     }
 
-    pub async fn close(self) {
+    pub(crate) async fn close(self) {
         self.overseer.stop(STOP_AT_ONCE_WITHIN).await;
     }
 }

@@ -56,12 +56,12 @@ fn permanent(text: String) -> &'static str {
 }
 
 impl MonitoredNetwork<'_> {
-    pub fn collectives(&self) -> &[String] {
+    pub(crate) fn collectives(&self) -> &[String] {
         if self.own.collectives.is_empty() { &self.fleet.collectives } else { &self.own.collectives }
     }
 
     /// The name in its own client certificate, with which servers in this network see our requests.
-    pub fn certname(&self) -> Option<String> {
+    pub(crate) fn certname(&self) -> Option<String> {
         own_certificate(self.own.certificate.as_ref()?)?.common_name
     }
 
@@ -175,7 +175,7 @@ impl MonitoredNetwork<'_> {
     }
 
     /// Checks the files that this entry sets itself. Those that it inherits are checked with their own sections.
-    pub fn examine(&self) -> Vec<VaultFault> {
+    pub(crate) fn examine(&self) -> Vec<VaultFault> {
         let now = clock::now();
         let mut found = Vec::new();
 
@@ -215,7 +215,7 @@ pub(super) struct NetworkCredentials {
 }
 
 impl NetworkCredentials {
-    pub fn read(&self) -> impl Iterator<Item = OwnCredential> {
+    pub(super) fn read(&self) -> impl Iterator<Item = OwnCredential> {
         self.files.iter().filter_map(LoginFile::read).filter_map(|OwnCredential { key, expires }| {
             let name = last_part(&key);
             let is_own = key.starts_with("plugin.security.") && self.own.sets_credential(name);

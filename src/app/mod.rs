@@ -24,7 +24,7 @@ mod service;
 pub(crate) mod settings;
 pub(crate) mod shutdown;
 pub(crate) mod steps;
-pub mod trace;
+pub(crate) mod trace;
 pub(crate) mod web;
 
 use std::path::{Path, PathBuf};
@@ -45,9 +45,8 @@ use quartermaster_runtime::supervise::{OverseerHandle, OverseerSettings, Watchdo
 use quartermaster_runtime::telemetry::LogTarget;
 
 pub use self::build::ActorSlots;
-pub use self::connect::ConnectError;
 pub(crate) use self::connect::{
-    ConnectReport, ControlClient, Route, connect_check, network_checks, pki_check,
+    ConnectError, ConnectReport, ControlClient, Route, connect_check, network_checks, pki_check,
 };
 pub use self::daemon::Daemon;
 pub use self::network::NetworkAccess;

@@ -27,14 +27,18 @@ pub(super) struct ProviderFactory {
 
 impl ProviderFactory {
     /// Creates the trace file if it has a path.
-    pub fn new(recorder: &Recorder, orphans: Orphans, trace: Option<&Path>) -> Result<Self, TraceError> {
+    pub(super) fn new(
+        recorder: &Recorder,
+        orphans: Orphans,
+        trace: Option<&Path>,
+    ) -> Result<Self, TraceError> {
         let trace = trace.map(TraceFile::create).transpose()?;
         Ok(Self { recorder: recorder.clone(), orphans, trace, handles: Vec::new(), children: Vec::new() })
     }
 
     /// Creates a provider whose runner has this name in the supervision tree. `mask` hides secrets in
     /// recorded frames, whether or not the provider's schema declares them.
-    pub fn create(
+    pub(super) fn create(
         &mut self,
         name: &'static str,
         mut settings: ProviderSettings,

@@ -20,12 +20,12 @@ use crate::config::settings::Config;
 
 /// The keys that encrypt snapshots. `state_dir` is that of the instance; it is passed separately because a
 /// command doesn't find it in the configuration if systemd provides it.
-pub fn snapshot_keys(config: &Config, state_dir: Option<&Path>) -> SnapshotKeys {
+pub(crate) fn snapshot_keys(config: &Config, state_dir: Option<&Path>) -> SnapshotKeys {
     SnapshotKeys::new(config.facts_secrets.clone(), state_dir, config.staging.shared)
 }
 
 /// What a rehearsal asks about each server.
-pub struct SiteDecider {
+pub(crate) struct SiteDecider {
     pub rules: Option<Arc<Rules>>,
     pub programs: ExternalPrograms,
 }
@@ -79,7 +79,7 @@ pub(super) fn rehearser(
 }
 
 /// The rehearser of a command, for rules or a helper that need not be in use yet. Requires a running actix system.
-pub fn candidate_rehearser(
+pub(crate) fn candidate_rehearser(
     config: &Config,
     decider: SiteDecider,
     bindings: BindingLookup,

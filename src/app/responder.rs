@@ -20,7 +20,7 @@ pub(crate) const SERVICE: &str = "quartermaster";
 
 /// Error response. The headers `Nats-Service-Error` and `Nats-Service-Error-Code` contain the error, too.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct ErrorReply {
+pub(crate) struct ErrorReply {
     /// Identity of the instance.
     pub instance: String,
     /// Details of the error.
@@ -29,7 +29,7 @@ pub struct ErrorReply {
 
 /// Details of an error.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct ErrorBody {
+pub(crate) struct ErrorBody {
     /// Stable error code for programs: `bad_input`, `unknown_host`, `committed`, `not_now`, `busy`, `unavailable` or
     /// `too_large`.
     pub code: String,
@@ -54,7 +54,7 @@ impl From<&OperateError> for ErrorBody {
 }
 
 /// The endpoints with their metadata: schemas and the subject that only reaches this instance.
-pub fn endpoints(prefix: &str, instance: &str) -> Vec<Endpoint> {
+pub(crate) fn endpoints(prefix: &str, instance: &str) -> Vec<Endpoint> {
     let error_schema = TypeSchema::of::<ErrorReply>().published().to_string();
     let endpoint = |verb: &Verb| {
         let kind = match verb.kind {
@@ -80,24 +80,24 @@ pub fn endpoints(prefix: &str, instance: &str) -> Vec<Endpoint> {
 /// Handles requests for one instance. It is created before the [`Operator`], through which verbs reach the
 /// running actors; until it has that, it replies that the instance is busy.
 #[derive(Clone)]
-pub struct ControlResponder {
+pub(crate) struct ControlResponder {
     instance: Arc<str>,
     operator: Arc<OnceLock<Arc<Operator>>>,
 }
 
 impl ControlResponder {
-    pub fn new(instance: &str) -> Self {
+    pub(crate) fn new(instance: &str) -> Self {
         Self { instance: instance.into(), operator: Arc::new(OnceLock::new()) }
     }
 
     /// Starts to answer requests.
-    pub fn open(&self, operator: Arc<Operator>) {
+    pub(crate) fn open(&self, operator: Arc<Operator>) {
         // Fails if it is already set, which can only be to the same instance's operator.
         let _ = self.operator.set(operator);
     }
 
     /// The request handler for the service.
-    pub fn handler(&self) -> RequestHandler {
+    pub(crate) fn handler(&self) -> RequestHandler {
         let responder = self.clone();
         Arc::new(move |request| {
             let responder = responder.clone();
@@ -139,7 +139,7 @@ impl ControlResponder {
     }
 
     /// The reply if too many requests are in progress.
-    pub fn busy(&self) -> EndpointReply {
+    pub(crate) fn busy(&self) -> EndpointReply {
         self.failed((&OperateError::Busy).into())
     }
 

@@ -45,7 +45,7 @@ pub(super) struct ControlService {
 
 impl ControlService {
     /// Creates the service. It answers requests after [`ControlResponder::open`] has been called.
-    pub fn build(config: &Config, network: &NetworkAccess, daemon: &LinkHandle) -> Self {
+    pub(super) fn build(config: &Config, network: &NetworkAccess, daemon: &LinkHandle) -> Self {
         let responder = ControlResponder::new(&config.identity);
         let mut children: Vec<Box<dyn SupervisedChild>> = Vec::new();
         if !config.control.enabled {
@@ -60,7 +60,7 @@ impl ControlService {
 
     /// Also answers the people in the file `operators`. They log in as ordinary Choria clients, so only the
     /// connection to running servers, `fleet`, is in their broker account.
-    pub fn serve_operators(&mut self, config: &Config, fleet: Option<&LinkHandle>) {
+    pub(crate) fn serve_operators(&mut self, config: &Config, fleet: Option<&LinkHandle>) {
         if !config.control.enabled {
             return;
         }

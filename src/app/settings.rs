@@ -44,12 +44,12 @@ const CONTROL_CALLS: usize = 256;
 const ISSUED_TOKENS: &str = "issued-tokens.jsonl";
 
 /// The settings of the roster.
-pub fn roster(config: &Config) -> RosterSettings {
+pub(crate) fn roster(config: &Config) -> RosterSettings {
     RosterSettings { confirm_within: config.staging.confirm_within, ..config.roster }
 }
 
 /// The settings shared by all cycles.
-pub fn cycle(config: &Config, steps: SiteSteps, reserved_names: ReservedNames) -> CycleSettings {
+pub(crate) fn cycle(config: &Config, steps: SiteSteps, reserved_names: ReservedNames) -> CycleSettings {
     let deny = config.cert_deny_list.iter().map(|pattern| pattern.0.clone()).collect();
     CycleSettings {
         csr: CsrPolicy { deny, names: config.csr_names.clone() },
@@ -166,7 +166,7 @@ fn workers(config: &Config) -> NonZeroUsize {
 
 /// The helper and its limits. The queue has room for every possible cycle, so the runner never refuses a
 /// request.
-pub fn helper(config: &Config) -> HelperSettings {
+pub(crate) fn helper(config: &Config) -> HelperSettings {
     let program = match &config.rules {
         Some(file) => file.display().to_string(),
         None => config.helper.program.clone(),
@@ -238,7 +238,7 @@ pub(crate) fn set_helper_command(settings: &mut ProviderSettings, program: &str,
 }
 
 /// The provisioning connection without its event subscriptions.
-pub fn link(config: &Config) -> LinkSettings {
+pub(crate) fn link(config: &Config) -> LinkSettings {
     let broker = &config.broker;
     let mut settings =
         LinkSettings::new(broker.servers.clone(), config.identity.as_str(), config.generation());
@@ -287,7 +287,7 @@ fn identity_only_names_member(config: &Config) -> bool {
 }
 
 /// The connection to the running servers of one collective, without its event subscriptions.
-pub fn fleet_link(config: &Config, fleet: &FleetConfig, collective: &str) -> LinkSettings {
+pub(crate) fn fleet_link(config: &Config, fleet: &FleetConfig, collective: &str) -> LinkSettings {
     let mut settings = link(config);
     // Names of actors live as long as the process.
     settings.position = format!("fleet_link_{collective}").leak();
@@ -304,7 +304,7 @@ pub fn fleet_link(config: &Config, fleet: &FleetConfig, collective: &str) -> Lin
 }
 
 /// The login for running servers. The broker's user `provisioner` never reaches them.
-pub fn fleet_vault(config: &Config, fleet: &FleetConfig) -> VaultSettings {
+pub(crate) fn fleet_vault(config: &Config, fleet: &FleetConfig) -> VaultSettings {
     let mut settings = vault(config);
     settings.position = "fleet_vault";
 
@@ -323,7 +323,7 @@ pub fn fleet_vault(config: &Config, fleet: &FleetConfig) -> VaultSettings {
 }
 
 /// The separate control connection, which only subscribes to its own inbox.
-pub fn control_link(config: &Config) -> LinkSettings {
+pub(crate) fn control_link(config: &Config) -> LinkSettings {
     let control = &config.control;
     let mut settings = plain_link(control, &config.identity);
     if control.server.is_none() {
@@ -352,7 +352,7 @@ pub(crate) fn plain_link(control: &ControlConfig, name: &str) -> LinkSettings {
 
 /// The login of the separate control connection. If it uses the provisioning brokers and has no TLS files, it
 /// uses the daemon's.
-pub fn control_vault(config: &Config) -> VaultSettings {
+pub(crate) fn control_vault(config: &Config) -> VaultSettings {
     let control = &config.control;
     let mut settings = plain_vault(control, &config.identity);
     if control.server.is_none() && !control.has_tls() {
@@ -382,7 +382,7 @@ pub(crate) fn plain_vault(control: &ControlConfig, name: &str) -> VaultSettings 
 }
 
 /// The vault's keys, tokens and passwords.
-pub fn vault(config: &Config) -> VaultSettings {
+pub(crate) fn vault(config: &Config) -> VaultSettings {
     let mut settings = VaultSettings { certname: config.certname.clone(), ..config.vault.clone() };
     settings.tls = match &config.security {
         Security::Insecure => TlsMode::Off,

@@ -86,7 +86,7 @@ pub(super) struct Shutdown<'a> {
 }
 
 impl Shutdown<'_> {
-    pub async fn wait(&self, signals: &mut impl SignalSource) -> ShutdownMode {
+    pub(super) async fn wait(&self, signals: &mut impl SignalSource) -> ShutdownMode {
         let work = async {
             tokio::select! {
                 signal = signals.next() => self.stop(signal, signals).await,

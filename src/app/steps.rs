@@ -72,7 +72,7 @@ fn mask_values(part: &mut Value, is_value: bool) {
 ///
 /// # Errors
 /// A template or condition is invalid; `check` reports the same.
-pub fn site(config: &Config) -> Result<SiteSteps, StepError> {
+pub(crate) fn site(config: &Config) -> Result<SiteSteps, StepError> {
     let parse = |steps: &[StepConfig]| {
         let specs = steps.iter().map(|step| Ok(step_of_server(step.spec()?)));
         specs.collect::<Result<Arc<[StepSpec]>, StepError>>()

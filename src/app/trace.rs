@@ -25,14 +25,14 @@ pub struct TraceError {
 /// A trace file. Clones write to the same file. Values that the providers' schemas declare as secret are
 /// masked.
 #[derive(Debug, Clone)]
-pub struct TraceFile {
+pub(crate) struct TraceFile {
     /// `None` after a write has failed.
     file: Arc<Mutex<Option<File>>>,
 }
 
 /// One line of a trace file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct TracedFrame {
+pub(crate) struct TracedFrame {
     /// Milliseconds since the provider's runner started.
     pub at_ms: f64,
     /// The name of the provider in the configuration.
@@ -48,7 +48,7 @@ pub struct TracedFrame {
 /// The sender of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum FrameSender {
+pub(crate) enum FrameSender {
     Host,
     Provider,
 }
@@ -58,7 +58,7 @@ impl TraceFile {
     ///
     /// # Errors
     /// The file can't be opened for writing.
-    pub fn create(path: &Path) -> Result<Self, TraceError> {
+    pub(crate) fn create(path: &Path) -> Result<Self, TraceError> {
         let opened = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path);
         let file = opened.map_err(|source| TraceError { path: path.to_owned(), source })?;
         Ok(Self { file: Arc::new(Mutex::new(Some(file))) })
@@ -66,7 +66,11 @@ impl TraceFile {
 
     /// Returns the sink for the frames of one provider. `cover` can mask parts of a frame before it is
     /// written.
-    pub fn sink(&self, provider: &str, cover: impl Fn(&str) -> String + Send + Sync + 'static) -> TraceSink {
+    pub(crate) fn sink(
+        &self,
+        provider: &str,
+        cover: impl Fn(&str) -> String + Send + Sync + 'static,
+    ) -> TraceSink {
         let trace = self.clone();
         let provider = provider.to_owned();
 

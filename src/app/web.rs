@@ -153,7 +153,7 @@ impl fmt::Debug for ReloadingCertificate {
 
 impl ReloadingCertificate {
     /// TLS settings that use the certificate: TLS 1.2 or newer, no client certificates.
-    pub fn server(files: ListenTls) -> Result<ServerConfig, ListenTlsError> {
+    pub(super) fn server(files: ListenTls) -> Result<ServerConfig, ListenTlsError> {
         let current = LoadedCertificate {
             stamp: stamp(&files),
             key: Arc::new(read_certificate(&files)?),

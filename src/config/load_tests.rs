@@ -9,6 +9,7 @@ use quartermaster_runtime::config::SettingType as _;
 use quartermaster_runtime::telemetry::{LogLevel, LogTarget};
 use secrecy::{ExposeSecret as _, SecretString};
 
+use super::loading::Loaded;
 use super::*;
 use crate::config::{ClusterMode, HelperProtocol, ListenAddress, default_file};
 use crate::machine::HostNames;
@@ -110,7 +111,8 @@ use quartermaster_runtime::config::Severity::{Error, Warning};
 
 #[rustfmt::skip]
 mod refused {
-    use super::*;
+    use super::loading::Loaded;
+use super::*;
     #[test] fn a_short_interval() { yaml("interval: 59s\n").fault(Error, "interval", "at least 1m") }
     #[test] fn an_interval_that_is_none() { yaml("interval: often\n").fault(Error, "interval", "`often`") }
     #[test] fn renewal_without_its_login() { yaml("renewal: {enabled: true}\nfeatures: {jwt: true}\njwt_verify_cert: signer.pem\n").fault(Error, "renewal.enabled", "running servers") }
@@ -190,7 +192,8 @@ mod refused {
 
 #[rustfmt::skip]
 mod warned {
-    use super::*;
+    use super::loading::Loaded;
+use super::*;
     #[test] fn choria_insecure() { case(&format!("choria_insecure: true\n{HELPER}"), FILES).fault(Warning, "choria_insecure", "TLS") }
     #[test] fn no_password() { case(HELPER, FILES).fault(Warning, "broker_provisioning_password", "client_password") }
     #[test] fn an_unknown_level() { yaml("loglevel: loud\n").fault(Warning, "loglevel", "warn is used") }
@@ -273,7 +276,8 @@ fn a_verify_key_may_be_written_out() {
 
 #[rustfmt::skip]
 mod names {
-    use super::*;
+    use super::loading::Loaded;
+use super::*;
     fn certname(case: &Case) -> String { case.config().certname }
     #[test] fn root_uses_the_identity() { assert_eq!(certname(&cfg(FILES).env("USER", "bob")), "prov.example.net") }
     #[test] fn a_user_uses_its_name() { let mut case = cfg(FILES).env("USER", "bob"); case.is_root = false; assert_eq!(certname(&case), "bob.mcollective") }
@@ -301,7 +305,8 @@ fn issuer_networks_need_token_and_seed_only() {
 
 #[rustfmt::skip]
 mod brokers {
-    use super::*;
+    use super::loading::Loaded;
+use super::*;
     fn servers(lines: &str) -> Servers { cfg(&format!("{}{lines}", FILES.replace("plugin.choria.middleware_hosts = broker.example.net:4222\n", ""))).config().broker.servers }
     #[test] fn a_list() { let Servers::List(list) = servers("plugin.choria.middleware_hosts = a:1, tls://b:2,\n") else { panic!() }; assert_eq!(list.iter().map(ToString::to_string).collect::<Vec<_>>(), ["nats://a:1", "nats://b:2"]) }
     #[test] fn srv_by_default() { let Servers::Srv { domain, services, fallback } = servers("") else { panic!() }; assert_eq!((domain.as_str(), services.len(), fallback[0].to_string().as_str()), ("example.net", 2, "nats://puppet:4222")) }
@@ -321,7 +326,8 @@ mod brokers {
 
 #[rustfmt::skip]
 mod listener {
-    use super::*;
+    use super::loading::Loaded;
+use super::*;
     fn at(text: &str) -> Option<ListenAddress> { yaml(text).config().listen }
     #[test] fn off() { assert_eq!(at(""), None) }
     #[test] fn the_peers_port_alone() { assert_eq!(at("monitor_port: 9\n"), Some(ListenAddress::Everywhere { port: 9 })) }
@@ -331,7 +337,8 @@ mod listener {
 
 #[rustfmt::skip]
 mod log_targets {
-    use super::*;
+    use super::loading::Loaded;
+use super::*;
     fn target(text: &str) -> LogTarget { yaml(text).config().logfile }
     #[test] fn names_mean_what_they_say() { assert_eq!(target("logfile: stderr\n"), LogTarget::Stderr); assert_eq!(target("logfile: DISCARD\n"), LogTarget::Discard); assert_eq!(target("logfile: stdout\n"), LogTarget::Stdout) }
     #[test] fn unset_is_no_file_named_info() { assert_eq!(target(""), LogTarget::Stdout); assert_eq!(target("logfile: ''\n"), LogTarget::Stdout) }
@@ -458,7 +465,8 @@ fn names_in_certificate_requests_are_written_in_full() {
 
 #[rustfmt::skip]
 mod deny_patterns {
-    use super::*;
+    use super::loading::Loaded;
+use super::*;
     fn denies(patterns: &str, name: &str) -> bool {
         yaml(&format!("cert_deny_list: {patterns}\n")).config().cert_deny_list.iter().any(|pattern| pattern.0.is_match(name))
     }

@@ -38,14 +38,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 pub(crate) use self::keys::default_file;
-pub use self::loading::{Loaded, load};
+pub use self::loading::load;
 pub(crate) use self::login::load_login;
 pub(crate) use self::networks::NetworkConfig;
 pub(crate) use self::rollout::FleetConfig;
 pub(crate) use self::schema::SECRET_KEYS;
-pub use self::sections::ListenAddress;
 pub(crate) use self::sections::{
-    Brokers, ClaimsConnection, ClusterMode, ControlConfig, HelperProtocol, ListenTls,
+    Brokers, ClaimsConnection, ClusterMode, ControlConfig, HelperProtocol, ListenAddress, ListenTls,
 };
 pub use self::settings::Config;
 use crate::account::{how_to_read, user_name};

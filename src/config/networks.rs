@@ -57,7 +57,7 @@ impl NetworkConfig {
         ]
     }
 
-    pub fn sets_credential(&self, key: &str) -> bool {
+    pub(crate) fn sets_credential(&self, key: &str) -> bool {
         self.credential_keys().contains(&(key, true))
     }
 
@@ -111,13 +111,13 @@ fn hosts_and_ports(addresses: &[ServerAddress]) -> impl Iterator<Item = (&str, u
 
 impl FleetConfig {
     /// The entries of `fleet.networks` whose names are valid.
-    pub fn declared_networks(&self) -> impl Iterator<Item = (NetworkName, &NetworkConfig)> {
+    pub(crate) fn declared_networks(&self) -> impl Iterator<Item = (NetworkName, &NetworkConfig)> {
         let named =
             self.networks.iter().filter_map(|(name, network)| Some((name.clone().try_into().ok()?, network)));
         named.filter(|(name, _): &(NetworkName, _)| !name.is_default())
     }
 
-    pub fn monitored_networks(&self) -> impl Iterator<Item = (NetworkName, &NetworkConfig)> {
+    pub(crate) fn monitored_networks(&self) -> impl Iterator<Item = (NetworkName, &NetworkConfig)> {
         self.declared_networks().filter(|(_, network)| network.monitored)
     }
 }

@@ -129,7 +129,7 @@ struct AcceptRequest {
 
 /// An invitation that was just created.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct NewInvitation {
+pub(crate) struct NewInvitation {
     /// The invitation.
     #[serde(flatten)]
     pub invitation: InvitationView,
@@ -147,7 +147,7 @@ impl std::fmt::Debug for NewInvitation {
 
 /// The valid invitations of an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct InvitationsReport {
+pub(crate) struct InvitationsReport {
     /// Identity of the instance.
     pub instance: String,
     /// The 100 invitations that expire last.
@@ -158,7 +158,7 @@ pub struct InvitationsReport {
 
 /// Generates the secret of an invitation. Returns the content of the facts file that contains the secret, and the
 /// secret's digest.
-pub fn invitation_file() -> (Zeroizing<String>, InvitationDigest) {
+pub(crate) fn invitation_file() -> (Zeroizing<String>, InvitationDigest) {
     let (secret, digest) = new_invitation();
     (Zeroizing::new(["{\"", INVITATION_FACT, "\":\"", &secret, "\"}"].concat()), digest)
 }

@@ -62,7 +62,7 @@ impl Via {
 
 /// Who requests a change, and why.
 #[derive(Debug, Clone, PartialEq, Eq, ToSchema)]
-pub struct Reason {
+pub(super) struct Reason {
     /// Person or tool that requests the change, in one line. Logged and audited.
     #[schema(min_length = 1, max_length = 200)]
     pub who: String,
@@ -102,7 +102,7 @@ fn take_line(fields: &mut RequestFields, name: &str) -> Result<String, OperateEr
 
 /// What an operation has changed. [`ChangeReport`] describes the fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ChangeEffect {
+pub(super) struct ChangeEffect {
     /// False if there was nothing to do.
     pub changed: bool,
     pub retried: Option<RetriedHosts>,
@@ -137,7 +137,7 @@ impl From<bool> for ChangeEffect {
 
 /// Result of a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct ChangeReport {
+pub(crate) struct ChangeReport {
     /// Identity of the instance that made the change.
     pub instance: String,
     /// Name of the change, such as `pause` or `retry`.
@@ -475,7 +475,7 @@ pub struct AuditRecord {
 }
 
 /// Publishes a record, encoded as JSON.
-pub type AuditPublisher = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+pub(crate) type AuditPublisher = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
 /// Writes and publishes audit records.
 pub struct Audit {

@@ -24,7 +24,7 @@ use super::{
 };
 
 /// Hosts per request, few enough for the default message size limit of brokers.
-pub const HOSTS_PER_MESSAGE: usize = 500;
+pub(crate) const HOSTS_PER_MESSAGE: usize = 500;
 
 /// One request of the web listener.
 struct ClusterRequest {
@@ -36,7 +36,7 @@ struct ClusterRequest {
 
 /// Runs an operation for the web listener. Operations that concern servers also run on the other instances of the
 /// cluster.
-pub fn run_for_cluster(
+pub(crate) fn run_for_cluster(
     operator: &Arc<Operator>,
     verb: &'static Verb,
     mut fields: RequestFields,
@@ -280,7 +280,7 @@ fn error_code(reply: &Value) -> Option<&str> {
 
 /// Merges the overviews of these instances, and counts each server once. Shared records are counted as `first` has
 /// them. The examples don't depend on which instance is `first`.
-pub fn joined_overview(first: &StatusReply, others: &[StatusReply]) -> FleetOverview {
+pub(crate) fn joined_overview(first: &StatusReply, others: &[StatusReply]) -> FleetOverview {
     let mut all: Vec<_> = others.iter().chain([first]).collect();
     all.sort_by_key(|reply| &reply.status.instance);
     let mut parts: Vec<_> = all.iter().map(|reply| reply.overview_or_counts()).collect();

@@ -27,7 +27,7 @@ pub(super) const PREFLIGHT_BUDGET: Duration = Duration::from_millis(1200);
 /// Preflight checks run in batches, and may query an external inventory or run the helper. If no batch ends within
 /// `PREFLIGHT_BUDGET`, a page has this many servers and may take `SLOW_PAGE_WITHIN`.
 const SLOW_PAGE: usize = 8;
-pub const SLOW_PAGE_WITHIN: Duration = Duration::from_secs(80);
+pub(crate) const SLOW_PAGE_WITHIN: Duration = Duration::from_secs(80);
 /// Maximum number of servers on a page.
 const MAX_PAGE: usize = 2048;
 /// How long `diff` waits for authorization checks, in which servers say whether they would accept a reprovision
@@ -74,7 +74,7 @@ struct DiffRequest {
 
 /// One page of preflight check results.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct DiffPage {
+pub(crate) struct DiffPage {
     /// Identity of the instance.
     pub instance: String,
     /// True if this is the instance that reprovisions hosts.
@@ -114,7 +114,7 @@ struct SnapshotsRequest {
 
 /// One page of encrypted facts.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct SnapshotsPage {
+pub(crate) struct SnapshotsPage {
     /// Identity of the instance.
     pub instance: String,
     /// The instance's state directory, which contains the decryption key unless the configuration names one.
@@ -128,7 +128,7 @@ pub struct SnapshotsPage {
 
 /// The input of a host's preflight check.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct HostSnapshot {
+pub(crate) struct HostSnapshot {
     /// Name of the host.
     #[schema(value_type = String)]
     pub name: Identity,
@@ -149,7 +149,7 @@ pub(super) struct Selection {
 }
 
 impl Selection {
-    pub fn among(known: &BTreeSet<Identity>, patterns: &[String]) -> Result<Self, OperateError> {
+    pub(crate) fn among(known: &BTreeSet<Identity>, patterns: &[String]) -> Result<Self, OperateError> {
         let mut selection = Self::default();
         for pattern in patterns {
             // A pattern is valid if it is a valid name with a letter in place of each `*`.

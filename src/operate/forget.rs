@@ -11,8 +11,7 @@ use std::sync::Arc;
 use futures::future::try_join_all;
 use quartermaster_actors::admission::OrderError;
 use quartermaster_actors::fleet::{ForgetOutcome, HostPage, HostQuery};
-use quartermaster_actors::model::HostState;
-use quartermaster_actors::model::RehearsalReason;
+use quartermaster_actors::model::{HostState, RehearsalReason};
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -51,7 +50,7 @@ pub(super) struct ForgetRequest {
 
 /// The hosts that `forget` or `remove` has selected.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct ForgetPreview {
+pub(crate) struct ForgetPreview {
     /// Number of hosts. In a cluster, it is a lower bound if `names` is not complete.
     pub hosts: usize,
     /// Their names, in order; at most 2,000 from each instance.

@@ -45,7 +45,7 @@ pub(super) fn verbs() -> [Verb; 2] {
 
 /// The keys of an instance, and how much it knows of those of the hosts.
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
-pub struct KeysReport {
+pub(crate) struct KeysReport {
     /// Identity of the instance.
     pub instance: String,
     /// The keys that the instance uses.
@@ -75,7 +75,7 @@ struct HoldersRequest {
 
 /// One page of the hosts that have a record, ordered by name.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct HoldersPage {
+pub(crate) struct HoldersPage {
     /// Identity of the instance.
     pub instance: String,
     /// Hosts on this page.

@@ -44,8 +44,7 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::admission::{InvitationsReport, NewInvitation, invitation_file};
-pub use self::change::Audit;
-pub(crate) use self::change::{AuditPublisher, ChangeReport, MAX_WHO, Via, retry_summary};
+pub(crate) use self::change::{Audit, AuditPublisher, ChangeReport, MAX_WHO, Via, retry_summary};
 pub(crate) use self::cluster_requests::{HOSTS_PER_MESSAGE, joined_overview, run_for_cluster};
 pub(crate) use self::diff::{DiffPage, SLOW_PAGE_WITHIN, SnapshotsPage};
 pub(crate) use self::forget::ForgetPreview;
@@ -55,17 +54,16 @@ pub(crate) use self::health::{
 pub(crate) use self::keys::{HoldersPage, KeysReport};
 pub(crate) use self::names::{AmbiguousName, MATCH_CASE, Spellings, named_servers, selects_all_spellings};
 pub(crate) use self::pause::SENT_MS;
-pub use self::peers::Peers;
+pub(crate) use self::peers::Peers;
 pub(crate) use self::removal::RemovedReport;
-pub(crate) use self::report::{ClusterView, StatusReport};
+pub(crate) use self::report::{ClusterView, StatusReport, claims_view, election_view};
 use self::report::{HealthView, ReadyView, fleet_view, run_state_view};
 pub(crate) use self::report::{claims_view, election_view};
 pub(crate) use self::running::ProgressReport;
 pub(crate) use self::running::{KEEP_RUNNING, SINCE_MS};
 pub(crate) use self::schema::{FieldKind, RequestField, TypeSchema};
 pub(crate) use self::unapplied::FilesInUse;
-pub use self::verb::Verb;
-pub(crate) use self::verb::{Button, ButtonPlace, RequestFields, VerbFuture, read_fields};
+pub(crate) use self::verb::{Button, ButtonPlace, RequestFields, Verb, VerbFuture, read_fields};
 pub use self::verbs::VERBS;
 pub(crate) use self::verbs::{ConfigReply, HostReport, HostsReport, StatusReply, find_verb};
 

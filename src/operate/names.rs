@@ -53,7 +53,7 @@ pub(crate) struct Spellings {
 
 impl Spellings {
     /// The requests for `hosts` whose responses have the spellings of these names.
-    pub fn requests(names: &[String]) -> Vec<RequestFields> {
+    pub(crate) fn requests(names: &[String]) -> Vec<RequestFields> {
         // No name contains a space, so no server is listed.
         let request = |names: &[String]| {
             RequestFields::from_iter([("names".to_owned(), names.into()), ("text".to_owned(), " ".into())])
@@ -62,7 +62,7 @@ impl Spellings {
     }
 
     /// Adds a response to `hosts`. An error has no spellings.
-    pub fn add_response(&mut self, response: &Value) {
+    pub(crate) fn add_response(&mut self, response: &Value) {
         let Some(names) = response.get("spellings").and_then(Value::as_array) else {
             self.is_incomplete = true;
             return;
@@ -73,12 +73,12 @@ impl Spellings {
     }
 
     /// Whether every name has an exact match, so that further responses would change nothing.
-    pub fn has_all(&self, names: &[String]) -> bool {
+    pub(crate) fn has_all(&self, names: &[String]) -> bool {
         names.iter().all(|name| self.known.contains(name))
     }
 
     /// Replaces the names in a request by those of the servers that they stand for.
-    pub fn apply(&self, verb: &str, fields: &mut RequestFields) -> Result<(), AmbiguousName> {
+    pub(crate) fn apply(&self, verb: &str, fields: &mut RequestFields) -> Result<(), AmbiguousName> {
         for field in ["name", "names"] {
             let values = match fields.get_mut(field) {
                 Some(Value::Array(values)) => values.as_mut_slice(),

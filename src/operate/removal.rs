@@ -78,7 +78,7 @@ struct RemovedRequest {
 
 /// The removed machines that an instance knows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct RemovedReport {
+pub(crate) struct RemovedReport {
     /// Identity of the instance.
     pub instance: String,
     /// The 1,000 most recently removed machines.

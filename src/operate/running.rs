@@ -267,7 +267,7 @@ pub(super) struct ProgressRequest {
 
 /// Progress of one reprovision request.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct ProgressReport {
+pub(crate) struct ProgressReport {
     /// Identity of the instance.
     pub instance: String,
     /// Null if another instance reprovisions the hosts.

@@ -20,7 +20,7 @@ use super::*;
 const SOON: Duration = Duration::from_secs(20);
 
 /// Parts of an operator for which no actor is running.
-pub fn parts(overseer: OverseerHandle) -> Operator {
+pub(crate) fn parts(overseer: OverseerHandle) -> Operator {
     let (journal, recorder) = (JournalHandle::in_memory(), Recorder::new("lab").unwrap());
     let state = Arc::new(watch::Sender::new(RunState::working()));
     let control = ControlHandle::new(state, recorder.clone(), journal.clone());
@@ -49,7 +49,7 @@ pub fn parts(overseer: OverseerHandle) -> Operator {
     }
 }
 
-pub fn link(state: LinkState) -> LinkSnapshot {
+pub(crate) fn link(state: LinkState) -> LinkSnapshot {
     LinkSnapshot {
         state,
         since: Duration::from_secs(5),

@@ -15,7 +15,7 @@ use super::{Finding, FindingKind, FindingLevel, Operator};
 const RESTART: &str = "restart that instance";
 
 /// The files that an instance has loaded, for comparison with their current content.
-pub struct FilesInUse {
+pub(crate) struct FilesInUse {
     /// The files that are only read at startup, each with the digest that it had then.
     settings: Vec<(PathBuf, Vec<u8>)>,
     /// Includes the helper if it runs as a provider.
@@ -23,13 +23,13 @@ pub struct FilesInUse {
 }
 
 impl FilesInUse {
-    pub fn new(settings: &[&Path], providers: Vec<ProviderHandle>) -> Self {
+    pub(crate) fn new(settings: &[&Path], providers: Vec<ProviderHandle>) -> Self {
         let settings = settings.iter().filter_map(|path| Some((path.to_path_buf(), digest(path)?)));
         Self { settings: settings.collect(), providers }
     }
 
     /// One problem for each file that has changed since it was loaded. Rejected rules have a warning of their own.
-    pub fn findings(&self, instance: &str) -> impl Iterator<Item = Finding> {
+    pub(crate) fn findings(&self, instance: &str) -> impl Iterator<Item = Finding> {
         let changed =
             self.settings.iter().filter(|(path, loaded)| digest(path).is_some_and(|now| now != *loaded));
         let settings = changed.map(move |(path, _)| {

@@ -32,10 +32,10 @@ const MAX_QUOTED_NAME: usize = 100;
 static CHANGE_SCHEMA: LazyLock<TypeSchema> = LazyLock::new(TypeSchema::of::<ChangeReport>);
 
 /// The fields of a request.
-pub type RequestFields = Map<String, Value>;
+pub(crate) type RequestFields = Map<String, Value>;
 
 /// The response as JSON.
-pub type VerbFuture = BoxFuture<'static, Result<Bytes, OperateError>>;
+pub(crate) type VerbFuture = BoxFuture<'static, Result<Bytes, OperateError>>;
 
 type Run = Box<dyn Fn(Arc<Operator>, RequestFields, Via) -> VerbFuture + Send + Sync>;
 

@@ -205,7 +205,7 @@ struct PingReply {
 
 /// Status of an instance and its fleet.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct StatusReply {
+pub(crate) struct StatusReply {
     /// Status of the instance.
     #[serde(flatten)]
     pub status: StatusReport,
@@ -222,7 +222,7 @@ pub struct StatusReply {
 
 /// Configuration of an instance.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct ConfigReply {
+pub(crate) struct ConfigReply {
     /// Identity of the instance.
     pub instance: String,
     /// All configuration keys with their active values. For secrets, only whether they are set.
@@ -232,7 +232,7 @@ pub struct ConfigReply {
 
 /// One page of the hosts of an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct HostsReport {
+pub(crate) struct HostsReport {
     /// Identity of the instance.
     pub instance: String,
     /// Hosts on this page.
@@ -252,7 +252,7 @@ pub struct HostsReport {
 
 /// State and history of a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct HostReport {
+pub(crate) struct HostReport {
     /// Identity of the instance.
     pub instance: String,
     /// Name of the server.
@@ -292,7 +292,7 @@ pub struct HostReport {
 
 impl HostReport {
     /// Whether this attempt was needed because the server returned to provisioning mode after a successful one.
-    pub fn came_back_before(&self, attempt: &AttemptRecord) -> bool {
+    pub(crate) fn came_back_before(&self, attempt: &AttemptRecord) -> bool {
         let before =
             self.history.iter().map(|other| &other.record).rfind(|other| other.began_ms < attempt.began_ms);
         attempt.attempt > 1 && before.is_some_and(|before| before.ending == AttemptResult::Provisioned)

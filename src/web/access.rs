@@ -42,7 +42,7 @@ pub(super) enum Denied {
 
 impl Denied {
     /// The message for users.
-    pub fn message(&self) -> &'static str {
+    pub(super) fn message(&self) -> &'static str {
         match self {
             Self::Misdirected => {
                 "the host name in the request is not allowed: use the IP address, or add the name to `web.names` in the configuration"
@@ -59,7 +59,7 @@ impl Denied {
     }
 
     /// A stable code for programs.
-    pub const fn code(&self) -> &'static str {
+    pub(super) const fn code(&self) -> &'static str {
         match self {
             Self::Misdirected => "misdirected",
             Self::NoToken => "no_token",
@@ -71,7 +71,7 @@ impl Denied {
         }
     }
 
-    pub const fn status(&self) -> StatusCode {
+    pub(super) const fn status(&self) -> StatusCode {
         match self {
             Self::Misdirected => StatusCode::MISDIRECTED_REQUEST,
             Self::NoToken | Self::WrongToken => StatusCode::UNAUTHORIZED,
@@ -90,7 +90,7 @@ pub(super) struct Visitor {
 
 impl Visitor {
     /// The session if it allows changes.
-    pub fn admin(&self) -> Option<&LoginSession> {
+    pub(super) fn admin(&self) -> Option<&LoginSession> {
         self.session.as_ref().filter(|session| session.right == Right::Admin)
     }
 }
@@ -105,7 +105,7 @@ pub(super) enum StreamCredential {
 
 /// Tokens and allowed host names of the listener.
 #[derive(Clone, Default)]
-pub struct AccessSettings {
+pub(crate) struct AccessSettings {
     /// The token that allows changes; `None` disables changes.
     pub admin: Option<TokenSource>,
     /// The token that only allows reading.
@@ -155,7 +155,7 @@ fn random_hex() -> Option<String> {
 impl AccessControl {
     /// Starts without sessions. The port is part of the cookie name, because browsers share cookies between
     /// ports of the same host.
-    pub fn new(settings: AccessSettings, port: u16) -> Self {
+    pub(super) fn new(settings: AccessSettings, port: u16) -> Self {
         let prefix = if settings.tls { "__Host-" } else { "" };
         Self { settings, cookie_name: format!("{prefix}quartermaster-{port}"), sessions: Mutex::default() }
     }
@@ -165,7 +165,7 @@ impl AccessControl {
     }
 
     /// True if any token is configured.
-    pub const fn has_login(&self) -> bool {
+    pub(super) const fn has_login(&self) -> bool {
         self.has_admin() || self.settings.read.is_some()
     }
 
@@ -197,7 +197,7 @@ impl AccessControl {
     }
 
     /// The visitor, if they may read.
-    pub async fn reader(&self, request: &HttpRequest) -> Result<Visitor, Denied> {
+    pub(super) async fn reader(&self, request: &HttpRequest) -> Result<Visitor, Denied> {
         // With a valid token, the host name doesn't matter: a DNS rebinding attack doesn't know the token.
         if self.has_login() && self.bearer(request).await?.is_some() {
             return Ok(Visitor::default());
@@ -240,7 +240,7 @@ impl AccessControl {
     }
 
     /// The session that sent a form, if it may make changes.
-    pub fn form(&self, request: &HttpRequest, csrf: &str) -> Result<LoginSession, Denied> {
+    pub(super) fn form(&self, request: &HttpRequest, csrf: &str) -> Result<LoginSession, Denied> {
         if !self.has_admin() {
             return Err(Denied::Closed);
         }
@@ -273,7 +273,12 @@ impl AccessControl {
     }
 
     /// Creates a session for a token from the login form. Returns the `Set-Cookie` header.
-    pub async fn login(&self, request: &HttpRequest, token: &str, who: &str) -> Result<String, Denied> {
+    pub(super) async fn login(
+        &self,
+        request: &HttpRequest,
+        token: &str,
+        who: &str,
+    ) -> Result<String, Denied> {
         self.check_host(request)?;
         if !is_same_site_request(request) {
             return Err(Denied::Foreign);
@@ -295,7 +300,7 @@ impl AccessControl {
     }
 
     /// Ends the session. Returns the `Set-Cookie` header that deletes the cookie.
-    pub fn logout(&self, request: &HttpRequest, csrf: &str) -> Result<String, Denied> {
+    pub(super) fn logout(&self, request: &HttpRequest, csrf: &str) -> Result<String, Denied> {
         let session = self.sender(request, csrf)?;
         if let Some(id) = self.cookie_of(request) {
             self.sessions.lock().close(id);
@@ -407,11 +412,11 @@ fn without_port(host: &str) -> &str {
 
 /// Minimum length of a token. 16 random characters can't be guessed.
 pub(crate) const MIN_TOKEN: usize = 16;
-pub const MAX_TOKEN: usize = 1024;
+pub(crate) const MAX_TOKEN: usize = 1024;
 
 /// Why a token file can't be used.
 #[derive(Debug, thiserror::Error)]
-pub enum TokenFileError {
+pub(crate) enum TokenFileError {
     #[error("the token file cannot be read")]
     Unreadable(#[source] std::io::Error),
     #[error("the path is not a file")]
@@ -428,7 +433,7 @@ pub enum TokenFileError {
 }
 
 /// Reads a token for each use, so that changes of its file take effect immediately.
-pub type TokenSource = Arc<dyn Fn() -> Result<SecretString, TokenFileError> + Send + Sync>;
+pub(crate) type TokenSource = Arc<dyn Fn() -> Result<SecretString, TokenFileError> + Send + Sync>;
 
 #[cfg(test)]
 mod tests {

@@ -45,7 +45,7 @@ pub(super) enum Consequence {
 
 impl Consequence {
     /// `None` if the request needs no confirmation. It changes nothing.
-    pub async fn of(
+    pub(super) async fn of(
         state: &WebState,
         verb: &str,
         fields: &RequestFields,
@@ -92,7 +92,7 @@ impl Consequence {
     }
 
     /// Whether the request selects nothing, so that there is nothing to confirm.
-    pub const fn is_empty(&self) -> bool {
+    pub(super) const fn is_empty(&self) -> bool {
         match self {
             Self::Forget(servers) | Self::Remove { servers, .. } => servers.hosts == 0,
             Self::Uninvite { total, .. } => *total == 0,
@@ -100,7 +100,7 @@ impl Consequence {
         }
     }
 
-    pub fn digest(&self) -> String {
+    pub(super) fn digest(&self) -> String {
         hex::encode(Sha256::digest(json!(self).to_string().as_bytes()))
     }
 }

@@ -17,17 +17,17 @@ pub(super) struct RequestedChange {
 
 impl ChangeForm {
     /// The value of an input; empty if it is missing.
-    pub fn value(&self, name: &str) -> &str {
+    pub(super) fn value(&self, name: &str) -> &str {
         self.0.iter().find(|(input, _)| input == name).map_or("", |(_, value)| value.trim())
     }
 
     /// The inputs that say what to do, which a confirmation has to repeat.
-    pub fn request_inputs(&self) -> impl Iterator<Item = &(String, String)> {
+    pub(crate) fn request_inputs(&self) -> impl Iterator<Item = &(String, String)> {
         self.0.iter().filter(|(name, _)| !["csrf", "why", "confirmed"].contains(&name.as_str()))
     }
 
     /// The whole request of the user `who`; `None` if the form names no verb that has a button.
-    pub fn request(&self, who: &str) -> Option<RequestedChange> {
+    pub(super) fn request(&self, who: &str) -> Option<RequestedChange> {
         let mut change = self.0.iter().find_map(|(name, value)| RequestedChange::from_input(name, value))?;
 
         let why = match self.value("why") {

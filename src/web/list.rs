@@ -35,7 +35,8 @@ enum Cell<'a> {
 }
 
 impl Column {
-    pub const ALL: [Self; 6] = [Self::Server, Self::State, Self::For, Self::What, Self::Expires, Self::Seen];
+    pub(super) const ALL: [Self; 6] =
+        [Self::Server, Self::State, Self::For, Self::What, Self::Expires, Self::Seen];
 
     /// The value of the query parameter `sort`.
     const fn name(self) -> &'static str {
@@ -49,7 +50,7 @@ impl Column {
         }
     }
 
-    pub const fn label(self) -> &'static str {
+    pub(super) const fn label(self) -> &'static str {
         match self {
             Self::Server => "Server",
             Self::State => "State",
@@ -100,13 +101,13 @@ impl Order {
     }
 
     /// The opposite of [`Self::parse`].
-    pub fn parameter(self) -> String {
+    pub(super) fn parameter(self) -> String {
         let sign = if self.is_descending { "-" } else { "" };
         format!("{sign}{}", self.column.name())
     }
 
     /// The order after a click on the heading of this column.
-    pub fn after_click(self, column: Column) -> Self {
+    pub(crate) fn after_click(self, column: Column) -> Self {
         Self { column, is_descending: column == self.column && !self.is_descending }
     }
 
@@ -139,7 +140,7 @@ pub(super) struct HostsParameters {
 
 impl HostsParameters {
     /// The error is a message for users.
-    pub fn list(self) -> Result<HostList, String> {
+    pub(super) fn list(self) -> Result<HostList, String> {
         let Self { q, state, cause, expires, sort, after, skip } = self;
         let state = match non_empty(&state) {
             Some(name) => Some(parse_state(&name)?),
@@ -195,16 +196,16 @@ pub(super) struct HostList {
 
 impl HostList {
     /// The content of the search field.
-    pub fn search(&self) -> String {
+    pub(super) fn search(&self) -> String {
         self.query.text.clone().unwrap_or_else(|| self.query.names.join(" "))
     }
 
-    pub const fn is_first_page(&self) -> bool {
+    pub(crate) const fn is_first_page(&self) -> bool {
         self.query.after.is_none() && self.skip == 0
     }
 
     /// The first page of the same servers in this order.
-    pub fn url(&self, order: Order) -> String {
+    pub(super) fn url(&self, order: Order) -> String {
         let HostQuery { state, cause, expires_within, .. } = &self.query;
         let search = self.search();
         let sort = order.parameter();
@@ -222,7 +223,7 @@ impl HostList {
     }
 
     /// The page after the one that was `found`, if there is one.
-    pub fn next_url(&self, found: &HostsReport) -> Option<String> {
+    pub(crate) fn next_url(&self, found: &HostsReport) -> Option<String> {
         let first = self.url(self.order);
         if self.order == Order::default() {
             let last = found.page.next.as_ref()?;
@@ -234,7 +235,7 @@ impl HostList {
     }
 
     /// The live part of this page. It shows the latest preflight checks of this instance, and starts none.
-    pub async fn parts(&self, state: &WebState) -> Result<Vec<Part>, OperateError> {
+    pub(super) async fn parts(&self, state: &WebState) -> Result<Vec<Part>, OperateError> {
         let found = self.find(state).await?;
         Ok(hosts_parts(self, &found, |host| state.operator.rollout.outlook.of(&host.identity)))
     }

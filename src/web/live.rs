@@ -80,7 +80,7 @@ pub(super) struct LivePages {
 }
 
 impl LivePages {
-    pub fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
             rates: Mutex::default(),
             overview: Mutex::default(),
@@ -208,12 +208,12 @@ pub(super) struct FleetParameters {
 }
 
 impl FleetParameters {
-    pub fn range(&self) -> Range {
+    pub(super) fn range(&self) -> Range {
         Range::parse(&self.range).unwrap_or(Range::HOUR)
     }
 
     /// The result of a retry, which the redirect passes on.
-    pub fn retried(&self) -> Option<RetriedHosts> {
+    pub(super) fn retried(&self) -> Option<RetriedHosts> {
         let Self { undecided, unfinished, .. } = *self;
         self.retried.map(|hosts| RetriedHosts { hosts, undecided, unfinished })
     }
@@ -235,12 +235,12 @@ pub(super) enum LiveView {
 
 impl LiveView {
     /// Whether the page contains this shared part. Most pages only have those of the header.
-    pub fn has(&self, part: &str) -> bool {
+    pub(super) fn has(&self, part: &str) -> bool {
         matches!(self, Self::Fleet(_)) || ["state", "notices"].contains(&part)
     }
 
     /// Renders the parts that only this view has. With `admin`, they contain buttons.
-    pub async fn parts(&self, site: &WebSite, admin: bool) -> Result<Vec<Part>, OperateError> {
+    pub(super) async fn parts(&self, site: &WebSite, admin: bool) -> Result<Vec<Part>, OperateError> {
         let state = &site.state;
         Ok(match self {
             Self::Fleet(range) => vec![("chart", pages::chart(*range, &site.live.rates.lock().of(*range)))],

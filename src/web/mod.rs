@@ -32,17 +32,16 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use self::access::AccessControl;
-pub use self::access::MAX_TOKEN;
-pub(crate) use self::access::{AccessSettings, MIN_TOKEN, TokenFileError, TokenSource};
+pub(crate) use self::access::{AccessSettings, MAX_TOKEN, MIN_TOKEN, TokenFileError, TokenSource};
 use self::live::LivePages;
 use crate::config::ListenAddress;
 use crate::operate::{OperateError, Operator, RequestFields, Verb, VerbFuture, Via, find_verb};
 
 /// Runs a verb for the listener.
-pub type RunVerb = Arc<dyn Fn(&'static Verb, RequestFields) -> VerbFuture + Send + Sync>;
+pub(crate) type RunVerb = Arc<dyn Fn(&'static Verb, RequestFields) -> VerbFuture + Send + Sync>;
 
 /// The parts of the instance that the web listener uses.
-pub struct WebState {
+pub(crate) struct WebState {
     pub metrics: MetricsHandle,
     /// Status, health and readiness, which need no waiting.
     pub operator: Arc<Operator>,
@@ -103,14 +102,14 @@ pub enum WebError {
 
 /// A bound listener that doesn't serve yet. New connections wait in its backlog.
 #[derive(Debug)]
-pub struct BoundWeb {
+pub(crate) struct BoundWeb {
     listeners: Vec<TcpListener>,
     pub addresses: Vec<SocketAddr>,
 }
 
 impl BoundWeb {
     /// Binds the addresses and logs them. With port 0, the system chooses a free port.
-    pub fn bind(listen: ListenAddress, tls: bool) -> Result<Self, WebError> {
+    pub(crate) fn bind(listen: ListenAddress, tls: bool) -> Result<Self, WebError> {
         let listeners = match listen {
             ListenAddress::At(address) => vec![open(address)?],
             ListenAddress::Everywhere { port } => everywhere(port)?,
@@ -125,7 +124,11 @@ impl BoundWeb {
     }
 
     /// Starts to serve. Requires a running actix system. Stop the returned arbiter to end it.
-    pub fn serve(self, state: WebState, tls: Option<rustls::ServerConfig>) -> Result<Arbiter, WebError> {
+    pub(crate) fn serve(
+        self,
+        state: WebState,
+        tls: Option<rustls::ServerConfig>,
+    ) -> Result<Arbiter, WebError> {
         let port = self.addresses.first().map_or(0, SocketAddr::port);
         let access = AccessControl::new(state.access.clone(), port);
         let site = web::Data::new(WebSite { state, access, live: LivePages::new() });

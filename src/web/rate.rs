@@ -28,14 +28,15 @@ pub(super) struct Range {
 impl Range {
     pub(crate) const QUARTER_HOUR: Self =
         Self { name: "15m", label: "15 min", seconds: 900, step: 60, sections: 3 };
-    pub const HOUR: Self = Self { name: "1h", label: "1 h", seconds: 3600, step: 60, sections: 4 };
+    pub(crate) const HOUR: Self = Self { name: "1h", label: "1 h", seconds: 3600, step: 60, sections: 4 };
     pub(crate) const SIX_HOURS: Self =
         Self { name: "6h", label: "6 h", seconds: 6 * 3600, step: 300, sections: 6 };
-    pub const DAY: Self = Self { name: "24h", label: "24 h", seconds: 24 * 3600, step: 900, sections: 4 };
-    pub const ALL: [Self; 4] = [Self::QUARTER_HOUR, Self::HOUR, Self::SIX_HOURS, Self::DAY];
+    pub(super) const DAY: Self =
+        Self { name: "24h", label: "24 h", seconds: 24 * 3600, step: 900, sections: 4 };
+    pub(super) const ALL: [Self; 4] = [Self::QUARTER_HOUR, Self::HOUR, Self::SIX_HOURS, Self::DAY];
 
     /// Finds a range by its name in URLs.
-    pub fn parse(name: &str) -> Option<Self> {
+    pub(super) fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|range| range.name == name)
     }
 }
@@ -68,7 +69,7 @@ pub(crate) struct Rate {
 
 impl Rates {
     /// Records the totals since the start, and drops the samples that are too old.
-    pub fn sample(&mut self, provisioned: u64, failed: u64, at: Instant, wall: WallClock) {
+    pub(super) fn sample(&mut self, provisioned: u64, failed: u64, at: Instant, wall: WallClock) {
         let sample = TotalsSample { at, unix: wall.seconds(), provisioned, failed };
         let age = |older: &TotalsSample| at.saturating_duration_since(older.at);
 
@@ -93,7 +94,7 @@ impl Rates {
     }
 
     /// The average over the last minute.
-    pub fn now(&self) -> Rate {
+    pub(super) fn now(&self) -> Rate {
         match (self.recent.front(), self.recent.back()) {
             (Some(first), Some(last)) => rate(first, last),
             _ => Rate::default(),
@@ -101,7 +102,7 @@ impl Rates {
     }
 
     /// The rates of a range, oldest first. Each is the average since the previous point.
-    pub fn of(&self, range: Range) -> Vec<Rate> {
+    pub(super) fn of(&self, range: Range) -> Vec<Rate> {
         let samples = Range::ALL.into_iter().zip(&self.ranges).find(|(known, _)| *known == range);
         let Some((_, samples)) = samples else { return Vec::new() };
         samples.iter().zip(samples.iter().skip(1)).map(|(earlier, later)| rate(earlier, later)).collect()

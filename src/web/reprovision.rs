@@ -24,7 +24,7 @@ pub(super) struct Reprovision<'a> {
 
 impl Reprovision<'_> {
     /// Returns the report of the request, or of the dry run if that is not confirmed.
-    pub async fn run(&self, state: &WebState) -> Result<ChangeReport, OperateError> {
+    pub(super) async fn run(&self, state: &WebState) -> Result<ChangeReport, OperateError> {
         let names = [self.host];
         let dry_run = json!({"names": names, "dry_run": true, "who": self.who, "why": DRY_RUN});
         let rehearsed: ChangeReport = state.ask("reprovision", &dry_run).await?;

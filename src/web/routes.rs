@@ -126,7 +126,7 @@ async fn unknown(request: HttpRequest) -> HttpResponse {
 
 /// Error response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
-pub struct ErrorView {
+pub(super) struct ErrorView {
     /// Stable error code for programs, such as `bad_input`.
     pub code: String,
     /// Error message.

@@ -25,7 +25,7 @@ pub(super) enum Right {
 pub(super) struct SecretDigest([u8; 32]);
 
 impl SecretDigest {
-    pub fn of(secret: &[u8]) -> Self {
+    pub(super) fn of(secret: &[u8]) -> Self {
         Self(Sha256::digest(secret).into())
     }
 
@@ -58,7 +58,7 @@ pub(super) struct Sessions {
 impl Sessions {
     /// Starts a session. `id` and `csrf` are random texts for the cookie and the forms. `presented` is the
     /// digest of the token used for the login.
-    pub fn open(
+    pub(super) fn open(
         &mut self,
         id: &str,
         csrf: String,
@@ -82,7 +82,7 @@ impl Sessions {
 
     /// Finds a valid session. `current` returns the digest of the token that currently grants a permission,
     /// if there is one. With `extends_session`, the session's idle time starts again.
-    pub fn find(
+    pub(super) fn find(
         &mut self,
         id: &str,
         now: Instant,
@@ -107,7 +107,7 @@ impl Sessions {
         Some(session.clone())
     }
 
-    pub fn close(&mut self, id: &str) {
+    pub(super) fn close(&mut self, id: &str) {
         let id = SecretDigest::of(id.as_bytes());
         self.list.retain(|session| !session.id.equals(&id));
     }

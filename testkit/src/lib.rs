@@ -1,5 +1,7 @@
 //! What the tests of all packages share: real brokers, a CA, waiting for conditions, and handling of files and
 //! processes. No shipped binary depends on this package.
+
+#![warn(unreachable_pub)]
 #![expect(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -62,7 +62,7 @@ pub(crate) enum LastRenewal {
 }
 
 impl TokenLease {
-    pub fn new(token: Zeroizing<String>, facts: Option<OwnToken>) -> Self {
+    pub(crate) fn new(token: Zeroizing<String>, facts: Option<OwnToken>) -> Self {
         Self {
             token: Arc::new(token),
             facts,
@@ -72,22 +72,22 @@ impl TokenLease {
         }
     }
 
-    pub fn may_be_renewable(&self) -> bool {
+    pub(crate) fn may_be_renewable(&self) -> bool {
         self.facts.is_none_or(|facts| facts.renewable)
     }
 
-    pub fn left(&self) -> Duration {
+    pub(crate) fn left(&self) -> Duration {
         self.ttl.saturating_sub(self.since.elapsed())
     }
 
     /// Whether a request has to renew it first.
-    pub fn is_running_out(&self) -> bool {
+    pub(crate) fn is_running_out(&self) -> bool {
         self.left() < self.ttl / 3
     }
 
     /// Whether the timer renews it now, or logs in again if it can't be renewed. A new token is renewed at
     /// once, because only that shows whether renewal works.
-    pub fn is_due(&self) -> bool {
+    pub(crate) fn is_due(&self) -> bool {
         if !self.may_be_renewable() {
             return self.is_running_out();
         }
@@ -98,7 +98,7 @@ impl TokenLease {
 
     /// Predicts the token's end. Unless its last renewal was granted, only the time that it has left is
     /// certain. `now` is in Unix seconds.
-    pub fn life(&self, now: i64) -> TokenLife {
+    pub(crate) fn life(&self, now: i64) -> TokenLife {
         let is_renewed = self.renewal == LastRenewal::Granted;
         let Some(facts) = self.facts else {
             return if is_renewed { TokenLife::Renewed } else { TokenLife::Unknown };

@@ -2,6 +2,8 @@
 //! authenticates and sends requests; their content is up to the caller. [`HttpClient`] also serves other requests
 //! that carry a secret.
 
+#![warn(unreachable_pub)]
+
 mod http;
 mod lease;
 mod rate_limit;

@@ -28,13 +28,18 @@ impl RateLimit {
     }
 
     /// `None` if a request may be sent now.
-    pub fn held_until(&self) -> Option<Instant> {
+    pub(crate) fn held_until(&self) -> Option<Instant> {
         self.lock().filter(|until| *until > Instant::now())
     }
 
     /// Takes note of a response to a request that has been repeated this often. Returns when to send it again,
     /// or `None` if the response is final.
-    pub fn retry_at(&self, status: StatusCode, headers: &HeaderMap, repetitions: usize) -> Option<Instant> {
+    pub(crate) fn retry_at(
+        &self,
+        status: StatusCode,
+        headers: &HeaderMap,
+        repetitions: usize,
+    ) -> Option<Instant> {
         let is_limited = status == StatusCode::TOO_MANY_REQUESTS;
         if !is_limited && status != StatusCode::SERVICE_UNAVAILABLE {
             return None;

@@ -59,7 +59,7 @@ pub struct NameInvitation {
 /// A machine in provisioning mode that claims a name, with the attestation and the invitation from one of its
 /// replies.
 #[derive(Debug, Clone)]
-pub struct Applicant {
+pub(crate) struct Applicant {
     pub name: Identity,
     /// The machine's verified host key, or why its attestation failed.
     pub key: Result<MachineKey, EvidenceError>,

@@ -132,7 +132,7 @@ pub(super) struct InvitationEntry {
 
 impl AdmissionValue {
     /// Whether the value has expired and can be deleted. `now` is in Unix seconds.
-    pub fn is_expired(&self, now: i64) -> bool {
+    pub(crate) fn is_expired(&self, now: i64) -> bool {
         match self {
             Self::Name(entry) => {
                 entry.kept_until.or_else(|| entry.reserved_until()).is_some_and(|until| until < now)
@@ -146,7 +146,7 @@ impl AdmissionValue {
 impl NameEntry {
     /// The stored entry, or an empty one, as the starting point for a change. Clears `kept_until`, because a name
     /// that is used again must not be deleted.
-    pub fn of(value: Option<&AdmissionValue>) -> Self {
+    pub(super) fn of(value: Option<&AdmissionValue>) -> Self {
         match value {
             Some(AdmissionValue::Name(entry)) => Self { kept_until: None, ..entry.clone() },
             _ => Self::default(),
@@ -161,23 +161,23 @@ impl NameEntry {
     }
 
     /// The removal of the last owner, if no machine was admitted since.
-    pub fn removal(&self) -> Option<&Removal> {
+    pub(super) fn removal(&self) -> Option<&Removal> {
         self.vacancy.as_ref()?.removal.as_ref()
     }
 
     /// The latest removal after which another machine was admitted.
-    pub fn earlier_removal(&self) -> Option<&Removal> {
+    pub(crate) fn earlier_removal(&self) -> Option<&Removal> {
         self.successor.as_ref()?.removal.as_ref()
     }
 
     /// Whether the name is bound to a host key, or an operator has run `accept --without-key`, which lets any machine
     /// take the name until `open_until`.
-    pub const fn is_assigned(&self, now: i64) -> bool {
+    pub(crate) const fn is_assigned(&self, now: i64) -> bool {
         self.binding.key.is_some() || now < self.binding.open_until
     }
 
     /// Whether the owner was removed, and the name has not been assigned to any machine since.
-    pub fn is_removed(&self, now: i64) -> bool {
+    pub(super) fn is_removed(&self, now: i64) -> bool {
         self.removal().is_some() && !self.is_assigned(now)
     }
 }

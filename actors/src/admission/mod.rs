@@ -34,14 +34,15 @@ mod succession;
 mod tests;
 
 pub use self::settings::AdmissionSettings;
-pub use decision::{Applicant, Labels, NameBinding, NameInvitation, PendingReason};
+pub(crate) use decision::{Applicant, PendingReason};
+pub use decision::{Labels, NameBinding, NameInvitation};
 pub use orders::{Acceptance, InvitationView, ListedInvitation, OrderError, new_invitation};
 pub(crate) use protection::ConfirmedServer;
 pub use removal::{RemovalOrder, RemovedMachine};
-pub use settings::{EVIDENCE_WITHIN, EvidenceRequirement, NewNames};
+pub(crate) use settings::EVIDENCE_WITHIN;
 pub use store::AdmissionBucket;
 
-pub use crate::mirror::BucketError;
+pub(crate) use crate::mirror::BucketError;
 
 use std::collections::HashMap;
 

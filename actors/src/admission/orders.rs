@@ -17,11 +17,10 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use zeroize::Zeroizing;
 
-use super::BucketError;
 use super::decision::{Labels, NameBinding, NameInvitation};
 use super::entry::{AdmissionValue, InvitationEntry, NameEntry, Vacancy, as_invitation};
 use super::store::INVITATION;
-use super::{Admissions, MAX_ENTRIES, invitation_key, name_key};
+use super::{Admissions, BucketError, MAX_ENTRIES, invitation_key, name_key};
 
 /// How long a name stays open to any machine after `accept --without-key`, in seconds.
 const KEYLESS_WINDOW_SECONDS: i64 = 3600;

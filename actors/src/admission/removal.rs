@@ -29,10 +29,9 @@ use quartermaster_runtime::clock::rfc3339;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::BucketError;
 use super::entry::{AdmissionValue, InvitationEntry, NameEntry, Removal, Vacancy};
 use super::store::{HOST_KEY, NAME};
-use super::{Admissions, Applicant, OrderError, Refusal, name_key};
+use super::{Admissions, Applicant, BucketError, OrderError, Refusal, name_key};
 
 /// The parameters of `remove`, which decommissions the machine that owns a name.
 #[derive(Debug, Clone, Default)]

@@ -51,4 +51,4 @@ section! {
 }
 
 /// The default of `admission.evidence_within`.
-pub const EVIDENCE_WITHIN: Duration = Duration::from_secs(5);
+pub(crate) const EVIDENCE_WITHIN: Duration = Duration::from_secs(5);

@@ -165,7 +165,7 @@ pub(super) struct AdmissionStore {
 
 impl AdmissionStore {
     /// Loads the entries from the journal.
-    pub fn new(
+    pub(super) fn new(
         bucket: Option<AdmissionBucket>,
         journal: JournalHandle,
         recorder: Recorder,
@@ -195,24 +195,24 @@ impl AdmissionStore {
     }
 
     /// Unix seconds.
-    pub fn now(&self) -> i64 {
+    pub(super) fn now(&self) -> i64 {
         (self.clock)().seconds()
     }
 
-    pub fn now_ms(&self) -> i64 {
+    pub(super) fn now_ms(&self) -> i64 {
         (self.clock)().nanos() / 1_000_000
     }
 
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.lock().entries.len()
     }
 
-    pub fn get(&self, key: &str) -> Option<AdmissionValue> {
+    pub(super) fn get(&self, key: &str) -> Option<AdmissionValue> {
         self.lock().entries.get(key).map(|entry| entry.value.clone())
     }
 
     /// Visits all entries. The store is locked meanwhile, so `visit` must not read or change its entries.
-    pub fn for_each(&self, mut visit: impl FnMut(&str, &AdmissionValue)) {
+    pub(super) fn for_each(&self, mut visit: impl FnMut(&str, &AdmissionValue)) {
         for (key, entry) in &self.lock().entries {
             visit(key, &entry.value);
         }
@@ -245,7 +245,7 @@ impl AdmissionStore {
         }
     }
 
-    pub fn take_rebound(&self) -> BTreeSet<String> {
+    pub(crate) fn take_rebound(&self) -> BTreeSet<String> {
         std::mem::take(&mut self.lock().rebound)
     }
 
@@ -261,7 +261,7 @@ impl AdmissionStore {
     }
 
     /// Reads a key from the bucket, to pick up the latest changes of other instances.
-    pub async fn refresh(&self, key: &str) -> Result<(), BucketError> {
+    pub(super) async fn refresh(&self, key: &str) -> Result<(), BucketError> {
         let Some(bucket) = &self.bucket else { return Ok(()) };
 
         // `mirrored` gives access to the NATS bucket. The first value is the key's sequence number.
@@ -275,7 +275,7 @@ impl AdmissionStore {
     ///
     /// A newer release may have written such an entry, and `change` fails on it. Removing a machine or canceling an
     /// invitation calls this first, so that neither has to wait until this instance is upgraded.
-    pub async fn refresh_or_replace(
+    pub(crate) async fn refresh_or_replace(
         &self,
         key: &str,
         replacement: AdmissionValue,
@@ -310,7 +310,7 @@ impl AdmissionStore {
     ///
     /// `edit` runs while the store is locked, and again if another instance has written the key in between. Even if
     /// `edit` changes nothing, our entry is written to a bucket that lacks it.
-    pub async fn change<E: From<BucketError>>(
+    pub(super) async fn change<E: From<BucketError>>(
         &self,
         key: &str,
         mut edit: impl FnMut(Option<&AdmissionValue>) -> Result<Option<AdmissionValue>, E>,
@@ -374,7 +374,7 @@ impl AdmissionStore {
     ///
     /// A concurrent [`Self::change`] on another instance wins, because this method only increments the version,
     /// while `change` sets it to the current time.
-    pub fn change_in_background(
+    pub(crate) fn change_in_background(
         &self,
         key: &str,
         edit: impl FnOnce(&AdmissionValue) -> Option<AdmissionValue>,
@@ -397,7 +397,7 @@ impl AdmissionStore {
 
     /// Keeps the bucket and our copies in sync, and drops expired entries. Never returns. If `is_watched` is true,
     /// the caller watches the bucket and delivers its changes through [`BucketCopy`].
-    pub async fn run(&self, is_watched: bool) {
+    pub(super) async fn run(&self, is_watched: bool) {
         let bucket = self.bucket.as_ref().map(AdmissionBucket::mirrored);
         // `>` is the NATS wildcard for the rest of a key.
         let keys = format!("{ALL}>");

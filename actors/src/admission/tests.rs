@@ -8,6 +8,7 @@ use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::evidence::EvidenceError;
 use rand::{RngExt as _, SeedableRng as _};
 
+use super::settings::{EvidenceRequirement, NewNames};
 use super::*;
 use crate::journal::HistoryLimits;
 

@@ -49,7 +49,7 @@ struct Remembered {
 
 /// What to do with a discovered host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ClaimAssignment {
+pub(super) enum ClaimAssignment {
     /// Assigned to this instance: put it into the queue.
     Ours,
     /// Assigned to or claimed by another instance, and remembered in case that instance doesn't provision it.
@@ -62,7 +62,7 @@ pub enum ClaimAssignment {
 
 /// Whether a host may be claimed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Claimable {
+pub(super) enum Claimable {
     /// Yes: the write must follow the one with this revision; 0 if the key should not exist.
     After(u64),
     /// No, another instance has claimed the host.
@@ -71,7 +71,7 @@ pub enum Claimable {
 
 /// What one instance knows about the members of its cluster and their claims.
 #[derive(Debug)]
-pub struct Assignments {
+pub(super) struct Assignments {
     /// The identity of this instance.
     identity: String,
     /// Identifies this process, and so tells its claims from those before a restart.
@@ -95,7 +95,12 @@ impl Assignments {
     ///
     /// The instance remembers at most `max_remembered` hosts of other instances, each for two discovery intervals after
     /// it was last discovered.
-    pub fn new(identity: &str, life: &str, max_remembered: usize, discovery_interval: Duration) -> Self {
+    pub(super) fn new(
+        identity: &str,
+        life: &str,
+        max_remembered: usize,
+        discovery_interval: Duration,
+    ) -> Self {
         Self {
             identity: identity.to_owned(),
             life: life.to_owned(),
@@ -115,12 +120,12 @@ impl Assignments {
     }
 
     /// Number of remembered hosts of other instances.
-    pub fn remembered(&self) -> usize {
+    pub(super) fn remembered(&self) -> usize {
         self.remembered.len()
     }
 
     /// All running instances, including this one.
-    pub fn members(&self, now: Instant) -> Vec<String> {
+    pub(super) fn members(&self, now: Instant) -> Vec<String> {
         let mut members: Vec<_> = self.live_members(now).map(str::to_owned).collect();
         if !members.contains(&self.identity) {
             members.push(self.identity.clone());
@@ -136,7 +141,7 @@ impl Assignments {
     }
 
     /// Handles a host discovered in provisioning mode.
-    pub fn assign(&mut self, host: &Identity, now: Instant) -> ClaimAssignment {
+    pub(super) fn assign(&mut self, host: &Identity, now: Instant) -> ClaimAssignment {
         match self.foreign_claim(host, now) {
             Some((RecordState::Done, heard)) if now < heard + RESTART_GRACE => ClaimAssignment::Done,
             None if self.is_assigned_here(host, now) => {
@@ -148,7 +153,7 @@ impl Assignments {
     }
 
     /// Remembers a host of another instance.
-    pub fn remember(&mut self, host: &Identity, now: Instant) -> ClaimAssignment {
+    pub(crate) fn remember(&mut self, host: &Identity, now: Instant) -> ClaimAssignment {
         if let Some(entry) = self.remembered.get_mut(host) {
             entry.last_seen = now;
             return ClaimAssignment::Theirs;
@@ -177,7 +182,7 @@ impl Assignments {
 
     /// Handles a new value of a host's key. Returns true if another instance has finished the host, so that
     /// this one should drop it.
-    pub fn update(&mut self, host: &Identity, record: &ClaimRecord, seq: u64, now: Instant) -> bool {
+    pub(super) fn update(&mut self, host: &Identity, record: &ClaimRecord, seq: u64, now: Instant) -> bool {
         let is_outdated =
             self.hosts.get(host).is_some_and(|known| known.seq >= seq && now < known.heard + self.ttl);
         if is_outdated {
@@ -195,7 +200,7 @@ impl Assignments {
 
     /// Handles a new value of another instance's key. `Unknown` is a state that a newer version has written;
     /// its instance counts as running.
-    pub fn update_member(&mut self, name: &str, record: &ClaimRecord, now: Instant) {
+    pub(crate) fn update_member(&mut self, name: &str, record: &ClaimRecord, now: Instant) {
         if matches!(record.state, RecordState::Member | RecordState::Unknown) {
             self.members.insert(name.to_owned(), now);
         } else {

@@ -267,7 +267,7 @@ const MEMBER: &str = "member.";
 /// The state of a host or an instance, as stored in its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum RecordState {
+pub(super) enum RecordState {
     /// The host is being provisioned. Renewed until the attempt ends.
     Working,
     /// Like `Working`, but the host may already be configured.
@@ -287,7 +287,7 @@ pub enum RecordState {
 
 /// The value of a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClaimRecord {
+pub(super) struct ClaimRecord {
     /// The identity of the instance that wrote the value.
     pub by: String,
     /// Identifies the process of the instance, so that a restarted instance recognizes its claims from
@@ -299,20 +299,20 @@ pub struct ClaimRecord {
 
 /// What a key of the bucket is about.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Subject {
+pub(super) enum Subject {
     Host(Identity),
     /// The identity of an instance.
     Member(String),
 }
 
 impl ClaimRecord {
-    pub fn to_bytes(&self) -> Vec<u8> {
+    pub(super) fn to_bytes(&self) -> Vec<u8> {
         stored::encode(self).unwrap_or_default()
     }
 
     /// Parses a value. Returns `None` for an empty value (a deleted key) and a record with the state
     /// `Unknown` for one that is invalid or has a newer format.
-    pub fn parse(bytes: &[u8]) -> Option<Self> {
+    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         if bytes.is_empty() {
             return None;
         }
@@ -326,7 +326,7 @@ pub(crate) fn host_key(host: &Identity) -> String {
     format!("{HOST}{host}")
 }
 
-pub fn member_key(identity: &str) -> String {
+pub(crate) fn member_key(identity: &str) -> String {
     format!("{MEMBER}{identity}")
 }
 

@@ -18,7 +18,7 @@ mod lease;
 #[cfg(test)]
 mod tests;
 
-pub use keeper::ClaimKeeper;
+pub(crate) use keeper::ClaimKeeper;
 
 use std::collections::HashMap;
 use std::sync::Arc;

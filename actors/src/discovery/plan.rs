@@ -16,7 +16,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 const STARTUP_INTERVAL_DIVISOR: u32 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DiscoveryInput {
+pub(super) enum DiscoveryInput {
     /// The interval, or the delay after a failure, is over.
     Due,
     /// A discovery was requested, for this reason.
@@ -29,7 +29,7 @@ pub enum DiscoveryInput {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Effect {
+pub(super) enum Effect {
     /// Start a discovery, for this reason.
     Start(&'static str),
     /// Report that a discovery was skipped because the instance is paused.
@@ -40,7 +40,7 @@ pub enum Effect {
 
 /// The schedule of discoveries.
 #[derive(Debug)]
-pub struct DiscoveryPlan {
+pub(super) struct DiscoveryPlan {
     interval: Duration,
     is_running: bool,
     /// The reason of the first request that is waiting for a discovery.
@@ -52,12 +52,12 @@ pub struct DiscoveryPlan {
 
 impl DiscoveryPlan {
     /// Schedules the first discovery immediately, then one every `interval`.
-    pub const fn new(interval: Duration, now: Instant) -> Self {
+    pub(super) const fn new(interval: Duration, now: Instant) -> Self {
         Self { interval, is_running: false, requested: None, failures: 0, last_start: None, due: now }
     }
 
     /// When [`DiscoveryInput::Due`] is due next.
-    pub const fn due(&self) -> Instant {
+    pub(super) const fn due(&self) -> Instant {
         self.due
     }
 
@@ -72,7 +72,7 @@ impl DiscoveryPlan {
     }
 
     /// Handles an input and returns what to do. `paused` means that no discovery may start.
-    pub fn handle(&mut self, input: DiscoveryInput, paused: bool, now: Instant) -> Effect {
+    pub(super) fn handle(&mut self, input: DiscoveryInput, paused: bool, now: Instant) -> Effect {
         match input {
             DiscoveryInput::Due if now < self.due => return Effect::Nothing,
             DiscoveryInput::Due => {

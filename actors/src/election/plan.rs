@@ -35,7 +35,7 @@ const OVERDUE: Duration = Duration::from_secs(30);
 
 /// How long to wait before the next step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PlanWait {
+pub(super) enum PlanWait {
     /// The delay between the second successful write and acting as the leader.
     Settle,
     /// This entry of the link's table of retry delays, which grow up to 20 s, with jitter. An instance that holds the
@@ -47,7 +47,7 @@ pub enum PlanWait {
 
 /// An event for the plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PlanInput {
+pub(super) enum PlanInput {
     /// The wait that the plan asked for is over.
     Due,
     /// The TTL of the bucket, or why it could not be read.
@@ -58,7 +58,7 @@ pub enum PlanInput {
 
 /// A request to the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BucketRequest {
+pub(super) enum BucketRequest {
     /// Read the TTL of the bucket. The result is [`PlanInput::Opened`].
     Open,
     /// Write the key if its current revision is `after`. The result is [`PlanInput::Written`].
@@ -70,7 +70,7 @@ pub enum BucketRequest {
 
 /// What to do next: either send a request or wait. Exactly one of `request` and `wake` is set.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PlanOutput {
+pub(super) struct PlanOutput {
     /// The request to send now.
     pub request: Option<BucketRequest>,
     /// The time until [`PlanInput::Due`].
@@ -94,7 +94,7 @@ enum ElectionPhase {
 
 /// The election from the point of view of one instance.
 #[derive(Debug)]
-pub struct ElectionPlan {
+pub(super) struct ElectionPlan {
     phase: ElectionPhase,
     /// The revision that the next write replaces. If `None`, the key is created.
     seq: Option<u64>,
@@ -115,7 +115,7 @@ pub struct ElectionPlan {
 
 impl ElectionPlan {
     /// Starts as a candidate that hasn't opened the bucket.
-    pub const fn new() -> Self {
+    pub(super) const fn new() -> Self {
         Self {
             phase: ElectionPhase::Unopened,
             seq: None,
@@ -130,7 +130,7 @@ impl ElectionPlan {
         }
     }
 
-    pub const fn state(&self) -> ElectionState {
+    pub(super) const fn state(&self) -> ElectionState {
         match self.phase {
             ElectionPhase::Unopened | ElectionPhase::Candidate => ElectionState::Candidate,
             ElectionPhase::Won | ElectionPhase::Settling => ElectionState::Winning,
@@ -138,7 +138,7 @@ impl ElectionPlan {
         }
     }
 
-    pub fn leads(&self) -> bool {
+    pub(super) fn leads(&self) -> bool {
         self.state() == ElectionState::Leader
     }
 
@@ -149,23 +149,23 @@ impl ElectionPlan {
     }
 
     /// Number of attempts to become the leader.
-    pub const fn campaigns(&self) -> u64 {
+    pub(super) const fn campaigns(&self) -> u64 {
         self.campaigns
     }
 
     /// Why the last attempt failed. `None` if another instance simply leads.
-    pub fn trouble(&self) -> Option<&str> {
+    pub(super) fn trouble(&self) -> Option<&str> {
         self.trouble.as_deref()
     }
 
     /// The TTL of the bucket.
-    pub const fn ttl(&self) -> Duration {
+    pub(super) const fn ttl(&self) -> Duration {
         self.ttl
     }
 
     /// Handles the announcement of a stopping leader. `seq` is the revision of its last write; whoever
     /// replaces it becomes the leader. Returns true if the next attempt should be made at once.
-    pub fn offer(&mut self, seq: u64) -> bool {
+    pub(super) fn offer(&mut self, seq: u64) -> bool {
         if self.holds_key() {
             return false;
         }
@@ -175,7 +175,7 @@ impl ElectionPlan {
     }
 
     /// Notes that a leader has renewed the key, so that its value can't have expired for another TTL.
-    pub const fn hear(&mut self, now: Instant) {
+    pub(crate) const fn hear(&mut self, now: Instant) {
         self.quiet_since = Some(now);
     }
 
@@ -192,7 +192,7 @@ impl ElectionPlan {
     }
 
     /// Handles an input and returns the next step.
-    pub fn handle(&mut self, input: PlanInput, now: Instant) -> PlanOutput {
+    pub(super) fn handle(&mut self, input: PlanInput, now: Instant) -> PlanOutput {
         match input {
             PlanInput::Due => self.due(now),
             PlanInput::Opened(Ok(ttl)) if !VALID_TTLS.contains(&ttl) => {

@@ -26,8 +26,8 @@ pub(crate) mod view;
 pub use self::roster::{RetryPolicy, RosterSettings};
 pub use self::view::{FailureGroup, FleetOverview, HostPage, HostQuery, HostView};
 pub use handle::FleetHandle;
-pub(crate) use roster::{AfterCycle, CycleTurn, RosterEntry, RosterEvent, SightingOutcome};
-pub use roster::{Departure, Roster, ServerState, Sighting, Standing};
+pub(crate) use roster::{AfterCycle, CycleTurn, Departure, RosterEntry, RosterEvent, SightingOutcome};
+pub use roster::{Roster, ServerState, Sighting, Standing};
 pub use view::{
     Advice, BindingView, CANNOT_CONFIRM, FailureView, ForgetOutcome, OldestWaiting, Problem, RetriedHosts,
     SlowestStep,
@@ -47,10 +47,8 @@ use self::cycles::HostThread;
 use self::recorded::Recount;
 use self::roster::OpenReprovisions;
 use crate::host::{CycleContext, CycleProgress, HostProvisioner, StopCycle};
-use crate::journal::Clocks;
-use crate::journal::RestoredState;
-use crate::model::Counts;
-use crate::model::CycleOutcome;
+use crate::journal::{Clocks, RestoredState};
+use crate::model::{Counts, CycleOutcome};
 use crate::rollout::Rollout;
 
 /// Mailbox capacity. Senders count the sightings that don't fit; the next discovery finds those servers

@@ -39,7 +39,7 @@ pub(super) struct Recount {
 impl Recount {
     /// Estimates the counts between two recounts, from the last recount and the roster's `current` counts, which are
     /// cheap to get.
-    pub fn adjusted_by_roster(&self, current: Counts) -> Counts {
+    pub(crate) fn adjusted_by_roster(&self, current: Counts) -> Counts {
         // The roster counts all servers that have left provisioning mode as restarting, even those that are in
         // service. The recount has their real states, so only the increase since the recount is added as restarting.
         let newly_left = current.restarting.saturating_sub(self.roster.restarting);
@@ -101,7 +101,7 @@ pub(super) struct CountedHost<'a> {
 impl CountedHost<'_> {
     /// The reason for which the state alone needs attention. A server in an unmonitored network is expected to stay
     /// unconfirmed.
-    pub fn reason_of_state(&self) -> Option<FailureReason> {
+    pub(crate) fn reason_of_state(&self) -> Option<FailureReason> {
         let is_expected = self.is_unmonitored && self.state == HostState::Unconfirmed;
         FailureReason::of_state(self.state).filter(|_| !is_expected)
     }

@@ -12,7 +12,7 @@ mod runner;
 
 pub use self::command::{HelperWords, HelperWrapper};
 pub use quartermaster_runtime::child::{Execution, Orphans, RunEnding, allowed_environment};
-pub use run::{HelperError, execute, longest};
+pub use run::{HelperError, execute};
 #[cfg(feature = "testing")]
 pub use runner::PanicInRun;
 pub use runner::{HelperParts, HelperRunner};

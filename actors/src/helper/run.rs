@@ -118,12 +118,6 @@ impl HelperSettings {
     }
 }
 
-/// The longest possible duration of a run with these settings: the timeout and the waits after SIGTERM and
-/// SIGKILL.
-pub fn longest(settings: &HelperSettings) -> Duration {
-    settings.timeout + settings.grace + settings.pipe_grace + KILL_WAIT
-}
-
 /// Asks the provider for the configuration of one server, by calling its action `provision`.
 ///
 /// The timeout starts when the provider has received the call, so the server waits while the provider's process is

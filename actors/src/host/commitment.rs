@@ -105,13 +105,13 @@ impl Commitment {
     ///
     /// This concerns the attempt that holds the commitment. Unlike `must_continue`, it is also true in the state
     /// `Outdated`, in which there is nothing for a next attempt to resume.
-    pub fn is_made(&self) -> bool {
+    pub(crate) fn is_made(&self) -> bool {
         let shared = self.lock();
         shared.must_continue() || matches!(shared.progress, CommitmentState::Outdated)
     }
 
     /// Whether the next attempt would only finish what an earlier one began.
-    pub fn must_continue(&self) -> bool {
+    pub(crate) fn must_continue(&self) -> bool {
         self.lock().must_continue()
     }
 

@@ -48,7 +48,8 @@ pub use self::ports::{ClaimEnd, ClaimedHost};
 pub use self::provider_steps::step_of_server;
 pub use self::reply_check::key_problem;
 pub use self::step_roots::{helper_root, roots_of_row, unknown_roots};
-pub use commitment::{Commitment, Material, Resume};
+pub(crate) use commitment::Material;
+pub use commitment::{Commitment, Resume};
 pub use decision::{
     HelperWish, OwnParts, ServerSoftware, configure_request, restart_request, update_request,
 };

@@ -383,7 +383,7 @@ impl SiteSteps {
         references(&self.before).chain(references(&self.after)).filter_map(output_path).collect()
     }
 
-    pub(crate) fn templates(&self) -> impl Iterator<Item = &StepTemplate> {
+    pub fn templates(&self) -> impl Iterator<Item = &StepTemplate> {
         self.before.iter().chain(&*self.after).flat_map(|step| std::iter::once(&step.attrs).chain(&step.when))
     }
 }

@@ -103,7 +103,7 @@ impl ReplyCheck {
 
 /// What a server has sent, as far as the check of its reply needs it.
 #[derive(Clone, Copy)]
-pub struct ReplyRecipient<'a> {
+pub(crate) struct ReplyRecipient<'a> {
     pub identity: &'a Identity,
     /// The server's new key, in a network that authenticates with tokens.
     pub key: Option<&'a Gen25519Reply>,

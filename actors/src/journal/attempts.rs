@@ -139,7 +139,7 @@ impl Default for HistoryLimits {
 /// An index of the finished attempts. The JSON of an attempt stays in memory only until it is written to the file,
 /// from which `reader.rs` then reads it.
 #[derive(Debug, Default)]
-pub struct AttemptHistory {
+pub(crate) struct AttemptHistory {
     limits: HistoryLimits,
     /// By attempt number (`cycle`), so the oldest comes first.
     attempts: BTreeMap<u64, StoredAttempt>,
@@ -161,12 +161,12 @@ struct StoredAttempt {
 }
 
 impl AttemptHistory {
-    pub fn new(limits: HistoryLimits) -> Self {
+    pub(crate) fn new(limits: HistoryLimits) -> Self {
         Self { limits, ..Self::default() }
     }
 
     /// Adds a finished attempt. Returns the numbers of the attempts that were removed to make room.
-    pub fn add(&mut self, host: &Identity, attempt: &ExplainedAttempt, now_ms: i64) -> Vec<u64> {
+    pub(crate) fn add(&mut self, host: &Identity, attempt: &ExplainedAttempt, now_ms: i64) -> Vec<u64> {
         let Ok(json) = serde_json::to_string(attempt) else { return Vec::new() };
         self.put(host, attempt.record.cycle, &attempt.record, json);
 
@@ -183,7 +183,7 @@ impl AttemptHistory {
     }
 
     /// Adds an attempt without applying the limits, as is needed for those that are read from the file.
-    pub fn put(&mut self, host: &Identity, cycle: u64, attempt: &AttemptRecord, json: String) {
+    pub(crate) fn put(&mut self, host: &Identity, cycle: u64, attempt: &AttemptRecord, json: String) {
         let began_ms = attempt.began_ms;
         if attempt.ending == AttemptResult::ShutDown {
             let at_ms = began_ms.saturating_add_unsigned(attempt.took_ms);
@@ -209,12 +209,12 @@ impl AttemptHistory {
     }
 
     /// The JSON of an attempt, if it is in memory.
-    pub fn stored(&self, cycle: u64) -> Option<&str> {
+    pub(crate) fn stored(&self, cycle: u64) -> Option<&str> {
         self.attempts.get(&cycle)?.json.as_deref()
     }
 
     /// All attempts that are in memory: number, host and stored JSON.
-    pub fn all(&self) -> impl Iterator<Item = (u64, &Identity, &str)> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = (u64, &Identity, &str)> {
         self.attempts
             .iter()
             .filter_map(|(cycle, stored)| Some((*cycle, &stored.host, stored.json.as_deref()?)))
@@ -278,7 +278,7 @@ impl AttemptHistory {
     }
 
     /// Removes a host. Returns the numbers of its attempts.
-    pub fn forget(&mut self, host: &Identity) -> Vec<u64> {
+    pub(crate) fn forget(&mut self, host: &Identity) -> Vec<u64> {
         let cycles = self.of_host.remove(host).unwrap_or_default();
         for cycle in &cycles {
             self.shutdowns.remove(cycle);
@@ -290,7 +290,7 @@ impl AttemptHistory {
     }
 
     /// Removes attempts that exceed the limits for all hosts. Returns their numbers.
-    pub fn expire(&mut self, now_ms: i64) -> Vec<u64> {
+    pub(crate) fn expire(&mut self, now_ms: i64) -> Vec<u64> {
         let mut gone = Vec::new();
         while let Some((cycle, oldest)) = self.attempts.first_key_value() {
             let is_over_limit = self.attempts.len() > self.limits.of_all || self.bytes > self.limits.bytes;

@@ -20,7 +20,7 @@ use super::{Journal, JournalHandle};
 
 /// The prefix of the keys among the journal's values. The server's name follows.
 const PREFIX: &str = "details.";
-pub const REDACTED: &str = "[redacted]";
+pub(crate) const REDACTED: &str = "[redacted]";
 /// Maximum size of the facts of one server, and of what it was sent, in bytes.
 const MAX_LIST: usize = 8 << 10;
 /// Maximum length of a name or a value, in characters.
@@ -183,7 +183,7 @@ fn looks_secret(text: &str) -> bool {
 }
 
 /// Whether operators may see this value of one of Choria's settings.
-pub fn is_displayable_setting(name: &str, value: &str) -> bool {
+pub(crate) fn is_displayable_setting(name: &str, value: &str) -> bool {
     // A token may precede the address of a broker.
     DISPLAYABLE_SETTINGS.contains(&name) && !looks_secret(value) && !value.contains('@')
 }

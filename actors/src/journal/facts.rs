@@ -18,9 +18,9 @@ use super::store::{FACTS, JournalFile, StoreError, VALUES};
 use super::{JournalHandle, Seal};
 
 /// The prefix of a snapshot's key among the journal's values. The server's name follows.
-pub const SNAPSHOT: &str = "snapshot.";
+pub(crate) const SNAPSHOT: &str = "snapshot.";
 /// The key of the journal value that lists the encryption keys of a cluster's snapshots.
-pub const DEPLOYMENT_KEYS: &str = "site_keys";
+pub(crate) const DEPLOYMENT_KEYS: &str = "site_keys";
 
 /// Separates the facts from a snapshot of format 6, when an old journal is converted. The module `snapshot` supplies
 /// the function (`split_stored`), because it knows how snapshots are encrypted.
@@ -28,7 +28,7 @@ pub const DEPLOYMENT_KEYS: &str = "site_keys";
 /// Takes the journal's key, the value of [`DEPLOYMENT_KEYS`], and the name and encrypted snapshot of a server.
 /// Returns that snapshot without its facts, and the facts, both encrypted. `None` if the snapshot has no facts, or
 /// can't be decrypted.
-pub type SplitSnapshot = fn(&Seal, Option<&str>, &Identity, &str) -> Option<(Arc<str>, Arc<[u8]>)>;
+pub(super) type SplitSnapshot = fn(&Seal, Option<&str>, &Identity, &str) -> Option<(Arc<str>, Arc<[u8]>)>;
 
 impl JournalReader {
     /// Copies facts from the old file, which `self` reads, to the new `file`, one server at a time. `rows` are the

@@ -33,7 +33,7 @@ const RESTART: &str = "restart";
 
 /// A change of the file, or a row that was read from it. Texts are JSON, and `None` deletes a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RowChange {
+pub(crate) enum RowChange {
     /// An entry of a running attempt. `number` is its position within the attempt, from 0.
     Cycle { cycle: u64, number: u32, text: String },
     /// Deletes the entries of a finished attempt. `entries` is their number.

@@ -41,7 +41,7 @@ mod tests;
 mod unreadable;
 mod value;
 
-pub use self::attempts::{ExplainedAttempt, StepFailure};
+pub use self::attempts::ExplainedAttempt;
 pub use self::origin::MOVED_FILE;
 pub use attempts::{AttemptRecord, HelperRecord, HistoryLimits, StepRecord};
 pub use details::ServerDetails;
@@ -50,7 +50,7 @@ pub(crate) use entry::{AttemptFailure, LastCommand};
 pub use entry::{Clocks, CycleStarted, Intent, SavedServer, SavedState, ServerHistory, Unfinished};
 pub(crate) use facts::{DEPLOYMENT_KEYS, SNAPSHOT};
 pub(crate) use journal::{InterruptedCycle, Journal, RowChange};
-pub use keeper::JournalKeeper;
+pub(crate) use keeper::JournalKeeper;
 pub use secrets::Seal;
 pub(crate) use state_dir::existing_key;
 pub use state_dir::{StateDirError, examine, is_in_use, read_key};

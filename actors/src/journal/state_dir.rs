@@ -331,7 +331,7 @@ pub fn read_key(path: &Path) -> io::Result<Option<Seal>> {
 }
 
 /// The key in this state directory, if it has one that we may read.
-pub fn existing_key(directory: &Path) -> Option<Seal> {
+pub(crate) fn existing_key(directory: &Path) -> Option<Seal> {
     Seal::new(&quartermaster_runtime::file::read_bytes(directory.join(KEY), KEY_BYTES as u64).ok()?)
 }
 

@@ -33,7 +33,7 @@ const MAX_GREETING: u64 = 16 << 10;
 
 /// What is found at a list of addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Destination {
+pub(crate) enum Destination {
     /// One of our brokers, under any name.
     Ours,
     /// Only brokers that are not ours and belong to no cluster.
@@ -60,7 +60,7 @@ struct Endpoint {
 }
 
 /// The provisioning connection, on which we listen for servers in provisioning mode.
-pub struct OwnConnection {
+pub(crate) struct OwnConnection {
     link: LinkHandle,
     /// The link's count of connections, and the addresses that were first found for the broker of that connection.
     /// They are kept until the link reconnects, because the broker's name may resolve to other addresses while the
@@ -69,12 +69,12 @@ pub struct OwnConnection {
 }
 
 impl OwnConnection {
-    pub fn new(link: LinkHandle) -> Self {
+    pub(crate) fn new(link: LinkHandle) -> Self {
         Self { link, resolved: Mutex::default() }
     }
 
     /// The addresses of the connected broker, one of which the connection uses. Empty while there is no connection.
-    pub async fn addresses(&self, resolver: &dyn SrvResolver) -> Vec<SocketAddr> {
+    pub(crate) async fn addresses(&self, resolver: &dyn SrvResolver) -> Vec<SocketAddr> {
         let (number, known) = &mut *self.resolved.lock().await;
         let link = self.link.snapshot();
         let LinkState::Connected { server, .. } = &link.state else { return Vec::new() };
@@ -95,7 +95,7 @@ impl OwnConnection {
 /// 2. One of the two lists resolves to no address.
 /// 3. A broker answers at an address that is in both lists.
 /// 4. The greetings from both lists are compared, which recognizes our brokers under other addresses.
-pub async fn destination(
+pub(crate) async fn destination(
     servers: &Servers,
     ours: &Servers,
     connected: &[SocketAddr],

@@ -237,7 +237,7 @@ pub struct CasKey {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CasFault {
+pub(crate) enum CasFault {
     /// Another instance wrote the key first.
     #[error("another instance has written the key")]
     Conflict {
@@ -290,7 +290,7 @@ struct StreamState {
 }
 
 /// The size of a bucket, and its limit.
-pub struct BucketUsage {
+pub(crate) struct BucketUsage {
     pub bytes: u64,
     pub max_bytes: Option<u64>,
 }

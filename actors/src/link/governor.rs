@@ -38,7 +38,7 @@ pub struct GovernorSpec {
 }
 
 #[derive(Debug, Clone, Copy, Deserialize)]
-pub struct GovernorUsage {
+pub(crate) struct GovernorUsage {
     /// Slots in use.
     pub messages: usize,
     /// Number of the oldest slot in use, or of the next one.

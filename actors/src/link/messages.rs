@@ -225,7 +225,7 @@ impl From<PublishFault> for LinkError {
 pub type LinkObserver = Arc<dyn Fn(LinkEvent) + Send + Sync>;
 
 /// Receives each discovered host once. Must not block.
-pub type IdentitySink = Arc<dyn Fn(Identity) -> Result<(), super::SinkFull> + Send + Sync>;
+pub(crate) type IdentitySink = Arc<dyn Fn(Identity) -> Result<(), super::SinkFull> + Send + Sync>;
 
 /// Result of a broadcast discovery.
 #[derive(Debug, Clone, PartialEq, Eq)]

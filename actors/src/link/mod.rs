@@ -41,32 +41,30 @@ pub mod fake;
 mod tests;
 
 pub(crate) use addressee::Addressee;
-pub use broker::{Attempt, Broker, BrokerCredentials, BrokerCredentialsError};
-pub use broker::{ConnectFault, Headers, PublishFault, RawMessage, Session, SessionFuture};
+pub use broker::{
+    Attempt, Broker, BrokerCredentials, BrokerCredentialsError, ConnectFault, Headers, PublishFault,
+    RawMessage, Session, SessionFuture,
+};
 pub(crate) use broker_probe::{Destination, OwnConnection, destination};
-pub use bucket::BucketSpec;
-pub use bucket::{BucketFault, BucketFound, CreateFailure};
+pub use bucket::{BucketFault, BucketFound, BucketSpec, CreateFailure};
 pub(crate) use bucket::{CasFault, CasKey};
 pub use client::{BrokerClient, ClientFuture, client_of};
 pub use condition::LinkCondition;
 pub(crate) use connecting::retry_wait;
 pub use governor::GovernorSpec;
 pub(crate) use governor::GovernorUsage;
-pub(crate) use messages::IdentitySink;
-pub use messages::{
-    AgentCall, AgentReply, ConflictFlag, Discovered, LinkError, LinkObserver, LinkSnapshot, LinkState,
-};
+pub use messages::{AgentCall, AgentReply, ConflictFlag, LinkError, LinkObserver, LinkSnapshot, LinkState};
+pub(crate) use messages::{Discovered, IdentitySink};
 pub use nats::NatsBroker;
 pub use resolver::SystemResolver;
 pub(crate) use scan::ScanLoss;
-pub use servers::{ReservedNames, ServerAddress, ServerAddressError, Servers, SrvTarget, candidates};
-pub use servers::{SrvError, SrvResolver};
-pub use settings::{
-    AgentDeadlines, ConnectFailure, ConnectHints, EventSubscription, Hint, Inbox, LinkSettings, SinkFull,
+pub use servers::{
+    ReservedNames, ServerAddress, ServerAddressError, Servers, SrvError, SrvResolver, SrvTarget,
 };
-pub use subscriptions::Items;
-pub(crate) use subscriptions::{ClientWatch, ReceivedMessage, watch_with_starts};
-pub use subscriptions::{KvSeen, listen, watch_rebuilding};
+pub(crate) use settings::ConnectFailure;
+pub use settings::{AgentDeadlines, ConnectHints, EventSubscription, Hint, Inbox, LinkSettings, SinkFull};
+pub(crate) use subscriptions::{ClientWatch, ReceivedMessage, listen, watch_with_starts};
+pub use subscriptions::{Items, KvSeen, watch_rebuilding};
 pub(crate) use values::watch_values;
 pub use values::{BucketValue, ValueWatch};
 

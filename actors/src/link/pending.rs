@@ -33,7 +33,7 @@ const SWEEP_ON_EXPIRY: usize = 256;
 
 /// An open request and the caller that waits for it.
 #[derive(Debug)]
-pub struct Expected<T> {
+pub(super) struct Expected<T> {
     pub identity: Identity,
     pub agent: &'static str,
     pub action: &'static str,
@@ -45,7 +45,7 @@ pub struct Expected<T> {
 
 /// What an arriving reply means.
 #[derive(Debug, PartialEq, Eq)]
-pub enum ReplyOutcome<T> {
+pub(super) enum ReplyOutcome<T> {
     /// A valid reply. Pass it to the caller.
     Answered { waiter: T, answer: AgentReply },
     /// An invalid reply. A caller that waits keeps waiting.
@@ -99,7 +99,7 @@ struct EndedCall {
 }
 
 /// The table. `T` identifies a waiting caller. The `id` of a call is the last token of its reply subject.
-pub struct PendingRequests<T> {
+pub(super) struct PendingRequests<T> {
     /// The version of Choria's protocol that replies must use.
     generation: Generation,
     invalid_grace: Duration,
@@ -116,7 +116,7 @@ pub struct PendingRequests<T> {
 impl<T> PendingRequests<T> {
     /// Creates a table for at most `capacity` open requests and as many ended ones. `invalid_grace` is how
     /// long a call continues after an invalid reply; `retention` is how long an ended request is remembered.
-    pub fn new(
+    pub(super) fn new(
         generation: Generation,
         capacity: usize,
         invalid_grace: Duration,
@@ -136,7 +136,7 @@ impl<T> PendingRequests<T> {
     }
 
     /// Number of open requests.
-    pub fn waiting(&self) -> usize {
+    pub(super) fn waiting(&self) -> usize {
         self.deadlines.len()
     }
 
@@ -147,7 +147,7 @@ impl<T> PendingRequests<T> {
     }
 
     /// Adds a request that is about to be sent. Returns it as an error if the table is full or has this id.
-    pub fn register(
+    pub(super) fn register(
         &mut self,
         id: &str,
         expected: Expected<T>,
@@ -170,7 +170,7 @@ impl<T> PendingRequests<T> {
     }
 
     /// Removes a request that could not be sent.
-    pub fn withdraw(&mut self, id: &str) {
+    pub(crate) fn withdraw(&mut self, id: &str) {
         if let Some(waiting) = self.waiting.remove(id) {
             self.deadlines.remove(&waiting.deadline);
         }
@@ -185,7 +185,7 @@ impl<T> PendingRequests<T> {
     }
 
     /// Handles the reply `bytes` to the request `id`.
-    pub fn handle(&mut self, id: &str, bytes: &[u8], now: Instant) -> ReplyOutcome<T> {
+    pub(super) fn handle(&mut self, id: &str, bytes: &[u8], now: Instant) -> ReplyOutcome<T> {
         if let Some(ended) = self.ended.get_mut(id) {
             let outcome = ended.handle(id, self.generation, bytes, now);
             // The late reply is noted, or no longer matters. `forget` drops the id from `to_check` later.
@@ -260,7 +260,7 @@ impl<T> PendingRequests<T> {
 
     /// Removes and returns the calls whose deadline has expired, with their errors. Also removes some ended
     /// requests that are no longer needed.
-    pub fn expire(&mut self, now: Instant) -> Vec<(T, LinkError)> {
+    pub(super) fn expire(&mut self, now: Instant) -> Vec<(T, LinkError)> {
         let mut ended = Vec::new();
         while let Some(first) = self.deadlines.first_entry() {
             if now < first.key().at {
@@ -295,7 +295,7 @@ impl<T> PendingRequests<T> {
     }
 
     /// Empties the table and returns all waiting callers.
-    pub fn clear(&mut self) -> Vec<T> {
+    pub(super) fn clear(&mut self) -> Vec<T> {
         self.deadlines.clear();
         self.to_check.clear();
         self.ended.clear();

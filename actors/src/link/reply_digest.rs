@@ -21,12 +21,12 @@ pub(super) struct ReplyDigests {
 
 impl ReplyDigests {
     /// The digest for the next connection to this broker.
-    pub fn of(&self, broker: &str) -> ReplyDigest {
+    pub(super) fn of(&self, broker: &str) -> ReplyDigest {
         self.chosen.get(broker).copied().unwrap_or(ReplyDigest::Md5)
     }
 
     /// Chooses the other digest. Returns false if the broker has refused both.
-    pub fn switch(&mut self, broker: &str) -> bool {
+    pub(super) fn switch(&mut self, broker: &str) -> bool {
         let is_first_refusal = self.switched.insert(broker.to_owned());
         if !is_first_refusal {
             return false;
@@ -41,7 +41,7 @@ impl ReplyDigests {
     }
 
     /// Allows another switch for all brokers, because one may come back in another mode.
-    pub fn connection_lost(&mut self) {
+    pub(crate) fn connection_lost(&mut self) {
         self.switched.clear();
     }
 }

@@ -31,13 +31,13 @@ pub(super) struct ResolvConf {
 
 impl ResolvConf {
     /// A file that can't be read counts as empty.
-    pub fn of_system() -> Self {
+    pub(crate) fn of_system() -> Self {
         let text = read_any_text("/etc/resolv.conf", SMALL_FILE).unwrap_or_default();
         Self::parse(&text, &rustix::system::uname().nodename().to_string_lossy())
     }
 
     /// Without search domains in `text`, the domain of `hostname` is searched.
-    pub fn parse(text: &str, hostname: &str) -> Self {
+    pub(super) fn parse(text: &str, hostname: &str) -> Self {
         let mut conf = Self {
             servers: Vec::new(),
             search: Vec::new(),
@@ -96,7 +96,7 @@ impl ResolvConf {
     }
 
     /// The complete names to try for `name`, in order, each with a final dot.
-    pub fn names(&self, name: &str) -> Vec<String> {
+    pub(super) fn names(&self, name: &str) -> Vec<String> {
         if name.ends_with('.') {
             return vec![name.to_owned()];
         }

@@ -243,7 +243,7 @@ pub trait SrvResolver: Send + Sync + 'static {
 
 /// The brokers to try in one round.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Candidates {
+pub(crate) struct Candidates {
     /// In the order to try, without duplicates.
     pub addresses: Vec<ServerAddress>,
     /// Why the fallback is used: DNS has no records or did not respond.
@@ -251,7 +251,7 @@ pub struct Candidates {
 }
 
 /// Finds the brokers for one round. `random` determines their order; it must be uniform over all of `u32`.
-pub async fn candidates(
+pub(crate) async fn candidates(
     servers: &Servers,
     resolver: &dyn SrvResolver,
     random: &dyn Fn() -> u32,

@@ -22,7 +22,7 @@ pub(crate) const MAX_EVENT_BYTES: usize = 64 * 1024;
 pub struct SinkFull;
 
 /// Receives the payload of each event of one subscription, at most [`MAX_EVENT_BYTES`]. Must not block.
-pub type EventSink = Arc<dyn Fn(Bytes) -> Result<(), SinkFull> + Send + Sync>;
+pub(super) type EventSink = Arc<dyn Fn(Bytes) -> Result<(), SinkFull> + Send + Sync>;
 
 /// A subscription that is renewed after every reconnect.
 #[derive(Clone)]

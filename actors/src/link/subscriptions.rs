@@ -50,7 +50,7 @@ impl ClientWatch {
 
 /// A message with the header of a compare-and-set write.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReceivedMessage {
+pub(crate) struct ReceivedMessage {
     pub subject: String,
     pub payload: Vec<u8>,
     /// The expected last sequence number in a compare-and-set write; `None` if the message has no such header.
@@ -83,7 +83,7 @@ pub enum KvSeen {
 
 /// Subscribes to these subjects for as long as the stream lives. Messages sent while the link is disconnected
 /// are lost.
-pub fn listen(clients: ClientWatch, subjects: Vec<String>) -> BoxStream<'static, ReceivedMessage> {
+pub(crate) fn listen(clients: ClientWatch, subjects: Vec<String>) -> BoxStream<'static, ReceivedMessage> {
     let messages = on_every_connection(clients, move |client| {
         let subjects = subjects.clone();
         async move {

@@ -160,7 +160,7 @@ pub struct ConditionGap {
 
 /// Why the inventory service could not be queried. An outage says nothing about the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum InventoryOutage {
+pub(crate) enum InventoryOutage {
     /// The service's quota is used up for now, perhaps by our own lookups.
     Limited,
     /// The service is unreachable, fails, or refuses our credentials.
@@ -169,7 +169,7 @@ pub enum InventoryOutage {
 
 /// Identifies the facts that a running server has reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct FactsVersion {
+pub(crate) struct FactsVersion {
     /// In Unix milliseconds.
     pub fetched_ms: i64,
     /// A digest of the facts that differ from the stored ones. Zero if none does.
@@ -178,7 +178,7 @@ pub struct FactsVersion {
 
 /// Everything that one preflight check has found. The published result only names the most severe problem.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PreflightChecks {
+pub(crate) struct PreflightChecks {
     /// The reason and message of each check that failed or had no result.
     pub problems: Vec<(RehearsalReason, String)>,
     /// The conditions that were checked with complete input. For `Obeys`, this only means that the server's
@@ -209,24 +209,24 @@ impl PreflightChecks {
     ///
     /// Facts must be able to cause such a failure, as they can a deferral or an error in the rules, and the failed
     /// check must have read them. An outage of the inventory service occurs with any facts.
-    pub fn depends_on_facts(&self, reason: RehearsalReason) -> bool {
+    pub(crate) fn depends_on_facts(&self, reason: RehearsalReason) -> bool {
         let is_outage = reason == RehearsalReason::LookupFailed && self.outage.is_some();
         reason.may_depend_on_facts() && !is_outage && self.reads_facts.contains(&ConditionKind::of(reason))
     }
 
     /// Whether the result may rest on the facts from the server's last attempt, which can be out of date.
-    pub const fn uses_stored_facts(&self) -> bool {
+    pub(crate) const fn uses_stored_facts(&self) -> bool {
         !self.reads_facts.is_empty() && self.current_facts.is_none()
     }
 
     /// Differs between two checks of one snapshot if they have used other facts. Zero for the stored ones.
-    pub fn facts_digest(&self) -> u64 {
+    pub(crate) fn facts_digest(&self) -> u64 {
         self.current_facts.map_or(0, |facts| facts.digest)
     }
 
     /// The reason as the renewal forecast counts it. An exhausted inventory quota delays a renewal but recovers by
     /// itself, so the server counts as not checked yet, and not as failing.
-    pub fn for_renewal_forecast(&self, reason: RehearsalReason) -> RehearsalReason {
+    pub(crate) fn for_renewal_forecast(&self, reason: RehearsalReason) -> RehearsalReason {
         let is_postponed =
             reason == RehearsalReason::LookupFailed && self.outage == Some(InventoryOutage::Limited);
         if is_postponed { RehearsalReason::NotRehearsed } else { reason }

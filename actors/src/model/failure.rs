@@ -42,7 +42,7 @@ impl Failure {
         Self { foreign: foreign.map(|text| escape_bounded(text, MAX_ERROR)), ..self }
     }
 
-    pub fn in_call(self, step: Step, tries: u32) -> Self {
+    pub(crate) fn in_call(self, step: Step, tries: u32) -> Self {
         Self { step: Some(FailedStep::Call { name: step.name().to_owned(), tries }), ..self }
     }
 
@@ -104,6 +104,6 @@ pub fn shown_cause(name: &str, has_rules: bool) -> &str {
 }
 
 /// The opposite of [`shown_cause`].
-pub fn selected_cause(name: &str) -> &str {
+pub(crate) fn selected_cause(name: &str) -> &str {
     if name == RULES { Step::Helper.name() } else { name }
 }

@@ -24,27 +24,30 @@ pub(crate) mod states;
 mod steps;
 
 pub use clock_skew::{ClockSkew, ClockSkewSummary};
-pub use conditions::{CONDITION_REASONS, ConditionGap, ConditionKind, ConditionStatus, RenewalCondition};
+pub use conditions::{CONDITION_REASONS, ConditionGap, ConditionStatus, RenewalCondition};
 pub use failure::{decider, shown_cause};
 pub use keys::{HostKeys, InstanceKeys, KeySet};
 pub use link::LinkEvent;
 pub use network::{NetworkDirectory, NetworkName, NetworkProblem, how_to_declare};
-pub(crate) use outcome::CallFailure;
-pub use outcome::{CycleError, CycleOutcome, PendingMachine, RetryRule};
+pub(crate) use outcome::{CallFailure, PendingMachine};
+pub use outcome::{CycleError, CycleOutcome, RetryRule};
 pub use pause::PausedBy;
 pub(crate) use peer_deadlines::PeerDeadlines;
-pub use preflight::{FleetOutlook, PartChange, Rehearsal, RehearsalGroup, RehearsalReason, RehearsalResult};
-pub use preflight::{detail_for, gaps_of, policy_warnings};
+pub(crate) use preflight::PartChange;
+pub use preflight::{
+    FleetOutlook, Rehearsal, RehearsalGroup, RehearsalReason, RehearsalResult, detail_for, gaps_of,
+    policy_warnings,
+};
 pub use reason::FailureReason;
 pub(crate) use reason::WRONG_TOKEN;
 pub use result::AttemptResult;
-pub(crate) use rollout::EXPIRY_DAYS;
 pub use rollout::{CredentialView, OwnCredential, RolloutView};
-pub(crate) use rollout::{CredentialsView, RenewalResult};
-pub(crate) use rollout::{RENEW_CREDENTIALS_FIX, VAULT_CA, VAULT_TOKEN, expiry_fix};
+pub(crate) use rollout::{
+    CredentialsView, EXPIRY_DAYS, RENEW_CREDENTIALS_FIX, RenewalResult, VAULT_CA, VAULT_TOKEN, expiry_fix,
+};
 pub use shutdowns::{HostShutdown, RecentShutdowns};
-pub use skew_table::ClockSkews;
 pub use states::{Counts, HostState};
-pub(crate) use steps::RemoteAction;
-pub use steps::{CALLS, Step};
-pub(crate) use steps::{CONFIGURE, GEN25519, GENCSR, INVENTORY, JWT, RESTART, SHUTDOWN, UPDATE};
+pub use steps::Step;
+pub(crate) use steps::{
+    CALLS, CONFIGURE, GEN25519, GENCSR, INVENTORY, JWT, RESTART, RemoteAction, SHUTDOWN, UPDATE,
+};

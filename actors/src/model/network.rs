@@ -37,7 +37,7 @@ pub struct NetworkName(Arc<str>);
 pub struct InvalidNetworkName;
 
 impl NetworkName {
-    pub fn of_default() -> &'static Self {
+    pub(crate) fn of_default() -> &'static Self {
         static DEFAULT: LazyLock<NetworkName> = LazyLock::new(|| NetworkName("default".into()));
         &DEFAULT
     }
@@ -51,7 +51,7 @@ impl NetworkName {
     }
 
     /// The name of the network whose entry in `fleet.networks` has this configuration key.
-    pub fn in_key(key: &str) -> Option<&str> {
+    pub(crate) fn in_key(key: &str) -> Option<&str> {
         key.strip_prefix("fleet.networks.")?.split('.').next()
     }
 
@@ -182,15 +182,15 @@ impl NetworkDirectory {
         conflict
     }
 
-    pub fn has_several(&self) -> bool {
+    pub(crate) fn has_several(&self) -> bool {
         !self.declared.is_empty()
     }
 
-    pub fn is_declared(&self, name: &NetworkName) -> bool {
+    pub(crate) fn is_declared(&self, name: &NetworkName) -> bool {
         name.is_default() || self.declared.contains_key(name)
     }
 
-    pub fn is_unmonitored(&self, name: &NetworkName) -> bool {
+    pub(crate) fn is_unmonitored(&self, name: &NetworkName) -> bool {
         self.declared.get(name) == Some(&false)
     }
 
@@ -212,7 +212,7 @@ impl NetworkDirectory {
 
     /// The network whose brokers or SRV domain a configuration names. For undeclared brokers the result is `None`,
     /// whereas [`Self::place`] assumes `default`.
-    pub fn named_in(&self, settings: BrokerSettings<'_>) -> Option<&NetworkName> {
+    pub(crate) fn named_in(&self, settings: BrokerSettings<'_>) -> Option<&NetworkName> {
         match settings.brokers {
             Some(brokers) => self.find(brokers),
             None => self.has_own_srv_domain(settings).then(NetworkName::of_default),
@@ -246,7 +246,7 @@ impl NetworkDirectory {
     }
 
     /// The placement of a server that is known to be in this network. It names no network if `default` is the only one.
-    pub fn placement_in(&self, name: &NetworkName) -> Placement {
+    pub(crate) fn placement_in(&self, name: &NetworkName) -> Placement {
         let is_implied = name.is_default() && !self.has_several();
         // All records of a network share one allocation.
         let shared = match self.declared.get_key_value(name) {

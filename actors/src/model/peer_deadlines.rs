@@ -20,7 +20,7 @@ const MAX_INSTANCES: usize = 64;
 pub(crate) struct PeerDeadlines(Mutex<BTreeMap<String, Instant>>);
 
 impl PeerDeadlines {
-    pub fn expect_by(&self, name: &str, deadline: Instant) {
+    pub(crate) fn expect_by(&self, name: &str, deadline: Instant) {
         let mut deadlines = self.0.lock();
         deadlines.insert(name.to_owned(), deadline);
 
@@ -31,7 +31,7 @@ impl PeerDeadlines {
         }
     }
 
-    pub fn missing(&self, now: Instant) -> Vec<String> {
+    pub(crate) fn missing(&self, now: Instant) -> Vec<String> {
         let deadlines = self.0.lock();
         let is_missed = |deadline: Instant| (deadline..deadline + MISSED_FOR).contains(&now);
         deadlines.iter().filter(|(_, deadline)| is_missed(**deadline)).map(|(name, _)| name.clone()).collect()

@@ -241,7 +241,7 @@ named_enum! {
 impl FailureReason {
     /// The reason for servers that need attention although no attempt has failed. A pending server was not admitted
     /// under its name, and an unconfirmed server was not seen after its restart.
-    pub const fn of_state(state: HostState) -> Option<Self> {
+    pub(crate) const fn of_state(state: HostState) -> Option<Self> {
         match state {
             HostState::Pending => Some(Self::Pending),
             HostState::Unconfirmed => Some(Self::Unconfirmed),

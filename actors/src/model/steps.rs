@@ -46,7 +46,7 @@ named_enum! {
 
 /// A Choria RPC action on the server, and how to call it.
 #[derive(Debug, Clone, Copy)]
-pub struct RemoteAction {
+pub(crate) struct RemoteAction {
     pub(crate) step: Step,
     pub agent: &'static str,
     pub name: &'static str,
@@ -84,4 +84,5 @@ pub(crate) const CONFIGURE: RemoteAction = RemoteAction::changing(Step::Configur
 pub(crate) const RESTART: RemoteAction = RemoteAction::changing(Step::Restart, PROVISION, "restart", 3);
 
 /// All remote actions of an attempt, so that their metrics can be exported before the first call.
-pub const CALLS: [RemoteAction; 8] = [CONFIGURE, GEN25519, GENCSR, JWT, UPDATE, RESTART, SHUTDOWN, INVENTORY];
+pub(crate) const CALLS: [RemoteAction; 8] =
+    [CONFIGURE, GEN25519, GENCSR, JWT, UPDATE, RESTART, SHUTDOWN, INVENTORY];

@@ -63,7 +63,11 @@ pub(super) struct Routes {
 }
 
 impl Routes {
-    pub fn new(own_brokers: Servers, resolver: Arc<dyn SrvResolver>, link: Option<LinkHandle>) -> Self {
+    pub(super) fn new(
+        own_brokers: Servers,
+        resolver: Arc<dyn SrvResolver>,
+        link: Option<LinkHandle>,
+    ) -> Self {
         let digest = short_digest(describe(&own_brokers).as_bytes());
         Self {
             own_brokers,
@@ -78,14 +82,14 @@ impl Routes {
 
     /// Probes the route of a server that has just arrived by it, to record whether we can verify a route that is
     /// known to work.
-    pub async fn note(&self, claims: &ProvisioningClaims) -> RouteNote {
+    pub(super) async fn note(&self, claims: &ProvisioningClaims) -> RouteNote {
         let destination = self.probe(brokers_of(claims), KEPT_FOR_PROVISIONING).await;
         RouteNote { brokers: self.digest, was_visible: destination == Destination::Ours }
     }
 
     /// Compares where a server's `brokers` lead now with the `note` from its last arrival. Returns why it
     /// would not or might not arrive now.
-    pub async fn check(&self, brokers: Servers, note: RouteNote) -> Option<Problem> {
+    pub(super) async fn check(&self, brokers: Servers, note: RouteNote) -> Option<Problem> {
         let names = describe(&brokers);
         // `have_moved`: our own broker addresses have changed since the server arrived. `was_visible`: a probe of the
         // server's addresses has reached our brokers before.
@@ -132,7 +136,7 @@ impl Routes {
     /// checks fill it again.
     ///
     /// The renewal forecast asks this periodically, and repeats all preflight checks if the result is true.
-    pub async fn have_changed(&self) -> bool {
+    pub(crate) async fn have_changed(&self) -> bool {
         let watched = || self.watched.lock();
         let known: Vec<_> = watched().values().cloned().collect();
 

@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 
 use crate::digest::short_digest;
 use crate::link::{Addressee, AgentCall, ConflictFlag, LinkError, LinkHandle, LinkState};
-pub use crate::rollout::scan::ScanReplies;
+pub(crate) use crate::rollout::scan::ScanReplies;
 use crate::rollout::scan::scan_collective;
 use crate::vault::{KnownNetwork, VaultHandle};
 

@@ -45,7 +45,7 @@ section! {
 
 impl StagingSettings {
     /// Whether the canary rollout is enforced, so that it may delay and pause provisioning.
-    pub const fn has_brake(&self) -> bool {
+    pub(crate) const fn has_brake(&self) -> bool {
         self.enabled && !self.only_warns
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub const DAY: Duration = Duration::from_hours(24);
+pub(crate) const DAY: Duration = Duration::from_hours(24);
 
 macro_rules! unix_time {
     ($name:ident, $as_units:ident, $from_units:ident) => {
@@ -26,7 +26,7 @@ macro_rules! unix_time {
             }
 
             /// The default stands for "never" or "unknown".
-            pub fn is_unset(&self) -> bool {
+            pub(crate) fn is_unset(&self) -> bool {
                 *self == Self::default()
             }
         }

@@ -19,7 +19,7 @@ use super::file::Rule;
 /// For an unknown server, `row` is normally null. But an API may answer with `{"count": 0, "results": []}`, and rules
 /// that read `row.count` get that response as `row`. `row == null` must still be true for them. The space in the name
 /// keeps rules from referring to the variable.
-pub const EMPTY_PAGE: &str = "empty page";
+pub(crate) const EMPTY_PAGE: &str = "empty page";
 
 const NULL: StepTemplate = StepTemplate::Literal(Value::Null);
 

@@ -24,7 +24,7 @@ use super::file::{Rule, RuleSet};
 const BEFORE_INVENTORY: [&str; 4] = ["identity", "jwt", "csr", "ed25519_pubkey"];
 
 /// Whether this reference reads a part of `server` that comes from the `inventory` RPC, such as facts or version.
-pub fn needs_inventory_rpc(reference: &StepReference) -> bool {
+pub(crate) fn needs_inventory_rpc(reference: &StepReference) -> bool {
     reference.below("server").is_some_and(
         |path| !matches!(path.first(), Some(Segment::Key(name)) if BEFORE_INVENTORY.contains(&name.as_str())),
     )
@@ -32,7 +32,7 @@ pub fn needs_inventory_rpc(reference: &StepReference) -> bool {
 
 /// Whether this reference needs the `inventory` RPC, or reads `machine`, whose host key attestation is among the
 /// facts.
-pub fn comes_with_facts(reference: &StepReference) -> bool {
+pub(crate) fn comes_with_facts(reference: &StepReference) -> bool {
     needs_inventory_rpc(reference) || reference.below("machine").is_some()
 }
 

@@ -43,7 +43,7 @@ use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 pub(crate) use self::cells::{EMPTY_PAGE, interpret_step};
-pub use self::evaluate::{RuleVerdict, RulesDecision, RulesReply};
+pub use self::evaluate::{RuleVerdict, RulesDecision};
 use self::file::RuleSet;
 pub use self::fleet::AdminList;
 pub(crate) use self::inputs::{comes_with_facts, needs_inventory_rpc};
@@ -149,7 +149,11 @@ impl Rules {
     }
 
     /// Like [`Self::open`], with another file in place of `lookup.file`.
-    pub fn open_with_table(path: &Path, table: Option<&Path>, site: RulesSite) -> (Option<Self>, Faults) {
+    pub(crate) fn open_with_table(
+        path: &Path,
+        table: Option<&Path>,
+        site: RulesSite,
+    ) -> (Option<Self>, Faults) {
         Self::read(path, RulesSources { table: table.map(Path::to_owned), ..RulesSources::default() }, site)
     }
 
@@ -235,7 +239,7 @@ impl Rules {
     }
 
     /// Whether the rules in use refer to `machine`: a server's verified host key and its labels.
-    pub fn read_machine(&self) -> bool {
+    pub(crate) fn read_machine(&self) -> bool {
         self.in_use().templates().any(|template| evaluate::refers_to(template, "machine"))
     }
 

@@ -19,7 +19,7 @@ use super::evaluate::refers_to;
 use super::file::RuleSet;
 use super::{RulesFailure, RulesSite, needs_inventory_rpc};
 
-pub struct PinnedRules<'a> {
+pub(crate) struct PinnedRules<'a> {
     set: Arc<RuleSet>,
     /// What the rules' default response needs to know about the deployment.
     site: &'a RulesSite,
@@ -47,7 +47,7 @@ impl<'a> PinnedRules<'a> {
     ///
     /// A server's labels are stored with its binding. If they may have been lost, the rules would run as if there were
     /// none, so the preflight check asks this first and reports that the labels are unknown.
-    pub fn reads_labels(&self, name: &Identity) -> bool {
+    pub(crate) fn reads_labels(&self, name: &Identity) -> bool {
         let refers_to_labels = |template: &StepTemplate| {
             let references = template.references();
             let mut paths = references.iter().filter_map(|reference| reference.below("machine"));
@@ -74,12 +74,12 @@ impl<'a> PinnedRules<'a> {
     }
 
     /// Looks the server up in the inventory, and returns the variables that this adds, such as `row`.
-    pub async fn row_roots(&self, input: &HelperInput) -> Result<Members, RulesFailure> {
+    pub(crate) async fn row_roots(&self, input: &HelperInput) -> Result<Members, RulesFailure> {
         self.set.row_roots(input).await
     }
 
     /// The response of the first rule that matches. The list that explains each rule's result is discarded.
-    pub async fn decide(&self, input: &HelperInput) -> Result<HelperReply, RulesFailure> {
+    pub(crate) async fn decide(&self, input: &HelperInput) -> Result<HelperReply, RulesFailure> {
         Ok(self.set.first_match(input, self.site, &mut Vec::new()).await?.reply)
     }
 }

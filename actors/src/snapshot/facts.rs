@@ -24,12 +24,12 @@ use super::{SealedSnapshot, ServerSnapshot};
 use crate::journal::Seal;
 
 /// The limits [`MAX_SEALED`] and [`MAX_UNCOMPRESSED`], as operators read them. 48 KiB of Base64 hold 36 KiB.
-pub const FACTS_LIMIT: &str = "the limit for one server (36 KiB compressed, 1 MiB uncompressed)";
+pub(crate) const FACTS_LIMIT: &str = "the limit for one server (36 KiB compressed, 1 MiB uncompressed)";
 /// The associated data of the encryption. It needs no server name, because each key encrypts only one value.
 const LABEL: &str = "facts";
 
 /// Compressed and encrypted facts. An empty value says that the server has none, and deletes the stored ones.
-pub type SealedFacts = Arc<[u8]>;
+pub(crate) type SealedFacts = Arc<[u8]>;
 
 /// The Choria setting that lists the fact files of a running server.
 const FACT_FILES: &str = "plugin.yaml";

@@ -14,7 +14,7 @@ use super::SealedSnapshot;
 const MAX_BYTES: usize = 2 << 20;
 
 #[derive(Default)]
-pub struct RecentSnapshots {
+pub(crate) struct RecentSnapshots {
     newer: HashMap<Identity, SealedSnapshot>,
     /// Dropped when `newer` is full.
     older: HashMap<Identity, SealedSnapshot>,
@@ -22,7 +22,7 @@ pub struct RecentSnapshots {
 }
 
 impl RecentSnapshots {
-    pub fn insert(&mut self, host: &Identity, snapshot: SealedSnapshot) {
+    pub(crate) fn insert(&mut self, host: &Identity, snapshot: SealedSnapshot) {
         self.remove(host);
         if self.newer_bytes + snapshot.size() > MAX_BYTES {
             self.older = std::mem::take(&mut self.newer);
@@ -33,14 +33,14 @@ impl RecentSnapshots {
         self.newer.insert(host.clone(), snapshot);
     }
 
-    pub fn remove(&mut self, host: &Identity) {
+    pub(crate) fn remove(&mut self, host: &Identity) {
         self.older.remove(host);
         if let Some(old) = self.newer.remove(host) {
             self.newer_bytes -= old.size();
         }
     }
 
-    pub fn get(&self, host: &Identity) -> Option<&SealedSnapshot> {
+    pub(crate) fn get(&self, host: &Identity) -> Option<&SealedSnapshot> {
         self.newer.get(host).or_else(|| self.older.get(host))
     }
 }

@@ -15,7 +15,7 @@ use zeroize::Zeroize as _;
 /// The reusable part of a response of the rules or helper. There is no field for a key, a certificate, an upgrade
 /// or the expiry of a token, so a rollback can't restore any of them.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct RollbackConfiguration {
+pub(crate) struct RollbackConfiguration {
     /// When the credentials that came with this configuration expire, in Unix seconds.
     ///
     /// A rollback is refused from then on. Before that, the credentials that a rollback issues expire by this time.
@@ -45,7 +45,7 @@ struct RollbackClaims {
 
 impl RollbackConfiguration {
     /// `reply` is what the rules or the helper have returned, before anything was signed.
-    pub fn new(reply: &HelperReply, expires: i64, own_brokers: u64) -> Self {
+    pub(crate) fn new(reply: &HelperReply, expires: i64, own_brokers: u64) -> Self {
         let claims = reply.server_claims.clone().map(|claims| {
             let ServerClaimsOrder { collectives, ou, permissions, pub_subjects, exp: _ } = claims;
             RollbackClaims { collectives, ou, permissions, pub_subjects }
@@ -64,7 +64,7 @@ impl RollbackConfiguration {
     }
 
     /// The configuration as a response of the rules or helper, for which credentials still have to be signed.
-    pub fn reply(&self) -> HelperReply {
+    pub(crate) fn reply(&self) -> HelperReply {
         let server_claims =
             self.claims.clone().map(|RollbackClaims { collectives, ou, permissions, pub_subjects }| {
                 ServerClaimsOrder { exp: None, collectives, ou, permissions, pub_subjects }

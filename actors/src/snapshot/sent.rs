@@ -37,7 +37,7 @@ impl Signer {
         Some(Self(key_fingerprint(key)))
     }
 
-    pub fn of_certificate(pem: &str) -> Option<Self> {
+    pub(crate) fn of_certificate(pem: &str) -> Option<Self> {
         signer_fingerprint(pem).map(Self)
     }
 }
@@ -55,7 +55,7 @@ fn comparable<'a>(name: &str, value: &'a str) -> Cow<'a, str> {
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct SentParts {
+pub(crate) struct SentParts {
     /// Values that operators may see.
     shown: BTreeMap<String, String>,
     /// The digests of all others.
@@ -64,7 +64,7 @@ pub struct SentParts {
 
 impl SentParts {
     /// Summarizes the configuration that the rules or helper have produced. Settings that may be secret are hidden.
-    pub fn of(reply: &HelperReply) -> Self {
+    pub(crate) fn of(reply: &HelperReply) -> Self {
         let mut parts = Self::default();
         for (name, value) in &reply.configuration {
             if is_displayable_setting(name, value) {
@@ -95,18 +95,18 @@ impl SentParts {
     }
 
     /// Records the signing key or CA. `None` changes nothing.
-    pub fn set_signer(&mut self, signer: Option<Signer>) {
+    pub(crate) fn set_signer(&mut self, signer: Option<Signer>) {
         if let Some(Signer(name)) = signer {
             self.show(SIGNER, name);
         }
     }
 
-    pub fn set_roots(&mut self, pem: &str) {
+    pub(crate) fn set_roots(&mut self, pem: &str) {
         self.show_list(ROOTS, root_fingerprints(pem).iter().map(String::as_str));
     }
 
     /// Whether the server was sent an action policy. Its part is named after its file, such as `(rpcutil.policy)`.
-    pub fn has_policies(&self) -> bool {
+    pub(crate) fn has_policies(&self) -> bool {
         self.hidden.keys().any(|name| name.ends_with(".policy)"))
     }
 
@@ -124,7 +124,7 @@ impl SentParts {
         self.shown.get(SIGNER).cloned()
     }
 
-    pub fn roots(&self) -> Option<String> {
+    pub(crate) fn roots(&self) -> Option<String> {
         self.shown.get(ROOTS).cloned()
     }
 
@@ -140,7 +140,7 @@ impl SentParts {
     }
 
     /// What would be different in `new`.
-    pub fn changes_to(&self, new: &Self) -> Vec<PartChange> {
+    pub(crate) fn changes_to(&self, new: &Self) -> Vec<PartChange> {
         if self == new {
             return Vec::new();
         }

@@ -19,15 +19,13 @@ use secrecy::SecretString;
 
 use crate::control::RunStateReceiver;
 use crate::discovery::DiscoveryPort;
-use crate::host::TokenRefusal;
 use crate::host::{
-    CycleContext, CycleSettings, HelperAnswer, HelperFailure, HelperPort, LinkPort, VaultPort,
+    CycleContext, CycleSettings, HelperAnswer, HelperFailure, HelperPort, LinkPort, TokenRefusal, VaultPort,
 };
 use crate::journal::{HelperRecord, JournalHandle};
 use crate::link::{AgentCall, LinkError};
 use crate::metrics::Recorder;
-use crate::model::FailureReason;
-use crate::model::RetryRule;
+use crate::model::{FailureReason, RetryRule};
 use crate::vault::{IssuedCertificate, SealedKey};
 
 /// How long a call to an unreachable host takes: the timeouts of the Choria Provisioner, 20 s and 2 s.
@@ -215,7 +213,7 @@ impl HelperPort for FakeHelper {
 
 /// An empty vault, for provisioning attempts without tokens and keys.
 #[derive(Debug, Clone, Copy)]
-pub struct FakeVault;
+pub(super) struct FakeVault;
 
 impl VaultPort for FakeVault {
     fn verify_token(&self, _: String) -> Boxed<Result<Box<ProvisioningClaims>, TokenRefusal>> {

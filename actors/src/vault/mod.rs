@@ -286,7 +286,7 @@ impl VaultHandle {
     }
 
     /// Checks that `certificates.vault`, if it is set, signs certificates. None is issued to a server.
-    pub async fn probe_certificates(&self) -> Result<(), VaultError> {
+    pub(crate) async fn probe_certificates(&self) -> Result<(), VaultError> {
         let Some(remote) = self.remote_ca().await? else { return Ok(()) };
         // `limits` reads Vault's role and CAs, and `try_any_name` requests test certificates until Vault signs one.
         // `Duration::ZERO` is the maximum age of a cached result, so both ask Vault now.

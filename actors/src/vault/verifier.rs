@@ -57,7 +57,7 @@ pub(super) struct BrokerTrust {
 }
 
 impl BrokerTrust {
-    pub fn new(authorities: Vec<Vec<u8>>, legacy: Option<LegacyNames>) -> Self {
+    pub(super) fn new(authorities: Vec<Vec<u8>>, legacy: Option<LegacyNames>) -> Self {
         Self { authorities: authorities.into_iter().map(Into::into).collect(), legacy }
     }
 
@@ -199,7 +199,7 @@ pub(super) struct BrokerVerifier {
 }
 
 impl BrokerVerifier {
-    pub fn new(provider: Arc<CryptoProvider>, trust: Option<BrokerTrust>) -> Self {
+    pub(super) fn new(provider: Arc<CryptoProvider>, trust: Option<BrokerTrust>) -> Self {
         Self {
             algorithms: provider.signature_verification_algorithms.all,
             handshake: Unverified::new(provider),

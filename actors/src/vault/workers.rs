@@ -19,7 +19,7 @@ pub(super) enum Workers {
 }
 
 impl Workers {
-    pub fn start(threads: usize, store: Arc<Store>) -> Self {
+    pub(super) fn start(threads: usize, store: Arc<Store>) -> Self {
         let worker = Worker(store);
         if is_simulated() {
             return Self::InPlace(worker);
@@ -29,7 +29,10 @@ impl Workers {
         Self::Threads(SyncArbiter::start_with_thread_builder(threads, builder, move || worker.clone()))
     }
 
-    pub fn run<T: Send + 'static>(&self, request: VaultRequest<T>) -> ResponseFuture<Result<T, VaultError>> {
+    pub(super) fn run<T: Send + 'static>(
+        &self,
+        request: VaultRequest<T>,
+    ) -> ResponseFuture<Result<T, VaultError>> {
         match self {
             Self::Threads(threads) => {
                 let answer = threads.send(request);

@@ -32,7 +32,7 @@ pub fn validate(ty: &Type, value: &Value) -> Result<Value, Vec<ValidationError>>
 }
 
 /// Like [`validate`], but paths begin with `path`.
-pub fn validate_at(path: Path, ty: &Type, value: &Value) -> Result<Value, Vec<ValidationError>> {
+pub(super) fn validate_at(path: Path, ty: &Type, value: &Value) -> Result<Value, Vec<ValidationError>> {
     let mut converter = Converter { path, complaints: Vec::new(), digits: DigitBudget::for_text(0) };
     let value = converter.convert(ty, value);
     if converter.complaints.is_empty() { Ok(value) } else { Err(converter.complaints) }
@@ -158,17 +158,17 @@ fn found(value: &Value) -> &'static str {
 /// Prepares `value`, which was converted to `ty`, for sending: wraps every part of type `any` together with
 /// its actual type. If `ty` itself is `any`, the value is not wrapped. Neither is null, because it has no
 /// type.
-pub fn wrap_any(ty: &Type, value: Value) -> Value {
+pub(super) fn wrap_any(ty: &Type, value: Value) -> Value {
     if has_nested_any(ty) { wrap_every_any(ty, &value) } else { value }
 }
 
 /// Reverses [`wrap_any`]. Other values are not changed.
-pub fn unwrap_any(ty: &Type, value: Value) -> Value {
+pub(super) fn unwrap_any(ty: &Type, value: Value) -> Value {
     if has_nested_any(ty) { unwrap_every_any(ty, &value) } else { value }
 }
 
 /// Like [`wrap_any`], but also if `ty` itself is `any`.
-pub fn wrap_every_any(ty: &Type, value: &Value) -> Value {
+pub(super) fn wrap_every_any(ty: &Type, value: &Value) -> Value {
     over_any(ty, value, &|value| match value {
         Value::Null => Value::Null,
         value => Value::object([("value", value.clone()), ("type", type_of(value))]),
@@ -176,7 +176,7 @@ pub fn wrap_every_any(ty: &Type, value: &Value) -> Value {
 }
 
 /// Reverses [`wrap_every_any`]. Other values are not changed.
-pub fn unwrap_every_any(ty: &Type, value: &Value) -> Value {
+pub(super) fn unwrap_every_any(ty: &Type, value: &Value) -> Value {
     over_any(ty, value, &|value| match value {
         Value::Object(members) if members.len() == 2 && members.get("type").is_some_and(is_type) => {
             members.get("value").unwrap_or(value).clone()

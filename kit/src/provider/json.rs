@@ -42,7 +42,7 @@ pub enum SyntaxError {
 }
 
 /// A parsed value, and deviations that were tolerated.
-pub struct Parsed {
+pub(super) struct Parsed {
     pub value: Value,
     /// The first repeated name in an object, escaped and shortened. The last value counts.
     pub repeated: Option<String>,
@@ -51,7 +51,7 @@ pub struct Parsed {
 }
 
 /// Parses a JSON value and the white space around it.
-pub fn parse(text: &str, limits: &Limits) -> Result<Parsed, SyntaxError> {
+pub(super) fn parse(text: &str, limits: &Limits) -> Result<Parsed, SyntaxError> {
     json::check(text.as_bytes(), limits)?;
     let mut parser = JsonParser {
         text,
@@ -283,7 +283,7 @@ fn hex4(text: &mut Chars<'_>) -> Option<u32> {
 }
 
 /// Something to encode: a value, or a structure around values with a fixed order of names.
-pub enum Part<'a> {
+pub(super) enum Part<'a> {
     Value(&'a Value),
     /// An object with values.
     Members(&'a Members),
@@ -299,7 +299,7 @@ pub enum Part<'a> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum JsonStyle {
+pub(super) enum JsonStyle {
     /// For people.
     Plain,
     /// With numbers in canonical form.
@@ -309,14 +309,14 @@ pub enum JsonStyle {
 }
 
 /// The length of `part` in a message, in bytes, and its nesting.
-pub fn measure(part: &Part<'_>) -> (usize, usize) {
+pub(super) fn measure(part: &Part<'_>) -> (usize, usize) {
     let mut writer = Writer::new(None, JsonStyle::Message);
     writer.part(part);
     (writer.bytes, writer.deepest)
 }
 
 /// Encodes `part`, with capacity for `extra` more bytes. The text is wiped when dropped.
-pub fn write(part: &Part<'_>, style: JsonStyle, extra: usize) -> Zeroizing<String> {
+pub(super) fn write(part: &Part<'_>, style: JsonStyle, extra: usize) -> Zeroizing<String> {
     // The other styles are never longer than a message.
     let mut out = Zeroizing::new(String::with_capacity(measure(part).0 + extra));
     Writer::new(Some(&mut *out), style).part(part);

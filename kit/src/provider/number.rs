@@ -51,12 +51,12 @@ pub(super) struct DigitBudget {
 }
 
 impl DigitBudget {
-    pub const fn for_text(length: usize) -> Self {
+    pub(super) const fn for_text(length: usize) -> Self {
         Self { limit: length.saturating_add(MAX_ADDED_DIGITS), used: 0 }
     }
 
     /// Counts a number that was written with this many characters.
-    pub const fn take(&mut self, number: &Number, written: usize) -> Result<(), JsonError> {
+    pub(super) const fn take(&mut self, number: &Number, written: usize) -> Result<(), JsonError> {
         self.used = self.used.saturating_add(number.0.len().saturating_sub(written));
         if self.used > self.limit { Err(JsonError::TooManyDigits { limit: self.limit }) } else { Ok(()) }
     }

@@ -18,7 +18,7 @@ pub(super) struct PrivatePipes {
 }
 
 impl PrivatePipes {
-    pub fn take() -> io::Result<Self> {
+    pub(super) fn take() -> io::Result<Self> {
         stdout().flush()?;
         let pipes = Self {
             input: stdin().as_fd().try_clone_to_owned()?.into(),

@@ -6,10 +6,10 @@ mod support;
 #[cfg(test)]
 mod attributes;
 #[cfg(test)]
-#[cfg(test)]
 mod conversions;
 #[cfg(test)]
 mod deviations;
+#[cfg(test)]
 mod exchange;
 #[cfg(test)]
 mod extensions;

@@ -89,7 +89,7 @@ pub struct BenchArgs {
 }
 
 /// Runs the measurement and prints the result.
-pub fn run(args: &BenchArgs) -> Exit {
+pub(crate) fn run(args: &BenchArgs) -> Exit {
     // The provisioner of a run starts this same command as its helper.
     if let Some(dir) = &args.sign_as {
         return helpers::answer(dir);
@@ -317,7 +317,7 @@ impl BenchRunner<'_> {
 
 // No doc comment: clap would use it as the description of the command.
 #[derive(Debug, Clone, Default, PartialEq, clap::Args, Serialize)]
-pub struct BenchSetting {
+pub(crate) struct BenchSetting {
     /// How many servers to provision
     #[arg(long, value_name = "N", default_value_t = 1000)]
     pub(crate) servers: usize,

@@ -13,12 +13,12 @@ pub(super) struct FleetOutput {
 }
 
 impl FleetOutput {
-    pub fn of(fleet: &mut ChildProcess) -> Option<Self> {
+    pub(super) fn of(fleet: &mut ChildProcess) -> Option<Self> {
         Some(Self { lines: BufReader::new(fleet.stdout()?).lines(), latest: ProgressLine::default() })
     }
 
     /// Reads the next line. Returns false at the end of the output.
-    pub async fn next(&mut self) -> bool {
+    pub(super) async fn next(&mut self) -> bool {
         let Ok(Some(line)) = self.lines.next_line().await else { return false };
         if let Ok(line) = serde_json::from_str(&line) {
             self.latest = line;
@@ -26,7 +26,7 @@ impl FleetOutput {
         true
     }
 
-    pub const fn all_started(&self) -> bool {
+    pub(crate) const fn all_started(&self) -> bool {
         self.latest.totals.servers > 0 && self.latest.totals.down == 0
     }
 }

@@ -23,7 +23,7 @@ pub(crate) mod server;
 mod tests;
 
 pub use self::server::{EmulatedServer, ServerAction};
-pub use fault::{FAULTS, FaultKind, FaultPlan};
+pub use fault::{FAULTS, FaultPlan};
 pub(crate) use fleet::FleetError;
 pub use fleet::{EmulatorSettings, Fleet, ServerReport};
 pub use network::Network;
@@ -143,7 +143,7 @@ pub struct EmulateArgs {
 }
 
 /// Runs the fleet until it is told to stop. Logging must already be set up, on standard error.
-pub fn run(args: &EmulateArgs) -> Exit {
+pub(crate) fn run(args: &EmulateArgs) -> Exit {
     let outcome = match &args.prepare {
         Some(dir) => write_files(args, dir),
         None => emulate(args),

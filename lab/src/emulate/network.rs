@@ -253,7 +253,7 @@ pub enum CertificateError {
 }
 
 /// A certificate and its private key in PEM.
-pub struct Certified {
+pub(crate) struct Certified {
     pub certificate: String,
     /// PKCS#8.
     pub key: String,
@@ -282,7 +282,11 @@ fn rsa_key() -> Result<KeyPair, CertificateError> {
 }
 
 /// Signs a server's certificate request. Request and certificate are PEM.
-pub fn sign_request(authority: &Certified, name: &str, request: &str) -> Result<String, CertificateError> {
+pub(crate) fn sign_request(
+    authority: &Certified,
+    name: &str,
+    request: &str,
+) -> Result<String, CertificateError> {
     Ok(Authority::from_pem(&authority.certificate, &authority.key)?.certify(
         name,
         request,

@@ -32,7 +32,7 @@ const MAX_REST: Duration = Duration::from_secs(1);
 
 /// A change in the assignments bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Assigned {
+pub(crate) enum Assigned {
     /// An assignment is new or changed.
     Put {
         /// Key in the bucket.
@@ -88,7 +88,7 @@ impl AssignmentRefusal {
 }
 
 /// Watches the assignments bucket.
-pub struct AssignmentWatcher {
+pub(crate) struct AssignmentWatcher {
     bucket: BucketWatcher,
     bus: Bus,
     pins: Vec<PublicNkey>,
@@ -108,7 +108,7 @@ impl AssignmentWatcher {
     /// `pins` are the public keys of the controller. If there are any, entries must be signed with one of
     /// them. `seen` is the state saved by earlier runs, which is used to detect replayed entries and restored
     /// buckets.
-    pub fn new(bus: Bus, node: Option<&str>, pins: Vec<PublicNkey>, seen: Seen) -> Self {
+    pub(crate) fn new(bus: Bus, node: Option<&str>, pins: Vec<PublicNkey>, seen: Seen) -> Self {
         if pins.is_empty() {
             tracing::warn!(
                 "no controller key is pinned, so assignments on the broker are trusted without a signature; \
@@ -129,7 +129,7 @@ impl AssignmentWatcher {
     }
 
     /// Waits for changes and returns them in order. It is cancel safe.
-    pub async fn next(&mut self) -> Vec<Assigned> {
+    pub(crate) async fn next(&mut self) -> Vec<Assigned> {
         if self.received.is_empty() {
             self.received = self.bucket.next().await;
         }

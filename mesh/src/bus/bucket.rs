@@ -27,7 +27,7 @@ const HOLD: Duration = Duration::from_mins(10);
 
 /// A change in a bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum BucketEvent {
+pub(crate) enum BucketEvent {
     /// An entry is new or changed.
     Put {
         key: String,
@@ -54,7 +54,7 @@ pub enum BucketEvent {
 }
 
 /// Follows the keys of a bucket that match a NATS subject filter.
-pub struct BucketWatcher {
+pub(crate) struct BucketWatcher {
     /// Fills `received` while this waits for changes.
     stream: BoxFuture<'static, ()>,
     received: mpsc::Receiver<StreamEvent>,
@@ -63,7 +63,7 @@ pub struct BucketWatcher {
 }
 
 impl BucketWatcher {
-    pub fn new(bus: Bus, bucket: &str, keys: &str, seen: Seen) -> Self {
+    pub(crate) fn new(bus: Bus, bucket: &str, keys: &str, seen: Seen) -> Self {
         let (sender, received) = mpsc::channel(QUEUE);
         Self {
             stream: watch(bus, StreamFilter::bucket(bucket, keys), sender).boxed(),
@@ -74,7 +74,7 @@ impl BucketWatcher {
     }
 
     /// Waits for changes and returns them in order. It is cancel safe.
-    pub async fn next(&mut self) -> Vec<BucketEvent> {
+    pub(crate) async fn next(&mut self) -> Vec<BucketEvent> {
         loop {
             let release_at = self.entries.held_until();
             let mut changes = tokio::select! {

@@ -10,11 +10,10 @@
 
 use std::time::Duration;
 
-use async_nats::jetstream;
 use async_nats::jetstream::ErrorCode;
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, push};
 use async_nats::jetstream::stream::ConsumerCreateStrictErrorKind;
-use async_nats::{HeaderMap, Message, Subscriber};
+use async_nats::{HeaderMap, Message, Subscriber, jetstream};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -439,7 +438,7 @@ enum Delivered {
 
 /// Why a consumer could not be created.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ConsumerError {
+pub(crate) enum ConsumerError {
     #[error("the bucket does not exist")]
     NoStream,
     #[error("the consumer already exists")]

@@ -20,11 +20,10 @@ use crate::error::MeshError;
 use crate::format::{self, NewerFormat};
 use crate::signer::SigningNkey;
 use crate::wire::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
-use crate::wire::key;
 use crate::wire::message::{decode, encode};
 use crate::wire::nkey::PublicNkey;
 use crate::wire::signature::{HEADER, SignatureError, next_serial, verify};
-use crate::wire::transition;
+use crate::wire::{key, transition};
 
 /// Most data that is read from a bucket, in bytes.
 const MAX_READ: usize = 1024 * 1024 * 1024;

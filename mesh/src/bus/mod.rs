@@ -9,7 +9,7 @@
 
 pub(crate) mod assigned;
 pub(crate) mod backoff;
-pub mod bucket;
+pub(crate) mod bucket;
 mod consumer;
 mod credentials;
 mod current;

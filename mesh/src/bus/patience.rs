@@ -19,7 +19,7 @@ const MEMORY: Duration = Duration::from_mins(3);
 pub(super) struct Patience(Mutex<Option<(Duration, Instant)>>);
 
 impl Patience {
-    pub fn extra(&self) -> Duration {
+    pub(super) fn extra(&self) -> Duration {
         match *self.0.lock() {
             Some((extra, since)) if since.elapsed() < MEMORY => extra,
             _ => Duration::ZERO,
@@ -27,7 +27,7 @@ impl Patience {
     }
 
     /// Records how long a request took until its reply or its timeout.
-    pub fn note(&self, took: Duration) {
+    pub(super) fn note(&self, took: Duration) {
         if took > SLOW {
             let extra = (2 * took).min(MAX_EXTRA).max(self.extra());
             *self.0.lock() = Some((extra, Instant::now()));

@@ -24,12 +24,12 @@ pub(super) struct Reconnects {
 }
 
 impl Reconnects {
-    pub const fn new(patience: Option<Arc<Patience>>) -> Self {
+    pub(super) const fn new(patience: Option<Arc<Patience>>) -> Self {
         Self { patience, last_began: None, slow_attempts: 0 }
     }
 
     /// `tries` counts the attempts since the last connection, from 1.
-    pub fn delay(&mut self, tries: usize, now: Instant) -> Duration {
+    pub(super) fn delay(&mut self, tries: usize, now: Instant) -> Duration {
         // The NATS client also asks before the first connection.
         let Some(began) = self.last_began.replace(now) else { return Duration::ZERO };
         let took = now.saturating_duration_since(began);

@@ -28,7 +28,7 @@ pub(super) enum RefusalKind {
 }
 
 impl Refusal {
-    pub fn of(event: &Event) -> Option<Self> {
+    pub(super) fn of(event: &Event) -> Option<Self> {
         let (kind, text) = match event {
             Event::ServerError(error) => (of_broker(error), error.to_string()),
             Event::ClientError(error) => (of_attempt(error), error.to_string()),

@@ -43,7 +43,7 @@ const MAX_WIDTH: usize = 60;
 const MAX_KEPT: usize = 20;
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct FolderArgs {
+pub(super) struct FolderArgs {
     /// The directory with mesh.yaml and modules/
     #[arg(value_name = "DIR")]
     dir: PathBuf,

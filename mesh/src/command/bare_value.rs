@@ -19,7 +19,7 @@ pub(super) enum Ambiguity {
 }
 
 impl Ambiguity {
-    pub fn of(argument: &str) -> Option<Self> {
+    pub(super) fn of(argument: &str) -> Option<Self> {
         let as_text = format!("'\"{argument}\"' to store it as a string");
         if Json::read(argument).is_some() {
             return Some(Self::Spelling(format!("{}: write {as_text}", respelling(argument)?)));
@@ -31,7 +31,7 @@ impl Ambiguity {
 
     /// Returns a warning, unless the module is known to have only other templates. If it is known to have
     /// Jinja templates, a denial is refused.
-    pub fn check(self, declared: &DeclaredState, module: &str) -> Result<Option<String>, MeshError> {
+    pub(super) fn check(self, declared: &DeclaredState, module: &str) -> Result<Option<String>, MeshError> {
         // The setting `PLAN` has the module's assignments, which describe its files. Without one, nothing is
         // known about its templates yet.
         let has_jinja = declared.values.get(&ModuleSetting::new(module, PLAN)).map(|assignments| {

@@ -87,7 +87,7 @@ pub enum NodeCommand {
     },
 }
 
-pub fn node(args: &NodeArgs, log: &LogArgs, out: &mut Out) -> Exit {
+pub(crate) fn node(args: &NodeArgs, log: &LogArgs, out: &mut Out) -> Exit {
     match &args.command {
         None => run(args, log),
         Some(NodeCommand::Status(args)) => status(args, out),
@@ -294,7 +294,7 @@ mod tests {
     use quartermaster_kit::time::WallClock;
 
     use super::*;
-    use crate::machine::client::service::Missing;
+    use crate::machine::client::service::status::Missing;
 
     fn module(state: &str) -> ModuleStatus {
         ModuleStatus {

@@ -66,7 +66,7 @@ pub enum EngineCommand {
     },
 }
 
-pub fn engine(args: &EngineArgs, log: &LogArgs, out: &mut Out) -> Exit {
+pub(super) fn engine(args: &EngineArgs, log: &LogArgs, out: &mut Out) -> Exit {
     if let Some(EngineCommand::Status { state, json }) = &args.command {
         return status(state, *json, out);
     }

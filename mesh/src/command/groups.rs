@@ -56,7 +56,7 @@ pub struct GroupArgs {
 }
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct ChangeArgs {
+pub(super) struct ChangeArgs {
     /// Change all machines at once, without a rollout
     #[arg(long)]
     pub now: bool,

@@ -167,7 +167,11 @@ pub(super) struct PackedAssignment {
 impl PackedAssignment {
     /// `current` has the module's stored plans, whose Jinja rules are kept. The templates of an invalid plan
     /// aren't published.
-    pub async fn publish(mut self, bus: &Bus, current: &DeclaredState) -> Result<NewAssignment, MeshError> {
+    pub(super) async fn publish(
+        mut self,
+        bus: &Bus,
+        current: &DeclaredState,
+    ) -> Result<NewAssignment, MeshError> {
         warn(self.order.keep_jinja_rules(current)?);
 
         if let Some(archive) = self.archive {

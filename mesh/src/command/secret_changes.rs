@@ -38,7 +38,7 @@ pub(super) struct SentSecrets {
 impl SentSecrets {
     /// Sends the secrets of an `apply`. Those of a module with other changes, or whose rollout is `linked` if
     /// they are new, are only prepared, so that the new declaration makes all of it take effect.
-    pub async fn send(
+    pub(super) async fn send(
         operator: &Operator,
         values: Vec<(String, SecretValue)>,
         planned: &BTreeMap<String, ModuleChange>,

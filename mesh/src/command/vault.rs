@@ -244,7 +244,7 @@ impl KvArgs {
     }
 }
 
-pub fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
+pub(super) fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
     let (socket, request, json) = match &args.command {
         None if args.servers.is_none() => {
             return match from_site(args) {

@@ -24,7 +24,7 @@ fn raw_byte(c: char) -> Option<u8> {
 }
 
 impl Encoding {
-    pub fn decode(bytes: &[u8]) -> (Self, String) {
+    pub(crate) fn decode(bytes: &[u8]) -> (Self, String) {
         if let Some((mark @ ([0xff, 0xfe] | [0xfe, 0xff]), rest)) = bytes.split_first_chunk()
             && let (pairs, []) = rest.as_chunks()
         {
@@ -41,7 +41,7 @@ impl Encoding {
         }
     }
 
-    pub fn encode(self, text: &str) -> Vec<u8> {
+    pub(crate) fn encode(self, text: &str) -> Vec<u8> {
         if let Self::Utf16 { is_little_endian } = self {
             let bytes = if is_little_endian { u16::to_le_bytes } else { u16::to_be_bytes };
             return BYTE_ORDER_MARK.encode_utf16().chain(text.encode_utf16()).flat_map(bytes).collect();

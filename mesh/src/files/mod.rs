@@ -4,7 +4,7 @@
 //! would render. Nothing here needs a broker.
 
 pub mod archive;
-pub mod check;
+pub(crate) mod check;
 pub(crate) mod encoding;
 pub(crate) mod fill;
 pub(crate) mod managed;

@@ -23,7 +23,7 @@ use crate::wire::registry::RegistryEntry;
 use crate::wire::{FieldError, Kind, key};
 
 /// The file that declares a module.
-pub const MODULE: &str = "module.json";
+pub(crate) const MODULE: &str = "module.json";
 /// The folder with the module's templates, next to its file.
 const TEMPLATES: &str = "templates";
 
@@ -50,7 +50,7 @@ pub struct Findings {
 }
 
 /// Reads a file of at most `MAX_FETCHED` bytes.
-pub fn read_file(path: &Path) -> Result<Vec<u8>, OfflineError> {
+pub(crate) fn read_file(path: &Path) -> Result<Vec<u8>, OfflineError> {
     let fault = |source| OfflineError::Read { path: path.to_owned(), source };
     let limit = u64::try_from(MAX_FETCHED).unwrap_or(u64::MAX);
     let mut bytes = Vec::new();

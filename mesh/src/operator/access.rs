@@ -26,8 +26,7 @@ use crate::control::members::{
 use crate::error::MeshError;
 use crate::signer::SigningNkey;
 use crate::wire::accounts::Account;
-use crate::wire::join::JoinRequest;
-use crate::wire::join::purpose;
+use crate::wire::join::{JoinRequest, purpose};
 use crate::wire::key::{MACHINES, MEMBERS};
 use crate::wire::message::decode;
 use crate::wire::nkey::PublicNkey;

@@ -313,7 +313,7 @@ pub(super) fn shared_paths(plan: &Plan, other: &Assignment) -> Vec<String> {
 }
 
 /// Returns every path that a plan writes.
-pub fn paths(plan: &Plan) -> Vec<&str> {
+pub(crate) fn paths(plan: &Plan) -> Vec<&str> {
     plan.paths().collect()
 }
 

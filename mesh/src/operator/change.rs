@@ -113,7 +113,7 @@ pub(crate) struct ModuleChange {
 pub(super) struct Targets(BTreeMap<String, Vec<String>>);
 
 impl Targets {
-    pub fn of(declared: &DeclaredState) -> Self {
+    pub(super) fn of(declared: &DeclaredState) -> Self {
         let own = |node: String| (node.clone(), vec![node]);
         let mut targets: BTreeMap<_, _> = declared.machines(ALL).into_iter().map(own).collect();
 
@@ -129,21 +129,21 @@ impl Targets {
         Self(targets)
     }
 
-    pub fn machines(&self) -> impl Iterator<Item = &String> {
+    pub(super) fn machines(&self) -> impl Iterator<Item = &String> {
         self.0.keys()
     }
 
-    pub fn get(&self, node: &str) -> &[String] {
+    pub(super) fn get(&self, node: &str) -> &[String] {
         self.0.get(node).map_or(&[], Vec::as_slice)
     }
 
     /// A machine's groups in their order of precedence, without `@all`.
-    pub fn groups(&self, node: &str) -> Vec<String> {
+    pub(super) fn groups(&self, node: &str) -> Vec<String> {
         self.get(node).iter().skip(1).filter(|target| *target != ALL).cloned().collect()
     }
 
     /// Returns a machine's inputs. Each comes from the most specific target that has the setting.
-    pub fn resolve(&self, values: &Values, node: &str) -> Inputs {
+    pub(super) fn resolve(&self, values: &Values, node: &str) -> Inputs {
         let mut inputs = Inputs::new();
         for (name, by_target) in values {
             if let Some(id) = self.get(node).iter().find_map(|target| by_target.get(target)) {
@@ -225,14 +225,14 @@ struct Planner<'a> {
 
 impl Change {
     /// Why a machine loses the module, if the operator has named its assignment.
-    pub fn removal_cause(&self, module: &ModuleChange, node: &str) -> Option<ChangeCause> {
+    pub(crate) fn removal_cause(&self, module: &ModuleChange, node: &str) -> Option<ChangeCause> {
         let cause =
             if self.removal == Removal::Delete { ChangeCause::Ordinary } else { ChangeCause::Restore };
         module.named.get(node)?.contains(PLAN).then_some(cause)
     }
 
     /// Returns the modules that the change concerns.
-    pub fn plan(&self, snapshot: &Snapshot) -> BTreeMap<String, ModuleChange> {
+    pub(crate) fn plan(&self, snapshot: &Snapshot) -> BTreeMap<String, ModuleChange> {
         let declared = snapshot.declared();
         let mut removed_groups = declared.groups.clone();
         removed_groups.retain(|name, _| !self.after.groups.contains_key(name));

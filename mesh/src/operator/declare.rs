@@ -70,7 +70,7 @@ pub(crate) struct Declared {
 impl Operator {
     /// Stores the result of `edit`, which is called again if somebody else was faster. `check` may refuse its
     /// consequences. If this is interrupted afterwards, `serve` does the rest.
-    pub async fn declare(
+    pub(crate) async fn declare(
         &self,
         edit: impl Fn(DeclaredState) -> Result<Change, MeshError>,
         check: impl Fn(&BTreeMap<String, ModuleChange>) -> Result<(), MeshError>,
@@ -245,7 +245,7 @@ impl Operator {
     /// A digest of the module's new revision together with its secrets, by which `apply` refuses a
     /// combination that was rolled back. `None` if none of these secrets (`own/MODULE/NAME`) is the module's.
     /// It is derived with the operator's signing key, so others can't use it to test guesses of a secret.
-    pub fn fingerprint(
+    pub(crate) fn fingerprint(
         &self,
         name: &str,
         module: &ModuleChange,
@@ -263,7 +263,7 @@ impl Operator {
 
     /// Stores the fingerprint in the rollout with this ID. The combination is being tried again, so it leaves
     /// the list `rejected`. It is put back if that rollout has been rolled back meanwhile.
-    pub async fn note_fingerprint(
+    pub(crate) async fn note_fingerprint(
         &self,
         module: &str,
         id: Option<&str>,

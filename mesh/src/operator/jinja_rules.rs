@@ -26,7 +26,7 @@ pub(crate) struct StoredPlans<'a> {
 }
 
 impl<'a> StoredPlans<'a> {
-    pub fn of(declared: &'a DeclaredState, module: &str) -> Self {
+    pub(crate) fn of(declared: &'a DeclaredState, module: &str) -> Self {
         let setting = ModuleSetting::new(module, PLAN);
         let texts: BTreeSet<_> =
             declared.values.get(&setting).into_iter().flat_map(BTreeMap::values).collect();
@@ -39,7 +39,7 @@ impl<'a> StoredPlans<'a> {
     }
 
     /// Whether any file of any plan follows these rules.
-    pub fn uses(&self, rules: JinjaRules) -> bool {
+    pub(crate) fn uses(&self, rules: JinjaRules) -> bool {
         self.in_use.contains(&rules)
     }
 
@@ -48,7 +48,7 @@ impl<'a> StoredPlans<'a> {
     ///
     /// # Errors
     /// A new target joins machines that differ in a file's rules, so that one plan can't keep both.
-    pub fn resolve(
+    pub(crate) fn resolve(
         &self,
         module: &ModuleFile,
         target: &str,
@@ -82,7 +82,12 @@ impl<'a> StoredPlans<'a> {
     }
 
     /// A warning for each file that gets other rules than it has on a target with these `machines`.
-    pub fn switches(&self, module: &ModuleFile, target: &str, machines: &BTreeSet<String>) -> Vec<String> {
+    pub(crate) fn switches(
+        &self,
+        module: &ModuleFile,
+        target: &str,
+        machines: &BTreeSet<String>,
+    ) -> Vec<String> {
         let mut warnings = Vec::new();
         for file in &module.contents.files {
             let (former, name) = match file.jinja_rules() {
@@ -143,7 +148,7 @@ pub(crate) struct EarlierJinjaFile {
 }
 
 impl EarlierJinjaFile {
-    pub fn all_in(declared: &DeclaredState) -> Vec<Self> {
+    pub(crate) fn all_in(declared: &DeclaredState) -> Vec<Self> {
         let mut found = BTreeMap::<_, Vec<_>>::new();
         for (setting, by_target) in declared.values.iter().filter(|(setting, _)| setting.config.is_none()) {
             let stored = StoredPlans::of(declared, &setting.module);

@@ -106,7 +106,7 @@ fn own_policy(module: &ModuleChange, has_secrets: bool) -> Option<RolloutPolicy>
 
 impl Change {
     /// Like [`Self::plan_with_items`], with linked rollouts.
-    pub async fn plan_with_links(
+    pub(crate) async fn plan_with_links(
         &mut self,
         snapshot: &Snapshot,
         archives: Archives<'_>,
@@ -119,7 +119,7 @@ impl Change {
     }
 
     /// The links by module. The modules in `with_secrets` get new secrets, and so change in any case.
-    pub fn find_links(
+    pub(crate) fn find_links(
         &self,
         snapshot: &Snapshot,
         planned: &BTreeMap<String, ModuleChange>,

@@ -54,7 +54,11 @@ impl Operator {
     /// Replaces a machine's keys with those that it has asked for, and returns the client's. With `key`, only
     /// that one is accepted. The operator then vouches for it, so its proof may have expired, and it may be
     /// the member's present key.
-    pub async fn accept(&mut self, node: &str, key: Option<PublicNkey>) -> Result<PublicNkey, MeshError> {
+    pub(crate) async fn accept(
+        &mut self,
+        node: &str,
+        key: Option<PublicNkey>,
+    ) -> Result<PublicNkey, MeshError> {
         self.catch_up().await?;
 
         let state = self.connections.state.clone();
@@ -109,7 +113,7 @@ impl Operator {
 
     /// Disconnects machines, deletes their records and removes their keys from the vault. Returns those that
     /// had joined.
-    pub async fn remove(&mut self, nodes: &[String]) -> Result<Vec<String>, MeshError> {
+    pub(crate) async fn remove(&mut self, nodes: &[String]) -> Result<Vec<String>, MeshError> {
         // The revocation below does the rest of `catch_up`.
         self.wait_for_serve().await?;
         let connections = self.connections.clone();
@@ -187,7 +191,7 @@ impl Operator {
 
     /// Writes back the members and revocations in a file of `export` that the broker has lost. Returns the
     /// number of members.
-    pub async fn restore_members(&self, roll: &MemberRoll) -> Result<usize, MeshError> {
+    pub(crate) async fn restore_members(&self, roll: &MemberRoll) -> Result<usize, MeshError> {
         if roll.members.is_empty() && roll.access.is_empty() {
             return Ok(0);
         }
@@ -219,7 +223,7 @@ impl Operator {
 
     /// Returns the file with the members and revocations. It keeps those of the `earlier` file and of the
     /// operator's folder that the broker has lost.
-    pub async fn export_members(&self, earlier: &MemberRoll) -> Result<Vec<u8>, MeshError> {
+    pub(crate) async fn export_members(&self, earlier: &MemberRoll) -> Result<Vec<u8>, MeshError> {
         let state = &self.connections.state;
         let mut roll = MemberRoll::new(&[self.store.pin]);
 

@@ -37,9 +37,9 @@ pub(crate) use crate::control::serve_settings::{MAX_LOGIN_SECONDS, ServeSettings
 pub(crate) use crate::control::setup::{PreparedStore, prepare_service};
 pub use crate::control::setup::{prepare, register};
 pub(crate) use assign::{
-    AssignResult, assigned_plans, check_assignment, check_names, encode_assignment, remove_assignment,
+    AssignResult, assigned_plans, check_assignment, check_names, encode_assignment, paths, remove_assignment,
 };
-pub use assign::{NewAssignment, assign, assign_unchecked, paths, unassign};
+pub use assign::{NewAssignment, assign, assign_unchecked, unassign};
 pub use broker::OwnBroker;
 pub(crate) use change::{Change, ChangeOrigin, ModuleChange, Removal};
 pub(crate) use declare::{Declared, StartedRollout};
@@ -52,5 +52,5 @@ pub use site::{Site, User, configuration};
 pub(crate) use state::AssignedModule;
 pub use state::{Selection, modules, needs, registry_faults, reports};
 pub(crate) use unused::unused_values;
-pub use values::{bind, set_config};
-pub(crate) use values::{unbind, unset_config};
+pub use values::set_config;
+pub(crate) use values::{bind, unbind, unset_config};

@@ -111,7 +111,7 @@ fn refuse_any(faults: Vec<String>) -> Result<(), MeshError> {
 impl Operator {
     /// Call this before anything of the change is stored, in the vault or on the broker. Returns the modules
     /// whose revision stays lost, and whose history must therefore stay as it is.
-    pub async fn check_restored(
+    pub(crate) async fn check_restored(
         &self,
         before: &Snapshot,
         change: &Change,
@@ -138,7 +138,11 @@ impl Operator {
     }
 
     /// The same for a command that only sets these secrets, or only deletes them.
-    pub async fn check_restored_secrets(&self, names: &[&str], is_deletion: bool) -> Result<(), MeshError> {
+    pub(crate) async fn check_restored_secrets(
+        &self,
+        names: &[&str],
+        is_deletion: bool,
+    ) -> Result<(), MeshError> {
         let snapshot = self.store.load().await?;
         let losses = self.losses_of(&snapshot, names.iter().map(|name| module_of(name))).await?;
 

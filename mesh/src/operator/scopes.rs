@@ -34,7 +34,11 @@ pub(super) struct ScopedPlans<'a> {
 }
 
 impl<'a> ScopedPlans<'a> {
-    pub const fn new(revisions: &'a mut ModuleRevisions, before: &'a Targets, after: &'a Targets) -> Self {
+    pub(super) const fn new(
+        revisions: &'a mut ModuleRevisions,
+        before: &'a Targets,
+        after: &'a Targets,
+    ) -> Self {
         Self { revisions, before, after, facts: BTreeMap::new(), scoped: BTreeMap::new() }
     }
 
@@ -68,7 +72,7 @@ impl<'a> ScopedPlans<'a> {
     }
 
     /// Gives the declared plan among a machine's inputs the new groups.
-    pub fn add_scope(&mut self, node: &str, inputs: &mut Inputs) {
+    pub(crate) fn add_scope(&mut self, node: &str, inputs: &mut Inputs) {
         if let Some(plan) = inputs.get_mut(PLAN) {
             *plan = self.with_groups(*plan, self.after, node);
         }
@@ -76,7 +80,13 @@ impl<'a> ScopedPlans<'a> {
 
     /// Adds scopes to the inputs that the `old` and the `new` declaration give a machine. A `current` plan
     /// without one stays as it is until it changes, so that an upgrade is no change.
-    pub fn add_scopes(&mut self, node: &str, current: Option<TextId>, old: &mut Inputs, new: &mut Inputs) {
+    pub(crate) fn add_scopes(
+        &mut self,
+        node: &str,
+        current: Option<TextId>,
+        old: &mut Inputs,
+        new: &mut Inputs,
+    ) {
         let is_kept = old.get(PLAN) == current.as_ref() && new.get(PLAN) == current.as_ref();
         if is_kept {
             return;
@@ -91,12 +101,12 @@ impl<'a> ScopedPlans<'a> {
     }
 
     /// Whether a machine's `current` plan is the `new` one, except for its groups.
-    pub fn is_same_plan(&mut self, node: &str, current: &Inputs, new: &Inputs) -> bool {
+    pub(crate) fn is_same_plan(&mut self, node: &str, current: &Inputs, new: &Inputs) -> bool {
         current.get(PLAN).map(|id| self.with_groups(*id, self.after, node)).as_ref() == new.get(PLAN)
     }
 
     /// Updates the groups in both revisions where that needs no rollout. Returns the machines concerned.
-    pub fn regroup(&mut self) -> BTreeSet<String> {
+    pub(crate) fn regroup(&mut self) -> BTreeSet<String> {
         let mut target = std::mem::take(&mut self.revisions.target);
         let mut base = self.revisions.base.take();
         let mut moved = BTreeSet::new();

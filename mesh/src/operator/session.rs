@@ -52,7 +52,7 @@ pub(crate) struct Operator {
 
 impl Operator {
     /// Connects. The state of an earlier release or key is converted for a change, and refused for reading.
-    pub async fn connect(broker: OwnBroker, intent: Intent) -> Result<Self, MeshError> {
+    pub(crate) async fn connect(broker: OwnBroker, intent: Intent) -> Result<Self, MeshError> {
         broker.copy().check()?;
 
         let mut operator = Self::log_in(broker, intent).await?;
@@ -61,7 +61,7 @@ impl Operator {
     }
 
     /// Connects even if the declaration or its copy can't be read, because a revocation needs neither.
-    pub async fn connect_to_revoke(broker: OwnBroker) -> Result<Self, MeshError> {
+    pub(crate) async fn connect_to_revoke(broker: OwnBroker) -> Result<Self, MeshError> {
         let mut operator = Self::log_in(broker, Intent::Change).await?;
 
         let opened = match operator.store.copy.check() {
@@ -129,7 +129,7 @@ impl Operator {
 
     /// Creates what the modules of a declaration need: these archives of templates, the registry, and a
     /// bucket for each provider.
-    pub async fn prepare_for(
+    pub(crate) async fn prepare_for(
         &self,
         declared: &DeclaredState,
         archives: &BTreeMap<String, Vec<u8>>,
@@ -161,13 +161,13 @@ impl Operator {
     }
 
     /// Call this before a change, which must not build on what a restore has left.
-    pub async fn catch_up(&self) -> Result<(), MeshError> {
+    pub(crate) async fn catch_up(&self) -> Result<(), MeshError> {
         self.wait_for_serve().await?;
         self.revoke_leftovers().await
     }
 
     /// Lets `serve` write back what the broker may just have lost.
-    pub async fn wait_for_serve(&self) -> Result<(), MeshError> {
+    pub(crate) async fn wait_for_serve(&self) -> Result<(), MeshError> {
         if self.has_missed_serve.get() {
             return Ok(());
         }
@@ -209,7 +209,7 @@ impl Operator {
 
     /// Call this after a change. It waits until `serve` has a copy, because the brokers may lose theirs at
     /// any time.
-    pub async fn wait_for_copy(&self) {
+    pub(crate) async fn wait_for_copy(&self) {
         if self.has_met_serve.get() && !self.connections.has_service().await {
             tracing::warn!(
                 component = "mesh",
@@ -235,7 +235,7 @@ impl Operator {
 
     /// The folder's copy of the public key with which values are encrypted for the vault, unless the registry
     /// has one. Another operator may have replaced it.
-    pub async fn missing_box_key(&self) -> Result<Option<String>, MeshError> {
+    pub(crate) async fn missing_box_key(&self) -> Result<Option<String>, MeshError> {
         let rows = read_entries(&self.connections.mesh, REGISTRY, ">").await?;
         let signed = rows.iter().filter(|row| row.serial(&self.store.pin).is_ok());
         let mut entries = signed.filter_map(|row| RegistryEntry::read(&row.key, row.value.as_ref()?).ok());

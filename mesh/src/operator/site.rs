@@ -111,7 +111,7 @@ impl Site {
         }
     }
 
-    pub fn remember(&self, settings: &SiteSettings) -> Result<(), MeshError> {
+    pub(crate) fn remember(&self, settings: &SiteSettings) -> Result<(), MeshError> {
         let format = if settings.broker.is_some() { format::STATE } else { format::CURRENT };
         let file = format::Versioned { format, content: settings };
         let text = serde_json::to_string_pretty(&file).unwrap_or_default() + "\n";

@@ -46,7 +46,7 @@ impl OwnBroker {
 impl Operator {
     /// Creates the new key and returns its public half. Machines learn it with their next login, which they
     /// all need now.
-    pub async fn announce_key(&mut self) -> Result<PublicNkey, MeshError> {
+    pub(crate) async fn announce_key(&mut self) -> Result<PublicNkey, MeshError> {
         let path = self.broker.site.dir.join(NEXT);
         if !path.exists() {
             self.broker.site.new_key(&path)?;
@@ -71,7 +71,7 @@ impl Operator {
 
     /// Makes the new key the folder's, and writes the brokers' configurations for it. Unless `is_forced`, all
     /// machines must know it.
-    pub async fn retire_key(&mut self, is_forced: bool) -> Result<PublicNkey, MeshError> {
+    pub(crate) async fn retire_key(&mut self, is_forced: bool) -> Result<PublicNkey, MeshError> {
         // An empty change merges the broker's list into the folder's.
         self.broker.update(&self.connections.state, |_| {}).await?;
 

@@ -10,7 +10,7 @@ use crate::error::MeshError;
 
 impl Change {
     /// `modules` is the result of planning this change.
-    pub fn check_readable(
+    pub(crate) fn check_readable(
         &self,
         before: &Snapshot,
         modules: &BTreeMap<String, ModuleChange>,

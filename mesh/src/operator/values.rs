@@ -45,7 +45,7 @@ fn binding_key(binding: &Binding) -> Result<String, FieldError> {
 }
 
 /// Writes the values that a provider serves, or its refusal, with the provider's account.
-pub async fn bind(bus: &Bus, binding: &Binding, entry: &Bound) -> Result<u64, MeshError> {
+pub(crate) async fn bind(bus: &Bus, binding: &Binding, entry: &Bound) -> Result<u64, MeshError> {
     let key = binding_key(binding)?;
     Ok(put(bus, &key::bound_bucket(&binding.provider), &key, entry.encode(), None, None).await?)
 }

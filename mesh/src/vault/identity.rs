@@ -61,7 +61,7 @@ pub struct Requester {
 
 /// A request as received from NATS.
 #[derive(Debug, Clone, Copy)]
-pub struct SignedRequest<'a> {
+pub(crate) struct SignedRequest<'a> {
     /// The subject it was sent to. Contains the account.
     pub subject: &'a str,
     pub header: Option<&'a str>,
@@ -70,7 +70,7 @@ pub struct SignedRequest<'a> {
 
 /// Why the sender could not be verified.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum RequesterError {
+pub(crate) enum RequesterError {
     /// No key is registered for the account.
     #[error(
         "the vault has no key for {0}: run `quartermaster-mesh vault register {0} KEY` on the vault's \
@@ -243,7 +243,7 @@ impl Vault {
     /// Registers the key of a machine that has joined, or removes it. Only the first key of a name, or of one
     /// that was ephemeral, is accepted with the machine's own proof; everything else needs the controller's
     /// signature. The inner error is the reason for a refusal.
-    pub fn update_member(
+    pub(crate) fn update_member(
         &mut self,
         member: &MeshMember,
         trust: &JoinTrust,

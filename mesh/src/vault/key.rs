@@ -102,7 +102,7 @@ impl StoreKey {
 /// The key that deposits are encrypted for. Created if the store has none.
 ///
 /// A key that this version can't read is kept, and deposits are rejected.
-pub fn box_key(store: &mut SecretStore) -> Result<BoxKey, StorageError> {
+pub(crate) fn box_key(store: &mut SecretStore) -> Result<BoxKey, StorageError> {
     let stored = match store.get(BOX_KEY) {
         Err(StorageError::Newer { .. }) => None,
         stored => stored?,
@@ -136,7 +136,7 @@ const TAG_BYTES: usize = 16;
 
 /// Why a row could not be decrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum SealError {
+pub(super) enum SealError {
     /// The format is newer than this version.
     #[error("it is encrypted in an unknown format")]
     Format,

@@ -27,15 +27,12 @@ pub mod service;
 #[cfg(test)]
 mod tests;
 
-pub use audit::Operation;
-pub(crate) use audit::{AuditEntry, AuditLog, AuditOutcome};
+pub(crate) use audit::{AuditEntry, AuditLog, AuditOutcome, Operation};
 pub(crate) use identity::{Requester, RequesterError, SignedRequest};
-pub use key::box_key;
-pub(crate) use key::{KeyError, StoreKey};
+pub(crate) use key::{KeyError, StoreKey, box_key};
 pub(crate) use kv::wire::ExternalVersion;
 pub use kv::wire::{ExternalError, ExternalMetadata, ExternalValue};
-pub use policy::readers;
-pub(crate) use policy::{AssignmentIndex, ReadAccess, Rules, RulesError, may_get, may_put};
+pub(crate) use policy::{AssignmentIndex, ReadAccess, Rules, RulesError, may_get, may_put, readers};
 pub use store::SecretValue;
 pub(crate) use store::{Announcement, SecretStore, StorageError};
 

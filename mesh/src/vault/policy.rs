@@ -16,7 +16,7 @@ use crate::wire::vault::{Binding, SecretName};
 
 /// All assignments of the mesh.
 #[derive(Debug, Default)]
-pub struct AssignmentIndex {
+pub(crate) struct AssignmentIndex {
     /// By machine and module.
     assignments: BTreeMap<String, BTreeMap<String, Assignment>>,
     /// The machines of each module.
@@ -27,7 +27,7 @@ pub struct AssignmentIndex {
 }
 
 impl AssignmentIndex {
-    pub fn put(&mut self, assignment: Assignment) {
+    pub(crate) fn put(&mut self, assignment: Assignment) {
         self.machines.entry(assignment.module.clone()).or_default().insert(assignment.node.clone());
         let modules = self.assignments.entry(assignment.node.clone()).or_default();
         modules.insert(assignment.module.clone(), assignment);
@@ -49,7 +49,7 @@ impl AssignmentIndex {
         self.groups.get(&(node.to_owned(), module.to_owned())).map(Vec::as_slice)
     }
 
-    pub fn remove(&mut self, node: &str, module: &str) {
+    pub(crate) fn remove(&mut self, node: &str, module: &str) {
         self.groups.remove(&(node.to_owned(), module.to_owned()));
         if let Some(modules) = self.assignments.get_mut(node) {
             modules.remove(module);
@@ -277,7 +277,7 @@ pub(crate) fn may_put(
 }
 
 /// All accounts that may currently read this value, each with the name it uses to request it.
-pub fn readers(rules: &Rules, assignments: &AssignmentIndex, row: &str) -> Vec<(Account, String)> {
+pub(crate) fn readers(rules: &Rules, assignments: &AssignmentIndex, row: &str) -> Vec<(Account, String)> {
     let Ok(stored) = row.parse::<SecretName>() else { return Vec::new() };
 
     let mut candidates = assigned_requests(assignments, &stored);

@@ -124,20 +124,20 @@ pub(super) enum ChangeEvent {
 impl BatchId {
     /// A new ID. It has at most 53 bits, so that any JSON reader can represent it as the version of a staged
     /// value.
-    pub fn random() -> Self {
+    pub(crate) fn random() -> Self {
         Self(rand::random_range(1..1 << 53))
     }
 }
 
 impl StagedChange {
-    pub const fn is_held(&self, now: WallClock) -> bool {
+    pub(super) const fn is_held(&self, now: WallClock) -> bool {
         matches!(self.standing, StagedState::Held(since) if since.abs_diff(now.seconds()) < HOLD_SECONDS)
     }
 }
 
 impl WriteIntent {
     /// Whether it can't be left half done, and so needn't be stored first.
-    pub const fn is_single_step(&self) -> bool {
+    pub(crate) const fn is_single_step(&self) -> bool {
         match self.values.len() {
             0 => true,
             1 => self.activation.is_none(),
@@ -148,25 +148,25 @@ impl WriteIntent {
 
 impl ModuleChanges {
     /// The part that `serve` compares with the declaration.
-    pub fn batches(&self) -> ModuleBatches {
+    pub(crate) fn batches(&self) -> ModuleBatches {
         let prepared = self.prepared.iter().map(|(id, _)| *id).collect();
         ModuleBatches { active: self.active, prepared, applied: self.applied.clone() }
     }
 
     /// The withheld secrets that belong to a lost revision, unless their replacement is being rolled out.
-    pub fn newer_secrets(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn newer_secrets(&self) -> impl Iterator<Item = &String> {
         let newer = self.withheld.iter().filter(|(_, why)| why.change.is_some() || why.history.is_some());
         newer.map(|(name, _)| name).filter(|name| self.usable_staged(name).is_none())
     }
 
     /// The staged change of a secret, unless a restore has left it behind.
-    pub fn usable_staged(&self, name: &str) -> Option<&StagedChange> {
+    pub(crate) fn usable_staged(&self, name: &str) -> Option<&StagedChange> {
         let left_behind = self.withheld.get(name).and_then(|withheld| withheld.staged);
         self.staged.get(name).filter(|staged| Some(staged.version) != left_behind)
     }
 
     #[must_use]
-    pub fn next(mut self, event: ChangeEvent, now: WallClock) -> Self {
+    pub(super) fn next(mut self, event: ChangeEvent, now: WallClock) -> Self {
         match event {
             ChangeEvent::Prepare(batch, values) => {
                 self.prepared.push((batch, values));

@@ -36,7 +36,7 @@ pub(super) struct Withheld {
 }
 
 impl Withheld {
-    pub fn fits(&self, history: &ModuleHistory) -> bool {
+    pub(super) fn fits(&self, history: &ModuleHistory) -> bool {
         let has_change = self.change.is_some_and(|change| history.changes.contains(&change));
         has_change || self.history.is_some_and(|id| id == history.id())
     }

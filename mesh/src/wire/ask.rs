@@ -14,7 +14,7 @@ const MAX_REASON: usize = 512;
 
 /// A request for one value of a module.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct ConfigRequest {
+pub(crate) struct ConfigRequest {
     /// The module whose code sends the request.
     pub module: String,
     /// The kind of value. Only `config` is supported.
@@ -23,7 +23,7 @@ pub struct ConfigRequest {
 }
 
 impl ConfigRequest {
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         to_secret_bytes(self).to_vec()
     }
 
@@ -31,7 +31,7 @@ impl ConfigRequest {
     ///
     /// # Errors
     /// The error to send as answer: `bad-request`.
-    pub fn read(body: &[u8]) -> Result<Self, ConfigRequestError> {
+    pub(crate) fn read(body: &[u8]) -> Result<Self, ConfigRequestError> {
         Self::read_fields(body)
             .map_err(|fault| ConfigRequestError::new(ConfigErrorCode::BadRequest, &fault.to_string()))
     }
@@ -68,7 +68,7 @@ named_enum! {
 /// Why a request was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}: {reason}", code.name())]
-pub struct ConfigRequestError {
+pub(crate) struct ConfigRequestError {
     pub code: ConfigErrorCode,
     /// The message for people.
     pub reason: String,
@@ -76,7 +76,7 @@ pub struct ConfigRequestError {
 
 impl ConfigRequestError {
     /// Creates an error. The reason is escaped and shortened.
-    pub fn new(code: ConfigErrorCode, reason: &str) -> Self {
+    pub(crate) fn new(code: ConfigErrorCode, reason: &str) -> Self {
         Self { code, reason: escape_bounded(reason, MAX_REASON) }
     }
 }
@@ -99,7 +99,7 @@ enum AnswerOut<'a> {
 
 /// Announces that a value of a module changed, without the value itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ConfigChanged {
+pub(crate) struct ConfigChanged {
     /// The kind of value. Only kinds that can be requested are announced.
     pub kind: String,
     /// `None` means that any value of this kind may have changed.
@@ -109,15 +109,15 @@ pub struct ConfigChanged {
 
 impl ConfigChanged {
     /// One config value changed, or any of them (`None`).
-    pub fn config(key: Option<&str>) -> Self {
+    pub(crate) fn config(key: Option<&str>) -> Self {
         Self { kind: Kind::Config.name().to_owned(), key: key.map(str::to_owned) }
     }
 
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         to_secret_bytes(self).to_vec()
     }
 
-    pub fn read(body: &[u8]) -> Result<Self, FieldError> {
+    pub(crate) fn read(body: &[u8]) -> Result<Self, FieldError> {
         json::object(body, &Limits::EVENT).map_err(|error| FieldError::json("", &error))
     }
 }

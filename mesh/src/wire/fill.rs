@@ -8,8 +8,7 @@ mod notice;
 mod observed;
 mod remaining;
 
-pub(crate) use notice::RevisionId;
-pub use notice::RevisionNotice;
+pub(crate) use notice::{RevisionId, RevisionNotice};
 pub(crate) use observed::CheckReply;
 pub(crate) use remaining::{RemainingModules, RemainingReply};
 
@@ -31,12 +30,12 @@ use super::{
 };
 
 /// The version of the protocol.
-pub const PROTOCOL: u64 = 1;
+pub(crate) const PROTOCOL: u64 = 1;
 /// Limits for one line.
-pub const LIMITS: Limits = Limits { max_bytes: 64 * 1024 * 1024, max_depth: 16, max_items: 200_000 };
+pub(crate) const LIMITS: Limits = Limits { max_bytes: 64 * 1024 * 1024, max_depth: 16, max_items: 200_000 };
 /// Maximum length of a file, in bytes.
 // limit: a file that the engine writes or edits: {bytes} to write
-pub const MAX_FILE: usize = 8 * 1024 * 1024;
+pub(crate) const MAX_FILE: usize = 8 * 1024 * 1024;
 
 /// A request of the client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

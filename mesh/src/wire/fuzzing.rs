@@ -2,7 +2,6 @@
 //!
 //! Each target gives arbitrary bytes to a group of parsers. What a parser accepts must survive a round trip,
 //! and its errors must be safe to print. A target reports a finding by panicking.
-#![expect(clippy::missing_panics_doc, reason = "a panic is how a fuzz body reports a finding")]
 
 use quartermaster_proto::fuzzing::{Body, assert_printable};
 
@@ -34,7 +33,7 @@ pub const BODIES: [Body; 5] = [
 ];
 
 /// Names, keys and accounts stay the same when parsed and written again.
-pub fn mesh_keys(bytes: &[u8]) {
+pub(crate) fn mesh_keys(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
 
     let token = esc(text);
@@ -74,7 +73,7 @@ pub fn mesh_keys(bytes: &[u8]) {
 }
 
 /// Plans stay the same when encoded and decoded again. Errors and unknown members are printable.
-pub fn mesh_plan(bytes: &[u8]) {
+pub(crate) fn mesh_plan(bytes: &[u8]) {
     match read_assignment("web1.forge", bytes) {
         Ok((assignment, unknown)) => {
             assert!(unknown.iter().all(|place| !place.contains(char::is_control)), "{unknown:?}");
@@ -95,7 +94,7 @@ pub fn mesh_plan(bytes: &[u8]) {
 }
 
 /// Values and bucket entries stay the same when encoded and decoded again.
-pub fn mesh_values(bytes: &[u8]) {
+pub(crate) fn mesh_values(bytes: &[u8]) {
     match Json::from_bucket(bytes) {
         Ok(value) => {
             assert_eq!(Json::from_bucket(value.get().as_bytes()), Ok(value.clone()));
@@ -131,7 +130,7 @@ pub fn mesh_values(bytes: &[u8]) {
 }
 
 /// Messages between the mesh's programs stay the same when encoded and decoded again.
-pub fn mesh_messages(bytes: &[u8]) {
+pub(crate) fn mesh_messages(bytes: &[u8]) {
     fn same<T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + std::fmt::Debug>(bytes: &[u8]) {
         match decode::<T>(bytes) {
             Ok(message) => assert_eq!(decode(&encode(&message)), Ok(message)),
@@ -207,7 +206,7 @@ fn client_messages(bytes: &[u8]) {
 }
 
 /// Requests and replies on the engine's socket.
-pub fn mesh_fill(bytes: &[u8]) {
+pub(crate) fn mesh_fill(bytes: &[u8]) {
     match Request::read(bytes) {
         Ok(request) => {
             let line = request.encode();

@@ -254,7 +254,7 @@ pub(crate) struct ChangeHealth {
 
 impl ChangeHealth {
     /// Judges a change by its own module, and by the others that it affects.
-    pub fn of(own: ModuleFacts, affected: &[(String, Relation, ModuleFacts)]) -> Self {
+    pub(crate) fn of(own: ModuleFacts, affected: &[(String, Relation, ModuleFacts)]) -> Self {
         let unwritten = |verdict| Self { verdict, cause: HealthCause::Other, units: None, actions: None };
         let programs = match own {
             ModuleFacts::Failed(reason) => return unwritten(Verdict::Failed(reason)),
@@ -357,25 +357,25 @@ impl<'a> PlannedPrograms<'a> {
     }
 
     /// The command with its arguments; empty if there is none.
-    pub fn check(self) -> &'a [String] {
+    pub(crate) fn check(self) -> &'a [String] {
         self.0.rollout.as_ref().map_or(&[], |policy| &policy.check)
     }
 
-    pub fn has_unit(self) -> bool {
+    pub(crate) fn has_unit(self) -> bool {
         self.actions().any(|action| action.unit().is_some())
     }
 
     /// Whether there is more to observe than the files.
-    pub fn is_observable(self) -> bool {
+    pub(crate) fn is_observable(self) -> bool {
         self.has_unit() || !self.check().is_empty()
     }
 
     /// Whether there is neither an action nor a check.
-    pub fn is_empty(self) -> bool {
+    pub(crate) fn is_empty(self) -> bool {
         self.actions().next().is_none() && self.check().is_empty()
     }
 
-    pub fn overlaps(self, other: Self) -> bool {
+    pub(crate) fn overlaps(self, other: Self) -> bool {
         let own: BTreeSet<_> = self.actions().filter_map(OnChange::program).collect();
         other.actions().filter_map(OnChange::program).any(|program| own.contains(&program))
     }

@@ -14,7 +14,7 @@ use super::signature::verify;
 use crate::wire::nkey::PublicNkey;
 
 /// What a signature of a machine's keys says. These take the place of the subject in [`super::signature`].
-pub mod purpose {
+pub(crate) mod purpose {
     /// By the machine: these are its keys.
     pub(crate) const JOIN: &str = "join";
     /// By the controller: they replace the machine's earlier keys.

@@ -64,7 +64,7 @@ pub(crate) const SERVE_0_6: &str = "_INBOX_mesh-state.service.unheard";
 pub(crate) const ROLLOUT_QUEUE: &str = "mesh-service_queue";
 
 /// Maximum length of a key, in bytes.
-pub const MAX_KEY: usize = 1_024;
+pub(crate) const MAX_KEY: usize = 1_024;
 
 /// Joins and escapes the parts of a key.
 ///
@@ -183,11 +183,11 @@ pub fn kv_subject(bucket: &str, key: &str) -> String {
 }
 
 /// Maximum length of the name of a node, module, secret, provision or local (see `bound_key`), in bytes.
-pub const MAX_NAME: usize = 255;
+pub(crate) const MAX_NAME: usize = 255;
 
 /// Whether `text` is a valid name of a node, module, secret, provision or local: 1 to 255 bytes without `/`
 /// and control characters.
-pub fn is_name(text: &str) -> bool {
+pub(crate) fn is_name(text: &str) -> bool {
     (1..=MAX_NAME).contains(&text.len()) && !text.contains('/') && !text.contains(char::is_control)
 }
 

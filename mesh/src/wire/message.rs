@@ -12,13 +12,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
-pub fn encode(message: &impl Serialize) -> Vec<u8> {
+pub(crate) fn encode(message: &impl Serialize) -> Vec<u8> {
     // Taking the buffer out of its wiping wrapper saves a copy.
     std::mem::take(&mut to_secret_bytes(message))
 }
 
 /// Decodes a message after checking it against [`Limits::FRAME`].
-pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, FieldError> {
+pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, FieldError> {
     json::check(body, &Limits::FRAME).map_err(|error| FieldError::json("", &error))?;
     serde_json::from_slice(body).map_err(|error| FieldError::json("", &JsonError::invalid(&error)))
 }
@@ -85,14 +85,14 @@ pub(super) struct Fields<'a> {
 
 impl<'a> Fields<'a> {
     /// Parses a whole document within `limits`.
-    pub fn read(bytes: &'a [u8], limits: &Limits) -> Result<Self, FieldError> {
+    pub(super) fn read(bytes: &'a [u8], limits: &Limits) -> Result<Self, FieldError> {
         json::object(bytes, limits)
             .map(|members| Self { place: String::new(), members })
             .map_err(|error| FieldError::json("", &error))
     }
 
     /// Reads an object inside a document that was already checked against limits.
-    pub fn of(value: &'a RawValue, place: String) -> Result<Self, FieldError> {
+    pub(super) fn of(value: &'a RawValue, place: String) -> Result<Self, FieldError> {
         if type_name(value.get()) != "object" {
             return Err(FieldError::new(place, wrong_type(value.get(), "an object")));
         }
@@ -104,13 +104,13 @@ impl<'a> Fields<'a> {
     }
 
     /// The place of a member, for errors.
-    pub fn at(&self, member: &str) -> String {
+    pub(super) fn at(&self, member: &str) -> String {
         let member = escape_bounded(member, MAX_MEMBER);
         if self.place.is_empty() { member } else { format!("{}.{member}", self.place) }
     }
 
     /// An error about a member.
-    pub fn fault(&self, member: &str, what: impl Into<String>) -> FieldError {
+    pub(super) fn fault(&self, member: &str, what: impl Into<String>) -> FieldError {
         FieldError::new(self.at(member), what)
     }
 
@@ -119,12 +119,12 @@ impl<'a> Fields<'a> {
     }
 
     /// The JSON of a member, which counts as read from then on.
-    pub fn take(&mut self, member: &str) -> Option<&'a RawValue> {
+    pub(super) fn take(&mut self, member: &str) -> Option<&'a RawValue> {
         self.members.remove(member).filter(|value| type_name(value.get()) != "null")
     }
 
     /// An optional string.
-    pub fn text(&mut self, member: &str) -> Result<Option<String>, FieldError> {
+    pub(super) fn text(&mut self, member: &str) -> Result<Option<String>, FieldError> {
         let Some(value) = self.take(member) else { return Ok(None) };
         if type_name(value.get()) != "string" {
             return Err(self.fault(member, wrong_type(value.get(), "a string")));
@@ -134,12 +134,12 @@ impl<'a> Fields<'a> {
     }
 
     /// A required string.
-    pub fn needed(&mut self, member: &str) -> Result<String, FieldError> {
+    pub(super) fn needed(&mut self, member: &str) -> Result<String, FieldError> {
         self.text(member)?.ok_or_else(|| self.fault(member, "is missing"))
     }
 
     /// An optional string that must pass `is_good`, which returns the problem otherwise.
-    pub fn checked(
+    pub(super) fn checked(
         &mut self,
         member: &str,
         is_good: impl FnOnce(&str) -> Result<(), &'static str>,
@@ -151,7 +151,7 @@ impl<'a> Fields<'a> {
     }
 
     /// An optional string, converted by `parse`.
-    pub fn parsed<T>(
+    pub(super) fn parsed<T>(
         &mut self,
         member: &str,
         parse: impl FnOnce(&str) -> Result<T, &'static str>,
@@ -171,7 +171,7 @@ impl<'a> Fields<'a> {
     }
 
     /// A boolean; false if missing.
-    pub fn flag(&mut self, member: &str) -> Result<bool, FieldError> {
+    pub(super) fn flag(&mut self, member: &str) -> Result<bool, FieldError> {
         match self.take(member).map(RawValue::get) {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
@@ -180,7 +180,7 @@ impl<'a> Fields<'a> {
     }
 
     /// An integer from 0 to 2^64-1.
-    pub fn count(&mut self, member: &str) -> Result<Option<u64>, FieldError> {
+    pub(super) fn count(&mut self, member: &str) -> Result<Option<u64>, FieldError> {
         let Some(value) = self.take(member) else { return Ok(None) };
         match value.get().parse() {
             Ok(count) if type_name(value.get()) == "number" => Ok(Some(count)),
@@ -193,7 +193,7 @@ impl<'a> Fields<'a> {
     }
 
     /// The items of a list with their places; empty if missing.
-    pub fn list(&mut self, member: &str) -> Result<Vec<(String, &'a RawValue)>, FieldError> {
+    pub(super) fn list(&mut self, member: &str) -> Result<Vec<(String, &'a RawValue)>, FieldError> {
         let Some(value) = self.take(member) else { return Ok(Vec::new()) };
         let place = self.at(member);
         if type_name(value.get()) != "list" {
@@ -206,7 +206,7 @@ impl<'a> Fields<'a> {
     }
 
     /// A list of strings with their places; empty if missing.
-    pub fn texts(&mut self, member: &str) -> Result<Vec<(String, String)>, FieldError> {
+    pub(super) fn texts(&mut self, member: &str) -> Result<Vec<(String, String)>, FieldError> {
         let text = |(place, item): (String, &RawValue)| match serde_json::from_str(item.get()) {
             Ok(text) => Ok((place, text)),
             Err(_) => Err(FieldError::new(place, wrong_type(item.get(), "a string"))),
@@ -215,13 +215,13 @@ impl<'a> Fields<'a> {
     }
 
     /// An object; `None` if missing.
-    pub fn object(&mut self, member: &str) -> Result<Option<Fields<'a>>, FieldError> {
+    pub(super) fn object(&mut self, member: &str) -> Result<Option<Fields<'a>>, FieldError> {
         let place = self.at(member);
         self.take(member).map(|value| Fields::of(value, place)).transpose()
     }
 
     /// All members that have not been read yet, including `null`.
-    pub fn rest(self) -> impl Iterator<Item = (String, &'a RawValue)> {
+    pub(super) fn rest(self) -> impl Iterator<Item = (String, &'a RawValue)> {
         self.members.into_iter()
     }
 

@@ -9,7 +9,7 @@
 //! the input is wrong, and none repeats a value, which could be a secret.
 
 pub mod accounts;
-pub mod ask;
+pub(crate) mod ask;
 pub mod fill;
 pub mod fuzzing;
 pub(crate) mod health;
@@ -35,7 +35,7 @@ pub mod value;
 pub mod vault;
 pub mod version;
 
-pub(crate) use key::is_bucket_name;
-pub use key::{esc, is_name, unesc};
+pub use key::{esc, unesc};
+pub(crate) use key::{is_bucket_name, is_name};
 pub(crate) use message::FieldError;
 pub use registry::Kind;

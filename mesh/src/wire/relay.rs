@@ -48,9 +48,9 @@ pub(crate) struct StreamEnds {
 
 impl StreamEnds {
     /// Less than the shortest time between two polls.
-    pub const EVERY: Duration = Duration::from_secs(20);
+    pub(crate) const EVERY: Duration = Duration::from_secs(20);
 
-    pub fn of(&self, stream: &str) -> u64 {
+    pub(crate) fn of(&self, stream: &str) -> u64 {
         if stream == key::MACHINES { self.machines } else { self.registry }
     }
 }
@@ -72,7 +72,7 @@ pub(crate) struct ReadRequest {
 
 impl ReadRequest {
     /// Allows nothing that the account couldn't read with a consumer.
-    pub fn is_allowed(&self, account: &Account) -> bool {
+    pub(crate) fn is_allowed(&self, account: &Account) -> bool {
         // This stream has copies of all that machines follow. Each may read its own part.
         if account.machine_filter().is_some_and(|filter| self.reads_latest(key::MACHINES, &filter)) {
             return true;
@@ -101,7 +101,7 @@ impl ReadRequest {
     }
 
     /// The subject and the body of the request to the broker.
-    pub fn direct_get(&self) -> (String, Vec<u8>) {
+    pub(crate) fn direct_get(&self) -> (String, Vec<u8>) {
         let body = if self.history {
             json!({"next_by_subj": self.filter, "batch": MAX_ENTRIES, "seq": self.from, "max_bytes": MAX_ANSWER})
         } else {

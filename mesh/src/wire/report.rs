@@ -11,7 +11,7 @@ use super::version::ProgramVersion;
 use super::{FieldError, stamp};
 
 /// Maximum length of a reason, in bytes.
-pub const MAX_REASON: usize = 1_024;
+pub(crate) const MAX_REASON: usize = 1_024;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {

@@ -58,7 +58,7 @@ pub(crate) struct ModuleHistory {
 impl ModuleHistory {
     /// It leaves out the oldest change. For a module that an earlier release has stored, that is the serial
     /// number of the whole declaration, which rises with the changes of other modules too.
-    pub fn id(&self) -> TextId {
+    pub(crate) fn id(&self) -> TextId {
         let later_changes = self.changes.get(1..).unwrap_or_default();
         TextId::of(encode(&(later_changes, &self.secrets, self.batch, self.is_rolling_out)))
     }

@@ -54,7 +54,7 @@ pub(crate) struct Manifest {
 
 impl Manifest {
     /// Identifies the values and the batch.
-    pub fn values_id(&self) -> TextId {
+    pub(crate) fn values_id(&self) -> TextId {
         TextId::of(encode(&(&self.values, self.batch)))
     }
 }
@@ -74,22 +74,22 @@ struct RevisionMember<T> {
 }
 
 impl AssignmentScope {
-    pub fn read(assignment: &[u8]) -> Option<Self> {
+    pub(crate) fn read(assignment: &[u8]) -> Option<Self> {
         serde_json::from_slice::<RevisionMember<Self>>(assignment).ok().map(|found| found.revision)
     }
 
     /// Secrets count, because a group of machines can have its own value of one.
-    pub fn needs_groups(plan: &Plan) -> bool {
+    pub(crate) fn needs_groups(plan: &Plan) -> bool {
         !plan.contents.secrets.is_empty() || Self::shows_groups(plan)
     }
 
     /// Whether the templates of a plan may read the machine's groups.
-    pub fn shows_groups(plan: &Plan) -> bool {
+    pub(crate) fn shows_groups(plan: &Plan) -> bool {
         plan.contents.files.iter().any(FilePlan::follows_ansible)
     }
 
     /// The text of an assignment with this scope instead of its own. The rest stays byte for byte.
-    pub fn written_into(&self, assignment: &str) -> String {
+    pub(crate) fn written_into(&self, assignment: &str) -> String {
         // Cut the text before its old scope, or else before its closing brace.
         let has_scope = Self::read(assignment.as_bytes()).is_some();
         let end = if has_scope { SCOPE_MEMBER } else { "}" };

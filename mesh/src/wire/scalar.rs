@@ -35,7 +35,7 @@ static NUMERIC: LazyLock<Option<Regex>> = LazyLock::new(|| {
 });
 
 impl Scalar {
-    pub fn of(text: &str) -> Self {
+    pub(crate) fn of(text: &str) -> Self {
         match text {
             "" | "~" | "null" | "Null" | "NULL" => Self::Null,
             "yes" | "Yes" | "YES" | "true" | "True" | "TRUE" | "on" | "On" | "ON" => Self::Bool(true),

@@ -62,7 +62,7 @@ pub(crate) fn claimed_serial(header: &str) -> Option<u64> {
 }
 
 /// Formats a signature for the header.
-pub fn header(key: &PublicNkey, serial: u64, signature: &[u8; 64]) -> String {
+pub(crate) fn header(key: &PublicNkey, serial: u64, signature: &[u8; 64]) -> String {
     format!("v{VERSION}.{key}.{serial}.{}", STANDARD.encode(signature))
 }
 

@@ -11,13 +11,13 @@ use time::format_description::well_known::Rfc3339;
 const NANOS_PER_MILLI: i64 = 1_000_000;
 
 /// Formats a time, rounded down to milliseconds. The fraction has no trailing zeros.
-pub fn text(moment: WallClock) -> String {
+pub(crate) fn text(moment: WallClock) -> String {
     let millis = moment.nanos().div_euclid(NANOS_PER_MILLI);
     Timestamp::from_millisecond(millis).unwrap_or(Timestamp::UNIX_EPOCH).to_string()
 }
 
 /// Parses an RFC 3339 time. It must fit into 64 bits of nanoseconds since 1970.
-pub fn read(text: &str) -> Option<WallClock> {
+pub(crate) fn read(text: &str) -> Option<WallClock> {
     i64::try_from(unix_nanos(text)?).ok().map(WallClock::from_nanos)
 }
 
@@ -25,7 +25,7 @@ pub fn read(text: &str) -> Option<WallClock> {
 ///
 /// This uses `time`, because all versions of the mesh must agree on which messages are valid. The parser of `jiff`
 /// accepts other forms of ISO 8601 too, and rejects the last day of 9999 and fractions with more than nine digits.
-pub fn unix_nanos(text: &str) -> Option<i128> {
+pub(crate) fn unix_nanos(text: &str) -> Option<i128> {
     OffsetDateTime::parse(text, &Rfc3339).ok().map(OffsetDateTime::unix_timestamp_nanos)
 }
 
@@ -46,14 +46,14 @@ pub(super) mod optional {
     use quartermaster_kit::time::WallClock;
 
     #[expect(clippy::ref_option, reason = "the form that serde's `with` asks for")]
-    pub fn serialize<S: Serializer>(moment: &Option<WallClock>, out: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(moment: &Option<WallClock>, out: S) -> Result<S::Ok, S::Error> {
         match moment {
             Some(moment) => super::serialize(moment, out),
             None => out.serialize_none(),
         }
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Option<WallClock>, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Option<WallClock>, D::Error> {
         let Some(text) = Option::<std::borrow::Cow<'_, str>>::deserialize(input)? else { return Ok(None) };
 
         super::read(&text).map(Some).ok_or_else(|| serde::de::Error::custom("not an RFC 3339 time"))

@@ -105,7 +105,7 @@ pub(crate) enum Cause {
 
 impl SurveyReply {
     /// Leaves out what the sender of the request already knows.
-    pub fn shorten(&mut self, declared: &BTreeSet<TextId>) {
+    pub(crate) fn shorten(&mut self, declared: &BTreeSet<TextId>) {
         for (module, answer) in std::mem::take(&mut self.modules) {
             let is_applied = matches!(answer.health, ModuleHealth::Applied(_));
             if is_applied && declared.contains(&inputs_id(&module, answer.plan, answer.values.iter())) {
@@ -117,7 +117,7 @@ impl SurveyReply {
         }
     }
 
-    pub fn cause(&self, module: &str) -> Option<Cause> {
+    pub(crate) fn cause(&self, module: &str) -> Option<Cause> {
         self.causes.get(module).copied()
     }
 }

@@ -56,7 +56,7 @@ pub(crate) struct Handover {
 }
 
 impl Handover {
-    pub fn covers(&self, path: &str) -> bool {
+    pub(crate) fn covers(&self, path: &str) -> bool {
         self.paths.as_ref().is_none_or(|paths| paths.contains(&TextId::of(path)))
     }
 }
@@ -70,7 +70,7 @@ pub(crate) struct Arrival {
 
 impl Transition {
     /// The header for the entry with this serial number and subject; `None` if there is nothing to say.
-    pub fn header(mut self, seed: &[u8; 32], serial: u64, subject: &str) -> Option<String> {
+    pub(crate) fn header(mut self, seed: &[u8; 32], serial: u64, subject: &str) -> Option<String> {
         if self == Self::default() {
             return None;
         }
@@ -92,14 +92,14 @@ impl Transition {
     }
 
     /// Reads a header without checking its signature.
-    pub fn read(header: &str) -> Option<Self> {
+    pub(crate) fn read(header: &str) -> Option<Self> {
         let (_, text) = header.split_once(' ')?;
         decode(&STANDARD.decode(text).ok()?).ok()
     }
 
     /// Checks that a header belongs to the entry with this serial number and subject, and is signed with one
     /// of the trusted keys in `pins`.
-    pub fn verify(
+    pub(crate) fn verify(
         header: &str,
         pins: &[PublicNkey],
         serial: u64,

@@ -16,7 +16,7 @@ use super::{FieldError, key::is_name, message::Fields, stamp};
 
 /// Maximum length of a value, in bytes.
 // limit: a secret of the mesh: {bytes}
-pub const MAX_VALUE: usize = 512 * 1024;
+pub(crate) const MAX_VALUE: usize = 512 * 1024;
 /// Difference in length between a sealed box and its content, in bytes.
 pub(crate) const BOX_OVERHEAD: usize = 48;
 /// Length of the header before the value in a sealed answer, in bytes: the request's nonce and the value's

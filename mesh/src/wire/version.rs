@@ -25,7 +25,7 @@ impl ProgramVersion {
         number(env!("CARGO_PKG_VERSION_PATCH")),
     ]);
     /// The version of a peer that states none.
-    pub const UNSTATED: Self = Self([0, 6, 0]);
+    pub(crate) const UNSTATED: Self = Self([0, 6, 0]);
 }
 
 const fn number(digits: &str) -> u32 {

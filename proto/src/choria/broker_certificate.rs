@@ -76,7 +76,7 @@ impl<'a> PeerCertificate<'a> {
     }
 
     /// Also true for version 2, which has no extensions either.
-    pub fn is_version_1(&self) -> bool {
+    pub(crate) fn is_version_1(&self) -> bool {
         self.0.version() != X509Version::V3
     }
 

@@ -99,7 +99,7 @@ pub fn intermediates(chain: &[Vec<u8>]) -> String {
 }
 
 /// The public key of a PEM certificate request, as `SubjectPublicKeyInfo`.
-pub fn request_key(csr: &str) -> Option<Vec<u8>> {
+pub(crate) fn request_key(csr: &str) -> Option<Vec<u8>> {
     let der = blocks(csr, "CERTIFICATE REQUEST").into_iter().next()?;
     let (_, request) = X509CertificationRequest::from_der(&der).ok()?;
     Some(request.certification_request_info.subject_pki.raw.to_vec())

@@ -26,9 +26,9 @@ use crate::choria::token::{
 };
 
 /// Prefix of `iss` in the token of a chain issuer, which the organisation's issuer signed.
-pub const ISSUER_PREFIX: &str = "I-";
+pub(crate) const ISSUER_PREFIX: &str = "I-";
 /// Prefix of `iss` in tokens signed by a chain issuer.
-pub const CHAIN_PREFIX: &str = "C-";
+pub(crate) const CHAIN_PREFIX: &str = "C-";
 
 /// Why a chain of trust is invalid or can't be extended.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::{borrow::Borrow, fmt, str::FromStr, sync::Arc};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
 /// Maximum length of an identity, in bytes.
-pub const MAX_IDENTITY: usize = 255;
+pub(crate) const MAX_IDENTITY: usize = 255;
 
 /// The identity of a server: its host name, made of letters, digits, `.`, `-` and `_`. Other characters are
 /// refused, because identities are used in NATS subjects and certificates, and by helpers in file names and

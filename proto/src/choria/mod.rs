@@ -30,4 +30,4 @@ pub mod trust;
 pub mod version;
 
 pub use envelope::Generation;
-pub use identity::{Identity, IdentityError};
+pub use identity::Identity;

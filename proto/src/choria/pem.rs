@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 use super::token::shown;
 
 /// Maximum length of a PEM text, in bytes.
-pub const MAX_PEM_TEXT: usize = 256 * 1024;
+pub(crate) const MAX_PEM_TEXT: usize = 256 * 1024;
 
 /// The label of every encrypted key, whatever its algorithm.
 const LABEL: &str = "RSA PRIVATE KEY";
@@ -106,7 +106,7 @@ pub fn first_block(text: &str) -> Result<Block, PemError> {
 }
 
 /// All blocks of a text, each with its first line. Other text before, between and after them is ignored.
-pub fn all_blocks(text: &str) -> impl Iterator<Item = (usize, Result<Block, PemError>)> {
+pub(crate) fn all_blocks(text: &str) -> impl Iterator<Item = (usize, Result<Block, PemError>)> {
     // Files that were joined can have a byte order mark in any line.
     let mut lines = (1..).zip(text.lines().map(|line| line.trim_start_matches('\u{feff}').trim())).peekable();
     std::iter::from_fn(move || {
@@ -143,7 +143,7 @@ fn decode_block(label: String, lines: &[&str]) -> Result<Block, PemError> {
 }
 
 /// The first block whose label is accepted, with its first line. `wanted` names it in the error.
-pub fn find_block(
+pub(crate) fn find_block(
     text: &str,
     wanted: &'static str,
     accepts: impl Fn(&str) -> bool,

@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 use zeroize::Zeroizing;
 
 /// The message of a host that refuses an action because another provisioner holds its lock.
-pub const LOCK_REFUSAL: &str = "Could not obtain provisioning lock";
+pub(crate) const LOCK_REFUSAL: &str = "Could not obtain provisioning lock";
 
 /// The status of an action's reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

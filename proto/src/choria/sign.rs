@@ -14,7 +14,7 @@ use super::pem::{self, PemError};
 
 /// Maximum length of a key file, in bytes.
 // limit: certificates, keys, tokens, credentials: {bytes} for a signing or verification key
-pub const MAX_KEY_TEXT: usize = 64 * 1024;
+pub(crate) const MAX_KEY_TEXT: usize = 64 * 1024;
 
 /// Why a key can't be used or a signature is invalid. Messages don't contain key material.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -130,7 +130,7 @@ impl SigningKey {
 }
 
 /// Decodes a key or signature from hex. `what` names the value in error messages.
-pub fn bytes_from_hex<const N: usize>(what: &'static str, text: &str) -> Result<[u8; N], SignError> {
+pub(crate) fn bytes_from_hex<const N: usize>(what: &'static str, text: &str) -> Result<[u8; N], SignError> {
     let mut bytes = [0; N];
     hex::decode_to_slice(text, &mut bytes).map_err(|_| SignError::Hex {
         what,

@@ -11,7 +11,7 @@ use super::assert_printable;
 
 /// Replies stay the same when encoded and decoded again. Interpreting one as the reply to any method returns
 /// a result or a printable error.
-pub fn provider_reply(bytes: &[u8]) {
+pub(crate) fn provider_reply(bytes: &[u8]) {
     let decoded = match decode(bytes, &Limits::PROVIDER) {
         Ok(decoded) => decoded,
         Err(error) => {
@@ -48,7 +48,7 @@ pub fn provider_reply(bytes: &[u8]) {
 }
 
 /// Requests stay the same when encoded and decoded again.
-pub fn provider_request(bytes: &[u8]) {
+pub(crate) fn provider_request(bytes: &[u8]) {
     match decode_incoming(bytes, &Limits::PROVIDER) {
         Ok(Incoming::Request(request)) => {
             if let Ok(line) = encode(&request, &Limits::PROVIDER) {
@@ -61,7 +61,7 @@ pub fn provider_request(bytes: &[u8]) {
 }
 
 /// Schemas stay the same when encoded and decoded again, and their text form contains no control characters.
-pub fn provider_schema(bytes: &[u8]) {
+pub(crate) fn provider_schema(bytes: &[u8]) {
     match Schema::from_probe(bytes) {
         Ok(read) => {
             let schema = read.value;
@@ -81,7 +81,7 @@ pub fn provider_schema(bytes: &[u8]) {
 }
 
 /// Types stay the same when printed and parsed again.
-pub fn provider_type(bytes: &[u8]) {
+pub(crate) fn provider_type(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     match text.parse::<Type>() {
         Ok(ty) => {
@@ -98,7 +98,7 @@ pub fn provider_type(bytes: &[u8]) {
 
 /// Accepts the same JSON as serde_json, except for our own limits. Values stay the same when encoded and
 /// decoded again, and conversion to a type is idempotent.
-pub fn provider_value(bytes: &[u8]) {
+pub(crate) fn provider_value(bytes: &[u8]) {
     const TYPES: [&str; 6] = [
         "string",
         "set(any)",
@@ -143,7 +143,7 @@ pub fn provider_value(bytes: &[u8]) {
 
 /// The size of the received chunks doesn't affect the resulting lines. No line exceeds the limit, and only
 /// line ends are removed.
-pub fn provider_lines(bytes: &[u8]) {
+pub(crate) fn provider_lines(bytes: &[u8]) {
     // A small limit produces many lines from few bytes. Longer inputs would not test anything new.
     let bytes = bytes.get(..4_096).unwrap_or(bytes);
     let limit = bytes.first().map_or(1, |byte| usize::from(byte % 40) + 1);
@@ -174,7 +174,7 @@ pub fn provider_lines(bytes: &[u8]) {
 }
 
 /// Every line of stderr can be read, and masked text doesn't contain secrets.
-pub fn provider_log(bytes: &[u8]) {
+pub(crate) fn provider_log(bytes: &[u8]) {
     let mut log = LogReader::default();
     let secret: String = String::from_utf8_lossy(bytes).chars().take(3).collect();
     let mask = Mask::new([&Value::from(secret.as_str())]);

@@ -30,7 +30,7 @@ pub fn signing_requests(bytes: &[u8]) {
 
 /// An accepted request with a valid signature only contains the server's own name, also when parsed by
 /// another library. The first byte of the input is the length of the subject; subject and attributes follow.
-pub fn signed_names(bytes: &[u8]) {
+pub(crate) fn signed_names(bytes: &[u8]) {
     let Some((length, rest)) = bytes.split_first() else { return };
     let Some((subject, attributes)) = rest.split_at_checked(usize::from(*length)) else { return };
 

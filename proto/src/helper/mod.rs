@@ -20,5 +20,5 @@ pub use needs::{
     problems_in_every_network,
 };
 pub use policy::findings::{locked_out_admins, policy_findings};
-pub use policy::{CallAuthority, PolicyCaller, action_policies_allow, denies_call_back};
+pub use policy::{CallAuthority, PolicyCaller, action_policies_allow};
 pub use reply::{HelperReply, HelperReplyError, decode_reply, reply_of_outputs};

@@ -60,7 +60,7 @@ pub struct HelperReply {
 
 impl HelperReply {
     /// Whether the configuration sets this key to a value that Choria reads as false.
-    pub fn disables(&self, key: &str) -> bool {
+    pub(crate) fn disables(&self, key: &str) -> bool {
         let value = self.configuration.get(key).map(|value| value.to_ascii_lowercase());
         matches!(value.as_deref(), Some("0" | "false" | "f" | "no" | "n" | "off"))
     }

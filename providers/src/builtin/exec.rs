@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{AsyncProvider, Surroundings};
 
-pub const SCHEMA: &str = r#"{"name":"exec","version":"1.0.0","protocol":"1","config":{},"actions":{
+pub(crate) const SCHEMA: &str = r#"{"name":"exec","version":"1.0.0","protocol":"1","config":{},"actions":{
 "run":{"description":"run a program and wait for its end; a status other than 0 is a failure",
 "attrs":{"command":{"type":"list(string)","required":true,"description":"the program, searched in the PATH, and its arguments; no shell. Other users of the machine can read them, so do not pass secrets"},
 "stdin":{"type":"string","x_sensitive":true,"description":"its standard input"},
@@ -35,7 +35,7 @@ const MAX_STDOUT: usize = 1024 * 1024;
 /// How many lines of a failed program's standard output are logged, if any.
 const STDOUT_LINES: usize = 20;
 
-pub struct Exec {
+pub(super) struct Exec {
     pub surroundings: Surroundings,
     /// Receives the lines that programs write to standard error.
     pub log: mpsc::Sender<String>,

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::AsyncProvider;
 
-pub const SCHEMA: &str = r#"{"name":"file","version":"1.0.0","protocol":"1",
+pub(crate) const SCHEMA: &str = r#"{"name":"file","version":"1.0.0","protocol":"1",
 "config":{"root":{"type":"string","required":true,"path":true,"description":"the folder for all files; it must exist"}},
 "actions":{
 "write":{"description":"write a whole file, or replace it","attrs":{"path":{"type":"string","required":true,"description":"path below the root; missing folders are created"},
@@ -44,7 +44,7 @@ const MOST_COPIES: u64 = 1024 * 1024;
 
 /// The implementation of `builtin/file`.
 #[derive(Default)]
-pub struct Files {
+pub(super) struct Files {
     /// Locked during each read and write, so that concurrent changes to a file aren't lost.
     root: Arc<Mutex<PathBuf>>,
 }

@@ -81,7 +81,7 @@ impl ProviderReply {
 }
 
 /// Receives progress reports. The channel is bounded; reports that don't fit are dropped.
-pub type ProgressSink = mpsc::Sender<Progress>;
+pub(crate) type ProgressSink = mpsc::Sender<Progress>;
 
 impl ProviderCall {
     /// A call with the default timeout.

@@ -39,7 +39,7 @@ pub(crate) const ANY_SIZE: Limits = Limits { max_bytes: usize::MAX, ..Limits::PR
 
 /// What is known about a process. [`Connection::until`] waits for a change.
 #[derive(Debug, Default)]
-pub struct ConnectionStatus {
+pub(super) struct ConnectionStatus {
     pub phase: Phase,
     /// Calls given to the process that have not ended.
     pub open: usize,
@@ -60,7 +60,7 @@ pub struct ConnectionStatus {
 }
 
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub enum Phase {
+pub(super) enum Phase {
     #[default]
     Starting,
     /// Accepts calls.
@@ -73,12 +73,12 @@ pub enum Phase {
 }
 
 /// A request without a reply so far. The receiver of the reply is gone if nobody waits for it any more.
-pub enum PendingReply {
+pub(super) enum PendingReply {
     Request(oneshot::Sender<Body>),
     Call(OpenCall),
 }
 
-pub struct OpenCall {
+pub(super) struct OpenCall {
     pub call: Arc<ProviderCall>,
     pub deadline: Rc<Deadline>,
     pub progress: Option<ProgressSink>,
@@ -87,7 +87,7 @@ pub struct OpenCall {
 
 /// How far a frame was written.
 #[derive(Debug, PartialEq, Eq)]
-pub enum FrameWritten {
+pub(super) enum FrameWritten {
     Nothing,
     /// Completely, or until the process closed its input.
     Something,
@@ -96,9 +96,9 @@ pub enum FrameWritten {
 }
 
 /// The standard input of a process. `None` once it is closed.
-pub type Input = Option<Box<dyn AsyncWrite + Unpin>>;
+pub(super) type Input = Option<Box<dyn AsyncWrite + Unpin>>;
 
-pub struct Connection {
+pub(super) struct Connection {
     pub number: ProcessId,
     /// What all processes of the provider share: settings, secrets to mask, and the receivers of events.
     pub parts: Arc<ProviderParts>,
@@ -119,7 +119,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    pub fn new(number: ProcessId, parts: Arc<ProviderParts>) -> Self {
+    pub(super) fn new(number: ProcessId, parts: Arc<ProviderParts>) -> Self {
         let stderr = Stderr::new(&parts.settings.name, parts.masks.clone());
         Self {
             number,
@@ -137,37 +137,37 @@ impl Connection {
     }
 
     /// Reads the status. The result must not be held while the status changes.
-    pub fn status(&self) -> watch::Ref<'_, ConnectionStatus> {
+    pub(super) fn status(&self) -> watch::Ref<'_, ConnectionStatus> {
         self.status.borrow()
     }
 
-    pub fn change(&self, change: impl FnOnce(&mut ConnectionStatus)) {
+    pub(super) fn change(&self, change: impl FnOnce(&mut ConnectionStatus)) {
         self.status.send_modify(change);
     }
 
-    pub async fn until(&self, condition: impl FnMut(&ConnectionStatus) -> bool) {
+    pub(super) async fn until(&self, condition: impl FnMut(&ConnectionStatus) -> bool) {
         // This can't fail, because we own the sender.
         let _ = self.status.subscribe().wait_for(condition).await;
     }
 
-    pub fn has(&self, extension: Extension) -> bool {
+    pub(super) fn has(&self, extension: Extension) -> bool {
         self.session.get().is_some_and(|session| session.has(extension))
     }
 
     /// Whether another call may be sent.
-    pub fn has_room(&self) -> bool {
+    pub(super) fn has_room(&self) -> bool {
         let status = self.status();
         let most = self.session.get().map_or(0, ProviderSession::max_in_flight);
         status.phase == Phase::Ready && status.open + usize::from(status.is_pinged) < most
     }
 
     /// An error of this provider.
-    pub fn error(&self, outcome: CallOutcome, code: HostCode, what: &str) -> CallError {
+    pub(super) fn error(&self, outcome: CallOutcome, code: HostCode, what: &str) -> CallError {
         self.parts.settings.error(outcome, code, what)
     }
 
     /// Logs each distinct warning once, up to `MAX_WARNINGS`.
-    pub fn warn(&self, warnings: impl IntoIterator<Item = impl ToString>) {
+    pub(super) fn warn(&self, warnings: impl IntoIterator<Item = impl ToString>) {
         for warning in warnings {
             let text = warning.to_string();
             let mut known = self.warnings.borrow_mut();
@@ -179,7 +179,7 @@ impl Connection {
 
     /// Masks secrets in an error, and adds the last lines on standard error if they may explain it. The error of
     /// a call that is `about` a server only gets the lines about that server.
-    pub fn explained(&self, error: CallError, about: Option<&str>) -> CallError {
+    pub(super) fn explained(&self, error: CallError, about: Option<&str>) -> CallError {
         let masks = &self.parts.masks;
         let mut error = error.with_texts(|text| masks.shown(text));
         for diagnostic in &mut error.error.more.diagnostics {
@@ -206,7 +206,7 @@ impl Connection {
 
     /// Sends a request of the host itself and waits for its reply. The limit starts when the request was
     /// written.
-    pub async fn request(
+    pub(super) async fn request(
         &self,
         method: &str,
         limit: Duration,
@@ -235,19 +235,19 @@ impl Connection {
     }
 
     /// Like [`Self::request`], for methods without parameters.
-    pub async fn ask(&self, call: Call, limit: Duration) -> Result<Body, CallError> {
+    pub(super) async fn ask(&self, call: Call, limit: Duration) -> Result<Body, CallError> {
         let method = call.method();
         self.request(method, limit, |id| Ok(encode(&Request { id, call }, &ANY_SIZE).unwrap_or_default()))
             .await
     }
 
     /// Gives the process no new calls, so that it can be replaced.
-    pub fn retire(&self, why: &str) {
+    pub(super) fn retire(&self, why: &str) {
         self.leave_ready(Phase::Retired(why.to_owned()));
     }
 
     /// Lets the process finish its open calls and shut down. An idle one ends before its replacement starts.
-    pub fn outdate(&self) {
+    pub(crate) fn outdate(&self) {
         let is_idle = self.status().open == 0;
         self.leave_ready(if is_idle {
             Phase::Ending
@@ -288,7 +288,7 @@ impl Connection {
         }
     }
 
-    pub fn next_id(&self) -> CallId {
+    pub(super) fn next_id(&self) -> CallId {
         self.last_id.set(self.last_id.get() + 1);
         CallId(self.last_id.get())
     }
@@ -307,7 +307,7 @@ impl Connection {
     }
 
     /// Forgets a request that was not written.
-    pub fn forget(&self, id: CallId) {
+    pub(super) fn forget(&self, id: CallId) {
         if let Some(pending) = self.pending.borrow_mut().as_mut() {
             pending.remove(&id);
         }
@@ -324,7 +324,7 @@ impl Connection {
     }
 
     /// Writes a frame. If that fails, closes the input, since no other frame can follow.
-    pub async fn write(&self, input: &mut Input, frame: EncodedFrame) -> FrameWritten {
+    pub(super) async fn write(&self, input: &mut Input, frame: EncodedFrame) -> FrameWritten {
         let Some(pipe) = input else { return FrameWritten::Nothing };
 
         self.attribute_log();
@@ -374,7 +374,7 @@ impl Connection {
     }
 
     /// Reads standard output until it ends or breaks the protocol.
-    pub async fn read(&self, mut stdout: impl AsyncRead + Unpin) {
+    pub(super) async fn read(&self, mut stdout: impl AsyncRead + Unpin) {
         let mut lines = Lines::new(self.parts.settings.max_frame_bytes, Overlong::Refuse);
         let mut chunk = vec![0; CHUNK];
 
@@ -516,7 +516,7 @@ impl Connection {
     }
 
     /// Logs standard error until it ends.
-    pub async fn log(&self, stderr: impl AsyncRead + Unpin) {
+    pub(super) async fn log(&self, stderr: impl AsyncRead + Unpin) {
         let say = |line: LogLine| self.parts.report(ProviderEvent::Log(self.number, line));
         read_log(stderr, &self.stderr, say).await;
         self.change(|status| status.errors_closed = true);

@@ -18,7 +18,7 @@ use super::call::CallError;
 use super::session::Masks;
 
 /// The number of a process, counted from 1 for each runner.
-pub type ProcessId = u64;
+pub(crate) type ProcessId = u64;
 
 /// An event of a provider. All texts are masked and safe to log.
 #[derive(Debug, Clone)]
@@ -211,7 +211,7 @@ pub(crate) async fn read_log(
 
 /// Turns the bytes of one process's standard error into lines. Does no I/O.
 #[derive(Debug)]
-pub struct Stderr {
+pub(super) struct Stderr {
     lines: Lines,
     reader: LogReader,
     masks: Masks,
@@ -231,7 +231,7 @@ pub struct Stderr {
 }
 
 impl Stderr {
-    pub fn new(provider: &str, masks: Masks) -> Self {
+    pub(super) fn new(provider: &str, masks: Masks) -> Self {
         Self {
             lines: Lines::new(MAX_LINE, Overlong::Split),
             reader: LogReader::default(),
@@ -277,18 +277,18 @@ impl Stderr {
     }
 
     /// Says what the next lines are about, unless they say so themselves.
-    pub fn attribute_to(&mut self, about: Option<Arc<str>>) {
+    pub(crate) fn attribute_to(&mut self, about: Option<Arc<str>>) {
         self.is_line_mixed |= self.is_in_line && about != self.about;
         self.about = about;
     }
 
     /// Drops the kept lines of earlier calls about this subject.
-    pub fn forget(&mut self, subject: &str) {
+    pub(super) fn forget(&mut self, subject: &str) {
         self.tail.retain(|(about, _)| about.as_deref() != Some(subject));
     }
 
     /// The last lines, or with a subject those that are known to be about it.
-    pub fn tail(&self, subject: Option<&str>) -> Vec<String> {
+    pub(super) fn tail(&self, subject: Option<&str>) -> Vec<String> {
         let lines = self.tail.iter().filter(|(about, _)| subject.is_none() || about.as_deref() == subject);
         lines.map(|(_, text)| text.clone()).collect()
     }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::program::{ProgramDigest, digest};
 
-pub struct LoadedCode {
+pub(super) struct LoadedCode {
     files: Vec<CodeFile>,
     /// What each process has loaded. An entry dies with its process.
     processes: Mutex<Vec<Weak<[FileVersion]>>>,
@@ -25,7 +25,7 @@ type FileStamp = (u64, u64, i64, i64);
 
 /// The paths have their links resolved. An equal file in another folder may import other modules.
 #[derive(PartialEq, Eq)]
-pub enum FileVersion {
+pub(super) enum FileVersion {
     Read(PathBuf, ProgramDigest),
     /// Only the provider's own user may be able to read it.
     Unreadable(PathBuf, FileStamp),
@@ -33,13 +33,13 @@ pub enum FileVersion {
 }
 
 impl LoadedCode {
-    pub fn new(paths: &[PathBuf]) -> Self {
+    pub(super) fn new(paths: &[PathBuf]) -> Self {
         let files = paths.iter().map(|path| CodeFile { path: path.clone(), cached: Mutex::default() });
         Self { files: files.collect(), processes: Mutex::default() }
     }
 
     /// Call this before a process starts, and keep the result until it has ended.
-    pub fn load(&self) -> Arc<[FileVersion]> {
+    pub(super) fn load(&self) -> Arc<[FileVersion]> {
         let versions: Arc<[FileVersion]> = self.files.iter().map(CodeFile::version).collect();
 
         let mut processes = self.processes.lock();
@@ -49,7 +49,7 @@ impl LoadedCode {
     }
 
     /// A file of which some process has another version.
-    pub fn changed(&self) -> Option<&Path> {
+    pub(super) fn changed(&self) -> Option<&Path> {
         let processes: Vec<_> = self.processes.lock().iter().filter_map(Weak::upgrade).collect();
 
         self.files.iter().enumerate().find_map(|(index, file)| {

@@ -32,23 +32,20 @@ pub use self::inspect::{changed_code, declared_schema};
 pub use self::probe::{probe, probe_by_describe};
 pub use self::program::command;
 pub use self::reload::{reload, reload_error};
-pub use self::restart::Restart;
 pub use self::settings::{ProviderCompat, ProviderSettings};
-pub use self::timeouts::Timeouts;
-pub use call::{
-    CallError, CallOutcome, JsonAction, ProgressSink, ProviderCall, ProviderReply, ProviderRequest,
-};
+pub(crate) use call::ProgressSink;
+pub use call::{CallError, CallOutcome, JsonAction, ProviderCall, ProviderReply, ProviderRequest};
 pub use confine::MemorySize;
 pub use environment::{Inherit, check_variables};
-pub use events::{
-    CallEnded, Load, LogLine, ProcessId, ProviderEvent, ProviderSink, ProviderSnapshot, TraceLine, TraceSink,
-};
+pub use events::{CallEnded, Load, LogLine, ProviderEvent, ProviderSink, TraceLine, TraceSink};
+pub(crate) use events::{ProcessId, ProviderSnapshot};
 pub use probe::Probed;
-pub use program::{ProgramDigest, Trust, TrustError, digest, has_schema_digest, schema_digest};
-pub use session::{absolute_path, absolute_paths};
+pub use program::{ProgramDigest, digest, has_schema_digest, schema_digest};
+pub use session::absolute_path;
+pub(crate) use session::absolute_paths;
 pub use settings::{
-    AllowedPrograms, DEFAULT_MAX_FRAME, HELPER_PROVIDER, HELPER_WINDOW, PinMode, PingMode, ProviderSource,
-    SchemaProbe, StartMode, StrayStdout,
+    AllowedPrograms, HELPER_PROVIDER, HELPER_WINDOW, PinMode, PingMode, ProviderSource, SchemaProbe,
+    StartMode, StrayStdout,
 };
 
 use std::fmt;

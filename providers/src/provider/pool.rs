@@ -33,7 +33,7 @@ use crate::provider::StartMode;
 use crate::provider::restart::Crashes;
 
 /// A call whose caller waits for the answer.
-pub struct QueuedCall {
+pub(super) struct QueuedCall {
     pub call: Arc<ProviderCall>,
     pub progress: Option<ProgressSink>,
     /// The receiver is dropped if the caller stops waiting, which cancels the call.
@@ -47,7 +47,7 @@ pub struct QueuedCall {
     number: u64,
 }
 
-pub struct Pool {
+pub(super) struct Pool {
     parts: Arc<ProviderParts>,
     state: RefCell<PoolState>,
     /// Runs futures in the context of the runner's actor.
@@ -82,7 +82,7 @@ struct PoolState {
 }
 
 impl QueuedCall {
-    pub fn new(
+    pub(super) fn new(
         call: ProviderCall,
         progress: Option<ProgressSink>,
         answer: oneshot::Sender<Result<ProviderReply, CallError>>,
@@ -93,7 +93,7 @@ impl QueuedCall {
     }
 
     /// Waits until the caller cancels the call or stops waiting.
-    pub async fn cancelled(&mut self) {
+    pub(super) async fn cancelled(&mut self) {
         tokio::select! {
             () = self.answer.closed() => {}
             () = self.cancel.cancelled() => {}
@@ -102,7 +102,10 @@ impl QueuedCall {
 }
 
 impl Pool {
-    pub fn new(parts: Arc<ProviderParts>, tasks: mpsc::UnboundedSender<LocalBoxFuture<'static, ()>>) -> Self {
+    pub(super) fn new(
+        parts: Arc<ProviderParts>,
+        tasks: mpsc::UnboundedSender<LocalBoxFuture<'static, ()>>,
+    ) -> Self {
         // `at_once` is a number of concurrent calls. How many processes that takes is only known when the
         // first one has declared its limit.
         let size = if parts.settings.at_once.is_some() { 1 } else { parts.settings.instances.get() };
@@ -110,17 +113,17 @@ impl Pool {
         Self { parts, state: RefCell::new(state), tasks, closing: watch::Sender::default() }
     }
 
-    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         // This only fails if the runner is ending, which drops all tasks.
         let _ = self.tasks.send(Box::pin(task));
     }
 
-    pub fn schema(&self) -> Option<Arc<Schema>> {
+    pub(super) fn schema(&self) -> Option<Arc<Schema>> {
         self.state.borrow().schema.clone()
     }
 
     /// Waits until the provider is being shut down. Returns how long open calls may take.
-    pub async fn closing(&self) -> Instant {
+    pub(crate) async fn closing(&self) -> Instant {
         let closing = self.closing.subscribe().wait_for(Option::is_some).await.ok().and_then(|until| *until);
         closing.unwrap_or_else(Instant::now)
     }
@@ -147,7 +150,7 @@ impl Pool {
     }
 
     /// Accepts a call, or refuses it at once.
-    pub fn enqueue(self: &Rc<Self>, mut call: QueuedCall) {
+    pub(super) fn enqueue(self: &Rc<Self>, mut call: QueuedCall) {
         self.enable();
 
         let queued = self.state.borrow().queue.len();
@@ -195,7 +198,7 @@ impl Pool {
     }
 
     /// Answers with the schema as soon as a process is ready.
-    pub fn start(self: &Rc<Self>, answer: oneshot::Sender<Result<Arc<Schema>, CallError>>) {
+    pub(super) fn start(self: &Rc<Self>, answer: oneshot::Sender<Result<Arc<Schema>, CallError>>) {
         self.enable();
 
         let refusal = self.refusal();
@@ -214,7 +217,7 @@ impl Pool {
     }
 
     /// Replaces all processes, and gives a disabled provider another chance. See [`reload::reload`].
-    pub fn reload(self: &Rc<Self>) {
+    pub(super) fn reload(self: &Rc<Self>) {
         let mut state = self.state.borrow_mut();
         state.disabled = None;
         state.crashes = Crashes::default();
@@ -255,7 +258,7 @@ impl Pool {
     }
 
     /// Ends all processes for good. Open calls may take as long as `drain`.
-    pub fn close(self: &Rc<Self>, drain: Duration, done: oneshot::Sender<()>) {
+    pub(super) fn close(self: &Rc<Self>, drain: Duration, done: oneshot::Sender<()>) {
         if self.closing.borrow().is_none() {
             self.closing.send_replace(Some(Instant::now() + drain));
         }
@@ -267,7 +270,7 @@ impl Pool {
 
     /// Gives queued calls to processes, starts processes that are needed, and publishes the load. To be
     /// called after each change.
-    pub fn update(self: &Rc<Self>) {
+    pub(super) fn update(self: &Rc<Self>) {
         self.enable();
 
         while let Some((process, call)) = self.next_call() {
@@ -392,7 +395,7 @@ impl Pool {
     }
 
     /// The handshake of this process is complete.
-    pub fn ready(self: &Rc<Self>, process: &Connection) {
+    pub(super) fn ready(self: &Rc<Self>, process: &Connection) {
         let Some(session) = process.session.get() else { return };
         let schema = &session.schema;
 

@@ -26,8 +26,7 @@ use super::events::ProviderEvent;
 use super::pool::{Pool, QueuedCall};
 use super::program;
 use super::session::ProviderSession;
-use super::settings::ProviderSettings;
-use super::settings::UndoForm;
+use super::settings::{ProviderSettings, UndoForm};
 use crate::provider::PingMode;
 
 /// After a process has ended or closed its output, how long to wait for the rest of its output.
@@ -42,7 +41,7 @@ const MAX_EXTENSION: u32 = 3;
 
 /// Why a process ended.
 #[derive(Debug)]
-pub enum ProcessEnding {
+pub(super) enum ProcessEnding {
     /// A regular shutdown.
     Closed,
     /// A call could not be cancelled, so the process had to be replaced.
@@ -52,7 +51,7 @@ pub enum ProcessEnding {
 }
 
 /// Starts a process, makes it available for calls, and ends it. Dropping the future kills the process group.
-pub async fn run(process: &Rc<Connection>, pool: &Rc<Pool>) -> ProcessEnding {
+pub(crate) async fn run(process: &Rc<Connection>, pool: &Rc<Pool>) -> ProcessEnding {
     let _loaded = process.parts.code.load();
     let started = tokio::select! {
         started = program::start(&process.parts.settings, &process.parts.orphans) => started,
@@ -318,7 +317,7 @@ fn fail_calls(process: &Connection, code: HostCode, what: &str) {
 
 /// Makes a call and waits for its end. Returns `None` if the process surely didn't receive it, so that
 /// another one can.
-pub async fn call(
+pub(crate) async fn call(
     process: &Rc<Connection>,
     queued: &mut QueuedCall,
     pool: &Pool,
@@ -438,7 +437,7 @@ async fn send(
 
 /// The time limit of a call. It starts when the request was written, and progress reports extend it.
 #[derive(Debug)]
-pub struct Deadline {
+pub(super) struct Deadline {
     limit: Option<Duration>,
     written: Cell<Option<Instant>>,
     until: Cell<Option<Instant>>,
@@ -455,7 +454,7 @@ impl Deadline {
         self.until.set(self.limit.map(|limit| now + limit));
     }
 
-    pub fn extend(&self) {
+    pub(super) fn extend(&self) {
         if let (Some(limit), Some(written)) = (self.limit, self.written.get()) {
             self.until.set(Some((Instant::now() + limit).min(written + limit * MAX_EXTENSION)));
         }

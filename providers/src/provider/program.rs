@@ -34,7 +34,7 @@ use crate::provider::ProviderSource;
 const PIPE: usize = 64 * 1024;
 
 /// A process that was just started, or a builtin in its place. Dropping it kills the process group.
-pub struct Process {
+pub(crate) struct Process {
     pub stdin: Box<dyn AsyncWrite + Unpin>,
     pub stdout: Box<dyn AsyncRead + Unpin>,
     pub stderr: Box<dyn AsyncRead + Unpin>,
@@ -53,7 +53,7 @@ struct Child {
 }
 
 /// Checks the program and starts it.
-pub async fn start(settings: &ProviderSettings, orphans: &Orphans) -> Result<Process, CallError> {
+pub(crate) async fn start(settings: &ProviderSettings, orphans: &Orphans) -> Result<Process, CallError> {
     #[cfg(test)]
     if let Some(fakes) = &settings.fakes {
         return Ok(super::tests::start_fake(fakes));
@@ -127,7 +127,7 @@ fn start_builtin(builtin: Builtin, settings: &ProviderSettings, orphans: &Orphan
 }
 
 /// Checks the program against the settings before it is started.
-pub async fn verify(settings: &ProviderSettings) -> Result<Verified, CallError> {
+pub(crate) async fn verify(settings: &ProviderSettings) -> Result<Verified, CallError> {
     let (trust, program) = (settings.trust(), settings.program().to_owned());
     let refused = |code, what: &str| settings.error(CallOutcome::NotSent, code, what);
 

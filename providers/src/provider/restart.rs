@@ -44,7 +44,7 @@ section! {
 
 /// The recent crashes of a provider.
 #[derive(Debug, Default)]
-pub struct Crashes(VecDeque<Instant>);
+pub(crate) struct Crashes(VecDeque<Instant>);
 
 impl Crashes {
     /// Counts a crash. Returns the delay before the next start: a random part of a maximum that doubles with
@@ -52,7 +52,7 @@ impl Crashes {
     ///
     /// # Errors
     /// There were too many crashes. Returns their number.
-    pub fn add(&mut self, restart: &Restart, now: Instant, random: f64) -> Result<Duration, usize> {
+    pub(crate) fn add(&mut self, restart: &Restart, now: Instant, random: f64) -> Result<Duration, usize> {
         self.0.push_back(now);
         self.0.retain(|crash| now.saturating_duration_since(*crash) <= restart.window);
 

@@ -30,7 +30,7 @@ const SECRET_NAMES: [&str; 7] =
     ["password", "passwd", "secret", "token", "private_key", "api_key", "credential"];
 
 #[derive(Debug)]
-pub struct ProviderSession {
+pub(super) struct ProviderSession {
     pub settings: Arc<ProviderSettings>,
     masks: Masks,
     pub schema: Arc<Schema>,
@@ -57,17 +57,17 @@ impl ProviderSession {
     }
 
     /// Whether both sides support this extension.
-    pub fn has(&self, extension: Extension) -> bool {
+    pub(super) fn has(&self, extension: Extension) -> bool {
         self.host.as_ref().is_some_and(|host| host.has(extension))
     }
 
     /// Maximum number of open calls.
-    pub fn max_in_flight(&self) -> usize {
+    pub(super) fn max_in_flight(&self) -> usize {
         self.host.as_ref().map_or(1, |host| usize::try_from(host.max_in_flight).unwrap_or(usize::MAX))
     }
 
     /// Builds the `configure` request. Registers the secrets in the configuration for masking.
-    pub fn configure(&self, id: CallId) -> Result<EncodedFrame, CallError> {
+    pub(super) fn configure(&self, id: CallId) -> Result<EncodedFrame, CallError> {
         let declared = &self.schema.config;
         let mut config = self.settings.config.0.clone();
         absolute_paths(declared, &mut config, &self.settings.folder);
@@ -82,13 +82,13 @@ impl ProviderSession {
     }
 
     /// Encodes a request as a frame, one line of JSON. `name` is for the error.
-    pub fn encode(&self, request: &Request, name: &str) -> Result<EncodedFrame, CallError> {
+    pub(super) fn encode(&self, request: &Request, name: &str) -> Result<EncodedFrame, CallError> {
         encode(request, &self.settings.limits()).map_err(|error| self.too_large(error, name))
     }
 
     /// Prepares an action for sending: checks its attributes against the schema. Attributes of an action that
     /// the schema doesn't declare are sent unchecked: an undo may use such an action.
-    pub fn checked(&self, execute: &Execute, limit: Option<Duration>) -> Result<Execute, CallError> {
+    pub(super) fn checked(&self, execute: &Execute, limit: Option<Duration>) -> Result<Execute, CallError> {
         let Execute { action, attrs, undo, context } = execute;
         self.mask_attrs(action, attrs);
         let attrs = match self.schema.actions.get(action) {
@@ -162,7 +162,7 @@ impl ProviderSession {
 
     /// Checks the undo that a provider returned and registers its secrets for masking. Returns warnings if
     /// something is wrong with it.
-    pub fn read_undo(&self, undo: &mut Option<Invocation>) -> Vec<String> {
+    pub(super) fn read_undo(&self, undo: &mut Option<Invocation>) -> Vec<String> {
         let Some(call) = undo else { return Vec::new() };
         let warning = self.schema.read_undo(call);
         self.mask_attrs(&call.action, &call.attrs);
@@ -171,7 +171,7 @@ impl ProviderSession {
 
     /// Converts the outputs to the types in the schema and registers sensitive ones for masking. If they
     /// don't match, leaves them unchanged and adds a warning, or fails the call if the settings say so.
-    pub fn read_outputs(
+    pub(super) fn read_outputs(
         &self,
         action: &str,
         done: &mut Executed,
@@ -214,7 +214,7 @@ impl ProviderSession {
 }
 
 /// Resolves relative paths among these values against `folder`.
-pub fn absolute_paths(declared: &Attrs, values: &mut Members, folder: &Path) {
+pub(crate) fn absolute_paths(declared: &Attrs, values: &mut Members, folder: &Path) {
     for (name, _) in declared.iter().filter(|(_, attr)| attr.is_path) {
         if let Some(value) = values.get_mut(name) {
             *value = absolute_path(std::mem::take(value), folder);
@@ -268,7 +268,7 @@ const MAX_SHOWN: usize = 64 * 1024;
 
 /// The secrets of one provider. Clones share their state.
 #[derive(Debug, Clone, Default)]
-pub struct Masks {
+pub(super) struct Masks {
     state: Arc<Mutex<MaskState>>,
 }
 
@@ -316,18 +316,18 @@ impl Masks {
         state.newer.cover(values);
     }
 
-    pub fn text(&self, text: &str) -> String {
+    pub(super) fn text(&self, text: &str) -> String {
         self.lock().all.text(text)
     }
 
     /// Masks every secret and truncates the text to `MAX_SHOWN`.
-    pub fn shown(&self, text: &str) -> String {
+    pub(super) fn shown(&self, text: &str) -> String {
         let shown = self.lock().all.beginning(text, MAX_SHOWN);
         if text.len() > MAX_SHOWN { format!("{shown}…") } else { shown }
     }
 
     /// The beginning of a line that is not a frame, for the detail of an error.
-    pub fn excerpt(&self, line: &[u8]) -> String {
+    pub(super) fn excerpt(&self, line: &[u8]) -> String {
         excerpt(line, &self.lock().all)
     }
 

@@ -123,7 +123,7 @@ section! {
 
 /// The largest frame in either direction, in bytes.
 // limit: a message from a provider: {bytes} by default (`max_frame_bytes`)
-pub const DEFAULT_MAX_FRAME: usize = 16 * 1024 * 1024;
+pub(crate) const DEFAULT_MAX_FRAME: usize = 16 * 1024 * 1024;
 /// Maximum number of open calls on one process, if the provider allows as many.
 const DEFAULT_IN_FLIGHT: usize = 64;
 const MAX_INSTANCES: NonZeroUsize = NonZeroUsize::MIN.saturating_add(255);

@@ -34,7 +34,7 @@ fn millis(start: Instant, time: Instant) -> u128 {
     (time - start).as_millis() / 20 * 20
 }
 
-pub type Fakes = mpsc::UnboundedSender<Fake>;
+pub(super) type Fakes = mpsc::UnboundedSender<Fake>;
 
 /// The process's side of its streams.
 pub struct Fake {

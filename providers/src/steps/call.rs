@@ -41,7 +41,7 @@ const MAX_REASON: usize = 300;
 
 /// A call to make, or to finish after an interruption.
 #[derive(Debug)]
-pub struct PendingCall {
+pub(super) struct PendingCall {
     /// `attempt` counts the attempts so far, including those before an interruption.
     pub call: StepCall,
     /// Position among the undo calls of the step; `None` for the step itself.
@@ -57,7 +57,7 @@ pub struct PendingCall {
 
 /// How a call ended. Its record has been written, unless the outcome is unknown.
 #[derive(Debug, PartialEq, Eq)]
-pub enum CallEnd {
+pub(super) enum CallEnd {
     Done,
     /// The error contains no secrets.
     Failed(String),
@@ -284,7 +284,7 @@ fn unknown(last_error: &str, why: String, later: bool) -> CallEnd {
 }
 
 /// Formats an error for a record: truncated, without control characters.
-pub fn reason(text: &str) -> String {
+pub(crate) fn reason(text: &str) -> String {
     escape_bounded(text, MAX_REASON)
 }
 

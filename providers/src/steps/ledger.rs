@@ -59,7 +59,7 @@ pub enum EntryState {
 }
 
 /// The calls that undo a step, in order; `None` if they can't be read from the journal.
-pub type Undos = Option<Vec<UndoEntry>>;
+pub(crate) type Undos = Option<Vec<UndoEntry>>;
 
 /// A call that undoes a step.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -25,16 +25,13 @@ mod tests;
 pub use self::config::{StepConfig, StepsConfig};
 pub use self::earlier::{EarlierRun, OutputPath, output_path, select_outputs};
 pub use self::reopen::continue_run;
-pub use self::resolve::{
-    FailingStep, KnownStep, ResolvedStep, StepProblem, failing_at_renewal, resolve_steps,
-};
+pub use self::resolve::{KnownStep, ResolvedStep, StepProblem, failing_at_renewal, resolve_steps};
 pub use call::{Boxed, Providers, StepCall, StepPort};
 pub use config::{OnFailure, StepError};
 pub use expression::{BinaryOperator, PartialValue, Scope, StepFunction, StepReference, StepTemplate};
-pub use inserted::{Insertion, InsertionError, InsertionProblem, InsertionResult, TracedText, TracedValue};
-pub use ledger::{
-    EntryState, Ledger, StepEntry, StepLog, UndoEntry, UndoState, Undos, UnresolvedReason, UnresolvedStep,
-};
+pub use inserted::{Insertion, InsertionError, InsertionProblem, InsertionResult, TracedValue};
+pub(crate) use ledger::UndoState;
+pub use ledger::{EntryState, Ledger, StepEntry, StepLog, UnresolvedReason, UnresolvedStep};
 pub use record::LedgerRecord;
 pub use retry::StepRetry;
 pub use scope::{helper_secrets, mask, pruned};

@@ -252,13 +252,13 @@ pub const MAX_LINE: usize = 2 * 1024;
 /// How many bytes beyond [`MAX_LINE`] are read, so that a secret is recognized where the line is cut.
 const LOOKAHEAD: usize = 2 * 1024;
 /// Maximum number of lines logged per run.
-pub const MAX_LINES: usize = 200;
+pub(crate) const MAX_LINES: usize = 200;
 /// Maximum number of bytes logged per run.
-pub const MAX_BYTES: usize = 64 * 1024;
+pub(crate) const MAX_BYTES: usize = 64 * 1024;
 /// Number of last lines kept for errors and the status page.
 pub(crate) const TAIL_LINES: usize = 10;
 /// The longest kept line, in bytes.
-pub const TAIL_LINE: usize = 512;
+pub(crate) const TAIL_LINE: usize = 512;
 
 /// Turns the bytes of a run's standard error into lines.
 #[derive(Debug, Default)]
@@ -276,7 +276,7 @@ pub struct StderrLines {
 
 impl StderrLines {
     /// Handles the next bytes; calls `log` with each line to log.
-    pub fn push(&mut self, mut bytes: &[u8], log: &mut impl FnMut(String)) {
+    pub(super) fn push(&mut self, mut bytes: &[u8], log: &mut impl FnMut(String)) {
         while let Some(end) = bytes.iter().position(|&byte| byte == b'\n') {
             let (line, rest) = bytes.split_at(end);
             self.keep(line);
@@ -288,7 +288,7 @@ impl StderrLines {
 
     /// Handles the end of the stream: logs an unfinished last line and the number of dropped lines. Returns
     /// the last lines, oldest first.
-    pub fn finish(mut self, log: &mut impl FnMut(String)) -> Vec<String> {
+    pub(super) fn finish(mut self, log: &mut impl FnMut(String)) -> Vec<String> {
         if !self.line.is_empty() || self.cut > 0 {
             self.end_line(log);
         }

@@ -24,7 +24,7 @@ use super::{Launch, find_program, missing_interpreter};
 
 /// The environment variable that identifies a run. All processes of the run inherit it, so that those that
 /// left the group can be found.
-pub const MARK: &str = "QUARTERMASTER_RUN";
+pub(crate) const MARK: &str = "QUARTERMASTER_RUN";
 
 /// Number of retries if the program file is busy or the process table is full, which often passes quickly.
 const START_RETRIES: u32 = 6;

@@ -14,10 +14,10 @@ mod orphans;
 mod tests;
 
 pub use account::{AccountError, SETPRIV, UnixAccount};
-pub use directory::{AccountDirectory, GroupEntry, LookupError, UserEntry};
+pub use directory::{AccountDirectory, LookupError};
 pub use execute::{Execution, KILL_WAIT, RunEnding, RunError, RunLimits, execute, printable, read_some};
 pub use leader::{GroupLeader, Pipes};
-pub use orphans::{Orphans, OwnChild, RunMark};
+pub use orphans::{Orphans, RunMark};
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;

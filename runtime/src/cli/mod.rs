@@ -9,7 +9,7 @@ pub mod screen;
 mod suggestions;
 
 pub use self::columns::{fitted, wrap};
-pub use self::out::{list, list_with_lines, table};
+pub use self::out::{list, table};
 pub use self::program::{
     AnyCommand, CommandLine, LogArgs, Program, definition, log_to_stderr, parse, skip_global_flags, start,
 };

@@ -102,7 +102,7 @@ pub fn list(table: Table) -> String {
 }
 
 /// Like [`list`], but a row may have this many lines on a terminal.
-pub fn list_with_lines(mut table: Table, lines: usize) -> String {
+pub(crate) fn list_with_lines(mut table: Table, lines: usize) -> String {
     if table.is_empty() {
         return String::new();
     }

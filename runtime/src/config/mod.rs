@@ -7,5 +7,5 @@ mod values;
 pub mod yaml;
 
 pub use self::fault::{ConfigSchema, Fault, FaultKind, Faults, Severity, TextPosition};
-pub use self::setting::{Choice, KeyDefinition, SettingType};
+pub use self::setting::{Choice, SettingType};
 pub use self::values::HiddenMembers;

@@ -469,7 +469,13 @@ pub fn text(key: &str, node: YamlNode, faults: &mut Faults) -> Option<String> {
 }
 
 /// Reports a value of the wrong type.
-pub fn wrong<T>(key: &str, value: &YamlValue, wanted: &str, help: &str, faults: &mut Faults) -> Option<T> {
+pub(crate) fn wrong<T>(
+    key: &str,
+    value: &YamlValue,
+    wanted: &str,
+    help: &str,
+    faults: &mut Faults,
+) -> Option<T> {
     let found = match value {
         YamlValue::Bool(value) => format!(" ({value})"),
         YamlValue::Integer(value) => format!(" ({value})"),

@@ -22,13 +22,11 @@ mod messages;
 mod slot;
 mod watchdog;
 
-pub use child::PingOutcome;
+pub(crate) use child::PingOutcome;
 pub use child::{ChildSpec, RestartPolicy, SupervisedChild, Task, task};
 #[cfg(feature = "testing")]
 pub use endings::{Ending, Force, force, release_blocked_threads};
-pub use handle::{
-    ActorEnding, ChildSnapshot, ChildState, OverseerEnded, OverseerHandle, SupervisionSnapshot,
-};
+pub use handle::{ActorEnding, ChildSnapshot, ChildState, OverseerHandle, SupervisionSnapshot};
 pub use messages::{ChildExited, ChildId, ExitCause, ExitNotice, Liveness, Ping, Stop};
 pub use slot::{AskError, SendRefused, Slot};
 pub use watchdog::{Heartbeat, Watchdog};

@@ -21,7 +21,7 @@ use super::sink::{Sink, priority_prefix};
 use crate::telemetry::LogLevel;
 
 /// Writes every event as one line.
-pub struct LogLayer {
+pub(crate) struct LogLayer {
     format: LogFormat,
     level: Level,
     sink: Sink,
@@ -35,7 +35,13 @@ impl LogLayer {
     /// Writes lines in `format` to `sink`, without events below `level`. For the systemd journal, each line
     /// gets a priority prefix, and text lines have no time. `host` is the value of that field in lines that
     /// don't have one.
-    pub fn new(format: LogFormat, level: LogLevel, sink: Sink, is_journal: bool, host: Option<&str>) -> Self {
+    pub(crate) fn new(
+        format: LogFormat,
+        level: LogLevel,
+        sink: Sink,
+        is_journal: bool,
+        host: Option<&str>,
+    ) -> Self {
         let level = match level {
             LogLevel::Debug => Level::DEBUG,
             LogLevel::Info => Level::INFO,

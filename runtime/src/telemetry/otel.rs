@@ -20,11 +20,11 @@ const ADDRESSES: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORT
 
 /// The exporter. Close it at the end of the process to send the remaining spans.
 #[derive(Debug, Clone)]
-pub struct Traces(SdkTracerProvider);
+pub(super) struct Traces(SdkTracerProvider);
 
 impl Traces {
     /// Sends the remaining spans. Waits for a few seconds at most.
-    pub fn close(&self) {
+    pub(super) fn close(&self) {
         if let Err(error) = self.0.shutdown() {
             tracing::warn!(component = "log", %error, "The remaining traces could not be exported at shutdown");
         }
@@ -35,7 +35,7 @@ impl Traces {
 ///
 /// # Errors
 /// The endpoint is invalid.
-pub fn layer<S>() -> Result<Option<(impl Layer<S>, Traces)>, TelemetryError>
+pub(crate) fn layer<S>() -> Result<Option<(impl Layer<S>, Traces)>, TelemetryError>
 where
     S: Subscriber + for<'s> LookupSpan<'s>,
 {

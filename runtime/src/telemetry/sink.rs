@@ -16,7 +16,7 @@ use tracing::Level;
 
 /// Writes one line, including its line feed, with a single write. After an error, the line is lost and
 /// logging continues.
-pub type Sink = Arc<dyn Fn(&str) -> io::Result<()> + Send + Sync>;
+pub(crate) type Sink = Arc<dyn Fn(&str) -> io::Result<()> + Send + Sync>;
 
 /// Mode of new log files: only readable for the owner and group.
 const MODE: u32 = 0o640;
@@ -29,7 +29,7 @@ const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// A log file in append mode. It supports log rotation by copying and truncating, and by renaming, which is
 /// detected with or without a signal.
 #[derive(Debug)]
-pub struct LogFile {
+pub(crate) struct LogFile {
     path: PathBuf,
     open: Mutex<OpenLogFile>,
 }
@@ -87,7 +87,7 @@ impl LogFile {
     ///
     /// # Errors
     /// The file can't be opened.
-    pub fn open(path: &Path) -> io::Result<Self> {
+    pub(crate) fn open(path: &Path) -> io::Result<Self> {
         Ok(Self { path: path.to_owned(), open: Mutex::new(OpenLogFile::at(path)?) })
     }
 
@@ -95,7 +95,7 @@ impl LogFile {
     ///
     /// # Errors
     /// The file can't be opened. The old one stays in use.
-    pub fn reopen(&self) -> io::Result<()> {
+    pub(crate) fn reopen(&self) -> io::Result<()> {
         let fresh = OpenLogFile::at(&self.path)?;
         *self.lock() = fresh;
         Ok(())
@@ -108,7 +108,7 @@ impl LogFile {
         (metadata.is_file() && mode & LOOSE != 0).then_some(mode)
     }
 
-    pub fn line(&self, line: &str) -> io::Result<()> {
+    pub(crate) fn line(&self, line: &str) -> io::Result<()> {
         let mut open = self.lock();
         open.follow(&self.path);
         open.file.write_all(line.as_bytes())

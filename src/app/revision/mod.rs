@@ -89,7 +89,7 @@ pub(super) struct RevisionDigest {
 }
 
 impl RevisionDigest {
-    pub fn new(config: &Config) -> Self {
+    pub(super) fn new(config: &Config) -> Self {
         let relevant = relevant_settings(config);
         let mut settings = vec![relevant.to_string()];
         settings.extend(migrate::settings(config, &relevant));
@@ -109,20 +109,20 @@ impl RevisionDigest {
         Self { settings, arguments, files, rules: None, helper: None, cached: Mutex::new(None) }
     }
 
-    pub fn with_rules(self, rules: Option<Arc<Rules>>) -> Self {
+    pub(super) fn with_rules(self, rules: Option<Arc<Rules>>) -> Self {
         Self { rules, ..self }
     }
 
-    pub fn with_providers(self, providers: Vec<ProviderHandle>) -> Self {
+    pub(crate) fn with_providers(self, providers: Vec<ProviderHandle>) -> Self {
         Self { helper: providers.into_iter().find(|provider| provider.name() == HELPER_PROVIDER), ..self }
     }
 
-    pub fn current(&self) -> String {
+    pub(super) fn current(&self) -> String {
         self.all().first().cloned().unwrap_or_default()
     }
 
     /// The digests that earlier releases give the same files, the latest release first.
-    pub fn earlier(&self) -> Vec<String> {
+    pub(super) fn earlier(&self) -> Vec<String> {
         self.all().iter().skip(1).cloned().collect()
     }
 

@@ -44,7 +44,7 @@ const NOT_PRIVATE: u32 = 0o027;
 
 /// Checks everything the configuration refers to, except the rules, without changing or connecting to
 /// anything; providers are only asked for their schemas. Returns the schemas of the providers used in steps.
-pub fn examine(
+pub(crate) fn examine(
     config: &Config,
     system: &SystemContext<'_>,
     faults: &mut Faults,

@@ -127,7 +127,7 @@ pub(crate) fn load_and_examine(
     (config, rules, faults)
 }
 
-pub fn run(args: &CheckArgs, out: &mut Out) -> Exit {
+pub(crate) fn run(args: &CheckArgs, out: &mut Out) -> Exit {
     if args.print_default {
         out.text(&default_file());
         return Exit::Success;

@@ -10,7 +10,7 @@ use quartermaster_runtime::telemetry::plain_text;
 use crate::machine::Environment;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Style {
+pub(crate) enum Style {
     /// One line each: `file:line:column: error: key: what; help`.
     Lines,
     /// With the source line, for terminals.
@@ -26,7 +26,7 @@ impl Style {
 }
 
 /// Formats all errors and warnings, in their order.
-pub fn render(faults: &Faults, style: Style) -> String {
+pub(crate) fn render(faults: &Faults, style: Style) -> String {
     let mut text = String::new();
     for fault in faults.list() {
         match style {

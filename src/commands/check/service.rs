@@ -40,7 +40,7 @@ const HOMES: [&str; 3] = ["/home", "/root", "/run/user"];
 
 /// The user and environment with which a configuration is checked.
 #[derive(Debug)]
-pub struct InstalledService {
+pub(super) struct InstalledService {
     pub account: UnixAccount,
     pub capabilities: CapabilitySet,
     /// The environment variables that affect the configuration.
@@ -51,7 +51,7 @@ pub struct InstalledService {
 
 impl InstalledService {
     /// The service installed on this machine. `None` if there is neither a unit nor the packaged user.
-    pub fn installed() -> Result<Option<Self>, AccountError> {
+    pub(super) fn installed() -> Result<Option<Self>, AccountError> {
         let unit = properties();
         let get = |name: &str| unit.get(name).map(String::as_str).filter(|value| !value.is_empty());
 
@@ -97,7 +97,7 @@ impl InstalledService {
     }
 
     /// Reports folders that the unit's sandbox closes although file permissions would allow access.
-    pub fn examine(&self, config: &Config, faults: &mut Faults) {
+    pub(super) fn examine(&self, config: &Config, faults: &mut Faults) {
         let unit_has = |name: &str, value: &str| self.unit.get(name).is_some_and(|set| set == value);
 
         let log = match &config.logfile {

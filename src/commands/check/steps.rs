@@ -27,7 +27,7 @@ const VALUES: &str = "see docs/providers/steps.md#references for the possible va
 
 /// The steps as far as they are known before any of them runs.
 #[derive(Debug)]
-pub struct PlannedSteps<'c> {
+pub(crate) struct PlannedSteps<'c> {
     /// The steps whose action is known, in order.
     pub steps: Vec<PlannedStep<'c>>,
     /// The schemas of their providers by name.
@@ -35,7 +35,7 @@ pub struct PlannedSteps<'c> {
 }
 
 #[derive(Debug)]
-pub struct PlannedStep<'c> {
+pub(crate) struct PlannedStep<'c> {
     pub config: &'c StepConfig,
     pub action: ActionSchema,
     /// Whether its condition is true; `None` if that isn't known yet.
@@ -45,7 +45,7 @@ pub struct PlannedStep<'c> {
 }
 
 /// Checks all steps and returns the schemas of their providers.
-pub fn examine(config: &Config, faults: &mut Faults) -> BTreeMap<String, Arc<Schema>> {
+pub(crate) fn examine(config: &Config, faults: &mut Faults) -> BTreeMap<String, Arc<Schema>> {
     plan(config, &Members::new(), faults).schemas
 }
 
@@ -80,7 +80,7 @@ pub(super) fn require_once_for_renewal(config: &Config, faults: &mut Faults) {
 
 /// Checks all steps and evaluates them as far as possible. `sample` has the values of `server` and `helper`
 /// that are known.
-pub fn plan<'c>(config: &'c Config, sample: &Members, faults: &mut Faults) -> PlannedSteps<'c> {
+pub(crate) fn plan<'c>(config: &'c Config, sample: &Members, faults: &mut Faults) -> PlannedSteps<'c> {
     let schemas = schemas(config, faults);
     let mut roots = unknown_roots(*config.cycle.features);
     roots.extend(sample.iter().map(|(name, value)| (name.clone(), PartialValue::Known(value.clone()))));
@@ -304,7 +304,7 @@ fn add_defaults(
 }
 
 /// Reports what is wrong with a part of a step, such as `attrs.name`.
-pub fn complain(step: &StepConfig, part: &str, complaints: Vec<ValidationError>, faults: &mut Faults) {
+pub(crate) fn complain(step: &StepConfig, part: &str, complaints: Vec<ValidationError>, faults: &mut Faults) {
     for ValidationError { path, message } in complaints {
         let whole = format!("{}.{part}", step.path);
         let path = path.to_string();

@@ -42,7 +42,7 @@ const MAX_REPLIES: usize = 1000;
 const UNREADABLE: &str = "unreadable_reply";
 
 #[derive(Debug, Clone, PartialEq)]
-pub struct InstanceReply {
+pub(crate) struct InstanceReply {
     pub instance: String,
     /// The response, or the error reported by the instance.
     pub body: Result<Value, ErrorBody>,
@@ -50,7 +50,7 @@ pub struct InstanceReply {
 
 impl InstanceReply {
     /// The error for a reply that this program can't read.
-    pub fn unreadable(instance: &str, why: impl std::fmt::Display) -> Self {
+    pub(crate) fn unreadable(instance: &str, why: impl std::fmt::Display) -> Self {
         let message = format!(
             "the instance's reply cannot be parsed: {why}; use the same version of `quartermaster` \
              as the instance"
@@ -59,7 +59,7 @@ impl InstanceReply {
         Self { instance: instance.to_owned(), body: Err(error) }
     }
 
-    pub fn is_unreadable(&self) -> bool {
+    pub(crate) fn is_unreadable(&self) -> bool {
         self.body.as_ref().is_err_and(|error| error.code == UNREADABLE)
     }
 
@@ -76,7 +76,7 @@ impl InstanceReply {
 
 /// The replies of all instances, sorted by instance.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct InstanceReplies {
+pub(crate) struct InstanceReplies {
     pub replies: Vec<InstanceReply>,
     /// Instances that responded to the ping but not to the request.
     pub silent: Vec<String>,
@@ -91,7 +91,7 @@ impl InstanceReplies {
         self.silent.is_empty() && self.replies.iter().all(|reply| reply.body.as_ref().is_ok_and(is_lasting))
     }
 
-    pub fn exit(&self) -> Exit {
+    pub(crate) fn exit(&self) -> Exit {
         if self.is_success() { Exit::Success } else { Exit::Failure }
     }
 
@@ -112,14 +112,14 @@ impl InstanceReplies {
     }
 
     /// The responses of all instances that did not report an error.
-    pub fn bodies(&self) -> impl Iterator<Item = &Value> {
+    pub(crate) fn bodies(&self) -> impl Iterator<Item = &Value> {
         self.replies.iter().filter_map(|reply| reply.body.as_ref().ok())
     }
 }
 
 /// Why a request got no reply.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum AskFault {
+pub(crate) enum AskFault {
     /// No instance is listening, or none replied in time.
     #[error("no instance responded: {0}")]
     Nobody(&'static str),
@@ -148,11 +148,15 @@ pub(crate) struct Instances<'a> {
 
 impl<'a> Instances<'a> {
     /// Connects. Requires a running actix system. The error is a message for users.
-    pub async fn connect(access: &'a AccessArgs, route: &Route, prefix: String) -> Result<Self, String> {
+    pub(crate) async fn connect(
+        access: &'a AccessArgs,
+        route: &Route,
+        prefix: String,
+    ) -> Result<Self, String> {
         Self::connect_over(&NetworkAccess::real(), access, route, prefix).await
     }
 
-    pub async fn connect_over(
+    pub(crate) async fn connect_over(
         network: &NetworkAccess,
         access: &'a AccessArgs,
         route: &Route,
@@ -215,7 +219,11 @@ impl<'a> Instances<'a> {
 
     /// Sends a request to the instances that the options select. If one of them knows a host, the others'
     /// `unknown_host` errors are removed.
-    pub async fn ask(&self, verb: &'static str, fields: RequestFields) -> Result<InstanceReplies, AskFault> {
+    pub(crate) async fn ask(
+        &self,
+        verb: &'static str,
+        fields: RequestFields,
+    ) -> Result<InstanceReplies, AskFault> {
         let mut replies =
             self.request(self.access.instance.as_deref(), verb, fields, self.access.timeout).await?;
 
@@ -227,7 +235,11 @@ impl<'a> Instances<'a> {
     }
 
     /// Replaces the servers' names in a request by the spellings that the instances know.
-    pub async fn resolve_names(&self, verb: &str, fields: &mut RequestFields) -> Result<(), AmbiguousName> {
+    pub(crate) async fn resolve_names(
+        &self,
+        verb: &str,
+        fields: &mut RequestFields,
+    ) -> Result<(), AmbiguousName> {
         let mut spellings = Spellings::default();
         let instance = self.access.instance.as_deref();
         let needs_all = selects_all_spellings(verb, fields);
@@ -251,7 +263,7 @@ impl<'a> Instances<'a> {
     }
 
     /// Asks one instance, which may need `extra` time. The error is a message for users.
-    pub async fn ask_one<T: DeserializeOwned>(
+    pub(crate) async fn ask_one<T: DeserializeOwned>(
         &self,
         instance: &str,
         verb: &str,
@@ -358,7 +370,7 @@ impl<'a> Instances<'a> {
     }
 
     /// Lists the hosts of every instance, page by page.
-    pub async fn hosts(&self, mut fields: RequestFields) -> Result<InstanceReplies, AskFault> {
+    pub(crate) async fn hosts(&self, mut fields: RequestFields) -> Result<InstanceReplies, AskFault> {
         let wanted = match fields.get("most").and_then(Value::as_u64).unwrap_or(DEFAULT_HOSTS) {
             0 => usize::MAX,
             limit => usize::try_from(limit).unwrap_or(usize::MAX),

@@ -48,7 +48,7 @@ pub(super) struct Candidate {
 
 impl Candidate {
     /// Without `path`, it is the site's own rules with another table.
-    pub fn rules(
+    pub(super) fn rules(
         config: Option<Arc<Config>>,
         path: Option<&Path>,
         table: Option<&Path>,
@@ -79,7 +79,7 @@ impl Candidate {
 
     /// `command` is written like the key `helper`. All other settings of the helper are those of the site,
     /// and so is the wrapper.
-    pub fn helper(
+    pub(super) fn helper(
         config: Option<Arc<Config>>,
         command: &str,
         system: &SystemContext<'_>,
@@ -125,7 +125,10 @@ impl Candidate {
     /// How to try a provider, if these results are what one would give when it is run as an ordinary helper.
     ///
     /// The helper itself can't be asked what it is: an ordinary one would take that for a real run.
-    pub fn provider_hint<'a>(&self, results: impl Iterator<Item = &'a Rehearsal>) -> Option<&'static str> {
+    pub(crate) fn provider_hint<'a>(
+        &self,
+        results: impl Iterator<Item = &'a Rehearsal>,
+    ) -> Option<&'static str> {
         let mut has_failed = false;
         for found in results {
             match found.reason {
@@ -138,14 +141,14 @@ impl Candidate {
         (self.is_assumed_exec && has_failed).then_some(PROVIDER_NEEDS_CONFIG)
     }
 
-    pub fn decider(&self) -> SiteDecider {
+    pub(super) fn decider(&self) -> SiteDecider {
         SiteDecider {
             rules: self.rules.clone(),
             programs: ExternalPrograms::new(self.helper.clone(), Vec::new(), known_steps(&self.config)),
         }
     }
 
-    pub async fn close(self) {
+    pub(super) async fn close(self) {
         if let Some(provider) = self.provider {
             provider.close(Duration::ZERO).await;
         }

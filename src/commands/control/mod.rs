@@ -32,7 +32,7 @@ use self::ask::{InstanceReplies, InstanceReply};
 pub(crate) use self::former_admins::describe_invitations;
 pub(crate) use self::input::{NoInput, real_input};
 pub(crate) use self::route::route;
-pub use self::watch::watch;
+pub(crate) use self::watch::watch;
 use crate::app::Route;
 use crate::app::network::NetworkAccess;
 use crate::config::ListenAddress;
@@ -101,11 +101,11 @@ fn listener_hint(route: &Route) -> String {
 }
 
 /// Sends the request of a command to running instances and prints their replies.
-pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> Exit {
+pub(crate) fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> Exit {
     actix_rt::System::new().block_on(run_over(&NetworkAccess::real(), command, system, out))
 }
 
-pub async fn run_over(
+pub(crate) async fn run_over(
     network: &NetworkAccess,
     command: &VerbCommand,
     system: &SystemContext<'_>,

@@ -20,7 +20,7 @@ use crate::operate::{
 };
 
 /// All replies as one JSON object, for scripts.
-pub fn json(replies: &InstanceReplies) -> String {
+pub(crate) fn json(replies: &InstanceReplies) -> String {
     json_members(replies).to_string()
 }
 
@@ -48,7 +48,7 @@ pub(super) fn json_failure(verb: &str, why: &str) -> String {
 }
 
 /// Errors, missing replies and truncated lists, one line per instance.
-pub fn problems(replies: &InstanceReplies) -> Vec<String> {
+pub(crate) fn problems(replies: &InstanceReplies) -> Vec<String> {
     let mut lines = Vec::new();
     for reply in &replies.replies {
         let instance = plain_text(&reply.instance, false);
@@ -89,7 +89,7 @@ pub(crate) fn report_unreadable(verb: &str, replies: &mut InstanceReplies) {
 }
 
 /// The replies to this verb as text for standard output.
-pub fn text(verb: &str, replies: &InstanceReplies) -> String {
+pub(crate) fn text(verb: &str, replies: &InstanceReplies) -> String {
     let text = unfolded_text(verb, replies);
     // These print JSON, which a line break inside a string would change.
     if matches!(verb, "config" | "invite") { text } else { fold_for_stdout(&text) }

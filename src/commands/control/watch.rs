@@ -20,7 +20,7 @@ use crate::operate::RequestFields;
 /// The escape sequence that clears the terminal.
 const CLEAR: &str = "\x1b[2J";
 
-pub fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out) -> Exit {
+pub(crate) fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out) -> Exit {
     let verb = if args.name.is_some() { "host" } else { "status" };
     let network = NetworkAccess::real();
     actix_rt::System::new().block_on(connected(

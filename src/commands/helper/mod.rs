@@ -121,7 +121,7 @@ enum TestError {
 }
 
 /// Runs the helper once and prints a report.
-pub fn run(args: &HelperTestArgs, out: &mut Out) -> Exit {
+pub(crate) fn run(args: &HelperTestArgs, out: &mut Out) -> Exit {
     let Some((config, rules)) = configuration(args) else { return Exit::Failure };
     match test(args, &config, rules.as_ref()) {
         Ok(report) => {

@@ -46,7 +46,7 @@ const KEYS: [&str; 13] = [
 /// What would happen to the server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum HelperDecision {
+pub(super) enum HelperDecision {
     Configure,
     /// The helper is asked again later.
     Defer,
@@ -61,7 +61,7 @@ pub enum HelperDecision {
 
 /// A request that would be sent to the server.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct PlannedRequest {
+pub(super) struct PlannedRequest {
     /// Agent and action, such as `choria_provision#configure`.
     pub to: String,
     pub arguments: Value,
@@ -69,7 +69,7 @@ pub struct PlannedRequest {
 
 /// The expected result of a reply, with its problems.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub struct HelperOutcome {
+pub(super) struct HelperOutcome {
     pub decision: HelperDecision,
     /// The requests to the server, in order.
     pub requests: Vec<PlannedRequest>,
@@ -87,7 +87,7 @@ pub struct HelperOutcome {
 
 /// The parts of the helper's input that influence the outcome.
 #[derive(Debug, Clone, Deserialize)]
-pub struct ServerInput {
+pub(super) struct ServerInput {
     pub identity: Identity,
     /// Only present with `features.pki`.
     #[serde(default)]
@@ -132,7 +132,7 @@ struct Inventory {
 
 /// The site's settings that influence the outcome.
 #[derive(Debug, Clone)]
-pub struct ReplyContext<'a> {
+pub(super) struct ReplyContext<'a> {
     pub features: Features,
     /// The source of upgrades; may be empty.
     pub upgrades_repository: &'a str,
@@ -149,7 +149,7 @@ pub struct ReplyContext<'a> {
 }
 
 /// Determines what would happen after `reply`.
-pub fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) -> HelperOutcome {
+pub(crate) fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) -> HelperOutcome {
     let mut outcome = HelperOutcome { decision: HelperDecision::Configure, ..HelperOutcome::default() };
     let wish = HelperWish::of(reply);
     if wish == Ok(HelperWish::Defer) {

@@ -44,7 +44,7 @@ enum HelperEnd {
 }
 
 /// Where the helper's input came from.
-pub enum InputOrigin {
+pub(super) enum InputOrigin {
     /// The file or the sample that the command line names.
     AsAsked,
     /// From this instance and time.
@@ -54,7 +54,7 @@ pub enum InputOrigin {
 }
 
 #[derive(Debug, Serialize)]
-pub struct HelperReport {
+pub(super) struct HelperReport {
     command: Vec<String>,
     /// The arguments in `command` are hidden.
     #[serde(skip)]
@@ -94,7 +94,12 @@ fn milliseconds<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::
 
 impl HelperReport {
     /// Creates a report without a run. `file` is where the input was read; `None` for a sample.
-    pub fn new(settings: &HelperSettings, identity: &Identity, file: Option<&Path>, input: &[u8]) -> Self {
+    pub(super) fn new(
+        settings: &HelperSettings,
+        identity: &Identity,
+        file: Option<&Path>,
+        input: &[u8],
+    ) -> Self {
         let command = std::iter::once(&settings.program).chain(&settings.arguments).cloned().collect();
         let input_from = file.map_or_else(|| "sample".to_owned(), |file| file.display().to_string());
         Self {
@@ -116,7 +121,7 @@ impl HelperReport {
         }
     }
 
-    pub fn note_origin(&mut self, origin: InputOrigin) {
+    pub(crate) fn note_origin(&mut self, origin: InputOrigin) {
         match origin {
             InputOrigin::AsAsked => {}
             InputOrigin::Real(from) => self.input_from = from,
@@ -125,7 +130,7 @@ impl HelperReport {
     }
 
     /// Adds the exit status and the output of a process.
-    pub fn ended(&mut self, execution: &Execution) {
+    pub(super) fn ended(&mut self, execution: &Execution) {
         self.ended = match (execution.ending, execution.status) {
             (RunEnding::TimedOut, _) => HelperEnd::TimedOut,
             (RunEnding::Overflowed, _) => HelperEnd::TooMuchOutput,
@@ -144,14 +149,14 @@ impl HelperReport {
     }
 
     /// Sets the outputs of a provider as JSON, if there are some.
-    pub fn answered(&mut self, outputs: Option<&str>) {
+    pub(super) fn answered(&mut self, outputs: Option<&str>) {
         self.ended = if outputs.is_some() { HelperEnd::Answered } else { HelperEnd::NotAnswered };
         self.stdout_bytes = outputs.map_or(0, str::len);
         self.stdout = outputs.map(|outputs| decoded(outputs.as_bytes()));
     }
 
     /// Success if the reply can be used.
-    pub const fn exit(&self) -> Exit {
+    pub(super) const fn exit(&self) -> Exit {
         if self.outcome.errors.is_empty() { Exit::Success } else { Exit::Failure }
     }
 
@@ -176,11 +181,11 @@ impl HelperReport {
     }
 
     /// One JSON object and a newline.
-    pub fn json(&self) -> String {
+    pub(super) fn json(&self) -> String {
         format!("{}\n", serde_json::to_string_pretty(self).unwrap_or_default())
     }
 
-    pub fn text(&self) -> String {
+    pub(super) fn text(&self) -> String {
         let mut lines = self.heading();
         lines.push(format!("\ninput\n{}", indented(&self.input)));
         lines.extend(self.explanation());
@@ -207,7 +212,7 @@ impl HelperReport {
     }
 
     /// The verdict and what explains it, with as many of the server's settings as fit into `rows`.
-    pub fn screen(&self, terminal: Terminal, rows: usize) -> String {
+    pub(super) fn screen(&self, terminal: Terminal, rows: usize) -> String {
         let top = fold_for_stdout(&[self.heading(), self.explanation()].concat().join("\n")) + "\n";
         let end = fold_for_stdout(&self.conclusion().join("\n")) + "\n";
         let more = "  … add `| less` to see the input and the full result\n";

@@ -31,7 +31,7 @@ const DAY: i64 = 24 * 60 * 60;
 
 /// Why the sample could not be created.
 #[derive(Debug, thiserror::Error)]
-pub enum SampleError {
+pub(super) enum SampleError {
     #[error(transparent)]
     Key(#[from] ThrowawayError),
     #[error("failed to generate the helper input for the sample server")]
@@ -43,7 +43,7 @@ pub enum SampleError {
 }
 
 /// The claims of the site's provisioning.jwt, if this configuration is in a folder of `init` that has one.
-pub fn claims_of_site(yaml: &Path) -> Result<Option<ProvisioningClaims>, SampleError> {
+pub(crate) fn claims_of_site(yaml: &Path) -> Result<Option<ProvisioningClaims>, SampleError> {
     let Some(site) = yaml.ancestors().nth(2).filter(|_| yaml.ends_with(INITIALISED_FILE)) else {
         return Ok(None);
     };
@@ -62,7 +62,7 @@ pub fn claims_of_site(yaml: &Path) -> Result<Option<ProvisioningClaims>, SampleE
 
 /// Creates the helper's input for a server with this name, with the parts that the enabled features add.
 /// `now` is in Unix seconds.
-pub fn input(
+pub(crate) fn input(
     identity: &Identity,
     features: Features,
     token: &str,

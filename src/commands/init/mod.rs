@@ -113,7 +113,7 @@ pub struct InitArgs {
     jwt_cert: Option<PathBuf>,
 }
 
-pub fn run(args: &InitArgs, out: &mut Out) -> Exit {
+pub(crate) fn run(args: &InitArgs, out: &mut Out) -> Exit {
     let folder = FolderArgs {
         dir: args.dir.clone(),
         issuer: args.issuer.clone(),

@@ -41,7 +41,7 @@ pub struct ConfinedArgs {
 }
 
 /// Applies the restrictions and replaces this process with the program. Returns only if that fails.
-pub fn run(args: &ConfinedArgs) -> CommandResult {
+pub(crate) fn run(args: &ConfinedArgs) -> CommandResult {
     let mut words = args.command.iter();
     let Some(program) = words.next() else { return Ok(Exit::Usage) };
     let mut command = Command::new(program);

@@ -41,7 +41,7 @@ pub enum ProviderCommand {
     Confined(confined::ConfinedArgs),
 }
 
-pub fn run(command: &ProviderCommand, out: &mut Out) -> Exit {
+pub(crate) fn run(command: &ProviderCommand, out: &mut Out) -> Exit {
     let result = match command {
         ProviderCommand::Check(args) => block_on(check::run(args, out)),
         ProviderCommand::Schema(args) => block_on(schema::show(args, out)),

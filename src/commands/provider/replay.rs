@@ -83,7 +83,7 @@ struct UnansweredRequest {
 }
 
 /// Runs until the host sends `shutdown` or closes standard input.
-pub fn replay(args: &ReplayArgs) -> CommandResult {
+pub(crate) fn replay(args: &ReplayArgs) -> CommandResult {
     let file = args.file.display();
     let calls = read_calls(&args.file, args.provider.as_deref());
     let mut calls = calls.map_err(|error| format!("cannot read {file}: {error}"))?;

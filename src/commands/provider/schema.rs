@@ -39,7 +39,7 @@ pub struct SchemaArgs {
 }
 
 /// `provider schema`: prints the schema of a program.
-pub async fn show(args: &SchemaArgs, out: &mut Out) -> CommandResult {
+pub(crate) async fn show(args: &SchemaArgs, out: &mut Out) -> CommandResult {
     let probed = probe(&settings(&args.program), &Orphans::unadopted()).await;
     let Probed { schema, warnings, .. } = probed.map_err(|error| explained(&error))?;
     for warning in warnings {
@@ -51,7 +51,7 @@ pub async fn show(args: &SchemaArgs, out: &mut Out) -> CommandResult {
 }
 
 /// The schema of a program, and the tolerated errors in it.
-pub type SchemaWithWarnings = (Arc<Schema>, Vec<Warning>);
+pub(crate) type SchemaWithWarnings = (Arc<Schema>, Vec<Warning>);
 
 /// Gets the schema of a program, from the cache if the program's digest is pinned.
 ///
@@ -130,7 +130,7 @@ pub struct LockArgs {
 
 /// The lock file: providers by the path given on the command line.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LockFile {
+pub(super) struct LockFile {
     /// Version of the file format.
     pub form: u32,
     pub providers: BTreeMap<String, LockedProvider>,
@@ -144,7 +144,7 @@ struct LockFormat {
 
 /// The recorded state of a provider.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LockedProvider {
+pub(super) struct LockedProvider {
     pub name: String,
     pub version: String,
     /// SHA-256 digest of the program file, as in the `sha256` setting of a provider.
@@ -153,7 +153,7 @@ pub struct LockedProvider {
 }
 
 /// `provider lock`: adds the programs to the lock file, or with `--check` compares them with it.
-pub async fn lock(args: &LockArgs, out: &mut Out) -> CommandResult {
+pub(crate) async fn lock(args: &LockArgs, out: &mut Out) -> CommandResult {
     let file = args.file.display();
     let mut lock = read(&args.file).map_err(|error| format!("{file}: {error}"))?;
 

@@ -32,7 +32,7 @@ pub struct BuiltinArgs {
 }
 
 /// Runs until the host sends `shutdown` or closes standard input.
-pub async fn builtin(args: &BuiltinArgs, out: &mut Out) -> CommandResult {
+pub(crate) async fn builtin(args: &BuiltinArgs, out: &mut Out) -> CommandResult {
     let Some(builtin) = Builtin::from_name(&args.name) else { return Ok(Exit::Usage) };
     if args.what.is_some() {
         out.text(&format!("{}\n", builtin.schema_text()));
@@ -69,7 +69,7 @@ pub struct WrapArgs {
 }
 
 /// Runs until the host sends `shutdown` or closes standard input.
-pub async fn wrap(args: &WrapArgs, out: &mut Out) -> CommandResult {
+pub(crate) async fn wrap(args: &WrapArgs, out: &mut Out) -> CommandResult {
     let schema = schema(args.at_once);
     // A host asks for the schema by appending this word, so it ends up after the helper's arguments.
     if args.command.last().is_some_and(|last| last == "schema") {

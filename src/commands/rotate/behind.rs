@@ -42,7 +42,7 @@ pub(super) struct Behind {
 }
 
 impl Behind {
-    pub fn is_named_server(&self) -> bool {
+    pub(crate) fn is_named_server(&self) -> bool {
         self.kind == MemberKind::Server && self.name != UNLISTED
     }
 

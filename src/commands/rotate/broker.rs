@@ -30,7 +30,7 @@ pub(super) struct Handshake {
 
 impl Handshake {
     /// Connects to a broker, and hangs up after the handshake.
-    pub fn with(host: &str, port: u16, timeout: Duration) -> io::Result<Self> {
+    pub(super) fn with(host: &str, port: u16, timeout: Duration) -> io::Result<Self> {
         let mut stream = connect(host, port, timeout)?;
         stream.set_read_timeout(Some(timeout))?;
         stream.set_write_timeout(Some(timeout))?;
@@ -62,12 +62,12 @@ impl Handshake {
     }
 
     /// Whether its certificate comes from this root, which is PEM.
-    pub fn presents(&self, root: &str) -> bool {
+    pub(crate) fn presents(&self, root: &str) -> bool {
         leads_to(&self.presented, &blocks(root, CERTIFICATE), clock::now().seconds())
     }
 
     /// Whether it accepts the clients of this root. Each root of a site has a name of its own.
-    pub fn accepts(&self, root: &str) -> bool {
+    pub(crate) fn accepts(&self, root: &str) -> bool {
         blocks(root, CERTIFICATE).iter().any(|der| {
             let Ok((_, certificate)) = parse_x509_certificate(der) else { return false };
             self.accepted.iter().any(|name| name == certificate.subject().as_raw())

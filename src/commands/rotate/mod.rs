@@ -87,7 +87,7 @@ enum ForceScope {
     All,
 }
 
-pub fn run(args: &RotateArgs, out: &mut Out) -> Exit {
+pub(crate) fn run(args: &RotateArgs, out: &mut Out) -> Exit {
     let mut outcome = Outcome { ok: true, ..Outcome::default() };
     let result = args.act(&mut outcome, out);
     let error = result.as_ref().err().map(|error| causes(error));

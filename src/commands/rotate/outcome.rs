@@ -62,25 +62,25 @@ impl HolderGroup {
 
 impl Outcome {
     /// Adds a paragraph to the text.
-    pub fn say(&mut self, note: impl Into<String>) {
+    pub(super) fn say(&mut self, note: impl Into<String>) {
         self.notes.push(note.into());
     }
 
-    pub fn show_phase(&mut self, rotation: &Rotation) {
+    pub(crate) fn show_phase(&mut self, rotation: &Rotation) {
         self.rotation = Some(rotation.kind);
         self.phase = Some(rotation.phase);
         self.is_rollback = rotation.is_rollback;
         self.say(format!("{rotation}."));
     }
 
-    pub fn show_behind(&mut self, behind: Vec<Behind>) {
+    pub(crate) fn show_behind(&mut self, behind: Vec<Behind>) {
         if !behind.is_empty() {
             self.say(format!("Not updated yet:\n{}", groups(&behind, MAX_NAMED)));
         }
         self.behind = behind;
     }
 
-    pub fn show_left_behind(&mut self, left: Vec<Behind>, rotation: &Rotation) {
+    pub(crate) fn show_left_behind(&mut self, left: Vec<Behind>, rotation: &Rotation) {
         if !left.is_empty() {
             self.say(format!("Skipped with --force:\n{}\n{}", groups(&left, usize::MAX), fate(rotation)));
         }
@@ -88,7 +88,7 @@ impl Outcome {
     }
 
     /// Groups instances and servers by their keys. An incomplete survey makes the command fail.
-    pub fn show_holders(&mut self, survey: Survey) {
+    pub(crate) fn show_holders(&mut self, survey: Survey) {
         let mut found = BTreeMap::<_, Vec<_>>::new();
         for report in survey.instances {
             found.entry((MemberKind::Instance, report.own.keys, None)).or_default().push(report.instance);
@@ -113,7 +113,7 @@ impl Outcome {
         }
     }
 
-    pub fn text(&self) -> String {
+    pub(super) fn text(&self) -> String {
         let notes = self.notes.iter().map(|note| note.trim_end()).filter(|note| !note.is_empty());
         notes.collect::<Vec<_>>().join("\n\n") + "\n"
     }

@@ -35,12 +35,12 @@ pub(super) struct Survey {
 
 impl Survey {
     /// Asks the instances. A failure is recorded in `gap`, and what was found until then is kept.
-    pub fn take(access: &AccessArgs) -> Self {
+    pub(super) fn take(access: &AccessArgs) -> Self {
         Self::default().filled(access)
     }
 
     /// Like [`Self::take`], after a new census.
-    pub fn take_fresh(access: &AccessArgs) -> Self {
+    pub(crate) fn take_fresh(access: &AccessArgs) -> Self {
         Self { is_fresh: true, ..Self::default() }.filled(access)
     }
 

@@ -44,7 +44,7 @@ pub(super) struct Observation {
 
 impl Observation {
     /// Whether some servers should have the keys of the phase, and none of them answers.
-    pub fn may_have_lost_all(&self, goal: &PhaseGoal) -> bool {
+    pub(crate) fn may_have_lost_all(&self, goal: &PhaseGoal) -> bool {
         let mut caught_up =
             self.survey.servers.iter().filter(|host| behind::server(goal, host).is_none()).peekable();
         self.survey.is_fresh && caught_up.peek().is_some() && caught_up.all(|host| host.is_silent)
@@ -53,7 +53,7 @@ impl Observation {
 
 impl PhaseWatch {
     /// Observes brokers, instances and servers once, and changes nothing.
-    pub fn look(&self) -> Observation {
+    pub(super) fn look(&self) -> Observation {
         let seen = self.judge(Survey::take(&self.access));
 
         // A census is costly, so it waits until nothing else is in the way.
@@ -105,7 +105,7 @@ impl PhaseWatch {
     }
 
     /// Returns when none is behind, or when the time is over. Each server is called at most once.
-    pub fn catch_up(&self, timeout: Duration) -> Observation {
+    pub(crate) fn catch_up(&self, timeout: Duration) -> Observation {
         let began = Instant::now();
         let mut called = BTreeSet::new();
         let mut shown = String::new();

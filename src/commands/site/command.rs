@@ -85,7 +85,7 @@ enum MemberKind {
     Reader,
 }
 
-pub fn run(args: &SiteArgs, invitations: DescribeInvitations, out: &mut Out) -> Exit {
+pub(crate) fn run(args: &SiteArgs, invitations: DescribeInvitations, out: &mut Out) -> Exit {
     let result = match &args.command {
         SiteCommand::Show => show(&args.folder),
         SiteCommand::Install(options) => install(options, &args.folder, args.force),

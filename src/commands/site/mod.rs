@@ -46,7 +46,7 @@ use quartermaster_runtime::fold::fold_for_stdout;
 use quartermaster_runtime::text::causes;
 use zeroize::Zeroizing;
 
-pub use self::command::{SiteArgs, run};
+pub(crate) use self::command::{SiteArgs, run};
 pub(crate) use self::description::{DESCRIPTION, Description, DescriptionError};
 pub(crate) use self::files::Files;
 use self::files::unusable;

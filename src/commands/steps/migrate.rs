@@ -41,13 +41,13 @@ pub(super) fn is_incomplete_undo(action: &str) -> bool {
 }
 
 /// The format of a record whose first line doesn't state it. Only format 1 calls that line `run`.
-pub fn format_of(first: &Members) -> u64 {
+pub(crate) fn format_of(first: &Members) -> u64 {
     if first.get("t").and_then(Value::as_str) == Some("run") { 1 } else { 2 }
 }
 
 /// Converts a line to the current format. Returns `None` for a line that is only informative. What isn't
 /// valid in its own format is passed on, so that the reader reports it.
-pub fn line(format: u64, mut line: Members) -> Option<Members> {
+pub(crate) fn line(format: u64, mut line: Members) -> Option<Members> {
     if format > 1 {
         return Some(line);
     }

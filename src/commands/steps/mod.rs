@@ -165,7 +165,7 @@ pub(crate) enum StepsError {
     Usage(String),
 }
 
-pub fn run(command: &StepsCommand, out: &mut Out) -> Exit {
+pub(crate) fn run(command: &StepsCommand, out: &mut Out) -> Exit {
     let ended = match command {
         StepsCommand::Plan(args) => show_plan(args, out),
         StepsCommand::Apply(args) => sample(&args.input)
@@ -285,7 +285,7 @@ pub(crate) struct Interrupts {
 }
 
 impl Interrupts {
-    pub fn listen() -> std::io::Result<Self> {
+    pub(crate) fn listen() -> std::io::Result<Self> {
         let mut signals = Signals::listen()?;
         let interrupts = Self::default();
         let Self { first, second } = interrupts.clone();

@@ -17,7 +17,7 @@ use crate::commands::check::steps::PlannedStep;
 use crate::commands::provider::explained;
 
 /// The steps as text, in order, with their attributes and how they are undone.
-pub fn to_text(steps: &[PlannedStep<'_>]) -> String {
+pub(crate) fn to_text(steps: &[PlannedStep<'_>]) -> String {
     let mut out = String::new();
     for (number, step) in (1..).zip(steps) {
         let config = step.config;
@@ -50,7 +50,7 @@ pub fn to_text(steps: &[PlannedStep<'_>]) -> String {
 }
 
 /// The steps as one JSON object.
-pub fn to_json(steps: &[PlannedStep<'_>]) -> String {
+pub(crate) fn to_json(steps: &[PlannedStep<'_>]) -> String {
     let steps = steps.iter().map(|step| {
         let attrs = step.attrs.iter().map(|(name, value)| (name, Value::object([shown(step, name, value)])));
         Value::object([
@@ -76,7 +76,7 @@ fn shown(step: &PlannedStep<'_>, name: &str, value: &PartialValue) -> (&'static 
 
 /// Something that happens during a run or its undo.
 #[derive(Debug)]
-pub enum RunEvent<'e> {
+pub(super) enum RunEvent<'e> {
     /// A record was written. `json` is its line with secrets masked.
     Recorded {
         record: &'e LedgerRecord,
@@ -104,13 +104,13 @@ pub enum RunEvent<'e> {
 
 /// Shows what happens, as text or as JSON lines.
 #[derive(Debug, Clone)]
-pub struct RunOutput {
+pub(super) struct RunOutput {
     pub json: bool,
     pub secrets: RunSecrets,
 }
 
 impl RunOutput {
-    pub fn show(&self, event: RunEvent<'_>) {
+    pub(super) fn show(&self, event: RunEvent<'_>) {
         match event {
             RunEvent::Recorded { record, json, .. } => {
                 if let Some(text) = describe(record) {
@@ -143,7 +143,7 @@ impl RunOutput {
     }
 
     /// Shows a line. With `--json`, shows `json` instead.
-    pub fn line(&self, text: &str, json: &str) {
+    pub(super) fn line(&self, text: &str, json: &str) {
         let line = if self.json {
             json.to_owned()
         } else {
@@ -156,7 +156,7 @@ impl RunOutput {
     }
 
     /// Shows a line that isn't part of the record.
-    pub fn note(&self, kind: &str, members: Vec<(&str, Value)>, text: &str) {
+    pub(super) fn note(&self, kind: &str, members: Vec<(&str, Value)>, text: &str) {
         let json: Value = [("t", kind.into())].into_iter().chain(members).collect();
         self.line(text, &self.secrets.mask_value(&json).to_json());
     }

@@ -34,7 +34,7 @@ use super::session::Schemas;
 
 /// The format that is written. It is in the first line, or in a line `format` if a record of an earlier
 /// format was continued.
-pub const FORMAT: u64 = 2;
+pub(crate) const FORMAT: u64 = 2;
 /// Maximum size of a record, in bytes.
 // limit: the record of a run: {bytes}
 const MAX_BYTES: u64 = 1 << 30;
@@ -50,7 +50,7 @@ const LIMITS: Limits = Limits { max_bytes: 256 * 1024 * 1024, max_depth: MAX_DEP
 
 /// Why a record can't be used.
 #[derive(Debug, thiserror::Error)]
-pub enum RecordError {
+pub(crate) enum RecordError {
     #[error("the run record {} cannot be {what}", path.display())]
     File {
         path: PathBuf,
@@ -96,15 +96,15 @@ enum SecretHandling {
 
 /// The secrets of a run, which are masked in everything that is shown. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct RunSecrets(Arc<Mutex<Mask>>);
+pub(crate) struct RunSecrets(Arc<Mutex<Mask>>);
 
 impl RunSecrets {
     /// Masks these values from now on.
-    pub fn add<'v>(&self, values: impl IntoIterator<Item = &'v Value>) {
+    pub(crate) fn add<'v>(&self, values: impl IntoIterator<Item = &'v Value>) {
         self.0.lock().cover(values);
     }
 
-    pub fn mask(&self, text: &str) -> String {
+    pub(crate) fn mask(&self, text: &str) -> String {
         self.0.lock().text(text)
     }
 
@@ -115,7 +115,7 @@ impl RunSecrets {
 
 /// The first line of a record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RunHeader {
+pub(crate) struct RunHeader {
     /// The start time and eight random hexadecimal digits. The keys that identify calls to providers begin
     /// with it. It is skipped here because `LedgerRecord::Began` writes it into the same line.
     #[serde(skip_serializing)]
@@ -129,13 +129,13 @@ pub struct RunHeader {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecordedProvider {
+pub(crate) struct RecordedProvider {
     pub schema_sha256: String,
     pub version: String,
 }
 
 impl RunHeader {
-    pub fn new(run: String, file: &Path, schemas: &Schemas) -> Self {
+    pub(crate) fn new(run: String, file: &Path, schemas: &Schemas) -> Self {
         let providers = schemas.iter().map(|(name, schema)| {
             let schema_sha256 = schema_digest(schema);
             (name.clone(), RecordedProvider { schema_sha256, version: schema.version.clone() })
@@ -151,7 +151,7 @@ impl RunHeader {
 
 /// An existing record, with the state that its lines describe.
 #[derive(Debug)]
-pub struct OpenedRecord {
+pub(crate) struct OpenedRecord {
     pub record: RunRecord,
     pub header: RunHeader,
     pub ledger: Ledger,
@@ -162,7 +162,7 @@ pub struct OpenedRecord {
 impl OpenedRecord {
     /// Records an operator's decision about all unknown outcomes. Such steps then count as not executed, and
     /// such undo calls are sent again.
-    pub fn decide(&mut self) -> Result<(), RecordError> {
+    pub(crate) fn decide(&mut self) -> Result<(), RecordError> {
         self.record.write(&LedgerRecord::Decided)?;
         self.apply(LedgerRecord::Decided);
         Ok(())
@@ -247,7 +247,7 @@ impl OpenedRecord {
 
 /// The file of a record, which is locked while this exists.
 #[derive(Debug)]
-pub struct RunRecord {
+pub(crate) struct RunRecord {
     pub path: PathBuf,
     /// `None` until all existing lines were understood.
     file: Option<File>,
@@ -259,7 +259,7 @@ pub struct RunRecord {
 
 impl RunRecord {
     /// Creates the record of a new run. No file may have this path yet.
-    pub fn create(
+    pub(crate) fn create(
         path: &Path,
         header: &RunHeader,
         key: Option<Seal>,
@@ -285,7 +285,7 @@ impl RunRecord {
 
     /// Opens a record to continue it. Removes an incomplete last line, which a crash may have left. Returns
     /// `None` if there is no complete line, so that no step has run. After an error, the file is unchanged.
-    pub fn open(
+    pub(crate) fn open(
         path: &Path,
         key: Option<Seal>,
         secrets: RunSecrets,
@@ -338,12 +338,12 @@ impl RunRecord {
     }
 
     /// Writes a record to the disk.
-    pub fn write(&self, record: &LedgerRecord) -> Result<(), RecordError> {
+    pub(crate) fn write(&self, record: &LedgerRecord) -> Result<(), RecordError> {
         self.append(&self.line(record, "{}", SecretHandling::Encrypt))
     }
 
     /// Writes how the run ended. Only informative. Returns the line.
-    pub fn end(&self, status: &str, why: Option<&str>) -> Result<String, RecordError> {
+    pub(crate) fn end(&self, status: &str, why: Option<&str>) -> Result<String, RecordError> {
         let why = why.map(|why| ("why", why.into()));
         let line: Value = [("status", status.into())].into_iter().chain(why).collect();
 

@@ -44,15 +44,15 @@ const STEPS_OWNER: u64 = 0;
 const NO_OWNER: u64 = u64::MAX;
 
 /// The schemas of providers by name.
-pub type Schemas = BTreeMap<String, Arc<Schema>>;
+pub(super) type Schemas = BTreeMap<String, Arc<Schema>>;
 
 /// The providers of a run. Each has its own thread.
 #[derive(Debug)]
-pub struct RunProviders(Vec<(ProviderHandle, Arbiter)>);
+pub(super) struct RunProviders(Vec<(ProviderHandle, Arbiter)>);
 
 impl RunProviders {
     /// The providers with these names. Their processes aren't started yet.
-    pub fn new(
+    pub(super) fn new(
         config: &Config,
         names: &BTreeSet<String>,
         run: &str,
@@ -81,7 +81,7 @@ impl RunProviders {
 
     /// Starts and configures all providers. Prints the errors of those that fail, and returns the schemas of
     /// the others.
-    pub async fn start(&self, config: &Config, secrets: &RunSecrets) -> Schemas {
+    pub(super) async fn start(&self, config: &Config, secrets: &RunSecrets) -> Schemas {
         let started = join_all(self.0.iter().map(|(handle, _)| handle.start())).await;
 
         let mut schemas = Schemas::new();
@@ -98,12 +98,12 @@ impl RunProviders {
         schemas
     }
 
-    pub fn get(&self, name: &str) -> Option<&ProviderHandle> {
+    pub(super) fn get(&self, name: &str) -> Option<&ProviderHandle> {
         self.0.iter().map(|(handle, _)| handle).find(|handle| handle.name() == name)
     }
 
     /// Stops all processes as the protocol requires.
-    pub async fn close(self) {
+    pub(super) async fn close(self) {
         join_all(self.0.iter().map(|(handle, _)| handle.close(Duration::ZERO))).await;
         for (_, arbiter) in self.0 {
             arbiter.stop();
@@ -127,7 +127,7 @@ fn log_event(event: ProviderEvent, provider: &str, secrets: &RunSecrets) {
 
 /// Runs steps, records them and shows what happens.
 #[derive(Debug, Clone)]
-pub struct StepsSession {
+pub(super) struct StepsSession {
     providers: Providers,
     schemas: Arc<Schemas>,
     record: Arc<RunRecord>,
@@ -138,7 +138,7 @@ pub struct StepsSession {
 }
 
 impl StepsSession {
-    pub fn new(
+    pub(super) fn new(
         providers: &RunProviders,
         schemas: Schemas,
         record: RunRecord,
@@ -156,7 +156,7 @@ impl StepsSession {
     }
 
     /// What the steps need to run. After `stop`, the running call is cancelled and no further step starts.
-    pub fn context(&self, stop: &CancellationToken) -> StepContext {
+    pub(super) fn context(&self, stop: &CancellationToken) -> StepContext {
         let session = self.clone();
         let stopped = stop.clone();
         let output = self.output.clone();
@@ -229,7 +229,7 @@ impl StepsSession {
     }
 
     /// Undoes all steps and shows what remains.
-    pub async fn undo(&self, why: &str, stop: &CancellationToken) -> Result<UndoResult, RecordError> {
+    pub(super) async fn undo(&self, why: &str, stop: &CancellationToken) -> Result<UndoResult, RecordError> {
         let result = self.unless_broken(self.context(stop).undo(why, UNDO_TRIES).await)?;
 
         // Permanent steps have no undo. Those that are left have one that failed, or an unknown outcome.
@@ -241,7 +241,7 @@ impl StepsSession {
     }
 
     /// Shows the steps whose outcome is unknown, for a run that is not undone.
-    pub fn show_unknown(&self) {
+    pub(crate) fn show_unknown(&self) {
         let unresolved = self.log.look(Ledger::left);
         for step in unresolved.iter().filter(|step| step.asks_operator()) {
             self.output.show(RunEvent::Left(step));
@@ -249,7 +249,7 @@ impl StepsSession {
     }
 
     /// Records and shows how the run ended.
-    pub fn end(&self, status: &str, why: Option<&str>) -> Result<(), RecordError> {
+    pub(super) fn end(&self, status: &str, why: Option<&str>) -> Result<(), RecordError> {
         let json = self.record.end(status, why)?;
         self.output.show(RunEvent::End { status, why, json: &json });
         Ok(())

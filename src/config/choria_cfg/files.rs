@@ -37,7 +37,7 @@ pub(crate) fn default_path(system: &SystemContext<'_>) -> PathBuf {
 
 /// Reads the main file, the files in its `plugin.d` and the project files. Returns `None` and adds an error
 /// if the main file can't be read.
-pub fn read(main: &Path, system: &SystemContext<'_>, faults: &mut Faults) -> Option<ChoriaCfg> {
+pub(crate) fn read(main: &Path, system: &SystemContext<'_>, faults: &mut Faults) -> Option<ChoriaCfg> {
     let main = system.absolute(main);
     let mut reader = CfgReader { cfg: ChoriaCfg::default(), system, faults };
     if !reader.read_file(&main, "", true) {
@@ -237,7 +237,7 @@ fn misspelt(key: &str) -> Option<&'static str> {
 
 /// A line that is neither blank nor a comment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CfgLine<'t> {
+pub(crate) enum CfgLine<'t> {
     /// `key = value`.
     Item {
         key: &'t str,

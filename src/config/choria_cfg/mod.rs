@@ -11,10 +11,9 @@ use std::time::Duration;
 
 use serde_json::Value as Json;
 
-pub(crate) use self::files::default_path;
-pub use self::files::read;
 #[cfg(test)]
 pub(crate) use self::files::{CfgLine, parse_lines};
+pub(crate) use self::files::{default_path, read};
 use quartermaster_runtime::duration::{parse_cfg_duration, show_duration};
 
 use crate::config::SECRET_KEYS;

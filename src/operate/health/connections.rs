@@ -14,7 +14,7 @@ const HOUR: i64 = 3600;
 const WEEK: i64 = 7 * 24 * HOUR;
 
 /// All broker connections of an instance.
-pub struct BrokerConnections {
+pub(crate) struct BrokerConnections {
     /// Each connection with its name, such as `fleet`.
     pub links: Vec<(&'static str, LinkHandle)>,
     /// The subject on which servers in provisioning mode announce themselves.
@@ -23,7 +23,7 @@ pub struct BrokerConnections {
 
 impl BrokerConnections {
     /// Each problem once, with the name of the first connection that has it.
-    pub fn findings(&self, now: i64) -> Vec<(&'static str, Finding)> {
+    pub(crate) fn findings(&self, now: i64) -> Vec<(&'static str, Finding)> {
         let mut findings = Vec::new();
         for (connection, link) in &self.links {
             let condition = link.condition();

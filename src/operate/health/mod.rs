@@ -33,7 +33,7 @@ use super::StatusReport;
 
 /// What the instances of one deployment have reported. This is the only input of the health summary.
 #[derive(Debug, Clone)]
-pub struct InstanceReports<'a> {
+pub(crate) struct InstanceReports<'a> {
     pub instances: Vec<&'a StatusReport>,
     /// The servers of all these instances.
     pub overview: &'a FleetOverview,
@@ -45,7 +45,7 @@ pub struct InstanceReports<'a> {
 
 /// The health summary of a deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct FleetVerdict {
+pub(crate) struct FleetVerdict {
     /// True if servers are known to be in service, and nothing is wrong.
     pub is_good: bool,
     /// True if something is wrong. If neither is true, something could not be checked.
@@ -59,7 +59,7 @@ pub struct FleetVerdict {
 }
 
 /// `1 server`, or `3 servers`.
-pub fn servers(count: usize) -> String {
+pub(crate) fn servers(count: usize) -> String {
     format!("{count} {}", by_number(count, "server", "servers"))
 }
 
@@ -69,7 +69,7 @@ const fn by_number(count: usize, one: &'static str, many: &'static str) -> &'sta
 }
 
 impl FleetVerdict {
-    pub fn new(mut reports: InstanceReports<'_>) -> Self {
+    pub(crate) fn new(mut reports: InstanceReports<'_>) -> Self {
         // The health summary must not depend on which instance computes it.
         reports.instances.sort_by_key(|status| &status.instance);
         let figures = ServerFigures::new(&reports);
@@ -97,7 +97,7 @@ impl FleetVerdict {
     }
 
     /// The health summary when no instance has responded.
-    pub fn unanswered(why: &str) -> Self {
+    pub(crate) fn unanswered(why: &str) -> Self {
         let finding = Finding::bad(FindingKind::Missing, why).remedy("quartermaster check --connect");
         Self {
             is_good: false,
@@ -108,7 +108,7 @@ impl FleetVerdict {
         }
     }
 
-    pub const fn mark(&self) -> Mark {
+    pub(crate) const fn mark(&self) -> Mark {
         match (self.is_good, self.is_bad) {
             (true, _) => Mark::Good,
             (false, true) => Mark::Bad,

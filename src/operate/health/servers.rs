@@ -32,7 +32,7 @@ pub(super) struct ServerFigures<'a> {
 }
 
 impl<'a> ServerFigures<'a> {
-    pub const fn new(reports: &'a InstanceReports<'a>) -> Self {
+    pub(super) const fn new(reports: &'a InstanceReports<'a>) -> Self {
         Self { reports, counts: reports.overview.counts }
     }
 
@@ -56,17 +56,17 @@ impl<'a> ServerFigures<'a> {
     }
 
     /// Like [`Self::total`], for a number in the renewal forecast.
-    pub fn count(&self, count: impl Fn(&FleetOutlook) -> usize) -> usize {
+    pub(super) fn count(&self, count: impl Fn(&FleetOutlook) -> usize) -> usize {
         self.total(|status| status.outlook.as_ref().map_or(0, &count))
     }
 
     /// Whether a condition is true for the renewal forecast of any instance.
-    pub fn any(&self, holds: impl Fn(&FleetOutlook) -> bool) -> bool {
+    pub(super) fn any(&self, holds: impl Fn(&FleetOutlook) -> bool) -> bool {
         self.outlooks().any(holds)
     }
 
     /// All servers, except those that were shut down on purpose.
-    pub fn all(&self) -> usize {
+    pub(super) fn all(&self) -> usize {
         let all =
             HostState::ALL.into_iter().map(|state| self.counts.of(state)).fold(0, usize::saturating_add);
         all.saturating_sub(self.retired())
@@ -78,12 +78,12 @@ impl<'a> ServerFigures<'a> {
     }
 
     /// The number of servers in service, except those that did not answer the last fleet scan.
-    pub fn answering(&self) -> usize {
+    pub(super) fn answering(&self) -> usize {
         self.counts.serving.saturating_sub(self.count(|outlook| outlook.silent))
     }
 
     /// One group of servers for each reason that preflight checks have found, the largest first.
-    pub fn reasons(&self) -> Vec<RehearsalGroup> {
+    pub(super) fn reasons(&self) -> Vec<RehearsalGroup> {
         let mut by_reason = BTreeMap::new();
         for group in self.outlooks().flat_map(|outlook| &outlook.reasons) {
             by_reason.entry(group.rehearsal.reason).or_insert_with(|| group.clone());
@@ -101,7 +101,7 @@ impl<'a> ServerFigures<'a> {
     }
 
     /// One group of servers for each renewal condition that is not true, although no preflight check reports it.
-    pub fn gaps(&self) -> Vec<ConditionGap> {
+    pub(super) fn gaps(&self) -> Vec<ConditionGap> {
         let cause = |gap: &ConditionGap| (gap.condition.kind, gap.condition.reason.clone());
         let all = self.outlooks().filter_map(gaps_of).flatten();
         let mut by_cause: BTreeMap<_, _> = all.map(|gap| (cause(gap), gap.clone())).collect();
@@ -118,7 +118,7 @@ impl<'a> ServerFigures<'a> {
         by_cause.into_values().collect()
     }
 
-    pub fn findings(&self) -> Vec<Finding> {
+    pub(super) fn findings(&self) -> Vec<Finding> {
         let mut findings = self.renewal();
         let reasons = self.reasons();
         let failures = reasons.iter().filter(|group| group.rehearsal.would_fail());
@@ -151,7 +151,7 @@ impl<'a> ServerFigures<'a> {
     }
 
     /// Such as `2 of 9 servers need attention`.
-    pub fn need_attention(&self) -> Option<String> {
+    pub(crate) fn need_attention(&self) -> Option<String> {
         let count = self.count_in_need();
         let need = by_number(count, "needs", "need");
         (count > 0).then(|| format!("{count} of {} {need} attention", servers(self.all().max(count))))
@@ -174,7 +174,7 @@ impl<'a> ServerFigures<'a> {
 
     /// Whether all servers that need attention have the same reason, so that the summary for that reason counts all
     /// of them.
-    pub fn has_one_reason(&self) -> bool {
+    pub(crate) fn has_one_reason(&self) -> bool {
         self.reports.overview.problems.first().is_none_or(|first| first.hosts == self.count_in_need())
     }
 
@@ -270,7 +270,7 @@ impl<'a> ServerFigures<'a> {
     ///
     /// This is only a note, because it may be intended. But these servers don't come back, so nothing else would
     /// reveal a mistake in the rules or the helper.
-    pub fn shut_down(&self) -> Option<Finding> {
+    pub(super) fn shut_down(&self) -> Option<Finding> {
         let shutdowns = &self.reports.overview.shutdowns;
         let latest = shutdowns.latest.first()?;
         let count = shutdowns.hosts;
@@ -416,7 +416,7 @@ impl<'a> ServerFigures<'a> {
 
     /// Advice about the servers that can only be rolled back after some failures. It is not a problem, because
     /// these servers work and can be renewed, and some systems can't attest a host key at all.
-    pub fn limited_rollback(&self) -> Option<String> {
+    pub(crate) fn limited_rollback(&self) -> Option<String> {
         let example =
             self.outlooks().filter_map(|outlook| outlook.limited_rollback_example.as_ref()).min()?;
         let count = servers(self.count(|outlook| outlook.limited_rollback));

@@ -6,8 +6,7 @@
 
 use std::fmt::Write as _;
 
-use maud::Markup;
-use maud::html;
+use maud::{Markup, html};
 use quartermaster_runtime::page::{grouped, time_of_day};
 
 use super::table_head;

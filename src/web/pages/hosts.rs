@@ -7,8 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use maud::Markup;
-use maud::html;
+use maud::{Markup, html};
 use quartermaster_actors::fleet::HostView;
 use quartermaster_actors::journal::{AttemptRecord, ExplainedAttempt, HelperRecord, ServerDetails};
 use quartermaster_actors::model::{HostState, shown_cause};

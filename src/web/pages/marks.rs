@@ -16,7 +16,7 @@ pub(super) struct ServerMarks {
 
 impl ServerMarks {
     /// `preflight` is the server's latest preflight check.
-    pub fn of(host: &HostView, preflight: Option<&Rehearsal>) -> Self {
+    pub(super) fn of(host: &HostView, preflight: Option<&Rehearsal>) -> Self {
         // The same condition as for `blocked` in `quartermaster hosts`.
         let credential = host.credential.as_ref();
         let has_obstacle = credential.is_some_and(|known| known.renews.is_some() && known.problem.is_some());
@@ -29,7 +29,7 @@ impl ServerMarks {
     }
 
     /// The dot before the name of the state.
-    pub fn dot(self) -> Markup {
+    pub(crate) fn dot(self) -> Markup {
         let class = match self.state {
             HostState::Serving if self.is_blocked => "bad",
             HostState::Serving if self.is_outdated => "outdated",
@@ -39,7 +39,7 @@ impl ServerMarks {
     }
 
     /// The marks after the name of the state.
-    pub fn badges(self) -> Markup {
+    pub(crate) fn badges(self) -> Markup {
         html! {
             @if self.is_blocked { " " span.badge.small.bad { "✗ renewal blocked" } }
             @if self.is_outdated { " " span.badge.small.busy { "≠ outdated" } }

@@ -78,7 +78,7 @@ pub(super) struct Shell<'a> {
 
 impl Shell<'_> {
     /// Renders the whole page with this content.
-    pub fn page(&self, parts: &[Part], content: &Markup) -> Markup {
+    pub(super) fn page(&self, parts: &[Part], content: &Markup) -> Markup {
         let title = match (self.data, self.title) {
             (Some(data), "") => title(data),
             (_, title) => html! { (Text(title)) " · Quartermaster" },

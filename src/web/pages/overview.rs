@@ -2,8 +2,7 @@
 //!
 //! The same functions render the first view and all updates.
 
-use maud::Markup;
-use maud::html;
+use maud::{Markup, html};
 use quartermaster_actors::fleet::{CANNOT_CONFIRM, FleetOverview, RetriedHosts, SlowestStep};
 use quartermaster_actors::model::{HostState, RolloutView, shown_cause};
 use quartermaster_kit::time::WallClock;

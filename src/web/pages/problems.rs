@@ -32,7 +32,7 @@ fn say_the_same(one: &str, other: &str) -> bool {
 }
 
 impl Problems {
-    pub fn of(report: &HostReport) -> Self {
+    pub(super) fn of(report: &HostReport) -> Self {
         let mut problems = Self(Vec::new());
         let host = report.now.as_ref();
 
@@ -77,12 +77,12 @@ impl Problems {
         }
     }
 
-    pub fn has(&self, text: &str) -> bool {
+    pub(super) fn has(&self, text: &str) -> bool {
         self.0.iter().any(|known| say_the_same(&known.text, text))
     }
 
     /// `more` is shown below them.
-    pub fn section(&self, more: &Markup) -> Markup {
+    pub(super) fn section(&self, more: &Markup) -> Markup {
         let is_bad = self.0.iter().any(|problem| problem.label.is_some());
         html! {
             @if !self.0.is_empty() {

@@ -53,7 +53,7 @@ fn failed(name: &str, state: HostState) -> HostView {
 }
 
 /// All sample hosts, sorted by name.
-pub fn hosts() -> Vec<HostView> {
+pub(crate) fn hosts() -> Vec<HostView> {
     let mut hosts =
         vec![failed(FIRST_NAME, HostState::Retrying), failed("web-3.example.net", HostState::Failed)];
     for n in 0..250_u64 {
@@ -76,7 +76,7 @@ pub fn hosts() -> Vec<HostView> {
     hosts
 }
 
-pub fn overview() -> FleetOverview {
+pub(crate) fn overview() -> FleetOverview {
     let example = Identity::parse("web-3.example.net").unwrap();
     let advice = Advice::new(FailureReason::Helper, HOSTILE_TEXT.to_owned(), &example);
     let name = Identity::parse("stranger.example.net").unwrap();
@@ -108,7 +108,7 @@ pub fn overview() -> FleetOverview {
 }
 
 /// Sorted from oldest to newest.
-pub fn history() -> Vec<AttemptRecord> {
+pub(crate) fn history() -> Vec<AttemptRecord> {
     let step = |step: &str, took_ms, error: Option<&str>| StepRecord {
         step: step.to_owned(),
         tries: 1,

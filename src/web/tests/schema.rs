@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 /// Validates `value` and returns the errors with their positions.
-pub fn faults(document: &Value, schema: &Value, value: &Value) -> Vec<String> {
+pub(crate) fn faults(document: &Value, schema: &Value, value: &Value) -> Vec<String> {
     let mut faults = Vec::new();
     check(document, schema, value, "", &mut faults);
     faults

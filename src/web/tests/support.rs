@@ -28,10 +28,10 @@ use crate::operate::{
 };
 use crate::web::*;
 
-pub const SOON: Duration = Duration::from_secs(20);
-pub const ADMIN: &str = "admin-token-of-the-test";
+pub(crate) const SOON: Duration = Duration::from_secs(20);
+pub(crate) const ADMIN: &str = "admin-token-of-the-test";
 pub(crate) const READER: &str = "read-token-of-the-test";
-pub const WARNING: &str = "everybody can control this instance";
+pub(crate) const WARNING: &str = "everybody can control this instance";
 
 pub struct TestServer {
     pub address: SocketAddr,
@@ -248,7 +248,7 @@ impl TestServer {
         Self::open_with(tokens(true, false), None).await
     }
 
-    pub async fn open_with(access: AccessSettings, tls: Option<rustls::ServerConfig>) -> Self {
+    pub(crate) async fn open_with(access: AccessSettings, tls: Option<rustls::ServerConfig>) -> Self {
         let recorder = Recorder::new("lab").unwrap();
         let metrics = MetricsHandle::new();
         let keeper = MetricsKeeper::owned(&metrics, &recorder);
@@ -348,7 +348,7 @@ impl TestServer {
     }
 }
 
-pub fn connected() -> LinkState {
+pub(crate) fn connected() -> LinkState {
     LinkState::Connected {
         server: "broker.example.net:4222".to_owned(),
         server_name: "broker".to_owned(),
@@ -356,11 +356,11 @@ pub fn connected() -> LinkState {
     }
 }
 
-pub fn connecting(last_error: &str, refused: bool) -> LinkState {
+pub(crate) fn connecting(last_error: &str, refused: bool) -> LinkState {
     LinkState::Connecting { rounds: 2, last_error: last_error.to_owned(), refused }
 }
 
-pub fn paused() -> RunState {
+pub(crate) fn paused() -> RunState {
     let by = PausedBy {
         who: "kim".to_owned(),
         why: "maintenance".to_owned(),

@@ -28,7 +28,12 @@ pub(crate) async fn open_with_tls() -> (TestServer, CertificateDer<'static>) {
 
 /// Sends a request over TLS, consisting of this request line and these headers, and returns the whole
 /// response.
-pub async fn ask(site: &TestServer, trusted: CertificateDer<'static>, line: &str, rest: &str) -> String {
+pub(crate) async fn ask(
+    site: &TestServer,
+    trusted: CertificateDer<'static>,
+    line: &str,
+    rest: &str,
+) -> String {
     let mut roots = RootCertStore::empty();
     roots.add(trusted).unwrap();
     let client = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))

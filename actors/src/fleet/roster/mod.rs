@@ -39,8 +39,8 @@ use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::HelperReply;
 
 pub use self::departures::Standing;
-pub(crate) use self::entry::{ContactPhase, RosterEntry};
-pub use self::entry::{Departure, ServerState};
+pub use self::entry::ServerState;
+pub(crate) use self::entry::{ContactPhase, Departure, RosterEntry};
 pub(crate) use self::outcomes::AfterCycle;
 pub(crate) use self::provider_steps::AbandonedSteps;
 use self::queue::{Priority, Queue};
@@ -84,7 +84,7 @@ pub struct CycleTurn {
 
 /// A state change outside of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RosterEvent {
+pub(crate) enum RosterEvent {
     /// The server has disappeared and was removed.
     AgedOut(Identity),
     /// The server needs nothing more and was removed from the list.

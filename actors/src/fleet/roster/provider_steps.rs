@@ -24,7 +24,7 @@ use crate::model::{Counts, CycleOutcome};
 
 /// Provider steps that won't be undone.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AbandonedSteps {
+pub(crate) struct AbandonedSteps {
     pub host: Identity,
     pub left: Vec<UnresolvedStep>,
 }

@@ -53,7 +53,7 @@ impl QueuePosition {
 /// of every five turns go to the servers that were first to answer the latest discovery: a real server
 /// answers at once, before most of a flood arrives.
 #[derive(Debug, Default)]
-pub struct Queue {
+pub(super) struct Queue {
     waiting: BTreeMap<QueuePosition, Identity>,
     /// The number of the next arrival.
     next: u64,
@@ -74,7 +74,7 @@ struct LatestDiscovery {
 
 impl Queue {
     /// Adds a server behind all others with this priority.
-    pub fn push(&mut self, priority: Priority, identity: Identity) -> QueuePosition {
+    pub(super) fn push(&mut self, priority: Priority, identity: Identity) -> QueuePosition {
         let position = QueuePosition(priority, self.next);
         self.next += 1;
 
@@ -86,7 +86,7 @@ impl Queue {
     }
 
     /// Removes a server from the queue.
-    pub fn remove(&mut self, position: QueuePosition) {
+    pub(super) fn remove(&mut self, position: QueuePosition) {
         self.waiting.remove(&position);
     }
 
@@ -123,7 +123,7 @@ impl Queue {
     ///
     /// Servers known only from a startup event are skipped unless `announced` is true. Such events are easy to forge,
     /// so while many attempts get no reply, the roster passes false to keep lanes free for servers that have answered.
-    pub fn take(&mut self, announced: bool) -> Option<Identity> {
+    pub(super) fn take(&mut self, announced: bool) -> Option<Identity> {
         self.turn = (self.turn + 1) % RETRY_EVERY;
         // Turn 0 goes to a retry, and turns 1 and 3 to the earliest answers to the latest discovery.
         let preferred = match self.turn {
@@ -144,7 +144,7 @@ impl Queue {
     ///
     /// That is the last pending server, or else the last one known only from a startup event, or else the last one
     /// that has waited since an earlier discovery.
-    pub fn eviction_candidate(&self) -> Option<&Identity> {
+    pub(crate) fn eviction_candidate(&self) -> Option<&Identity> {
         let last = |priority, below| {
             let positions = QueuePosition(priority, 0)..QueuePosition(priority, below);
             self.waiting.range(positions).next_back().map(|(_, identity)| identity)
@@ -156,7 +156,7 @@ impl Queue {
     }
 
     /// The server of each priority that has waited longest, except for the pending ones.
-    pub fn oldest(&self) -> impl Iterator<Item = &Identity> {
+    pub(super) fn oldest(&self) -> impl Iterator<Item = &Identity> {
         let priorities = [
             Priority::Unfinished,
             Priority::Returned,

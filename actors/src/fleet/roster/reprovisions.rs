@@ -14,10 +14,10 @@ type Lookup = dyn Fn(&Identity) -> Option<Duration> + Send + Sync;
 /// The servers that were sent a reprovision request and are not back in service. The default value contains no
 /// server.
 #[derive(Default)]
-pub struct OpenReprovisions(Option<Box<Lookup>>);
+pub(crate) struct OpenReprovisions(Option<Box<Lookup>>);
 
 impl OpenReprovisions {
-    pub fn new(lookup: impl Fn(&Identity) -> Option<Duration> + Send + Sync + 'static) -> Self {
+    pub(crate) fn new(lookup: impl Fn(&Identity) -> Option<Duration> + Send + Sync + 'static) -> Self {
         Self(Some(Box::new(lookup)))
     }
 

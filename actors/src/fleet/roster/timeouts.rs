@@ -126,7 +126,7 @@ impl RetryPolicy {
 }
 
 /// Applies a jitter of ±[`JITTER`] to `base`.
-pub fn with_jitter(base: Duration, random: f64) -> Duration {
+pub(crate) fn with_jitter(base: Duration, random: f64) -> Duration {
     let random = if random.is_finite() { random.clamp(0.0, 1.0) } else { 0.5 };
     base.mul_f64(1.0 - JITTER + 2.0 * JITTER * random)
 }

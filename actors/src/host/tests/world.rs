@@ -26,17 +26,15 @@ use tokio::task::LocalSet;
 use tokio::time::Instant;
 
 use crate::control::{LeadingUntil, RunState};
-use crate::host::TokenRefusal;
 use crate::host::{
     ClaimPort, ClaimedHost, Commitment, CycleContext, CycleEnd, CycleEvent, CycleProgress, CycleReport,
     CycleSettings, CycleStart, Features, HelperAnswer, HelperFailure, HelperPort, HostProvisioner, LinkPort,
-    Resume, SiteSteps, VaultPort,
+    Resume, SiteSteps, TokenRefusal, VaultPort,
 };
 use crate::journal::JournalHandle;
 use crate::link::{AgentCall, ConflictFlag, LinkError, ReservedNames};
 use crate::metrics::Recorder;
-use crate::model::FailureReason;
-use crate::model::{CALLS, CycleOutcome, Step};
+use crate::model::{CALLS, CycleOutcome, FailureReason, Step};
 use crate::vault::{IssuedCertificate, SealedKey};
 
 pub(super) const ECDH: &str = "c25fab933b16b2a4589e2c2d297669b818c82881f2f9bfd08cb8fd298924a41b";

@@ -3,7 +3,8 @@
 use futures::future::BoxFuture;
 
 use crate::link::fake::FakeResolver;
-use crate::link::{ReservedNames, ServerAddress, Servers, SrvTarget, candidates};
+use crate::link::servers::candidates;
+use crate::link::{ReservedNames, ServerAddress, Servers, SrvTarget};
 
 fn check_address(text: &str, shown: &str) {
     assert_eq!(ServerAddress::parse(text).unwrap().to_string(), shown);

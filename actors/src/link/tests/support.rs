@@ -17,7 +17,7 @@ use crate::link::{
 };
 use crate::model::LinkEvent;
 
-pub const HOST: &str = "n1.example.net";
+pub(crate) const HOST: &str = "n1.example.net";
 
 /// A supervisor that only receives exit notices.
 struct Owner;

@@ -135,7 +135,7 @@ impl CheckedServer<'_> {
 
 impl<'a> PreflightBatch<'a> {
     /// Pins the current version of the rules, and runs the checks that are the same for all servers.
-    pub async fn begin(
+    pub(super) async fn begin(
         Rehearser { site, programs, routes }: &'a Rehearser,
         is_before_reprovision: bool,
     ) -> Self {
@@ -159,7 +159,7 @@ impl<'a> PreflightBatch<'a> {
 
     /// Runs all checks for one server. Each runs even if another has failed, so that a server that can't be
     /// reprovisioned still shows as outdated.
-    pub async fn rehearse(&self, case: &RehearsalCase) -> Rehearsal {
+    pub(super) async fn rehearse(&self, case: &RehearsalCase) -> Rehearsal {
         let mut server = self.load_server(case);
 
         let problems = [

@@ -58,7 +58,7 @@ const ROUND_WITH_MANY: Duration = Duration::from_millis(20);
 const MAX_REASON: usize = 1000;
 
 /// Grants the slots of the canary rollout, and pauses provisioning if too many new machines don't come back.
-pub struct CanaryRollout {
+pub(crate) struct CanaryRollout {
     pub settings: Arc<RolloutSettings>,
     pub records: Arc<Records>,
 }
@@ -69,7 +69,7 @@ impl CanaryRollout {
     ///
     /// `planned` describes what the attempt is about to send. Whatever the result, `FleetScanner::cycle_ended` must be
     /// called when the attempt ends, to update the record with its outcome.
-    pub async fn take_slot(&self, host: &Identity, planned: PlannedChange) -> bool {
+    pub(crate) async fn take_slot(&self, host: &Identity, planned: PlannedChange) -> bool {
         // `note_arrival` returns whether we have reprovisioned the server. Such a server is out of service, so a pause
         // doesn't end its wait, and only the loss of leadership does.
         let is_called = self.records.note_arrival(host);
@@ -274,7 +274,7 @@ impl CanaryRollout {
     }
 
     /// Updates the canary limits and the automatic pause, and grants slots, round after round. Never returns.
-    pub async fn manage_slots(&self) {
+    pub(crate) async fn manage_slots(&self) {
         let shared = if self.settings.staging.has_brake() { self.settings.shared.as_ref() } else { None };
         if let Some(shared) = shared {
             // Not being connected yet is no reason for a warning.
@@ -348,7 +348,7 @@ impl CanaryRollout {
 
     /// Whether [`Self::resume`] would clear anything: an automatic pause, stopped renewal, a failed renewal, or a
     /// configuration that is withheld after locking its server out twice.
-    pub fn is_braked(&self) -> bool {
+    pub(crate) fn is_braked(&self) -> bool {
         let digest = self.records.digest();
         let state = self.records.read();
         let now = self.records.now_ms();
@@ -364,7 +364,7 @@ impl CanaryRollout {
 
     /// Ends an automatic pause and clears failed renewals, on all instances. With `ends_pause`, also ends an
     /// operator's pause of the whole cluster.
-    pub async fn resume(&self, ends_pause: bool) -> Result<(), String> {
+    pub(crate) async fn resume(&self, ends_pause: bool) -> Result<(), String> {
         // `order_pause(None)` lifts the cluster's pause in memory. It returns false on a single instance.
         let is_ordered = if ends_pause { self.records.order_pause(None) } else { false };
 
@@ -380,7 +380,7 @@ impl CanaryRollout {
     }
 
     /// Notes that an operator has paused this instance, so that the others can tell what the next `resume` means.
-    pub fn note_pause(&self) {
+    pub(crate) fn note_pause(&self) {
         self.records.change().change_orders(|orders| orders.note_pause(self.records.now_ms()));
     }
 
@@ -401,7 +401,11 @@ impl CanaryRollout {
     ///
     /// `is_for_all` means that the command is for all instances. `command` is the time at which it was sent, and
     /// identifies it. Returns whether anything has changed, and whether that change is stored.
-    pub async fn handle_resume(&self, is_for_all: bool, command: Option<u64>) -> (bool, Result<(), String>) {
+    pub(crate) async fn handle_resume(
+        &self,
+        is_for_all: bool,
+        command: Option<u64>,
+    ) -> (bool, Result<(), String>) {
         let control = &self.settings.control;
         let is_paused = control.state().paused.is_some_and(|pause| !pause.automatic);
         // Some instance was paused by an operator. That stays true if another instance has already ended the pause for

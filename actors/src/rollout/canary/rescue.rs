@@ -33,7 +33,7 @@ const WITHHELD_FOR: Duration = Duration::from_hours(24);
     "this configuration has locked the server out twice, and the rescue script had to recover it. Correct the \
      rules or the helper or, if the cause was elsewhere, run `quartermaster resume --reason REASON`"
 )]
-pub struct ReplyWithheld;
+pub(crate) struct ReplyWithheld;
 
 impl CanaryRollout {
     /// Finds out whether a server in provisioning mode was rescued. Fails if the planned configuration has already
@@ -49,7 +49,7 @@ impl CanaryRollout {
     ///
     /// With `is_counted`, `state/results.rs` reports the new change as lost until the server is in service, so that
     /// its return alone doesn't end a pause.
-    pub fn check_for_rescue(
+    pub(crate) fn check_for_rescue(
         &self,
         host: &Identity,
         planned: &PlannedChange,

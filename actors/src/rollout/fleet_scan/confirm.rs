@@ -88,7 +88,7 @@ struct DuePing {
 impl FleetScanner {
     /// Starts pinging a server that may come up at any moment, even if its provisioning attempt is still waiting for
     /// a lost RPC reply.
-    pub fn expect_restart(&self, host: &Identity) {
+    pub(crate) fn expect_restart(&self, host: &Identity) {
         let state = &mut *self.records.change();
         let awaits_restart = |record: &ServerRecord| {
             // An earlier attempt ended in `configure_unanswered`, and this one finishes it. `insight` is what the
@@ -110,7 +110,7 @@ impl FleetScanner {
     ///
     /// The time already spent counts toward the deadline, so that dead machines don't hold their canary slots for
     /// twice as long. Their loss is not blamed on the configuration.
-    pub fn configure_unanswered(&self, host: &Identity) {
+    pub(crate) fn configure_unanswered(&self, host: &Identity) {
         let state = &mut *self.records.change();
         if !self.records.sees_servers() || !state.records.get(host).is_some_and(ServerRecord::is_in_attempt) {
             return;
@@ -128,7 +128,7 @@ impl FleetScanner {
 
     /// Updates a server's record when its provisioning attempt ends. `may_be_configured` means that `configure` may
     /// have been sent, so the next attempt would only finish this one.
-    pub fn cycle_ended(&self, host: &Identity, outcome: &CycleOutcome, may_be_configured: bool) {
+    pub(crate) fn cycle_ended(&self, host: &Identity, outcome: &CycleOutcome, may_be_configured: bool) {
         let state = &mut *self.records.change();
         // Admission has not accepted the machine. The record only changes if we have reprovisioned this server.
         if let CycleOutcome::Pending(machine) = outcome {
@@ -244,7 +244,7 @@ impl FleetScanner {
     }
 
     /// Handles a server that is still in provisioning mode after its restart, which is a failure.
-    pub fn still_in_provisioning_mode(&self, host: &Identity) {
+    pub(crate) fn still_in_provisioning_mode(&self, host: &Identity) {
         let state = &mut *self.records.change();
         if self.records.is_bound(host) {
             // The name is bound to one host key, but any machine can answer under it. So this only counts once the
@@ -257,7 +257,7 @@ impl FleetScanner {
 
     /// Handles a machine in provisioning mode that has passed admission. Completes what
     /// [`Self::still_in_provisioning_mode`] postponed.
-    pub fn machine_admitted(&self, host: &Identity) {
+    pub(crate) fn machine_admitted(&self, host: &Identity) {
         let state = &mut *self.records.change();
         let was_doubted = state.fleet_scan.doubted.remove(host);
         if was_doubted {
@@ -273,7 +273,7 @@ impl FleetScanner {
     }
 
     /// Handles a server in provisioning mode that has entered the queue.
-    pub fn queued(&self, host: &Identity) {
+    pub(crate) fn queued(&self, host: &Identity) {
         let state = &mut *self.records.change();
         // Without pings, this is the only sign that the server is back from its Choria upgrade.
         if !self.records.sees_servers() && state.records.phase(host) == Some(RecordPhase::Expected) {
@@ -286,7 +286,7 @@ impl FleetScanner {
     ///
     /// Events can be forged, so an event is only believed if no ping can verify it, and if the server was expected to
     /// start. Either its record says so, or a running or failed attempt may have configured it (`may_have_left`).
-    pub fn announced(&self, host: &Identity, may_have_left: bool) {
+    pub(crate) fn announced(&self, host: &Identity, may_have_left: bool) {
         let state = &mut *self.records.change();
 
         // `silent` lists the servers that missed the last fleet scan, by the names in their records. The event may be
@@ -379,7 +379,7 @@ impl FleetScanner {
     }
 
     /// Pings each awaited server whenever its check is due. Never returns.
-    pub async fn confirm_servers(&self) {
+    pub(crate) async fn confirm_servers(&self) {
         let mut pings = FuturesUnordered::new();
         let mut pinged = HashSet::new();
 
@@ -607,7 +607,7 @@ impl FleetScanner {
     }
 
     /// Records that a server has answered and is in service, and reports a renewal that this completes.
-    pub fn confirm(&self, state: &mut RolloutState, host: &Identity) {
+    pub(crate) fn confirm(&self, state: &mut RolloutState, host: &Identity) {
         let is_renewed = |record: &ServerRecord| {
             record.is_in_renewal() && !record.is_reprovisioning() && !record.is_rolled_back()
         };

@@ -33,7 +33,7 @@ const FIRST_SCAN_POLL: Duration = Duration::from_millis(100);
 
 /// What a provisioning attempt does with its machine, after the check for duplicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DuplicateAction {
+pub(crate) enum DuplicateAction {
     /// The machine is no duplicate, or duplicates are allowed.
     Provision,
     /// The machine is a duplicate, and is left unconfigured in provisioning mode.
@@ -45,7 +45,7 @@ pub enum DuplicateAction {
 }
 
 /// A ping for the original, which runs concurrently with the first steps of a provisioning attempt.
-pub struct DuplicateCheck {
+pub(crate) struct DuplicateCheck {
     /// `None` without a fleet connection, or if no ping is needed.
     ping: Option<JoinHandle<PingResult>>,
     /// Whether we have a record of a server with this name, so that an answer is worth waiting for.
@@ -59,7 +59,7 @@ pub struct DuplicateCheck {
 
 impl DuplicateCheck {
     /// Decides what the attempt does. Only waits for the ping if the name may be that of a running server.
-    pub async fn action(mut self) -> DuplicateAction {
+    pub(crate) async fn action(mut self) -> DuplicateAction {
         let action = match self.policy {
             DuplicatePolicy::Allow => return DuplicateAction::Provision,
             DuplicatePolicy::Wait => DuplicateAction::Wait,
@@ -120,7 +120,7 @@ pub enum RejectError {
 
 /// Why a duplicate still blocks the renewal of its original.
 #[derive(Debug, thiserror::Error)]
-pub enum DuplicateRemains {
+pub(crate) enum DuplicateRemains {
     #[error(
         "another machine with the same name is in provisioning mode: run \
          `quartermaster reject {host} --reason duplicate`"
@@ -135,14 +135,14 @@ pub enum DuplicateRemains {
 impl FleetScanner {
     /// Pings for a duplicate that would block this server's renewal. A duplicate that `remove_duplicate` has decided
     /// to tolerate counts as silent.
-    pub async fn ping_duplicate(&self, servers: &dyn RunningServers, host: &Identity) -> PingResult {
+    pub(crate) async fn ping_duplicate(&self, servers: &dyn RunningServers, host: &Identity) -> PingResult {
         // `contested` has the names of tolerated duplicates, until the original has left the phase `expected`.
         let is_tolerated = self.records.read().fleet_scan.contested.contains(host);
         if is_tolerated { PingResult::Silent } else { servers.ping_waiting(host).await }
     }
 
     /// Starts checking whether a machine in provisioning mode is a duplicate.
-    pub fn check_duplicate(self: &Arc<Self>, host: &Identity) -> DuplicateCheck {
+    pub(crate) fn check_duplicate(self: &Arc<Self>, host: &Identity) -> DuplicateCheck {
         let policy = self.settings.duplicates;
         // `was_taken`: this instance has completed a fleet scan of its own.
         let is_early = !self.records.read().fleet_scan.was_taken();
@@ -173,7 +173,7 @@ impl FleetScanner {
     /// one.
     ///
     /// [`Self::check_duplicate`] skips reprovisioned servers, because they keep running for a few seconds.
-    pub async fn original_still_runs(&self, host: &Identity) -> bool {
+    pub(crate) async fn original_still_runs(&self, host: &Identity) -> bool {
         let running = self.records.read().records.running_name(host);
 
         self.records.sees_servers() && matches!(self.ping_owner(&running).await, PingResult::Answered { .. })
@@ -202,7 +202,7 @@ impl FleetScanner {
 
     /// Pings the current owner of a name. A reply that may come from a former owner counts as silence, or the
     /// rightful machine would be mistaken for a duplicate.
-    pub async fn ping_owner(&self, running: &Identity) -> PingResult {
+    pub(crate) async fn ping_owner(&self, running: &Identity) -> PingResult {
         if self.records.is_vacant(running) {
             return PingResult::Silent;
         }
@@ -258,7 +258,7 @@ impl FleetScanner {
     }
 
     /// Shuts down the duplicate of this name. Returns false if there is none.
-    pub async fn reject(&self, host: &Identity) -> Result<bool, RejectError> {
+    pub(crate) async fn reject(&self, host: &Identity) -> Result<bool, RejectError> {
         let servers = self.settings.servers.as_deref().ok_or(RejectError::NoLogin)?;
         let running = self.records.read().records.running_name(host);
         let (original, duplicate) = tokio::join!(self.records.ping(&running), servers.ping_waiting(host));
@@ -281,7 +281,7 @@ impl FleetScanner {
     }
 
     /// Waits until the duplicate stops answering. Returns false if that takes longer than a shutdown does.
-    pub async fn wait_until_duplicate_is_gone(&self, host: &Identity) -> bool {
+    pub(crate) async fn wait_until_duplicate_is_gone(&self, host: &Identity) -> bool {
         let Some(servers) = &self.settings.servers else { return false };
 
         for _ in 0..STOP_TRIES {
@@ -295,7 +295,7 @@ impl FleetScanner {
 
     /// Shuts down a duplicate before its original is renewed, because both machines would answer every request in
     /// provisioning mode. Tolerates it if admission can tell them apart.
-    pub async fn remove_duplicate(&self, host: &Identity) -> Result<(), DuplicateRemains> {
+    pub(crate) async fn remove_duplicate(&self, host: &Identity) -> Result<(), DuplicateRemains> {
         // The running machine may be a former owner of the name, and the one in provisioning mode the rightful owner.
         // `is_bound`: admission has bound the name to a host key.
         let is_ambiguous = self.records.is_bound(host) && self.former_owners_may_answer(host);

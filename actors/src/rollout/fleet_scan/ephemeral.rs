@@ -34,7 +34,7 @@ const FORGET_AFTER: u32 = 6;
 impl FleetScanner {
     /// Pings all ephemeral machines, round after round. Returns at once without admission or without a fleet
     /// connection.
-    pub async fn monitor_ephemeral_machines(&self) {
+    pub(crate) async fn monitor_ephemeral_machines(&self) {
         let Some(admissions) = self.records.admissions().filter(|_| self.records.sees_servers()) else {
             return;
         };
@@ -123,7 +123,7 @@ impl FleetScanner {
     }
 
     /// Pings a silent machine one last time, because another machine is about to take its name.
-    pub async fn look_for_ephemeral(&self, name: &Identity) {
+    pub(crate) async fn look_for_ephemeral(&self, name: &Identity) {
         // The name as its owner spells it, if other machines may take it. The case may differ from `name`.
         let owner = self.records.admissions().and_then(|admissions| admissions.reclaimable_name(name));
         if let Some(owner) = owner.filter(|_| self.records.sees_servers()) {
@@ -132,7 +132,7 @@ impl FleetScanner {
     }
 
     /// Resets a machine's period of silence, so that it keeps its name.
-    pub fn ephemeral_seen(&self, state: &mut RolloutState, name: &Identity) {
+    pub(crate) fn ephemeral_seen(&self, state: &mut RolloutState, name: &Identity) {
         let was_silent = state.fleet_scan.offline_since.remove(name).is_some();
         if was_silent && let Some(admissions) = self.records.admissions() {
             admissions.clear_reclaimable(name);

@@ -23,7 +23,7 @@ pub(super) const RESCAN_AFTER: Duration = Duration::from_secs(30);
 impl FleetScanner {
     /// Why the latest scan of any reachable network is incomplete. Of several reasons, the alphabetically first one is
     /// returned.
-    pub fn scan_loss(&self) -> Option<String> {
+    pub(crate) fn scan_loss(&self) -> Option<String> {
         let reachable = self.records.connections().filter(|(_, servers)| servers.problem().is_none());
         reachable.filter_map(|(_, servers)| servers.scan_loss()).min()
     }
@@ -40,7 +40,7 @@ impl FleetScanner {
     }
 
     /// One warning for each network whose latest scan is incomplete. Broken connections are reported elsewhere.
-    pub fn incomplete_scan_warnings(&self) -> Vec<String> {
+    pub(crate) fn incomplete_scan_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         for (network, servers) in self.records.connections() {
             let Some(loss) = servers.scan_loss().filter(|_| servers.problem().is_none()) else { continue };

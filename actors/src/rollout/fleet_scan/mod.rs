@@ -42,7 +42,7 @@ use quartermaster_proto::choria::Identity;
 use tokio::time::{sleep, timeout};
 
 use self::networks::JoinedScan;
-pub use self::networks::ScanScope;
+pub(crate) use self::networks::ScanScope;
 use crate::discovery::SeenHost;
 use crate::model::network::NetworkName;
 use crate::rollout::records::Records;
@@ -71,14 +71,14 @@ const CONNECTION_POLL: Duration = Duration::from_millis(100);
 const BUCKET_POLL: Duration = Duration::from_millis(200);
 
 /// A server that has been silent long enough to be absent.
-pub struct MissingServer {
+pub(super) struct MissingServer {
     host: Identity,
     /// The name under which the server answers, which differs from `host` if its configuration has renamed it.
     running: Identity,
 }
 
 /// What is left to follow up after the replies to a scan have been applied to the records.
-pub struct ScanSummary {
+pub(crate) struct ScanSummary {
     missing: Vec<MissingServer>,
     /// The networks that were scanned without losing replies.
     coverage: ScanCoverage,
@@ -87,14 +87,14 @@ pub struct ScanSummary {
 }
 
 /// Finds out which servers are running, by fleet scans and by pings of single servers.
-pub struct FleetScanner {
+pub(crate) struct FleetScanner {
     pub settings: Arc<RolloutSettings>,
     pub records: Arc<Records>,
 }
 
 impl FleetScanner {
     /// Runs all loops of this module. Never returns.
-    pub async fn run(&self) {
+    pub(crate) async fn run(&self) {
         tokio::join!(
             self.confirm_servers(),
             self.scan_periodically(),
@@ -116,7 +116,7 @@ impl FleetScanner {
     /// - A connection to a broker network is made again. The next scan starts at once.
     /// - The last scan turns out to have lost replies.
     /// - Another instance's report arrives. After a failed scan, reports are ignored.
-    pub async fn scan_periodically(&self) {
+    pub(crate) async fn scan_periodically(&self) {
         if !self.records.sees_servers() {
             return;
         }
@@ -264,7 +264,7 @@ impl FleetScanner {
     }
 
     /// Broadcasts a ping, updates the records of the servers that reply, and notes the others as silent.
-    pub async fn scan_and_update_records(&self, scope: ScanScope) -> Result<ScanSummary, String> {
+    pub(crate) async fn scan_and_update_records(&self, scope: ScanScope) -> Result<ScanSummary, String> {
         let began = self.records.now_ms();
         // `incomplete` has the networks whose scan has lost replies: their replies count, but a missing one says
         // nothing. `newly_located` has the network in which each server answered whose network was unknown.
@@ -338,7 +338,7 @@ impl FleetScanner {
     /// The reply is ignored if it may be older than the record, if a new record doesn't fit, or if an operator has
     /// removed the machine. Otherwise a token that contradicts the record replaces the record. Without such a token,
     /// the record's phase decides what the reply means.
-    pub fn found_running(
+    pub(crate) fn found_running(
         &self,
         state: &mut RolloutState,
         host: &Identity,

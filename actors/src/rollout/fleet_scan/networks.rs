@@ -23,7 +23,7 @@ const MAX_FOREIGN_NAMES: usize = 10;
 
 /// Which networks a scan covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ScanScope {
+pub(crate) enum ScanScope {
     AllNetworks,
     /// The networks whose last scan failed.
     FailedNetworks,

@@ -150,7 +150,7 @@ impl FleetScanner {
     /// duplicates are allowed.
     ///
     /// Otherwise, operators would see the replacement as waiting for their approval.
-    pub fn shut_down_removed_machine(self: &Arc<Self>, host: &Identity) {
+    pub(crate) fn shut_down_removed_machine(self: &Arc<Self>, host: &Identity) {
         // `is_bound`: the name is bound to a host key. The removal has dropped the old binding, so this is that of a
         // replacement.
         if self.settings.duplicates == DuplicatePolicy::Allow || !self.records.is_bound(host) {

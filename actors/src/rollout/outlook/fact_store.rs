@@ -76,13 +76,13 @@ pub(super) struct FactStore {
 }
 
 impl FactStore {
-    pub fn get(&self, host: &Identity) -> Option<&FactEntry> {
+    pub(super) fn get(&self, host: &Identity) -> Option<&FactEntry> {
         self.entries.get(host)
     }
 
     /// Stores the result of a request, and evicts old facts if necessary. If the server didn't answer, its earlier
     /// facts stay, unless they belong to another snapshot than that of `stored_at`.
-    pub fn record(&mut self, host: &Identity, stored_at: i64, result: FetchResult, now: UnixMillis) {
+    pub(super) fn record(&mut self, host: &Identity, stored_at: i64, result: FetchResult, now: UnixMillis) {
         let earlier = self.remove(host).filter(|earlier| earlier.stored_at == stored_at).unwrap_or_default();
         let (last_fetch, facts, is_evicted) = match result {
             FetchResult::Facts(facts) => (LastFetch::Answered, Some(facts), false),
@@ -107,7 +107,7 @@ impl FactStore {
         }
     }
 
-    pub fn remove(&mut self, host: &Identity) -> Option<FactEntry> {
+    pub(super) fn remove(&mut self, host: &Identity) -> Option<FactEntry> {
         let entry = self.entries.remove(host)?;
         if let Some((fetched, size)) = entry.usage() {
             self.by_age.remove(&(fetched, host.clone()));
@@ -116,7 +116,7 @@ impl FactStore {
         Some(entry)
     }
 
-    pub fn hosts(&self) -> Vec<Identity> {
+    pub(super) fn hosts(&self) -> Vec<Identity> {
         self.entries.keys().cloned().collect()
     }
 }

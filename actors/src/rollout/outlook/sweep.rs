@@ -61,7 +61,7 @@ pub(super) struct SweepPace {
 }
 
 impl SweepPace {
-    pub const fn new(max_backoff: Duration, now: Instant) -> Self {
+    pub(super) const fn new(max_backoff: Duration, now: Instant) -> Self {
         Self {
             next_batch: now,
             backoff: Duration::ZERO,
@@ -75,7 +75,7 @@ impl SweepPace {
     }
 
     /// How many servers may be checked now, up to `batch`. Assumes one batch per second.
-    pub fn allowance(&self, batch: usize, now: Instant) -> usize {
+    pub(crate) fn allowance(&self, batch: usize, now: Instant) -> usize {
         if now < self.next_batch {
             return 0;
         }
@@ -92,7 +92,7 @@ impl SweepPace {
     ///
     /// This restarts the count from which `follow_quota` estimates the quota, so that idle time doesn't lower the
     /// estimate. While the sweep waits for the quota's reset, the count is kept for that estimate.
-    pub const fn note_idle(&mut self, now: Instant) {
+    pub(crate) const fn note_idle(&mut self, now: Instant) {
         if !self.waits_for_quota {
             self.answers = 0;
             self.counted_since = now;
@@ -100,7 +100,7 @@ impl SweepPace {
     }
 
     /// Adjusts the backoff and the rate after a batch, and sets the time of the next one.
-    pub fn note_batch(&mut self, tally: BatchTally, now: Instant) {
+    pub(crate) fn note_batch(&mut self, tally: BatchTally, now: Instant) {
         if tally.answered == 0 && tally.failed_lookups == 0 {
             return;
         }

@@ -22,13 +22,13 @@ use crate::rollout::state::networks::ScanCoverage;
 use crate::rollout::state::record::{RecordEvent, ServerRecord};
 
 impl Records {
-    pub fn admissions(&self) -> Option<&Admissions> {
+    pub(crate) fn admissions(&self) -> Option<&Admissions> {
         self.settings.admissions.as_deref()
     }
 
     /// Whether we have reprovisioned this server, and it is either still unconfigured (`expects`) or did not come
     /// back. An attempt passes this to admission, which then expects a machine in provisioning mode under the name.
-    pub fn is_out_after_reprovision(&self, host: &Identity) -> bool {
+    pub(crate) fn is_out_after_reprovision(&self, host: &Identity) -> bool {
         // The server was configured after its reprovision request, but has not come up.
         let has_failed =
             |record: &ServerRecord| record.is_in_renewal() && record.phase().is_stuck_out_of_service();
@@ -47,7 +47,7 @@ impl Records {
     }
 
     /// Whether the name is bound to a host key.
-    pub fn is_bound(&self, host: &Identity) -> bool {
+    pub(crate) fn is_bound(&self, host: &Identity) -> bool {
         self.admissions().is_some_and(|admissions| admissions.binding(host).key.is_some())
     }
 
@@ -55,7 +55,7 @@ impl Records {
     ///
     /// Such a name is also *ambiguous* if it is not bound, because no host key then says which machine owns it.
     /// Renewal skips ambiguous names, so a name that is no longer ambiguous is scheduled again.
-    pub fn note_clones(&self, state: &mut RolloutState, names: BTreeSet<Identity>) {
+    pub(crate) fn note_clones(&self, state: &mut RolloutState, names: BTreeSet<Identity>) {
         let ambiguous: BTreeSet<_> = names.iter().filter(|name| !self.is_bound(name)).cloned().collect();
         state.fleet_scan.cloned = names;
 
@@ -69,7 +69,7 @@ impl Records {
     }
 
     /// Like [`Self::note_clones`] after a fleet scan, but keeps the clones in networks that the scan has not covered.
-    pub fn note_scanned_clones(
+    pub(crate) fn note_scanned_clones(
         &self,
         state: &mut RolloutState,
         mut names: BTreeSet<Identity>,
@@ -80,32 +80,32 @@ impl Records {
     }
 
     /// Whether an operator has removed the machine of this name, and the name has not been given to another since.
-    pub fn is_removed(&self, name: &Identity) -> bool {
+    pub(crate) fn is_removed(&self, name: &Identity) -> bool {
         self.admissions().is_some_and(|admissions| admissions.is_removed(name))
     }
 
     /// Whether a machine has lost the name, through `remove` or to another key through `accept`, and no machine was
     /// admitted since. Only a former owner can be running under such a name.
-    pub fn is_vacant(&self, name: &Identity) -> bool {
+    pub(crate) fn is_vacant(&self, name: &Identity) -> bool {
         self.admissions().is_some_and(|admissions| admissions.is_vacant(name))
     }
 
     /// How requests distinguish the owner of this name from former owners: by a mark in its facts, and by the age of
     /// its token. `None` if the name has had no former owner.
-    pub fn addressee(&self, name: &Identity) -> Option<Addressee> {
+    pub(crate) fn addressee(&self, name: &Identity) -> Option<Addressee> {
         self.admissions()?.addressee(name)
     }
 
     /// The names under which a removed or replaced machine was last seen running. Leaves out a name that an operator
     /// has given back to its machine since.
-    pub fn ousted_names(&self) -> Vec<Identity> {
+    pub(crate) fn ousted_names(&self) -> Vec<Identity> {
         let seen = self.read().fleet_scan.ousted.clone();
         seen.into_iter().filter(|name| self.is_vacant(name) || self.addressee(name).is_some()).collect()
     }
 
     /// Forgets a server, as the command `forget` does. The three steps tell the roster to drop it, remove its record,
     /// and delete its history from the journal.
-    pub fn erase(&self, host: &Identity) {
+    pub(crate) fn erase(&self, host: &Identity) {
         self.change().note_forgotten(host);
         self.forget(host);
         self.settings.journal.forget(host);
@@ -113,7 +113,12 @@ impl Records {
 
     /// Handles a machine that was not admitted. Any machine can claim a name, so the record only changes, to
     /// `Returned`, if we have reprovisioned the server of this name.
-    pub fn machine_pending(&self, state: &mut RolloutState, host: &Identity, machine: &PendingMachine) {
+    pub(crate) fn machine_pending(
+        &self,
+        state: &mut RolloutState,
+        host: &Identity,
+        machine: &PendingMachine,
+    ) {
         // `doubted` has the names that answered in provisioning mode after their restart, until the machine attests
         // its key. A machine that was refused doesn't show that the real server is still in provisioning mode.
         state.fleet_scan.doubted.remove(host);
@@ -141,7 +146,7 @@ impl Records {
     ///
     /// That is possible if the name is not bound, and a machine that was removed from it still answers, or was revoked
     /// and may still have valid credentials. `running` is the name under which the server answers.
-    pub fn removal_obstacle(&self, running: &Identity) -> Option<String> {
+    pub(crate) fn removal_obstacle(&self, running: &Identity) -> Option<String> {
         // `ousted` has the names under which a removed or replaced machine was found still running.
         let both_answer = self.read().fleet_scan.ousted.contains(running);
         if !self.admissions()?.reprovision_may_admit_removed(running, both_answer) {
@@ -159,7 +164,11 @@ impl Records {
     ///
     /// `running` is the name under which it answers, which differs from `host` if its configuration has renamed it.
     /// It may return under either name.
-    pub async fn note_reprovision_request(&self, host: &Identity, running: &Identity) -> Result<(), String> {
+    pub(crate) async fn note_reprovision_request(
+        &self,
+        host: &Identity,
+        running: &Identity,
+    ) -> Result<(), String> {
         let Some(admissions) = self.admissions() else { return Ok(()) };
 
         // A server that was confirmed a moment ago must not get a protection later that lacks this request.

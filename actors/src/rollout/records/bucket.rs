@@ -169,7 +169,7 @@ impl BucketCopy for Records {
 impl Records {
     /// Writes changed records to the bucket, and applies the changes of other instances. The same watch also updates
     /// `bindings`, our copy of which name is bound to which host key.
-    pub async fn share_records(&self, bindings: Option<&dyn BucketCopy>) {
+    pub(crate) async fn share_records(&self, bindings: Option<&dyn BucketCopy>) {
         let Some(shared) = &self.settings.shared else { return };
         // Not being connected yet is no reason for a warning.
         shared.link.ready(TIMEOUT).await;
@@ -292,7 +292,7 @@ impl Records {
     }
 
     /// Sets or clears the error of the bucket or the governor, and logs a change.
-    pub fn note_error(&self, part: SharedPart, error: Option<String>) {
+    pub(crate) fn note_error(&self, part: SharedPart, error: Option<String>) {
         let state = &mut *self.change();
         let has_changed = state.note_error(part, error);
         if has_changed {
@@ -302,7 +302,7 @@ impl Records {
 
     /// Waits a moment for the records of other instances after a start. The error completes "this instance is
     /// …".
-    pub async fn wait_until_read(&self) -> Result<(), String> {
+    pub(crate) async fn wait_until_read(&self) -> Result<(), String> {
         let read = async {
             while self.is_shared() && !self.read().bucket.is_read() {
                 sleep(GATHER).await;
@@ -315,12 +315,12 @@ impl Records {
     }
 
     /// The servers that other instances have forgotten since the last call.
-    pub fn take_forgotten(&self) -> HashSet<Identity> {
+    pub(crate) fn take_forgotten(&self) -> HashSet<Identity> {
         self.change().bucket.take_forgotten()
     }
 
     /// Writes all unwritten records to the bucket.
-    pub async fn write_records(&self) -> Result<(), String> {
+    pub(crate) async fn write_records(&self) -> Result<(), String> {
         let hosts: Vec<_> = self.read().records.unwritten().iter().cloned().collect();
         in_batches(&hosts, |host| self.write_record(host)).await
     }
@@ -414,7 +414,7 @@ impl Records {
 
     /// Merges our pause and resume orders with those in the bucket. After `resume`, also clears the automatic pause
     /// that earlier releases stored.
-    pub async fn write_orders(&self) -> Result<(), String> {
+    pub(crate) async fn write_orders(&self) -> Result<(), String> {
         let Some(shared) = &self.settings.shared else { return Ok(()) };
 
         let mut has_resumed = false;

@@ -28,7 +28,7 @@ const UNSUPPORTED_RENEWER: &str = "the instance that renews servers runs a relea
 /// The store of the facts could not be read, so it is unknown whether it has them.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("stored facts cannot be read: {0}")]
-pub struct FactsUnreadable(String);
+pub(crate) struct FactsUnreadable(String);
 
 impl Records {
     /// Stores the facts that were attached to the server's present record.
@@ -50,7 +50,7 @@ impl Records {
 
     /// The snapshot with its stored facts attached. It is returned unchanged if it already contains them, or if they
     /// are missing. A read error is remembered for operators.
-    pub async fn with_facts(
+    pub(crate) async fn with_facts(
         &self,
         host: &Identity,
         sealed: SealedSnapshot,
@@ -84,13 +84,13 @@ impl Records {
 
     /// The facts that the server had before its current provisioning attempt. `None` unless they are stored
     /// separately and can be read.
-    pub async fn earlier_facts(&self, host: &Identity) -> Option<SealedFacts> {
+    pub(crate) async fn earlier_facts(&self, host: &Identity) -> Option<SealedFacts> {
         let sealed = self.read().records.get(host).map(ServerRecord::before_attempt)?.snapshot.clone()?;
         self.attach_facts(host, sealed).await.ok()?.take_facts()
     }
 
     /// Warnings for operators about facts that can't be read or written.
-    pub fn facts_warnings(&self) -> Vec<String> {
+    pub(crate) fn facts_warnings(&self) -> Vec<String> {
         let recent = self.facts_read_error.lock().clone().filter(|(_, at)| at.elapsed() < ERROR_LASTS);
         let unreadable = recent.map(|(error, _)| {
             format!("{error}; servers whose preflight check needs stored facts are not reprovisioned until this is fixed")

@@ -25,7 +25,7 @@ pub(super) struct SharedState {
 }
 
 impl SharedState {
-    pub fn new(state: RolloutState) -> Self {
+    pub(super) fn new(state: RolloutState) -> Self {
         Self {
             state: Mutex::new(state),
             canary: Notify::new(),
@@ -44,13 +44,13 @@ impl SharedState {
     }
 
     /// Wakes the loop that writes changed records to a cluster's bucket.
-    pub const fn sharing(&self) -> &Notify {
+    pub(super) const fn sharing(&self) -> &Notify {
         &self.sharing
     }
 }
 
 /// Read access to the locked state.
-pub struct StateReader<'a>(MutexGuard<'a, RolloutState>);
+pub(crate) struct StateReader<'a>(MutexGuard<'a, RolloutState>);
 
 impl Deref for StateReader<'_> {
     type Target = RolloutState;
@@ -61,7 +61,7 @@ impl Deref for StateReader<'_> {
 }
 
 /// Write access to the locked state. Dropping it wakes the loops that the changes affect.
-pub struct StateWriter<'a> {
+pub(crate) struct StateWriter<'a> {
     state: MutexGuard<'a, RolloutState>,
     shared: &'a SharedState,
 }
@@ -97,12 +97,12 @@ impl Drop for StateWriter<'_> {
 
 impl Records {
     /// Takes the lock, for reading. Readers exclude each other too.
-    pub fn read(&self) -> StateReader<'_> {
+    pub(crate) fn read(&self) -> StateReader<'_> {
         StateReader(self.shared.lock())
     }
 
     /// Takes the lock, for changing the state.
-    pub fn change(&self) -> StateWriter<'_> {
+    pub(crate) fn change(&self) -> StateWriter<'_> {
         StateWriter { state: self.shared.lock(), shared: &self.shared }
     }
 
@@ -110,27 +110,27 @@ impl Records {
     ///
     /// Like the next three methods, this supports one waiter, and returns at once if there was a change since it last
     /// returned.
-    pub async fn slots_changed(&self) {
+    pub(crate) async fn slots_changed(&self) {
         self.shared.canary.notified().await;
     }
 
     /// Waits until the loop that pings unconfirmed servers has work.
-    pub async fn awaited_changed(&self) {
+    pub(crate) async fn awaited_changed(&self) {
         self.shared.confirmation.notified().await;
     }
 
     /// Waits until the renewal loop has work.
-    pub async fn schedule_changed(&self) {
+    pub(crate) async fn schedule_changed(&self) {
         self.shared.renewal.notified().await;
     }
 
     /// Waits until the loop that sends authorization checks has work.
-    pub async fn authorization_check_due(&self) {
+    pub(crate) async fn authorization_check_due(&self) {
         self.shared.authorization.notified().await;
     }
 
     /// Subscribes to all later changes of records. Any number of tasks may do so.
-    pub fn changes(&self) -> watch::Receiver<()> {
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.shared.readers.subscribe()
     }
 }

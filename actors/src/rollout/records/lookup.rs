@@ -30,7 +30,7 @@ use crate::rollout::time::UnixSeconds;
 
 /// What the record of a server says. Times are Unix milliseconds.
 #[derive(Debug, Clone)]
-pub struct RecordView {
+pub(crate) struct RecordView {
     pub state: HostState,
     /// When the record's phase began.
     pub since: i64,
@@ -43,19 +43,19 @@ pub struct RecordView {
 }
 
 /// The states of all recorded servers at one moment.
-pub struct RecordedStates<'a>(&'a BTreeMap<Identity, Box<ServerRecord>>);
+pub(crate) struct RecordedStates<'a>(&'a BTreeMap<Identity, Box<ServerRecord>>);
 
 impl RecordedStates<'_> {
-    pub fn iter(&self) -> impl Iterator<Item = (&Identity, HostState)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Identity, HostState)> {
         self.0.iter().map(|(host, record)| (host, record.phase().state()))
     }
 
-    pub fn get(&self, host: &Identity) -> Option<HostState> {
+    pub(crate) fn get(&self, host: &Identity) -> Option<HostState> {
         self.0.get(host).map(|record| record.phase().state())
     }
 
     /// Whether the server belongs to a broker network to which we have no connection.
-    pub fn is_unmonitored(&self, host: &Identity) -> bool {
+    pub(crate) fn is_unmonitored(&self, host: &Identity) -> bool {
         self.0.get(host).map(Box::as_ref).is_some_and(ServerRecord::is_unmonitored)
     }
 }
@@ -63,22 +63,22 @@ impl RecordedStates<'_> {
 impl Records {
     /// Whether the records have another source than this instance's own attempts: the fleet connection, or the other
     /// instances of a cluster.
-    pub fn knows_fleet(&self) -> bool {
+    pub(crate) fn knows_fleet(&self) -> bool {
         self.settings.servers.is_some() || self.settings.shared.is_some()
     }
 
     /// Whether this instance has a fleet connection, with which it reaches running servers.
-    pub fn sees_servers(&self) -> bool {
+    pub(crate) fn sees_servers(&self) -> bool {
         self.settings.servers.is_some()
     }
 
     /// Whether the records are in a cluster's bucket.
-    pub fn is_shared(&self) -> bool {
+    pub(crate) fn is_shared(&self) -> bool {
         self.settings.shared.is_some()
     }
 
     /// Whether other instances provision the same fleet.
-    pub fn has_peers(&self) -> bool {
+    pub(crate) fn has_peers(&self) -> bool {
         // `is_partial`: there are other instances, but they share no records with us.
         self.is_shared() || self.settings.is_partial
     }
@@ -87,7 +87,7 @@ impl Records {
     ///
     /// The caller compares that with its own last sighting, to tell whether the server still waits to be provisioned.
     /// `None` for a server that was sent a reprovision request, because that server needs a new attempt.
-    pub fn configured_elsewhere(&self, host: &Identity) -> Option<i64> {
+    pub(crate) fn configured_elsewhere(&self, host: &Identity) -> Option<i64> {
         let state = self.read();
         let record =
             state.records.get(host).filter(|record| !self.is_own(record) && !record.is_reprovisioning())?;
@@ -97,7 +97,7 @@ impl Records {
 
     /// Whether neither the shared records nor the fleet scan know this server. If it was ever configured, an operator
     /// has forgotten it since.
-    pub fn is_forgotten(&self, host: &Identity) -> bool {
+    pub(crate) fn is_forgotten(&self, host: &Identity) -> bool {
         let state = self.read();
         // A missing record only means something once the bucket has been read and a fleet scan has run, and while the
         // table has room for more records.
@@ -107,21 +107,21 @@ impl Records {
 
     /// Whether servers can be seen after their restart: through the fleet connection, or because a startup event has
     /// confirmed one before.
-    pub fn sees_restarts(&self) -> bool {
+    pub(crate) fn sees_restarts(&self) -> bool {
         self.sees_servers() || self.read().fleet_scan.has_seen_restart
     }
 
     /// Whether this instance has made the server's latest change, or none is known.
-    pub fn is_changed_here(&self, host: &Identity) -> bool {
+    pub(crate) fn is_changed_here(&self, host: &Identity) -> bool {
         self.read().records.get(host).is_none_or(|record| record.change.is_none() || self.is_own(record))
     }
 
-    pub fn state(&self, host: &Identity) -> Option<HostState> {
+    pub(crate) fn state(&self, host: &Identity) -> Option<HostState> {
         self.read().records.phase(host).map(RecordPhase::state)
     }
 
     /// The time since the server was seen to come up, unless it was changed or lost after that.
-    pub fn served_for(&self, host: &Identity) -> Option<Duration> {
+    pub(crate) fn served_for(&self, host: &Identity) -> Option<Duration> {
         let state = self.read();
         let record = state.records.get(host)?;
         if !matches!(record.phase(), RecordPhase::Serving | RecordPhase::Absent) {
@@ -132,7 +132,7 @@ impl Records {
     }
 
     /// Whether we have reprovisioned the server, and it has not been in service since.
-    pub fn is_in_renewal(&self, host: &Identity) -> bool {
+    pub(crate) fn is_in_renewal(&self, host: &Identity) -> bool {
         self.read().records.get(host).is_some_and(ServerRecord::is_in_renewal)
     }
 
@@ -140,7 +140,7 @@ impl Records {
     /// lost after its restart.
     ///
     /// The roster retries a server sooner, and never gives up on it, while this is `Some`.
-    pub fn time_since_reprovision(&self, host: &Identity) -> Option<Duration> {
+    pub(crate) fn time_since_reprovision(&self, host: &Identity) -> Option<Duration> {
         let state = self.read();
         let record = state.records.get(host).filter(|record| record.is_in_renewal())?;
         // `before_attempt` is the record without the effects of a running attempt. A lost server was not restarted if
@@ -157,7 +157,7 @@ impl Records {
     }
 
     /// Whether a machine has ever been in service under this name.
-    pub fn has_served(&self, host: &Identity) -> bool {
+    pub(crate) fn has_served(&self, host: &Identity) -> bool {
         let records = &self.read().records;
         [records.recorded_name(host), host]
             .into_iter()
@@ -166,12 +166,12 @@ impl Records {
     }
 
     /// Gives `read` the states of all servers. The lock is held meanwhile, so `read` must not use `Records`.
-    pub fn read_states(&self, read: impl FnOnce(RecordedStates<'_>)) {
+    pub(crate) fn read_states(&self, read: impl FnOnce(RecordedStates<'_>)) {
         read(RecordedStates(self.read().records.all()));
     }
 
     /// Whether the server is running with credentials whose dates we have never seen, or that it may have replaced.
-    pub fn has_unknown_expiry(&self, state: &RolloutState, record: &ServerRecord) -> bool {
+    pub(crate) fn has_unknown_expiry(&self, state: &RolloutState, record: &ServerRecord) -> bool {
         self.settings.issues_credentials
             && self.sees_servers()
             && (record.credential.issued.is_unset() || state.may_be_outdated(record))
@@ -179,12 +179,16 @@ impl Records {
     }
 
     /// Whether the server is out of service after a change of ours, or its credentials are known to have expired.
-    pub fn is_stuck_out_of_service(state: &RolloutState, record: &ServerRecord, now: UnixSeconds) -> bool {
+    pub(crate) fn is_stuck_out_of_service(
+        state: &RolloutState,
+        record: &ServerRecord,
+        now: UnixSeconds,
+    ) -> bool {
         record.is_stuck_out_of_service(now) && !state.may_be_outdated(record)
     }
 
     /// What operators see of a server's record.
-    pub fn record(&self, host: &Identity) -> Option<RecordView> {
+    pub(crate) fn record(&self, host: &Identity) -> Option<RecordView> {
         let state = self.read();
         let now = self.now_ms();
         let record = state.records.get(host)?;
@@ -227,7 +231,7 @@ impl Records {
 
     /// Extends a machine's note if it has the host key of a reprovisioned server that did not come back under its own
     /// name.
-    pub fn with_missing_server(&self, host: &Identity, note: Option<String>) -> Option<String> {
+    pub(crate) fn with_missing_server(&self, host: &Identity, note: Option<String>) -> Option<String> {
         let missing = self.read().note_on_new_name(host);
         match (note, missing) {
             (Some(note), Some(missing)) => Some(format!("{note}; {missing}")),

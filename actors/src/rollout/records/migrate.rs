@@ -31,14 +31,14 @@ pub(super) struct EarlierRevisions {
 }
 
 impl EarlierRevisions {
-    pub fn new(journal: &JournalHandle) -> Self {
+    pub(super) fn new(journal: &JournalHandle) -> Self {
         Self { continued: Mutex::new(journal.values(CONTINUED).into_iter().collect()) }
     }
 }
 
 impl Records {
     /// The current digest of helper and configuration. The caller must not hold the lock on the state.
-    pub fn digest(&self) -> String {
+    pub(crate) fn digest(&self) -> String {
         let own = self.settings.instance.digest();
         let Some(earlier) = self.continued_digest(&own) else { return own };
 

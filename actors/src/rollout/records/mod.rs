@@ -64,7 +64,7 @@ const SCAN_INTERVAL_FACTOR: u32 = 5;
 const MAX_SCAN_INTERVAL: Duration = Duration::from_hours(1);
 
 /// The records of all servers and the rest of the rollout's state, with the means to persist them.
-pub struct Records {
+pub(crate) struct Records {
     settings: Arc<RolloutSettings>,
     /// The state behind its lock. This is shared between tasks, whereas `settings.shared` is a cluster's storage.
     shared: SharedState,
@@ -82,7 +82,7 @@ pub struct Records {
 
 impl Records {
     /// Loads the records from the journal.
-    pub fn open(settings: Arc<RolloutSettings>) -> Self {
+    pub(crate) fn open(settings: Arc<RolloutSettings>) -> Self {
         let RolloutSettings { staging, token_validity, .. } = *settings;
         let schedule = RenewalSchedule::new(settings.renewal.clone(), token_validity, staging.confirm_within);
         // `settings.servers` is the fleet connection, so the last argument says that there is none.
@@ -112,7 +112,7 @@ impl Records {
     }
 
     /// Keeps the records, and the bindings of names to host keys, in sync with other instances.
-    pub async fn run(&self) {
+    pub(crate) async fn run(&self) {
         // If the bindings are in the bucket of the records, one watch serves both.
         let bindings = match (self.admissions(), &self.settings.shared) {
             (Some(admissions), Some(shared)) => admissions.copy_of(&shared.bucket.name),
@@ -128,16 +128,16 @@ impl Records {
         );
     }
 
-    pub fn now(&self) -> UnixSeconds {
+    pub(crate) fn now(&self) -> UnixSeconds {
         UnixSeconds((self.settings.clock)().seconds())
     }
 
-    pub fn now_ms(&self) -> UnixMillis {
+    pub(crate) fn now_ms(&self) -> UnixMillis {
         UnixMillis((self.settings.clock)().nanos() / 1_000_000)
     }
 
     /// Applies an event to a server's record, and stores the result.
-    pub fn apply(&self, state: &mut RolloutState, host: &Identity, event: RecordEvent) {
+    pub(crate) fn apply(&self, state: &mut RolloutState, host: &Identity, event: RecordEvent) {
         let mut record =
             state.records.get(host).unwrap_or(&ServerRecord::default()).after(event, self.now_ms());
 
@@ -164,7 +164,12 @@ impl Records {
     }
 
     /// Replaces or removes a server's record, stores that, and frees the slot that it no longer holds.
-    pub fn replace(&self, state: &mut RolloutState, host: &Identity, mut record: Option<ServerRecord>) {
+    pub(crate) fn replace(
+        &self,
+        state: &mut RolloutState,
+        host: &Identity,
+        mut record: Option<ServerRecord>,
+    ) {
         // The server's facts are large, so they are taken out of the snapshot and stored separately below.
         let facts = record.as_mut().and_then(|record| record.snapshot.as_mut()?.take_facts());
         let slot = record.as_ref().and_then(|record| record.slot);
@@ -213,7 +218,7 @@ impl Records {
 
     /// Puts a record into memory without storing it, and tells the fleet actor if it confirms the server. Returns the
     /// previous record.
-    pub fn adopt(
+    pub(crate) fn adopt(
         &self,
         state: &mut RolloutState,
         host: &Identity,
@@ -241,7 +246,7 @@ impl Records {
 
     /// Notifies the actor that lists the servers in provisioning mode. The notice is dropped if it can't be
     /// queued.
-    pub fn tell_fleet(&self, seen: SeenHost) {
+    pub(crate) fn tell_fleet(&self, seen: SeenHost) {
         if self.settings.fleet.noticed(seen).is_err() {
             self.settings.recorder.sighting_dropped("events");
         }
@@ -252,7 +257,7 @@ impl Records {
     ///
     /// Without a fleet connection or shared records, we will hear no more of that server. Its record is then only
     /// kept if its credentials have an expiry, and no longer says that it is in service.
-    pub fn release(&self, host: &Identity) {
+    pub(crate) fn release(&self, host: &Identity) {
         // There is a fleet connection, or the records are shared.
         if self.knows_fleet() {
             return;
@@ -277,7 +282,7 @@ impl Records {
     }
 
     /// Removes a server's record and frees its slot. Returns false if it has none.
-    pub fn forget(&self, host: &Identity) -> bool {
+    pub(crate) fn forget(&self, host: &Identity) -> bool {
         let state = &mut *self.change();
         state.records.preflight_results.recent.remove(host);
         let is_known = state.records.get(host).is_some();
@@ -295,18 +300,18 @@ impl Records {
     }
 
     /// Whether this is the *responsible* instance: the only one that reprovisions servers.
-    pub fn is_responsible(&self) -> bool {
+    pub(crate) fn is_responsible(&self) -> bool {
         // The instance must not be on standby, and must be the one that its cluster has chosen for renewal.
         self.settings.control.state().leading && self.settings.instance.renews()
     }
 
     /// The time between two regular fleet scans. Several other timeouts are derived from it.
-    pub fn scan_interval(&self) -> Duration {
+    pub(crate) fn scan_interval(&self) -> Duration {
         (self.settings.staging.confirm_within * SCAN_INTERVAL_FACTOR).min(MAX_SCAN_INTERVAL)
     }
 
     /// Whether this instance started the server's latest change.
-    pub fn is_own(&self, record: &ServerRecord) -> bool {
+    pub(crate) fn is_own(&self, record: &ServerRecord) -> bool {
         record.change.as_ref().is_some_and(|change| change.by == self.settings.identity)
     }
 }

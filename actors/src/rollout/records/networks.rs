@@ -41,7 +41,7 @@ const MAX_UNDECLARED: usize = 5;
 
 impl Records {
     /// The monitored networks, `default` first. Empty without the section `fleet`.
-    pub fn connections(&self) -> impl Iterator<Item = (&NetworkName, &Arc<dyn RunningServers>)> {
+    pub(crate) fn connections(&self) -> impl Iterator<Item = (&NetworkName, &Arc<dyn RunningServers>)> {
         let default = self.settings.servers.iter().map(|servers| (NetworkName::of_default(), servers));
         default.chain(&self.settings.networks)
     }
@@ -55,28 +55,28 @@ impl Records {
     }
 
     /// The connection to the network of this server. `None` if that is unknown or not monitored.
-    pub fn connection_to(&self, host: &Identity) -> Option<Arc<dyn RunningServers>> {
+    pub(crate) fn connection_to(&self, host: &Identity) -> Option<Arc<dyn RunningServers>> {
         let state = self.read();
         self.connection(state.networks.of(state.records.get(host)?)?).cloned()
     }
 
-    pub fn has_several_networks(&self) -> bool {
+    pub(crate) fn has_several_networks(&self) -> bool {
         self.settings.directory.has_several()
     }
 
     /// The first connection error if no network at all is reachable, and otherwise `None`.
-    pub fn fleet_problem(&self) -> Option<String> {
+    pub(crate) fn fleet_problem(&self) -> Option<String> {
         let problems: Option<Vec<_>> = self.connections().map(|(_, servers)| servers.problem()).collect();
         problems?.into_iter().next()
     }
 
     /// Why this network is unreachable. The outage of a deployment's only network is a [`Self::fleet_problem`].
-    pub fn network_problem(&self, network: &NetworkName) -> Option<String> {
+    pub(crate) fn network_problem(&self, network: &NetworkName) -> Option<String> {
         self.connection(network).filter(|_| self.has_several_networks())?.problem()
     }
 
     /// Whether the server's network is unreachable or no longer declared, while other networks may work.
-    pub fn is_network_unreachable(&self, record: &ServerRecord) -> bool {
+    pub(crate) fn is_network_unreachable(&self, record: &ServerRecord) -> bool {
         match &record.placement.network {
             Some(network) => {
                 !self.settings.directory.is_declared(network) || self.network_problem(network).is_some()
@@ -87,7 +87,7 @@ impl Records {
     }
 
     /// Why no server may be configured for this network now. Just after startup, this waits for the connection.
-    pub async fn refusal_of(&self, network: &NetworkName) -> Option<String> {
+    pub(crate) async fn refusal_of(&self, network: &NetworkName) -> Option<String> {
         while self.network_problem(network).is_some() && self.opened_at.elapsed() < CONNECT_WITHIN {
             sleep(WATCH_EVERY).await;
         }
@@ -95,18 +95,18 @@ impl Records {
     }
 
     /// The coverage of a fleet scan of these networks, which says whether they are all that we monitor.
-    pub fn coverage(&self, networks: BTreeSet<NetworkName>) -> ScanCoverage {
+    pub(crate) fn coverage(&self, networks: BTreeSet<NetworkName>) -> ScanCoverage {
         let is_whole = self.connections().all(|(network, _)| networks.contains(network));
         ScanCoverage { networks, is_whole }
     }
 
     /// The network that operators see for a server, if there are several.
-    pub fn network_of(&self, host: &Identity) -> Option<NetworkName> {
+    pub(crate) fn network_of(&self, host: &Identity) -> Option<NetworkName> {
         self.read().records.get(host)?.placement.network.clone()
     }
 
     /// The number of servers that have been sent to unmonitored networks.
-    pub fn count_unmonitored(&self) -> usize {
+    pub(crate) fn count_unmonitored(&self) -> usize {
         let records = &self.read().records;
         let has_any =
             records.servers_by_network().keys().any(|name| self.settings.directory.is_unmonitored(name));
@@ -133,7 +133,7 @@ impl Records {
     }
 
     /// Records the network in which a fleet scan has found a server whose network was not known.
-    pub fn assign_network(&self, state: &mut RolloutState, host: &Identity, network: &NetworkName) {
+    pub(crate) fn assign_network(&self, state: &mut RolloutState, host: &Identity, network: &NetworkName) {
         let Some(record) = state.records.get(host) else { return };
         // While a change is under way, the reply may come from another machine with this name. `accept_answer` then
         // sets the network, because it checks the token in the reply.
@@ -152,7 +152,7 @@ impl Records {
 
     /// Pings a running server in its network. Replies from former owners of its name are ignored, as far as they can
     /// be recognized.
-    pub async fn ping(&self, name: &Identity) -> PingResult {
+    pub(crate) async fn ping(&self, name: &Identity) -> PingResult {
         // An operator has removed this machine from admission, so no reply counts.
         if self.is_removed(name) {
             return PingResult::Silent;
@@ -176,7 +176,7 @@ impl Records {
     }
 
     /// Whether any machine answers under this name, in any reachable network. The reply changes no record.
-    pub async fn any_machine_answers(&self, name: &Identity) -> bool {
+    pub(crate) async fn any_machine_answers(&self, name: &Identity) -> bool {
         let pings = self.connections().map(|(network, _)| self.ping_in(network, name, Addressee::default()));
         join_all(pings).await.iter().any(|result| matches!(result, PingResult::Answered { .. }))
     }
@@ -233,7 +233,7 @@ impl Records {
     ///
     /// A network that was unreachable stays so until it is connected and has been scanned at least once since this
     /// process started, because only a scan shows its clones: machines that answer under the same name.
-    pub async fn watch_networks(&self) {
+    pub(crate) async fn watch_networks(&self) {
         while self.has_several_networks() {
             sleep(WATCH_EVERY).await;
 
@@ -255,7 +255,7 @@ impl Records {
     }
 
     /// The problems with networks, for the health summary.
-    pub fn network_health_problems(&self) -> Vec<NetworkProblem> {
+    pub(crate) fn network_health_problems(&self) -> Vec<NetworkProblem> {
         let directory = &self.settings.directory;
         let state = self.read();
         let mut problems = Vec::new();

@@ -16,20 +16,20 @@ use crate::rollout::time::UnixMillis;
 
 impl Records {
     /// Whether the configuration has a step of this name with `once: true`.
-    pub fn runs_once(&self, step: &str) -> bool {
+    pub(crate) fn runs_once(&self, step: &str) -> bool {
         self.settings.once_steps.contains(step)
     }
 
-    pub fn has_once_steps(&self) -> bool {
+    pub(crate) fn has_once_steps(&self) -> bool {
         !self.settings.once_steps.is_empty()
     }
 
-    pub fn once_steps(&self, host: &Identity) -> Option<OnceSteps> {
+    pub(crate) fn once_steps(&self, host: &Identity) -> Option<OnceSteps> {
         self.read().records.get(host)?.once.as_deref().cloned()
     }
 
     /// The names of all configured steps with `once: true`.
-    pub fn once_names(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn once_names(&self) -> impl Iterator<Item = &str> {
         self.settings.once_steps.iter().map(String::as_str)
     }
 
@@ -37,7 +37,7 @@ impl Records {
     ///
     /// The caller disregards older attempts in the journal, because they were for a machine that has been forgotten,
     /// or for steps that were undone. `before_attempt` is the record as it was before the running attempt.
-    pub fn once_steps_since(&self, host: &Identity) -> Option<UnixMillis> {
+    pub(crate) fn once_steps_since(&self, host: &Identity) -> Option<UnixMillis> {
         let state = self.read();
         let record = state.records.get(host)?;
         match &record.once {
@@ -48,7 +48,7 @@ impl Records {
 
     /// Changes the state of a server's `once` steps, and stores it with a higher version. Does nothing for a server
     /// without a record.
-    pub fn change_once_steps(&self, host: &Identity, change: impl FnOnce(&mut OnceSteps)) {
+    pub(crate) fn change_once_steps(&self, host: &Identity, change: impl FnOnce(&mut OnceSteps)) {
         let state = &mut *self.change();
         let Some(record) = state.records.get(host) else { return };
         let old = record.once.clone().unwrap_or_default();
@@ -80,7 +80,7 @@ impl Records {
     }
 
     /// The servers in service that have an outstanding step, sorted by name.
-    pub fn with_outstanding_steps(&self) -> Vec<Identity> {
+    pub(crate) fn with_outstanding_steps(&self) -> Vec<Identity> {
         let state = self.read();
         state
             .records

@@ -28,7 +28,7 @@ use crate::rollout::time::UnixSeconds;
 
 impl Records {
     /// Whether the server of this name was sent a reprovision request, and has not been configured since.
-    pub fn expects(&self, host: &Identity) -> bool {
+    pub(crate) fn expects(&self, host: &Identity) -> bool {
         let records = &self.read().records;
         let is_expected = |record: &ServerRecord| {
             // If an attempt of this process is configuring the server (`is_in_attempt`), the server is no longer
@@ -42,7 +42,7 @@ impl Records {
 
     /// Handles a machine in provisioning mode, and returns whether we have reprovisioned it. A server that its
     /// configuration has renamed returns under the new name, so its record moves there.
-    pub fn note_arrival(&self, host: &Identity) -> bool {
+    pub(crate) fn note_arrival(&self, host: &Identity) -> bool {
         {
             let state = &mut *self.change();
             let recorded = state.records.recorded_name(host).clone();
@@ -52,7 +52,7 @@ impl Records {
     }
 
     /// Moves the record of a reprovisioned server to another of its names. Does nothing for other servers.
-    pub fn move_record(&self, state: &mut RolloutState, from: &Identity, to: &Identity) {
+    pub(crate) fn move_record(&self, state: &mut RolloutState, from: &Identity, to: &Identity) {
         let Some(record) = state.records.get(from) else { return };
         if !record.is_reprovisioning() || from == to {
             return;
@@ -72,7 +72,7 @@ impl Records {
 
     /// Reports that a server could not be reprovisioned and is unchanged. The next try waits for one fleet scan
     /// interval.
-    pub fn reprovision_failed(
+    pub(crate) fn reprovision_failed(
         &self,
         state: &mut RolloutState,
         host: &Identity,
@@ -85,7 +85,7 @@ impl Records {
     }
 
     /// Handles a server that has refused or ignored its reprovision request, and reverts its record.
-    pub fn reprovision_refused(
+    pub(crate) fn reprovision_refused(
         &self,
         state: &mut RolloutState,
         host: &Identity,
@@ -113,7 +113,7 @@ impl Records {
     ///
     /// That happens in an emergency renewal. The attempt then lets the server wait in provisioning mode instead of
     /// sending it an unusable configuration (`host/config_checks.rs`).
-    pub fn is_failure_foreseen(&self, host: &Identity) -> bool {
+    pub(crate) fn is_failure_foreseen(&self, host: &Identity) -> bool {
         let is_forced =
             |record: &ServerRecord| record.request.is_some_and(|request| request.forces(self.now()));
         self.read()
@@ -124,7 +124,7 @@ impl Records {
 
     /// Whether we have taken the server out of service, and no operator has forced that. An attempt refuses to send
     /// such a server a configuration that would lock it out.
-    pub fn is_in_unforced_renewal(&self, host: &Identity) -> bool {
+    pub(crate) fn is_in_unforced_renewal(&self, host: &Identity) -> bool {
         // The operator's request stays in the record until the server is configured. After that, `change` has the
         // flag. `--force` expires, so it is checked as of the start of the change, and stays in effect for that change.
         let is_forced = |record: &ServerRecord| match (record.request, &record.change) {
@@ -142,7 +142,7 @@ impl Records {
     }
 
     /// Stores an operator's reprovision request in a server's record, which is created if necessary.
-    pub fn request(&self, state: &mut RolloutState, host: &Identity, request: ReprovisionRequest) {
+    pub(crate) fn request(&self, state: &mut RolloutState, host: &Identity, request: ReprovisionRequest) {
         if self.is_removed(host) {
             return;
         }
@@ -156,7 +156,7 @@ impl Records {
 
     /// Migrates the requests that earlier releases stored under separate keys into the records. The records must have
     /// been loaded.
-    pub fn convert_requests(&self, state: &mut RolloutState) {
+    pub(crate) fn convert_requests(&self, state: &mut RolloutState) {
         for (host, since) in self.by_host::<UnixSeconds>(REQUESTED) {
             // A request is met if the server has got credentials since, or is being changed right now.
             let is_met =
@@ -170,7 +170,7 @@ impl Records {
     }
 
     /// Cancels all reprovision requests of operators. Returns false if none was still waiting to be sent.
-    pub fn cancel_requests(&self) -> bool {
+    pub(crate) fn cancel_requests(&self) -> bool {
         let is_responsible = self.is_responsible();
         let state = &mut *self.change();
 
@@ -198,7 +198,7 @@ impl Records {
     /// such servers.
     ///
     /// The lost server may have had no valid token, and then the others probably have none either.
-    pub fn cancel_if_unknown(&self, state: &mut RolloutState, lost: &Identity) {
+    pub(crate) fn cancel_if_unknown(&self, state: &mut RolloutState, lost: &Identity) {
         if state.has_unknown_jwt_expiry(lost)
             && state.records.get(lost).is_some_and(ServerRecord::is_reprovisioning)
         {

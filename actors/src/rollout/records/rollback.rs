@@ -23,7 +23,7 @@ use crate::rollout::time::UnixSeconds;
 use crate::snapshot::SealedSnapshot;
 
 /// What a rollback restores: the snapshot of the configuration that a server had when it was reprovisioned.
-pub struct RollbackTarget {
+pub(crate) struct RollbackTarget {
     /// The server name for which the snapshot was encrypted. A renamed server may return under its other name.
     pub name: Identity,
     pub snapshot: SealedSnapshot,
@@ -33,7 +33,7 @@ pub struct RollbackTarget {
 
 impl RolloutState {
     /// Whether a server that has just answered with this token is known to run the configuration in its record.
-    pub fn runs_recorded_configuration(
+    pub(crate) fn runs_recorded_configuration(
         &self,
         host: &Identity,
         record: &ServerRecord,
@@ -49,7 +49,7 @@ impl RolloutState {
     }
 
     /// Whether several machines are known to have this server's name.
-    pub fn is_cloned(&self, host: &Identity) -> bool {
+    pub(crate) fn is_cloned(&self, host: &Identity) -> bool {
         self.fleet_scan.cloned.contains(host)
             || self.fleet_scan.cloned.contains(&self.records.running_name(host))
     }
@@ -57,20 +57,20 @@ impl RolloutState {
 
 impl Records {
     /// Whether rollback is enabled (`renewal.put_back`).
-    pub fn is_rollback_enabled(&self) -> bool {
+    pub(crate) fn is_rollback_enabled(&self) -> bool {
         self.read().records.schedule().is_rollback_enabled()
     }
 
     /// Whether to store this server's new configuration for a rollback. A clone's is not stored, because the original
     /// could receive it.
-    pub fn stores_rollback_configuration(&self, host: &Identity) -> bool {
+    pub(crate) fn stores_rollback_configuration(&self, host: &Identity) -> bool {
         let state = self.read();
         state.records.schedule().is_rollback_enabled() && !state.is_cloned(host)
     }
 
     /// The rollback target of a server. `None` unless we have reprovisioned the server, it has not been given another
     /// configuration since, and its old credentials are not about to expire.
-    pub fn rollback_target(&self, host: &Identity) -> Option<RollbackTarget> {
+    pub(crate) fn rollback_target(&self, host: &Identity) -> Option<RollbackTarget> {
         let now = self.now();
         let state = self.read();
         let schedule = state.records.schedule();
@@ -97,7 +97,7 @@ impl Records {
     }
 
     /// Prevents a rollback of the server's current renewal.
-    pub fn forbid_rollback(&self, host: &Identity) {
+    pub(crate) fn forbid_rollback(&self, host: &Identity) {
         let state = &mut *self.change();
         let host = state.records.recorded_name(host).clone();
         if state.records.get(&host).is_some_and(|record| record.before_attempt().way_back().is_some()) {
@@ -119,7 +119,7 @@ impl Records {
         Rollback { cause, at: self.now_ms(), revision, times, is_for_outage }
     }
 
-    pub fn is_rolled_back(&self, host: &Identity) -> bool {
+    pub(crate) fn is_rolled_back(&self, host: &Identity) -> bool {
         self.read().records.get(host).is_some_and(ServerRecord::is_rolled_back)
     }
 }

@@ -50,7 +50,7 @@ const MAX_KEYS: usize = 600_000;
 
 /// Identifies the facts that the bucket has for one server: their sequence number and digest.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub struct FactsStamp {
+pub(super) struct FactsStamp {
     sequence: u64,
     /// `None` if the facts were deleted.
     digest: Option<u64>,
@@ -88,31 +88,31 @@ pub(super) struct SharedFacts {
 }
 
 impl SharedFacts {
-    pub fn enqueue(&self, host: &Identity) {
+    pub(crate) fn enqueue(&self, host: &Identity) {
         self.state.lock().queued.insert(host.clone());
         self.changed.notify_one();
     }
 
     /// Wakes the loop if the server's facts were waiting for its record to reach the bucket.
-    pub fn note_record_written(&self, host: &Identity) {
+    pub(crate) fn note_record_written(&self, host: &Identity) {
         if self.state.lock().queued.contains(host) {
             self.changed.notify_one();
         }
     }
 
-    pub fn note_watch_restarted(&self) {
+    pub(crate) fn note_watch_restarted(&self) {
         self.state.lock().is_current = false;
     }
 
-    pub fn note_renewer(&self, is_unsupported: bool) {
+    pub(crate) fn note_renewer(&self, is_unsupported: bool) {
         self.state.lock().has_unsupported_renewer = is_unsupported;
     }
 
-    pub fn has_unsupported_renewer(&self) -> bool {
+    pub(crate) fn has_unsupported_renewer(&self) -> bool {
         self.state.lock().has_unsupported_renewer
     }
 
-    pub fn warning(&self) -> Option<String> {
+    pub(super) fn warning(&self) -> Option<String> {
         let SyncState { failed, error, .. } = &*self.state.lock();
         let name = failed.first()?;
         let servers = counted(failed.len(), "server", "servers");
@@ -147,13 +147,13 @@ impl SharedStore {
 
 impl Records {
     /// Changes whenever the bucket gets other facts of this server.
-    pub fn shared_facts_digest(&self, host: &Identity) -> Option<u64> {
+    pub(crate) fn shared_facts_digest(&self, host: &Identity) -> Option<u64> {
         self.shared_facts.stamp(host).digest
     }
 
     /// Whether `outlook/stored_facts.rs` may move more facts out of the records that still contain them. In a cluster,
     /// the watch must be current, and no write may have failed.
-    pub fn accepts_more_facts(&self) -> bool {
+    pub(crate) fn accepts_more_facts(&self) -> bool {
         let facts = self.shared_facts.state.lock();
         !self.is_shared() || (facts.is_current && facts.failed.is_empty())
     }
@@ -223,7 +223,7 @@ impl Records {
     }
 
     /// Writes all queued changes whose records are written.
-    pub async fn write_facts(&self) {
+    pub(crate) async fn write_facts(&self) {
         let Some(shared) = &self.settings.shared else { return };
 
         loop {

@@ -29,27 +29,27 @@ use crate::rollout::time::UnixMillis;
 use crate::snapshot::SealedSnapshot;
 
 /// The key prefix under which earlier releases stored reprovision requests. A server's name follows.
-pub const REQUESTED: &str = "requested.";
+pub(crate) const REQUESTED: &str = "requested.";
 /// The key of the operators' orders to pause or resume.
-pub const ORDERS: &str = "orders";
+pub(crate) const ORDERS: &str = "orders";
 /// The key of the latest fleet scan's report. It only exists in the bucket.
-pub const SCAN_REPORT_KEY: &str = "census";
+pub(crate) const SCAN_REPORT_KEY: &str = "census";
 /// The key under which earlier releases stored the automatic pause of the canary rollout.
-pub const LEGACY_PAUSE_KEY: &str = "staging";
+pub(crate) const LEGACY_PAUSE_KEY: &str = "staging";
 /// The timeout for writing orders to the bucket. It is shorter than that of the command line.
 const SHARE_WITHIN: Duration = Duration::from_secs(4);
 
 /// The fields that are still needed from the value of `LEGACY_PAUSE_KEY`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct LegacyPause {
+pub(crate) struct LegacyPause {
     pub paused: Option<String>,
     pub resumes: u64,
 }
 
 impl Records {
     /// Loads orders and records at the start.
-    pub fn read_journal(&self) {
+    pub(crate) fn read_journal(&self) {
         let journal = &self.settings.journal;
         let state = &mut *self.change();
 
@@ -126,7 +126,7 @@ impl Records {
     /// service.
     ///
     /// That is not needed with a fleet connection or shared records (`knows_fleet`), which know more than the row.
-    pub fn complete(&self, host: &Identity, row: SavedState) {
+    pub(crate) fn complete(&self, host: &Identity, row: SavedState) {
         if self.knows_fleet() {
             return;
         }
@@ -151,27 +151,27 @@ impl Records {
     }
 
     /// The journal's values whose keys consist of this prefix and a server's name.
-    pub fn by_host<T: DeserializeOwned>(&self, prefix: &str) -> impl Iterator<Item = (Identity, T)> {
+    pub(crate) fn by_host<T: DeserializeOwned>(&self, prefix: &str) -> impl Iterator<Item = (Identity, T)> {
         let values = self.settings.journal.each_value(prefix);
         values.filter_map(|(name, value)| Some((Identity::parse(&name).ok()?, value)))
     }
 
     /// The phase of a server whose change had no known failure. Only a fleet connection can verify that it is in
     /// service.
-    pub fn settled_phase(&self) -> RecordPhase {
+    pub(crate) fn settled_phase(&self) -> RecordPhase {
         if self.settings.servers.is_some() { RecordPhase::Serving } else { RecordPhase::Unverified }
     }
 
     /// Decrypts a record from the bucket, and fills in the fields that an instance of an earlier release doesn't
     /// write.
-    pub fn upgraded(&self, host: &Identity, record: ServerRecord) -> ServerRecord {
+    pub(crate) fn upgraded(&self, host: &Identity, record: ServerRecord) -> ServerRecord {
         // Records of earlier releases have no phase. One whose change began after this may still be restarting.
         let recent = self.now_ms() - self.settings.staging.confirm_within;
         self.opened(host, record).upgraded(recent, self.settled_phase())
     }
 
     /// Queues the write of a server's record, or of its removal. `old` is the previous record.
-    pub fn store(&self, state: &mut RolloutState, host: &Identity, old: Option<&ServerRecord>) {
+    pub(crate) fn store(&self, state: &mut RolloutState, host: &Identity, old: Option<&ServerRecord>) {
         // If we only know that a server is running, its record stays in memory.
         let record = state.records.get(host).filter(|record| record.is_stored());
         let was_stored = old.is_some_and(ServerRecord::is_stored);
@@ -250,13 +250,13 @@ impl Records {
     }
 
     /// Orders all instances to pause, or with `None` to resume.
-    pub async fn pause_all(&self, pause: Option<PausedBy>) -> Result<(), String> {
+    pub(crate) async fn pause_all(&self, pause: Option<PausedBy>) -> Result<(), String> {
         let is_ordered = self.order_pause(pause);
         if is_ordered { self.store_orders().await } else { Ok(()) }
     }
 
     /// Changes the order in memory only. Returns false if there are no other instances to tell.
-    pub fn order_pause(&self, pause: Option<PausedBy>) -> bool {
+    pub(crate) fn order_pause(&self, pause: Option<PausedBy>) -> bool {
         if !self.is_shared() {
             return false;
         }
@@ -274,7 +274,7 @@ impl Records {
     }
 
     /// Writes the orders to the journal and, in a cluster, to the bucket.
-    pub async fn store_orders(&self) -> Result<(), String> {
+    pub(crate) async fn store_orders(&self) -> Result<(), String> {
         let orders = self.read().orders().clone();
         self.settings.journal.put(ORDERS.to_owned(), &orders);
 

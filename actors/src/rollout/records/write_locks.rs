@@ -12,17 +12,17 @@ use tokio::sync::watch;
 
 /// The records that are being written. Nothing is sent on the channels: each closes when its lock is released.
 #[derive(Default)]
-pub struct RecordWriteLocks(Mutex<HashMap<Identity, watch::Sender<()>>>);
+pub(super) struct RecordWriteLocks(Mutex<HashMap<Identity, watch::Sender<()>>>);
 
 /// Releases the lock when it is dropped, even if the task is canceled.
-pub struct RecordWriteGuard<'a> {
+pub(super) struct RecordWriteGuard<'a> {
     turns: &'a RecordWriteLocks,
     host: &'a Identity,
 }
 
 impl RecordWriteLocks {
     /// Waits until no other task writes this server's record.
-    pub async fn take<'a>(&'a self, host: &'a Identity) -> RecordWriteGuard<'a> {
+    pub(super) async fn take<'a>(&'a self, host: &'a Identity) -> RecordWriteGuard<'a> {
         loop {
             let mut other = match self.lock().entry(host.clone()) {
                 Entry::Occupied(turn) => turn.get().subscribe(),

@@ -48,7 +48,7 @@ const RECENT: Duration = Duration::from_hours(1);
 
 impl Renewal {
     /// Sends each check when it is due, forever. Returns at once if authorization checks are disabled.
-    pub async fn run_authorization_checks(&self) {
+    pub(crate) async fn run_authorization_checks(&self) {
         let Some(authorization_checker) = &self.settings.authorization_checker else { return };
         let mut open = FuturesUnordered::new();
         let mut last = Instant::now();
@@ -197,7 +197,7 @@ impl Renewal {
 
     /// Schedules new checks of these servers. If there are at most [`MAX_OPEN`], waits up to `timeout` for their
     /// answers.
-    pub async fn recheck_authorization(&self, hosts: &[Identity], timeout: Duration) {
+    pub(crate) async fn recheck_authorization(&self, hosts: &[Identity], timeout: Duration) {
         if !self.may_send_routine_checks() {
             return;
         }

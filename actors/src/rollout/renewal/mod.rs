@@ -68,7 +68,7 @@ const MAX_IDLE: Duration = Duration::from_mins(5);
 const MAX_DUPLICATE_LAG: Duration = Duration::from_millis(100);
 
 /// Sends reprovision requests and authorization checks to running servers.
-pub struct Renewal {
+pub(crate) struct Renewal {
     pub settings: Arc<RolloutSettings>,
     pub records: Arc<Records>,
     pub fleet_scan: Arc<FleetScanner>,
@@ -90,7 +90,7 @@ enum ReprovisionAttempt {
 
 impl Renewal {
     /// Runs the renewal loop forever. Returns at once without a fleet connection.
-    pub async fn renew_servers(self: &Arc<Self>) {
+    pub(crate) async fn renew_servers(self: &Arc<Self>) {
         let Some(servers) = &self.settings.servers else { return };
 
         // The monotonic clock sets the pace, so a jump of the wall clock doesn't cause a burst.
@@ -180,7 +180,7 @@ impl Renewal {
     }
 
     /// Updates the state with the expiry of `jwt_signing_token`, or with the reason why no token can be issued.
-    pub async fn refresh_signer_expiry(&self) -> Result<(), String> {
+    pub(crate) async fn refresh_signer_expiry(&self) -> Result<(), String> {
         let expires = self.settings.instance.signer_expires().await;
 
         let result = expires.clone().map(drop);
@@ -196,7 +196,7 @@ impl Renewal {
     }
 
     /// Updates the state with the expiry of this instance's own credentials, and of the CA with which it signs.
-    pub fn refresh_own_credentials(&self) {
+    pub(crate) fn refresh_own_credentials(&self) {
         // `logins` are the tokens and certificates of this instance. No new certificate can outlast `own_ca`.
         let logins = self.settings.instance.logins();
         let own_ca = latest_issuable_expiry(&logins).map(UnixSeconds);

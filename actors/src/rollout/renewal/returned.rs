@@ -20,7 +20,7 @@ use crate::snapshot::SentParts;
 
 /// Why an emergency renewal doesn't send its new configuration now.
 #[derive(Debug, thiserror::Error)]
-pub enum ChangeRefusal {
+pub(crate) enum ChangeRefusal {
     /// Each new change has its own slow start, also for servers that have been waiting in provisioning mode.
     #[error("the server waits until another server has come back with {0}")]
     SlowStart(ReplyDiff),

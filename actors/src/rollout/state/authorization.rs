@@ -35,7 +35,7 @@ const SOON: UnixSeconds = UnixSeconds(1);
 
 /// The result of an authorization check, as the server's record stores it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServerAnswer {
+pub(crate) struct ServerAnswer {
     /// `Allows`, `Refuses`, `Unclear` for silence or another reply, or `Obeyed` if the server took the check for a
     /// real request.
     pub says: CallAnswer,
@@ -45,7 +45,7 @@ pub struct ServerAnswer {
 }
 
 #[derive(Default)]
-pub struct AuthorizationSchedule {
+pub(crate) struct AuthorizationSchedule {
     /// A digest of our client identity. `None` if authorization checks are off.
     pub(super) login: Option<u64>,
     /// When each server is checked next, ordered by time. `turn_of` is the reverse index.
@@ -59,22 +59,22 @@ pub struct AuthorizationSchedule {
 
 impl AuthorizationSchedule {
     /// The digest of our client identity. `None` if checks are off or suspended.
-    pub fn checks_as(&self) -> Option<u64> {
+    pub(crate) fn checks_as(&self) -> Option<u64> {
         self.login.filter(|_| self.reprovisioned_by_check.is_empty())
     }
 
     /// A server that has taken a check for a real reprovision request, and so has suspended all checks.
-    pub fn reprovisioned_by_check(&self) -> Option<&Identity> {
+    pub(crate) fn reprovisioned_by_check(&self) -> Option<&Identity> {
         self.reprovisioned_by_check.first()
     }
 
     /// The server's last answer, if it was given to our present client identity.
-    pub fn answer(&self, record: &ServerRecord) -> Option<ServerAnswer> {
+    pub(crate) fn answer(&self, record: &ServerRecord) -> Option<ServerAnswer> {
         record.answer.filter(|answer| Some(answer.login) == self.checks_as())
     }
 
     /// Reschedules a server whose record has changed or was removed.
-    pub fn note(&mut self, host: &Identity, record: Option<&ServerRecord>) {
+    pub(crate) fn note(&mut self, host: &Identity, record: Option<&ServerRecord>) {
         let Some(login) = self.login else { return };
         if record.is_some_and(ServerRecord::was_reprovisioned_by_check) {
             self.reprovisioned_by_check.insert(host.clone());
@@ -120,26 +120,26 @@ impl AuthorizationSchedule {
     }
 
     /// Moves a server's next check to this time. Does nothing if the server has no check scheduled.
-    pub fn move_to(&mut self, host: &Identity, turn: UnixSeconds) {
+    pub(crate) fn move_to(&mut self, host: &Identity, turn: UnixSeconds) {
         if self.remove(host) {
             self.insert(host, turn);
         }
     }
 
     /// Brings a server's check forward. `is_urgent` means that an operator waits for the answer.
-    pub fn request(&mut self, host: &Identity, is_urgent: bool) {
+    pub(crate) fn request(&mut self, host: &Identity, is_urgent: bool) {
         if !self.is_awaited(host) {
             self.move_to(host, if is_urgent { URGENT } else { SOON });
         }
     }
 
     /// Whether the server's answer will be known in a moment.
-    pub fn is_awaited(&self, host: &Identity) -> bool {
+    pub(crate) fn is_awaited(&self, host: &Identity) -> bool {
         self.open.contains(host) || self.turn_of.get(host).is_some_and(|turn| *turn <= URGENT)
     }
 
     /// The next server that is due for a check, and whether renewal or an operator waits for the answer.
-    pub fn next(&self, now: UnixSeconds) -> Option<(Identity, bool)> {
+    pub(crate) fn next(&self, now: UnixSeconds) -> Option<(Identity, bool)> {
         let mut due = self.turns.iter().take_while(|(turn, _)| *turn <= now);
         due.find(|(_, host)| !self.open.contains(host)).map(|(turn, host)| (host.clone(), *turn <= URGENT))
     }
@@ -147,7 +147,7 @@ impl AuthorizationSchedule {
 
 impl ServerRecord {
     /// Whether the server has taken an authorization check for a real reprovision request.
-    pub fn was_reprovisioned_by_check(&self) -> bool {
+    pub(crate) fn was_reprovisioned_by_check(&self) -> bool {
         self.answer.is_some_and(|answer| answer.says == CallAnswer::Obeyed)
     }
 }

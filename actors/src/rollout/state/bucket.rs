@@ -17,13 +17,13 @@ use super::{RolloutState, Waiter};
 use crate::rollout::time::UnixMillis;
 
 /// The prefix of a record's key in the journal and in the bucket. The server's name follows.
-pub const RECORD: &str = "credential.";
+pub(crate) const RECORD: &str = "credential.";
 /// How many unreadable records are remembered. Servers may be able to write any number of them.
 const MAX_UNREADABLE: usize = 100_000;
 
 /// Identifies the value that the bucket has for one server.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub struct RecordStamp {
+pub(crate) struct RecordStamp {
     /// The bucket's sequence number of the write. Unlike `version`, it also orders removals.
     pub sequence: u64,
     /// The version of the record, or 0 if it was removed.
@@ -32,7 +32,7 @@ pub struct RecordStamp {
 
 /// What this instance knows about the bucket.
 #[derive(Default)]
-pub struct BucketState {
+pub(crate) struct BucketState {
     /// The latest value that the bucket is known to have for each server.
     pub stored: HashMap<Identity, RecordStamp>,
     /// For each removal that is not written yet: the versions that it may delete, which are ours and the one
@@ -61,33 +61,33 @@ pub struct BucketState {
 
 impl BucketState {
     /// The version of a server's record in the bucket, or 0 if it has none.
-    pub fn stored_version(&self, host: &Identity) -> i64 {
+    pub(crate) fn stored_version(&self, host: &Identity) -> i64 {
         self.stored.get(host).map_or(0, |stamp| stamp.version)
     }
 
     /// The servers that have an empty value in the bucket, which is how a removal is written.
-    pub fn empty_values(&self) -> Vec<(Identity, RecordStamp)> {
+    pub(crate) fn empty_values(&self) -> Vec<(Identity, RecordStamp)> {
         let empty = self.stored.iter().filter(|(_, stamp)| stamp.version == 0);
         empty.map(|(host, stamp)| (host.clone(), *stamp)).collect()
     }
 
-    pub fn has_removals(&self) -> bool {
+    pub(crate) fn has_removals(&self) -> bool {
         !self.removed.is_empty() || !self.discarded.is_empty()
     }
 
-    pub fn note_unreadable(&mut self, host: Identity) {
+    pub(crate) fn note_unreadable(&mut self, host: Identity) {
         if self.unreadable.len() < MAX_UNREADABLE {
             self.unreadable.insert(host);
         }
     }
 
-    pub fn note_readable(&mut self, host: &Identity) {
+    pub(crate) fn note_readable(&mut self, host: &Identity) {
         self.unreadable.remove(host);
         self.discarded.remove(host);
     }
 
     /// Notes that this version of a record was removed here.
-    pub fn note_removal(&mut self, host: &Identity, version: i64) {
+    pub(crate) fn note_removal(&mut self, host: &Identity, version: i64) {
         let stored = self.stored_version(host);
         self.removed.insert(host.clone(), [version, stored]);
     }
@@ -97,7 +97,7 @@ impl BucketState {
     ///
     /// For example, our attempt ends without a change and removes its record, while another instance configures the
     /// server. Our removal must not delete that instance's record, so it only wins against the versions in `removed`.
-    pub fn stored_record_wins(
+    pub(crate) fn stored_record_wins(
         &self,
         host: &Identity,
         found: &ServerRecord,
@@ -110,60 +110,60 @@ impl BucketState {
     }
 
     /// Whether this value of a record, or a later one, was already taken into account.
-    pub fn knows(&self, key: &str, sequence: u64) -> bool {
+    pub(crate) fn knows(&self, key: &str, sequence: u64) -> bool {
         let stored = key.strip_prefix(RECORD).and_then(|host| self.stored.get(host));
         stored.is_some_and(|stamp| stamp.sequence >= sequence)
     }
 
-    pub const fn is_read(&self) -> bool {
+    pub(crate) const fn is_read(&self) -> bool {
         self.is_read
     }
 
-    pub const fn followed_pause(&self) -> UnixMillis {
+    pub(crate) const fn followed_pause(&self) -> UnixMillis {
         self.followed_pause
     }
 
-    pub const fn has_governor_error(&self) -> bool {
+    pub(crate) const fn has_governor_error(&self) -> bool {
         self.governor_error.is_some()
     }
 
-    pub const fn doubted(&self) -> &HashMap<Identity, u64> {
+    pub(crate) const fn doubted(&self) -> &HashMap<Identity, u64> {
         &self.doubted
     }
 
     /// Notes that a possibly stale value was read again. If the watch has delivered another meanwhile, that needs a
     /// read of its own.
-    pub fn note_reread(&mut self, host: &Identity, delivered: u64) {
+    pub(crate) fn note_reread(&mut self, host: &Identity, delivered: u64) {
         if self.doubted.get(host) == Some(&delivered) {
             self.doubted.remove(host);
         }
     }
 
-    pub fn take_forgotten(&mut self) -> HashSet<Identity> {
+    pub(crate) fn take_forgotten(&mut self) -> HashSet<Identity> {
         std::mem::take(&mut self.forgotten)
     }
 
     /// Why JetStream can't be used.
-    pub fn error(&self) -> Option<&String> {
+    pub(crate) fn error(&self) -> Option<&String> {
         self.governor_error.as_ref().or(self.bucket_error.as_ref())
     }
 }
 
 /// The two JetStream resources that can fail independently.
 #[derive(Debug, Clone, Copy)]
-pub enum SharedPart {
+pub(crate) enum SharedPart {
     Bucket,
     Governor,
 }
 
 impl RolloutState {
     /// Queues a server's record, or its removal, for writing to the bucket.
-    pub fn mark_unwritten(&mut self, host: &Identity) {
+    pub(crate) fn mark_unwritten(&mut self, host: &Identity) {
         self.records.unwritten.insert(host.clone());
         self.wake(&[Waiter::Sharing]);
     }
 
-    pub fn mark_written(&mut self, host: &Identity) {
+    pub(crate) fn mark_written(&mut self, host: &Identity) {
         self.records.unwritten.remove(host);
         self.bucket.removed.remove(host);
     }
@@ -173,7 +173,7 @@ impl RolloutState {
     /// The watch may have delivered a later value of another instance before the acknowledgment. If our write was a
     /// removal, so that we have no record, that value was ignored because the removal was still unwritten. It therefore
     /// has to be read again.
-    pub fn note_own_write(&mut self, host: &Identity, written: RecordStamp) {
+    pub(crate) fn note_own_write(&mut self, host: &Identity, written: RecordStamp) {
         let delivered = self.bucket.stored.insert(host.clone(), written);
         let later = delivered.filter(|delivered| delivered.sequence > written.sequence);
         if let Some(later) = later.filter(|_| self.records.get(host).is_none()) {
@@ -182,14 +182,14 @@ impl RolloutState {
     }
 
     /// Schedules a read of the server's record from the stream's leader, because the watch may lag.
-    pub fn mark_for_reread(&mut self, host: Identity, delivered: u64) {
+    pub(crate) fn mark_for_reread(&mut self, host: Identity, delivered: u64) {
         self.bucket.doubted.insert(host, delivered);
         self.wake(&[Waiter::Sharing]);
     }
 
     /// Notes that the watch has delivered all values. Records that the bucket seems to lack are read again, because a
     /// lagging broker could hide that they were removed.
-    pub fn note_bucket_read(&mut self) {
+    pub(crate) fn note_bucket_read(&mut self) {
         for (host, record) in self.records.all() {
             if self.bucket.stored_version(host) < record.version {
                 self.bucket.doubted.entry(host.clone()).or_default();
@@ -201,18 +201,18 @@ impl RolloutState {
     }
 
     /// Notes that another instance has removed this server for good.
-    pub fn note_forgotten(&mut self, host: &Identity) {
+    pub(crate) fn note_forgotten(&mut self, host: &Identity) {
         self.bucket.forgotten.insert(host.clone());
         self.wake(&[Waiter::Readers]);
     }
 
-    pub fn note_followed_pause(&mut self, pause_changed: UnixMillis) {
+    pub(crate) fn note_followed_pause(&mut self, pause_changed: UnixMillis) {
         self.bucket.followed_pause = pause_changed;
         self.wake(&[Waiter::Canary]);
     }
 
     /// Sets or clears the error of one resource. Returns whether [`BucketState::error`] has changed.
-    pub fn note_error(&mut self, part: SharedPart, error: Option<String>) -> bool {
+    pub(crate) fn note_error(&mut self, part: SharedPart, error: Option<String>) -> bool {
         let before = self.bucket.error().cloned();
         match part {
             SharedPart::Bucket => self.bucket.bucket_error = error,
@@ -231,7 +231,7 @@ impl RolloutState {
     ///
     /// A broker that replays the bucket's history can deliver the record of a forgotten server. Versions can't show
     /// that such a value is outdated, because a removed record has none, so the caller has it read again.
-    pub fn added_or_removed(&self, key: &str, value: &[u8]) -> Option<Identity> {
+    pub(crate) fn added_or_removed(&self, key: &str, value: &[u8]) -> Option<Identity> {
         let host = Identity::parse(key.strip_prefix(RECORD)?).ok()?;
         if self.records.unwritten.contains(&host) {
             return None;
@@ -245,7 +245,7 @@ impl RolloutState {
 
     /// Whether this instance has read all shared records, and has carried out the latest order to pause or resume. In a
     /// cluster, it grants no slots and renews no servers until then.
-    pub fn is_current(&self) -> bool {
+    pub(crate) fn is_current(&self) -> bool {
         self.bucket.is_read
             && self.bucket.unreadable.is_empty()
             && self.bucket.bucket_error.is_none()

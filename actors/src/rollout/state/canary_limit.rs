@@ -55,7 +55,7 @@ const MAX_PROBE_DELAY: Duration = Duration::from_hours(1);
 
 /// How many new servers may be configured with a revision now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Clearance {
+pub(crate) enum Clearance {
     /// This many servers may be unconfirmed.
     Open(usize),
     /// The revision is paused, but one server may test whether the pause can end.
@@ -71,7 +71,7 @@ fn common_prefix(one: &Identity, other: &Identity) -> usize {
 
 /// The canary limit of one revision of helper and configuration, with the results from which it follows.
 #[derive(Debug)]
-pub struct CanaryLimit {
+pub(crate) struct CanaryLimit {
     revision: String,
     results: ChangeResults,
     /// The new servers that were recently confirmed, by time. There may be more of them than `results` keeps.
@@ -81,7 +81,7 @@ pub struct CanaryLimit {
 }
 
 /// The automatic pause of a revision with which too many servers did not come into service.
-pub struct CanaryPause<'a> {
+pub(crate) struct CanaryPause<'a> {
     /// The limit and the results of the paused revision.
     pub brake: &'a CanaryLimit,
     /// The reason for the pause, for operators.
@@ -160,13 +160,13 @@ impl CanaryLimit {
     }
 
     /// Whether probes are allowed, because the losses are probably temporary or caused by the machines.
-    pub fn may_probe(&self) -> bool {
+    pub(crate) fn may_probe(&self) -> bool {
         let mut losses = self.results.values().filter(|result| result.is_lost());
         self.is_proven || losses.all(|loss| loss.is_configuration_blameless)
     }
 
     /// How many new servers this revision may have unconfirmed now, or whether it is paused.
-    pub fn clearance(&self, now: UnixMillis, settings: &StagingSettings) -> Clearance {
+    pub(crate) fn clearance(&self, now: UnixMillis, settings: &StagingSettings) -> Clearance {
         if self.results.lost() == 0 {
             return Clearance::Open(self.limit(now, settings));
         }
@@ -202,7 +202,7 @@ impl CanaryLimit {
 
     /// How much of its name a machine shares with the latest lost ones. Broken machines tend to come in
     /// batches, so one that shares little is the better probe.
-    pub fn name_similarity(&self, host: &Identity) -> usize {
+    pub(crate) fn name_similarity(&self, host: &Identity) -> usize {
         let mut name_similarity = 0;
         for (age, (lost, _)) in self.lost().take(NAMED).enumerate() {
             // The latest loss weighs most.
@@ -212,7 +212,7 @@ impl CanaryLimit {
     }
 
     /// The servers that did not come into service, with their reasons, the latest first.
-    pub fn lost(&self) -> impl Iterator<Item = (&Identity, &str)> {
+    pub(crate) fn lost(&self) -> impl Iterator<Item = (&Identity, &str)> {
         self.results.iter().rev().filter_map(|(host, result)| match &result.outcome {
             ChangeOutcome::Lost(why) => Some((host, why.as_str())),
             _ => None,
@@ -220,7 +220,7 @@ impl CanaryLimit {
     }
 
     /// The reason for pausing this revision, for operators. `None` if its losses are within `pause_at`.
-    pub fn pause_cause(&self, now: UnixMillis, settings: &StagingSettings) -> Option<String> {
+    pub(crate) fn pause_cause(&self, now: UnixMillis, settings: &StagingSettings) -> Option<String> {
         if self.results.lost() == 0 {
             return None;
         }
@@ -241,7 +241,7 @@ impl CanaryLimit {
     }
 
     /// Tells operators how the pause ends.
-    pub fn advice(&self, settings: &StagingSettings) -> String {
+    pub(crate) fn advice(&self, settings: &StagingSettings) -> String {
         if self.may_probe() {
             let explanation = if self.is_proven {
                 "This revision has worked before"
@@ -262,7 +262,7 @@ impl CanaryLimit {
 
 /// The canary limits of the recent revisions.
 #[derive(Debug, Default)]
-pub struct CanaryLimits {
+pub(crate) struct CanaryLimits {
     settings: StagingSettings,
     /// Ordered by use, with the latest revision at the back.
     all: VecDeque<CanaryLimit>,
@@ -273,33 +273,33 @@ pub struct CanaryLimits {
 }
 
 impl CanaryLimits {
-    pub fn new(settings: StagingSettings) -> Self {
+    pub(crate) fn new(settings: StagingSettings) -> Self {
         Self { settings, ..Self::default() }
     }
 
-    pub fn get(&self, revision: &str) -> Option<&CanaryLimit> {
+    pub(crate) fn get(&self, revision: &str) -> Option<&CanaryLimit> {
         self.all.iter().rfind(|canary| canary.revision == revision)
     }
 
     /// The limits of all revisions that begin with this digest of the rules or the helper and our settings.
-    pub fn of_digest(&self, digest: &str) -> impl Iterator<Item = &CanaryLimit> {
+    pub(crate) fn of_digest(&self, digest: &str) -> impl Iterator<Item = &CanaryLimit> {
         self.all.iter().filter(move |canary| canary.revision.starts_with(digest))
     }
 
     /// Whether any revision counts this server as lost.
-    pub fn counts_loss(&self, host: &Identity) -> bool {
+    pub(crate) fn counts_loss(&self, host: &Identity) -> bool {
         self.all.iter().any(|canary| canary.results.get(host).is_some_and(ChangeResult::is_lost))
     }
 
     /// The revision that was used last among those with this digest of helper and configuration. A revision
     /// begins with its digest, and the helper may add to that.
-    pub fn latest(&self, digest: &str) -> String {
+    pub(crate) fn latest(&self, digest: &str) -> String {
         let canary = self.all.iter().rfind(|canary| canary.revision.starts_with(digest));
         canary.map_or(digest, |canary| &canary.revision).to_owned()
     }
 
     /// Makes this the latest revision.
-    pub fn set_latest(&mut self, revision: &str) {
+    pub(crate) fn set_latest(&mut self, revision: &str) {
         let position = self.all.iter().rposition(|canary| canary.revision == revision);
         let known = position.and_then(|index| self.all.remove(index));
         let canary = known.unwrap_or_else(|| self.new_canary_limit(revision));
@@ -324,7 +324,7 @@ impl CanaryLimits {
 
     /// Registers the revision of a change. Changes may arrive in any order, and the revision of the newest one is the
     /// latest.
-    pub fn note(&mut self, change: &ServerChange) {
+    pub(crate) fn note(&mut self, change: &ServerChange) {
         if change.started >= self.newest {
             self.newest = change.started;
             self.set_latest(&change.revision);
@@ -336,7 +336,7 @@ impl CanaryLimits {
     }
 
     /// Marks a revision as proven if it has renewed enough servers, even if it has provisioned few new ones.
-    pub fn note_renewals(&mut self, revision: &str, renewals: &ChangeResults) {
+    pub(crate) fn note_renewals(&mut self, revision: &str, renewals: &ChangeResults) {
         let unproven = self.all.iter_mut().rfind(|canary| canary.revision == revision && !canary.is_proven);
         let Some(canary) = unproven else { return };
 
@@ -384,7 +384,7 @@ impl CanaryLimits {
     }
 
     /// Updates all limits for the results so far. `resumed` is when an operator last ran `resume`.
-    pub fn advance(&mut self, now: UnixMillis, resumed: UnixMillis) {
+    pub(crate) fn advance(&mut self, now: UnixMillis, resumed: UnixMillis) {
         self.resumed = resumed;
         for canary in &mut self.all {
             canary.start_over(resumed);

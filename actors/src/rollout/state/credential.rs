@@ -79,7 +79,7 @@ impl ServerCredential {
     }
 
     /// Adds what follows from the server's version of Choria, which is empty if it is unknown.
-    pub fn of_version(self, version: &str) -> Self {
+    pub(crate) fn of_version(self, version: &str) -> Self {
         let is_known = version.starts_with(|first: char| first.is_ascii_digit());
         let returns = version::compare(version, RETURNS_BY_ITSELF_FROM) != Ordering::Less;
         Self { returns_by_itself: is_known.then_some(returns), ..self }
@@ -97,7 +97,7 @@ impl ServerCredential {
 
     /// Whether this recorded credential is the token that a running server has presented (`shown`). Records of earlier
     /// releases have no `token_id`, so their expiry is compared instead.
-    pub fn is_same_as(&self, shown: &Self) -> bool {
+    pub(crate) fn is_same_as(&self, shown: &Self) -> bool {
         match self.token_id {
             Some(id) => shown.token_id == Some(id),
             None => self.expires == shown.expires,
@@ -139,12 +139,12 @@ fn token_expiry(claims: &StandardClaims) -> Option<UnixSeconds> {
 }
 
 /// The SHA-256 of a token. A record keeps it to confirm a change: only a reply that carries the new token counts.
-pub fn token_digest(token: &str) -> String {
+pub(crate) fn token_digest(token: &str) -> String {
     hex::encode(digest(&SHA256, token.as_bytes()))
 }
 
 /// A 64-bit digest of a token, for `ServerCredential::token_id`. A record keeps it for as long as the server has the
 /// token, so that a fleet scan notices a server with a different one.
-pub fn token_id(token: &str) -> u64 {
+pub(crate) fn token_id(token: &str) -> u64 {
     short_digest(token.as_bytes())
 }

@@ -32,7 +32,7 @@ use crate::rollout::time::{UnixMillis, UnixSeconds};
 
 /// Whether to reprovision a server now, later, or only after an obstacle is removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RenewalDecision<'a> {
+pub(crate) enum RenewalDecision<'a> {
     Reprovision {
         urgency: Urgency,
     },
@@ -47,7 +47,7 @@ pub enum RenewalDecision<'a> {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum WaitReason {
+pub(crate) enum WaitReason {
     #[error("the server is being provisioned")]
     InProgress,
     #[error("the server's renewal is not due")]
@@ -78,7 +78,7 @@ pub enum WaitReason {
 
 impl RenewalDecision<'_> {
     /// Whether the server is reprovisioned as soon as it is its turn.
-    pub const fn is_in_line(&self) -> bool {
+    pub(crate) const fn is_in_line(&self) -> bool {
         use WaitReason::{Paused, Turn, UnpredictableInProgress};
         matches!(
             self,
@@ -87,7 +87,7 @@ impl RenewalDecision<'_> {
     }
 
     /// Whether the decision changes when a fleet-wide [`RenewalHold`] ends.
-    pub const fn is_held(&self) -> bool {
+    pub(crate) const fn is_held(&self) -> bool {
         matches!(
             self,
             Self::Wait { because: WaitReason::Hold(_), .. }
@@ -98,7 +98,7 @@ impl RenewalDecision<'_> {
 
 /// The inputs of [`decide`] that concern one server.
 #[derive(Debug, Clone, Copy)]
-pub struct RenewalSubject<'a> {
+pub(crate) struct RenewalSubject<'a> {
     pub record: &'a ServerRecord,
     /// The result of the server's latest preflight check.
     pub rehearsal: Option<&'a Rehearsal>,
@@ -120,7 +120,7 @@ pub struct RenewalSubject<'a> {
 
 impl RenewalSubject<'_> {
     /// Whether too little is known to predict if the server would come back from reprovisioning.
-    pub fn is_unpredictable(&self) -> bool {
+    pub(crate) fn is_unpredictable(&self) -> bool {
         self.record.is_unpredictable(self.rehearsal)
     }
 
@@ -140,14 +140,14 @@ impl RenewalSubject<'_> {
     }
 
     /// What a renewal would change. `None` if no preflight check has shown that.
-    pub fn diff(&self) -> Option<ReplyDiff> {
+    pub(crate) fn diff(&self) -> Option<ReplyDiff> {
         self.rehearsal
             .filter(|found| !found.is_configuration_unknown())
             .map(|found| ReplyDiff::of(&found.changes))
     }
 
     /// Whether a failed server has received the same diff that this one would get, and that diff has not worked.
-    pub fn has_known_bad_change(&self, tally: &RenewalTally) -> bool {
+    pub(crate) fn has_known_bad_change(&self, tally: &RenewalTally) -> bool {
         tally.has_known_bad_changes() && self.diff().is_some_and(|diff| tally.known_bad(&diff).is_some())
     }
 
@@ -157,15 +157,15 @@ impl RenewalSubject<'_> {
         self.is_due(now) && !self.may_be_outdated && schedule.is_about_to_expire(&self.record.credential, now)
     }
 
-    pub fn is_due(&self, now: UnixSeconds) -> bool {
+    pub(crate) fn is_due(&self, now: UnixSeconds) -> bool {
         self.renews.is_some_and(|at| at <= now)
     }
 
-    pub fn is_forced(&self, now: UnixSeconds) -> bool {
+    pub(crate) fn is_forced(&self, now: UnixSeconds) -> bool {
         self.request.is_some_and(|request| request.forces(now))
     }
 
-    pub fn would_shut_down(&self) -> bool {
+    pub(crate) fn would_shut_down(&self) -> bool {
         self.rehearsal.is_some_and(Rehearsal::shuts_down)
     }
 
@@ -177,7 +177,7 @@ impl RenewalSubject<'_> {
 
 /// The inputs of [`decide`] that are the same for every server.
 #[derive(Debug, Clone)]
-pub struct FleetState<'a> {
+pub(crate) struct FleetState<'a> {
     pub schedule: &'a RenewalSchedule,
     /// The latest revision of the rules or the helper, and our settings.
     pub revision: String,
@@ -197,13 +197,13 @@ pub struct FleetState<'a> {
 
 impl FleetState<'_> {
     /// What may have changed in the deployment since a rollback, and so allows another retry.
-    pub fn changes(&self) -> RetryTriggers<'_> {
+    pub(crate) fn changes(&self) -> RetryTriggers<'_> {
         RetryTriggers { revision: &self.revision, resumed: self.resumed, data_changed: self.data_changed }
     }
 }
 
 /// Decides whether to reprovision this server now.
-pub fn decide<'a>(
+pub(crate) fn decide<'a>(
     server: &RenewalSubject<'a>,
     fleet: &FleetState<'_>,
     now: UnixMillis,

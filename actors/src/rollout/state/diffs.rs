@@ -30,7 +30,7 @@ const MAX_WORKING: usize = 1000;
 /// It contains no values except the brokers, so servers with values of their own still have the same diff.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ReplyDiff {
+pub(crate) struct ReplyDiff {
     /// The names of the settings, policies and other parts that differ.
     names: String,
     /// The new brokers. Empty if they stay the same.
@@ -39,7 +39,7 @@ pub struct ReplyDiff {
 
 impl ReplyDiff {
     /// Summarizes the parts that differ. A Choria upgrade and a shutdown are left out.
-    pub fn of(changes: &[PartChange]) -> Self {
+    pub(crate) fn of(changes: &[PartChange]) -> Self {
         let parts = changes.iter().filter(|change| change.is_configuration_change());
         let names: Vec<_> = parts.clone().map(|change| change.name.as_str()).collect();
         let brokers: Vec<_> = parts
@@ -50,7 +50,7 @@ impl ReplyDiff {
         Self { names: shortened(&names.join(", ")), brokers: shortened(&brokers.join(", ")) }
     }
 
-    pub const fn is_empty(&self) -> bool {
+    pub(crate) const fn is_empty(&self) -> bool {
         self.names.is_empty()
     }
 }
@@ -81,11 +81,11 @@ impl fmt::Display for ReplyDiff {
 ///
 /// The value is the start of the latest renewal with that diff, so that the oldest entry is evicted from a full map.
 #[derive(Debug, Default)]
-pub struct WorkingChanges(BTreeMap<(String, ReplyDiff), UnixMillis>);
+pub(crate) struct WorkingChanges(BTreeMap<(String, ReplyDiff), UnixMillis>);
 
 impl WorkingChanges {
     /// Remembers the diff of a confirmed renewal. Other results are ignored.
-    pub fn note(&mut self, result: &ChangeResult) {
+    pub(crate) fn note(&mut self, result: &ChangeResult) {
         let renewal = &result.change;
         let Some(diff) = renewal.diff.as_ref().filter(|diff| result.is_confirmed() && !diff.is_empty())
         else {
@@ -100,7 +100,7 @@ impl WorkingChanges {
         }
     }
 
-    pub fn contains(&self, revision: &str, change: &ReplyDiff) -> bool {
+    pub(crate) fn contains(&self, revision: &str, change: &ReplyDiff) -> bool {
         self.0.contains_key(&(revision.to_owned(), change.clone()))
     }
 }

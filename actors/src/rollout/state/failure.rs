@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 /// The message for operators about a server that did not come back after its restart.
-pub const NOT_SEEN: &str =
+pub(crate) const NOT_SEEN: &str =
     "not seen since its restart: check that the server is running and can reach its broker";
 
 // Instances of version 0.2.0 store no kind, and recognize these texts.
@@ -16,7 +16,7 @@ const PENDING: &str = "it is pending: ";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum RecordFailureKind {
+pub(crate) enum RecordFailureKind {
     /// The server was not seen after its restart.
     NoAnswer,
     /// The server was not seen after a reprovision request or an upgrade.
@@ -35,7 +35,7 @@ pub enum RecordFailureKind {
 
 impl RecordFailureKind {
     /// Derives the kind for a record of an earlier release, which only has the text.
-    pub fn of_old_text(text: &str) -> Self {
+    pub(crate) fn of_old_text(text: &str) -> Self {
         match text {
             NO_ANSWER => Self::NoAnswer,
             NO_RETURN => Self::NoReturn,
@@ -46,32 +46,32 @@ impl RecordFailureKind {
 }
 
 #[derive(Debug, Clone)]
-pub struct RecordFailure {
+pub(crate) struct RecordFailure {
     pub kind: RecordFailureKind,
     pub text: String,
 }
 
 impl RecordFailure {
-    pub fn no_answer() -> Self {
+    pub(crate) fn no_answer() -> Self {
         Self { kind: RecordFailureKind::NoAnswer, text: NO_ANSWER.to_owned() }
     }
 
-    pub fn no_return() -> Self {
+    pub(crate) fn no_return() -> Self {
         Self { kind: RecordFailureKind::NoReturn, text: NO_RETURN.to_owned() }
     }
 
-    pub fn pending(reason: &str) -> Self {
+    pub(crate) fn pending(reason: &str) -> Self {
         Self { kind: RecordFailureKind::Pending, text: format!("{PENDING}{reason}") }
     }
 
-    pub fn retired() -> Self {
+    pub(crate) fn retired() -> Self {
         Self {
             kind: RecordFailureKind::Retired,
             text: "retired: shut down by the rules or the helper".to_owned(),
         }
     }
 
-    pub fn other(text: impl Into<String>) -> Self {
+    pub(crate) fn other(text: impl Into<String>) -> Self {
         Self { kind: RecordFailureKind::Other, text: text.into() }
     }
 }

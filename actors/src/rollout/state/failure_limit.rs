@@ -32,7 +32,7 @@ const NAMED: usize = 5;
 
 /// The servers that have failed or are in progress. Each server counts as at most one of the two.
 #[derive(Debug, Default)]
-pub struct RenewalTally {
+pub(crate) struct RenewalTally {
     /// When each uncleared failure happened.
     failures: Vec<UnixMillis>,
     pub in_progress: usize,
@@ -51,7 +51,7 @@ pub struct RenewalTally {
 
 /// The failure limit has been reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RenewalStop {
+pub(crate) struct RenewalStop {
     failed: usize,
     limit: usize,
     examples: Vec<String>,
@@ -65,7 +65,7 @@ pub struct RenewalStop {
     "{change} is blocked, because {failed_server} failed after receiving it. Correct the rules or the helper, and \
      run `quartermaster resume --reason REASON`"
 )]
-pub struct KnownBadChange {
+pub(crate) struct KnownBadChange {
     change: ReplyDiff,
     failed_server: Identity,
 }
@@ -78,11 +78,11 @@ type TallyInputs = (u64, UnixMillis);
 pub(super) struct TallyCache(RefCell<Option<(TallyInputs, Arc<RenewalTally>)>>);
 
 impl RenewalTally {
-    pub fn failed_since(&self, time: UnixMillis) -> usize {
+    pub(crate) fn failed_since(&self, time: UnixMillis) -> usize {
         self.failures.iter().filter(|at| **at >= time).count()
     }
 
-    pub const fn failed(&self) -> usize {
+    pub(crate) const fn failed(&self) -> usize {
         self.failures.len()
     }
 
@@ -101,7 +101,7 @@ impl RenewalTally {
         Some(KnownBadChange { change: change.clone(), failed_server })
     }
 
-    pub fn has_known_bad_changes(&self) -> bool {
+    pub(crate) fn has_known_bad_changes(&self) -> bool {
         !self.known_bad.is_empty()
     }
 }
@@ -153,12 +153,12 @@ impl ServerRecord {
 
 impl RolloutState {
     /// When the server failed, unless `resume` has cleared that.
-    pub fn uncleared_failure(&self, record: &ServerRecord) -> Option<UnixMillis> {
+    pub(crate) fn uncleared_failure(&self, record: &ServerRecord) -> Option<UnixMillis> {
         record.failed_at().filter(|at| *at >= self.orders.resumed)
     }
 
     /// The current tally. Counting visits every open renewal, so the result is reused until a record changes.
-    pub fn renewal_tally(&self) -> Arc<RenewalTally> {
+    pub(crate) fn renewal_tally(&self) -> Arc<RenewalTally> {
         let key = (self.records.generation(), self.orders.resumed);
         let mut cached = self.tally_cache.0.borrow_mut();
         match &*cached {
@@ -219,7 +219,7 @@ impl RolloutState {
     }
 
     /// `renewal.max_failures`, or its default, which is `staging.canary`.
-    pub fn max_failures(&self) -> usize {
+    pub(crate) fn max_failures(&self) -> usize {
         self.records.schedule.max_failures().unwrap_or(self.staging.canary)
     }
 }

@@ -18,7 +18,7 @@ use crate::model::network::NetworkName;
 use crate::rollout::time::UnixMillis;
 
 #[derive(Default)]
-pub struct FleetScanState {
+pub(crate) struct FleetScanState {
     /// Servers that have not answered the latest scans.
     pub silent: SilentServers,
     /// The names to which several machines have answered in the last scan.
@@ -58,11 +58,11 @@ pub struct FleetScanState {
 }
 
 impl FleetScanState {
-    pub const fn was_taken(&self) -> bool {
+    pub(crate) const fn was_taken(&self) -> bool {
         self.was_taken
     }
 
-    pub const fn is_reported(&self) -> bool {
+    pub(crate) const fn is_reported(&self) -> bool {
         self.is_reported
     }
 }
@@ -70,7 +70,7 @@ impl FleetScanState {
 /// The result of a fleet scan, as instances share it. All servers whose stored records say `serving` have answered,
 /// except those in `silent`.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct CensusReport {
+pub(crate) struct CensusReport {
     pub began: UnixMillis,
     pub ended: UnixMillis,
     /// Servers that have not answered.
@@ -94,14 +94,14 @@ pub struct CensusReport {
 impl CensusReport {
     /// Whether a running instance of a release before 0.6.0 has written this report, which has just arrived. An older
     /// report may be left from before all instances were stopped and upgraded.
-    pub fn shows_unsupported_release(&self, now: UnixMillis) -> bool {
+    pub(crate) fn shows_unsupported_release(&self, now: UnixMillis) -> bool {
         const RECENT: Duration = Duration::from_secs(30);
         !self.reads_separate_facts && now < self.ended + RECENT
     }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct NetworkReport {
+pub(crate) struct NetworkReport {
     pub name: NetworkName,
     /// Those of [`CensusReport::unrecorded`] that answered here. Empty for `default`, which has all others.
     pub unrecorded: BTreeSet<Identity>,

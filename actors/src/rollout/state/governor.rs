@@ -21,7 +21,7 @@ use super::table::RecordTable;
 use crate::link::GovernorUsage;
 
 /// Maximum number of waiting attempts in a block, and of its spare slots.
-pub const BLOCK: usize = 64;
+pub(crate) const BLOCK: usize = 64;
 /// Spare slots take at most this fraction of the free ones, so that other instances don't wait for them.
 const SPARE_SHARE: usize = 8;
 /// Spare slots are freed after this time, long before another instance takes them for orphans.
@@ -34,7 +34,7 @@ const COUNT_EVERY: Duration = Duration::from_secs(1);
 const MAX_ORPHANS: usize = 2048;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TakenSlot {
+pub(crate) struct TakenSlot {
     pub number: u64,
     /// At most this many other slots were in use when this one was taken. An attempt may only get the slot if the
     /// canary limit of its revision is higher than this number.
@@ -44,7 +44,7 @@ pub struct TakenSlot {
 impl TakenSlot {
     /// `used` is the latest count of slots, and `last` the highest slot number at that count. All slots that were
     /// taken since are assumed to be in use.
-    pub fn new(number: u64, used: usize, last: u64) -> Self {
+    pub(crate) fn new(number: u64, used: usize, last: u64) -> Self {
         // Slot numbers only rise, unless the governor's stream is created again. The count says nothing about such
         // a new governor, so `usize::MAX` keeps the slot from being used under any limit.
         let taken_since = number.checked_sub(last.saturating_add(1));
@@ -58,7 +58,7 @@ impl TakenSlot {
 
 /// What this instance knows about the governor.
 #[derive(Default)]
-pub struct GovernorState {
+pub(crate) struct GovernorState {
     /// Slots that this instance is to free.
     pub to_free: Vec<u64>,
     /// Slots in use at the last count, without our spare ones.
@@ -82,7 +82,7 @@ impl GovernorState {
     }
 
     /// The next spare slot. Releases them all instead if they are too old.
-    pub fn next_spare(&mut self) -> Option<TakenSlot> {
+    pub(crate) fn next_spare(&mut self) -> Option<TakenSlot> {
         let is_too_old = self.block.is_some_and(|(requested_at, _)| requested_at.elapsed() >= SPARE_FOR);
         if is_too_old {
             self.block = None;
@@ -100,14 +100,14 @@ impl GovernorState {
 
     /// Whether to count the slots although no attempt needs one: at startup, and while there may be orphans. `held`
     /// is the number of slots that records name.
-    pub fn is_count_due(&self, held: usize) -> bool {
+    pub(crate) fn is_count_due(&self, held: usize) -> bool {
         let may_have_orphans = self.used > held || (self.was_busy && held == 0);
         self.counted_at.is_none_or(|at| may_have_orphans && at.elapsed() >= COUNT_EVERY)
     }
 
     /// Releases the old spare slots, and returns how many slots to take for `waiting` attempts while `room` slots are
     /// free.
-    pub fn begin_block(&mut self, waiting: usize, room: usize) -> usize {
+    pub(crate) fn begin_block(&mut self, waiting: usize, room: usize) -> usize {
         let size = waiting + self.spare_wanted(room.saturating_sub(waiting));
 
         self.release_spare();
@@ -119,7 +119,7 @@ impl GovernorState {
     ///
     /// `usage` has the number of slots in use (`messages`), and the numbers of the oldest and the latest.
     /// `has_all_records` means that the shared bucket has been read; until then, no slot counts as an orphan.
-    pub fn note_count(&mut self, usage: &GovernorUsage, records: &RecordTable, has_all_records: bool) {
+    pub(crate) fn note_count(&mut self, usage: &GovernorUsage, records: &RecordTable, has_all_records: bool) {
         self.used = usage.messages.saturating_sub(self.spare.len());
         self.counted_at = Some(Instant::now());
         self.was_busy = records.slots().len() > 0;

@@ -61,7 +61,7 @@ use super::time::{UnixMillis, UnixSeconds};
 
 /// The loops that wait for changes of the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Waiter {
+pub(crate) enum Waiter {
     /// The canary rollout, which grants slots and reports the automatic pause.
     Canary,
     /// Pings the servers that are expected to answer.
@@ -77,7 +77,7 @@ pub enum Waiter {
 
 /// All state that the rollout's loops share. It survives restarts of their task.
 #[derive(Default)]
-pub struct RolloutState {
+pub(crate) struct RolloutState {
     /// The records of all servers. Only this module can replace or remove one, so that the loops are always woken.
     pub records: RecordTable,
     /// How the records compare with the JetStream bucket in which a cluster shares them.
@@ -104,7 +104,7 @@ pub struct RolloutState {
 }
 
 impl RolloutState {
-    pub fn new(records: RecordTable, staging: StagingSettings) -> Self {
+    pub(crate) fn new(records: RecordTable, staging: StagingSettings) -> Self {
         Self { records, staging, ..Self::default() }
     }
 
@@ -117,12 +117,16 @@ impl RolloutState {
     }
 
     /// Takes the loops that have to be woken for the changes made so far.
-    pub fn take_waiters(&mut self) -> impl Iterator<Item = Waiter> {
+    pub(crate) fn take_waiters(&mut self) -> impl Iterator<Item = Waiter> {
         self.to_wake.drain(..)
     }
 
     /// Replaces or removes a server's record, and returns the previous one.
-    pub fn set_record(&mut self, host: &Identity, record: Option<ServerRecord>) -> Option<ServerRecord> {
+    pub(crate) fn set_record(
+        &mut self,
+        host: &Identity,
+        record: Option<ServerRecord>,
+    ) -> Option<ServerRecord> {
         let old = self.records.set(host, record);
 
         // What was noted about the previous record may no longer be true.
@@ -152,13 +156,13 @@ impl RolloutState {
     }
 
     /// Removes a record, but lets its result keep counting for the canary limit and for slow start.
-    pub fn discard_record(&mut self, host: &Identity) {
+    pub(crate) fn discard_record(&mut self, host: &Identity) {
         self.records.discard(host);
         self.wake(&[Waiter::Readers]);
     }
 
     /// Schedules an immediate ping, if the confirmation loop is waiting for this server.
-    pub fn ping_soon(&mut self, host: &Identity) {
+    pub(crate) fn ping_soon(&mut self, host: &Identity) {
         if let Some(awaited) = self.records.awaited.get_mut(host) {
             awaited.next_check = Some(Instant::now());
             self.wake(&[Waiter::Confirmation]);
@@ -166,13 +170,13 @@ impl RolloutState {
     }
 
     /// Schedules an early authorization check. `is_urgent` means that an operator is waiting for the answer.
-    pub fn request_authorization_check(&mut self, host: &Identity, is_urgent: bool) {
+    pub(crate) fn request_authorization_check(&mut self, host: &Identity, is_urgent: bool) {
         self.records.authorization_checks.request(host, is_urgent);
         self.wake(&[Waiter::Authorization]);
     }
 
     /// Makes the confirmation loop ping an absent server, because there is a sign that it is back.
-    pub fn await_absent(&mut self, host: &Identity) {
+    pub(crate) fn await_absent(&mut self, host: &Identity) {
         self.records.awaited.insert(host.clone(), Awaited { since: Instant::now(), next_check: None });
         self.wake(&[Waiter::Confirmation]);
     }
@@ -182,7 +186,7 @@ impl RolloutState {
     ///
     /// Only our own scan sets `was_taken`. Until then, a name without a record may be that of a running server. While
     /// `is_reported` is set, no server is reprovisioned, because running servers may be able to forge a report.
-    pub fn note_fleet_scan(&mut self, is_reported: bool) {
+    pub(crate) fn note_fleet_scan(&mut self, is_reported: bool) {
         self.fleet_scan.was_taken |= !is_reported;
         self.fleet_scan.is_reported = is_reported;
         self.wake(&[Waiter::Readers]);
@@ -190,17 +194,17 @@ impl RolloutState {
 
     /// Notes that our own fleet scan has lost replies. It replaces another instance's report, so that renewal
     /// continues, but a name without a record may still be that of a running server.
-    pub fn note_incomplete_scan(&mut self) {
+    pub(crate) fn note_incomplete_scan(&mut self) {
         self.fleet_scan.is_reported = false;
         self.wake(&[Waiter::Readers]);
     }
 
-    pub const fn orders(&self) -> &OperatorOrders {
+    pub(crate) const fn orders(&self) -> &OperatorOrders {
         &self.orders
     }
 
     /// Updates the operators' orders, and wakes the loops if that has changed anything.
-    pub fn change_orders(&mut self, change: impl FnOnce(&mut OperatorOrders)) {
+    pub(crate) fn change_orders(&mut self, change: impl FnOnce(&mut OperatorOrders)) {
         let before = self.orders.clone();
         change(&mut self.orders);
 
@@ -209,18 +213,18 @@ impl RolloutState {
         }
     }
 
-    pub fn inherited_pause(&self) -> Option<&str> {
+    pub(crate) fn inherited_pause(&self) -> Option<&str> {
         self.inherited_pause.as_deref()
     }
 
-    pub fn inherit_pause(&mut self, reason: Option<String>) {
+    pub(crate) fn inherit_pause(&mut self, reason: Option<String>) {
         self.inherited_pause = reason;
         self.wake(&[Waiter::Canary]);
     }
 
     /// Implements `resume`: clears all present failures of renewal, and lets the canary rollout disregard all changes
     /// so far.
-    pub fn clear_failures(&mut self, now: UnixMillis) {
+    pub(crate) fn clear_failures(&mut self, now: UnixMillis) {
         // Changes that began in this very millisecond no longer count either.
         self.change_orders(|orders| orders.resumed = UnixMillis(now.0 + 1));
         self.inherit_pause(None);
@@ -228,26 +232,26 @@ impl RolloutState {
     }
 
     /// Updates the canary limits and slow start (`pace`) for the results so far, and for the time that has passed.
-    pub fn advance(&mut self, now: UnixMillis) {
+    pub(crate) fn advance(&mut self, now: UnixMillis) {
         self.records.canary_limits.advance(now, self.orders.resumed);
         self.records.pace.advance(now, self.orders.resumed, &self.staging);
     }
 
     /// Notes that the helper and our signing keys have worked for a server. `revision` becomes the latest revision.
-    pub fn note_configuration_produced(&mut self, host: &Identity, revision: &str) {
+    pub(crate) fn note_configuration_produced(&mut self, host: &Identity, revision: &str) {
         self.records.pace.cycle_succeeded(host);
         self.records.canary_limits.set_latest(revision);
         self.wake(&[Waiter::Canary, Waiter::Renewal]);
     }
 
-    pub fn wait_for_slot(&mut self, request: SlotRequest) {
+    pub(crate) fn wait_for_slot(&mut self, request: SlotRequest) {
         self.queue.push(request);
         self.wake(&[Waiter::Canary]);
     }
 
     /// The automatic pause of new servers, if the latest revision or one for which attempts wait has too many
     /// failures.
-    pub fn canary_pause(&self, digest: &str, now: UnixMillis) -> Option<CanaryPause<'_>> {
+    pub(crate) fn canary_pause(&self, digest: &str, now: UnixMillis) -> Option<CanaryPause<'_>> {
         let latest = self.records.canary_limits.latest(digest);
 
         std::iter::once(latest.as_str()).chain(self.queue.revisions(digest)).find_map(|revision| {
@@ -259,7 +263,7 @@ impl RolloutState {
 
     /// Whether the server's credentials have expired while it was absent, and it won't enter provisioning mode by
     /// itself.
-    pub fn is_locked_out(&self, record: &ServerRecord, now: UnixSeconds) -> bool {
+    pub(crate) fn is_locked_out(&self, record: &ServerRecord, now: UnixSeconds) -> bool {
         let has_expired = record.credential.has_expired(now) && !self.may_be_outdated(record);
         // A server with an expired certificate never returns to provisioning mode. With an expired token, that depends
         // on its version of Choria (`returns_by_itself`). Without `token_validity`, we issue certificates.
@@ -271,7 +275,7 @@ impl RolloutState {
 
     /// Whether the server may have been changed since its record was written, because the records were restored from
     /// a backup.
-    pub fn may_be_outdated(&self, record: &ServerRecord) -> bool {
+    pub(crate) fn may_be_outdated(&self, record: &ServerRecord) -> bool {
         self.predates_restore(record) && record.is_configured()
     }
 
@@ -279,7 +283,7 @@ impl RolloutState {
     ///
     /// `orders.restored` is when an instance last found its journal to be from a backup, or to lack writes.
     /// `record.verified` is when the running server last proved that it has the recorded token.
-    pub fn predates_restore(&self, record: &ServerRecord) -> bool {
+    pub(crate) fn predates_restore(&self, record: &ServerRecord) -> bool {
         let known_at = record.credential.issued.max(record.verified);
         !known_at.is_unset() && known_at < self.orders.restored.seconds()
     }

@@ -17,7 +17,7 @@ use crate::model::network::{BROKERS, NetworkDirectory, NetworkName};
 use crate::rollout::time::UnixMillis;
 
 #[derive(Default)]
-pub struct NetworkState {
+pub(crate) struct NetworkState {
     /// The networks that our configuration declares, and the addresses of their brokers.
     pub directory: Arc<NetworkDirectory>,
     /// The unreachable networks, in which no server is reprovisioned. Always empty if there is only one network.
@@ -33,17 +33,17 @@ pub struct NetworkState {
 
 impl NetworkState {
     /// The network in which the server of this record is expected. `None` if the server may be in any.
-    pub fn of<'a>(&self, record: &'a ServerRecord) -> Option<&'a NetworkName> {
+    pub(crate) fn of<'a>(&self, record: &'a ServerRecord) -> Option<&'a NetworkName> {
         self.directory.network_of(&record.placement)
     }
 
-    pub const fn unreachable(&self) -> &BTreeSet<NetworkName> {
+    pub(crate) const fn unreachable(&self) -> &BTreeSet<NetworkName> {
         &self.unreachable
     }
 
     /// The obstacle to renewal, if the server's network is unmonitored or unreachable, or the renewal would move the
     /// server to an unreachable one. `rehearsal` is the result of the server's preflight check.
-    pub fn obstacle<'a>(
+    pub(crate) fn obstacle<'a>(
         &'a self,
         record: &'a ServerRecord,
         rehearsal: Option<&Rehearsal>,
@@ -70,7 +70,7 @@ impl NetworkState {
 impl RolloutState {
     /// Sets the unreachable networks. If one has become reachable again, renewal reconsiders the due servers and
     /// restarts slow start.
-    pub fn set_unreachable(&mut self, networks: BTreeSet<NetworkName>, now: UnixMillis) {
+    pub(crate) fn set_unreachable(&mut self, networks: BTreeSet<NetworkName>, now: UnixMillis) {
         let has_any_returned = !self.networks.unreachable.is_subset(&networks);
         self.networks.unreachable = networks;
         if !has_any_returned {
@@ -91,7 +91,7 @@ impl RolloutState {
     }
 
     /// Whether a scan of these networks would have found the server with this record, if it were running.
-    pub fn is_covered(&self, record: &ServerRecord, coverage: &ScanCoverage) -> bool {
+    pub(crate) fn is_covered(&self, record: &ServerRecord, coverage: &ScanCoverage) -> bool {
         self.networks.of(record).map_or(coverage.is_whole, |network| coverage.networks.contains(network))
     }
 
@@ -99,7 +99,7 @@ impl RolloutState {
     ///
     /// A running name is the one under which a server answers. Its configuration may have changed that from the name
     /// of its record.
-    pub fn uncovered(&self, names: &BTreeSet<Identity>, coverage: &ScanCoverage) -> Vec<Identity> {
+    pub(crate) fn uncovered(&self, names: &BTreeSet<Identity>, coverage: &ScanCoverage) -> Vec<Identity> {
         let is_covered = |name: &Identity| {
             let record = self.records.get(self.records.recorded_name(name));
             record.map_or(coverage.is_whole, |record| self.is_covered(record, coverage))
@@ -110,7 +110,7 @@ impl RolloutState {
 
 /// The networks that a fleet scan has reached. A missing answer says nothing about a server in another network.
 #[derive(Debug, Clone)]
-pub struct ScanCoverage {
+pub(crate) struct ScanCoverage {
     pub networks: BTreeSet<NetworkName>,
     /// The scan has reached every monitored network.
     pub is_whole: bool,

@@ -23,7 +23,7 @@ use crate::rollout::time::UnixMillis;
 const MAX_OUTPUTS: usize = 4 * 1024;
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OnceSteps {
+pub(crate) struct OnceSteps {
     /// Of two copies, the one with the higher version wins. The version is at least the time of the last update.
     pub version: UnixMillis,
     /// When a step last became outstanding.
@@ -39,29 +39,29 @@ pub struct OnceSteps {
 }
 
 impl OnceSteps {
-    pub const fn owed(&self) -> &BTreeSet<String> {
+    pub(crate) const fn owed(&self) -> &BTreeSet<String> {
         &self.owed
     }
 
-    pub const fn done(&self) -> &BTreeSet<String> {
+    pub(crate) const fn done(&self) -> &BTreeSet<String> {
         &self.done
     }
 
     /// Whether the step has to run. A step that is neither done nor outstanding only runs for a server that has never
     /// been in service (`is_new`).
-    pub fn is_due(&self, step: &str, is_new: bool) -> bool {
+    pub(crate) fn is_due(&self, step: &str, is_new: bool) -> bool {
         self.owed.contains(step) || (is_new && !self.done.contains(step))
     }
 
     /// Marks a step as outstanding, unless it is done.
-    pub fn owe(&mut self, step: &str) {
+    pub(crate) fn owe(&mut self, step: &str) {
         if !self.done.contains(step) {
             self.owed.insert(step.to_owned());
         }
     }
 
     /// Drops an outstanding step whose condition is false, or whose failure is ignored.
-    pub fn waive(&mut self, step: &str) {
+    pub(crate) fn waive(&mut self, step: &str) {
         self.owed.remove(step);
     }
 
@@ -69,7 +69,12 @@ impl OnceSteps {
     ///
     /// `outputs` is the JSON object that the step has returned. An `OutputPath` is a step's name, followed by the
     /// keys that lead to one value.
-    pub fn finish(&mut self, step: &str, outputs: Option<&Members>, referenced: &BTreeSet<OutputPath>) {
+    pub(crate) fn finish(
+        &mut self,
+        step: &str,
+        outputs: Option<&Members>,
+        referenced: &BTreeSet<OutputPath>,
+    ) {
         self.owed.remove(step);
         // If the step was done already, its outputs were stored or wiped then, and are not stored again.
         let is_news = self.done.insert(step.to_owned());
@@ -122,7 +127,7 @@ impl OnceSteps {
     }
 
     /// Makes a finished step outstanding again, because it was undone.
-    pub fn undo(&mut self, step: &str) {
+    pub(crate) fn undo(&mut self, step: &str) {
         self.outputs.remove(step).zeroize();
         self.trimmed.remove(step);
         if self.done.remove(step) {
@@ -132,7 +137,7 @@ impl OnceSteps {
 
     /// The outputs of these steps, as a later step of the first provisioning sees them. A step that is not done has
     /// the outputs `null`.
-    pub fn earlier_run<'s>(&self, steps: impl Iterator<Item = &'s str>) -> EarlierRun {
+    pub(crate) fn earlier_run<'s>(&self, steps: impl Iterator<Item = &'s str>) -> EarlierRun {
         let why_dropped = format!(
             "at most {} KiB of the outputs of `once` steps are kept for a server, and only while a step is \
              outstanding; pass larger values in a file, or remove `once` from the earlier step",

@@ -16,7 +16,7 @@ use crate::rollout::time::UnixMillis;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct OperatorOrders {
+pub(crate) struct OperatorOrders {
     /// The pause of all instances, and who ordered it. `paused_at` and `unpaused` also cover pauses of single
     /// instances.
     pub pause: Option<PausedBy>,
@@ -37,7 +37,7 @@ pub struct OperatorOrders {
 
 impl OperatorOrders {
     /// Takes over what is newer in `other`.
-    pub fn merge(&mut self, other: Self) {
+    pub(crate) fn merge(&mut self, other: Self) {
         self.resumed = self.resumed.max(other.resumed);
         self.restored = self.restored.max(other.restored);
         self.paused_at = self.paused_at.max(other.paused_at);
@@ -55,29 +55,29 @@ impl OperatorOrders {
 
     /// Notes an operator's pause. Its time must come after the last end of a pause, even if the clock of the instance
     /// that ended it was ahead of ours.
-    pub fn note_pause(&mut self, now: UnixMillis) {
+    pub(crate) fn note_pause(&mut self, now: UnixMillis) {
         self.paused_at = now.max(self.paused_at).max(UnixMillis(self.unpaused_at().0.saturating_add(1)));
     }
 
     /// Notes that a pause has ended. `command` is the ID of the `resume` command, if it has one.
-    pub fn note_end_of_pause(&mut self, command: Option<u64>, now: UnixMillis) {
+    pub(crate) fn note_end_of_pause(&mut self, command: Option<u64>, now: UnixMillis) {
         self.unpaused = Some((now.max(self.paused_at).max(self.unpaused_at()), command));
     }
 
     /// Notes that this instance has ended its pause because it saw `pause` cleared in the bucket, without receiving the
     /// `resume` command. The command's ID is kept, so that the command clears no failures if it arrives late.
-    pub fn note_followed_end(&mut self, now: UnixMillis) {
+    pub(crate) fn note_followed_end(&mut self, now: UnixMillis) {
         self.note_end_of_pause(self.unpaused.and_then(|(_, command)| command), now);
     }
 
     /// Whether an operator's pause of some instance is known, and has not ended.
-    pub fn has_pause(&self) -> bool {
+    pub(crate) fn has_pause(&self) -> bool {
         self.paused_at > self.unpaused_at()
     }
 
     /// Whether a `resume` for all instances ends a pause of any of them. Another instance may have received the same
     /// command first, and have ended the pause already.
-    pub fn is_pause_ended_by(&self, command: Option<u64>) -> bool {
+    pub(crate) fn is_pause_ended_by(&self, command: Option<u64>) -> bool {
         let is_same_command = command.is_some() && self.unpaused.is_some_and(|(_, by)| by == command);
         is_same_command || self.has_pause()
     }

@@ -50,14 +50,14 @@ pub enum Urgency {
 }
 
 impl Urgency {
-    pub const fn is_emergency(self) -> bool {
+    pub(crate) const fn is_emergency(self) -> bool {
         matches!(self, Self::Emergency { .. })
     }
 }
 
 /// Why no server is reprovisioned, except in an emergency.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum RenewalHold {
+pub(crate) enum RenewalHold {
     /// The failure limit has been reached.
     #[error("{0}")]
     Stopped(RenewalStop),
@@ -93,7 +93,7 @@ impl RenewalHold {
 
 /// The limits of renewal at one moment.
 #[derive(Debug, Clone)]
-pub struct Pace {
+pub(crate) struct Pace {
     /// Why renewal is stopped or backing off, the most serious reason first.
     pub holds: Vec<RenewalHold>,
     /// The renewals that have failed or are in progress.
@@ -142,12 +142,17 @@ impl Pace {
         self.holds.iter().find(applies).cloned()
     }
 
-    pub fn is_below_max_concurrency(&self) -> bool {
+    pub(crate) fn is_below_max_concurrency(&self) -> bool {
         self.tally.in_progress < self.max_concurrency
     }
 
     /// Whether few enough servers are in progress to add one.
-    pub fn has_room(&self, urgency: Urgency, request: Option<ReprovisionRequest>, now: UnixSeconds) -> bool {
+    pub(crate) fn has_room(
+        &self,
+        urgency: Urgency,
+        request: Option<ReprovisionRequest>,
+        now: UnixSeconds,
+    ) -> bool {
         let tally = &self.tally;
         let within_slow_start = tally.in_slow_start < self.concurrency;
 
@@ -164,7 +169,7 @@ impl Pace {
 
 /// The history of recent renewals, from which slow start and the backoffs are computed.
 #[derive(Debug, Default)]
-pub struct RenewalPace {
+pub(crate) struct RenewalPace {
     results: ChangeResults,
     /// The diffs with which a server has come back, by revision.
     working_changes: WorkingChanges,
@@ -182,7 +187,7 @@ pub struct RenewalPace {
 impl RenewalPace {
     /// Sets the result of a server's renewal when its record changes. `None` means that the record has no such result
     /// any more, or was deleted. That removes the earlier result, unless it is a success.
-    pub fn set(&mut self, host: &Identity, result: Option<ChangeResult>) {
+    pub(crate) fn set(&mut self, host: &Identity, result: Option<ChangeResult>) {
         match result {
             Some(result) => {
                 if rollback_cause(&result).is_some() {
@@ -198,27 +203,27 @@ impl RenewalPace {
         }
     }
 
-    pub const fn results(&self) -> &ChangeResults {
+    pub(crate) const fn results(&self) -> &ChangeResults {
         &self.results
     }
 
     /// Whether a server has come back in working order with this change in this revision.
-    pub fn has_worked(&self, revision: &str, change: &ReplyDiff) -> bool {
+    pub(crate) fn has_worked(&self, revision: &str, change: &ReplyDiff) -> bool {
         self.working_changes.contains(revision, change)
     }
 
     /// Drops concurrency to one server. It grows again with each successful renewal.
-    pub const fn restart_slow_start(&mut self, now: UnixMillis) {
+    pub(crate) const fn restart_slow_start(&mut self, now: UnixMillis) {
         self.slow_start_since = now;
     }
 
     /// Restarts slow start as of a failure or a rollback in a record. Records may arrive in any order.
-    pub fn note_failure(&mut self, at: UnixMillis) {
+    pub(crate) fn note_failure(&mut self, at: UnixMillis) {
         self.slow_start_since = self.slow_start_since.max(at);
     }
 
     /// Notes that the helper or our signing keys have failed for a server.
-    pub fn cycle_failed(&mut self, host: &Identity, why: String, now: UnixMillis) {
+    pub(crate) fn cycle_failed(&mut self, host: &Identity, why: String, now: UnixMillis) {
         // The cause may be specific to this server, so its repeated failures only count once another server fails
         // too.
         let is_repetition = self.failing.len() == 1 && self.failing.contains(host);
@@ -234,7 +239,7 @@ impl RenewalPace {
     }
 
     /// Notes that the helper and our signing keys have worked for a server.
-    pub fn cycle_succeeded(&mut self, host: &Identity) {
+    pub(crate) fn cycle_succeeded(&mut self, host: &Identity) {
         if self.broken.len() >= MAX_FAILING {
             self.broken.clear();
         }
@@ -245,7 +250,7 @@ impl RenewalPace {
     }
 
     /// Drops the results from before the last `resume`, and restarts slow start while renewal is idle.
-    pub fn advance(&mut self, now: UnixMillis, resumed: UnixMillis, settings: &StagingSettings) {
+    pub(crate) fn advance(&mut self, now: UnixMillis, resumed: UnixMillis, settings: &StagingSettings) {
         self.results.start_over(resumed);
 
         let is_recent =
@@ -256,7 +261,7 @@ impl RenewalPace {
     }
 
     /// The number of servers that slow start allows in this revision.
-    pub fn concurrency(&self, revision: &str) -> usize {
+    pub(crate) fn concurrency(&self, revision: &str) -> usize {
         let is_new_success = |result: &&ChangeResult| {
             result.is_confirmed()
                 && result.change.started >= self.slow_start_since

@@ -16,7 +16,7 @@ use crate::rollout::time::UnixMillis;
 use crate::snapshot::RecentSnapshots;
 
 #[derive(Default)]
-pub struct PreflightResults {
+pub(crate) struct PreflightResults {
     /// Each result (`Rehearsal`), and when its check began. Boxed, because the nodes of the map are often half empty.
     found: BTreeMap<Identity, (Box<Rehearsal>, UnixMillis)>,
     /// The servers that need a new check, including those without a result.
@@ -34,20 +34,20 @@ pub struct PreflightResults {
 }
 
 impl PreflightResults {
-    pub fn get(&self, host: &Identity) -> Option<&Rehearsal> {
+    pub(crate) fn get(&self, host: &Identity) -> Option<&Rehearsal> {
         self.found.get(host).map(|(found, _)| found.as_ref())
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (&Identity, &Rehearsal)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Identity, &Rehearsal)> {
         self.found.iter().map(|(host, (found, _))| (host, found.as_ref()))
     }
 
-    pub fn found_at(&self, host: &Identity) -> Option<UnixMillis> {
+    pub(crate) fn found_at(&self, host: &Identity) -> Option<UnixMillis> {
         self.found.get(host).map(|(_, at)| *at)
     }
 
     /// When the server's result was computed. `None` if it has none, or a stale one.
-    pub fn current_at(&self, host: &Identity) -> Option<UnixMillis> {
+    pub(crate) fn current_at(&self, host: &Identity) -> Option<UnixMillis> {
         self.found.get(host).filter(|_| !self.stale.contains(host)).map(|(_, at)| *at)
     }
 
@@ -56,33 +56,33 @@ impl PreflightResults {
     /// A stale result counts too, if its edition is the present one. A check that finds an unexpected change marks all
     /// results as stale, and a caller that works through many servers would otherwise have to start over. An unset
     /// `since` (zero) asks for a result that is not stale.
-    pub fn is_checked_since(&self, host: &Identity, since: UnixMillis) -> bool {
+    pub(crate) fn is_checked_since(&self, host: &Identity, since: UnixMillis) -> bool {
         let Some((_, at)) = self.found.get(host).filter(|(_, at)| *at > since) else { return false };
         !self.stale.contains(host) || (!since.is_unset() && *at > self.edition_changed)
     }
 
     /// Whether the server's result is from an earlier edition, and not merely marked for another check.
-    pub fn predates_change(&self, host: &Identity) -> bool {
+    pub(crate) fn predates_change(&self, host: &Identity) -> bool {
         self.stale.contains(host) && self.found.get(host).is_some_and(|(_, at)| *at <= self.edition_changed)
     }
 
-    pub const fn stale(&self) -> &BTreeSet<Identity> {
+    pub(crate) const fn stale(&self) -> &BTreeSet<Identity> {
         &self.stale
     }
 
-    pub fn edition(&self) -> &str {
+    pub(crate) fn edition(&self) -> &str {
         &self.edition
     }
 
-    pub const fn edition_changed(&self) -> UnixMillis {
+    pub(crate) const fn edition_changed(&self) -> UnixMillis {
         self.edition_changed
     }
 
-    pub const fn generation(&self) -> u64 {
+    pub(crate) const fn generation(&self) -> u64 {
         self.generation
     }
 
-    pub fn set_edition(&mut self, edition: String, now: UnixMillis) {
+    pub(crate) fn set_edition(&mut self, edition: String, now: UnixMillis) {
         if self.edition == edition {
             return;
         }
@@ -103,7 +103,7 @@ impl PreflightResults {
 
     /// Notes that the server's result was computed with `edition`. If that is the present one, the result is no
     /// longer stale.
-    pub fn mark_current(&mut self, host: &Identity, edition: &str) {
+    pub(crate) fn mark_current(&mut self, host: &Identity, edition: &str) {
         if self.edition == edition && self.found.contains_key(host) {
             self.stale.remove(host);
         }
@@ -122,35 +122,35 @@ impl PreflightResults {
         self.stale.remove(host);
     }
 
-    pub fn mark_stale(&mut self, host: &Identity) {
+    pub(crate) fn mark_stale(&mut self, host: &Identity) {
         if self.found.contains_key(host) {
             self.stale.insert(host.clone());
             self.generation += 1;
         }
     }
 
-    pub fn mark_all_stale(&mut self) {
+    pub(crate) fn mark_all_stale(&mut self) {
         self.stale.extend(self.found.keys().cloned());
         self.generation += 1;
     }
 
-    pub fn mark_stale_where(&mut self, selects: fn(&Rehearsal) -> bool) {
+    pub(crate) fn mark_stale_where(&mut self, selects: fn(&Rehearsal) -> bool) {
         let selected = self.found.iter().filter(|(_, (found, _))| selects(found));
         self.stale.extend(selected.map(|(host, _)| host.clone()));
         self.generation += 1;
     }
 
     /// Notes that an inventory lookup for this server went unanswered. Returns since when lookups have.
-    pub fn note_failed_lookup(&mut self, host: &Identity, now: UnixMillis) -> UnixMillis {
+    pub(crate) fn note_failed_lookup(&mut self, host: &Identity, now: UnixMillis) -> UnixMillis {
         *self.lookup_failing_since.entry(host.clone()).or_insert(now)
     }
 
-    pub fn note_answered_lookup(&mut self, host: &Identity) {
+    pub(crate) fn note_answered_lookup(&mut self, host: &Identity) {
         self.lookup_failing_since.remove(host);
     }
 
     /// Up to `count` stale servers round-robin, beginning with `first` or the next after it.
-    pub fn stale_from(&self, first: Option<&Identity>, count: usize) -> Vec<Identity> {
+    pub(crate) fn stale_from(&self, first: Option<&Identity>, count: usize) -> Vec<Identity> {
         let from = first.map_or(Bound::Unbounded, Bound::Included);
         let later = self.stale.range::<Identity, _>((from, Bound::Unbounded));
         let earlier = self.stale.iter().take_while(|host| first.is_some_and(|first| *host < first));
@@ -158,7 +158,7 @@ impl PreflightResults {
     }
 
     /// Selects up to `count` servers round-robin, beginning after `last`. Moves `last` to the last of them.
-    pub fn select_round_robin(
+    pub(crate) fn select_round_robin(
         &self,
         last: &mut Option<Identity>,
         count: usize,

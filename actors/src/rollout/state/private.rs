@@ -19,7 +19,7 @@ use crate::rollout::time::UnixMillis;
 
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct PrivatePart {
+pub(crate) struct PrivatePart {
     texts: ForeignTexts,
     /// The texts of the nested record `call`, which is kept for a rollback.
     texts_of_call: ForeignTexts,
@@ -43,7 +43,7 @@ struct ForeignTexts {
 }
 
 impl ServerRecord {
-    pub fn has_outstanding_steps(&self) -> bool {
+    pub(crate) fn has_outstanding_steps(&self) -> bool {
         self.once.as_ref().is_some_and(|once| !once.owed().is_empty())
     }
 
@@ -52,12 +52,12 @@ impl ServerRecord {
     /// `sealed` is the encrypted private part, which only stays in memory if it can't be decrypted. `sealed_debt` is a
     /// public field that is set if that part has an outstanding step. Its value is the issue time of the credentials
     /// that the server had when the part was encrypted.
-    pub const fn has_unreadable_steps(&self) -> bool {
+    pub(crate) const fn has_unreadable_steps(&self) -> bool {
         self.sealed.is_some() && self.sealed_debt.is_some()
     }
 
     /// Removes and returns the private part, and leaves what anybody may read. `None` if nothing is private.
-    pub fn take_private(&mut self) -> Option<PrivatePart> {
+    pub(crate) fn take_private(&mut self) -> Option<PrivatePart> {
         // In memory, several variants of `away` have a nested record. `as_stored` gives the value that a reader of the
         // stored record would get, in which only `Reconfigured` has one.
         self.away = self.away.as_stored();
@@ -72,7 +72,7 @@ impl ServerRecord {
     }
 
     /// Merges a decrypted private part back into the record.
-    pub fn restore_private(&mut self, part: PrivatePart) {
+    pub(crate) fn restore_private(&mut self, part: PrivatePart) {
         self.sealed = None;
         self.once = part.once;
         if let Some((at, limit)) = part.max_failures {

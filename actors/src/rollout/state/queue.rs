@@ -41,7 +41,7 @@ const PROBE_REFRESH_EVERY: Duration = Duration::from_secs(1);
 const QUICK_REFRESH_EVERY: Duration = Duration::from_millis(100);
 
 /// An attempt's request to configure its server.
-pub struct SlotRequest {
+pub(crate) struct SlotRequest {
     pub host: Identity,
     /// What the attempt is about to send, with its revision and a digest of its brokers.
     pub planned: PlannedChange,
@@ -57,14 +57,14 @@ pub struct SlotRequest {
 }
 
 /// A request that the canary limit of its revision allows.
-pub struct ClearedRequest {
+pub(crate) struct ClearedRequest {
     pub request: SlotRequest,
     /// How many servers may be unconfirmed. `None` for a probe.
     pub limit: Option<usize>,
 }
 
 #[derive(Default)]
-pub struct SlotQueue {
+pub(crate) struct SlotQueue {
     /// At most one request for each attempt.
     waiting: VecDeque<SlotRequest>,
     /// When an outdated request was last refreshed.
@@ -74,12 +74,12 @@ pub struct SlotQueue {
 }
 
 impl SlotQueue {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
 
     /// The number of attempts that have waited for longer than this.
-    pub fn waiting_longer_than(&self, time: Duration) -> usize {
+    pub(crate) fn waiting_longer_than(&self, time: Duration) -> usize {
         let is_open = |request: &&SlotRequest| !request.granted.is_closed();
         self.waiting.iter().filter(is_open).filter(|request| request.since.elapsed() > time).count()
     }
@@ -90,7 +90,7 @@ impl SlotQueue {
     }
 
     /// Returns a request to the front of the queue, because it got no slot after all.
-    pub fn push_front(&mut self, request: SlotRequest) {
+    pub(crate) fn push_front(&mut self, request: SlotRequest) {
         self.waiting.push_front(request);
     }
 
@@ -137,7 +137,7 @@ impl RolloutState {
 
     /// Takes the first request that may be granted from the queue. A probe uses up the clearance of its
     /// revision.
-    pub fn next_request(
+    pub(crate) fn next_request(
         &mut self,
         clearances: &mut BTreeMap<String, Clearance>,
         used: usize,
@@ -154,7 +154,7 @@ impl RolloutState {
     /// Refreshes the outdated requests whose turn has come, and returns the clearance of each revision in the queue.
     ///
     /// `is_draining` means that the instance is stopping.
-    pub fn refresh_outdated_requests(
+    pub(crate) fn refresh_outdated_requests(
         &mut self,
         digest: &str,
         is_draining: bool,

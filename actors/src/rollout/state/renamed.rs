@@ -15,7 +15,7 @@ use super::RolloutState;
 use crate::rollout::time::UnixMillis;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Renaming {
+pub(super) struct Renaming {
     old: Identity,
     new: Identity,
     /// When `old` was sent the reprovision request. A later request has another time, which invalidates the link.
@@ -35,7 +35,7 @@ impl Renaming {
 impl RolloutState {
     /// Notes that the server `old` has come back as `new`. Returns false if that was known already, or if `old` is
     /// not being reprovisioned.
-    pub fn note_renaming(&mut self, old: &Identity, new: &Identity) -> bool {
+    pub(crate) fn note_renaming(&mut self, old: &Identity, new: &Identity) -> bool {
         let Some(reprovisioned_at) = self.reprovisioned_at(old) else { return false };
         let renaming = Renaming { old: old.clone(), new: new.clone(), reprovisioned_at };
         let is_new = !self.fleet_scan.renamings.contains(&renaming);
@@ -48,13 +48,13 @@ impl RolloutState {
     }
 
     /// The message for operators about a reprovisioned server whose machine has another name now.
-    pub fn note_on_old_name(&self, host: &Identity) -> Option<String> {
+    pub(crate) fn note_on_old_name(&self, host: &Identity) -> Option<String> {
         let renaming = self.open_renamings().find(|renaming| renaming.old == *host)?;
         Some(format!("this server came back under the name {}; {}", renaming.new, renaming.remedy()))
     }
 
     /// The message for operators about the machine with the new name.
-    pub fn note_on_new_name(&self, host: &Identity) -> Option<String> {
+    pub(crate) fn note_on_new_name(&self, host: &Identity) -> Option<String> {
         let renaming = self.open_renamings().find(|renaming| renaming.new == *host)?;
         Some(format!(
             "this machine has the SSH host key of the missing server {}; {}",

@@ -50,7 +50,7 @@ impl ServerRecord {
 
     /// Whether the server has entered provisioning mode after a reprovision request, and admission has not accepted
     /// its machine.
-    pub fn is_pending_admission(&self) -> bool {
+    pub(crate) fn is_pending_admission(&self) -> bool {
         self.phase() == RecordPhase::Returned && self.failure_kind == Some(RecordFailureKind::Pending)
     }
 }
@@ -79,7 +79,7 @@ impl RolloutState {
     /// The record keeps an operator's request until the server is configured, so `request` leaves out one that has been
     /// sent already. `serves_as` is the name under which the server runs if its configuration has renamed it, and
     /// several machines may answer to either name.
-    pub fn subject<'a>(
+    pub(crate) fn subject<'a>(
         &'a self,
         host: &Identity,
         record: &'a ServerRecord,
@@ -134,13 +134,13 @@ impl RolloutState {
 
     /// What may have changed since a rollback, and so allows another retry. The *edition* stands for the inputs that
     /// all preflight checks share, such as the rules and our keys.
-    pub const fn retry_triggers<'a>(&self, revision: &'a str) -> RetryTriggers<'a> {
+    pub(crate) const fn retry_triggers<'a>(&self, revision: &'a str) -> RetryTriggers<'a> {
         let data_changed = self.records.preflight_results.edition_changed();
         RetryTriggers { revision, resumed: self.orders.resumed, data_changed }
     }
 
     /// Decides whether to reprovision this server now. `None` if it has no record.
-    pub fn decision(
+    pub(crate) fn decision(
         &self,
         host: &Identity,
         fleet: &FleetState<'_>,
@@ -150,14 +150,14 @@ impl RolloutState {
     }
 
     /// Whether the server did not answer the last ping or fleet scan.
-    pub fn is_silent(&self, host: &Identity) -> bool {
+    pub(crate) fn is_silent(&self, host: &Identity) -> bool {
         self.fleet_scan.silent.contains(host)
             || matches!(self.records.phase(host), Some(RecordPhase::Absent | RecordPhase::Lost))
     }
 
     /// Whether the expiry of the server's provisioning.jwt is unknown. The server needs that file to be provisioned
     /// again.
-    pub fn has_unknown_jwt_expiry(&self, host: &Identity) -> bool {
+    pub(crate) fn has_unknown_jwt_expiry(&self, host: &Identity) -> bool {
         self.records.get(host).is_none_or(|known| known.credential.provisioning_expires.is_none())
     }
 
@@ -208,52 +208,52 @@ impl RolloutState {
 
     /// Makes the renewal loop reconsider a server that it has skipped: at once if it is due, and otherwise at its
     /// regular time.
-    pub fn plan_again(&mut self, host: &Identity) {
+    pub(crate) fn plan_again(&mut self, host: &Identity) {
         self.records.plan_again(host);
         self.wake(&[Waiter::Renewal]);
     }
 
     /// Delays the next renewal of a server whose reprovision request has failed.
-    pub fn postpone(&mut self, host: &Identity, now: UnixSeconds) {
+    pub(crate) fn postpone(&mut self, host: &Identity, now: UnixSeconds) {
         self.records.postpone(host, now);
     }
 
     /// Starts a backoff, during which a server that is not responding or has refused a request is left alone.
-    pub fn back_off(&mut self, host: &Identity, now: UnixSeconds, time: Duration) {
+    pub(crate) fn back_off(&mut self, host: &Identity, now: UnixSeconds, time: Duration) {
         if self.records.get(host).is_some() {
             self.renewal.backoffs.insert(host.clone(), (now, time));
         }
     }
 
     /// Ends a server's backoff. Returns false if it had none.
-    pub fn end_backoff(&mut self, host: &Identity) -> bool {
+    pub(crate) fn end_backoff(&mut self, host: &Identity) -> bool {
         self.renewal.backoffs.remove(host).is_some()
     }
 
-    pub fn set_unpredictable_returned(&mut self, has_returned: bool) {
+    pub(crate) fn set_unpredictable_returned(&mut self, has_returned: bool) {
         self.renewal.has_unpredictable_returned = has_returned;
         self.wake(&[Waiter::Renewal]);
     }
 
     /// Drops concurrency to one server. It grows again with each successful renewal.
-    pub const fn restart_slow_start(&mut self, now: UnixMillis) {
+    pub(crate) const fn restart_slow_start(&mut self, now: UnixMillis) {
         self.records.pace.restart_slow_start(now);
     }
 
     /// Whether another server may receive this change now. A change that has not worked in this revision goes to one
     /// server at a time. Other changes don't wait for it.
-    pub fn has_room_for_change(&self, revision: &str, change: &ReplyDiff) -> bool {
+    pub(crate) fn has_room_for_change(&self, revision: &str, change: &ReplyDiff) -> bool {
         self.records.pace.has_worked(revision, change)
             || !self.renewal_tally().changes_on_trial.contains(change)
     }
 
     /// Notes that the helper or our keys have failed for a server.
-    pub fn note_failed_cycle(&mut self, host: &Identity, why: String, now: UnixMillis) {
+    pub(crate) fn note_failed_cycle(&mut self, host: &Identity, why: String, now: UnixMillis) {
         self.records.pace.cycle_failed(host, why, now);
     }
 
     /// Stores the result of a preflight check, and returns the previous one.
-    pub fn store_preflight_result(
+    pub(crate) fn store_preflight_result(
         &mut self,
         host: &Identity,
         found: Rehearsal,
@@ -279,12 +279,12 @@ impl RolloutState {
     }
 
     /// Why no token can be issued.
-    pub fn signer_error(&self) -> Option<&str> {
+    pub(crate) fn signer_error(&self) -> Option<&str> {
         self.renewal.signer_error.as_deref()
     }
 
     /// Notes when `jwt_signing_token` expires, or why no token can be issued.
-    pub fn note_signer(&mut self, expires: Result<Option<UnixSeconds>, String>) {
+    pub(crate) fn note_signer(&mut self, expires: Result<Option<UnixSeconds>, String>) {
         if let Ok(expires) = expires {
             self.records.schedule.signer_expires = expires;
         }
@@ -292,12 +292,12 @@ impl RolloutState {
     }
 
     /// The tokens and certificates of this instance.
-    pub fn logins(&self) -> &[OwnCredential] {
+    pub(crate) fn logins(&self) -> &[OwnCredential] {
         &self.renewal.logins
     }
 
     /// Stores this instance's own credentials. `own_ca` is the expiry of the CA with which this instance signs.
-    pub fn note_own_credentials(
+    pub(crate) fn note_own_credentials(
         &mut self,
         logins: Vec<OwnCredential>,
         own_ca: Option<UnixSeconds>,

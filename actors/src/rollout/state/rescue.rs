@@ -37,7 +37,7 @@ named_enum! {
 
 impl RescueCause {
     /// The message for operators.
-    pub const fn note(self) -> &'static str {
+    pub(crate) const fn note(self) -> &'static str {
         match self {
             Self::Configuration => {
                 "the rescue script recovered the server from a configuration that kept it out \
@@ -50,7 +50,7 @@ impl RescueCause {
 
 /// The rescue that has led to a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServerRescue {
+pub(crate) struct ServerRescue {
     pub cause: RescueCause,
     /// The server gets the configuration that has locked it out once more.
     pub is_repetition: bool,
@@ -62,7 +62,7 @@ pub struct ServerRescue {
 impl ServerRecord {
     /// What the server was rescued from, given that it is in provisioning mode now. `is_silent` means that it did not
     /// answer the last fleet scan.
-    pub fn rescue_cause(&self, is_silent: bool, now: UnixMillis) -> Option<RescueCause> {
+    pub(crate) fn rescue_cause(&self, is_silent: bool, now: UnixMillis) -> Option<RescueCause> {
         // We have sent it into provisioning mode or shut it down ourselves, so it was not locked out.
         if self.is_reprovisioning() || self.is_retired() {
             return None;
@@ -104,7 +104,7 @@ impl ServerRecord {
     }
 
     /// The rescue that has led to the server's latest change.
-    pub fn rescue(&self) -> Option<ServerRescue> {
+    pub(crate) fn rescue(&self) -> Option<ServerRescue> {
         self.change.as_ref()?.rescue
     }
 }

@@ -15,10 +15,10 @@ use super::record::{LossInsight, RecordPhase, ServerChange, ServerRecord};
 use crate::rollout::time::UnixMillis;
 
 /// Number of finished results that are kept.
-pub const WINDOW: usize = 200;
+pub(crate) const WINDOW: usize = 200;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ChangeOutcome {
+pub(crate) enum ChangeOutcome {
     /// The change is under way.
     UnderWay,
     /// The server has come into service, as far as this instance can tell.
@@ -33,7 +33,7 @@ pub enum ChangeOutcome {
 }
 
 #[derive(Debug, Clone)]
-pub struct ChangeResult {
+pub(crate) struct ChangeResult {
     pub change: ServerChange,
     pub outcome: ChangeOutcome,
     /// Since when the change has this outcome.
@@ -45,7 +45,7 @@ pub struct ChangeResult {
 
 impl ChangeResult {
     /// The result of a server's latest change, from its record. `None` if the server has had no change that counts.
-    pub fn of(record: &ServerRecord) -> Option<Self> {
+    pub(crate) fn of(record: &ServerRecord) -> Option<Self> {
         // `is_foreseen`: when we reprovisioned the server, we expected that it would be shut down (`is_retired`) or
         // wait in provisioning mode (`Returned`). So this result says nothing about other servers.
         if record.is_foreseen() && (record.is_retired() || record.phase() == RecordPhase::Returned) {
@@ -103,7 +103,7 @@ impl ChangeResult {
     /// The result of a server's first provisioning, which counts for the canary limit.
     ///
     /// The result still counts after a renewal has replaced `record.change`, so the record keeps it in `admitted`.
-    pub fn of_first_provisioning(record: &ServerRecord) -> Option<Self> {
+    pub(crate) fn of_first_provisioning(record: &ServerRecord) -> Option<Self> {
         if let Some(latest) = Self::of(record)
             && !latest.change.is_renewal
         {
@@ -114,22 +114,22 @@ impl ChangeResult {
         Some(Self { change, outcome: ChangeOutcome::Confirmed, at, is_configuration_blameless: false })
     }
 
-    pub const fn is_lost(&self) -> bool {
+    pub(crate) const fn is_lost(&self) -> bool {
         matches!(self.outcome, ChangeOutcome::Lost(_))
     }
 
-    pub fn is_confirmed(&self) -> bool {
+    pub(crate) fn is_confirmed(&self) -> bool {
         self.outcome == ChangeOutcome::Confirmed
     }
 
-    pub fn is_under_way(&self) -> bool {
+    pub(crate) fn is_under_way(&self) -> bool {
         self.outcome == ChangeOutcome::UnderWay
     }
 }
 
 /// At most one result for each server.
 #[derive(Debug, Default)]
-pub struct ChangeResults {
+pub(crate) struct ChangeResults {
     ordered: BTreeMap<(UnixMillis, Identity), ChangeResult>,
     /// The start of each server's change, by which its result is found in `ordered`.
     started: HashMap<Identity, UnixMillis>,
@@ -141,24 +141,24 @@ pub struct ChangeResults {
 }
 
 impl ChangeResults {
-    pub fn get(&self, host: &Identity) -> Option<&ChangeResult> {
+    pub(crate) fn get(&self, host: &Identity) -> Option<&ChangeResult> {
         let started = *self.started.get(host)?;
         self.ordered.get(&(started, host.clone()))
     }
 
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&Identity, &ChangeResult)> + Clone {
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (&Identity, &ChangeResult)> + Clone {
         self.ordered.iter().map(|((_, host), result)| (host, result))
     }
 
-    pub fn values(&self) -> impl DoubleEndedIterator<Item = &ChangeResult> + Clone {
+    pub(crate) fn values(&self) -> impl DoubleEndedIterator<Item = &ChangeResult> + Clone {
         self.ordered.values()
     }
 
-    pub const fn lost(&self) -> usize {
+    pub(crate) const fn lost(&self) -> usize {
         self.lost
     }
 
-    pub fn remove(&mut self, host: &Identity) -> Option<ChangeResult> {
+    pub(crate) fn remove(&mut self, host: &Identity) -> Option<ChangeResult> {
         let started = self.started.remove(host)?;
         let old = self.ordered.remove(&(started, host.clone()))?;
 
@@ -173,7 +173,7 @@ impl ChangeResults {
 
     /// Sets a server's result, and evicts the oldest finished one if the window is full. Returns false if the change
     /// is too old to count.
-    pub fn insert(&mut self, host: &Identity, result: ChangeResult) -> bool {
+    pub(crate) fn insert(&mut self, host: &Identity, result: ChangeResult) -> bool {
         self.remove(host);
 
         // A change that is under way is kept whenever it began, because its server is still unconfirmed.
@@ -201,7 +201,7 @@ impl ChangeResults {
     }
 
     /// Disregards the changes that began before this time. Returns false if they were disregarded already.
-    pub fn start_over(&mut self, from: UnixMillis) -> bool {
+    pub(crate) fn start_over(&mut self, from: UnixMillis) -> bool {
         if from <= self.from {
             return false;
         }
@@ -218,7 +218,11 @@ impl ChangeResults {
     ///
     /// Changes that are under way don't interrupt a streak. After such a streak, callers disregard the earlier losses,
     /// which can end a pause.
-    pub fn latest_streak(&self, count: usize, counts: impl Fn(&ChangeResult) -> bool) -> Option<UnixMillis> {
+    pub(crate) fn latest_streak(
+        &self,
+        count: usize,
+        counts: impl Fn(&ChangeResult) -> bool,
+    ) -> Option<UnixMillis> {
         let mut streak = 0;
         for result in self.values().rev().filter(|result| !result.is_under_way()) {
             streak = if result.is_confirmed() && counts(result) { streak + 1 } else { 0 };

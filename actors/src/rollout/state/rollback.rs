@@ -34,7 +34,7 @@ pub(crate) struct Rollback {
 
 /// The changes in the deployment that may have fixed the cause of a rollback, and so allow another retry.
 #[derive(Debug, Clone, Copy)]
-pub struct RetryTriggers<'a> {
+pub(crate) struct RetryTriggers<'a> {
     /// The latest revision of helper and configuration.
     pub revision: &'a str,
     /// When an operator last ran `resume`.
@@ -45,12 +45,16 @@ pub struct RetryTriggers<'a> {
 
 impl Rollback {
     /// The number of rollbacks that count against the retries. A new revision or `resume` resets it.
-    pub fn failures(&self, triggers: RetryTriggers<'_>) -> usize {
+    pub(crate) fn failures(&self, triggers: RetryTriggers<'_>) -> usize {
         if self.revision == triggers.revision && self.at >= triggers.resumed { self.times } else { 0 }
     }
 
     /// When the server may be reprovisioned again. `None` if something has to change first.
-    pub fn retry_at(&self, triggers: RetryTriggers<'_>, confirm_within: Duration) -> Option<UnixMillis> {
+    pub(crate) fn retry_at(
+        &self,
+        triggers: RetryTriggers<'_>,
+        confirm_within: Duration,
+    ) -> Option<UnixMillis> {
         // Without a rollback that counts, the retry time is the start of the epoch, which means at once.
         let Some(retries) = self.failures(triggers).checked_sub(1) else {
             return Some(UnixMillis::default());

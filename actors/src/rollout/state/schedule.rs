@@ -35,7 +35,7 @@ const LEAD_TIMES_KEPT: Duration = Duration::from_secs(30);
 /// The CA of an issued certificate, according to a server's record. The order is that of `seen`, and then that of
 /// `expires`, so the greatest is the CA of the latest certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct KnownCa {
+pub(crate) struct KnownCa {
     /// When the credential that came with it was issued.
     seen: UnixSeconds,
     pub expires: UnixSeconds,
@@ -51,7 +51,7 @@ struct OwnCa {
 
 /// When to evaluate a due server again.
 #[derive(Debug, Clone, Copy)]
-pub struct NextEvaluation {
+pub(crate) struct NextEvaluation {
     /// The longest delay.
     pub longest: Duration,
     /// A time at which the decision changes.
@@ -61,7 +61,7 @@ pub struct NextEvaluation {
 }
 
 #[derive(Debug, Default)]
-pub struct RenewalSchedule {
+pub(crate) struct RenewalSchedule {
     settings: RenewalSettings,
     /// When to consider each server. May contain outdated entries.
     planned: BTreeSet<(UnixSeconds, Identity)>,
@@ -90,7 +90,7 @@ pub struct RenewalSchedule {
 }
 
 impl RenewalSchedule {
-    pub fn new(
+    pub(crate) fn new(
         settings: RenewalSettings,
         token_validity: Option<Duration>,
         confirm_within: Duration,
@@ -98,11 +98,11 @@ impl RenewalSchedule {
         Self { settings, token_validity, confirm_within, ..Self::default() }
     }
 
-    pub const fn is_rollback_enabled(&self) -> bool {
+    pub(crate) const fn is_rollback_enabled(&self) -> bool {
         self.settings.put_back
     }
 
-    pub const fn renews_automatically(&self) -> bool {
+    pub(crate) const fn renews_automatically(&self) -> bool {
         self.settings.enabled
     }
 
@@ -111,12 +111,12 @@ impl RenewalSchedule {
     }
 
     /// `renewal.max_failures`. `None` if it is not set.
-    pub const fn max_failures(&self) -> Option<usize> {
+    pub(crate) const fn max_failures(&self) -> Option<usize> {
         self.settings.max_failures
     }
 
     /// Plans the renewal of a server whose record has changed, and notes its CA if that is the latest one seen.
-    pub fn add(&mut self, host: &Identity, record: &ServerRecord) {
+    pub(crate) fn add(&mut self, host: &Identity, record: &ServerRecord) {
         let credential = &record.credential;
         if let Some(expires) = credential.ca_expires {
             let ca = KnownCa { seen: credential.began(), expires };
@@ -133,14 +133,14 @@ impl RenewalSchedule {
     }
 
     /// Notes when the CA expires with which this instance signs now.
-    pub fn note_own_ca(&mut self, expires: UnixSeconds, now: UnixSeconds) {
+    pub(crate) fn note_own_ca(&mut self, expires: UnixSeconds, now: UnixSeconds) {
         if self.own_ca.is_none_or(|known| known.expires != expires) {
             self.own_ca = Some(OwnCa { since: now, expires });
         }
     }
 
     /// Delays the next renewal of a server whose reprovision request has failed.
-    pub fn postpone(&mut self, host: &Identity, credential: &ServerCredential, now: UnixSeconds) {
+    pub(crate) fn postpone(&mut self, host: &Identity, credential: &ServerCredential, now: UnixSeconds) {
         let Some(at) = self.renews(host, credential) else { return };
         let Some(expires) = credential.expires else { return };
 
@@ -150,7 +150,7 @@ impl RenewalSchedule {
     }
 
     /// When the server is renewed. A hash of its name selects the moment, so it is the same on all instances.
-    pub fn renews(&self, host: &Identity, credential: &ServerCredential) -> Option<UnixSeconds> {
+    pub(crate) fn renews(&self, host: &Identity, credential: &ServerCredential) -> Option<UnixSeconds> {
         if !self.settings.enabled {
             return None;
         }
@@ -176,7 +176,7 @@ impl RenewalSchedule {
     }
 
     /// Until when a server that is due at `due` waits for `renewal.window`. `None` if it doesn't wait.
-    pub fn wait_for_window(
+    pub(crate) fn wait_for_window(
         &self,
         credential: &ServerCredential,
         due: UnixSeconds,
@@ -195,7 +195,12 @@ impl RenewalSchedule {
     }
 
     /// Whether `renewal.between` is over, and so is the first window that the server could have used.
-    pub fn is_overdue(&self, host: &Identity, credential: &ServerCredential, now: UnixSeconds) -> bool {
+    pub(crate) fn is_overdue(
+        &self,
+        host: &Identity,
+        credential: &ServerCredential,
+        now: UnixSeconds,
+    ) -> bool {
         let [_, end] = self.settings.between.0;
         let window = || self.window_for(credential, self.renews(host, credential)?);
         credential.at(end).is_some_and(|at| at < now) && window().is_none_or(|open| open.end <= now)
@@ -209,13 +214,13 @@ impl RenewalSchedule {
 
     /// When emergency renewal begins: in the last 2 % of a credential's lifetime. That period is extended to the time
     /// that a few renewals take, or to the lead time, but not beyond 10 %.
-    pub fn emergency_from(&self, credential: &ServerCredential) -> Option<UnixSeconds> {
+    pub(crate) fn emergency_from(&self, credential: &ServerCredential) -> Option<UnixSeconds> {
         let (expires, life) = credential.expires.zip(credential.life())?;
         let period = (life / 50).max(3 * self.confirm_within).max(self.lead_time(expires)).min(life / 10);
         Some(expires - period)
     }
 
-    pub fn is_about_to_expire(&self, credential: &ServerCredential, now: UnixSeconds) -> bool {
+    pub(crate) fn is_about_to_expire(&self, credential: &ServerCredential, now: UnixSeconds) -> bool {
         self.emergency_from(credential).is_some_and(|from| from <= now)
     }
 
@@ -223,7 +228,7 @@ impl RenewalSchedule {
     /// for `confirm_within`.
     ///
     /// That is the case in the second half of the emergency period, and within the lead time.
-    pub fn is_too_late_for_slow_start(&self, credential: &ServerCredential, now: UnixSeconds) -> bool {
+    pub(crate) fn is_too_late_for_slow_start(&self, credential: &ServerCredential, now: UnixSeconds) -> bool {
         let Some((from, expires)) = self.emergency_from(credential).zip(credential.expires) else {
             return false;
         };
@@ -232,7 +237,7 @@ impl RenewalSchedule {
 
     /// Whether the lead time has begun: so many servers expire with this one or soon after it that reprovisioning has
     /// to start.
-    pub fn is_short_of_time(&self, credential: &ServerCredential, now: UnixSeconds) -> bool {
+    pub(crate) fn is_short_of_time(&self, credential: &ServerCredential, now: UnixSeconds) -> bool {
         credential.expires.is_some_and(|expires| expires.since(now) <= self.lead_time(expires))
     }
 
@@ -270,7 +275,7 @@ impl RenewalSchedule {
 
     /// Whether the server may be unable to return once its credential has expired. With an expired certificate, a
     /// server can't connect. What it does with an expired token depends on its version.
-    pub fn may_lock_out(&self, credential: &ServerCredential) -> bool {
+    pub(crate) fn may_lock_out(&self, credential: &ServerCredential) -> bool {
         // Without tokens, servers use certificates. `returns_by_itself`: Choria enters provisioning mode when it
         // starts with an expired token.
         self.settings.enabled && (self.token_validity.is_none() || credential.returns_by_itself != Some(true))
@@ -285,7 +290,7 @@ impl RenewalSchedule {
     ///   before it expires.
     ///
     /// The renewal updates `seen`. If it has gained nothing, the other servers are therefore blocked again.
-    pub fn may_have_new_ca(&self, now: UnixSeconds) -> bool {
+    pub(crate) fn may_have_new_ca(&self, now: UnixSeconds) -> bool {
         let Some(KnownCa { seen, expires }) = self.ca else { return false };
 
         let has_better_signer = self.own_ca.is_some_and(|own| own.since >= seen && own.expires > expires);
@@ -297,7 +302,7 @@ impl RenewalSchedule {
     }
 
     /// When [`Self::pop_due`] may have another server.
-    pub fn next_due(&self) -> Option<UnixSeconds> {
+    pub(crate) fn next_due(&self) -> Option<UnixSeconds> {
         if self.due.is_empty() {
             self.planned.first().into_iter().chain(self.held.first()).map(|(at, _)| *at).min()
         } else {
@@ -308,7 +313,7 @@ impl RenewalSchedule {
 
     /// Removes and returns the due server that expires first, with its expiry. `schedule_evaluation` schedules it
     /// again.
-    pub fn pop_due(
+    pub(crate) fn pop_due(
         &mut self,
         servers: &BTreeMap<Identity, Box<ServerRecord>>,
         now: UnixSeconds,
@@ -355,7 +360,7 @@ impl RenewalSchedule {
     }
 
     /// Schedules the next evaluation of a due server.
-    pub fn schedule_evaluation(
+    pub(crate) fn schedule_evaluation(
         &mut self,
         host: &Identity,
         expires: UnixSeconds,
@@ -367,12 +372,12 @@ impl RenewalSchedule {
         if is_held { &mut self.held } else { &mut self.planned }.insert((at, host.clone()));
     }
 
-    pub fn has_held(&self) -> bool {
+    pub(crate) fn has_held(&self) -> bool {
         !self.held.is_empty()
     }
 
     /// Makes the servers due again that have waited while renewal was stopped or backing off.
-    pub fn release_held(&mut self) {
+    pub(crate) fn release_held(&mut self) {
         let held = std::mem::take(&mut self.held);
         self.planned.extend(held.into_iter().map(|(_, host)| (UnixSeconds::default(), host)));
     }

@@ -12,34 +12,34 @@ use crate::journal::JournalHandle;
 use crate::rollout::time::UnixMillis;
 
 /// The prefix of the keys in the journal. The server's name follows.
-pub const SILENT: &str = "silent.";
+pub(crate) const SILENT: &str = "silent.";
 
 #[derive(Default)]
-pub struct SilentServers {
+pub(crate) struct SilentServers {
     since: HashMap<Identity, UnixMillis>,
     /// `None` until the stored times have been restored.
     journal: Option<JournalHandle>,
 }
 
 impl SilentServers {
-    pub const fn restored(since: HashMap<Identity, UnixMillis>, journal: JournalHandle) -> Self {
+    pub(crate) const fn restored(since: HashMap<Identity, UnixMillis>, journal: JournalHandle) -> Self {
         Self { since, journal: Some(journal) }
     }
 
-    pub const fn all(&self) -> &HashMap<Identity, UnixMillis> {
+    pub(crate) const fn all(&self) -> &HashMap<Identity, UnixMillis> {
         &self.since
     }
 
-    pub fn contains(&self, host: &Identity) -> bool {
+    pub(crate) fn contains(&self, host: &Identity) -> bool {
         self.since.contains_key(host)
     }
 
-    pub fn since(&self, host: &Identity) -> Option<UnixMillis> {
+    pub(crate) fn since(&self, host: &Identity) -> Option<UnixMillis> {
         self.since.get(host).copied()
     }
 
     /// Notes that a server has not answered at this time. Returns since when it has not been responding.
-    pub fn note(&mut self, host: &Identity, at: UnixMillis) -> UnixMillis {
+    pub(crate) fn note(&mut self, host: &Identity, at: UnixMillis) -> UnixMillis {
         *self.since.entry(host.clone()).or_insert_with(|| {
             if let Some(journal) = &self.journal {
                 journal.put(format!("{SILENT}{host}"), &at);
@@ -49,7 +49,7 @@ impl SilentServers {
     }
 
     /// Removes a server. Returns whether it was in the set.
-    pub fn remove(&mut self, host: &Identity) -> bool {
+    pub(crate) fn remove(&mut self, host: &Identity) -> bool {
         let was_silent = self.since.remove(host).is_some();
         if was_silent && let Some(journal) = &self.journal {
             journal.delete(&format!("{SILENT}{host}"));
@@ -58,7 +58,7 @@ impl SilentServers {
     }
 
     /// Keeps the servers for which `holds` is true, given their name and the start of their silence.
-    pub fn retain(&mut self, holds: impl Fn(&Identity, UnixMillis) -> bool) {
+    pub(crate) fn retain(&mut self, holds: impl Fn(&Identity, UnixMillis) -> bool) {
         let ended = self.since.iter().filter(|(host, since)| !holds(host, **since));
         for host in ended.map(|(host, _)| host.clone()).collect::<Vec<_>>() {
             self.remove(&host);

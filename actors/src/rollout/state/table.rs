@@ -33,7 +33,7 @@ const MAX_SERVERS: usize = 500_000;
 
 /// The timers of a server that the confirmation loop is waiting for.
 #[derive(Debug, Clone, Copy)]
-pub struct Awaited {
+pub(crate) struct Awaited {
     /// Since when this process could have seen the server in its present phase.
     pub since: Instant,
     /// When to ping the server next. `None` until the first ping is planned.
@@ -41,7 +41,7 @@ pub struct Awaited {
 }
 
 #[derive(Default)]
-pub struct RecordTable {
+pub(crate) struct RecordTable {
     /// Records are large, and the nodes of the map are often half empty, so they are boxed.
     servers: BTreeMap<Identity, Box<ServerRecord>>,
     /// For servers that the helper has renamed: the name in the record, by the name under which the server runs.
@@ -83,19 +83,23 @@ pub struct RecordTable {
 }
 
 impl RecordTable {
-    pub fn new(canary_limits: CanaryLimits, schedule: RenewalSchedule, lacks_fleet_connection: bool) -> Self {
+    pub(crate) fn new(
+        canary_limits: CanaryLimits,
+        schedule: RenewalSchedule,
+        lacks_fleet_connection: bool,
+    ) -> Self {
         Self { lacks_fleet_connection, canary_limits, schedule, ..Self::default() }
     }
 
-    pub const fn canary_limits(&self) -> &CanaryLimits {
+    pub(crate) const fn canary_limits(&self) -> &CanaryLimits {
         &self.canary_limits
     }
 
-    pub const fn schedule(&self) -> &RenewalSchedule {
+    pub(crate) const fn schedule(&self) -> &RenewalSchedule {
         &self.schedule
     }
 
-    pub const fn requested(&self) -> &BTreeSet<Identity> {
+    pub(crate) const fn requested(&self) -> &BTreeSet<Identity> {
         &self.requested
     }
 
@@ -103,64 +107,64 @@ impl RecordTable {
         &self.reprovisioning
     }
 
-    pub const fn with_outstanding_steps(&self) -> &BTreeSet<Identity> {
+    pub(crate) const fn with_outstanding_steps(&self) -> &BTreeSet<Identity> {
         &self.with_outstanding_steps
     }
 
-    pub const fn servers_by_network(&self) -> &BTreeMap<NetworkName, usize> {
+    pub(crate) const fn servers_by_network(&self) -> &BTreeMap<NetworkName, usize> {
         &self.servers_by_network
     }
 
-    pub const fn unwritten(&self) -> &BTreeSet<Identity> {
+    pub(crate) const fn unwritten(&self) -> &BTreeSet<Identity> {
         &self.unwritten
     }
 
-    pub const fn generation(&self) -> u64 {
+    pub(crate) const fn generation(&self) -> u64 {
         self.generation
     }
 
-    pub fn get(&self, host: &Identity) -> Option<&ServerRecord> {
+    pub(crate) fn get(&self, host: &Identity) -> Option<&ServerRecord> {
         self.servers.get(host).map(Box::as_ref)
     }
 
-    pub fn phase(&self, host: &Identity) -> Option<RecordPhase> {
+    pub(crate) fn phase(&self, host: &Identity) -> Option<RecordPhase> {
         self.get(host).map(ServerRecord::phase)
     }
 
-    pub const fn all(&self) -> &BTreeMap<Identity, Box<ServerRecord>> {
+    pub(crate) const fn all(&self) -> &BTreeMap<Identity, Box<ServerRecord>> {
         &self.servers
     }
 
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.servers.len() >= MAX_SERVERS
     }
 
     /// Maps the name under which a server runs to the name in its record.
-    pub fn recorded_name<'a>(&'a self, running: &'a Identity) -> &'a Identity {
+    pub(crate) fn recorded_name<'a>(&'a self, running: &'a Identity) -> &'a Identity {
         self.renamed.get(running).unwrap_or(running)
     }
 
     /// The name under which this server runs.
-    pub fn running_name(&self, host: &Identity) -> Identity {
+    pub(crate) fn running_name(&self, host: &Identity) -> Identity {
         self.get(host).and_then(|record| record.serves_as.as_ref()).unwrap_or(host).clone()
     }
 
-    pub fn awaited_records(&self) -> impl Iterator<Item = (&Identity, &ServerRecord)> {
+    pub(crate) fn awaited_records(&self) -> impl Iterator<Item = (&Identity, &ServerRecord)> {
         self.awaited.keys().filter_map(|host| Some((host, self.get(host)?)))
     }
 
     /// The servers whose renewal is in progress or has failed, by name.
-    pub fn open_renewals(&self) -> impl Iterator<Item = (&Identity, &ServerRecord)> {
+    pub(crate) fn open_renewals(&self) -> impl Iterator<Item = (&Identity, &ServerRecord)> {
         self.open_renewals.iter().filter_map(|host| Some((host, self.get(host)?)))
     }
 
-    pub fn awaited_since(&self, host: &Identity) -> Option<Instant> {
+    pub(crate) fn awaited_since(&self, host: &Identity) -> Option<Instant> {
         self.awaited.get(host).map(|awaited| awaited.since)
     }
 
     /// Calls `plan` for each awaited server whose ping is due or not planned yet. Returns the time of the earliest
     /// ping among the other servers.
-    pub fn plan_checks(
+    pub(crate) fn plan_checks(
         &mut self,
         now: Instant,
         mut plan: impl FnMut(&Identity, &ServerRecord, &mut Awaited),
@@ -178,13 +182,13 @@ impl RecordTable {
     }
 
     /// Sets the start of the time within which a server has to come into service.
-    pub fn await_from(&mut self, host: &Identity, since: Instant) {
+    pub(crate) fn await_from(&mut self, host: &Identity, since: Instant) {
         if let Some(awaited) = self.awaited.get_mut(host) {
             awaited.since = since;
         }
     }
 
-    pub fn stop_awaiting(&mut self, host: &Identity) {
+    pub(crate) fn stop_awaiting(&mut self, host: &Identity) {
         self.awaited.remove(host);
     }
 
@@ -227,7 +231,7 @@ impl RecordTable {
 
     /// Sets `login`, the digest of the client identity that sends authorization checks. An answer only holds for the
     /// identity that asked, so all checks are rescheduled when the identity changes.
-    pub fn check_as(&mut self, login: u64) {
+    pub(crate) fn check_as(&mut self, login: u64) {
         if self.authorization_checks.login.replace(login) == Some(login) {
             return;
         }
@@ -258,7 +262,7 @@ impl RecordTable {
     }
 
     /// Notes in memory that a server in service has answered. This is not worth a write.
-    pub fn note_answer(&mut self, host: &Identity, seen: UnixMillis) {
+    pub(crate) fn note_answer(&mut self, host: &Identity, seen: UnixMillis) {
         if let Some(record) = self.serving_mut(host) {
             record.seen = seen;
             record.failure = None;
@@ -266,14 +270,14 @@ impl RecordTable {
     }
 
     /// Notes in memory why a server in service could not be reprovisioned. This is not worth a write either.
-    pub fn note_failed_reprovision(&mut self, host: &Identity, reason: &str) {
+    pub(crate) fn note_failed_reprovision(&mut self, host: &Identity, reason: &str) {
         if let Some(record) = self.serving_mut(host) {
             record.failure = Some(reason.to_owned());
         }
     }
 
     /// Sets a server's broker network in memory, without a write to the journal or the bucket.
-    pub fn note_placement(&mut self, host: &Identity, placement: Placement) {
+    pub(crate) fn note_placement(&mut self, host: &Identity, placement: Placement) {
         let is_known = self.servers.contains_key(host);
         self.count_network(host, placement.network.as_ref().filter(|_| is_known));
         if let Some(record) = self.servers.get_mut(host) {
@@ -302,7 +306,7 @@ impl RecordTable {
 
     /// Takes in a record that another instance wrote just before our attempt to provision the server. If that attempt
     /// changes nothing, that record is restored. See [`ServerRecord::note_predecessor`].
-    pub fn note_predecessor(&mut self, host: &Identity, other: ServerRecord) {
+    pub(crate) fn note_predecessor(&mut self, host: &Identity, other: ServerRecord) {
         if let Some(record) = self.servers.get_mut(host) {
             record.note_predecessor(other);
         }

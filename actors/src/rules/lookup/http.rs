@@ -88,7 +88,7 @@ pub(super) struct HttpRows {
 impl HttpRows {
     /// Checks the settings without sending a request. Paths are relative to `directory`, and are added to `seen`, so
     /// that the rules are read again when one of these files changes.
-    pub fn open(
+    pub(super) fn open(
         keys: &LookupKeys,
         layout: TableLayout,
         directory: &Path,
@@ -140,7 +140,7 @@ impl HttpRows {
     }
 
     /// The value of the header `Authorization`.
-    pub fn authorization(&self) -> Result<Option<Zeroizing<String>>, String> {
+    pub(super) fn authorization(&self) -> Result<Option<Zeroizing<String>>, String> {
         let Some(file) = &self.token_file else { return Ok(None) };
         // `is_closed_to_others` decides whether the file's permissions are strict enough for a secret.
         let text = read_credential(file, is_closed_to_others).map_err(|error| chain(&error))?;
@@ -158,7 +158,7 @@ impl HttpRows {
 
     /// Asks for each of the keys, which are the full and the short name of one server. All are asked, so that
     /// two different rows are noticed.
-    pub async fn row(&self, keys: &[&str]) -> Result<FoundRow, HttpLookupError> {
+    pub(super) async fn row(&self, keys: &[&str]) -> Result<FoundRow, HttpLookupError> {
         let mut found = FoundRow::None;
         for key in keys {
             found = match (found, self.search(key).await?) {
@@ -174,7 +174,7 @@ impl HttpRows {
 
     /// Whether this error means that the inventory is down or rate-limits us. `None` if it is an answer about the
     /// server.
-    pub fn outage(&self, error: &HttpLookupError) -> Option<InventoryOutage> {
+    pub(super) fn outage(&self, error: &HttpLookupError) -> Option<InventoryOutage> {
         use HttpLookupError::{Denied, Request, Status};
 
         match error {

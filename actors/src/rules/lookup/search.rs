@@ -65,7 +65,7 @@ struct FirstPage {
 }
 
 impl<'a> Search<'a> {
-    pub const fn new(key: &'a str, layout: &'a TableLayout) -> Self {
+    pub(super) const fn new(key: &'a str, layout: &'a TableLayout) -> Self {
         Self {
             key,
             layout,
@@ -80,7 +80,7 @@ impl<'a> Search<'a> {
     }
 
     /// Adds the next response. Until a response has had rows (`count` is 0), each one counts as the first.
-    pub fn add(&mut self, table: &Table) -> Result<(), RowSearchError> {
+    pub(super) fn add(&mut self, table: &Table) -> Result<(), RowSearchError> {
         if let Some(row) = table.listed_row(&[self.key]).map_err(RowSearchError::Row)? {
             if self.found.is_some() {
                 return Err(RowSearchError::SeveralRows);
@@ -135,7 +135,7 @@ impl<'a> Search<'a> {
     /// 3. The response doesn't prove that the server is unknown, which is an error.
     /// 4. The server is unknown. Rules that read the page get it without rows (`EmptyPage`), so that they can still
     ///    test a field such as `row.count`.
-    pub fn finish(mut self) -> Result<FoundRow, RowSearchError> {
+    pub(super) fn finish(mut self) -> Result<FoundRow, RowSearchError> {
         if self.found.is_none()
             && let Some(row) = self.own_row.take()
         {

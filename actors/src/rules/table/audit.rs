@@ -58,7 +58,7 @@ impl ColumnAudit {
 }
 
 impl CellAudit {
-    pub fn of<'t>(templates: impl Iterator<Item = &'t StepTemplate>) -> Self {
+    pub(crate) fn of<'t>(templates: impl Iterator<Item = &'t StepTemplate>) -> Self {
         let mut audit = Self::default();
         for template in templates {
             audit.collect(template);
@@ -68,7 +68,7 @@ impl CellAudit {
     }
 
     /// Also audits for cells that would become syntax when they are inserted into this output of a rule.
-    pub fn check_insertions(&mut self, reply: &StepTemplate) {
+    pub(crate) fn check_insertions(&mut self, reply: &StepTemplate) {
         for (name, column) in &mut self.columns {
             if let Some(part) = parts_reading_column(reply, name)
                 && !column.insertions.contains(&part)
@@ -79,7 +79,7 @@ impl CellAudit {
     }
 
     /// The columns that the rules refer to, in lower case.
-    pub fn wanted(&self) -> BTreeSet<String> {
+    pub(crate) fn wanted(&self) -> BTreeSet<String> {
         self.columns.keys().map(|name| name.to_lowercase()).collect()
     }
 

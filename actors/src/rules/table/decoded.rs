@@ -35,11 +35,11 @@ pub(super) struct DecodedCell {
 }
 
 impl DecodedCell {
-    pub fn plain(value: Value) -> Arc<Self> {
+    pub(super) fn plain(value: Value) -> Arc<Self> {
         Self::new(value, false)
     }
 
-    pub fn new(value: Value, needs_ansible: bool) -> Arc<Self> {
+    pub(super) fn new(value: Value, needs_ansible: bool) -> Arc<Self> {
         Arc::new(Self {
             value,
             needs_ansible,
@@ -49,7 +49,7 @@ impl DecodedCell {
     }
 
     /// Notes that the cell is audited under this name. Returns false if it has been before.
-    pub fn begin_audit(&self, name: &str, layout: &TableLayout) -> bool {
+    pub(crate) fn begin_audit(&self, name: &str, layout: &TableLayout) -> bool {
         // `wanted` has the columns that the rules refer to, in lower case.
         let is_lower_case = layout.wanted.contains(name);
         let mark = if is_lower_case { &self.is_audited_in_lower_case } else { &self.is_audited_as_written };
@@ -76,7 +76,7 @@ pub(super) struct RecentCells<'t> {
 
 impl<'t> RecentCells<'t> {
     /// Calls `decode` with the text of the field, unless an earlier row had the same name and text.
-    pub fn get_or_decode(
+    pub(crate) fn get_or_decode(
         &mut self,
         member: &Member<'t>,
         decode: impl FnOnce(&str) -> Result<Arc<DecodedCell>, RowDefect>,

@@ -18,8 +18,10 @@ use quartermaster_runtime::config::{Faults, Severity};
 
 use super::ansible::HostRows;
 use super::index::{EntryKind, RowDefect, normalize_key};
-use super::{CellAudit, NO_NAME, RowDecoder, Table, TableError, TableFormat, TableLayout};
-use super::{ansible, invalid_json, json, yaml};
+use super::{
+    CellAudit, NO_NAME, RowDecoder, Table, TableError, TableFormat, TableLayout, ansible, invalid_json, json,
+    yaml,
+};
 use crate::rules::TrackedFiles;
 use crate::rules::text::{line_start, read_text};
 
@@ -39,7 +41,7 @@ pub(in crate::rules) struct TableFile {
 impl TableFile {
     /// Returns `None` after an error, which is in `faults`. `seen` collects the files that were read, so that
     /// a change of them can be noticed.
-    pub fn read(
+    pub(crate) fn read(
         path: &Path,
         layout: &TableLayout,
         mut audit: CellAudit,
@@ -90,18 +92,18 @@ impl TableFile {
 
     /// The row of one server, which may be listed under any of `keys`, such as its full and its short name. The error
     /// for a defective or duplicate row names the file and line.
-    pub fn row(&self, keys: &[&str]) -> Result<Option<Value>, String> {
+    pub(crate) fn row(&self, keys: &[&str]) -> Result<Option<Value>, String> {
         self.table.row(keys).map_err(|error| self.located(&error))
     }
 
     /// Describes the first defective row, for `quartermaster status`.
-    pub fn warning(&self) -> Option<String> {
+    pub(crate) fn warning(&self) -> Option<String> {
         let defect = self.located(self.defect.as_ref()?);
         Some(format!("servers with an invalid inventory row cannot be provisioned or renewed: {defect}"))
     }
 
     /// The settings of the rules file that have no effect with this file's format.
-    pub const fn unused_keys(&self) -> &'static [&'static str] {
+    pub(crate) const fn unused_keys(&self) -> &'static [&'static str] {
         match self.table.decoder {
             RowDecoder::Json => &[],
             RowDecoder::Csv(_) => &["lookup.rows"],

@@ -16,18 +16,18 @@ pub(super) struct Span {
 
 impl Span {
     /// `part` must be a slice of `text`.
-    pub fn of(part: &str, text: &str) -> Self {
+    pub(super) fn of(part: &str, text: &str) -> Self {
         let start = part.as_ptr().addr().saturating_sub(text.as_ptr().addr());
         Self { start: saturating_u32(start), length: saturating_u32(part.len()) }
     }
 
-    pub fn within(self, text: &str) -> &str {
+    pub(super) fn within(self, text: &str) -> &str {
         let start = self.start as usize;
         text.get(start..start + self.length as usize).unwrap_or_default()
     }
 
     /// The line number of the span. Counting starts at the top of the text, so use this only for messages.
-    pub fn line(self, text: &str) -> usize {
+    pub(super) fn line(self, text: &str) -> usize {
         let before = text.get(..self.start as usize).unwrap_or_default();
         let lone_returns = before.split('\r').skip(1).filter(|rest| !rest.starts_with('\n')).count();
         1 + before.matches('\n').count() + lone_returns
@@ -53,7 +53,7 @@ pub(super) enum RowDefect {
 
 impl RowDefect {
     /// What is wrong, and what to do.
-    pub const fn texts(self) -> (&'static str, &'static str) {
+    pub(super) const fn texts(self) -> (&'static str, &'static str) {
         match self {
             Self::OpenQuote => (
                 "a quote in this row is not closed",
@@ -119,7 +119,7 @@ pub(super) struct RowIndex {
 impl RowIndex {
     /// Makes room for a row in each line of this text. Growing step by step would cost more memory, because
     /// the allocator keeps the outgrown buffers.
-    pub fn reserve_lines(&mut self, text: &str) {
+    pub(crate) fn reserve_lines(&mut self, text: &str) {
         const MAX_RESERVED: usize = 1 << 20;
         const USUAL_KEY: usize = 24;
 
@@ -128,14 +128,14 @@ impl RowIndex {
         self.keys.reserve(text.len().min(lines * USUAL_KEY));
     }
 
-    pub fn add(&mut self, key: &str, row: Span, kind: EntryKind) {
+    pub(super) fn add(&mut self, key: &str, row: Span, kind: EntryKind) {
         let span = Span { start: saturating_u32(self.keys.len()), length: saturating_u32(key.len()) };
         self.keys.push_str(key);
         self.entries.push(Entry { key: span, row, kind });
     }
 
     /// Must be called before the first search.
-    pub fn finish(&mut self) {
+    pub(super) fn finish(&mut self) {
         let hashes = self
             .entries
             .iter()
@@ -145,11 +145,11 @@ impl RowIndex {
         self.hashes.sort_unstable();
     }
 
-    pub fn entries(&self) -> &[Entry] {
+    pub(super) fn entries(&self) -> &[Entry] {
         &self.entries
     }
 
-    pub fn key(&self, entry: &Entry) -> &str {
+    pub(super) fn key(&self, entry: &Entry) -> &str {
         entry.key.within(&self.keys)
     }
 
@@ -158,7 +158,7 @@ impl RowIndex {
     }
 
     /// The entries of a key, in the order of the text.
-    pub fn find(&self, key: &str) -> impl Iterator<Item = &Entry> + use<'_> {
+    pub(super) fn find(&self, key: &str) -> impl Iterator<Item = &Entry> + use<'_> {
         let key = normalize_key(key);
         let wanted = hash(&key);
         let first = self.hashes.partition_point(|hashed| hashed.hash < wanted);
@@ -171,7 +171,7 @@ impl RowIndex {
 
     /// The keys that `file.rs` checks for errors, in the order of the text. These are all keys except those that
     /// certainly have exactly one entry, of the kind `Row`.
-    pub fn doubtful_keys(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn doubtful_keys(&self) -> impl Iterator<Item = &str> {
         let mut positions = Vec::new();
         for run in self.hashes.chunk_by(|one, other| one.hash == other.hash) {
             // Different keys can have the same hash. Each is listed once.

@@ -193,7 +193,11 @@ pub(super) struct Table {
 
 impl Table {
     /// Reads what an inventory has answered for `key`.
-    pub fn of_response(text: Zeroizing<String>, key: &str, layout: &TableLayout) -> Result<Self, TableError> {
+    pub(crate) fn of_response(
+        text: Zeroizing<String>,
+        key: &str,
+        layout: &TableLayout,
+    ) -> Result<Self, TableError> {
         let format = layout.format.unwrap_or(TableFormat::Json);
         Self::parse(text, format, Some(key), layout, &mut CellAudit::default())
     }
@@ -247,16 +251,16 @@ impl Table {
     }
 
     /// The columns, if all rows have the same.
-    pub fn columns(&self) -> Option<Vec<String>> {
+    pub(super) fn columns(&self) -> Option<Vec<String>> {
         if let RowDecoder::Csv(sheet) = &self.decoder { Some(sheet.columns()) } else { None }
     }
 
-    pub fn keys(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn keys(&self) -> impl Iterator<Item = &str> {
         self.index.entries().iter().map(|entry| self.index.key(entry))
     }
 
     /// The row that has one of these keys. `None` only if no unread part may be about them.
-    pub fn row(&self, keys: &[&str]) -> Result<Option<Value>, TableError> {
+    pub(super) fn row(&self, keys: &[&str]) -> Result<Option<Value>, TableError> {
         match self.listed_row(keys)? {
             None => self.confirm_absent(keys).map(|()| None),
             found => Ok(found),
@@ -264,17 +268,17 @@ impl Table {
     }
 
     /// Fails if a part of the text that could not be read may be about one of these keys.
-    pub fn confirm_absent(&self, keys: &[&str]) -> Result<(), TableError> {
+    pub(crate) fn confirm_absent(&self, keys: &[&str]) -> Result<(), TableError> {
         self.unread.confirm_absent(keys, &self.text)
     }
 
     /// Whether some of the supposed rows are not objects, which suggests that they are the cells of a single row.
-    pub fn has_non_object_rows(&self) -> bool {
+    pub(crate) fn has_non_object_rows(&self) -> bool {
         self.index.entries().iter().any(|entry| entry.kind == EntryKind::Defect(RowDefect::NotAMap))
     }
 
     /// The row that has one of these keys, without regard to the parts that could not be read.
-    pub fn listed_row(&self, keys: &[&str]) -> Result<Option<Value>, TableError> {
+    pub(crate) fn listed_row(&self, keys: &[&str]) -> Result<Option<Value>, TableError> {
         let entries = self.entries(keys)?;
         let Some(first) = entries.first() else { return Ok(None) };
 
@@ -291,16 +295,16 @@ impl Table {
 
     /// The last row of JSON, whatever its key. Like `whole`, this is for rules that read an API's page themselves,
     /// and rely on its search to have found the server.
-    pub fn last_row(&self) -> Option<Value> {
+    pub(crate) fn last_row(&self) -> Option<Value> {
         document::row(self.last_row.within(&self.text), &self.layout).ok()
     }
 
-    pub fn is_json_list(&self) -> bool {
+    pub(crate) fn is_json_list(&self) -> bool {
         matches!(self.decoder, RowDecoder::Json) && self.text.trim_start().starts_with('[')
     }
 
     /// All JSON as one value.
-    pub fn whole(&self) -> Option<Value> {
+    pub(super) fn whole(&self) -> Option<Value> {
         document::row(self.text.trim(), &self.layout).ok()
     }
 

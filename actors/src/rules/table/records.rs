@@ -18,21 +18,21 @@ pub(super) struct Record<'t> {
 }
 
 impl Record<'_> {
-    pub fn width(&self) -> usize {
+    pub(super) fn width(&self) -> usize {
         self.cells.len()
     }
 
     /// The trimmed cell at this position. Empty beyond the end of the record.
-    pub fn cell(&self, position: usize) -> &str {
+    pub(super) fn cell(&self, position: usize) -> &str {
         trimmed(self.cells.get(position).unwrap_or_default())
     }
 
-    pub fn cells(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn cells(&self) -> impl Iterator<Item = &str> {
         self.cells.iter().map(trimmed)
     }
 
     /// Whether the record begins with `#`, as a comment does.
-    pub fn starts_with_hash(&self) -> bool {
+    pub(crate) fn starts_with_hash(&self) -> bool {
         self.text.trim_start_matches(' ').starts_with('#')
     }
 }
@@ -45,7 +45,7 @@ pub(super) struct Records<'t> {
 }
 
 impl<'t> Records<'t> {
-    pub fn new(text: &'t str, delimiter: u8) -> Self {
+    pub(super) fn new(text: &'t str, delimiter: u8) -> Self {
         let reader = ReaderBuilder::new()
             .has_headers(false)
             .flexible(true)

@@ -55,7 +55,7 @@ pub(super) struct Spreadsheet {
 }
 
 impl Spreadsheet {
-    pub fn read(reader: &mut TableReader<'_>) -> Result<Self, TableError> {
+    pub(super) fn read(reader: &mut TableReader<'_>) -> Result<Self, TableError> {
         let (delimiter, header) = find_header(reader.text, reader.layout)
             .ok_or_else(|| TableError::new(1, "the file is empty", NEEDS_HEADER))?;
         let key = key_column(&header, reader)?;
@@ -76,12 +76,12 @@ impl Spreadsheet {
     }
 
     /// Each column has its name as written, and in lower case.
-    pub fn columns(&self) -> Vec<String> {
+    pub(super) fn columns(&self) -> Vec<String> {
         self.header.iter().flat_map(|name| spellings(name)).collect()
     }
 
     /// Decodes the text of one row into a map from columns to cells.
-    pub fn row(&self, text: &str) -> Value {
+    pub(super) fn row(&self, text: &str) -> Value {
         let Some(record) = Records::new(text, self.delimiter).next() else { return Value::empty() };
 
         let members = self.header.iter().enumerate().flat_map(|(position, name)| {

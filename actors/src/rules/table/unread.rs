@@ -18,16 +18,16 @@ pub(super) struct UnreadParts {
 }
 
 impl UnreadParts {
-    pub fn add(&mut self, part: Span) {
+    pub(super) fn add(&mut self, part: Span) {
         self.spans.push(part);
     }
 
-    pub fn add_pattern(&mut self, pattern: &str, place: Span) {
+    pub(crate) fn add_pattern(&mut self, pattern: &str, place: Span) {
         self.patterns.push((pattern.to_owned(), place));
     }
 
     /// Fails if one of the unread parts may be about one of these keys. `text` is the whole inventory.
-    pub fn confirm_absent(&self, keys: &[&str], text: &str) -> Result<(), TableError> {
+    pub(crate) fn confirm_absent(&self, keys: &[&str], text: &str) -> Result<(), TableError> {
         let keys: Vec<_> = keys.iter().map(|key| normalize_key(key)).collect();
 
         let spans = self.spans.iter().map(|span| (span.within(text), span));

@@ -35,7 +35,7 @@ pub(super) struct PossibleIssuer {
 impl PossibleIssuer {
     /// `chain` and `roots` are PEM. `adds_policies` says that issued certificates may name X.509 certificate
     /// policies. Otherwise a chain that requires one is unusable.
-    pub fn new(chain: &str, roots: &str, adds_policies: bool, now: i64) -> Option<Self> {
+    pub(super) fn new(chain: &str, roots: &str, adds_policies: bool, now: i64) -> Option<Self> {
         let chain = blocks(chain, CERTIFICATE);
         let (_, own_end) = validity(chain.first()?)?;
 

@@ -103,7 +103,11 @@ impl TrialCertificate {
     ///
     /// Also `None` if the rate limit of trials allows no request now. That limit doesn't apply right before a
     /// reprovision request.
-    pub async fn ask_vault(&self, name: &Identity, is_before_reprovision: bool) -> Option<TrialRefusal> {
+    pub(crate) async fn ask_vault(
+        &self,
+        name: &Identity,
+        is_before_reprovision: bool,
+    ) -> Option<TrialRefusal> {
         self.vault.as_ref()?.trial(name, &self.limits, is_before_reprovision).await.err()
     }
 }

@@ -49,7 +49,7 @@ struct IssuerChain {
 
 impl PkiMount {
     /// `None` unless `path` signs with a role.
-    pub fn of(path: &str) -> Option<Self> {
+    pub(super) fn of(path: &str) -> Option<Self> {
         let parts: Vec<_> = path.trim_matches('/').split('/').collect();
         let (mount, issuer, role) = match parts.as_slice() {
             [mount @ .., "issuer", issuer, "sign", role] if !mount.is_empty() => {
@@ -71,7 +71,7 @@ impl PkiMount {
     /// The result has what each possible CA may sign (`issuers`, empty if that is unknown), and the role's
     /// `allowed_domains`. `remote.rs` also tests by trial what Vault will sign: the domains suggest names for such
     /// trials, and a change of `config_digest` invalidates their results.
-    pub async fn limits(
+    pub(super) async fn limits(
         &self,
         client: &VaultClient,
         trusted: Option<&str>,

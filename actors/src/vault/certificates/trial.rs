@@ -70,7 +70,7 @@ impl TrialRefusal {
     }
 
     /// Whether Vault's role has rejected the request (status 400).
-    pub fn is_bad_request(&self) -> bool {
+    pub(crate) fn is_bad_request(&self) -> bool {
         self.status == Some(400)
     }
 
@@ -128,7 +128,7 @@ pub(super) struct TrialLog {
 
 impl TrialLog {
     /// Forgets all results if role or CAs have changed.
-    pub fn reset_if_changed(&mut self, config_digest: u64, now: Instant) {
+    pub(crate) fn reset_if_changed(&mut self, config_digest: u64, now: Instant) {
         if self.config_digest.is_some_and(|(known, _)| known == config_digest) {
             return;
         }
@@ -138,11 +138,11 @@ impl TrialLog {
     }
 
     /// Whether Vault has signed a usable certificate within `age`, and has had no outage since.
-    pub fn has_signed_within(&self, age: Duration, now: Instant) -> bool {
+    pub(crate) fn has_signed_within(&self, age: Duration, now: Instant) -> bool {
         self.outage.is_none() && self.signed_at.is_some_and(|at| now < at + age)
     }
 
-    pub const fn last_name(&self) -> Option<&Identity> {
+    pub(crate) const fn last_name(&self) -> Option<&Identity> {
         self.last_name.as_ref()
     }
 
@@ -154,7 +154,7 @@ impl TrialLog {
     /// 4. A refused name is asked again in its turn, and stays refused until then.
     /// 5. A success is reused for `SIGNED_FRESH`.
     /// 6. Any other name gets a trial if the limits allow one, and is otherwise assumed to work.
-    pub fn plan(&self, name: &Identity, is_urgent: bool, now: Instant) -> TrialPlan {
+    pub(super) fn plan(&self, name: &Identity, is_urgent: bool, now: Instant) -> TrialPlan {
         if let Some(outage) = &self.outage {
             let is_time = now >= outage.next_trial();
             return if is_time { TrialPlan::Ask } else { TrialPlan::Use(Err(outage.refusal.clone())) };
@@ -187,7 +187,7 @@ impl TrialLog {
         ASKING_WINDOW.saturating_mul(windows).min(SIGNED_FRESH)
     }
 
-    pub fn note_trial(&mut self, name: &Identity, result: &TrialResult, now: Instant) {
+    pub(crate) fn note_trial(&mut self, name: &Identity, result: &TrialResult, now: Instant) {
         self.asked.push_back(now);
         if self.asked.len() > usize::from(BURST) {
             self.asked.pop_front();
@@ -205,7 +205,7 @@ impl TrialLog {
 
     /// Notes a usable certificate, of a trial or a real one. That ends an outage, and replaces an earlier refusal of
     /// this name.
-    pub fn note_signed(&mut self, name: &Identity, now: Instant) {
+    pub(crate) fn note_signed(&mut self, name: &Identity, now: Instant) {
         self.signed = self.signed.saturating_add(1);
         self.signed_at = Some(now);
         self.last_name = Some(name.clone());

@@ -342,6 +342,6 @@ impl<T> Decoded<T> {
 }
 
 /// Escapes and shortens a received name for log messages.
-pub fn shown(name: &str) -> String {
+pub(super) fn shown(name: &str) -> String {
     escape_bounded(name, 60)
 }

@@ -18,7 +18,7 @@ impl FigureColumn {
     }
 
     /// Empty if no run has this figure.
-    pub fn cell(&self, runs: &[RunFigures]) -> String {
+    pub(super) fn cell(&self, runs: &[RunFigures]) -> String {
         let values: Vec<_> = runs.iter().filter_map(self.value).collect();
         match self.decimals {
             None => with_range(values),
@@ -28,7 +28,7 @@ impl FigureColumn {
     }
 
     /// Divides each run by the run of `base` in the same round. Empty unless all rounds have a ratio.
-    pub fn ratio(&self, runs: &[RunFigures], base: &[RunFigures]) -> String {
+    pub(super) fn ratio(&self, runs: &[RunFigures], base: &[RunFigures]) -> String {
         let rounds = runs.iter().zip(base);
         let ratios = rounds.map(|(run, base)| quotient((self.value)(run)?, (self.value)(base)?));
         with_range(ratios.collect::<Option<_>>().unwrap_or_default())

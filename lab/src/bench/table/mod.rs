@@ -53,7 +53,7 @@ fn existing_program(path: &str) -> Result<PathBuf, String> {
 }
 
 /// Measures, and prints Markdown.
-pub fn run(args: &FiguresArgs) -> Exit {
+pub(crate) fn run(args: &FiguresArgs) -> Exit {
     match words("--against", args.against.as_deref(), &["{config}", "{choria_config}"]) {
         Ok(against) => block_on(async {
             let [provisioner, lab] =

@@ -47,7 +47,7 @@ impl FigureRow {
         Self { base: Some((program, name)), ..self }
     }
 
-    pub fn title(&self) -> String {
+    pub(super) fn title(&self) -> String {
         let program = match self.program {
             Measured::Current => "Quartermaster",
             Measured::Older => "older build",
@@ -58,7 +58,7 @@ impl FigureRow {
 }
 
 impl FigureTable {
-    pub const fn columns(self) -> &'static [FigureColumn] {
+    pub(super) const fn columns(self) -> &'static [FigureColumn] {
         match self {
             Self::Init | Self::Certificates => &[RATE, FAILURES, PROCESSOR, MEMORY],
             Self::Fleets => &[RATE, PROCESSOR, MEMORY],
@@ -70,7 +70,7 @@ impl FigureTable {
     }
 
     /// `servers` is the size of the smallest fleet.
-    pub fn rows(self, servers: usize) -> Vec<FigureRow> {
+    pub(super) fn rows(self, servers: usize) -> Vec<FigureRow> {
         use Measured::{Choria, Current, Older};
 
         // The settings of `init`, after staging has raised its limit.

@@ -17,14 +17,14 @@ use crate::emulate::network::{KeyPool, Network};
 use crate::emulate::record::FleetEvent;
 use crate::emulate::server::{EmulatedServer, ServerAction};
 
-pub const NAME: &str = "web1.example.net";
-pub const NOW: i64 = 1_795_976_740;
+pub(crate) const NAME: &str = "web1.example.net";
+pub(crate) const NOW: i64 = 1_795_976_740;
 
 /// One RSA key for all servers, because generating it is slow.
 static KEYS: LazyLock<Arc<KeyPool>> = LazyLock::new(|| Arc::new(KeyPool::new(1)));
 
 /// Sends requests to one emulated server, without a broker.
-pub struct ServerDriver {
+pub(super) struct ServerDriver {
     pub server: EmulatedServer,
     pub generation: Generation,
     pub now: WallClock,
@@ -36,11 +36,11 @@ pub struct ServerDriver {
 }
 
 impl ServerDriver {
-    pub fn new(generation: Generation, upgradable: bool, faults: &str) -> Self {
+    pub(super) fn new(generation: Generation, upgradable: bool, faults: &str) -> Self {
         Self::seeded(1, generation, upgradable, faults)
     }
 
-    pub fn seeded(seed: u64, generation: Generation, upgradable: bool, faults: &str) -> Self {
+    pub(super) fn seeded(seed: u64, generation: Generation, upgradable: bool, faults: &str) -> Self {
         let network = Network::generate(1, "s3cret", generation, upgradable).unwrap();
         let mut settings = EmulatorSettings::new(network, "nats://localhost:4222", 1);
         settings.seed = seed;
@@ -60,15 +60,15 @@ impl ServerDriver {
         }
     }
 
-    pub fn v1() -> Self {
+    pub(super) fn v1() -> Self {
         Self::new(Generation::V1, true, "")
     }
 
-    pub fn faulty(faults: &str) -> Self {
+    pub(super) fn faulty(faults: &str) -> Self {
         Self::new(Generation::V1, true, faults)
     }
 
-    pub fn request(&mut self, agent: &str, payload: &[u8]) -> Request {
+    pub(super) fn request(&mut self, agent: &str, payload: &[u8]) -> Request {
         self.asked += 1;
         let id = match self.generation {
             Generation::V1 => v1_id([self.asked; 16]),
@@ -88,7 +88,7 @@ impl ServerDriver {
     }
 
     /// Sends a request and returns the reply frames.
-    pub fn send(&mut self, request: &Request) -> Vec<Vec<u8>> {
+    pub(super) fn send(&mut self, request: &Request) -> Vec<Vec<u8>> {
         let body = request_body(self.generation, request).unwrap();
         let proof = match self.generation {
             Generation::V1 => Proof::Insecure,
@@ -107,7 +107,7 @@ impl ServerDriver {
     }
 
     /// Calls an action. Returns status, text and outputs, or `None` without a reply.
-    pub fn call(&mut self, agent: &str, action: &str, data: &Value) -> Option<(u64, String, Value)> {
+    pub(super) fn call(&mut self, agent: &str, action: &str, data: &Value) -> Option<(u64, String, Value)> {
         let payload = rpc::encode_request(agent, action, &data.to_string()).unwrap();
         let request = self.request(agent, &payload);
         let frames = self.send(&request);
@@ -125,7 +125,7 @@ impl ServerDriver {
         ))
     }
 
-    pub fn provision(&mut self, action: &str, data: Value) -> Option<(u64, String, Value)> {
+    pub(super) fn provision(&mut self, action: &str, data: Value) -> Option<(u64, String, Value)> {
         let mut data = data;
         if data.get("token").is_none() {
             data["token"] = json!("s3cret");
@@ -133,34 +133,34 @@ impl ServerDriver {
         self.call("choria_provision", action, &data)
     }
 
-    pub fn done(&mut self, action: &str, data: Value) -> Value {
+    pub(super) fn done(&mut self, action: &str, data: Value) -> Value {
         let (code, text, outputs) = self.provision(action, data).expect("no reply");
         assert_eq!((code, text.as_str()), (0, "OK"), "{action}");
         outputs
     }
 
-    pub fn refused(&mut self, action: &str, data: Value, expected: &str) {
+    pub(super) fn refused(&mut self, action: &str, data: Value, expected: &str) {
         let (code, text, outputs) = self.provision(action, data).expect("no reply");
         assert_eq!((code, text.as_str(), outputs), (1, expected, json!({})), "{action}");
     }
 
-    pub fn configure(&mut self, config: &Value) -> Value {
+    pub(super) fn configure(&mut self, config: &Value) -> Value {
         self.done("configure", json!({"config": config.to_string()}))
     }
 
-    pub fn wake(&mut self, seconds: i64) {
+    pub(super) fn wake(&mut self, seconds: i64) {
         self.now = self.now.plus_seconds(seconds);
         self.actions = self.server.wake(self.now);
     }
 
-    pub fn delay(&self) -> Option<Duration> {
+    pub(super) fn delay(&self) -> Option<Duration> {
         self.actions
             .iter()
             .find_map(|action| if let ServerAction::Wake(delay) = action { Some(*delay) } else { None })
     }
 
     /// Subjects of all published messages, in order.
-    pub fn published(&self) -> Vec<&str> {
+    pub(super) fn published(&self) -> Vec<&str> {
         let subjects = self.actions.iter().filter_map(|action| match action {
             ServerAction::Publish { subject, .. } => {
                 Some(subject.strip_prefix("choria.lifecycle.event.").unwrap_or("reply"))
@@ -170,7 +170,7 @@ impl ServerDriver {
         subjects.collect()
     }
 
-    pub fn noted(&self, note: FleetEvent) -> bool {
+    pub(super) fn noted(&self, note: FleetEvent) -> bool {
         self.actions.contains(&ServerAction::Note(note))
     }
 }

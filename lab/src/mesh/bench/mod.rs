@@ -47,7 +47,7 @@ pub struct NodeBenchArgs {
     json: bool,
 }
 
-pub fn bench(args: &NodeBenchArgs) -> Exit {
+pub(crate) fn bench(args: &NodeBenchArgs) -> Exit {
     block_on(run(args))
 }
 

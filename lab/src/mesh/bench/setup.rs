@@ -1,10 +1,9 @@
 //! Sets up what is measured: a mesh with one machine, whose programs run in a temporary directory.
 
 use std::fmt::Write as _;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
 use quartermaster_mesh::bus::Bus;
 use quartermaster_mesh::files::archive::Templates;

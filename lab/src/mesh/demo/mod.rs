@@ -50,7 +50,7 @@ pub struct NodeDemoArgs {
     json: bool,
 }
 
-pub fn demo(args: &NodeDemoArgs) -> Exit {
+pub(crate) fn demo(args: &NodeDemoArgs) -> Exit {
     block_on(run(args))
 }
 

@@ -53,7 +53,7 @@ pub(super) struct PartialAnswer {
 }
 
 impl PartialAnswer {
-    pub fn add(&mut self, message: Message) -> AnswerPart {
+    pub(super) fn add(&mut self, message: Message) -> AnswerPart {
         self.bytes += message.length;
         if self.bytes >= MAX_ANSWER {
             return AnswerPart::TooLarge;
@@ -103,7 +103,7 @@ pub(super) struct EntryPlace {
 }
 
 impl EntryPlace {
-    pub fn read(headers: &HeaderMap) -> Option<Self> {
+    pub(super) fn read(headers: &HeaderMap) -> Option<Self> {
         let time = stamp::unix_nanos(headers.get_last(TIME)?.as_str())?;
         Some(Self {
             subject: headers.get_last(SUBJECT)?.as_str().to_owned(),

@@ -39,26 +39,26 @@ pub(super) struct StreamCursor(BTreeMap<String, EntryVersion>);
 
 impl StreamCursor {
     /// The sequence number of the newest entry, or 0.
-    pub fn position(&self) -> u64 {
+    pub(super) fn position(&self) -> u64 {
         self.0.values().map(|version| version.sequence).max().unwrap_or_default()
     }
 
     /// Where to begin a read that includes this many known entries; 0 for everything.
-    pub fn start(&self, overlap: usize) -> u64 {
+    pub(super) fn start(&self, overlap: usize) -> u64 {
         let mut sequences: Vec<_> = self.0.values().map(|version| version.sequence).collect();
         sequences.sort_unstable();
         sequences.iter().rev().nth(overlap).map_or(0, |left_out| left_out.saturating_add(1))
     }
 
     /// Whether an entry that the broker has announced was read already.
-    pub fn has(&self, place: &EntryPlace) -> bool {
+    pub(super) fn has(&self, place: &EntryPlace) -> bool {
         self.0
             .get(&place.subject)
             .is_some_and(|known| known.sequence >= place.sequence && known.time >= place.time)
     }
 
     /// Whether the complete answer to a read that began at `from` only adds changes to what is known.
-    pub fn is_continued_by(&self, from: u64, entries: &[StreamEntry]) -> bool {
+    pub(crate) fn is_continued_by(&self, from: u64, entries: &[StreamEntry]) -> bool {
         let found: HashMap<_, _> =
             entries.iter().map(|entry| (&entry.subject, EntryVersion::of(entry))).collect();
 
@@ -79,7 +79,7 @@ impl StreamCursor {
     }
 
     /// Records an entry. Returns false if it was known.
-    pub fn advance(&mut self, entry: &StreamEntry) -> bool {
+    pub(super) fn advance(&mut self, entry: &StreamEntry) -> bool {
         let version = EntryVersion::of(entry);
         self.0.insert(entry.subject.clone(), version) != Some(version)
     }

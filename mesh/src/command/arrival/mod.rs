@@ -76,7 +76,7 @@ pub(super) struct Arrival<'a> {
 impl Arrival<'_> {
     /// `is_declared` says whether the mesh's desired state still has the change, which another operator or a
     /// rollback may undo meanwhile.
-    pub async fn wait(
+    pub(super) async fn wait(
         &self,
         operator: &Operator,
         is_declared: impl Fn(DeclaredState) -> bool,

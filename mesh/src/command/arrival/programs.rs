@@ -81,7 +81,7 @@ pub(super) struct ProgramWatch {
 
 impl ProgramWatch {
     /// Asks about the modules of interest that have their files, and replaces their findings.
-    pub async fn update(
+    pub(super) async fn update(
         &mut self,
         operator: &Operator,
         views: &mut BTreeMap<String, MachineView>,

@@ -157,7 +157,7 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    pub fn open(signed: &SignedText, pins: &[PublicNkey]) -> Option<Self> {
+    pub(crate) fn open(signed: &SignedText, pins: &[PublicNkey]) -> Option<Self> {
         signed.open(pins, purpose::ACCESS).or_log("verify the revoked keys")
     }
 }

@@ -37,7 +37,7 @@ pub(super) enum Writer {
 
 impl Writer {
     /// The error for a line, which is counted from 1.
-    pub fn unreadable(self, line: usize, why: impl std::fmt::Display) -> io::Error {
+    pub(super) fn unreadable(self, line: usize, why: impl std::fmt::Display) -> io::Error {
         let remedy = match self {
             Self::Service => "restore the file from a backup, or delete it if the broker has all members",
             Self::Export => {

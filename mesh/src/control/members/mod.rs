@@ -10,8 +10,7 @@ mod file;
 mod roll;
 mod write_back;
 
-pub use access::AccessList;
-pub(crate) use access::{ACCESS, Access, FOREVER, UNMERGED, account_jwts, send_accounts};
+pub(crate) use access::{ACCESS, Access, AccessList, FOREVER, UNMERGED, account_jwts, send_accounts};
 pub(crate) use roll::MemberRoll;
 pub(crate) use write_back::{restore_access, restore_member};
 

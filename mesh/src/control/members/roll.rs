@@ -44,20 +44,20 @@ pub(crate) struct MemberRoll {
 }
 
 impl MemberRoll {
-    pub const FILE: &str = "members.jsonl";
+    pub(crate) const FILE: &str = "members.jsonl";
 
-    pub fn new(pins: &[PublicNkey]) -> Self {
+    pub(crate) fn new(pins: &[PublicNkey]) -> Self {
         Self { pins: pins.to_vec(), ..Self::default() }
     }
 
     /// Reads the file of a service if it exists, and adds all changes to it.
-    pub fn open(file: &Path, pins: &[PublicNkey]) -> io::Result<Self> {
+    pub(crate) fn open(file: &Path, pins: &[PublicNkey]) -> io::Result<Self> {
         let records = read(file, Writer::Service)?;
         Ok(Self { file: Some(file.to_owned()), ..Self::of(&records, pins) })
     }
 
     /// Reads a file of `export`, if it exists.
-    pub fn exported(file: &Path, pin: PublicNkey) -> io::Result<Self> {
+    pub(crate) fn exported(file: &Path, pin: PublicNkey) -> io::Result<Self> {
         let records = read(file, Writer::Export)?;
         let roll = Self::of(&records, &[pin]);
 
@@ -105,7 +105,7 @@ impl MemberRoll {
         roll
     }
 
-    pub fn text(&self) -> Vec<u8> {
+    pub(crate) fn text(&self) -> Vec<u8> {
         let access = self.access.iter().map(|(_, signed)| Line::Access(signed.clone()));
         let members = self.members.values().map(|member| Line::Member(Box::new(member.clone())));
         let records = access.chain(members).flat_map(|line| encode_line(&line));
@@ -143,7 +143,7 @@ impl MemberRoll {
     }
 
     /// The serial number with which the controller has last accepted or removed these keys.
-    pub fn decided(&self, member: &MeshMember) -> Option<u64> {
+    pub(crate) fn decided(&self, member: &MeshMember) -> Option<u64> {
         let keys = encode(&member.request.keys);
         let serial = |signature: &Option<String>, purpose| {
             verify(signature.as_deref(), &self.pins, purpose, &keys).ok()
@@ -152,7 +152,7 @@ impl MemberRoll {
     }
 
     /// Whether a record is newer than another of the same name, which has no right to replace it then.
-    pub fn outranks(&self, one: &MeshMember, other: &MeshMember) -> bool {
+    pub(crate) fn outranks(&self, one: &MeshMember, other: &MeshMember) -> bool {
         if one == other {
             return false;
         }
@@ -173,7 +173,7 @@ impl MemberRoll {
 
     /// Whether a record from outside of the broker can be believed: an operator has signed it, or it has a
     /// valid proof of its name.
-    pub fn is_proven(&self, member: &MeshMember, trust: &JoinTrust) -> bool {
+    pub(crate) fn is_proven(&self, member: &MeshMember, trust: &JoinTrust) -> bool {
         if self.decided(member).is_some() {
             return true;
         }
@@ -184,7 +184,7 @@ impl MemberRoll {
     }
 
     /// Keeps a record. Returns the known one instead if that is newer.
-    pub fn offer(&mut self, member: &MeshMember) -> Option<MeshMember> {
+    pub(crate) fn offer(&mut self, member: &MeshMember) -> Option<MeshMember> {
         match self.members.get(member.node()) {
             Some(known) if known == member => {}
             Some(known) if self.outranks(known, member) => return Some(known.clone()),
@@ -199,7 +199,7 @@ impl MemberRoll {
     }
 
     /// Drops an ephemeral member.
-    pub fn forget(&mut self, node: &str) {
+    pub(crate) fn forget(&mut self, node: &str) {
         if self.members.get(node).is_some_and(MeshMember::is_ephemeral) {
             self.members.remove(node);
             self.append(&Line::Forgotten(node.to_owned()), false);
@@ -208,7 +208,7 @@ impl MemberRoll {
 
     /// Keeps a list of revoked keys if the controller has signed it, and no known one *covers* it: is at
     /// least as new, and refuses everything that it does.
-    pub fn offer_access(&mut self, signed: &SignedText) {
+    pub(crate) fn offer_access(&mut self, signed: &SignedText) {
         let Some(access) = Access::open(signed, &self.pins) else { return };
         let now = now().seconds();
         if self.access.iter().any(|(known, _)| known.list.covers(&access.list, now)) {
@@ -222,11 +222,11 @@ impl MemberRoll {
         self.append(&Line::Access(signed.clone()), true);
     }
 
-    pub fn newest_access(&self) -> Option<&Access> {
+    pub(crate) fn newest_access(&self) -> Option<&Access> {
         self.access.first().map(|(access, _)| access)
     }
 
-    pub fn is_revoked(&self, key: &PublicNkey) -> bool {
+    pub(crate) fn is_revoked(&self, key: &PublicNkey) -> bool {
         self.access.iter().any(|(access, _)| access.list.revoked.contains_key(key))
     }
 }

@@ -46,7 +46,7 @@ pub(super) struct RestoreObserver {
 impl RestoreObserver {
     /// Takes the next reply. Returns `None` while it is too early to tell, and then whether the machine is as
     /// before, or why that isn't known. The check doesn't count, because it may have failed before too.
-    pub fn update(
+    pub(super) fn update(
         &mut self,
         before: &MachineProgress,
         health: Option<ChangeHealth>,
@@ -121,7 +121,7 @@ pub(crate) struct HealthObserver {
 
 impl HealthObserver {
     /// Takes the next reply. Returns `None` while it is too early to tell.
-    pub fn update(
+    pub(crate) fn update(
         &mut self,
         before: &MachineProgress,
         health: Option<ChangeHealth>,

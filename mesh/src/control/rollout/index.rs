@@ -35,7 +35,7 @@ pub(super) struct StageIndex(BTreeMap<Stage, BTreeSet<String>>);
 
 impl StageIndex {
     /// Moves a machine to its present stage. `machine` is `None` if it has left the rollout.
-    pub fn set(&mut self, node: &str, machine: Option<&MachineProgress>) {
+    pub(super) fn set(&mut self, node: &str, machine: Option<&MachineProgress>) {
         let stage = machine.map(Stage::of);
         if stage.and_then(|stage| self.0.get(&stage)).is_some_and(|nodes| nodes.contains(node)) {
             return;
@@ -49,15 +49,15 @@ impl StageIndex {
         }
     }
 
-    pub fn stages(&self) -> impl Iterator<Item = (Stage, &BTreeSet<String>)> {
+    pub(crate) fn stages(&self) -> impl Iterator<Item = (Stage, &BTreeSet<String>)> {
         self.0.iter().map(|(stage, nodes)| (*stage, nodes))
     }
 
-    pub fn count(&self, is_counted: impl Fn(Stage) -> bool) -> usize {
+    pub(super) fn count(&self, is_counted: impl Fn(Stage) -> bool) -> usize {
         self.stages().filter(|(stage, _)| is_counted(*stage)).map(|(_, nodes)| nodes.len()).sum()
     }
 
-    pub fn in_state(&self, state: MachineState) -> impl Iterator<Item = &String> {
+    pub(crate) fn in_state(&self, state: MachineState) -> impl Iterator<Item = &String> {
         self.stages().filter(move |(stage, _)| stage.state == state).flat_map(|(_, nodes)| nodes)
     }
 }

@@ -56,7 +56,7 @@ impl Ending {
     ///
     /// If machines have failed, `roll_back` gets the module and lists its target as `rejected`, so that the
     /// command `apply` refuses it. An untried target is not to blame, and one that succeeds is cleared.
-    pub fn apply(&self, rollouts: &mut ModuleRollouts, module: &ModuleRevisions) {
+    pub(super) fn apply(&self, rollouts: &mut ModuleRollouts, module: &ModuleRevisions) {
         let Some(last) = &mut rollouts.last else { return };
         match self {
             Self::Passed if last.linked.is_empty() => last.state = Finishing,
@@ -100,7 +100,7 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    pub fn new(progress: Progress, call: RollCall) -> Self {
+    pub(super) fn new(progress: Progress, call: RollCall) -> Self {
         let touched = progress.machines.keys().cloned().collect();
         Self {
             progress,
@@ -112,18 +112,23 @@ impl Schedule {
         }
     }
 
-    pub fn touch_all(&mut self) {
+    pub(crate) fn touch_all(&mut self) {
         let known = self.index.stages().flat_map(|(_, nodes)| nodes);
         self.touched.extend(known.chain(self.progress.machines.keys()).cloned());
     }
 
     /// A step is no longer wanted when its machine has left the rollout.
-    pub fn wants_step(&self, node: &str) -> bool {
+    pub(crate) fn wants_step(&self, node: &str) -> bool {
         self.busy.contains(node)
     }
 
     /// Notes the end of a step. One without a result is started again.
-    pub fn step_ended(&mut self, rollout: &ModuleRollout, node: &str, result: Option<MachineProgress>) {
+    pub(crate) fn step_ended(
+        &mut self,
+        rollout: &ModuleRollout,
+        node: &str,
+        result: Option<MachineProgress>,
+    ) {
         self.busy.remove(node);
         self.touched.insert(node.to_owned());
 
@@ -142,7 +147,7 @@ impl Schedule {
         }
     }
 
-    pub fn decide(&mut self, rollout: &ModuleRollout, now: Duration) -> Decision {
+    pub(super) fn decide(&mut self, rollout: &ModuleRollout, now: Duration) -> Decision {
         self.mark_presence(rollout);
 
         let ending = match rollout.state {

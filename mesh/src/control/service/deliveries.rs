@@ -143,24 +143,24 @@ pub(super) struct DeliveryRound {
 
 impl Deliveries {
     /// Whether it is time to check the streams, the archives and the registry.
-    pub fn needs_stores(&self, epoch: BrokerEpoch, now: Instant) -> bool {
+    pub(crate) fn needs_stores(&self, epoch: BrokerEpoch, now: Instant) -> bool {
         self.stores_checked.is_none_or(|(known, at)| known != epoch || now > at + STORES_EVERY)
     }
 
     /// Call this after a failed round. A bucket may be missing, so stores and counters are read again. The
     /// modules that are done stay so, because the broker may just be overloaded.
-    pub const fn note_failure(&mut self) {
+    pub(crate) const fn note_failure(&mut self) {
         self.stores_checked = None;
         self.counted = None;
     }
 
-    pub fn needs_counters(&self, now: Instant) -> bool {
+    pub(crate) fn needs_counters(&self, now: Instant) -> bool {
         let is_due =
             |module: &ModuleDelivery| module.waits_for_writer || module.due.is_some_and(|at| at <= now);
         self.counted.is_none_or(|at| now >= at + COUNT_EVERY) || self.modules.values().any(is_due)
     }
 
-    pub fn note_counters(&mut self, counters: Counters, now: Instant) {
+    pub(crate) fn note_counters(&mut self, counters: Counters, now: Instant) {
         let is_whole = counters.iter().zip(&self.counters).all(|(new, old)| new.follows(old));
         if !is_whole {
             // The broker has lost something, so the next round compares all modules.
@@ -192,7 +192,7 @@ impl Deliveries {
     }
 
     /// Decides what is due, given the present version of each module.
-    pub fn next_round(
+    pub(super) fn next_round(
         &mut self,
         epoch: BrokerEpoch,
         versions: BTreeMap<String, ModuleVersion>,
@@ -259,7 +259,7 @@ impl Deliveries {
         has_new_version
     }
 
-    pub fn done(&mut self, name: &str, result: DeliveryResult, now: Instant) {
+    pub(super) fn done(&mut self, name: &str, result: DeliveryResult, now: Instant) {
         let rest = WRITES_EVERY + Duration::from_millis(self.entries_per_module());
         let Some(module) = self.modules.get_mut(name) else { return };
 

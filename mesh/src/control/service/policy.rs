@@ -43,7 +43,7 @@ pub(super) struct Election(Sequence);
 
 impl Election {
     /// Whether to write the leader's entry, which has this revision.
-    pub fn may_claim(&mut self, is_held_by_other: bool, revision: u64, now: Instant) -> bool {
+    pub(crate) fn may_claim(&mut self, is_held_by_other: bool, revision: u64, now: Instant) -> bool {
         let age = self.0.age(revision, now);
         !is_held_by_other || age >= LEASE
     }
@@ -54,7 +54,7 @@ impl Election {
 pub(super) struct FeedLag(Sequence);
 
 impl FeedLag {
-    pub fn is_stalled(&mut self, last_sequence: u64, now: Instant) -> bool {
+    pub(crate) fn is_stalled(&mut self, last_sequence: u64, now: Instant) -> bool {
         self.0.age(last_sequence, now) > STALL_LIMIT
     }
 }
@@ -66,7 +66,7 @@ pub(super) struct Repairs(BTreeMap<(String, String), u32>);
 impl Repairs {
     /// The repairs after this survey, with machine and module. They become ever rarer, in case they don't
     /// help.
-    pub fn due<'a>(
+    pub(super) fn due<'a>(
         &mut self,
         views: &'a BTreeMap<String, MachineView>,
     ) -> Vec<(&'a String, &'a String, &'a Repair)> {
@@ -100,7 +100,12 @@ pub(super) struct Absences {
 
 impl Absences {
     /// After a survey that has failed, no machine is known to be `away`.
-    pub fn update<'a>(&mut self, connection: u64, away: impl IntoIterator<Item = &'a String>, now: Instant) {
+    pub(super) fn update<'a>(
+        &mut self,
+        connection: u64,
+        away: impl IntoIterator<Item = &'a String>,
+        now: Instant,
+    ) {
         if self.connection != connection {
             self.connection = connection;
             self.since.clear();
@@ -110,11 +115,11 @@ impl Absences {
         self.since = away.into_iter().map(since).collect();
     }
 
-    pub fn has_lasted(&self, node: &str, time: Duration, now: Instant) -> bool {
+    pub(crate) fn has_lasted(&self, node: &str, time: Duration, now: Instant) -> bool {
         self.since.get(node).is_some_and(|since| now.saturating_duration_since(*since) >= time)
     }
 
-    pub fn remove(&mut self, node: &str) {
+    pub(super) fn remove(&mut self, node: &str) {
         self.since.remove(node);
     }
 }
@@ -146,7 +151,12 @@ pub(super) struct AccountChecks {
 
 impl AccountChecks {
     /// A task stays due until it is [`Self::done`].
-    pub fn due(&mut self, current: &Revocations, is_leader: bool, now: Instant) -> Option<AccountTask> {
+    pub(super) fn due(
+        &mut self,
+        current: &Revocations,
+        is_leader: bool,
+        now: Instant,
+    ) -> Option<AccountTask> {
         let compared = self.compared.as_ref().filter(|(known, _)| known == current);
         // A broker can miss a connection that is made just while a revocation arrives. So a new list or a new
         // broker is followed by a recheck.
@@ -162,7 +172,7 @@ impl AccountChecks {
         (is_leader && is_recheck_due).then_some(AccountTask::Recheck)
     }
 
-    pub fn done(&mut self, task: AccountTask, current: Revocations, now: Instant) {
+    pub(super) fn done(&mut self, task: AccountTask, current: Revocations, now: Instant) {
         match task {
             AccountTask::Compare => self.compared = Some((current, now)),
             AccountTask::Recheck => self.recheck_at = None,

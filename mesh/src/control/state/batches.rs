@@ -61,13 +61,13 @@ impl Snapshot {
     }
 
     /// Whether the active rollout of a module may have secrets that the vault has only prepared so far.
-    pub fn rolls_out_batch(&self, module: &str) -> bool {
+    pub(crate) fn rolls_out_batch(&self, module: &str) -> bool {
         let has_batches = self.modules.get(module).is_some_and(|revisions| !revisions.batches.is_empty());
         has_batches && self.rollouts(module).active().is_some_and(|rollout| !rollout.secrets.is_empty())
     }
 
     /// The requests that bring the vault in line with this state.
-    pub fn activations(&self, vault: &VaultBatches) -> Vec<BatchRequest> {
+    pub(crate) fn activations(&self, vault: &VaultBatches) -> Vec<BatchRequest> {
         // The brokers may have lost everything, and `serve` is about to write it back.
         if !self.exists() {
             return Vec::new();

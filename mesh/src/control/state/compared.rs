@@ -14,14 +14,18 @@ pub(crate) struct ComparedModule {
 }
 
 impl ComparedModule {
-    pub fn of(snapshot: &Snapshot, module: &str) -> Option<Self> {
+    pub(crate) fn of(snapshot: &Snapshot, module: &str) -> Option<Self> {
         let revisions = Arc::clone(snapshot.modules.get(module)?);
         Some(Self { version: snapshot.version_of(module), revisions })
     }
 
     /// The machines that have other entries in a later state, with the settings that they had until then.
     /// `None` if all may have.
-    pub fn changes(&self, later: &Snapshot, module: &str) -> Option<BTreeMap<String, BTreeSet<String>>> {
+    pub(crate) fn changes(
+        &self,
+        later: &Snapshot,
+        module: &str,
+    ) -> Option<BTreeMap<String, BTreeSet<String>>> {
         let version = later.version_of(module);
         if version == self.version {
             return Some(BTreeMap::new());

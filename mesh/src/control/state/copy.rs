@@ -39,25 +39,25 @@ pub(crate) struct StateCopy {
 
 impl StateCopy {
     /// The name of the folder in the operator's.
-    pub const FOLDER: &str = "copy";
-    pub const REGISTRY_FILE: &str = "registry.json";
+    pub(crate) const FOLDER: &str = "copy";
+    pub(crate) const REGISTRY_FILE: &str = "registry.json";
 
-    pub fn new(dir: &Path) -> Self {
+    pub(crate) fn new(dir: &Path) -> Self {
         Self { dir: dir.to_owned(), is_read_only: false, has_warned: AtomicBool::new(false) }
     }
 
     /// A copy that is neither updated nor written back to the broker.
-    pub fn read_only(self) -> Self {
+    pub(crate) fn read_only(self) -> Self {
         Self { is_read_only: true, ..self }
     }
 
-    pub const fn is_read_only(&self) -> bool {
+    pub(crate) const fn is_read_only(&self) -> bool {
         self.is_read_only
     }
 
     /// Fails if the copy is damaged or has a newer format: nobody could tell whether the broker has lost
     /// something. Files that are named after their digests are checked when they are read.
-    pub fn check(&self) -> Result<(), MeshError> {
+    pub(crate) fn check(&self) -> Result<(), MeshError> {
         self.check_files().map_err(MeshError::read(&self.dir))
     }
 
@@ -85,7 +85,7 @@ impl StateCopy {
         Ok(())
     }
 
-    pub fn read(&self, name: &str) -> Option<Vec<u8>> {
+    pub(crate) fn read(&self, name: &str) -> Option<Vec<u8>> {
         match fs::read(self.dir.join(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             read => read.or_log("read the copy of the state"),
@@ -93,17 +93,17 @@ impl StateCopy {
     }
 
     /// Reads a file that is named after its digest.
-    pub fn read_checked(&self, folder: &str, sha256: &str) -> Option<Vec<u8>> {
+    pub(crate) fn read_checked(&self, folder: &str, sha256: &str) -> Option<Vec<u8>> {
         self.read(&format!("{folder}/{sha256}")).filter(|bytes| Digest::of(bytes).hex() == sha256)
     }
 
-    pub fn has(&self, name: &str) -> bool {
+    pub(crate) fn has(&self, name: &str) -> bool {
         self.dir.join(name).exists()
     }
 
     /// Writes a file if `is_wanted` agrees, while no other program does. The broker has the original, so a
     /// failure is only logged.
-    pub fn write(&self, name: &str, bytes: &[u8], is_wanted: impl FnOnce() -> bool) {
+    pub(crate) fn write(&self, name: &str, bytes: &[u8], is_wanted: impl FnOnce() -> bool) {
         if self.is_read_only {
             return;
         }
@@ -133,7 +133,7 @@ impl StateCopy {
     }
 
     /// Deletes the files in a folder that are no longer used. A failure only wastes space.
-    pub fn sweep(&self, folder: &str, is_used: impl Fn(&str) -> bool) {
+    pub(crate) fn sweep(&self, folder: &str, is_used: impl Fn(&str) -> bool) {
         for entry in fs::read_dir(self.dir.join(folder)).into_iter().flatten().flatten() {
             let age =
                 entry.metadata().and_then(|file| file.modified()).ok().and_then(|time| time.elapsed().ok());

@@ -14,7 +14,7 @@ use crate::wire::{FieldError, key};
 pub(crate) const ALL: &str = "@all";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MachineGroup {
+pub(crate) struct MachineGroup {
     /// If several groups of a machine have a value, the highest priority wins, then the first name.
     pub priority: i32,
     pub machines: BTreeSet<String>,
@@ -25,7 +25,7 @@ pub(crate) type Groups = BTreeMap<String, MachineGroup>;
 
 /// The assignment of a module, or one of its config values.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ModuleSetting {
+pub(crate) struct ModuleSetting {
     pub module: String,
     /// The name of the config value.
     pub config: Option<String>,
@@ -55,7 +55,7 @@ impl ModuleSetting {
 
 /// What operators have declared. The names of groups include their `@`.
 #[derive(Debug, Clone, Default)]
-pub struct DeclaredState {
+pub(crate) struct DeclaredState {
     pub groups: Groups,
     /// JSON by setting and target.
     pub values: BTreeMap<ModuleSetting, BTreeMap<String, String>>,
@@ -87,7 +87,7 @@ impl DeclaredState {
     }
 
     /// The machines that a target stands for.
-    pub fn machines(&self, target: &str) -> BTreeSet<String> {
+    pub(crate) fn machines(&self, target: &str) -> BTreeSet<String> {
         if target == ALL {
             let single =
                 self.values.values().flat_map(BTreeMap::keys).filter(|target| !target.starts_with('@'));
@@ -100,7 +100,7 @@ impl DeclaredState {
     }
 
     /// The targets that apply to a machine, the most specific first.
-    pub fn targets<'a>(&'a self, node: &'a str) -> Vec<&'a str> {
+    pub(crate) fn targets<'a>(&'a self, node: &'a str) -> Vec<&'a str> {
         let groups = self.ordered_groups().into_iter().filter(|(_, group)| group.machines.contains(node));
         let mut targets: Vec<&str> =
             std::iter::once(node).chain(groups.map(|(name, _)| name.as_str())).collect();
@@ -115,7 +115,7 @@ impl DeclaredState {
 
     /// The targets that have a value for a setting, with their values. The first one counts; nothing is
     /// merged.
-    pub fn sources<'a>(
+    pub(crate) fn sources<'a>(
         &'a self,
         targets: &'a [&'a str],
         setting: &ModuleSetting,

@@ -71,7 +71,10 @@ impl Scope {
         wide
     }
 
-    pub fn machines<'a>(module: &ModuleRevisions, nodes: impl IntoIterator<Item = &'a String>) -> Self {
+    pub(crate) fn machines<'a>(
+        module: &ModuleRevisions,
+        nodes: impl IntoIterator<Item = &'a String>,
+    ) -> Self {
         let settings = |node: &String| module.settings_of(node).into_iter().map(str::to_owned).collect();
         Self {
             only: Some(nodes.into_iter().map(|node| (node.clone(), settings(node))).collect()),

@@ -34,7 +34,7 @@ pub(super) fn linked_group<'a>(
 impl ModuleRollout {
     /// Whether the old revision and its secrets are still there for a rollback. `has_base` says that the module
     /// has that revision.
-    pub fn can_roll_back(&self, has_base: bool) -> bool {
+    pub(crate) fn can_roll_back(&self, has_base: bool) -> bool {
         match self.state {
             Running | Paused => true,
             Finishing | Done => has_base && self.secrets.is_empty() && !self.is_superseded,
@@ -43,12 +43,12 @@ impl ModuleRollout {
     }
 
     /// Whether it only waits for linked rollouts.
-    pub fn awaits_linked(&self) -> bool {
+    pub(crate) fn awaits_linked(&self) -> bool {
         self.has_passed && self.state == Running
     }
 
     /// Whether linked rollouts have to wait for it.
-    pub fn holds_back_linked(&self) -> bool {
+    pub(crate) fn holds_back_linked(&self) -> bool {
         self.state.phase() == Running && !self.awaits_linked()
     }
 }

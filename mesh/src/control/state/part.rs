@@ -54,11 +54,11 @@ impl<T> Part<T> {
 impl Part<ModuleRevisions> {
     /// The plans that another release has stored and this one can't read. Their rollout policies are unknown,
     /// and so is whether groups matter to them.
-    pub fn unreadable_plans(&self) -> &BTreeMap<TextId, FieldError> {
+    pub(crate) fn unreadable_plans(&self) -> &BTreeMap<TextId, FieldError> {
         self.unreadable_plans.get_or_init(|| self.find_unreadable_plans())
     }
 
-    pub fn check_readable(&self, module: &str) -> Result<(), MeshError> {
+    pub(crate) fn check_readable(&self, module: &str) -> Result<(), MeshError> {
         let Some(fault) = self.unreadable_plans().values().next() else { return Ok(()) };
 
         Err(MeshError::refused(format!(

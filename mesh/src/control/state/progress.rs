@@ -84,17 +84,17 @@ pub(crate) struct MachineProgress {
 }
 
 impl MachineProgress {
-    pub const fn shown_state(&self) -> MachineState {
+    pub(crate) const fn shown_state(&self) -> MachineState {
         if self.unconfirmed.is_some() { MachineState::Unconfirmed } else { self.state }
     }
 
-    pub const fn has_target(&self) -> bool {
+    pub(crate) const fn has_target(&self) -> bool {
         use MachineState::{Changing, Failed, Healthy, Unchecked};
         matches!(self.state, Changing | Failed | Healthy | Unchecked)
     }
 
     /// Whether a rollback has something to do for it.
-    pub const fn is_changed(&self) -> bool {
+    pub(crate) const fn is_changed(&self) -> bool {
         self.has_target() || self.carried.is_some()
     }
 
@@ -158,7 +158,7 @@ impl<Machine> Progress<Machine> {
 
 impl Progress {
     /// What has changed since `earlier`, if anything. Of the machines, only these are compared.
-    pub fn since<'a>(
+    pub(crate) fn since<'a>(
         &self,
         earlier: &Self,
         nodes: impl IntoIterator<Item = &'a String>,
@@ -172,7 +172,7 @@ impl Progress {
         (update != empty_update).then_some(update)
     }
 
-    pub fn apply(&mut self, update: &ProgressUpdate) {
+    pub(crate) fn apply(&mut self, update: &ProgressUpdate) {
         let mut machines = std::mem::take(&mut self.machines);
         for (node, machine) in &update.machines {
             match machine {
@@ -184,7 +184,7 @@ impl Progress {
     }
 
     /// Makes this the progress of a rollout, with the machines that it has now.
-    pub fn follow(&mut self, rollout: &ModuleRollout, module: &ModuleRevisions) {
+    pub(crate) fn follow(&mut self, rollout: &ModuleRollout, module: &ModuleRevisions) {
         if self.rollout != rollout.id {
             self.begin_rollout(rollout);
         }
@@ -237,7 +237,7 @@ impl Progress {
 
     /// The revision that a machine should have now: `Before` and `Undo` are both the old one, before its turn
     /// and in a rollback. `None` while it keeps a replaced target.
-    pub fn side(&self, state: ModuleRolloutState, node: &str) -> Option<Side> {
+    pub(crate) fn side(&self, state: ModuleRolloutState, node: &str) -> Option<Side> {
         use ModuleRolloutState::{RolledBack, RollingBack, Running};
 
         match (state.phase(), self.machines.get(node)) {
@@ -253,7 +253,7 @@ impl Progress {
 
     /// Whether the rollout is moving this machine from one revision to the other. For `phase`, a paused
     /// rollout counts as running.
-    pub fn has_turn(&self, state: ModuleRolloutState, node: &str) -> bool {
+    pub(crate) fn has_turn(&self, state: ModuleRolloutState, node: &str) -> bool {
         let is_moving =
             matches!(state.phase(), ModuleRolloutState::Running | ModuleRolloutState::RollingBack);
         let Some(machine) = self.machines.get(node) else { return false };

@@ -51,7 +51,7 @@ pub(crate) struct Revision {
 }
 
 impl Revision {
-    pub fn plan_of(&self, node: &str) -> Option<TextId> {
+    pub(crate) fn plan_of(&self, node: &str) -> Option<TextId> {
         self.machines.get(node)?.get(PLAN).copied()
     }
 
@@ -62,12 +62,12 @@ impl Revision {
     }
 
     /// The plans that machines have, perhaps with repetitions.
-    pub fn assigned_plans(&self) -> impl Iterator<Item = &TextId> {
+    pub(crate) fn assigned_plans(&self) -> impl Iterator<Item = &TextId> {
         self.distinct_inputs().filter_map(|inputs| inputs.get(PLAN))
     }
 
     /// Identifies the values, whichever machines there are.
-    pub fn id(&self) -> TextId {
+    pub(crate) fn id(&self) -> TextId {
         TextId::of(serde_json::to_vec(&self.values).unwrap_or_default())
     }
 }
@@ -125,14 +125,14 @@ pub(crate) struct ModuleRevisions {
 
 impl ModuleRevisions {
     /// Stores a text unless it is known, and returns its ID.
-    pub fn intern(&mut self, text: &str) -> TextId {
+    pub(crate) fn intern(&mut self, text: &str) -> TextId {
         let id = TextId::of(text);
         self.texts.entry(id).or_insert_with(|| text.to_owned());
         id
     }
 
     /// Gives the target a batch, and the other revision too unless a rollout begins with it.
-    pub fn add_batch(&mut self, batch: BatchId, is_rolled_out: bool) {
+    pub(crate) fn add_batch(&mut self, batch: BatchId, is_rolled_out: bool) {
         self.target.batch = batch;
         if !is_rolled_out && let Some(base) = &mut self.base {
             base.batch = batch;
@@ -143,24 +143,24 @@ impl ModuleRevisions {
     }
 
     /// Records which secrets the latest batches have set. `secrets` may have those of other modules.
-    pub fn add_secrets(&mut self, secrets: &BTreeMap<String, BatchId>) {
+    pub(crate) fn add_secrets(&mut self, secrets: &BTreeMap<String, BatchId>) {
         let own = secrets.iter().filter(|(_, batch)| self.batches.contains(batch));
         self.secret_batches.extend(own.map(|(name, batch)| (name.clone(), *batch)));
         self.secret_batches.retain(|_, batch| self.batches.contains(batch));
     }
 
     /// Records a change with this serial number after the `earlier` ones.
-    pub fn add_change(&mut self, earlier: Vec<u64>, serial: u64) {
+    pub(crate) fn add_change(&mut self, earlier: Vec<u64>, serial: u64) {
         self.changes = earlier;
         self.changes.push(serial);
         self.changes.drain(..self.changes.len().saturating_sub(MAX_CHANGES));
     }
 
-    pub fn text(&self, id: TextId) -> &str {
+    pub(crate) fn text(&self, id: TextId) -> &str {
         self.texts.get(&id).map_or("", String::as_str)
     }
 
-    pub fn revision(&self, side: Side) -> &Revision {
+    pub(crate) fn revision(&self, side: Side) -> &Revision {
         match &self.base {
             Some(base) if side != Side::Target => base,
             _ => &self.target,
@@ -172,19 +172,19 @@ impl ModuleRevisions {
     }
 
     /// The machines that have an entry, or had an assignment.
-    pub fn machines(&self) -> BTreeSet<&String> {
+    pub(crate) fn machines(&self) -> BTreeSet<&String> {
         self.revisions().flat_map(|revision| revision.machines.keys()).chain(self.signatures.keys()).collect()
     }
 
     /// The settings that a machine may have an entry for.
-    pub fn settings_of(&self, node: &str) -> BTreeSet<&str> {
+    pub(crate) fn settings_of(&self, node: &str) -> BTreeSet<&str> {
         let inputs = self.revisions().filter_map(|revision| revision.machines.get(node));
         let own = inputs.flat_map(|inputs| inputs.keys());
         own.chain(&self.earlier).map(String::as_str).chain([PLAN]).collect()
     }
 
     /// The value of a machine's entry. An assignment gets the name of the machine.
-    pub fn entry(&self, side: Side, node: &str, setting: &str) -> Option<String> {
+    pub(crate) fn entry(&self, side: Side, node: &str, setting: &str) -> Option<String> {
         let text = self.text(*self.revision(side).machines.get(node)?.get(setting)?);
         if setting != PLAN {
             return Some(text.to_owned());
@@ -193,7 +193,7 @@ impl ModuleRevisions {
     }
 
     /// The signature of a machine's assignment or its removal, with its serial number.
-    pub fn signature(&self, side: Side, node: &str) -> Option<(&str, u64)> {
+    pub(crate) fn signature(&self, side: Side, node: &str) -> Option<(&str, u64)> {
         let Signatures { serial, target, before, undo, .. } = self.signatures.get(node)?;
         Some(match (side, before, undo) {
             (Side::Before, Some(before), _) => (before, *serial),
@@ -212,7 +212,7 @@ impl ModuleRevisions {
     }
 
     /// The plans of both revisions. An assignment without a readable plan is left out.
-    pub fn plans(&self) -> BTreeMap<TextId, Plan> {
+    pub(crate) fn plans(&self) -> BTreeMap<TextId, Plan> {
         self.assignments().into_iter().filter_map(|id| Some((id, read_plan(self.text(id))?))).collect()
     }
 
@@ -224,7 +224,10 @@ impl ModuleRevisions {
     }
 
     /// The machines that have the module in both revisions and a policy in one, with that of the newer plan.
-    pub fn policies<'a>(&self, plans: &'a BTreeMap<TextId, Plan>) -> BTreeMap<&String, &'a RolloutPolicy> {
+    pub(crate) fn policies<'a>(
+        &self,
+        plans: &'a BTreeMap<TextId, Plan>,
+    ) -> BTreeMap<&String, &'a RolloutPolicy> {
         let policy = |node: &String| {
             let both = [self.target.plan_of(node)?, self.revision(Side::Before).plan_of(node)?];
             both.iter().find_map(|id| plans.get(id)?.contents.rollout.as_ref())
@@ -233,7 +236,7 @@ impl ModuleRevisions {
     }
 
     /// The machines that must wait for their turn to get the target and these secrets.
-    pub fn staged(&self, secrets: &[StagedSecret]) -> BTreeSet<String> {
+    pub(crate) fn staged(&self, secrets: &[StagedSecret]) -> BTreeSet<String> {
         let plans = self.plans();
         let base = self.revision(Side::Before);
         let groups_in = |id: &TextId| Some((*id, AssignmentScope::read(self.text(*id).as_bytes())?.groups?));
@@ -274,7 +277,7 @@ impl ModuleRevisions {
     }
 
     /// Keeps only the revision that machines have ended up with.
-    pub fn settle(&mut self, is_rolled_back: bool) {
+    pub(crate) fn settle(&mut self, is_rolled_back: bool) {
         let Some(mut dropped) = self.base.take() else { return };
         if is_rolled_back {
             std::mem::swap(&mut self.target, &mut dropped);
@@ -299,7 +302,7 @@ impl ModuleRevisions {
 
     /// Signs the assignments that differ from those in `old`, and those of the `forced` machines. It uses
     /// `serial` and the next two. Drops what is no longer used.
-    pub fn sign(
+    pub(crate) fn sign(
         &mut self,
         module: &str,
         old: &Self,

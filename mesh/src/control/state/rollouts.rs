@@ -37,18 +37,18 @@ named_enum! {
 }
 
 impl ModuleRolloutState {
-    pub const fn is_active(self) -> bool {
+    pub(crate) const fn is_active(self) -> bool {
         !matches!(self, Self::Done | Self::RolledBack | Self::Replaced)
     }
 
     /// Whether the old revision is the declared one again.
-    pub const fn is_undone(self) -> bool {
+    pub(crate) const fn is_undone(self) -> bool {
         matches!(self, Self::RollingBack | Self::RolledBack)
     }
 
     /// The state, ignoring a pause.
     #[must_use]
-    pub const fn phase(self) -> Self {
+    pub(crate) const fn phase(self) -> Self {
         if matches!(self, Self::Paused) { Self::Running } else { self }
     }
 }
@@ -87,7 +87,7 @@ pub(crate) struct ModuleRollout {
 impl ModuleRollout {
     /// How many machines may be changed and not yet healthy. `machines` counts those in the rollout, and
     /// `online` those that have the module and are online. A percentage refers to the latter.
-    pub fn limit(&self, machines: usize, online: usize) -> usize {
+    pub(crate) fn limit(&self, machines: usize, online: usize) -> usize {
         let is_percent = matches!(self.policy.max_parallel, MaxParallel::Percent(_));
         self.policy.max_parallel.of(if is_percent { online } else { machines })
     }
@@ -114,24 +114,24 @@ pub(crate) struct ModuleRollouts {
 }
 
 impl ModuleRollouts {
-    pub fn active(&self) -> Option<&ModuleRollout> {
+    pub(crate) fn active(&self) -> Option<&ModuleRollout> {
         self.last.as_ref().filter(|last| last.state.is_active())
     }
 
     /// The revision that counts as declared: the new one, `Target`, or after a rollback the old one, `Undo`.
-    pub fn side(&self) -> Side {
+    pub(crate) fn side(&self) -> Side {
         if self.last.as_ref().is_some_and(|last| last.state.is_undone()) { Side::Undo } else { Side::Target }
     }
 
     /// Whether the last change is the rollback of staged secrets.
-    pub fn undoes_secrets(&self) -> bool {
+    pub(crate) fn undoes_secrets(&self) -> bool {
         let undone = self.last.as_ref().filter(|last| last.state.is_undone() && !last.is_superseded);
         undone.is_some_and(|last| !last.secrets.is_empty())
     }
 
     /// Starts a rollout. It replaces an active one, and keeps that one's secrets and links unless it is being
     /// rolled back.
-    pub fn start(&mut self, what: String, policy: RolloutPolicy) -> &mut ModuleRollout {
+    pub(crate) fn start(&mut self, what: String, policy: RolloutPolicy) -> &mut ModuleRollout {
         use ModuleRolloutState::{Paused, Replaced, RolledBack, RollingBack, Running};
 
         let id = format!("{:016x}", rand::random::<u64>());
@@ -177,7 +177,7 @@ impl ModuleRollouts {
     }
 
     /// Starts to roll back. `module` is given if its target is to blame, which `apply` then refuses.
-    pub fn roll_back(&mut self, reason: String, module: Option<&ModuleRevisions>) {
+    pub(crate) fn roll_back(&mut self, reason: String, module: Option<&ModuleRevisions>) {
         if let Some(last) = &mut self.last {
             last.state = ModuleRolloutState::RollingBack;
             last.reason = Some(reason);
@@ -202,7 +202,10 @@ impl ModuleRollouts {
 
 impl ModuleRevisions {
     /// The strictest policy of these machines.
-    pub fn policy_for<'a>(&self, nodes: impl IntoIterator<Item = &'a String>) -> Option<RolloutPolicy> {
+    pub(crate) fn policy_for<'a>(
+        &self,
+        nodes: impl IntoIterator<Item = &'a String>,
+    ) -> Option<RolloutPolicy> {
         let plans = self.plans();
         let policies = self.policies(&plans);
         let found = nodes.into_iter().filter_map(|node| policies.get(node).copied());

@@ -63,32 +63,32 @@ pub(crate) struct Snapshot {
 }
 
 impl Snapshot {
-    pub const fn exists(&self) -> bool {
+    pub(crate) const fn exists(&self) -> bool {
         self.head.is_some()
     }
 
     /// When the state was last changed, in Unix milliseconds.
-    pub fn changed(&self) -> u64 {
+    pub(crate) fn changed(&self) -> u64 {
         self.head.as_ref().map_or(0, |head| head.changed)
     }
 
     /// When the state was last written back into a broker that had lost it, in Unix milliseconds. A new value
     /// causes all machines' entries to be written again.
-    pub fn restored(&self) -> u64 {
+    pub(crate) fn restored(&self) -> u64 {
         self.head.as_ref().map_or(0, |head| head.restored)
     }
 
     /// Whether it was written back from a copy since its last declaration.
-    pub fn is_written_back(&self) -> bool {
+    pub(crate) fn is_written_back(&self) -> bool {
         self.restored() > self.declaration.serial
     }
 
-    pub fn rollouts(&self, module: &str) -> ModuleRollouts {
+    pub(crate) fn rollouts(&self, module: &str) -> ModuleRollouts {
         self.head.as_ref().and_then(|head| head.rollouts.get(module)).cloned().unwrap_or_default()
     }
 
     /// The rollouts of other modules that must end like the last one of this module.
-    pub fn linked_rollouts(&self, module: &str) -> BTreeMap<&String, &ModuleRollout> {
+    pub(crate) fn linked_rollouts(&self, module: &str) -> BTreeMap<&String, &ModuleRollout> {
         let mut group =
             self.head.as_ref().map(|head| linked_group(&head.rollouts, module)).unwrap_or_default();
         group.retain(|name, _| *name != module);
@@ -96,19 +96,19 @@ impl Snapshot {
     }
 
     /// Whether a module still has the revision from before its last rollout.
-    pub fn has_base(&self, module: &str) -> bool {
+    pub(crate) fn has_base(&self, module: &str) -> bool {
         self.modules.get(module).is_some_and(|revisions| revisions.base.is_some())
     }
 
     /// The first of three serial numbers for the assignments of the next change: one each for the old
     /// revision, the new one, and a rollback.
-    pub fn next_serial(&self) -> u64 {
+    pub(crate) fn next_serial(&self) -> u64 {
         serial_after(self.declaration.serial)
     }
 
     /// The serial numbers of a module's latest changes, the oldest first. If an earlier release has stored the
     /// module, that of the whole declaration stands for them.
-    pub fn changes_of(&self, module: &str) -> Vec<u64> {
+    pub(crate) fn changes_of(&self, module: &str) -> Vec<u64> {
         match self.modules.get(module) {
             None => Vec::new(),
             Some(part) if part.changes.is_empty() => vec![self.declaration.serial],
@@ -117,13 +117,13 @@ impl Snapshot {
     }
 
     /// Changes whenever the entries of a module's machines may have to.
-    pub fn version_of(&self, module: &str) -> ModuleVersion {
+    pub(crate) fn version_of(&self, module: &str) -> ModuleVersion {
         let rollout = self.rollouts(module).last.map(|last| (last.id, last.state));
         (self.declaration.modules.get(module).map(|name| name.sha256.clone()), rollout, self.restored())
     }
 
     /// What is declared. A change that was rolled back no longer is.
-    pub fn declared(&self) -> DeclaredState {
+    pub(crate) fn declared(&self) -> DeclaredState {
         let mut declared = DeclaredState { groups: self.groups.value.clone(), values: BTreeMap::new() };
 
         for (name, module) in &self.modules {
@@ -144,23 +144,23 @@ impl Snapshot {
     }
 
     /// The machines that have one of these modules, or had its assignment.
-    pub fn machines_of(&self, modules: &BTreeSet<String>) -> BTreeSet<String> {
+    pub(crate) fn machines_of(&self, modules: &BTreeSet<String>) -> BTreeSet<String> {
         let declared = modules.iter().filter_map(|module| self.modules.get(module));
         let machines: BTreeSet<_> = declared.flat_map(|module| module.machines()).collect();
         machines.into_iter().cloned().collect()
     }
 
-    pub fn needs_vault(&self) -> bool {
+    pub(crate) fn needs_vault(&self) -> bool {
         self.modules.values().any(|module| module.plans().values().any(Plan::needs_vault))
     }
 
     /// Fails if the module has a plan that this version can't read.
-    pub fn check_readable(&self, module: &str) -> Result<(), MeshError> {
+    pub(crate) fn check_readable(&self, module: &str) -> Result<(), MeshError> {
         self.modules.get(module).map_or(Ok(()), |part| part.check_readable(module))
     }
 
     /// The same for all modules.
-    pub fn check_all_readable(&self) -> Result<(), MeshError> {
+    pub(crate) fn check_all_readable(&self) -> Result<(), MeshError> {
         self.modules.keys().try_for_each(|module| self.check_readable(module))
     }
 
@@ -216,12 +216,12 @@ pub(crate) struct StateStore {
 
 impl StateStore {
     /// `bus` has the login of the state's account.
-    pub fn new(bus: Bus, pin: PublicNkey, copy: StateCopy) -> Self {
+    pub(crate) fn new(bus: Bus, pin: PublicNkey, copy: StateCopy) -> Self {
         Self { bus, pin, copy, latest: Mutex::default() }
     }
 
     /// The newest state that was read or written.
-    pub fn latest(&self) -> Arc<Snapshot> {
+    pub(crate) fn latest(&self) -> Arc<Snapshot> {
         Arc::clone(&self.latest.lock())
     }
 
@@ -239,7 +239,7 @@ impl StateStore {
 
     /// Reads the state. If the broker has an older one than this program or its copy, that is written back,
     /// unless the copy is read-only.
-    pub async fn load(&self) -> Result<Arc<Snapshot>, MeshError> {
+    pub(crate) async fn load(&self) -> Result<Arc<Snapshot>, MeshError> {
         for _ in 1..READ_TRIES {
             match self.load_once().await {
                 Err(MeshError::Changed(_)) => {}
@@ -465,7 +465,7 @@ impl StateStore {
 
     /// Signs and stores a declaration that differs from `before` in these groups and modules. `serial` is the
     /// highest one in use.
-    pub async fn declare(
+    pub(crate) async fn declare(
         &self,
         before: &Snapshot,
         signer: &SigningNkey,
@@ -514,7 +514,7 @@ impl StateStore {
 
     /// Changes the rollouts of a module, which linked rollouts follow, and returns the state afterwards. `change`
     /// is repeated if others change it meanwhile.
-    pub async fn update_rollouts(
+    pub(crate) async fn update_rollouts(
         &self,
         module: &str,
         change: impl Fn(&mut ModuleRollouts, &ModuleRevisions) -> Result<(), MeshError>,

@@ -35,7 +35,7 @@ pub(super) struct SignedTransitions {
 }
 
 impl SignedTransitions {
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }
@@ -200,7 +200,7 @@ pub(crate) fn sign_transitions(
 impl ModuleRevisions {
     /// The header that goes with [`Self::signature`]. A side without a signature of its own uses the
     /// target's.
-    pub fn transition(&self, side: Side, node: &str) -> Option<&str> {
+    pub(crate) fn transition(&self, side: Side, node: &str) -> Option<&str> {
         let signatures = self.signatures.get(node)?;
         match side {
             Side::Before if signatures.before.is_some() => signatures.transitions.before.as_deref(),
@@ -210,7 +210,7 @@ impl ModuleRevisions {
     }
 
     /// Whether a machine's last entry is a removal that leaves the originals of its files in the ledger.
-    pub fn was_deleted_on(&self, node: &str) -> bool {
+    pub(crate) fn was_deleted_on(&self, node: &str) -> bool {
         let is_assigned =
             [Side::Before, Side::Target].iter().any(|side| self.revision(*side).plan_of(node).is_some());
         let transition = self.transition(Side::Target, node).and_then(Transition::read).unwrap_or_default();

@@ -64,7 +64,7 @@ fn stalled_since(snapshot: &Snapshot, state: ModuleRolloutState, progress: &Prog
 impl RolloutView {
     /// The rollout of a module with this ID, or its last one if no ID is given. Only the last one has its
     /// machines.
-    pub async fn load(
+    pub(crate) async fn load(
         store: &StateStore,
         snapshot: &Snapshot,
         module: &str,
@@ -167,7 +167,7 @@ impl RolloutView {
     }
 
     /// A summary, and then the machines that need attention. The lines are not escaped.
-    pub fn lines(&self) -> Vec<String> {
+    pub(crate) fn lines(&self) -> Vec<String> {
         let Self { module, state, reason, failures, .. } = self;
         let mut lines = vec![self.summary()];
 

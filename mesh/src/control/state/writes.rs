@@ -26,13 +26,13 @@ pub(super) struct PendingWrite {
 }
 
 impl PendingWrite {
-    pub const ROUNDS: usize = 3;
+    pub(super) const ROUNDS: usize = 3;
 
     /// In which of the successive rounds this is written. An entry without a value is a deletion.
     ///
     /// A new manifest goes first, so that the machine waits for the rest. For clients that don't know
     /// manifests, values come before a new plan and after the removal of one.
-    pub fn round(&self) -> usize {
+    pub(super) fn round(&self) -> usize {
         match (self.setting.as_str(), self.entry.value.is_some()) {
             (MANIFEST, true) | (PLAN, false) => 0,
             (MANIFEST, false) | (PLAN, true) => 2,
@@ -65,7 +65,7 @@ pub(super) struct MachineEntries<'a> {
 
 impl MachineEntries<'_> {
     /// The writes that give the machine a complete revision, also if an interrupted command has begun it.
-    pub fn writes(&self) -> Result<Vec<PendingWrite>, MeshError> {
+    pub(super) fn writes(&self) -> Result<Vec<PendingWrite>, MeshError> {
         // Names that are no longer declared are included, so that their entries are deleted.
         let mut names = self.revisions.settings_of(self.node);
         names.extend(self.named().into_iter().flatten().map(String::as_str));

@@ -180,7 +180,7 @@ pub(crate) struct MachineReplies {
 
 impl MachineReplies {
     /// Asks these machines. One whose reply is known only says whether that is still true.
-    pub async fn renew<'a>(
+    pub(crate) async fn renew<'a>(
         &mut self,
         mesh: &Bus,
         snapshot: Arc<Snapshot>,

@@ -68,16 +68,16 @@ fn lacking(state: Condition, reason: &str) -> Finding {
 impl Finding {
     /// The state of a module that has the declared files. `Behind` means that its programs are still being
     /// watched.
-    pub fn of_programs(state: Condition, reason: &str) -> Self {
+    pub(crate) fn of_programs(state: Condition, reason: &str) -> Self {
         Self { has_files: true, is_settled: state != Behind, ..passing(state, reason) }
     }
 
     /// Unchecked, because units are stopped or the machine doesn't run systemd.
-    pub fn skipped(reason: &str) -> Self {
+    pub(crate) fn skipped(reason: &str) -> Self {
         Self { is_expected: true, ..Self::of_programs(Unchecked, reason) }
     }
 
-    pub fn is_skipped(&self) -> bool {
+    pub(crate) fn is_skipped(&self) -> bool {
         self.state == Unchecked && self.is_expected
     }
 }
@@ -94,7 +94,12 @@ fn leftover(answer: &ModuleAnswer, cause: Option<Cause>) -> Finding {
 
 impl Expected<'_> {
     /// `replies` has one item for each machine that answered to this name; `None` if its client is too old.
-    pub fn view(&self, node: &str, replies: &[Option<SurveyReply>], last_seen: Option<i64>) -> MachineView {
+    pub(super) fn view(
+        &self,
+        node: &str,
+        replies: &[Option<SurveyReply>],
+        last_seen: Option<i64>,
+    ) -> MachineView {
         let mut modules = BTreeMap::new();
         for module in &self.modules {
             if module.revisions.revision(module.side).plan_of(node).is_none() {
@@ -236,7 +241,7 @@ impl ExpectedModule<'_> {
     }
 
     /// The machine's values that no revision has. [`Self::direct`] is needed for them.
-    pub fn undeclared_values(&self, node: &str, reply: &SurveyReply) -> BTreeSet<String> {
+    pub(crate) fn undeclared_values(&self, node: &str, reply: &SurveyReply) -> BTreeSet<String> {
         let Some(answer) = reply.modules.get(self.name) else { return BTreeSet::new() };
         let known = self.revisions.settings_of(node);
         let names = answer.values.keys().filter(|name| is_value(name) && !known.contains(name.as_str()));

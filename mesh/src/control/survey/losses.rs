@@ -123,12 +123,12 @@ impl RestoreLosses {
     }
 
     /// Drops the lost revisions of the modules whose history has moved on.
-    pub fn drop_replaced_revisions(&mut self, snapshot: &Snapshot) {
+    pub(crate) fn drop_replaced_revisions(&mut self, snapshot: &Snapshot) {
         self.revisions.retain(|module, lost| last_change(snapshot, module) == Some(lost.declared));
     }
 
     /// Adds the losses of a record that is at least as recent as this one.
-    pub fn merge(&mut self, other: &Self) {
+    pub(crate) fn merge(&mut self, other: &Self) {
         for (module, lost) in &other.revisions {
             for node in &lost.machines {
                 self.add_revision(module, lost.declared, node);
@@ -142,7 +142,7 @@ impl RestoreLosses {
     }
 
     /// Drops the losses that have ended. Without an answer from the vault, a secret stays lost.
-    pub async fn drop_ended(
+    pub(crate) async fn drop_ended(
         &mut self,
         connections: &Connections,
         snapshot: &Snapshot,
@@ -173,7 +173,7 @@ impl RestoreLosses {
     }
 
     /// Returns the record, or `None` if it is damaged, with the revision of its entry.
-    pub async fn load(state: &Bus) -> Result<(Option<Self>, u64), MeshError> {
+    pub(crate) async fn load(state: &Bus) -> Result<(Option<Self>, u64), MeshError> {
         let (value, revision) = get(state, ROLLOUTS, LOSSES).await?;
         let Some(value) = value else { return Ok((Some(Self::default()), revision)) };
 
@@ -185,7 +185,7 @@ impl RestoreLosses {
     }
 
     /// Stores the record, unless its entry has changed since this revision.
-    pub async fn save(&self, state: &Bus, revision: u64) -> Result<(), MeshError> {
+    pub(crate) async fn save(&self, state: &Bus, revision: u64) -> Result<(), MeshError> {
         put(state, ROLLOUTS, LOSSES, pack(self), None, Some(revision)).await?;
         Ok(())
     }

@@ -114,7 +114,7 @@ pub(crate) struct MachineView {
 impl MachineView {
     /// Whether the reply would have shown a restore. A machine that is still loading a module, or whose secrets
     /// the vault could not judge, may have something newer without saying so.
-    pub fn is_conclusive(&self) -> bool {
+    pub(crate) fn is_conclusive(&self) -> bool {
         let is_conclusive = |found: &Finding| {
             found.state != Condition::Unknown && (found.is_settled || found.is_expected || found.has_files)
         };
@@ -251,7 +251,7 @@ async fn current_versions(
 impl MeshStatus {
     /// `members` are the machines that have joined, according to the broker, and `replicas` is the number
     /// that each stream should have.
-    pub async fn gather(
+    pub(crate) async fn gather(
         connections: &Connections,
         store: &StateStore,
         members: &BTreeMap<String, Standing>,

@@ -15,7 +15,7 @@ use crate::wire::survey::{SurveyReply, inputs_id};
 pub(super) struct Question<'a>(pub BTreeMap<&'a str, (&'a ModuleRevisions, Side)>);
 
 impl<'a> Question<'a> {
-    pub fn new(snapshot: &'a Snapshot) -> Self {
+    pub(super) fn new(snapshot: &'a Snapshot) -> Self {
         let mut modules = BTreeMap::new();
         for (name, part) in &snapshot.modules {
             let revisions: &ModuleRevisions = part;
@@ -36,7 +36,7 @@ impl<'a> Question<'a> {
         Some((plan, inputs.iter().filter(|(name, _)| *name != PLAN)))
     }
 
-    pub fn request(&self, node: &str) -> HealthRequest {
+    pub(super) fn request(&self, node: &str) -> HealthRequest {
         let id =
             |module: &&str| self.inputs(module, node).map(|(plan, values)| inputs_id(module, plan, values));
         HealthRequest {
@@ -52,7 +52,7 @@ impl<'a> Question<'a> {
     }
 
     /// Makes a reply to this question one to the `later`, by describing the confirmed modules that differ.
-    pub fn carry_over(&self, later: &Question<'_>, node: &str, reply: &mut SurveyReply) {
+    pub(crate) fn carry_over(&self, later: &Question<'_>, node: &str, reply: &mut SurveyReply) {
         let is_outdated = |module: &String, _: &mut _| {
             let both = self.declared(module, node).zip(later.declared(module, node));
             !both.is_some_and(|(old, new)| std::ptr::eq(old, new) || old == new)

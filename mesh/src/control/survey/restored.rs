@@ -95,7 +95,7 @@ pub(super) async fn find_lost(
 
 impl Finding {
     /// The command that an operator must run, because a restore has set the services back.
-    pub fn restore_command(&self) -> Option<&str> {
+    pub(crate) fn restore_command(&self) -> Option<&str> {
         match &self.repair {
             Some(Repair::Restored { command, .. }) => Some(command),
             _ => None,
@@ -115,7 +115,7 @@ impl Finding {
 
 impl Expected<'_> {
     /// Replaces the findings of the modules for which a machine has something newer than the services.
-    pub fn explain_restore(
+    pub(crate) fn explain_restore(
         &self,
         view: &mut MachineView,
         node: &str,

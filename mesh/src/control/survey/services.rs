@@ -51,7 +51,7 @@ pub(super) struct ServiceStates {
 
 impl ServiceStates {
     /// `replicas` is the number that each stream should have.
-    pub async fn gather(
+    pub(super) async fn gather(
         connections: &Connections,
         snapshot: &Snapshot,
         replicas: usize,

@@ -24,7 +24,7 @@ pub(crate) enum Standing {
 }
 
 impl Standing {
-    pub fn of(member: &MeshMember) -> Self {
+    pub(crate) fn of(member: &MeshMember) -> Self {
         match member.removed {
             Some(_) => Self::Removed,
             None if member.is_ephemeral() => Self::Ephemeral,
@@ -102,8 +102,9 @@ pub(crate) struct MeshStatus {
 }
 
 impl MeshStatus {
-    pub const MACHINE_STATES: [&str; 6] = ["online", "offline", "away", "pending", "removed", "not-joined"];
-    pub const SERVICES: [&str; 4] = ["serve", "vault", "replicas", "access"];
+    pub(crate) const MACHINE_STATES: [&str; 6] =
+        ["online", "offline", "away", "pending", "removed", "not-joined"];
+    pub(crate) const SERVICES: [&str; 4] = ["serve", "vault", "replicas", "access"];
 
     /// `pending` counts the requests to join that wait for an operator.
     pub(super) fn new(
@@ -168,12 +169,12 @@ impl MeshStatus {
     }
 
     /// The state of a service that has no problem.
-    pub fn remark(&self, service: &str) -> &'static str {
+    pub(crate) fn remark(&self, service: &str) -> &'static str {
         self.remarks.get(service).copied().unwrap_or("ok")
     }
 
     /// Single ephemeral machines may be away, but not all.
-    pub fn is_deserted(&self) -> bool {
+    pub(crate) fn is_deserted(&self) -> bool {
         self.views.is_empty() && !self.away.is_empty()
     }
 

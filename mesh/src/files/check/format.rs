@@ -61,16 +61,16 @@ impl Filling<'_> {
         self.template.join(texts.iter().map(|text| &**text))
     }
 
-    pub fn with_stand_ins(&self, is_replaced: impl Fn(usize) -> bool) -> Zeroizing<Vec<u8>> {
+    pub(crate) fn with_stand_ins(&self, is_replaced: impl Fn(usize) -> bool) -> Zeroizing<Vec<u8>> {
         self.numbered(STAND_IN, is_replaced)
     }
 
-    pub fn text(&self) -> Zeroizing<Vec<u8>> {
+    pub(super) fn text(&self) -> Zeroizing<Vec<u8>> {
         self.with_stand_ins(|_| false)
     }
 
     /// Finds the first value that can't be written safely. `path` is that of the file.
-    pub fn first_refusal(&self, path: &str) -> Result<Option<Refusal>, ManagedError> {
+    pub(crate) fn first_refusal(&self, path: &str) -> Result<Option<Refusal>, ManagedError> {
         if let Some(at) = self.first_spreading()? {
             return Ok(Some((at, "the value would change other settings or make the file invalid")));
         }
@@ -118,7 +118,11 @@ impl ParsedTemplate {
     /// # Errors
     /// A filter rejects a value, a value would change more than its own setting, or a secret would be read as
     /// another text. The error names the first such value.
-    pub fn fill(&self, meanings: &[Meaning], values: &[Value]) -> Result<Zeroizing<Vec<u8>>, CheckError> {
+    pub(crate) fn fill(
+        &self,
+        meanings: &[Meaning],
+        values: &[Value],
+    ) -> Result<Zeroizing<Vec<u8>>, CheckError> {
         let Some(jinja) = &self.jinja else {
             let values = self.inserted(meanings, values)?;
             return self.verified(&self.template, values, |line| line);

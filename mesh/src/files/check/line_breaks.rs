@@ -19,7 +19,10 @@ const MAX_SINGLE: usize = 32;
 
 impl Filling<'_> {
     /// Returns the text to write, or the value that prevents it. `path` is that of the file.
-    pub fn checked_text(&self, path: &str) -> Result<Result<Zeroizing<Vec<u8>>, Refusal>, ManagedError> {
+    pub(crate) fn checked_text(
+        &self,
+        path: &str,
+    ) -> Result<Result<Zeroizing<Vec<u8>>, Refusal>, ManagedError> {
         let Some(first) = self.first_refusal(path)? else { return Ok(Ok(self.text())) };
 
         let mut shortened = self.clone();

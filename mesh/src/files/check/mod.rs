@@ -31,7 +31,7 @@ use crate::wire::records::Need;
 use crate::wire::registry::RegistryEntry;
 
 #[derive(Debug, Clone)]
-pub struct PreparedFile {
+pub(crate) struct PreparedFile {
     pub path: String,
     pub filled: ContentSource,
     /// True if the content includes a secret.
@@ -40,7 +40,7 @@ pub struct PreparedFile {
 
 /// The source of the content of a file or an item.
 #[derive(Debug, Clone)]
-pub enum ContentSource {
+pub(crate) enum ContentSource {
     /// A template, with the meanings of its placeholders in order.
     Template(ParsedTemplate, Vec<Meaning>),
     /// A single value, which is the whole content.
@@ -48,14 +48,14 @@ pub enum ContentSource {
 }
 
 #[derive(Debug, Clone)]
-pub struct PreparedItem {
+pub(crate) struct PreparedItem {
     pub collection: String,
     pub filled: ContentSource,
 }
 
 /// A plan that has passed all checks.
 #[derive(Debug, Clone, Default)]
-pub struct Prepared {
+pub(crate) struct Prepared {
     /// The files in the order in which they are written: first those that hold a single secret, then the
     /// plan's own files. This way, the files that a program's main file refers to exist before it.
     pub files: Vec<PreparedFile>,
@@ -67,7 +67,7 @@ pub struct Prepared {
 }
 
 /// Checks a plan with its templates. Fails with the first permanent error.
-pub fn prepare(
+pub(crate) fn prepare(
     node: &str,
     module: &str,
     plan: &Plan,
@@ -145,7 +145,7 @@ fn check_sensitive_file(file: &FilePlan, meanings: &[Meaning]) -> Result<(), Che
 
 /// Returns the permanent errors: those of all placeholders or, if there are none, the first error of the plan
 /// as a whole.
-pub fn faults(node: &str, module: &str, plan: &Plan, sources: ParsedTemplates) -> Vec<CheckError> {
+pub(crate) fn faults(node: &str, module: &str, plan: &Plan, sources: ParsedTemplates) -> Vec<CheckError> {
     let mut errors = Vec::new();
     for source in sources.files.iter().chain(&sources.items) {
         for placeholder in source.template.placeholders() {
@@ -211,7 +211,7 @@ fn meanings(
 }
 
 #[derive(Debug, Clone)]
-pub struct ParsedTemplate {
+pub(crate) struct ParsedTemplate {
     /// Name in the archive.
     pub name: String,
     /// For Jinja, only the values that it refers to.
@@ -227,13 +227,13 @@ pub struct ParsedTemplate {
 
 /// The templates of a plan, in the order of its files and items.
 #[derive(Debug, Clone, Default)]
-pub struct ParsedTemplates {
+pub(crate) struct ParsedTemplates {
     pub files: Vec<ParsedTemplate>,
     pub items: Vec<ParsedTemplate>,
 }
 
 /// Parses every template that the plan names. Fails if the archive lacks one, or if a filter is unknown.
-pub fn read(contents: &Contents, templates: &Templates) -> Result<ParsedTemplates, CheckError> {
+pub(crate) fn read(contents: &Contents, templates: &Templates) -> Result<ParsedTemplates, CheckError> {
     let mut parsed = ParsedTemplates::default();
     for file in &contents.files {
         parsed.files.push(parse_template(templates, &file.template, Some(file), file.filled_format())?);
@@ -284,7 +284,7 @@ fn parse_template(
 
 /// Returns the needs of a module: one for each kind and name, known or not, with the files and items that use
 /// it.
-pub fn needs(
+pub(crate) fn needs(
     node: &str,
     module: &str,
     plan: &Plan,

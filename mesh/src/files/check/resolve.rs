@@ -16,7 +16,7 @@ use crate::wire::vault::{Binding, SecretName};
 
 /// Why a plan can never be filled with its templates.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CheckError {
+pub(crate) enum CheckError {
     #[error("template `{}` is not in the archive", escape_bounded(template, 120))]
     Missing { template: String },
     #[error("template `{}`, {error}", escape_bounded(template, 120))]
@@ -59,7 +59,7 @@ impl CheckError {
 
 /// Why a value can't be inserted. It never contains the value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum ValueFault {
+pub(crate) enum ValueFault {
     #[error(transparent)]
     Value(#[from] ValueError),
     #[error(transparent)]
@@ -70,7 +70,7 @@ pub enum ValueFault {
 
 /// A value that is not in the module's plan.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Want {
+pub(crate) enum Want {
     Config(String),
     /// A secret or a credential from the vault.
     Vault(SecretName),
@@ -89,7 +89,7 @@ pub enum Want {
 
 impl Want {
     /// The kind of placeholder that reads this value.
-    pub const fn kind(&self) -> Kind {
+    pub(crate) const fn kind(&self) -> Kind {
         match self {
             Self::Config(_) => Kind::Config,
             Self::Vault(_) => Kind::Secret,
@@ -100,7 +100,7 @@ impl Want {
     }
 
     /// The name as it is written in a template, apart from secrets that a plan names differently.
-    pub fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         match self {
             Self::Config(name)
             | Self::Consumers(name)
@@ -116,7 +116,7 @@ impl Want {
 
 /// The source of a placeholder's value.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Meaning {
+pub(crate) enum Meaning {
     /// A placement value in the plan.
     Placement(Kind, String),
     /// A value from elsewhere.

@@ -22,7 +22,7 @@ pub fn plan(members: &str) -> Plan {
     }
 }
 
-pub fn templates(texts: &[(&str, &str)]) -> Templates {
+pub(crate) fn templates(texts: &[(&str, &str)]) -> Templates {
     texts.iter().map(|(name, text)| ((*name).to_owned(), text.as_bytes().into())).collect()
 }
 
@@ -356,7 +356,7 @@ fn a_template_without_the_declared_format_is_refused_before_any_value_is_there()
 }
 
 /// Fills a template of either engine with the secret `v`.
-pub fn fill_secret(format: &str, template: &str, secret: &[u8]) -> Result<Vec<u8>, String> {
+pub(crate) fn fill_secret(format: &str, template: &str, secret: &[u8]) -> Result<Vec<u8>, String> {
     let engine = if template.contains("{{") { "jinja" } else { "placeholders" };
     let members = format!(
         r#""files":[{{"path":"/a","template":"a","owner-at-runtime":"owned","filters":true,"engine":"{engine}","format":"{format}"}}],"secrets":[{{"name":"v"}}]"#

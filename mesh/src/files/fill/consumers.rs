@@ -11,11 +11,11 @@ use crate::files::check::binding;
 use crate::wire::plan::Assignment;
 
 /// The module name of a provider, and one of its provisions.
-pub type OfferedProvision = (String, String);
+pub(super) type OfferedProvision = (String, String);
 
 /// The bindings in all assignments.
 #[derive(Debug, Default)]
-pub struct Consumers {
+pub(crate) struct Consumers {
     /// Bindings by assignment key and offer, in the order of the plan.
     bound: BTreeMap<String, BTreeMap<OfferedProvision, Vec<BoundConsumer>>>,
     /// The reverse index: assignment keys by offer, in byte order.
@@ -31,7 +31,7 @@ struct BoundConsumer {
 
 impl Consumers {
     /// Adds or replaces an assignment. Returns the offers whose consumers have changed.
-    pub fn put(&mut self, key: &str, assignment: &Assignment) -> BTreeSet<OfferedProvision> {
+    pub(crate) fn put(&mut self, key: &str, assignment: &Assignment) -> BTreeSet<OfferedProvision> {
         let mut found: BTreeMap<OfferedProvision, Vec<BoundConsumer>> = BTreeMap::new();
         for entry in assignment.plan().into_iter().flat_map(|plan| &plan.contents.provisions) {
             let binding = binding(entry, &assignment.node, &assignment.module);
@@ -43,7 +43,7 @@ impl Consumers {
     }
 
     /// Removes an assignment. Returns the offers whose consumers have changed.
-    pub fn gone(&mut self, key: &str) -> BTreeSet<OfferedProvision> {
+    pub(crate) fn gone(&mut self, key: &str) -> BTreeSet<OfferedProvision> {
         self.replace(key, BTreeMap::new())
     }
 
@@ -76,7 +76,7 @@ impl Consumers {
 
     /// Returns the consumers of this offer that are bound to the provider on `node`, in byte order of their
     /// assignment keys and then in the order of their plans.
-    pub fn of(&self, node: &str, offer: &OfferedProvision) -> Vec<ConsumerRef> {
+    pub(crate) fn of(&self, node: &str, offer: &OfferedProvision) -> Vec<ConsumerRef> {
         let keys = self.keys.get(offer).into_iter().flatten();
         let bound = keys.filter_map(|key| self.bound.get(key)?.get(offer)).flatten();
         let here = bound.filter(|bound| bound.at.as_deref().is_none_or(|at| at == node));

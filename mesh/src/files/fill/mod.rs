@@ -7,8 +7,8 @@
 mod consumers;
 mod state;
 
-pub use self::consumers::Consumers;
-pub use self::state::{ConsumerRef, RegistryView, StoredValue, ValueState};
+pub(crate) use self::consumers::Consumers;
+pub(crate) use self::state::{ConsumerRef, RegistryView, StoredValue, ValueState};
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -76,7 +76,7 @@ impl Gap {
 
 impl Values<'_> {
     /// Checks that no value is missing or refused for the files, including those that only the plan names.
-    pub fn complete(&self, prepared: &Prepared) -> Result<(), Incomplete> {
+    pub(crate) fn complete(&self, prepared: &Prepared) -> Result<(), Incomplete> {
         let mut gap = Gap::default();
         for want in &prepared.wants {
             let is_absent = matches!(
@@ -204,7 +204,7 @@ impl Values<'_> {
 
     /// Returns the content of a file or an item. Nothing that it needs may be missing. Consumers that are
     /// left out of a list are added to `skipped`.
-    pub fn fill(
+    pub(crate) fn fill(
         &self,
         filled: &ContentSource,
         skipped: &mut Skipped,
@@ -249,7 +249,7 @@ impl Values<'_> {
 
     /// Runs a Jinja template to see whether it takes a branch that needs a missing value. `fill` reports
     /// other errors.
-    pub fn missing_in_branch<'s>(&self, filled: &'s ContentSource) -> Option<&'s Placeholder> {
+    pub(crate) fn missing_in_branch<'s>(&self, filled: &'s ContentSource) -> Option<&'s Placeholder> {
         match filled {
             ContentSource::Template(source, meanings) if source.follows_ansible() => {
                 source.first_missing(&self.values_for(source, meanings, &mut Skipped::new()).ok()?)

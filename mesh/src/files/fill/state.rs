@@ -18,26 +18,26 @@ use crate::wire::vault::{Binding, SecretName};
 
 /// The registry, as far as it is known.
 #[derive(Debug, Clone, Default)]
-pub struct RegistryView {
+pub(crate) struct RegistryView {
     /// Set while the registry isn't known.
     pub unknown: Option<MissingReason>,
     pub entries: Arc<BTreeMap<Kind, RegistryEntry>>,
 }
 
 impl RegistryView {
-    pub fn unknown(why: MissingReason) -> Self {
+    pub(crate) fn unknown(why: MissingReason) -> Self {
         Self { unknown: Some(why), entries: Arc::default() }
     }
 
     /// Returns the bucket for values of this kind. The provider only matters for bound values.
-    pub fn bucket(&self, kind: Kind, provider: &str) -> Option<String> {
+    pub(crate) fn bucket(&self, kind: Kind, provider: &str) -> Option<String> {
         self.entries.get(&kind)?.bucket(provider)
     }
 }
 
 /// The state of a value that a module reads.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ValueState {
+pub(crate) enum ValueState {
     Missing(MissingReason),
     Here(StoredValue),
     /// The vault or the provider refused to give it.
@@ -52,7 +52,7 @@ pub enum ValueState {
 
 /// A value in the form in which its source provides it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StoredValue {
+pub(crate) enum StoredValue {
     Json(Json),
     /// A value from the vault.
     Secret(Value),
@@ -66,7 +66,7 @@ pub enum StoredValue {
 
 /// A consumer that is bound to a provision of a module.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ConsumerRef {
+pub(crate) struct ConsumerRef {
     /// Names the provider, the provision and the consumer.
     pub binding: Binding,
     /// Who creates their credential, if there is one.
@@ -75,7 +75,7 @@ pub struct ConsumerRef {
 
 impl ConsumerRef {
     /// The name under which the vault keeps the credential; `None` if the consumer has no credential.
-    pub fn pair(&self) -> Option<SecretName> {
+    pub(crate) fn pair(&self) -> Option<SecretName> {
         (self.credential != Credential::None).then(|| SecretName::Pair(self.binding.clone()))
     }
 }

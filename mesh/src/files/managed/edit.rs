@@ -29,25 +29,25 @@ pub(super) struct Placed<'a> {
 }
 
 impl<'a> Placed<'a> {
-    pub fn value(&self) -> &'a str {
+    pub(super) fn value(&self) -> &'a str {
         self.text.span(self.node.value.clone())
     }
 
-    pub fn key(&self) -> &'a str {
+    pub(super) fn key(&self) -> &'a str {
         self.text.span(self.node.key.clone())
     }
 
     /// The parent, if it is in brackets.
-    pub fn inline_parent(&self) -> Option<&'a TextNode> {
+    pub(crate) fn inline_parent(&self) -> Option<&'a TextNode> {
         self.parents.last().copied().filter(|parent| parent.form == NodeForm::Inline)
     }
 
-    pub fn line(&self) -> usize {
+    pub(super) fn line(&self) -> usize {
         self.text.line_number(self.node.key.start)
     }
 
     /// A node below this one, for reading its text.
-    pub const fn at(&self, node: &'a TextNode) -> Self {
+    pub(super) const fn at(&self, node: &'a TextNode) -> Self {
         Self { node, ..*self }
     }
 }

@@ -36,14 +36,14 @@ use crate::files::encoding::{Encoding, first_raw_byte};
 use crate::wire::plan::{Format, Managed};
 
 /// Paths of the engine's keys, including containers it created. Always empty for blocks.
-pub type Keys = BTreeSet<Vec<String>>;
+pub(crate) type Keys = BTreeSet<Vec<String>>;
 
 /// The text of a key in pieces, each with a number whose meaning depends on the format.
 type OldText = Vec<(usize, String)>;
 
 /// What the engine has changed in a file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FileClaims {
+pub(crate) struct FileClaims {
     pub keys: Keys,
     pub taken: Taken,
     /// The fragment differs from that of the last merge. A YAML value is then written even if only its
@@ -54,7 +54,7 @@ pub struct FileClaims {
 /// What is needed to give a file back as it was. It may contain secrets.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Taken {
+pub(crate) struct Taken {
     /// The keys that were there before the engine set them.
     #[serde(with = "pairs")]
     texts: BTreeMap<Vec<String>, OldText>,
@@ -82,11 +82,11 @@ mod pairs {
 
     type Texts = super::BTreeMap<Vec<String>, super::OldText>;
 
-    pub fn serialize<S: Serializer>(texts: &Texts, out: S) -> Result<S::Ok, S::Error> {
+    pub(super) fn serialize<S: Serializer>(texts: &Texts, out: S) -> Result<S::Ok, S::Error> {
         out.collect_seq(texts)
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Texts, D::Error> {
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Texts, D::Error> {
         Ok(Vec::deserialize(from)?.into_iter().collect())
     }
 }
@@ -94,13 +94,13 @@ mod pairs {
 impl FileClaims {
     /// Forgets the old texts when a file that the engine wrote as a whole becomes managed, because they were
     /// the engine's own. The root's stays, because it only says how the empty file was written.
-    pub fn own_all(&mut self) {
+    pub(crate) fn own_all(&mut self) {
         self.taken.texts.retain(|path, _| path.is_empty());
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Merged {
+pub(crate) struct Merged {
     pub content: Zeroizing<Vec<u8>>,
     pub ours: FileClaims,
 }
@@ -112,7 +112,7 @@ pub struct Merged {
 ///
 /// # Errors
 /// [`ManagedError`] if either text is invalid, or the result would be. The file must not be written then.
-pub fn merge(
+pub(crate) fn merge(
     managed: &Managed,
     module: &str,
     target: Option<&[u8]>,
@@ -137,7 +137,7 @@ pub fn merge(
 ///
 /// # Errors
 /// [`ManagedError`] if the target is invalid.
-pub fn withdraw(
+pub(crate) fn withdraw(
     managed: &Managed,
     module: &str,
     target: &[u8],
@@ -215,7 +215,7 @@ pub(crate) fn means_the_same(format: Format, a: &[u8], b: &[u8]) -> bool {
 
 /// One of the two texts of a merge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MergeInput {
+pub(crate) enum MergeInput {
     /// The file on disk.
     Target,
     /// The requested content.
@@ -234,7 +234,7 @@ impl fmt::Display for MergeInput {
 /// Why a managed file was not changed. Messages never quote the file or the new content, because both may
 /// contain secrets. Lines start at 1.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ManagedError {
+pub(crate) enum ManagedError {
     /// The text is not valid in this format.
     #[error("{text} is not {format}: {detail} (line {line})")]
     Unreadable { text: MergeInput, format: &'static str, detail: &'static str, line: usize },

@@ -48,12 +48,12 @@ impl Default for NodeBody {
 }
 
 impl NodeBody {
-    pub fn null() -> Self {
+    pub(super) fn null() -> Self {
         Self::Word("null".to_owned())
     }
 
     /// A decimal number in its shortest spelling, or another word as it is.
-    pub fn word(text: &str) -> Self {
+    pub(super) fn word(text: &str) -> Self {
         let number = text
             .parse::<Number>()
             .ok()
@@ -80,24 +80,24 @@ pub(super) enum NodeForm {
 }
 
 impl TextNode {
-    pub fn inline(value: Range<usize>, body: NodeBody) -> Self {
+    pub(super) fn inline(value: Range<usize>, body: NodeBody) -> Self {
         Self { key: value.start..value.start, value, form: NodeForm::Inline, body, ..Self::default() }
     }
 
-    pub fn named(self, name: &str, key: Range<usize>) -> Self {
+    pub(super) fn named(self, name: &str, key: Range<usize>) -> Self {
         Self { name: name.to_owned(), id: name.to_owned(), key, ..self }
     }
 
-    pub fn children(&self) -> &[Self] {
+    pub(super) fn children(&self) -> &[Self] {
         if let NodeBody::Map(nodes) | NodeBody::List(nodes) = &self.body { nodes } else { &[] }
     }
 
-    pub const fn is_map(&self) -> bool {
+    pub(crate) const fn is_map(&self) -> bool {
         matches!(self.body, NodeBody::Map(_))
     }
 
     /// An empty map, or null.
-    pub fn is_vacant(&self) -> bool {
+    pub(crate) fn is_vacant(&self) -> bool {
         match &self.body {
             NodeBody::Map(members) => members.is_empty(),
             NodeBody::Word(word) => word == "null",
@@ -105,21 +105,21 @@ impl TextNode {
         }
     }
 
-    pub fn members(&self) -> &[Self] {
+    pub(super) fn members(&self) -> &[Self] {
         if self.is_map() { self.children() } else { &[] }
     }
 
-    pub fn member(&self, id: &str) -> Option<&Self> {
+    pub(super) fn member(&self, id: &str) -> Option<&Self> {
         self.members().iter().find(|member| member.id == id)
     }
 
     /// From its key to the end of its value.
-    pub const fn entry(&self) -> Range<usize> {
+    pub(super) const fn entry(&self) -> Range<usize> {
         self.key.start..self.value.end
     }
 
     /// Compares the meaning. The order of a map's members has none.
-    pub fn means(&self, other: &Self) -> bool {
+    pub(super) fn means(&self, other: &Self) -> bool {
         fn sorted(members: &[TextNode]) -> Vec<&TextNode> {
             let mut members: Vec<&TextNode> = members.iter().collect();
             members.sort_by_key(|member| &member.id);
@@ -139,12 +139,12 @@ impl TextNode {
     }
 
     /// True if this node or one below it passes the test.
-    pub fn any(&self, test: &impl Fn(&Self) -> bool) -> bool {
+    pub(super) fn any(&self, test: &impl Fn(&Self) -> bool) -> bool {
         test(self) || self.children().iter().any(|child| child.any(test))
     }
 
     /// Removes a member of this map in brackets, with one comma.
-    pub fn remove_inline(&self, member: &Self) -> SpanEdit {
+    pub(crate) fn remove_inline(&self, member: &Self) -> SpanEdit {
         let members = self.children();
         let at = members.partition_point(|other| other.key.start < member.key.start);
         let previous = at.checked_sub(1).and_then(|at| members.get(at));
@@ -157,7 +157,7 @@ impl TextNode {
     }
 
     /// Adds a member to this map in brackets, which has one already: on its own line if the last one has.
-    pub fn add_inline(&self, text: &str, member: &str) -> Vec<SpanEdit> {
+    pub(crate) fn add_inline(&self, text: &str, member: &str) -> Vec<SpanEdit> {
         let Some(last) = self.children().last() else { return Vec::new() };
         let indentation = text.indentation(last.key.start);
         let space = if text.column(last.key.start) == indentation.len() {
@@ -182,11 +182,11 @@ pub(super) struct TextReader<'a> {
 }
 
 impl<'a> TextReader<'a> {
-    pub const fn new(whose: MergeInput, format: &'static str, text: &'a str) -> Self {
+    pub(super) const fn new(whose: MergeInput, format: &'static str, text: &'a str) -> Self {
         Self { text, whose, format, count: 0 }
     }
 
-    pub fn refuse(&self, detail: &'static str, at: usize) -> ManagedError {
+    pub(super) fn refuse(&self, detail: &'static str, at: usize) -> ManagedError {
         ManagedError::Unreadable {
             text: self.whose,
             format: self.format,
@@ -196,7 +196,7 @@ impl<'a> TextReader<'a> {
     }
 
     /// Counts values at this depth and offset.
-    pub fn count(&mut self, values: usize, depth: usize, at: usize) -> Result<(), ManagedError> {
+    pub(super) fn count(&mut self, values: usize, depth: usize, at: usize) -> Result<(), ManagedError> {
         self.count += values;
         if depth > MAX_DEPTH {
             return Err(self.refuse("it is nested too deeply", at));

@@ -19,7 +19,7 @@ const LINE_ENDS: [char; 10] =
 
 /// A value and its path.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Setting {
+pub(crate) struct Setting {
     /// Sections, keys and list indexes, outermost first.
     pub path: Vec<String>,
     /// What the program reads.
@@ -59,7 +59,7 @@ pub(super) fn flatten(root: &TextNode) -> Vec<Setting> {
 ///
 /// # Errors
 /// [`ManagedError`] if the text is invalid in this format.
-pub fn settings(format: Format, text: &[u8]) -> Result<Vec<Setting>, ManagedError> {
+pub(crate) fn settings(format: Format, text: &[u8]) -> Result<Vec<Setting>, ManagedError> {
     let text = &fragment_text(format, text)?;
     let whose = MergeInput::Fragment;
     let effect = |value: String| Setting { path: vec![SIDE_EFFECTS.to_owned()], value, is_text: false };
@@ -106,7 +106,7 @@ pub fn settings(format: Format, text: &[u8]) -> Result<Vec<Setting>, ManagedErro
 }
 
 /// The settings of a text of plain `ini` in each dialect that can read it.
-pub fn guessed_settings(text: &[u8]) -> Vec<(Format, Vec<Setting>)> {
+pub(crate) fn guessed_settings(text: &[u8]) -> Vec<(Format, Vec<Setting>)> {
     let text = fragment_text(Format::Ini, text).unwrap_or_default();
     let read = |format| {
         let root = IniSyntax::guess(format).read(MergeInput::Fragment, &text).ok()?;

@@ -113,24 +113,24 @@ pub(super) struct SpanEdit {
 }
 
 impl SpanEdit {
-    pub fn replace(range: Range<usize>, text: impl Into<String>) -> Self {
+    pub(super) fn replace(range: Range<usize>, text: impl Into<String>) -> Self {
         Self { range, text: text.into(), kind: EditKind::Span }
     }
 
-    pub fn restore(range: Range<usize>, text: impl Into<String>) -> Self {
+    pub(super) fn restore(range: Range<usize>, text: impl Into<String>) -> Self {
         Self { range, text: text.into(), kind: EditKind::Original }
     }
 
-    pub fn remove(range: Range<usize>) -> Self {
+    pub(super) fn remove(range: Range<usize>) -> Self {
         Self::replace(range, "")
     }
 
     /// Inserts lines. The last one has no ending.
-    pub const fn lines(at: usize, depth: usize, text: String) -> Self {
+    pub(super) const fn lines(at: usize, depth: usize, text: String) -> Self {
         Self { range: at..at, text, kind: EditKind::Lines(std::cmp::Reverse(depth)) }
     }
 
-    pub const fn paragraph(at: usize, text: String) -> Self {
+    pub(super) const fn paragraph(at: usize, text: String) -> Self {
         Self { range: at..at, text, kind: EditKind::Paragraph }
     }
 }
@@ -151,7 +151,7 @@ pub(super) struct SpanEdits(BTreeMap<EditPosition, String>);
 
 impl SpanEdits {
     /// Adds all of these edits, or none if one overlaps with an earlier one.
-    pub fn add(&mut self, edits: Vec<SpanEdit>) -> bool {
+    pub(super) fn add(&mut self, edits: Vec<SpanEdit>) -> bool {
         if edits.iter().any(|edit| self.conflicts_with(edit)) {
             return false;
         }
@@ -173,11 +173,11 @@ impl SpanEdits {
         is_repeated || previous.is_some_and(|(position, _)| position.end > edit.range.start)
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub fn apply(self, old: &str) -> String {
+    pub(super) fn apply(self, old: &str) -> String {
         let ending = old.ending();
         let mut out = String::with_capacity(old.len());
         let mut at = 0;

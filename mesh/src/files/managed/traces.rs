@@ -47,7 +47,7 @@ fn anywhere(format: Format, text: &[u8]) -> BTreeSet<u64> {
 
 impl FileClaims {
     /// Notes a fragment with a secret, before it is merged into `target`.
-    pub fn trace(&mut self, format: Format, fragment: &[u8], target: &[u8]) {
+    pub(crate) fn trace(&mut self, format: Format, fragment: &[u8], target: &[u8]) {
         let in_fragment = in_values(format, fragment);
         let in_target = anywhere(format, target);
         let capacity = MAX_TRACES.saturating_sub(self.taken.traces.len());
@@ -55,7 +55,7 @@ impl FileClaims {
     }
 
     /// True if `text` has a trace that doesn't come from `fragment`, which has no secret.
-    pub fn has_trace(&self, format: Format, text: &[u8], fragment: &[u8]) -> bool {
+    pub(crate) fn has_trace(&self, format: Format, text: &[u8], fragment: &[u8]) -> bool {
         let in_text = anywhere(format, text);
         let harmless = anywhere(format, fragment);
         in_text.difference(&harmless).any(|hash| self.taken.traces.contains(hash))

@@ -16,7 +16,7 @@ use crate::files::encoding::{Encoding, lossless};
 use crate::wire::plan::Format;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ValueFilter {
+pub(crate) enum ValueFilter {
     /// A string of this format, with its quotes if it has any. In JSON and YAML, a stored value that is not a
     /// string stays JSON.
     Quote(Format),
@@ -34,7 +34,7 @@ pub enum ValueFilter {
 
 /// Why a filter rejects a value. It never contains the value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum FilterError {
+pub(crate) enum FilterError {
     #[error("the value is not UTF-8")]
     NotText,
     /// `line` allows no CR, LF or NUL, the dialects of INI no NUL.
@@ -44,7 +44,7 @@ pub enum FilterError {
 
 impl ValueFilter {
     /// Each filter with its name in templates.
-    pub fn all() -> impl Iterator<Item = (&'static str, Self)> {
+    pub(crate) fn all() -> impl Iterator<Item = (&'static str, Self)> {
         // Arbitrary lines (`Block`) and INI of an unnamed dialect have no known way to quote.
         let formats = Format::ALL.into_iter().filter(|format| !matches!(format, Format::Block | Format::Ini));
         let others = [
@@ -58,7 +58,7 @@ impl ValueFilter {
         formats.map(|format| (format.name(), Self::Quote(format))).chain(others)
     }
 
-    pub fn parse(word: &str) -> Option<Self> {
+    pub(crate) fn parse(word: &str) -> Option<Self> {
         Self::all().find(|(name, _)| *name == word).map(|(_, filter)| filter)
     }
 
@@ -108,7 +108,7 @@ impl ValueFilter {
 
 /// Returns the text of a single line that ends with LF or CRLF, as `echo` and editors write it. In a value of
 /// several lines, such as PEM, the last line break is meant.
-pub fn chomped(value: &[u8]) -> Option<&[u8]> {
+pub(crate) fn chomped(value: &[u8]) -> Option<&[u8]> {
     let mut line = value;
     while let Some(rest) = line.strip_suffix(b"\n") {
         line = rest.strip_suffix(b"\r").unwrap_or(rest);
@@ -119,7 +119,7 @@ pub fn chomped(value: &[u8]) -> Option<&[u8]> {
 }
 
 /// A string that is valid in JSON and YAML.
-pub fn json_string(text: &str) -> String {
+pub(crate) fn json_string(text: &str) -> String {
     ["\"", &escaped(Format::Json, text), "\""].concat()
 }
 

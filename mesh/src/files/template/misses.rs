@@ -14,7 +14,7 @@ use crate::wire::Kind;
 const MAX_MISSES: usize = 50;
 
 /// Returns the warnings for a template, whose source is `bytes`. Each begins with its line.
-pub fn near_misses(bytes: &[u8], template: &Template, is_jinja: bool) -> Vec<String> {
+pub(crate) fn near_misses(bytes: &[u8], template: &Template, is_jinja: bool) -> Vec<String> {
     let (encoding, text) = Encoding::decode(bytes);
     let mut found = Vec::new();
 

@@ -32,7 +32,7 @@ use crate::wire::value::{Json, ValueError};
 const MAX_PLACEHOLDER: usize = 4_096;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Template {
+pub(crate) struct Template {
     parts: Vec<TemplatePart>,
 }
 
@@ -44,7 +44,7 @@ enum TemplatePart {
 
 /// `${kind:name}`, with optional filters.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Placeholder {
+pub(crate) struct Placeholder {
     /// The text before the first colon.
     pub kind: String,
     /// The text after the first colon, without filters.
@@ -60,7 +60,7 @@ pub struct Placeholder {
 /// A placeholder with an unknown filter.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {kind} {}: unknown filter `{}`", escape_bounded(name, 80), escape_bounded(filter, 40))]
-pub struct TemplateError {
+pub(crate) struct TemplateError {
     /// Line number, starting at 1.
     pub line: usize,
     pub kind: String,
@@ -71,7 +71,7 @@ pub struct TemplateError {
 impl Template {
     /// Parses a template. Without `filters`, a `|` is part of the name. A malformed placeholder is text, so
     /// the only possible error is an unknown filter.
-    pub fn parse(bytes: &[u8], filters: bool) -> Result<Self, TemplateError> {
+    pub(crate) fn parse(bytes: &[u8], filters: bool) -> Result<Self, TemplateError> {
         let mut parts = Vec::new();
         let mut text = Vec::new();
         let mut line = 1;
@@ -115,7 +115,7 @@ impl Template {
     }
 
     /// Returns the placeholders in order, including repeated ones.
-    pub fn placeholders(&self) -> impl Iterator<Item = &Placeholder> {
+    pub(crate) fn placeholders(&self) -> impl Iterator<Item = &Placeholder> {
         self.parts.iter().filter_map(|part| match part {
             TemplatePart::Placeholder(placeholder) => Some(placeholder),
             TemplatePart::Text(_) => None,
@@ -123,7 +123,7 @@ impl Template {
     }
 
     /// Replaces the placeholders with these texts, in order.
-    pub fn join<'t>(&'t self, mut texts: impl Iterator<Item = &'t [u8]>) -> Zeroizing<Vec<u8>> {
+    pub(crate) fn join<'t>(&'t self, mut texts: impl Iterator<Item = &'t [u8]>) -> Zeroizing<Vec<u8>> {
         let pieces = self.parts.iter().map(|part| match part {
             TemplatePart::Text(text) => text.as_slice(),
             TemplatePart::Placeholder(_) => texts.next().unwrap_or_default(),
@@ -136,7 +136,7 @@ impl Template {
 /// A value at one place of a text. Both of its forms are kept, for the check that the program which parses
 /// the filled file gets what was meant.
 #[derive(Debug, Clone, Default)]
-pub struct Inserted {
+pub(crate) struct Inserted {
     /// What the program should read.
     pub meant: Value,
     /// What stands in the file, with quotes and escapes.
@@ -150,7 +150,7 @@ pub struct Inserted {
 
 impl Inserted {
     /// Applies the filters from left to right.
-    pub fn new(value: Value, filters: &[ValueFilter]) -> Result<Self, FilterError> {
+    pub(crate) fn new(value: Value, filters: &[ValueFilter]) -> Result<Self, FilterError> {
         let mut inserted = Self { meant: value.clone(), written: value, ..Self::default() };
         for filter in filters {
             let written =

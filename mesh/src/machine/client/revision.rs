@@ -33,7 +33,7 @@ pub(super) enum MissingPart {
 
 impl MissingPart {
     /// Its name in reports.
-    pub fn name(&self) -> String {
+    pub(super) fn name(&self) -> String {
         match self {
             Self::Manifest => "manifest".to_owned(),
             Self::Plan => "plan".to_owned(),
@@ -78,12 +78,12 @@ pub(super) struct SecretContexts {
 }
 
 impl SecretContexts {
-    pub fn asked(&mut self, name: &SecretName) {
+    pub(super) fn asked(&mut self, name: &SecretName) {
         self.requests += 1;
         self.open.insert(name.clone(), self.requests);
     }
 
-    pub fn answered(&mut self, name: &SecretName, context: Option<SecretContext>) {
+    pub(super) fn answered(&mut self, name: &SecretName, context: Option<SecretContext>) {
         let asked_at = self.open.remove(name).unwrap_or_default();
         self.answers.remove(name);
 
@@ -94,17 +94,17 @@ impl SecretContexts {
     }
 
     /// Makes a module ask for its secrets again before it uses them.
-    pub fn doubt(&mut self, module: &str) {
+    pub(super) fn doubt(&mut self, module: &str) {
         self.doubted.insert(module.to_owned(), self.requests);
     }
 
     /// The version that the vault had of a secret when it last answered, even without a value.
-    pub fn version_of(&self, secret: &SecretName) -> Option<u64> {
+    pub(super) fn version_of(&self, secret: &SecretName) -> Option<u64> {
         let SecretName::Own { name, .. } = secret else { return None };
         self.answers.get(secret)?.context.versions.get(name).copied()
     }
 
-    pub fn is_rolled_back(&self, secret: &SecretName) -> bool {
+    pub(crate) fn is_rolled_back(&self, secret: &SecretName) -> bool {
         self.answers.get(secret).is_some_and(|answer| answer.context.is_rolled_back)
     }
 

@@ -29,7 +29,7 @@ const SET_ID: u32 = 0o6000;
 
 /// A file that a module's plan lists. Attributes that are not declared keep their current values.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DeclaredFile {
+pub(crate) struct DeclaredFile {
     pub path: FilePath,
     pub write: WriteMode,
     pub attributes: Attributes,
@@ -43,7 +43,7 @@ pub struct DeclaredFile {
 
 /// The part of a module's assignment that the engine needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Declaration {
+pub(super) struct Declaration {
     pub module: String,
     /// Digest of the assignment. Requests refer to it.
     pub plan: Digest,
@@ -62,13 +62,13 @@ impl Declaration {
     ///
     /// # Errors
     /// If the value is not a valid assignment for this machine and module.
-    pub fn read(node: &str, module: &str, value: &[u8], revision: u64) -> Result<Self, FieldError> {
+    pub(super) fn read(node: &str, module: &str, value: &[u8], revision: u64) -> Result<Self, FieldError> {
         let (assignment, _) = read_assignment(&key::module_key(node, module)?, value)?;
         Ok(Self::new(assignment, value, revision))
     }
 
     /// Converts an assignment. `value` is its encoded form, from which the digest is computed.
-    pub fn new(assignment: Assignment, value: &[u8], revision: u64) -> Self {
+    pub(super) fn new(assignment: Assignment, value: &[u8], revision: u64) -> Self {
         let policy = assignment.plan().and_then(|plan| plan.contents.rollout.as_ref());
         let check = policy.map(|policy| policy.check.clone()).unwrap_or_default();
         let module = assignment.module;
@@ -92,13 +92,13 @@ impl Declaration {
     }
 
     /// The `on-change` actions of all files.
-    pub fn actions(&self) -> impl Iterator<Item = &OnChange> {
+    pub(super) fn actions(&self) -> impl Iterator<Item = &OnChange> {
         self.files.iter().flatten().filter_map(|file| file.on_change.as_ref())
     }
 
     /// Moves all files below a folder. If a path becomes invalid, the plan counts as unreadable.
     #[must_use]
-    pub fn below(self, prefix: &str) -> Self {
+    pub(super) fn below(self, prefix: &str) -> Self {
         let moved = |file: DeclaredFile| {
             let path = FilePath::parse(&format!("{prefix}{}", file.path)).ok()?;
             Some(DeclaredFile { path, ..file })
@@ -107,12 +107,12 @@ impl Declaration {
     }
 
     /// Stands for a module that has no assignment.
-    pub fn unassigned(module: String) -> Self {
+    pub(super) fn unassigned(module: String) -> Self {
         Self { files: Some(Vec::new()), has_plan: false, ..Self::unreadable(module) }
     }
 
     /// Stands for a module whose assignment was never valid, so that its files aren't removed.
-    pub fn unreadable(module: String) -> Self {
+    pub(super) fn unreadable(module: String) -> Self {
         Self { module, plan: Digest::of(b""), revision: 0, files: None, check: Vec::new(), has_plan: true }
     }
 }
@@ -160,7 +160,7 @@ fn merge_mode(mode: &WriteMode) -> WriteMode {
 
 /// All declarations for a machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Declarations {
+pub(super) struct Declarations {
     modules: BTreeMap<String, Arc<Declaration>>,
     /// For each path, the modules that declare it and the file's index in their `files`. Built once, because
     /// every written file looks it up.
@@ -174,7 +174,7 @@ pub struct Declarations {
 }
 
 impl Declarations {
-    pub fn new(modules: BTreeMap<String, Arc<Declaration>>) -> Self {
+    pub(super) fn new(modules: BTreeMap<String, Arc<Declaration>>) -> Self {
         let mut claims = HashMap::<_, Vec<_>>::new();
         for declaration in modules.values() {
             for (index, file) in declaration.files.iter().flatten().enumerate() {
@@ -184,16 +184,16 @@ impl Declarations {
         Self { modules, claims, ..Self::default() }
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = &Arc<Declaration>> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Declaration>> {
         self.modules.values()
     }
 
-    pub fn get(&self, module: &str) -> Option<&Arc<Declaration>> {
+    pub(super) fn get(&self, module: &str) -> Option<&Arc<Declaration>> {
         self.modules.get(module)
     }
 
     /// The modules that declare a path, sorted by name, each with its declaration of the file.
-    pub fn claimants<'a>(
+    pub(crate) fn claimants<'a>(
         &'a self,
         path: &FilePath,
     ) -> impl Iterator<Item = (&'a Declaration, &'a DeclaredFile)> + use<'a> {
@@ -206,7 +206,7 @@ impl Declarations {
     /// # Errors
     /// [`RequestCode::Stale`] if the engine has a newer one. With other codes, the right one may still
     /// arrive, because client and engine receive assignments independently.
-    pub fn find(&self, request: &Write) -> Result<&Arc<Declaration>, Failure<RequestCode>> {
+    pub(super) fn find(&self, request: &Write) -> Result<&Arc<Declaration>, Failure<RequestCode>> {
         let Some(known) = self.get(&request.module) else {
             let reason = "the module is not assigned to this machine";
             return Err(Failure::new(RequestCode::UnknownModule, reason));
@@ -229,7 +229,7 @@ impl Declarations {
 /// The declared owner, group and mode. `None` if not declared. The same type holds the original attributes
 /// that the engine has replaced in a managed file, so that it can give them back.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct DeclaredAttributes {
+pub(crate) struct DeclaredAttributes {
     pub user: Option<u32>,
     pub group: Option<u32>,
     pub mode: Option<u32>,
@@ -237,7 +237,11 @@ pub struct DeclaredAttributes {
 
 impl DeclaredAttributes {
     /// Looks up the owner and the group. A file that `is_private` must not be accessible to other users.
-    pub fn new(accounts: &Accounts, file: &DeclaredFile, is_private: bool) -> Result<Self, FileFailure> {
+    pub(crate) fn new(
+        accounts: &Accounts,
+        file: &DeclaredFile,
+        is_private: bool,
+    ) -> Result<Self, FileFailure> {
         let user = file.attributes.owner.as_deref().map(|name| accounts.user(name)).transpose()?;
         let group = file.attributes.group.as_deref().map(|name| accounts.group(name)).transpose()?;
 
@@ -255,7 +259,7 @@ impl DeclaredAttributes {
     /// Each value comes from the first of these that has it: the declaration, the existing file, what was
     /// `recorded` at the last write, the defaults for a new file of the user and group in `own`. The set-ID
     /// bits are cleared if the owner or group changes, because they were meant for the previous one.
-    pub fn resolve(
+    pub(crate) fn resolve(
         self,
         existing: Option<FileAttributes>,
         recorded: Option<FileAttributes>,

@@ -79,21 +79,21 @@ pub(super) struct NewContent {
 }
 
 impl Change {
-    pub fn new(module: &str) -> Self {
+    pub(super) fn new(module: &str) -> Self {
         Self { module: module.to_owned(), files: Vec::new(), folders: FolderCache::default() }
     }
 
     /// The jobs that haven't failed.
-    pub fn jobs(&self) -> impl Iterator<Item = &Job> {
+    pub(super) fn jobs(&self) -> impl Iterator<Item = &Job> {
         self.files.iter().filter_map(|file| file.job.as_ref().ok())
     }
 
     /// The first file that keeps the change from happening.
-    pub fn failure(&self) -> Option<(&str, &FileFailure)> {
+    pub(super) fn failure(&self) -> Option<(&str, &FileFailure)> {
         self.files.iter().find_map(|file| Some((file.path.as_str(), file.blocking_failure()?)))
     }
 
-    pub fn fail_all(&mut self, failure: &FileFailure) {
+    pub(crate) fn fail_all(&mut self, failure: &FileFailure) {
         for file in &mut self.files {
             file.job = Err(failure.clone());
         }
@@ -101,16 +101,16 @@ impl Change {
 }
 
 impl FileChange {
-    pub fn write(path: &str, job: JobResult) -> Self {
+    pub(super) fn write(path: &str, job: JobResult) -> Self {
         Self { path: path.to_owned(), job, is_removal: false, is_optional: false }
     }
 
-    pub fn blocking_failure(&self) -> Option<&FileFailure> {
+    pub(crate) fn blocking_failure(&self) -> Option<&FileFailure> {
         self.job.as_ref().err().filter(|_| !self.is_optional)
     }
 
     /// Takes the next step of the job, unless it has failed.
-    pub fn attempt(&mut self, step: impl FnOnce(&mut Job) -> Result<(), FileFailure>) {
+    pub(super) fn attempt(&mut self, step: impl FnOnce(&mut Job) -> Result<(), FileFailure>) {
         if let Ok(job) = &mut self.job
             && let Err(failure) = step(job)
         {
@@ -121,7 +121,7 @@ impl FileChange {
 
 impl Job {
     /// A job that changes nothing.
-    pub fn new(ledger: &EngineLedger, path: FilePath) -> Self {
+    pub(super) fn new(ledger: &EngineLedger, path: FilePath) -> Self {
         let previous = ledger.entry(&path);
         let kept = ledger.kept_original(&path).cloned();
 
@@ -148,18 +148,22 @@ impl Job {
         }
     }
 
-    pub const fn changes_file(&self) -> bool {
+    pub(crate) const fn changes_file(&self) -> bool {
         !matches!(self.action, Action::Unchanged | Action::Kept)
     }
 
     /// Folders that were created for this file.
-    pub fn new_folders(&self) -> impl Iterator<Item = FilePath> {
+    pub(crate) fn new_folders(&self) -> impl Iterator<Item = FilePath> {
         let made = self.folder.iter().flat_map(|folder| &folder.made);
         made.filter_map(|made| FilePath::parse(made).ok())
     }
 
     /// Writes the new content into a temporary file, and creates the folders that it needs.
-    pub fn stage(&mut self, store: &LedgerStore, folders: &mut FolderCache) -> Result<(), FileFailure> {
+    pub(super) fn stage(
+        &mut self,
+        store: &LedgerStore,
+        folders: &mut FolderCache,
+    ) -> Result<(), FileFailure> {
         let Some(NewContent { file, is_private }) = self.content.take() else { return Ok(()) };
 
         // Programs must be able to reach the file, but other users can't list the folder of a secret.
@@ -175,13 +179,13 @@ impl Job {
     }
 
     /// Deletes the temporary file, if it wasn't placed.
-    pub fn unstage(&mut self) {
+    pub(crate) fn unstage(&mut self) {
         self.unsynced = None;
         self.staged = None;
     }
 
     /// Moves the staged content into place. It is only durable once the folder is synced.
-    pub fn place(&mut self) -> Result<(), FileFailure> {
+    pub(super) fn place(&mut self) -> Result<(), FileFailure> {
         let Some(staged) = self.staged.take() else { return Ok(()) };
         if self.action != Action::Seeded {
             return staged.replace();

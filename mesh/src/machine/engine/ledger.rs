@@ -41,7 +41,7 @@ use crate::wire::plan::{Format, Managed, OnChange, WriteMode};
 
 /// A file that the engine wrote, or that already had the requested content.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FileRecord {
+pub(crate) struct FileRecord {
     pub module: String,
     pub write: WriteMode,
     /// The engine's keys in a managed file.
@@ -96,7 +96,7 @@ impl FileRecord {
 
 /// A program that still has to be notified of a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PendingAction {
+pub(crate) struct PendingAction {
     /// The module whose files changed.
     pub module: String,
     pub action: OnChange,
@@ -105,7 +105,7 @@ pub struct PendingAction {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LedgerChange {
+pub(crate) enum LedgerChange {
     /// Sets the record of a file.
     File {
         path: FilePath,
@@ -125,7 +125,7 @@ pub enum LedgerChange {
 
 /// A row that this version can't read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct UnreadableRow {
+pub(crate) struct UnreadableRow {
     pub table: &'static str,
     pub key: String,
     /// The module that the row belongs to, if that much can be read.
@@ -136,7 +136,7 @@ pub struct UnreadableRow {
 
 impl UnreadableRow {
     /// The path, if the row is the record of a file.
-    pub fn file(&self) -> Option<&str> {
+    pub(crate) fn file(&self) -> Option<&str> {
         (self.table == "files").then_some(&self.key)
     }
 
@@ -154,7 +154,7 @@ impl fmt::Display for UnreadableRow {
 
 /// All records about files, folders and pending actions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct EngineLedger {
+pub(crate) struct EngineLedger {
     files: BTreeMap<FilePath, FileRecord>,
     /// What is needed to take each file back, such as the original that it replaced.
     histories: BTreeMap<FilePath, FileHistory>,
@@ -199,17 +199,17 @@ impl EngineLedger {
         }
     }
 
-    pub fn file(&self, path: &FilePath) -> Option<&FileRecord> {
+    pub(crate) fn file(&self, path: &FilePath) -> Option<&FileRecord> {
         self.files.get(path)
     }
 
     /// All files, sorted by path.
-    pub fn files(&self) -> impl Iterator<Item = (&FilePath, &FileRecord)> {
+    pub(crate) fn files(&self) -> impl Iterator<Item = (&FilePath, &FileRecord)> {
         self.files.iter()
     }
 
     /// Folders that the engine created, deepest first.
-    pub fn folders(&self) -> impl Iterator<Item = &FilePath> {
+    pub(crate) fn folders(&self) -> impl Iterator<Item = &FilePath> {
         self.folders.iter().rev()
     }
 
@@ -280,7 +280,7 @@ impl<E: Into<redb::Error>> From<E> for LedgerError {
 }
 
 /// The open database and the ledger in memory.
-pub struct LedgerStore {
+pub(crate) struct LedgerStore {
     path: PathBuf,
     /// `None` after a failed write. The database refuses all further writes until it is opened again.
     database: Option<Database>,
@@ -289,7 +289,7 @@ pub struct LedgerStore {
 
 impl LedgerStore {
     /// Opens the database at `path`, or creates it with mode 0600. Checks the integrity of the whole file.
-    pub fn open(path: &Path) -> Result<Self, LedgerError> {
+    pub(crate) fn open(path: &Path) -> Result<Self, LedgerError> {
         let file = |source| LedgerError::File { path: path.display().to_string(), source };
         durable::open_or_create(path, 0o600).map_err(file)?;
 
@@ -344,7 +344,7 @@ impl LedgerStore {
         Ok(())
     }
 
-    pub const fn ledger(&self) -> &EngineLedger {
+    pub(crate) const fn ledger(&self) -> &EngineLedger {
         &self.ledger
     }
 
@@ -352,7 +352,7 @@ impl LedgerStore {
     ///
     /// # Errors
     /// [`LedgerError`]. No change is applied then.
-    pub fn write(&mut self, changes: Vec<LedgerChange>) -> Result<(), LedgerError> {
+    pub(crate) fn write(&mut self, changes: Vec<LedgerChange>) -> Result<(), LedgerError> {
         self.write_batch(LedgerBatch { changes, ..LedgerBatch::default() })
     }
 

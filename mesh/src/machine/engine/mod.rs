@@ -21,7 +21,7 @@ mod validation;
 mod writer;
 
 pub(crate) mod disk;
-pub mod ledger;
+pub(crate) mod ledger;
 pub mod program;
 pub mod service;
 mod shared;

@@ -43,7 +43,11 @@ impl Declarations {
 
     /// The module that may write a path: one that it was handed to, or else the `holder` that has written it,
     /// or else the first by name.
-    pub fn owner(&self, path: &FilePath, holder: Option<&str>) -> Option<(&Declaration, &DeclaredFile)> {
+    pub(super) fn owner(
+        &self,
+        path: &FilePath,
+        holder: Option<&str>,
+    ) -> Option<(&Declaration, &DeclaredFile)> {
         self.claimants(path).min_by_key(|(claimant, _)| {
             let is_displaced = self.claimants(path).any(|(other, _)| self.takes(other, claimant, path));
             let is_holder = holder == Some(claimant.module.as_str());

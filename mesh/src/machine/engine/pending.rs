@@ -157,7 +157,7 @@ impl FileWriter {
     ///
     /// # Errors
     /// [`LedgerError`]. Commands then run again.
-    pub fn complete(&mut self, done: Vec<PendingAction>) -> Result<(), LedgerError> {
+    pub(super) fn complete(&mut self, done: Vec<PendingAction>) -> Result<(), LedgerError> {
         let mut by_module = BTreeMap::<_, Vec<_>>::new();
         for one in done {
             by_module.entry(one.module.clone()).or_default().push(one);

@@ -50,7 +50,7 @@ impl CommandFailure {
     }
 
     /// Replaces a text in the standard error, which needn't be valid UTF-8.
-    pub fn replace(&mut self, from: &str, to: &str) {
+    pub(super) fn replace(&mut self, from: &str, to: &str) {
         let mut replaced = Zeroizing::new(Vec::new());
         for chunk in self.stderr.utf8_chunks() {
             replaced.extend(chunk.valid().replace(from, to).bytes());

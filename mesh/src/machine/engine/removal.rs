@@ -26,14 +26,14 @@ pub(super) const UNKNOWN_ORIGINAL: &str = "left in place, because the file that 
 
 /// Result for a file that is no longer declared.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RemovedFile {
+pub(super) struct RemovedFile {
     pub path: String,
     pub module: String,
     pub result: Result<RemovalOutcome, FileFailure>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RemovalOutcome {
+pub(super) enum RemovalOutcome {
     Removed,
     /// It is as it was before the module took it over.
     Restored,

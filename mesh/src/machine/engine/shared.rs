@@ -60,7 +60,11 @@ pub(super) fn has_leftover_secret(record: &FileRecord, content: &[u8]) -> bool {
 impl SharedFile<'_> {
     /// Returns the new content, and completes the record that the engine's database will have for the file.
     /// In it, `created` says that the engine made the file, and `replaced` has the attributes to give back.
-    pub fn merge(&self, fragment: &[u8], record: &mut FileRecord) -> Result<Zeroizing<Vec<u8>>, FileFailure> {
+    pub(super) fn merge(
+        &self,
+        fragment: &[u8],
+        record: &mut FileRecord,
+    ) -> Result<Zeroizing<Vec<u8>>, FileFailure> {
         if let Some(previous @ FileRecord { write: WriteMode::Managed(_), .. }) = self.previous {
             record.replaced = previous.replaced;
             record.created = previous.created;
@@ -144,7 +148,7 @@ impl SharedFile<'_> {
     }
 
     /// The note for the report, if the engine has made the file private on its own.
-    pub fn note(&self, record: &FileRecord) -> Option<String> {
+    pub(super) fn note(&self, record: &FileRecord) -> Option<String> {
         if !record.is_private || self.file.attributes.mode.is_some() {
             return None;
         }

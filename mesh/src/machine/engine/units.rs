@@ -95,7 +95,7 @@ pub(super) struct DeadUnits {
 }
 
 impl UnitManager {
-    pub fn new(is_user: bool) -> Self {
+    pub(super) fn new(is_user: bool) -> Self {
         Self { systemctl: Systemctl { is_user }, history: Mutex::default(), activity: Activity::default() }
     }
 
@@ -103,7 +103,7 @@ impl UnitManager {
         act(self.history.lock().entry(unit.to_owned()).or_default())
     }
 
-    pub fn require_systemd(&self) -> Result<(), ActionError> {
+    pub(crate) fn require_systemd(&self) -> Result<(), ActionError> {
         if self.systemctl.is_available() {
             Ok(())
         } else {
@@ -111,7 +111,7 @@ impl UnitManager {
         }
     }
 
-    pub async fn reload_all(&self) -> Result<(), ActionError> {
+    pub(crate) async fn reload_all(&self) -> Result<(), ActionError> {
         self.require_systemd()?;
         if !self.systemctl.may_reload_all() {
             return Err(ActionError::Skipped("only root may reload systemd".to_owned()));
@@ -120,7 +120,7 @@ impl UnitManager {
     }
 
     /// Notifies `slow` if the stop takes long.
-    pub async fn stop(&self, unit: &str, slow: &Notify) -> Result<(), ActionError> {
+    pub(super) async fn stop(&self, unit: &str, slow: &Notify) -> Result<(), ActionError> {
         self.require_systemd()?;
         self.history.lock().remove(unit);
         if self.is_stopped(unit).await {
@@ -132,19 +132,19 @@ impl UnitManager {
     }
 
     /// Whether the unit is inactive or has failed. False if that can't be found out.
-    pub async fn is_stopped(&self, unit: &str) -> bool {
+    pub(super) async fn is_stopped(&self, unit: &str) -> bool {
         self.systemctl.is_available()
             && self.systemctl.show(unit).await.is_ok_and(|state| state.is_inactive())
     }
 
     /// Whether the unit has no file. It may still be running.
-    pub async fn is_missing(&self, unit: &str) -> bool {
+    pub(super) async fn is_missing(&self, unit: &str) -> bool {
         self.systemctl.is_available()
             && self.systemctl.show(unit).await.is_ok_and(|state| state.get("LoadState") == "not-found")
     }
 
     /// An ID that changes with each start of the unit; `None` if it isn't active.
-    pub async fn invocation(&self, unit: &str) -> Option<String> {
+    pub(super) async fn invocation(&self, unit: &str) -> Option<String> {
         let state = self.systemctl.show(unit).await.or_log("read the state of a unit")?;
         state.is_active().then(|| state.get("InvocationID").to_owned())
     }
@@ -190,7 +190,7 @@ impl UnitManager {
     }
 
     /// `is_started` means that the unit's action has `start`.
-    pub async fn observe(
+    pub(super) async fn observe(
         &self,
         unit: &str,
         mut record: UnitRecord,
@@ -225,7 +225,7 @@ impl UnitManager {
 
     /// Finds out whether the named unit has died, or the last action has taken a related one down. A rollback
     /// also blames that action for the related units that have died since its job.
-    pub async fn find_dead(
+    pub(crate) async fn find_dead(
         &self,
         unit: &str,
         mut record: UnitRecord,

@@ -55,7 +55,7 @@ struct Neighbour<'a> {
 
 impl Validation {
     /// The command with the path of the candidate, or else of the file itself, in place of `%s` or at the end.
-    pub fn command(&self) -> Vec<String> {
+    pub(super) fn command(&self) -> Vec<String> {
         let path = self.candidate.as_deref().unwrap_or(self.target.as_str());
         let mut command = self.words.clone();
         if !self.has_placeholder() {
@@ -70,7 +70,7 @@ impl Validation {
 
     /// Whether the command asks for the content of a file that is going to be deleted. Its failure may then be
     /// about that content, which is no reason to keep the file.
-    pub fn reads_deleted_file(&self) -> bool {
+    pub(crate) fn reads_deleted_file(&self) -> bool {
         self.candidate.is_none() && self.has_placeholder()
     }
 

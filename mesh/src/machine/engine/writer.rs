@@ -18,7 +18,7 @@ use crate::wire::report::Action;
 use crate::wire::rollout::TextId;
 
 /// Writes and removes files, and records everything in the ledger.
-pub struct FileWriter {
+pub(super) struct FileWriter {
     pub(super) store: LedgerStore,
     pub(super) roots: Roots,
     pub(super) accounts: Accounts,
@@ -56,7 +56,7 @@ pub(super) enum RequestKind {
 }
 
 impl ModuleRequest {
-    pub const fn new(
+    pub(super) const fn new(
         declarations: Arc<Declarations>,
         declaration: Arc<Declaration>,
         files: Vec<FillFile>,
@@ -72,7 +72,7 @@ impl ModuleRequest {
         }
     }
 
-    pub fn removal(declarations: Arc<Declarations>, module: &str) -> Self {
+    pub(super) fn removal(declarations: Arc<Declarations>, module: &str) -> Self {
         let declaration = declarations.get(module).cloned();
         let declaration = declaration.unwrap_or_else(|| Arc::new(Declaration::unassigned(module.to_owned())));
 
@@ -80,7 +80,7 @@ impl ModuleRequest {
         Self { kind: RequestKind::Removal, is_forced, ..Self::new(declarations, declaration, Vec::new()) }
     }
 
-    pub fn checkpoint(declarations: Arc<Declarations>, declaration: Arc<Declaration>) -> Self {
+    pub(super) fn checkpoint(declarations: Arc<Declarations>, declaration: Arc<Declaration>) -> Self {
         Self {
             kind: RequestKind::Checkpoint,
             is_forced: true,
@@ -90,16 +90,16 @@ impl ModuleRequest {
 }
 
 impl FileWriter {
-    pub const fn new(store: LedgerStore, roots: Roots, accounts: Accounts) -> Self {
+    pub(super) const fn new(store: LedgerStore, roots: Roots, accounts: Accounts) -> Self {
         Self { store, roots, accounts, removed: Vec::new(), failed_removals: BTreeMap::new() }
     }
 
-    pub const fn ledger(&self) -> &EngineLedger {
+    pub(super) const fn ledger(&self) -> &EngineLedger {
         self.store.ledger()
     }
 
     /// Removes temporary files that a killed engine left behind. Returns their number.
-    pub fn sweep(&self) -> usize {
+    pub(super) fn sweep(&self) -> usize {
         let ledger = self.ledger();
         let unfinished = ledger.changes().flat_map(|(_, record)| &record.steps).map(|step| &step.path);
 
@@ -120,7 +120,7 @@ impl FileWriter {
     }
 
     /// Forgets the files that an earlier run staged for validation, after [`Self::sweep`] has removed them.
-    pub fn forget_candidates(&mut self) -> Result<(), LedgerError> {
+    pub(crate) fn forget_candidates(&mut self) -> Result<(), LedgerError> {
         let candidates =
             self.ledger().unrecorded().filter(|path| self.ledger().kept_original(path).is_none());
         let histories = candidates.map(|path| (path.clone(), None)).collect();

@@ -41,7 +41,7 @@ pub(crate) struct Difference {
 
 impl Difference {
     /// Target, module and key.
-    pub fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         let names = [Some(self.target.as_str()), self.module.as_deref(), self.key.as_deref()];
         names.into_iter().flatten().collect::<Vec<_>>().join(" ")
     }

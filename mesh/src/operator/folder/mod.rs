@@ -41,7 +41,7 @@ pub(crate) struct SiteFolder {
 }
 
 impl SiteFolder {
-    pub fn is_at(dir: &Path) -> bool {
+    pub(crate) fn is_at(dir: &Path) -> bool {
         dir.join(FILE).exists()
     }
 }

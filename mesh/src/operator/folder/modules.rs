@@ -38,7 +38,7 @@ pub(crate) struct Desired {
 
 impl Desired {
     /// The declaration after `apply`. Without `prune`, what the folder doesn't mention stays.
-    pub fn applied_to(&self, mut current: DeclaredState, prune: bool) -> DeclaredState {
+    pub(crate) fn applied_to(&self, mut current: DeclaredState, prune: bool) -> DeclaredState {
         if prune {
             return self.declared.clone();
         }
@@ -50,11 +50,11 @@ impl Desired {
         current
     }
 
-    pub const fn archives<'a>(&'a self, bus: Option<&'a Bus>) -> Archives<'a> {
+    pub(crate) const fn archives<'a>(&'a self, bus: Option<&'a Bus>) -> Archives<'a> {
         Archives { bus, known: &self.templates }
     }
 
-    pub fn modules(&self) -> BTreeSet<String> {
+    pub(crate) fn modules(&self) -> BTreeSet<String> {
         self.declared.values.keys().map(|setting| setting.module.clone()).collect()
     }
 
@@ -101,7 +101,7 @@ impl Source {
 impl SiteFolder {
     /// Reads and checks the modules. Templates that `current` has keep their reference, because another one
     /// would count as a change of the plan. Its files keep their Jinja rules, and new ones get the `default`.
-    pub async fn desired(
+    pub(crate) async fn desired(
         &self,
         bus: Option<&Bus>,
         current: &DeclaredState,

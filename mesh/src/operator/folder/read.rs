@@ -44,7 +44,7 @@ struct Reader<'a> {
 }
 
 impl SiteFolder {
-    pub fn read(dir: &Path) -> Result<Self, MeshError> {
+    pub(crate) fn read(dir: &Path) -> Result<Self, MeshError> {
         let path = dir.join(FILE);
         let text = read_text(&path, 4 * DATA_FILE).map_err(MeshError::read(&path))?;
         let mut reader = Reader {

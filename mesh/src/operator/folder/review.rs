@@ -34,7 +34,12 @@ pub(crate) enum VaultNames {
 
 impl SiteFolder {
     /// `after` is the declaration with this folder applied.
-    pub fn review(&self, preview: &Preview<'_>, after: &DeclaredState, facts: &MeshFacts) -> PreviewFindings {
+    pub(crate) fn review(
+        &self,
+        preview: &Preview<'_>,
+        after: &DeclaredState,
+        facts: &MeshFacts,
+    ) -> PreviewFindings {
         let mut found = preview.findings(&|node, module, path| self.locate(after, node, module, path));
         self.review_secrets(after, facts, &mut found);
 

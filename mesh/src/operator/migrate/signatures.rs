@@ -28,7 +28,7 @@ const REGISTRY_SERIAL: u64 = 1;
 
 /// The result of [`sign_again`].
 #[derive(Debug, Default)]
-pub struct SignedAgain {
+pub(crate) struct SignedAgain {
     /// Keys of the assignments that were signed again.
     pub assignments: Vec<String>,
     /// Keys of the registry's entries that were signed again.

@@ -90,7 +90,7 @@ pub(super) struct ChangeList<'a>(BTreeMap<(FileEffect<'a>, [TextAddress; 2]), Fi
 
 impl<'a> ChangeList<'a> {
     /// With `restores`, a module that leaves the machine gives its files back.
-    pub fn add(
+    pub(super) fn add(
         &mut self,
         node: &str,
         before: &MachinePreview<'a>,
@@ -161,7 +161,7 @@ impl<'a> ChangeList<'a> {
     }
 
     /// Joins the machines whose changed lines are equal. If the lines around them differ, those are left out.
-    pub fn grouped(self) -> Vec<FileChange<'a>> {
+    pub(super) fn grouped(self) -> Vec<FileChange<'a>> {
         let mut groups = BTreeMap::<FileEffect<'a>, FileChange<'a>>::new();
         for ((effect, _), pair) in self.0 {
             let diff = |context| match effect.action {
@@ -211,16 +211,16 @@ impl FilePair<'_> {
 }
 
 impl PreviewFile<'_> {
-    pub fn content(&self) -> Option<&[u8]> {
+    pub(crate) fn content(&self) -> Option<&[u8]> {
         self.text.as_ref()?.content.as_deref()
     }
 
-    pub fn is_exact(&self) -> bool {
+    pub(crate) fn is_exact(&self) -> bool {
         self.text.as_ref().is_some_and(|text| text.is_exact && text.content.is_some())
     }
 
     /// The content, unless it is binary or unknown.
-    pub fn as_text(&self) -> Option<&str> {
+    pub(crate) fn as_text(&self) -> Option<&str> {
         std::str::from_utf8(self.content()?).ok().filter(|text| !text.contains('\0'))
     }
 }

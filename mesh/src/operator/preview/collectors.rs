@@ -24,7 +24,7 @@ struct ItemEffects {
 
 impl Change {
     /// Like [`Self::plan`], with the effects of items.
-    pub async fn plan_with_items(
+    pub(crate) async fn plan_with_items(
         &mut self,
         snapshot: &Snapshot,
         archives: Archives<'_>,

@@ -31,7 +31,7 @@ pub(super) struct Computations {
 }
 
 impl Computations {
-    pub fn of(name: &str, templates: &Templates) -> Self {
+    pub(super) fn of(name: &str, templates: &Templates) -> Self {
         let mut found = Self::default();
         let mut seen = BTreeSet::from([name]);
         let mut queue = vec![name];
@@ -64,7 +64,7 @@ impl Computations {
     }
 
     /// Whether one of these values may decide what happens in a line or, without one, anywhere.
-    pub fn depends_on(&self, values: &BTreeSet<String>, line: Option<usize>) -> bool {
+    pub(crate) fn depends_on(&self, values: &BTreeSet<String>, line: Option<usize>) -> bool {
         if self.is_opaque {
             return !values.is_empty();
         }

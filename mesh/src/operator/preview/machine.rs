@@ -114,7 +114,7 @@ impl<'a> MachinePreview<'a> {
     }
 
     /// Whether the machine writes none of the module's files, because of a missing value or an error.
-    pub fn is_held(&self, module: &str) -> bool {
+    pub(crate) fn is_held(&self, module: &str) -> bool {
         self.problems_of(module)
             .any(|problem| matches!(problem, Problem::Missing { .. } | Problem::Fails { .. }))
     }

@@ -55,7 +55,7 @@ pub(crate) fn from_nothing(declared: DeclaredState) -> BTreeMap<String, ModuleCh
 
 impl<'a> Preview<'a> {
     /// `modules` are the consequences of a change of the snapshot.
-    pub async fn new(
+    pub(crate) async fn new(
         snapshot: &'a Snapshot,
         modules: &'a BTreeMap<String, ModuleChange>,
         archives: Archives<'_>,
@@ -106,7 +106,7 @@ impl<'a> Preview<'a> {
     }
 
     /// Leaves out all other machines.
-    pub fn narrow(&mut self, node: &str) {
+    pub(crate) fn narrow(&mut self, node: &str) {
         self.machines.retain(|other| *other == node);
     }
 
@@ -116,13 +116,13 @@ impl<'a> Preview<'a> {
     }
 
     /// A machine after the change.
-    pub fn machine<'p>(&'p self, node: &'p str) -> MachinePreview<'p> {
+    pub(crate) fn machine<'p>(&'p self, node: &'p str) -> MachinePreview<'p> {
         let (view, consumers) = &self.after;
         MachinePreview::new(node, view, &self.plans, consumers)
     }
 
     /// The problems that machines have after the change, compared with those that they had before.
-    pub fn findings(&self, locate: Locate<'_>) -> PreviewFindings {
+    pub(crate) fn findings(&self, locate: Locate<'_>) -> PreviewFindings {
         let mut problems = ProblemList::default();
         for node in &self.machines {
             let mut after = self.machine(node);
@@ -171,7 +171,7 @@ impl<'a> Preview<'a> {
     }
 
     /// With `restores`, a module that leaves a machine gives its files back.
-    pub fn changes(&self, restores: bool) -> Vec<FileChange<'_>> {
+    pub(crate) fn changes(&self, restores: bool) -> Vec<FileChange<'_>> {
         let mut changes = ChangeList::default();
         for node in &self.machines {
             changes.add(node, &self.machine_before(node), &self.machine(node), restores);

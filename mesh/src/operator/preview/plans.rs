@@ -61,23 +61,23 @@ pub(super) struct Plans {
 }
 
 impl CachedSource {
-    pub const fn is_item(&self) -> bool {
+    pub(crate) const fn is_item(&self) -> bool {
         matches!(self.destination, Destination::Item(_))
     }
 
-    pub fn reads_machine(&self) -> bool {
+    pub(crate) fn reads_machine(&self) -> bool {
         let ContentSource::Template(_, meanings) = &self.source else { return false };
         meanings.iter().any(|meaning| matches!(meaning, Meaning::Placement(Kind::Machine, _)))
     }
 
-    pub fn fill(&self, known: &KnownValues<'_>) -> Rc<PreviewText> {
+    pub(super) fn fill(&self, known: &KnownValues<'_>) -> Rc<PreviewText> {
         let fill = || Rc::new(known.fill(&self.source, &self.destination, &self.computed));
         Rc::clone(self.results.borrow_mut().entry(known.key(&self.source)).or_insert_with(fill))
     }
 }
 
 impl Plans {
-    pub fn read<'a>(all: impl Iterator<Item = (TextId, &'a str)>) -> Self {
+    pub(super) fn read<'a>(all: impl Iterator<Item = (TextId, &'a str)>) -> Self {
         let mut found = Self::default();
         for (id, text) in all {
             found.plans.entry(id).or_insert_with(|| read_plan(text));
@@ -85,16 +85,16 @@ impl Plans {
         found
     }
 
-    pub fn get(&self, placed: Placed<'_>) -> Option<&Plan> {
+    pub(super) fn get(&self, placed: Placed<'_>) -> Option<&Plan> {
         self.plans.get(&placed.plan)?.as_ref()
     }
 
-    pub fn loaded(&self, placed: Placed<'_>) -> Option<&LoadedModule> {
+    pub(super) fn loaded(&self, placed: Placed<'_>) -> Option<&LoadedModule> {
         self.loaded.get(&placed.plan).map(Rc::as_ref)
     }
 
     /// Loads the templates of these plans, each with the name of its module.
-    pub async fn load(&mut self, wanted: BTreeMap<TextId, &str>, archives: Archives<'_>) {
+    pub(super) async fn load(&mut self, wanted: BTreeMap<TextId, &str>, archives: Archives<'_>) {
         // Plans that differ only in their placement share their templates and results.
         let mut distinct: Vec<(&str, &Plan, Rc<LoadedModule>)> = Vec::new();
 
@@ -123,7 +123,7 @@ impl Plans {
 
     /// Collects the assignments that use another module's service, which they list under `provisions`. The
     /// templates of that module can list these consumers.
-    pub fn consumers(&self, view: &MeshView<'_>) -> Consumers {
+    pub(super) fn consumers(&self, view: &MeshView<'_>) -> Consumers {
         let mut consumers = Consumers::default();
         if self.plans.values().flatten().all(|plan| plan.contents.provisions.is_empty()) {
             return consumers;

@@ -53,7 +53,7 @@ pub(crate) struct PreviewFindings {
 
 impl PreviewFindings {
     /// Returns the warnings, unless there is a fault.
-    pub fn accept(self) -> Result<Vec<String>, MeshError> {
+    pub(crate) fn accept(self) -> Result<Vec<String>, MeshError> {
         if self.faults.is_empty() { Ok(self.warnings) } else { Err(MeshError::Refused(self.faults)) }
     }
 }
@@ -81,7 +81,7 @@ impl Problem {
 impl<'a> ProblemList<'a> {
     /// Adds a machine's problems. One that it has already is *live*, and is only reported for a module that
     /// `is_named`, which means that the change sets its files or values.
-    pub fn add(
+    pub(super) fn add(
         &mut self,
         node: &str,
         before: &MachinePreview<'_>,
@@ -96,7 +96,7 @@ impl<'a> ProblemList<'a> {
         }
     }
 
-    pub fn describe(self, locate: Locate<'_>) -> PreviewFindings {
+    pub(super) fn describe(self, locate: Locate<'_>) -> PreviewFindings {
         let mut found = PreviewFindings::default();
         for ((module, problem, is_live), machines) in self.0 {
             let names = machine_names(&machines);

@@ -45,7 +45,7 @@ pub(crate) struct SecretPreview {
 }
 
 impl<'a> SecretReaders<'a> {
-    pub fn new(declared: &'a DeclaredState) -> Self {
+    pub(crate) fn new(declared: &'a DeclaredState) -> Self {
         let targets = Targets::of(declared);
         let mut own = BTreeMap::<_, BTreeSet<_>>::new();
         let mut with_policy = BTreeSet::new();
@@ -78,7 +78,7 @@ impl<'a> SecretReaders<'a> {
     }
 
     /// Says why no machine can get a secret, if that is so.
-    pub fn fault(&self, secret: &str) -> Option<String> {
+    pub(crate) fn fault(&self, secret: &str) -> Option<String> {
         let unused = || format!("no assigned module uses the secret {secret}");
         let (general, target) = match secret.parse().ok()? {
             SecretName::Own { module, name, node } => (format!("own/{module}/{name}"), node),
@@ -112,7 +112,7 @@ impl<'a> SecretReaders<'a> {
         Some(format!("no machine can get the secret {secret}: {why}"))
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.own.is_empty()
     }
 
@@ -124,7 +124,7 @@ impl<'a> SecretReaders<'a> {
     }
 
     /// What happens if this name is set or deleted in a vault that has the `stored` ones.
-    pub fn effect(
+    pub(crate) fn effect(
         &self,
         name: &str,
         deleted: bool,
@@ -180,7 +180,7 @@ impl<'a> SecretReaders<'a> {
     }
 
     /// The secrets that machines would wait for, each with the names of those machines.
-    pub fn lacking(&self, stored: &BTreeSet<String>) -> BTreeMap<&String, String> {
+    pub(crate) fn lacking(&self, stored: &BTreeSet<String>) -> BTreeMap<&String, String> {
         let mut found = BTreeMap::new();
         for (name, readers) in self.own.iter().filter(|(name, _)| !stored.contains(*name)) {
             let waiting: Vec<_> =
@@ -194,7 +194,7 @@ impl<'a> SecretReaders<'a> {
 
     /// A line for each secret that machines get from another group than `before`. The diff of their files
     /// can't show that, because it has the same label in place of both values.
-    pub fn moves(&self, before: &SecretReaders<'_>, stored: &BTreeSet<String>) -> Vec<String> {
+    pub(crate) fn moves(&self, before: &SecretReaders<'_>, stored: &BTreeSet<String>) -> Vec<String> {
         let mut moved = BTreeMap::<_, Vec<String>>::new();
         for (name, readers) in &self.own {
             let kept = before.own.get(name).into_iter().flat_map(|earlier| earlier.intersection(readers));

@@ -87,7 +87,7 @@ struct Attempt<'a> {
 
 impl KnownValues<'_> {
     /// Identifies all that a template reads. Machines with the same key get the same text.
-    pub fn key(&self, source: &ContentSource) -> Vec<Option<TextId>> {
+    pub(super) fn key(&self, source: &ContentSource) -> Vec<Option<TextId>> {
         let ContentSource::Template(_, meanings) = source else { return Vec::new() };
         let id = |meaning: &Meaning| match meaning {
             Meaning::Placement(kind, name) => {
@@ -106,7 +106,7 @@ impl KnownValues<'_> {
         meanings.iter().map(id).collect()
     }
 
-    pub fn fill(
+    pub(super) fn fill(
         &self,
         source: &ContentSource,
         destination: &Destination,

@@ -27,7 +27,7 @@ pub(super) struct Placed<'a> {
 }
 
 impl<'a> MeshView<'a> {
-    pub fn of(snapshot: &'a Snapshot) -> Self {
+    pub(super) fn of(snapshot: &'a Snapshot) -> Self {
         let mut view = Self::default();
         for (name, part) in &snapshot.modules {
             let revisions: &ModuleRevisions = part;
@@ -37,36 +37,36 @@ impl<'a> MeshView<'a> {
     }
 
     /// Returns the view after these changes.
-    pub fn with(mut self, modules: &'a BTreeMap<String, ModuleChange>) -> Self {
+    pub(super) fn with(mut self, modules: &'a BTreeMap<String, ModuleChange>) -> Self {
         for (name, ModuleChange { revisions, rollouts, .. }) in modules {
             self.0.insert(name, (revisions, revisions.revision(rollouts.side())));
         }
         self
     }
 
-    pub fn revision(&self, module: &str) -> Option<&'a Revision> {
+    pub(super) fn revision(&self, module: &str) -> Option<&'a Revision> {
         self.0.get(module).map(|(_, revision)| *revision)
     }
 
-    pub fn get(&self, node: &'a str, module: &'a str) -> Option<Placed<'a>> {
+    pub(super) fn get(&self, node: &'a str, module: &'a str) -> Option<Placed<'a>> {
         let (texts, revision) = self.0.get(module)?;
         let inputs = revision.machines.get(node)?;
         Some(Placed { node, module, plan: *inputs.get(PLAN)?, inputs, texts })
     }
 
     /// The modules of a machine, by name.
-    pub fn on(&self, node: &'a str) -> impl Iterator<Item = Placed<'a>> {
+    pub(super) fn on(&self, node: &'a str) -> impl Iterator<Item = Placed<'a>> {
         self.0.keys().filter_map(move |module| self.get(node, module))
     }
 
     /// The plans that machines have, with their texts. Some may be repeated.
-    pub fn plans(&self) -> impl Iterator<Item = (TextId, &'a str)> {
+    pub(super) fn plans(&self) -> impl Iterator<Item = (TextId, &'a str)> {
         self.0
             .values()
             .flat_map(|(texts, revision)| revision.assigned_plans().map(|id| (*id, texts.text(*id))))
     }
 
-    pub fn all(&self) -> impl Iterator<Item = Placed<'a>> {
+    pub(super) fn all(&self) -> impl Iterator<Item = Placed<'a>> {
         self.0.iter().flat_map(|(module, (texts, revision))| {
             revision.machines.iter().filter_map(|(node, inputs)| {
                 Some(Placed { node, module, plan: *inputs.get(PLAN)?, inputs, texts })

@@ -10,8 +10,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
+pub(crate) use quartermaster_vault_client::SetupError as KvConfigError;
+pub use quartermaster_vault_client::VaultAuth as KvAuth;
 use quartermaster_vault_client::{HttpResponse, Method, TokenLife, VaultAccess, VaultClient};
-pub use quartermaster_vault_client::{SetupError as KvConfigError, VaultAuth as KvAuth};
 use url::Url;
 
 use crate::local::private::is_private;

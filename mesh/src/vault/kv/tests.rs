@@ -1,7 +1,6 @@
 //! Tests with responses of HashiCorp's key-value plugin and of the server in front of it.
 
-use super::wire::VersionOrder;
-use super::wire::{done, metadata, names, read, write, written};
+use super::wire::{VersionOrder, done, metadata, names, read, write, written};
 use super::*;
 use crate::vault::{ExternalError, ExternalMetadata, ExternalValue, ExternalVersion, SecretValue};
 

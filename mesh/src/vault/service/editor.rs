@@ -43,7 +43,7 @@ impl ModuleLocks {
     }
 
     /// Keeps the module's secrets as they are.
-    pub async fn read(&self, module: &str) -> OwnedRwLockReadGuard<()> {
+    pub(super) async fn read(&self, module: &str) -> OwnedRwLockReadGuard<()> {
         self.of(module).read_owned().await
     }
 }
@@ -85,12 +85,12 @@ impl VaultService {
 }
 
 impl ModuleEditor<'_> {
-    pub fn record(&self) -> &ModuleChanges {
+    pub(super) fn record(&self) -> &ModuleChanges {
         &self.record
     }
 
     /// Names another account than the operators' in the audit log.
-    pub fn on_behalf_of(self, by: String) -> Self {
+    pub(crate) fn on_behalf_of(self, by: String) -> Self {
         Self { by, ..self }
     }
 
@@ -99,18 +99,18 @@ impl ModuleEditor<'_> {
     }
 
     /// Makes a transition that writes no value.
-    pub async fn apply(&mut self, event: ChangeEvent) -> Result<(), SecretError> {
+    pub(super) async fn apply(&mut self, event: ChangeEvent) -> Result<(), SecretError> {
         self.save(self.next(event), StagedValues::new()).await
     }
 
     /// Writes these values as one change, in place of those that are prepared for their names.
-    pub async fn write(&mut self, intent: WriteIntent) -> Result<StoredVersions, SecretError> {
+    pub(super) async fn write(&mut self, intent: WriteIntent) -> Result<StoredVersions, SecretError> {
         let named = intent.values.iter().map(|new| new.name.clone()).collect();
         self.carry_out(ChangeEvent::Begin { intent, named }).await
     }
 
     /// Makes a transition, and the writes that it asks for.
-    pub async fn carry_out(&mut self, event: ChangeEvent) -> Result<StoredVersions, SecretError> {
+    pub(super) async fn carry_out(&mut self, event: ChangeEvent) -> Result<StoredVersions, SecretError> {
         let begun = self.next(event);
         let Some(intent) = begun.writing.as_ref().filter(|intent| !intent.is_single_step()) else {
             // If a single step fails, nothing has happened, and nothing is tried again.
@@ -145,7 +145,7 @@ impl ModuleEditor<'_> {
     }
 
     /// Stages values that the store already shares.
-    pub async fn adopt(&mut self, values: Vec<NewValue>) -> Result<(), SecretError> {
+    pub(super) async fn adopt(&mut self, values: Vec<NewValue>) -> Result<(), SecretError> {
         let intent = WriteIntent { values, ..WriteIntent::default() };
         self.record = Arc::new(self.next(ChangeEvent::Begin { intent, named: [].into() }));
         self.complete().await
@@ -263,7 +263,7 @@ impl ModuleEditor<'_> {
     }
 
     /// The value that a name has, or would have after its rollout.
-    pub async fn latest(&self, name: &str) -> Result<Option<SecretValue>, SecretError> {
+    pub(super) async fn latest(&self, name: &str) -> Result<Option<SecretValue>, SecretError> {
         match self.record.staged.get(name) {
             Some(staged) if staged.is_deletion => Ok(None),
             Some(_) => {
@@ -290,7 +290,7 @@ pub(super) async fn keep_finishing(service: &Arc<VaultService>) {
 
 impl VaultService {
     /// Tries each module, and returns the last failure.
-    pub async fn finish_changes(self: &Arc<Self>) -> Result<(), SecretError> {
+    pub(crate) async fn finish_changes(self: &Arc<Self>) -> Result<(), SecretError> {
         let records = self.on_vault(|vault| Ok(vault.all_changes()?)).await?;
 
         let mut result = Ok(());

@@ -27,7 +27,7 @@ use crate::vault::{
 };
 
 /// The reply of an external store.
-pub type StoreReply<'a, T> = BoxFuture<'a, Result<T, ExternalError>>;
+pub(crate) type StoreReply<'a, T> = BoxFuture<'a, Result<T, ExternalError>>;
 
 /// An external store for values. It must keep a version number for each value and detect conflicting writes.
 pub trait ExternalStore: Send + Sync {

@@ -51,7 +51,7 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    pub fn new(store: &Path) -> Self {
+    pub(super) fn new(store: &Path) -> Self {
         let machine = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
         let path = std::fs::canonicalize(store).unwrap_or_else(|_| store.to_owned());
         let system = rustix::system::uname();

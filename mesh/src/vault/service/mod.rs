@@ -167,7 +167,7 @@ pub(crate) fn rekey(store: &Path, key_file: &Path, new_key_file: &Path) -> Resul
 }
 
 /// Creates the store if it doesn't exist. Returns the public key for encrypting deposits, in base64.
-pub fn init(store: &Path, key_file: &Path) -> Result<String, ServiceError> {
+pub(crate) fn init(store: &Path, key_file: &Path) -> Result<String, ServiceError> {
     let key = box_key(&mut open_store(store, key_file)?)?;
     Ok(STANDARD.encode(key.public()))
 }

@@ -71,7 +71,7 @@ struct CheckedSecretRequest {
 }
 
 impl VaultService {
-    pub fn new(
+    pub(crate) fn new(
         mut vault: Vault,
         external: Option<Box<dyn ExternalStore>>,
         metrics: Option<VaultMetrics>,
@@ -133,7 +133,7 @@ impl VaultService {
     }
 
     /// For operations that don't access the disk. Others use [`VaultService::on_vault`].
-    pub fn vault(&self) -> MutexGuard<'_, Vault> {
+    pub(crate) fn vault(&self) -> MutexGuard<'_, Vault> {
         self.vault.lock()
     }
 
@@ -159,7 +159,7 @@ impl VaultService {
     ///
     /// # Errors
     /// [`SecretError`]. No reply may be sent then.
-    pub async fn get(
+    pub(crate) async fn get(
         self: &Arc<Self>,
         requester: Requester,
         request: GetRequest,
@@ -230,7 +230,7 @@ impl VaultService {
     ///
     /// # Errors
     /// [`SecretError`]. No reply may be sent then.
-    pub async fn put(
+    pub(crate) async fn put(
         self: &Arc<Self>,
         requester: Requester,
         request: PutRequest,
@@ -315,7 +315,7 @@ impl VaultService {
         }
     }
 
-    pub async fn set(
+    pub(crate) async fn set(
         self: &Arc<Self>,
         name: &str,
         value: SecretValue,
@@ -328,7 +328,7 @@ impl VaultService {
     }
 
     /// Replaces a value with a new random one of this many bytes.
-    pub async fn rotate(
+    pub(crate) async fn rotate(
         self: &Arc<Self>,
         name: &str,
         bytes: usize,
@@ -368,7 +368,7 @@ impl VaultService {
     }
 
     /// Deletes a value for all machines, or stages that in a batch. A value that is only staged goes too.
-    pub async fn delete(
+    pub(crate) async fn delete(
         self: &Arc<Self>,
         name: &str,
         staged_in: Option<BatchId>,

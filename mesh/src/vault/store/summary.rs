@@ -19,7 +19,7 @@ use crate::wire::vault::SecretName;
 pub(super) struct RowSum([u8; 32]);
 
 impl RowSum {
-    pub fn of(key: &StoreKey, rows: &Rows) -> Self {
+    pub(super) fn of(key: &StoreKey, rows: &Rows) -> Self {
         let mut sum = Self::default();
         for (name, row) in rows {
             sum.toggle(key, name, *row);
@@ -28,7 +28,7 @@ impl RowSum {
     }
 
     /// Adds a row, or takes out one that was added.
-    pub fn toggle(&mut self, key: &StoreKey, name: &str, row: RowState) {
+    pub(crate) fn toggle(&mut self, key: &StoreKey, name: &str, row: RowState) {
         let mac = key.authenticate(&row.encode(name));
         for (sum, byte) in self.0.iter_mut().zip(mac.as_ref()) {
             *sum ^= byte;
@@ -36,7 +36,7 @@ impl RowSum {
     }
 
     /// The content of the head row after the change with this number.
-    pub fn head(&self, changes: u64) -> Vec<u8> {
+    pub(super) fn head(&self, changes: u64) -> Vec<u8> {
         [b"sum".as_slice(), &changes.to_be_bytes(), &self.0].concat()
     }
 }
@@ -79,11 +79,11 @@ impl SecretSummary {
 
     /// Identifies the secrets, so that a standby vault can tell whether it has those of the active one.
     /// Stores with the same names and versions have the same ID, whatever their keys.
-    pub const fn id(&self) -> TextId {
+    pub(crate) const fn id(&self) -> TextId {
         TextId(self.digest)
     }
 
-    pub fn credentials_of(&self, node: &str) -> Vec<String> {
+    pub(crate) fn credentials_of(&self, node: &str) -> Vec<String> {
         let from_first = self.credentials.range((node.to_owned(), String::new())..);
         from_first.take_while(|(owner, _)| owner == node).map(|(_, name)| name.clone()).collect()
     }

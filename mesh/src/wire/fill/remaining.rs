@@ -26,7 +26,7 @@ pub(crate) struct RemainingReply {
 impl RemainingReply {
     /// `modules` is `None` while the engine doesn't know yet which modules are assigned. That is an error,
     /// because an empty list would say that all are removed.
-    pub fn new(id: u64, modules: Option<RemainingModules>) -> Self {
+    pub(crate) fn new(id: u64, modules: Option<RemainingModules>) -> Self {
         if modules.is_some() {
             return Self { id, ok: modules, err: None };
         }
@@ -35,7 +35,7 @@ impl RemainingReply {
         Self { id, ok: None, err: Some(failure) }
     }
 
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         line(self)
     }
 

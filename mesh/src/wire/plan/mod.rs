@@ -16,10 +16,10 @@ pub(crate) use program::{ProgramName, full_unit_name};
 pub(crate) use read::ModuleFile;
 pub use read::{read_assignment, read_module_file};
 pub use shape::{
-    Assignment, Attributes, Contents, Credential, FilePlan, Format, ItemPlan, Managed, MergeMode, Mode,
-    OnChange, Placement, Plan, Planned, ProvisionPlan, SecretPlan, TemplateEngine, Templates, WriteMode,
+    Assignment, Attributes, Contents, Credential, FilePlan, Format, ItemPlan, Mode, OnChange, Placement,
+    Plan, Planned, ProvisionPlan, SecretPlan, TemplateEngine, Templates, WriteMode,
 };
-pub(crate) use shape::{CollectionPlan, JinjaRules, MarkerPlace};
+pub(crate) use shape::{CollectionPlan, JinjaRules, Managed, MarkerPlace, MergeMode};
 pub(crate) use validators::{CANDIDATE, Validators, read_validators};
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ pub(crate) enum ProgramName {
 }
 
 impl ProgramName {
-    pub fn of_unit(unit: &str) -> Self {
+    pub(crate) fn of_unit(unit: &str) -> Self {
         Self::Unit(full_unit_name(unit))
     }
 }

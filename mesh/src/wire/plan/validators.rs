@@ -11,7 +11,7 @@ use crate::wire::FieldError;
 use crate::wire::message::Fields;
 
 /// Commands with their arguments, by the path of their file.
-pub type Validators = BTreeMap<String, Vec<String>>;
+pub(crate) type Validators = BTreeMap<String, Vec<String>>;
 
 /// Stands for the path of the candidate in an argument.
 pub(crate) const CANDIDATE: &str = "%s";

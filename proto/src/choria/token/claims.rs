@@ -22,9 +22,9 @@ use crate::choria::token::shown;
 // limit: certificates, keys, tokens, credentials: {bytes} for a token
 pub const MAX_TOKEN: usize = 64 * 1024;
 
-pub const PURPOSE_PROVISIONING: &str = "choria_provisioning";
-pub const PURPOSE_SERVER: &str = "choria_server";
-pub const PURPOSE_CLIENT: &str = "choria_client_id";
+pub(crate) const PURPOSE_PROVISIONING: &str = "choria_provisioning";
+pub(crate) const PURPOSE_SERVER: &str = "choria_server";
+pub(crate) const PURPOSE_CLIENT: &str = "choria_client_id";
 
 /// The organisation of tokens that don't name one.
 pub const DEFAULT_OU: &str = "choria";

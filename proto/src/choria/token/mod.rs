@@ -7,7 +7,7 @@ mod claims;
 mod kinds;
 
 pub use claims::{DEFAULT_OU, MAX_TOKEN, StandardClaims};
-pub use claims::{PURPOSE_CLIENT, PURPOSE_PROVISIONING, PURPOSE_SERVER};
+pub(crate) use claims::{PURPOSE_CLIENT, PURPOSE_PROVISIONING, PURPOSE_SERVER};
 pub use kinds::{
     ClientClaims, ClientPermissions, ProvisioningClaims, ServerClaims, ServerPermissions, SignedProvisioning,
     issuer_of_client, parse_client, parse_provisioning, parse_server, verify_provisioning, verify_server,

@@ -22,7 +22,7 @@ pub(super) enum AlternativeName {
 }
 
 impl AlternativeName {
-    pub fn of(name: &GeneralName<'_>) -> Option<Self> {
+    pub(super) fn of(name: &GeneralName<'_>) -> Option<Self> {
         match *name {
             GeneralName::DNSName(name) => Some(Self::Dns(name.to_owned())),
             GeneralName::RFC822Name(name) => Some(Self::Email(name.to_owned())),
@@ -32,7 +32,7 @@ impl AlternativeName {
         }
     }
 
-    pub fn of_host(host: &str) -> Self {
+    pub(super) fn of_host(host: &str) -> Self {
         match host.parse() {
             Ok(IpAddr::V4(address)) => Self::Ip(address.octets().to_vec()),
             Ok(IpAddr::V6(address)) => Self::Ip(address.octets().to_vec()),
@@ -40,7 +40,7 @@ impl AlternativeName {
         }
     }
 
-    pub fn is_valid_constraint(&self) -> bool {
+    pub(crate) fn is_valid_constraint(&self) -> bool {
         match self {
             Self::Dns(base) | Self::Uri(base) | Self::Email(base) => {
                 let lacks_mailbox = matches!(self, Self::Email(_)) && base.starts_with('@');
@@ -150,7 +150,7 @@ pub(super) struct NameLimits {
 }
 
 impl NameLimits {
-    pub fn of(authority: &X509Certificate<'_>) -> Self {
+    pub(super) fn of(authority: &X509Certificate<'_>) -> Self {
         let Ok(Some(constraints)) = authority.name_constraints() else { return Self::default() };
         let known = |list: Option<&[GeneralSubtree<'_>]>| {
             list.into_iter().flatten().filter_map(|subtree| AlternativeName::of(&subtree.base)).collect()
@@ -163,7 +163,7 @@ impl NameLimits {
         }
     }
 
-    pub fn check_names_of(&self, certificate: &X509Certificate<'_>) -> Result<(), ChainRefusal> {
+    pub(crate) fn check_names_of(&self, certificate: &X509Certificate<'_>) -> Result<(), ChainRefusal> {
         let Ok(Some(names)) = certificate.subject_alternative_name() else { return Ok(()) };
         names
             .value
@@ -173,7 +173,7 @@ impl NameLimits {
             .try_for_each(|name| self.check(&name))
     }
 
-    pub fn check(&self, name: &AlternativeName) -> Result<(), ChainRefusal> {
+    pub(super) fn check(&self, name: &AlternativeName) -> Result<(), ChainRefusal> {
         let Some(subject) = &self.subject else { return Ok(()) };
 
         let is_limited = self.permitted.iter().any(|base| discriminant(base) == discriminant(name));
@@ -186,7 +186,7 @@ impl NameLimits {
     }
 
     /// How many of the server names that match `pattern` this CA may sign. `*` stands for any text.
-    pub fn coverage(&self, pattern: &str) -> NameCoverage {
+    pub(super) fn coverage(&self, pattern: &str) -> NameCoverage {
         let covered_by = |bases: &[AlternativeName]| {
             let lists = bases.iter().filter_map(AlternativeName::patterns);
             lists.map(|list| NameCoverage::of(pattern, &list)).max()

@@ -26,7 +26,7 @@ pub(super) struct PathSearch<'a> {
 }
 
 impl<'a> PathSearch<'a> {
-    pub const fn new(
+    pub(super) const fn new(
         intermediates: &'a [X509Certificate<'a>],
         roots: &'a [X509Certificate<'a>],
         usage: CertificateUse,
@@ -36,7 +36,7 @@ impl<'a> PathSearch<'a> {
     }
 
     /// The paths without a defect whose first certificate passes `is_issuer`.
-    pub fn paths(&self, is_issuer: IsIssuer<'_>) -> Result<Vec<IssuerPath<'a>>, ChainRefusal> {
+    pub(super) fn paths(&self, is_issuer: IsIssuer<'_>) -> Result<Vec<IssuerPath<'a>>, ChainRefusal> {
         let linked = self.continuations(&[], is_issuer);
         accepted(linked.into_iter().map(|path| self.check(&path).map(|()| path)))
     }

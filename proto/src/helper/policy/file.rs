@@ -39,7 +39,7 @@ pub(super) struct PolicyRequest<'a> {
 }
 
 impl<'a> PolicyLine<'a> {
-    pub fn parse(line: &'a str) -> Self {
+    pub(super) fn parse(line: &'a str) -> Self {
         if line.len() >= MAX_LINE {
             return Self::TooLong;
         }
@@ -88,7 +88,7 @@ pub(super) fn pattern_of(word: &str) -> Option<&str> {
 
 impl PolicyRule<'_> {
     /// Whether Choria can't read its conditions. It then refuses all whom the rule names.
-    pub fn is_broken(&self) -> bool {
+    pub(super) fn is_broken(&self) -> bool {
         let has_valid_facts = self.facts == "*" || self.facts.split(' ').all(is_comparison);
         !has_valid_facts || self.classes.is_empty() || self.classes.split(' ').any(is_comparison)
     }

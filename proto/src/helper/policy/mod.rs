@@ -90,12 +90,6 @@ impl CallAuthority {
     }
 }
 
-/// Whether this policy certainly forbids `reprovision` to the caller, or without one, to everybody. The server may
-/// have groups.
-pub fn denies_call_back(policy: &str, caller: Option<&str>) -> bool {
-    file::allows(policy, &PolicyRequest { caller, action: "reprovision", has_groups: true }) == Some(false)
-}
-
 /// Whether a server with this reply's action policies lets the caller run an action. `None` if it has none, or if
 /// only the server can tell.
 pub fn action_policies_allow(reply: &HelperReply, caller: &str, agent: &str, action: &str) -> Option<bool> {
@@ -165,13 +159,6 @@ impl HelperReply {
     /// Whether a server with this configuration obeys action policies.
     pub fn uses_action_policies(&self) -> bool {
         self.authorization_provider().as_deref() == Some("action_policy")
-    }
-
-    /// The policy that alone decides who may call the server back. `None` if its other files or settings have
-    /// a say.
-    pub fn call_back_policy(&self) -> Option<&str> {
-        let policy = self.action_policies.get(CALL_BACK_POLICY)?;
-        (self.uses_action_policies() && !self.allows_unconfigured()).then_some(policy)
     }
 
     /// The callers, groups and patterns that the action policies name in lines with `allow`.

@@ -31,7 +31,7 @@ const OPERATORS: [&[(&str, BinaryOperator)]; 4] = [
 ///
 /// # Errors
 /// Describes invalid or unsupported syntax. Contains no literals, which may be secret.
-pub fn parse(text: &str, roots: &[&str]) -> Result<StepTemplate, String> {
+pub(super) fn parse(text: &str, roots: &[&str]) -> Result<StepTemplate, String> {
     Parser { roots, rest: text, depth: 0, line_start: None }.text(TextEnd::Input).map(join)
 }
 

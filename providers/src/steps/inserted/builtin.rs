@@ -34,7 +34,7 @@ enum ReadAs {
     Data,
 }
 
-pub fn check_attributes(attrs: &TracedValue<'_>) -> Result<(), InsertionError> {
+pub(crate) fn check_attributes(attrs: &TracedValue<'_>) -> Result<(), InsertionError> {
     for (name, value) in attrs.members() {
         let place = name.as_str();
         match place {

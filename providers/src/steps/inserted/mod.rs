@@ -9,7 +9,8 @@ mod builtin;
 mod trace;
 
 pub(super) use builtin::check_attributes;
-pub use trace::{TracedText, TracedValue};
+pub(crate) use trace::TracedText;
+pub use trace::TracedValue;
 
 /// Who has chosen an inserted value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

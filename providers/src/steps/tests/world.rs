@@ -14,7 +14,7 @@ use crate::provider::{CallError, CallOutcome};
 
 /// What the simulated provider supports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Skill {
+pub(super) enum Skill {
     /// Lookups by key.
     Lookup,
     /// Idempotent actions.
@@ -25,10 +25,10 @@ pub enum Skill {
 
 /// The process ended here.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Cut;
+pub(super) struct Cut;
 
 #[derive(Default)]
-pub struct State {
+pub(super) struct State {
     pub skill: Skill,
     /// Existing things: the key of the step that created them, and how often they were created.
     pub things: BTreeMap<String, usize>,
@@ -43,12 +43,12 @@ pub struct State {
 }
 
 #[derive(Clone, Default)]
-pub struct World {
+pub(super) struct World {
     state: Arc<Mutex<State>>,
     ended: Arc<Notify>,
 }
 
-pub fn specs(names: &[&str]) -> Vec<StepSpec> {
+pub(crate) fn specs(names: &[&str]) -> Vec<StepSpec> {
     let spec = |name: &&str| StepSpec {
         name: (*name).to_owned(),
         provider: "p".to_owned(),
@@ -65,7 +65,7 @@ pub fn specs(names: &[&str]) -> Vec<StepSpec> {
 }
 
 /// A context without journal, events and secrets.
-pub fn context(port: Arc<dyn StepPort>, ledger: Ledger) -> StepContext {
+pub(crate) fn context(port: Arc<dyn StepPort>, ledger: Ledger) -> StepContext {
     StepContext {
         port,
         log: StepLog::of(ledger),
@@ -79,13 +79,13 @@ pub fn context(port: Arc<dyn StepPort>, ledger: Ledger) -> StepContext {
 }
 
 impl World {
-    pub fn new(skill: Skill) -> Self {
+    pub(super) fn new(skill: Skill) -> Self {
         let world = Self::default();
         world.state().skill = skill;
         world
     }
 
-    pub fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap()
     }
 
@@ -100,7 +100,7 @@ impl World {
         Box::pin(ready(()))
     }
 
-    pub fn ledger(&self) -> Ledger {
+    pub(super) fn ledger(&self) -> Ledger {
         // Encode and decode the records, as a restart would.
         let read = |record: &LedgerRecord| {
             let (open, secret) = record.split();
@@ -110,7 +110,7 @@ impl World {
         Ledger::of(&records)
     }
 
-    pub fn context(&self) -> StepContext {
+    pub(super) fn context(&self) -> StepContext {
         let world = self.clone();
         let write: WriteRecord = Arc::new(move |record| {
             let world = world.clone();
@@ -137,7 +137,7 @@ impl World {
     }
 
     /// Runs the steps once. If one fails, undoes them all.
-    pub async fn live(&self, names: &[&str]) -> Result<(StepsOutcome, Option<UndoResult>), Cut> {
+    pub(super) async fn live(&self, names: &[&str]) -> Result<(StepsOutcome, Option<UndoResult>), Cut> {
         let context = self.context();
         let specs = specs(names);
         let run = async {
@@ -150,13 +150,13 @@ impl World {
         Ok((ended, undone))
     }
 
-    pub async fn undo(&self) -> Result<UndoResult, Cut> {
+    pub(super) async fn undo(&self) -> Result<UndoResult, Cut> {
         let context = self.context();
         self.until_cut(context.undo("a test", 3)).await
     }
 
     /// Undoes the steps after an interruption.
-    pub async fn recover(&self) -> UndoResult {
+    pub(super) async fn recover(&self) -> UndoResult {
         self.state().cut = None;
         self.undo().await.unwrap()
     }
@@ -238,6 +238,6 @@ fn made_thing(thing: &str) -> Executed {
 }
 
 /// An error with an unknown outcome.
-pub fn lost() -> CallError {
+pub(crate) fn lost() -> CallError {
     CallError::host(CallOutcome::Unknown, HostCode::Exited, "it ended")
 }

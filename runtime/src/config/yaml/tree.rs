@@ -132,7 +132,7 @@ const fn refusal(what: String, place: TextPosition, help: &'static str) -> YamlE
 }
 
 impl<'t> TreeBuilder<'t> {
-    pub fn new(dialect: Dialect, text: &'t str, max_nodes: usize) -> Self {
+    pub(super) fn new(dialect: Dialect, text: &'t str, max_nodes: usize) -> Self {
         Self {
             dialect,
             text,
@@ -143,25 +143,25 @@ impl<'t> TreeBuilder<'t> {
     }
 
     /// The first document is complete, so later errors don't matter.
-    pub const fn has_ended(&self) -> bool {
+    pub(super) const fn has_ended(&self) -> bool {
         self.has_ended
     }
 
     /// Nothing more has to be read.
-    pub const fn is_done(&self) -> bool {
+    pub(super) const fn is_done(&self) -> bool {
         self.second.is_some()
     }
 
     /// The line of the last event.
-    pub const fn last_line(&self) -> usize {
+    pub(super) const fn last_line(&self) -> usize {
         self.last_line
     }
 
-    pub fn finish(self) -> YamlDocument {
+    pub(super) fn finish(self) -> YamlDocument {
         YamlDocument { root: self.root, second: self.second }
     }
 
-    pub fn take(&mut self, event: YamlEvent, place: TextPosition) -> Result<(), YamlError> {
+    pub(super) fn take(&mut self, event: YamlEvent, place: TextPosition) -> Result<(), YamlError> {
         self.last_line = place.line;
         if self.dialect == Dialect::Data
             && let Some(tag) = event.unknown_tag()

@@ -29,7 +29,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const NO_SUCH_ACTION: &str = "x_no_such_action";
 
 /// Gets the schema by `describe`, and compares it with `probed`, which the argument `schema` has printed.
-pub async fn describe(
+pub(crate) async fn describe(
     launch: &Launch,
     orphans: &Orphans,
     timeout: Duration,
@@ -49,7 +49,7 @@ pub async fn describe(
 
 /// The verdict on an unusable schema. Errors that only concern our protocol extensions (`x_…`) don't affect
 /// Orchard.
-pub fn refused(error: &ProviderError, why: String) -> Verdict {
+pub(crate) fn refused(error: &ProviderError, why: String) -> Verdict {
     let is_bad_schema = error.host_code() == Some(HostCode::BadSchema);
     let only_ours =
         is_bad_schema && error.detail.as_ref().is_some_and(|faults| faults.lines().all(is_in_extension));
@@ -76,7 +76,7 @@ pub(crate) fn tolerated(warnings: &[Warning], remarks: Vec<String>) -> Verdict {
 }
 
 /// Runs all cases from `configure` on. If the provider can't be configured, the others are left out.
-pub async fn run(setup: &CheckSetup, report: &mut CheckReport) {
+pub(crate) async fn run(setup: &CheckSetup, report: &mut CheckReport) {
     let expected = "accepts its configuration";
     if let Err(error) = setup.ready().await {
         report.add("configure", expected, Err(Verdict::StopsOrchard(error)));

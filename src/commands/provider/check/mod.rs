@@ -53,7 +53,7 @@ pub struct ProviderCheckArgs {
 }
 
 /// The parameters of all test cases.
-pub struct CheckSetup {
+pub(super) struct CheckSetup {
     pub launch: Launch,
     pub orphans: Orphans,
     pub schema: Arc<Schema>,
@@ -67,7 +67,7 @@ pub struct CheckSetup {
 
 impl CheckSetup {
     /// Starts the provider and calls `describe`.
-    pub async fn described(&self) -> Result<TestedProcess, String> {
+    pub(super) async fn described(&self) -> Result<TestedProcess, String> {
         let mut process = TestedProcess::start(&self.launch, &self.orphans).await?;
         let reply = process.ask(Call::Describe, self.timeout).await?;
         reply.describe().map_err(|error| format!("describe: {error}"))?;
@@ -75,7 +75,7 @@ impl CheckSetup {
     }
 
     /// Starts the provider and configures it.
-    pub async fn ready(&self) -> Result<TestedProcess, String> {
+    pub(super) async fn ready(&self) -> Result<TestedProcess, String> {
         let mut process = self.described().await?;
         let config = self.schema.config.write(self.config.clone());
         let call = Call::Configure(Configure { config, host: self.hello.clone() });
@@ -85,7 +85,7 @@ impl CheckSetup {
     }
 }
 
-pub async fn run(args: &ProviderCheckArgs, out: &mut Out) -> CommandResult {
+pub(crate) async fn run(args: &ProviderCheckArgs, out: &mut Out) -> CommandResult {
     let (config, tries) = match json_arguments(args) {
         Ok(parsed) => parsed,
         Err(error) => {
@@ -196,7 +196,7 @@ async fn check(settings: ProviderSettings, config: Members, tries: Tries, timeou
 /// The result of a test case.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case", tag = "verdict", content = "why")]
-pub enum Verdict {
+pub(super) enum Verdict {
     /// The provider behaves as expected.
     Good,
     /// The provider works, but deviates from the protocol in a minor way.
@@ -222,10 +222,10 @@ impl From<String> for Verdict {
 }
 
 /// The verdict on a test case. An `Err` ended it early.
-pub type CaseResult = Result<Verdict, Verdict>;
+pub(super) type CaseResult = Result<Verdict, Verdict>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct TestCase {
+pub(super) struct TestCase {
     pub case: &'static str,
     /// The expected behaviour.
     pub expected: &'static str,
@@ -235,7 +235,7 @@ pub struct TestCase {
 
 /// The results of all test cases.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct CheckReport {
+pub(super) struct CheckReport {
     pub program: String,
     /// The name and version of the provider, once known.
     pub provider: Option<String>,
@@ -243,7 +243,7 @@ pub struct CheckReport {
 }
 
 impl CheckReport {
-    pub fn add(&mut self, case: &'static str, expected: &'static str, result: CaseResult) {
+    pub(super) fn add(&mut self, case: &'static str, expected: &'static str, result: CaseResult) {
         let (Ok(verdict) | Err(verdict)) = result;
         self.cases.push(TestCase { case, expected, verdict });
     }
@@ -252,7 +252,7 @@ impl CheckReport {
         self.cases.iter().filter(|case| which(&case.verdict)).count()
     }
 
-    pub fn text(&self) -> String {
+    pub(super) fn text(&self) -> String {
         let mut table = table(&["case", "a good provider", "found"]);
         for TestCase { case, expected, verdict } in &self.cases {
             let found = match verdict {
@@ -279,12 +279,12 @@ impl CheckReport {
         )
     }
 
-    pub fn json(&self) -> String {
+    pub(super) fn json(&self) -> String {
         serde_json::to_string_pretty(self).map_or_else(|_| "{}\n".to_owned(), |text| text + "\n")
     }
 
     /// Success if no case failed.
-    pub fn exit(&self) -> Exit {
+    pub(super) fn exit(&self) -> Exit {
         if self.count(Verdict::is_bad) == 0 { Exit::Success } else { Exit::Failure }
     }
 }

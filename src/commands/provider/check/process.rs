@@ -19,14 +19,14 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::Verdict;
 
 /// Limits of a frame, the same as those of a host by default.
-pub const LIMITS: Limits = Limits::PROVIDER;
+pub(crate) const LIMITS: Limits = Limits::PROVIDER;
 /// Size of a read from a pipe, in bytes.
 const CHUNK: usize = 64 * 1024;
 /// Number of bytes kept from the end of standard error.
 const STDERR_TAIL: usize = 2 * 1024;
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub struct TestedProcess {
+pub(crate) struct TestedProcess {
     leader: GroupLeader,
     stdin: Option<ChildStdin>,
     output: ProcessOutput,
@@ -50,7 +50,7 @@ struct ProcessOutput {
 }
 
 /// How the process has ended.
-pub enum TestedExit {
+pub(crate) enum TestedExit {
     Success,
     /// With a description, such as "exited with status 3".
     Other(String),
@@ -65,7 +65,7 @@ enum Unanswered {
 }
 
 impl TestedProcess {
-    pub async fn start(launch: &Launch, orphans: &Orphans) -> Result<Self, String> {
+    pub(crate) async fn start(launch: &Launch, orphans: &Orphans) -> Result<Self, String> {
         let mark = orphans.begin();
         let deadline = Instant::now() + START_TIMEOUT;
         let (leader, Pipes { stdin, stdout, stderr }) = GroupLeader::start(launch, &mark, deadline)
@@ -89,27 +89,27 @@ impl TestedProcess {
         })
     }
 
-    pub const fn next_id(&mut self) -> CallId {
+    pub(crate) const fn next_id(&mut self) -> CallId {
         let id = CallId(self.next);
         self.next += 1;
         id
     }
 
     /// Encodes a request with the next ID.
-    pub fn frame(&mut self, call: Call) -> Result<(CallId, Vec<u8>), String> {
+    pub(crate) fn frame(&mut self, call: Call) -> Result<(CallId, Vec<u8>), String> {
         let id = self.next_id();
         let bytes = encode(&Request { id, call }, &LIMITS).map_err(|error| error.to_string())?;
         Ok((id, bytes.to_vec()))
     }
 
     /// Sends a request and waits for the response.
-    pub async fn ask(&mut self, call: Call, timeout: Duration) -> Result<Body, String> {
+    pub(crate) async fn ask(&mut self, call: Call, timeout: Duration) -> Result<Body, String> {
         let (id, frame) = self.frame(call)?;
         self.exchange(&[&frame], id, timeout).await
     }
 
     /// Sends these pieces, each with its own write, and waits for the response with this ID.
-    pub async fn exchange(
+    pub(crate) async fn exchange(
         &mut self,
         pieces: &[&[u8]],
         id: CallId,
@@ -144,7 +144,7 @@ impl TestedProcess {
     }
 
     /// Waits for the response with this ID.
-    pub async fn answer(&mut self, id: CallId, deadline: Instant) -> Result<Body, String> {
+    pub(crate) async fn answer(&mut self, id: CallId, deadline: Instant) -> Result<Body, String> {
         self.response(id, deadline).await.map_err(|unanswered| match unanswered {
             Unanswered::Wrong(error) => error,
             Unanswered::Silent(why) => why.to_owned(),
@@ -167,12 +167,12 @@ impl TestedProcess {
     }
 
     /// The IDs of responses without a request.
-    pub fn surplus(&self) -> Vec<CallId> {
+    pub(crate) fn surplus(&self) -> Vec<CallId> {
         self.output.replies.keys().copied().collect()
     }
 
     /// Writes without waiting for a response.
-    pub async fn write(&mut self, bytes: &[u8]) -> Result<(), String> {
+    pub(crate) async fn write(&mut self, bytes: &[u8]) -> Result<(), String> {
         match &mut self.stdin {
             Some(pipe) => pipe
                 .write_all(bytes)
@@ -184,7 +184,7 @@ impl TestedProcess {
 
     /// Fails if the process wrote a line that would confuse Orchard, which takes the next line for the
     /// response.
-    pub fn check_lines(&self) -> Result<(), Verdict> {
+    pub(crate) fn check_lines(&self) -> Result<(), Verdict> {
         match self.output.wrong_line {
             Some(what) => Err(Verdict::StopsOrchard(format!("the provider wrote {what} to standard output"))),
             None => Ok(()),
@@ -196,7 +196,7 @@ impl TestedProcess {
     }
 
     /// Closes the input, waits until the process exits, and returns how it ended.
-    pub async fn end(mut self, timeout: Duration) -> Result<TestedExit, String> {
+    pub(crate) async fn end(mut self, timeout: Duration) -> Result<TestedExit, String> {
         self.stdin = None;
         let deadline = Instant::now() + timeout;
 

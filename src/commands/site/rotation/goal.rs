@@ -54,7 +54,7 @@ pub(crate) struct PhaseGoal {
 }
 
 impl Rotation {
-    pub fn goal(&self, site: &Site) -> Result<PhaseGoal, SiteError> {
+    pub(crate) fn goal(&self, site: &Site) -> Result<PhaseGoal, SiteError> {
         let key_set = self.target();
         let mut goal = PhaseGoal {
             side: key_set,

@@ -70,7 +70,7 @@ pub(crate) enum KeySide {
 }
 
 impl KeySide {
-    pub const fn other(self) -> Self {
+    pub(crate) const fn other(self) -> Self {
         match self {
             Self::Old => Self::New,
             Self::New => Self::Old,
@@ -137,12 +137,12 @@ impl StoredState {
 /// The functions that take `&mut Site` only stage its files, and the caller commits them.
 impl Rotation {
     /// The rotation that is under way, if there is one.
-    pub fn of(site: &Site) -> Result<Option<Self>, SiteError> {
+    pub(crate) fn of(site: &Site) -> Result<Option<Self>, SiteError> {
         Ok(StoredState::read(site)?.rotation)
     }
 
     /// Makes the new key, and enters the first phase.
-    pub fn begin(site: &mut Site, kind: KeyKind) -> Result<Self, SiteError> {
+    pub(crate) fn begin(site: &mut Site, kind: KeyKind) -> Result<Self, SiteError> {
         material::create(site, kind)?;
 
         let phase = match kind {
@@ -162,7 +162,7 @@ impl Rotation {
     }
 
     /// Returns the next phase, or `None` if the rotation ends.
-    pub fn advance(
+    pub(crate) fn advance(
         &self,
         site: &mut Site,
         left_behind: impl Iterator<Item = String>,
@@ -187,7 +187,7 @@ impl Rotation {
 
     /// Turns the rotation round, and enters the phase from which the network can safely return to the old
     /// key.
-    pub fn roll_back(&self, site: &mut Site) -> Result<Self, SiteError> {
+    pub(crate) fn roll_back(&self, site: &mut Site) -> Result<Self, SiteError> {
         let phase = match (self.kind, self.phase) {
             (KeyKind::Signer, _) => Phase::Reissue,
             // Some may have dropped the old root, and must trust it again before anything uses it.
@@ -201,7 +201,7 @@ impl Rotation {
     }
 
     /// The key that remains at the end.
-    pub const fn target(&self) -> KeySide {
+    pub(crate) const fn target(&self) -> KeySide {
         if self.is_rollback { KeySide::Old } else { KeySide::New }
     }
 

@@ -92,12 +92,12 @@ pub(in crate::web) const DIAGRAM: &str = include_str!("../../../../docs/pictures
 
 impl ManualPage {
     /// Finds a page by its path in the repository.
-    pub fn at(path: &str) -> Option<Self> {
+    pub(crate) fn at(path: &str) -> Option<Self> {
         PAGES.iter().copied().find(|page| page.path == path)
     }
 
     /// Finds a page by the part of its URL after `/docs/`.
-    pub fn named(name: &str) -> Option<Self> {
+    pub(crate) fn named(name: &str) -> Option<Self> {
         PAGES.iter().copied().find(|page| page.name() == name)
     }
 
@@ -105,12 +105,12 @@ impl ManualPage {
         self.path.strip_prefix("docs/").unwrap_or(self.path)
     }
 
-    pub fn url(self) -> String {
+    pub(crate) fn url(self) -> String {
         format!("/docs/{}", self.name())
     }
 
     /// The text of the first heading.
-    pub fn title(self) -> &'static str {
+    pub(crate) fn title(self) -> &'static str {
         self.markdown.lines().next().unwrap_or_default().trim_start_matches("# ")
     }
 }

@@ -26,7 +26,7 @@ use crate::rollout::time::UnixSeconds;
 const ANSWER_LASTS: Duration = Duration::from_hours(3 * 24);
 
 #[derive(Debug, Clone, Copy)]
-pub struct Condition<'a> {
+pub(crate) struct Condition<'a> {
     pub kind: Kind,
     pub state: ConditionState<'a>,
     /// The time of the observation from which `state` follows.
@@ -34,7 +34,7 @@ pub struct Condition<'a> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ConditionState<'a> {
+pub(crate) enum ConditionState<'a> {
     Met(Support),
     Unknown(UnknownReason<'a>),
     Blocked(Obstacle<'a>),
@@ -42,7 +42,7 @@ pub enum ConditionState<'a> {
 
 /// The observation that shows a condition to be true.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Support {
+pub(crate) enum Support {
     /// The server has accepted an authorization check.
     Answered,
     /// The action policy that the server was sent allows reprovision requests.
@@ -55,7 +55,7 @@ pub enum Support {
 
 /// Why a condition is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum UnknownReason<'a> {
+pub(crate) enum UnknownReason<'a> {
     /// The preflight check has no result, for this reason.
     Preflight(RehearsalReason, &'a str),
     /// The server has had no recent authorization check.
@@ -69,7 +69,7 @@ pub enum UnknownReason<'a> {
 }
 
 /// The inputs from which the conditions of one server are evaluated.
-pub struct Observations<'a> {
+pub(crate) struct Observations<'a> {
     pub server: RenewalSubject<'a>,
     /// The time of the server's preflight check.
     pub checked_at: Option<UnixSeconds>,
@@ -85,7 +85,7 @@ pub struct Observations<'a> {
 }
 
 /// Evaluates the conditions, in the order in which they are displayed.
-pub fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Condition<'a>; 6] {
+pub(crate) fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Condition<'a>; 6] {
     let Observations { server, schedule, .. } = known;
     let record = server.record;
     // When the server would be renewed. `None` without automatic renewal, or if its record is from a backup.
@@ -226,7 +226,7 @@ fn last_attempt(record: &ServerRecord) -> Condition<'_> {
 }
 
 impl<'a> Condition<'a> {
-    pub const fn obstacle(&self) -> Option<Obstacle<'a>> {
+    pub(crate) const fn obstacle(&self) -> Option<Obstacle<'a>> {
         if let ConditionState::Blocked(obstacle) = self.state { Some(obstacle) } else { None }
     }
 

@@ -34,14 +34,20 @@ const BLOCKED_WITHIN: Duration = Duration::from_hours(30 * 24);
 
 /// A renewal forecast that is being added up.
 #[derive(Default)]
-pub struct OutlookCounts {
+pub(crate) struct OutlookCounts {
     summary: FleetOutlook,
     reasons: BTreeMap<RehearsalReason, RehearsalGroup>,
     gaps: BTreeMap<(ConditionKind, &'static str), ConditionGap>,
 }
 
 impl OutlookCounts {
-    pub fn add(&mut self, state: &RolloutState, host: &Identity, record: &ServerRecord, now: UnixMillis) {
+    pub(crate) fn add(
+        &mut self,
+        state: &RolloutState,
+        host: &Identity,
+        record: &ServerRecord,
+        now: UnixMillis,
+    ) {
         let is_serving = record.phase() == RecordPhase::Serving;
         self.summary.retired += usize::from(record.is_retired());
         self.summary.locked_out += usize::from(state.is_locked_out(record, now.seconds()));
@@ -89,7 +95,7 @@ impl OutlookCounts {
         }
     }
 
-    pub fn finish(self) -> FleetOutlook {
+    pub(crate) fn finish(self) -> FleetOutlook {
         FleetOutlook {
             reasons: self.reasons.into_values().collect(),
             gaps: Some(self.gaps.into_values().collect()),

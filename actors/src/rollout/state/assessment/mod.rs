@@ -12,17 +12,17 @@ mod views;
 
 use quartermaster_proto::choria::Identity;
 
-pub use self::conditions::{Condition, Observations, conditions};
-pub use self::counts::OutlookCounts;
-pub use self::obstacle::Obstacle;
-pub use self::views::RequestOutcome;
+pub(crate) use self::conditions::{Condition, Observations, conditions};
+pub(crate) use self::counts::OutlookCounts;
+pub(crate) use self::obstacle::Obstacle;
+pub(crate) use self::views::RequestOutcome;
 use super::RolloutState;
 use super::decision::{FleetState, RenewalDecision, RenewalSubject, decide};
 use super::record::{ReprovisionRequest, ServerRecord};
 use crate::rollout::time::UnixMillis;
 
 /// Everything that operators are told about the renewal of one server.
-pub struct Assessment<'a> {
+pub(crate) struct Assessment<'a> {
     /// The server's inputs to a renewal decision, such as its record and its preflight result.
     pub server: RenewalSubject<'a>,
     /// What must be true for a renewal, in the order in which `quartermaster host` lists it.
@@ -37,7 +37,7 @@ pub struct Assessment<'a> {
 impl<'a> Assessment<'a> {
     /// What the renewal loop would do if an operator made this reprovision request. `fleet` has the inputs of that
     /// decision that are the same for all servers.
-    pub fn if_requested(
+    pub(crate) fn if_requested(
         &self,
         request: ReprovisionRequest,
         fleet: &FleetState<'_>,
@@ -49,7 +49,7 @@ impl<'a> Assessment<'a> {
 
 impl RolloutState {
     /// Collects what is known about one server, and evaluates the conditions for its renewal.
-    pub fn assess<'a>(
+    pub(crate) fn assess<'a>(
         &'a self,
         host: &Identity,
         record: &'a ServerRecord,

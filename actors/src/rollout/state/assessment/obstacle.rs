@@ -18,7 +18,7 @@ use crate::model::{RENEW_CREDENTIALS_FIX, RehearsalReason, expiry_fix};
 
 /// Something that must change before a server can be renewed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Obstacle<'a> {
+pub(crate) enum Obstacle<'a> {
     /// The server's preflight check fails, with this message.
     Preflight(RehearsalReason, &'a str),
     /// The server's provisioning.jwt expires before its renewal. With `is_now`, it is already too late to reprovision
@@ -63,7 +63,7 @@ pub enum Obstacle<'a> {
 
 impl Obstacle<'_> {
     /// The `reason` in JSON, which `hosts --cause` accepts.
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         if let Some(reason) = self.as_preflight_reason() {
             return reason.name();
         }
@@ -83,7 +83,7 @@ impl Obstacle<'_> {
     /// The reason under which `quartermaster diff` and the metrics list this obstacle. `None` if they have none for it.
     ///
     /// `CallRefused` is a refused reprovision request, and `PutBack` is a rollback.
-    pub const fn as_preflight_reason(self) -> Option<RehearsalReason> {
+    pub(crate) const fn as_preflight_reason(self) -> Option<RehearsalReason> {
         match self {
             Self::Preflight(reason, _) => Some(reason),
             Self::ProvisioningJwtEnds { .. } => Some(RehearsalReason::ProvisioningJwt),
@@ -108,12 +108,12 @@ impl Obstacle<'_> {
     }
 
     /// Whether a renewal would work, but give the server no more time.
-    pub const fn gains_no_time(self) -> bool {
+    pub(crate) const fn gains_no_time(self) -> bool {
         matches!(self, Self::SignerEndsFirst | Self::CaEndsFirst | Self::NotExtended)
     }
 
     /// The fix that operators are shown.
-    pub fn remedy(self, host: &Identity) -> String {
+    pub(crate) fn remedy(self, host: &Identity) -> String {
         if let Some(reason) = self.as_preflight_reason() {
             return reason.remedy(host.as_str());
         }

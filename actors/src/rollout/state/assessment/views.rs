@@ -28,7 +28,7 @@ const RENEWAL_STOPPED: &str = "renewal is stopped; see `quartermaster status`";
 
 /// What `reprovision` does with a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RequestOutcome {
+pub(crate) enum RequestOutcome {
     /// The request is stored, and the server is reprovisioned in its turn.
     Planned,
     /// The server is being provisioned already.
@@ -50,7 +50,7 @@ impl<'a> Assessment<'a> {
     /// A server that doesn't run with what we last sent it (`out_of_service`), or is not known to (`is_configured`), is
     /// not judged by its conditions. `needs_request` says that only an operator's request renews the server, because
     /// the expiry of its provisioning.jwt is unknown.
-    pub fn problem(&self) -> Option<Obstacle<'a>> {
+    pub(crate) fn problem(&self) -> Option<Obstacle<'a>> {
         if self.out_of_service.is_some() || !self.server.record.is_configured() {
             return self.out_of_service.or(self.server.network_obstacle);
         }
@@ -58,7 +58,7 @@ impl<'a> Assessment<'a> {
     }
 
     /// For `host`: all conditions, each with the age of the server's data on which it is based.
-    pub fn condition_views(&self, host: &Identity) -> Vec<RenewalCondition> {
+    pub(crate) fn condition_views(&self, host: &Identity) -> Vec<RenewalCondition> {
         let view = |condition: &Condition<'_>| {
             let mut view = condition.view(host);
             if let Some((data, at)) = self.checked_data(condition) {
@@ -90,7 +90,7 @@ impl<'a> Assessment<'a> {
     }
 
     /// For `diff`: the result of the preflight check, or else an obstacle that the check can't detect.
-    pub fn preflight(&self) -> Cow<'a, Rehearsal> {
+    pub(crate) fn preflight(&self) -> Cow<'a, Rehearsal> {
         self.server.rehearsal.map_or_else(|| Cow::Owned(Rehearsal::not_yet()), |found| self.complete(found))
     }
 
@@ -110,7 +110,7 @@ impl<'a> Assessment<'a> {
     }
 
     /// For `hosts --cause`: whether `host` shows this reason.
-    pub fn has_reason(&self, name: &str) -> bool {
+    pub(crate) fn has_reason(&self, name: &str) -> bool {
         self.conditions.iter().any(|condition| condition.reason() == name)
             || self.preflight().reason.is_some_and(|reason| reason.name() == name)
     }
@@ -122,7 +122,7 @@ impl<'a> Assessment<'a> {
     ///    check, a known bad change, or the failure limit.
     /// 3. The server only has to wait, or can be reprovisioned at once, so the request is planned.
     /// 4. Any other obstacle refuses the request.
-    pub fn request_outcome(
+    pub(crate) fn request_outcome(
         &self,
         request: ReprovisionRequest,
         fleet: &FleetState<'_>,
@@ -177,7 +177,7 @@ impl<'a> Assessment<'a> {
     }
 
     /// For `reprovision --wait` and `rotate`: why a requested server is not simply waiting for its turn.
-    pub fn why_not_reprovisioned(&self, fleet: &FleetState<'_>, now: UnixMillis) -> Option<String> {
+    pub(crate) fn why_not_reprovisioned(&self, fleet: &FleetState<'_>, now: UnixMillis) -> Option<String> {
         let server = &self.server;
         let record = server.record;
         // `times` is 0 if a request since the last rollback has reset the retries.
@@ -205,7 +205,7 @@ impl<'a> Assessment<'a> {
 }
 
 impl Condition<'_> {
-    pub fn view(&self, host: &Identity) -> RenewalCondition {
+    pub(crate) fn view(&self, host: &Identity) -> RenewalCondition {
         let (detail, remedy) = match self.state {
             ConditionState::Met(support) => (support.detail().to_owned(), String::new()),
             ConditionState::Unknown(missing) => {
@@ -223,7 +223,7 @@ impl Condition<'_> {
         }
     }
 
-    pub const fn status(&self) -> ConditionStatus {
+    pub(crate) const fn status(&self) -> ConditionStatus {
         match self.state {
             ConditionState::Met(_) => ConditionStatus::True,
             ConditionState::Unknown(_) => ConditionStatus::Unknown,
@@ -232,7 +232,7 @@ impl Condition<'_> {
     }
 
     /// The condition's `reason` in JSON.
-    pub const fn reason(&self) -> &'static str {
+    pub(crate) const fn reason(&self) -> &'static str {
         match self.state {
             ConditionState::Met(support) => support.name(),
             ConditionState::Unknown(missing) => missing.name(),

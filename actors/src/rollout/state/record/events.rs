@@ -58,7 +58,7 @@ use crate::snapshot::SealedSnapshot;
 
 /// Something that has happened to a server.
 #[derive(Debug, Clone)]
-pub enum RecordEvent {
+pub(crate) enum RecordEvent {
     /// `reprovision` is about to be sent.
     Reprovisioning(ServerChange),
     /// An emergency renewal does not send the configuration with this diff now, so the server waits in provisioning
@@ -141,7 +141,7 @@ impl ServerRecord {
 
     /// The record after an event. `None` if the record is to be deleted, because nothing is left to know of the
     /// server.
-    pub fn after(&self, event: RecordEvent, now: UnixMillis) -> Option<Self> {
+    pub(crate) fn after(&self, event: RecordEvent, now: UnixMillis) -> Option<Self> {
         let version = self.version.saturating_add(1);
         // The base for an event that begins a phase: this record without what belonged to the previous phase.
         let base = Self {

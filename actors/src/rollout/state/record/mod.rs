@@ -28,7 +28,7 @@ use std::time::Duration;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 
-pub use self::events::RecordEvent;
+pub(crate) use self::events::RecordEvent;
 use super::authorization::ServerAnswer;
 use super::credential::{ServerCredential, token_digest, token_id};
 use super::diffs::ReplyDiff;
@@ -47,7 +47,7 @@ const FORCED_FOR: Duration = DAY;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum RecordPhase {
+pub(crate) enum RecordPhase {
     /// Expected to enter provisioning mode. The record's field `away` says why.
     #[serde(rename = "called")]
     Expected,
@@ -72,17 +72,17 @@ pub enum RecordPhase {
 
 impl RecordPhase {
     /// Whether a change has begun and its result is open.
-    pub const fn is_under_way(self) -> bool {
+    pub(crate) const fn is_under_way(self) -> bool {
         matches!(self, Self::Expected | Self::Configuring | Self::Restarting)
     }
 
     /// Whether the server is out of service since we changed it.
-    pub const fn is_stuck_out_of_service(self) -> bool {
+    pub(crate) const fn is_stuck_out_of_service(self) -> bool {
         matches!(self, Self::Returned | Self::Lost)
     }
 
     /// The coarser state that operators see.
-    pub const fn state(self) -> HostState {
+    pub(crate) const fn state(self) -> HostState {
         match self {
             // The instance that runs the provisioning attempt shows more detail.
             Self::Expected | Self::Configuring | Self::Restarting => HostState::Restarting,
@@ -96,7 +96,7 @@ impl RecordPhase {
 /// The canary rollout's permission to configure a new server. Slots are limited, and each is held until the result is
 /// known.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CanarySlot {
+pub(crate) struct CanarySlot {
     /// In a cluster, the sequence number of the slot's message in the governor, a shared semaphore.
     pub number: u64,
     /// This release writes 0. The field is only stored because earlier releases require it.
@@ -107,7 +107,7 @@ pub struct CanarySlot {
 /// service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ServerChange {
+pub(crate) struct ServerChange {
     pub started: UnixMillis,
     /// Identifies the rules or the helper, and our own settings, with which the change was made.
     pub revision: String,
@@ -162,7 +162,7 @@ pub struct ServerChange {
 /// What is known about why a server did not come back. It decides how the failure counts for the canary rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum LossInsight {
+pub(crate) enum LossInsight {
     /// Other servers are in service with the same configuration, so the machine itself may be the cause.
     ReplyWorks,
     /// The server did not answer `configure`, or a later step has failed. So it was never told to restart with its
@@ -176,7 +176,7 @@ pub enum LossInsight {
 /// An operator's request to reprovision the server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ReprovisionRequest {
+pub(crate) struct ReprovisionRequest {
     /// When the request was made. All servers of one command have the same time, which identifies the command.
     pub at: UnixMillis,
     pub is_forced: bool,
@@ -191,14 +191,14 @@ pub struct ReprovisionRequest {
 
 impl ReprovisionRequest {
     /// Whether `--force` still applies, so that the server is reprovisioned even if that is expected to fail.
-    pub fn forces(self, now: UnixSeconds) -> bool {
+    pub(crate) fn forces(self, now: UnixSeconds) -> bool {
         self.is_forced && now < self.at.seconds() + FORCED_FOR
     }
 }
 
 /// What a provisioning attempt is about to send to its server.
 #[derive(Debug, Clone, Default)]
-pub struct PlannedChange {
+pub(crate) struct PlannedChange {
     pub revision: String,
     /// The dates of the new token or certificate.
     pub credential: ServerCredential,
@@ -226,7 +226,7 @@ pub struct PlannedChange {
 }
 
 impl PlannedChange {
-    pub fn new(revision: String, credential: ServerCredential, token: Option<&str>) -> Self {
+    pub(crate) fn new(revision: String, credential: ServerCredential, token: Option<&str>) -> Self {
         let credential = ServerCredential { token_id: token.map(token_id), ..credential };
         Self { revision, credential, token: token.map(token_digest), ..Self::default() }
     }
@@ -235,7 +235,7 @@ impl PlannedChange {
 /// Everything that is stored about a server. Earlier releases read and write a subset of these fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ServerRecord {
+pub(crate) struct ServerRecord {
     /// Of two records of a server, the one with the higher version counts. A change begins with the Unix time
     /// in milliseconds, and each later event adds one, so an instance that was frozen can't overwrite a newer
     /// change. 0: not stored.
@@ -319,52 +319,52 @@ pub struct ServerRecord {
 }
 
 impl ServerRecord {
-    pub fn phase(&self) -> RecordPhase {
+    pub(crate) fn phase(&self) -> RecordPhase {
         self.phase.unwrap_or_default()
     }
 
     /// Whether nothing is known of the server except that it is running. See [`Self::sighted`].
-    pub const fn is_only_sighted(&self) -> bool {
+    pub(crate) const fn is_only_sighted(&self) -> bool {
         self.version == 0
     }
 
     /// Whether the record belongs in the journal or the bucket.
-    pub const fn is_stored(&self) -> bool {
+    pub(crate) const fn is_stored(&self) -> bool {
         self.version > 0
     }
 
     /// Whether the server is out of service through a change of ours, or its credentials have expired.
-    pub fn is_stuck_out_of_service(&self, now: UnixSeconds) -> bool {
+    pub(crate) fn is_stuck_out_of_service(&self, now: UnixSeconds) -> bool {
         let has_expired = self.credential.has_expired(now);
         self.phase().is_stuck_out_of_service()
             || (has_expired && self.phase() != RecordPhase::Absent && !self.is_unmonitored())
     }
 
     /// Whether the rules or the helper have shut the server down after a reprovision request.
-    pub fn is_retired(&self) -> bool {
+    pub(crate) fn is_retired(&self) -> bool {
         self.failure_kind == Some(RecordFailureKind::Retired)
     }
 
     /// Whether the server has the configuration that we last sent it, as far as we know. It may be switched off.
-    pub fn is_configured(&self) -> bool {
+    pub(crate) fn is_configured(&self) -> bool {
         use RecordPhase::{Absent, Restarting, Serving, Unverified};
         matches!(self.phase(), Restarting | Serving | Unverified | Absent)
             && !self.is_retired()
             && !self.is_unmonitored()
     }
 
-    pub const fn is_unmonitored(&self) -> bool {
+    pub(crate) const fn is_unmonitored(&self) -> bool {
         self.placement.is_unmonitored
     }
 
     /// Whether the server has been sent to an unmonitored network, so that we will hear no more of it.
-    pub fn is_out_of_sight(&self) -> bool {
+    pub(crate) fn is_out_of_sight(&self) -> bool {
         self.is_unmonitored() && self.phase() == RecordPhase::Unverified
     }
 
     /// Moves a configured server in an unmonitored network to `Unverified`. Nothing is known about such a server, so
     /// its change can neither succeed nor fail.
-    pub fn unverified_if_unmonitored(self) -> Self {
+    pub(crate) fn unverified_if_unmonitored(self) -> Self {
         let is_configured = !matches!(self.phase(), RecordPhase::Expected | RecordPhase::Configuring)
             && !self.is_reprovisioning()
             && !self.is_retired();
@@ -386,7 +386,7 @@ impl ServerRecord {
     }
 
     /// See [`ServerChange::is_suspended`].
-    pub fn is_suspended(&self) -> bool {
+    pub(crate) fn is_suspended(&self) -> bool {
         self.phase().is_under_way() && self.change.as_ref().is_some_and(|change| change.is_suspended)
     }
 
@@ -396,23 +396,23 @@ impl ServerRecord {
     }
 
     /// See [`ServerChange::is_foreseen`].
-    pub fn is_foreseen(&self) -> bool {
+    pub(crate) fn is_foreseen(&self) -> bool {
         self.change.as_ref().is_some_and(|change| change.is_foreseen)
     }
 
     /// Whether the server was rolled back, and has not been sent a reprovision request since.
-    pub const fn is_rolled_back(&self) -> bool {
+    pub(crate) const fn is_rolled_back(&self) -> bool {
         self.put_back.is_some() && !self.is_reprovisioning()
     }
 
     /// The message for operators about a server that was rolled back.
-    pub fn rollback_message(&self) -> Option<String> {
+    pub(crate) fn rollback_message(&self) -> Option<String> {
         let put_back = self.put_back.as_ref().filter(|_| !self.is_reprovisioning())?;
         Some(format!("the server was rolled back instead of renewed: {}", put_back.cause))
     }
 
     /// The record as it was before the attempt that is configuring the server. Without such an attempt, this record.
-    pub fn before_attempt(&self) -> &Self {
+    pub(crate) fn before_attempt(&self) -> &Self {
         match &self.away {
             OutOfService::InCycle { before, .. } | OutOfService::Reconfigured { call: Some(before) } => {
                 before
@@ -427,7 +427,7 @@ impl ServerRecord {
     }
 
     /// The rollback target; see [`ServerChange::way_back`].
-    pub fn way_back(&self) -> Option<&Identity> {
+    pub(crate) fn way_back(&self) -> Option<&Identity> {
         self.change.as_ref()?.way_back.as_ref()
     }
 
@@ -446,7 +446,7 @@ impl ServerRecord {
     }
 
     /// Whether an emergency renewal keeps the server in provisioning mode, instead of sending its change.
-    pub fn is_withheld(&self) -> bool {
+    pub(crate) fn is_withheld(&self) -> bool {
         self.is_reprovisioning() && self.change.as_ref().is_some_and(|change| change.is_withheld)
     }
 
@@ -459,13 +459,13 @@ impl ServerRecord {
 
     /// Whether `--force` has let through a configuration that takes the server out of our reach. Its silence is then
     /// no failure of renewal.
-    pub fn is_handed_over(&self) -> bool {
+    pub(crate) fn is_handed_over(&self) -> bool {
         !self.is_reprovisioning()
             && self.change.as_ref().is_some_and(|change| change.is_forced && change.is_foreseen)
     }
 
     /// Whether the server is confirmed after its renewal, and its first authorization check has no result yet.
-    pub fn awaits_check(&self) -> bool {
+    pub(crate) fn awaits_check(&self) -> bool {
         self.phase() == RecordPhase::Serving && self.change.as_ref().is_some_and(|change| change.needs_check)
     }
 
@@ -484,7 +484,7 @@ impl ServerRecord {
     }
 
     /// What is known about why the server did not come back from its latest change.
-    pub fn insight(&self) -> Option<LossInsight> {
+    pub(crate) fn insight(&self) -> Option<LossInsight> {
         self.change.as_ref()?.insight
     }
 
@@ -508,12 +508,12 @@ impl ServerRecord {
     }
 
     /// Whether a provisioning attempt of this process is configuring the server.
-    pub const fn is_in_attempt(&self) -> bool {
+    pub(crate) const fn is_in_attempt(&self) -> bool {
         matches!(self.away, OutOfService::InCycle { .. })
     }
 
     /// Whether we have reprovisioned the server, and it has not been in service since.
-    pub fn is_in_renewal(&self) -> bool {
+    pub(crate) fn is_in_renewal(&self) -> bool {
         match self.away {
             OutOfService::No | OutOfService::Updating => false,
             OutOfService::ReprovisionSent { .. } | OutOfService::Reconfigured { .. } => true,
@@ -547,7 +547,7 @@ impl ServerRecord {
     }
 
     /// Whether a machine has ever been in service under this record's name.
-    pub fn has_served(&self) -> bool {
+    pub(crate) fn has_served(&self) -> bool {
         let is_in_service = matches!(self.phase, Some(RecordPhase::Serving | RecordPhase::Absent));
         // An unverified server is assumed to be in service if we have configured it. Without a change, it was only
         // told to upgrade Choria.
@@ -559,7 +559,7 @@ impl ServerRecord {
     ///
     /// A canceled change doesn't count. It restores an earlier record, which has another `change` than `old` and no
     /// later `since`.
-    pub fn confirms(&self, old: &Self) -> bool {
+    pub(crate) fn confirms(&self, old: &Self) -> bool {
         let was_open = !matches!(old.phase(), RecordPhase::Serving | RecordPhase::Absent);
         was_open
             && self.phase() == RecordPhase::Serving
@@ -568,7 +568,7 @@ impl ServerRecord {
 
     /// Whether the record only exists to remember steps with `once`: the server's only attempt ended before
     /// `configure`, and could not undo them.
-    pub fn is_only_for_steps(&self) -> bool {
+    pub(crate) fn is_only_for_steps(&self) -> bool {
         let was_never_configured =
             self.seen == UnixMillis::default() && self.credential == ServerCredential::default();
         self.phase() == RecordPhase::Unverified && self.once.is_some() && was_never_configured
@@ -579,7 +579,7 @@ impl ServerRecord {
     ///
     /// For example, we begin a change from version 10, while another instance writes version 11. Our record wins
     /// because its version is the current time, but `other` (11) must replace version 10 as the record to restore.
-    pub fn note_predecessor(&mut self, other: Self) {
+    pub(crate) fn note_predecessor(&mut self, other: Self) {
         if let Some((own, theirs)) = self.once.as_mut().zip(other.once.as_ref())
             && own.version < theirs.version
         {
@@ -606,7 +606,7 @@ impl ServerRecord {
     }
 
     /// The record of a running server of which nothing else is known. Such a record is not stored.
-    pub fn sighted(now: UnixMillis) -> Self {
+    pub(crate) fn sighted(now: UnixMillis) -> Self {
         Self { phase: Some(RecordPhase::Serving), since: now, seen: now, ..Self::default() }
     }
 
@@ -614,7 +614,7 @@ impl ServerRecord {
     ///
     /// Such records keep their slot after they are confirmed, so the slot only counts if the change began after
     /// `recent`. `unchanged` is the phase of a server that is neither being reprovisioned nor `lost`.
-    pub fn upgraded(mut self, recent: UnixMillis, unchanged: RecordPhase) -> Self {
+    pub(crate) fn upgraded(mut self, recent: UnixMillis, unchanged: RecordPhase) -> Self {
         if self.failure_kind.is_none() {
             self.failure_kind = self.failure.as_deref().map(RecordFailureKind::of_old_text);
         }

@@ -55,12 +55,12 @@ pub(in crate::rules::table) struct HostRows<'t> {
 
 impl<'t> HostRows<'t> {
     /// A builder for auditing many hosts. Its rows only need the variables that the rules refer to.
-    pub fn for_audit(inventory: &'t AnsibleInventory, table: &'t Table) -> Self {
+    pub(crate) fn for_audit(inventory: &'t AnsibleInventory, table: &'t Table) -> Self {
         Self { inventory, table, are_whole: false, inherited: HashMap::new(), recent: RecentCells::default() }
     }
 
     /// The row of a server. `entries` are all places that list it, and `first` is the first of them.
-    pub fn look_up(
+    pub(crate) fn look_up(
         inventory: &'t AnsibleInventory,
         table: &'t Table,
         first: &Entry,
@@ -72,7 +72,7 @@ impl<'t> HostRows<'t> {
 
     /// The variables of one host, with Ansible's own `group_names` and `inventory_hostname`. The arguments are those of
     /// `look_up`.
-    pub fn cells(&mut self, first: &Entry, entries: &[&Entry]) -> Result<DecodedCells, TableError> {
+    pub(crate) fn cells(&mut self, first: &Entry, entries: &[&Entry]) -> Result<DecodedCells, TableError> {
         let table = self.table;
         let host = table.index.key(first);
 

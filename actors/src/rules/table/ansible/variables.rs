@@ -20,12 +20,12 @@ pub(super) struct Variables {
 }
 
 impl Variables {
-    pub fn of(cells: DecodedCells, layout: &TableLayout) -> Self {
+    pub(super) fn of(cells: DecodedCells, layout: &TableLayout) -> Self {
         let (wanted, others) = cells.into_iter().partition(|(name, _)| layout.wants(name));
         Self { wanted, others }
     }
 
-    pub fn set(&mut self, name: String, cell: Arc<DecodedCell>, layout: &TableLayout) {
+    pub(super) fn set(&mut self, name: String, cell: Arc<DecodedCell>, layout: &TableLayout) {
         let cells = if layout.wants(&name) { &mut self.wanted } else { &mut self.others };
         cells.insert(name, cell);
     }

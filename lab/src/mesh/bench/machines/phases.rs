@@ -77,14 +77,14 @@ pub(super) struct Measurement<'a> {
 }
 
 impl<'a> Measurement<'a> {
-    pub fn new(mesh: FleetMesh, size: SiteSize, run: &'a mut MeshRun) -> Self {
+    pub(super) fn new(mesh: FleetMesh, size: SiteSize, run: &'a mut MeshRun) -> Self {
         let names = (1..=size.machines).map(|number| format!("web{number}")).collect();
         let log = ProgressLog::new();
         log.say(&format!("{} machines", run.title()));
         Self { mesh, size, names, run, log, counted: None, singled_out: Vec::new(), changes: 0 }
     }
 
-    pub async fn run_phases(&mut self, args: &MeshBenchArgs, lab: &Path) -> Result<(), StageError> {
+    pub(crate) async fn run_phases(&mut self, args: &MeshBenchArgs, lab: &Path) -> Result<(), StageError> {
         self.declare().await?;
         self.join(lab).await?;
 
@@ -104,7 +104,7 @@ impl<'a> Measurement<'a> {
 
     /// Adds the last figures and stops all programs. Those of an unfinished phase get other names, so that
     /// they are not compared with complete ones.
-    pub async fn finish(mut self, failure: Option<String>) {
+    pub(super) async fn finish(mut self, failure: Option<String>) {
         let mark = if failure.is_some() { "unfinished " } else { "" };
         if let Some(why) = &failure {
             self.log.say(why);

@@ -18,11 +18,11 @@ pub(super) struct MeshRun {
 
 impl MeshRun {
     /// A run counts as interrupted until the measurement says how it has ended.
-    pub fn new(build: &'static str, machines: u32) -> Self {
+    pub(super) fn new(build: &'static str, machines: u32) -> Self {
         Self { build, machines, figures: Vec::new(), unfinished: Some("interrupted".to_owned()) }
     }
 
-    pub fn title(&self) -> String {
+    pub(super) fn title(&self) -> String {
         format!("{} {}", self.build, self.machines)
     }
 

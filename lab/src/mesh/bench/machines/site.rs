@@ -48,7 +48,7 @@ impl SiteSize {
     }
 
     /// Writes the modules and the declaration into a folder for `quartermaster-mesh apply`.
-    pub fn write(self, folder: &Path) -> io::Result<()> {
+    pub(super) fn write(self, folder: &Path) -> io::Result<()> {
         let modules = folder.join("modules");
         // A rollout gives a change to a few machines at a time. Short waits keep the measurement short.
         let rollout = json!({"min_healthy_time": "2s", "offline_timeout": "10s"});
@@ -77,12 +77,12 @@ impl SiteSize {
     }
 
     /// The file of `app` with this title. The measurement sets the password to `good`.
-    pub fn app_file(self, machine: &Path, title: &str) -> ExpectedFile {
+    pub(crate) fn app_file(self, machine: &Path, title: &str) -> ExpectedFile {
         self.file(machine, "app", &format!("{title} good"))
     }
 
     /// All files of a machine before any change.
-    pub fn first_files(self, machine: &Path) -> Vec<ExpectedFile> {
+    pub(crate) fn first_files(self, machine: &Path) -> Vec<ExpectedFile> {
         let others = self.other_modules().map(|name| self.file(machine, &name, &format!("{FIRST} {name}")));
         others.chain([self.app_file(machine, FIRST)]).collect()
     }

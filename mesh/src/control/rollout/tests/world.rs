@@ -23,8 +23,8 @@ use crate::wire::rollout::{
     ExpectedInput, MaxParallel, ModuleHealth, PolicyDuration, ProgramHealth, RolloutPolicy,
 };
 
-pub const MIN_HEALTHY: Duration = Duration::from_secs(4);
-pub const OFFLINE_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const MIN_HEALTHY: Duration = Duration::from_secs(4);
+pub(crate) const OFFLINE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A revision, named by what it does to a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    pub fn is_online(&self) -> bool {
+    pub(crate) fn is_online(&self) -> bool {
         self.online_from <= Instant::now() && self.damage != Some(Release::CutsNetwork)
     }
 
@@ -210,7 +210,7 @@ impl World {
 }
 
 /// Runs the phases of all rollouts, like a `serve` that believes it is the leader.
-pub async fn serve(world: Rc<RefCell<World>>) {
+pub(crate) async fn serve(world: Rc<RefCell<World>>) {
     loop {
         let active = world.borrow().rollouts.active().cloned();
         if let Some(rollout) = active {

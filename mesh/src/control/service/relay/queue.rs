@@ -27,7 +27,7 @@ pub(super) struct MachineRead {
 }
 
 impl MachineRead {
-    pub fn check(subject: &str, inbox: &str, body: &[u8]) -> Result<Self, FieldError> {
+    pub(super) fn check(subject: &str, inbox: &str, body: &[u8]) -> Result<Self, FieldError> {
         // The broker lets an account publish only under its own name here, so the subject proves the sender.
         let sender = subject.strip_prefix(READ).and_then(|rest| rest.strip_prefix('.'));
         let account = Account::parse(sender.unwrap_or_default())?;
@@ -58,7 +58,7 @@ pub(super) struct ReadQueue {
 
 impl ReadQueue {
     /// Returns true if the same request was waiting. The new one takes its place.
-    pub fn push(&mut self, read: MachineRead) -> bool {
+    pub(super) fn push(&mut self, read: MachineRead) -> bool {
         let own = self.waiting.entry(read.account.clone()).or_default();
         if own.is_empty() {
             self.turns.push_back(read.account.clone());
@@ -74,7 +74,7 @@ impl ReadQueue {
         false
     }
 
-    pub fn pop(&mut self) -> Option<MachineRead> {
+    pub(super) fn pop(&mut self) -> Option<MachineRead> {
         let account = self.turns.pop_front()?;
         let own = self.waiting.get_mut(&account)?;
         let read = own.pop_front();

@@ -52,7 +52,7 @@ impl Layer {
     }
 
     /// Returns `None` unless these are the bytes that the name stands for.
-    pub fn read(name: &PartName, bytes: Vec<u8>) -> Option<Arc<Self>> {
+    pub(super) fn read(name: &PartName, bytes: Vec<u8>) -> Option<Arc<Self>> {
         if Digest::of(&bytes).hex() != name.sha256 {
             return None;
         }

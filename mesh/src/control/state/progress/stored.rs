@@ -51,7 +51,7 @@ fn incomplete(what: String, record: &str) -> BrokerError {
 impl StateStore {
     /// Reads the progress of a module, and writes it back if the broker has lost it. It may belong to an
     /// earlier rollout; see [`Progress::follow`].
-    pub async fn progress(&self, module: &str) -> Result<(Progress, StoredProgress), MeshError> {
+    pub(crate) async fn progress(&self, module: &str) -> Result<(Progress, StoredProgress), MeshError> {
         loop {
             match self.read_progress(module).await {
                 Err(BrokerError::Changed(_)) => {}
@@ -186,7 +186,7 @@ impl StateStore {
     }
 
     /// Stores an update, unless somebody else has changed the progress since `stored`.
-    pub async fn save_progress(
+    pub(crate) async fn save_progress(
         &self,
         module: &str,
         stored: &StoredProgress,
@@ -195,7 +195,7 @@ impl StateStore {
         Ok(self.swap_progress(module, stored, stored.after(update)).await?)
     }
 
-    pub async fn replace_progress(&self, module: &str, progress: &Progress) -> Result<(), MeshError> {
+    pub(crate) async fn replace_progress(&self, module: &str, progress: &Progress) -> Result<(), MeshError> {
         let (_, stored) = self.progress(module).await?;
         self.swap_progress(module, &stored, StoredProgress::anew(progress, stored.record.changes)).await?;
         Ok(())

@@ -45,7 +45,7 @@ pub(super) struct IniSyntax {
 
 impl IniSyntax {
     /// For plain `ini`, what the dialects have in common.
-    pub fn of(format: Format) -> Self {
+    pub(super) fn of(format: Format) -> Self {
         let dialect = DIALECTS.into_iter().find(|dialect| dialect.format == format);
         Self {
             dialect: dialect.unwrap_or(COMMON),
@@ -56,7 +56,7 @@ impl IniSyntax {
     }
 
     /// A dialect that a file of plain `ini` may have.
-    pub fn guess(format: Format) -> Self {
+    pub(super) fn guess(format: Format) -> Self {
         Self { is_plain: true, ..Self::of(format) }
     }
 

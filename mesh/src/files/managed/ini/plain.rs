@@ -45,7 +45,7 @@ impl Attempt {
 }
 
 impl PlainMerge<'_> {
-    pub fn run(&self) -> MergeResult {
+    pub(super) fn run(&self) -> MergeResult {
         let mut attempt =
             Attempt { formats: self.possible_formats(), otherwise: COMMON, drops_comments: false };
         // Samba ignores indentation, but often only Python's dialect can read its keys, and would then decide

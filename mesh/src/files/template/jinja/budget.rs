@@ -36,7 +36,7 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    pub fn count_created(&mut self, bytes: usize) -> Result<(), Error> {
+    pub(crate) fn count_created(&mut self, bytes: usize) -> Result<(), Error> {
         self.created = self.created.saturating_add(bytes);
         if self.created > MAX_CREATED {
             return Err(refuse("the template creates more than 128 MiB of text and lists"));

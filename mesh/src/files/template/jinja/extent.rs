@@ -53,12 +53,12 @@ pub(super) struct Extent {
 impl Extent {
     const EMPTY: Self = Self { size: ITEM_SIZE, depth: 0, items: 1, namespaces: 0, has_loop: false };
 
-    pub const fn of_numbers(count: usize) -> Self {
+    pub(crate) const fn of_numbers(count: usize) -> Self {
         Self { size: ITEM_SIZE + count * (ITEM_SIZE + LEVEL_SIZE), depth: 1, items: 1 + count, ..Self::EMPTY }
     }
 
     /// The extent of a list or map with the parts of both.
-    pub fn joined(self, other: Self) -> Self {
+    pub(super) fn joined(self, other: Self) -> Self {
         Self {
             size: self.size.saturating_add(other.size - ITEM_SIZE),
             depth: self.depth.max(other.depth),
@@ -79,7 +79,7 @@ impl Extent {
     }
 
     /// Whether a value can take the place of the `old` one without making anything larger.
-    pub const fn fits_into(self, old: Self) -> bool {
+    pub(crate) const fn fits_into(self, old: Self) -> bool {
         let is_plain = self.namespaces == 0 && !self.has_loop;
         is_plain && self.size <= old.size && self.depth <= old.depth && self.items <= old.items
     }

@@ -26,11 +26,11 @@ pub(super) enum SequenceSource {
 }
 
 impl KeptSequence {
-    pub fn wrap(lazy: &Value, source: SequenceSource) -> Value {
+    pub(super) fn wrap(lazy: &Value, source: SequenceSource) -> Value {
         Value::from_object(Self { lazy: lazy.clone(), source, extent: RecordedExtent::default() })
     }
 
-    pub const fn map(&self) -> Option<&Value> {
+    pub(super) const fn map(&self) -> Option<&Value> {
         match &self.source {
             SequenceSource::Map(map) => Some(map),
             SequenceSource::Range | SequenceSource::Sum(_) => None,

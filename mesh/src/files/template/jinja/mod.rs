@@ -47,7 +47,7 @@ const MARKS: [char; 2] = ['\u{fdd1}', '\u{fdd2}'];
 /// Why a template can't be parsed or run. It never contains a value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {what}")]
-pub struct JinjaError {
+pub(crate) struct JinjaError {
     pub(crate) line: usize,
     what: String,
     /// The template with that line, which may be an included one.
@@ -57,7 +57,7 @@ pub struct JinjaError {
 }
 
 #[derive(Debug, Clone)]
-pub struct JinjaTemplate {
+pub(crate) struct JinjaTemplate {
     code: Code,
     references: Vec<Placeholder>,
     /// The strings in its expressions. They are text of the template, not values.
@@ -100,7 +100,7 @@ struct JinjaRun {
 }
 
 /// A template after a run.
-pub struct Rendered {
+pub(crate) struct Rendered {
     pub template: Template,
     /// Each with whether it has a secret.
     pub outputs: Vec<(Inserted, bool)>,
@@ -133,7 +133,7 @@ fn utf8(bytes: &[u8]) -> Result<&str, JinjaError> {
 }
 
 impl JinjaTemplate {
-    pub const fn follows_ansible(&self) -> bool {
+    pub(crate) const fn follows_ansible(&self) -> bool {
         matches!(self.code, Code::Ansible(_))
     }
 
@@ -143,14 +143,14 @@ impl JinjaTemplate {
     }
 
     /// The name of the template that has this reference, which may be an included one.
-    pub fn template_of(&self, found: &Placeholder) -> Option<&str> {
+    pub(crate) fn template_of(&self, found: &Placeholder) -> Option<&str> {
         let Code::Ansible(program) = &self.code else { return None };
         let at = self.references.iter().position(|reference| reference == found)?;
         program.referrers.get(at).map(String::as_str)
     }
 
     /// The first value that a run needs and doesn't have.
-    pub fn first_missing(&self, values: &[Value]) -> Option<&Placeholder> {
+    pub(crate) fn first_missing(&self, values: &[Value]) -> Option<&Placeholder> {
         if values.iter().all(|value| value.exists) {
             return None;
         }
@@ -160,18 +160,18 @@ impl JinjaTemplate {
     }
 
     /// The values that the template refers to, as placeholders.
-    pub fn references(&self) -> Template {
+    pub(crate) fn references(&self) -> Template {
         Template { parts: self.references.iter().cloned().map(TemplatePart::Placeholder).collect() }
     }
 
     /// Runs the template with one value for each reference.
-    pub fn render(&self, values: &[Value]) -> Result<Zeroizing<Vec<u8>>, JinjaError> {
+    pub(crate) fn render(&self, values: &[Value]) -> Result<Zeroizing<Vec<u8>>, JinjaError> {
         let (text, _) = self.run(values, JinjaRun::default())?;
         Ok(text.into_bytes().into())
     }
 
     /// Runs it again, and splits `content`, the result of `render`, into its text and its outputs.
-    pub fn split(&self, values: &[Value], content: &[u8]) -> Result<Rendered, JinjaError> {
+    pub(crate) fn split(&self, values: &[Value], content: &[u8]) -> Result<Rendered, JinjaError> {
         let (marked, run) = self.run(values, JinjaRun { has_marks: true, ..JinjaRun::default() })?;
 
         let mut parts = Vec::new();
@@ -220,7 +220,7 @@ impl JinjaTemplate {
     }
 
     /// The line of the output with this index.
-    pub fn line_of(&self, values: &[Value], index: usize) -> usize {
+    pub(crate) fn line_of(&self, values: &[Value], index: usize) -> usize {
         // Only errors have a line, so the run is made to fail at that output.
         let stopped =
             self.run(values, JinjaRun { has_marks: true, stop_at: Some(index), ..JinjaRun::default() });

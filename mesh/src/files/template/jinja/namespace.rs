@@ -18,7 +18,7 @@ pub(super) struct Namespace {
 
 impl Namespace {
     /// The function `namespace`.
-    pub fn create(members: Option<ValueOrKwargs>) -> Result<Value, Error> {
+    pub(super) fn create(members: Option<ValueOrKwargs>) -> Result<Value, Error> {
         let given = minijinja::functions::namespace(members)?;
         let pairs = given.as_object().and_then(DynObject::try_iter_pairs).into_iter().flatten();
         let members = pairs.map(|(name, value)| (name.to_string(), value)).collect();
@@ -26,16 +26,16 @@ impl Namespace {
     }
 
     /// Whether it has ever been a part of another value.
-    pub fn is_contained(&self) -> bool {
+    pub(crate) fn is_contained(&self) -> bool {
         self.is_contained.load(Ordering::Relaxed)
     }
 
-    pub fn note_contained(&self) {
+    pub(crate) fn note_contained(&self) {
         self.is_contained.store(true, Ordering::Relaxed);
     }
 
     /// Returns true the first time.
-    pub fn begin_watch(&self) -> bool {
+    pub(crate) fn begin_watch(&self) -> bool {
         !self.is_watched.swap(true, Ordering::Relaxed)
     }
 }

@@ -37,7 +37,7 @@ pub(super) struct Debounce {
 
 impl Debounce {
     /// Records a change. `is_list` is true for a list to which many modules contribute.
-    pub fn changed(&mut self, now: Duration, is_list: bool) {
+    pub(super) fn changed(&mut self, now: Duration, is_list: bool) {
         let is_long_ago = |at: Duration| now.saturating_sub(at) >= QUIET;
         let is_quiet = self.started.is_none_or(is_long_ago) && self.wrote.is_none_or(is_long_ago);
         let wait = match (is_quiet, is_list) {
@@ -61,18 +61,18 @@ impl Debounce {
     }
 
     /// Records that a program was notified.
-    pub fn notified(&mut self, now: Duration) {
+    pub(super) fn notified(&mut self, now: Duration) {
         self.notified = Some(now);
         self.due = self.due.map(|due| due.max(now + NOTIFY_INTERVAL));
     }
 
     /// Returns when to process the pending changes, if there are any.
-    pub const fn due(&self) -> Option<Duration> {
+    pub(super) const fn due(&self) -> Option<Duration> {
         self.due
     }
 
     /// Records that all pending changes are being processed.
-    pub fn started(&mut self, now: Duration) {
+    pub(super) fn started(&mut self, now: Duration) {
         if self.due.is_some() {
             self.started = Some(now);
         }
@@ -82,7 +82,7 @@ impl Debounce {
 
     /// Records whether the last processing changed a file or notified a program. If it did neither, the next
     /// change needn't be delayed.
-    pub fn finished(&mut self, has_changed: bool) {
+    pub(super) fn finished(&mut self, has_changed: bool) {
         if has_changed {
             self.wrote = self.started.max(self.wrote);
         } else {

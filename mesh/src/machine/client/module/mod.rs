@@ -123,7 +123,7 @@ pub(super) struct Module {
 
 impl Module {
     /// Creates a module whose periodic writes have this offset.
-    pub fn new(node: Arc<Node>, name: String, phase: Duration) -> Self {
+    pub(super) fn new(node: Arc<Node>, name: String, phase: Duration) -> Self {
         Self {
             signals: node.signals(&name),
             last_report: None,
@@ -143,7 +143,7 @@ impl Module {
     }
 
     /// Follows the assignment until it is removed.
-    pub async fn run(mut self) {
+    pub(super) async fn run(mut self) {
         let node = Arc::clone(&self.node);
         let name = self.name.clone();
         let signals = Arc::clone(&self.signals);

@@ -83,7 +83,7 @@ impl Writing {
     }
 
     /// Forgets everything that was written.
-    pub fn start_over(&mut self) {
+    pub(crate) fn start_over(&mut self) {
         *self = Self::with_phase(self.phase);
     }
 
@@ -92,7 +92,7 @@ impl Writing {
     ///
     /// Until the engine has answered, it isn't known what was written. If the answer never arrives, all files
     /// are therefore sent again.
-    pub fn begin(
+    pub(super) fn begin(
         &mut self,
         now: Duration,
         files: &[Filled],
@@ -124,7 +124,7 @@ impl Writing {
     }
 
     /// Whether a request brings another plan or other contents than the one before it.
-    pub fn is_new(&mut self, revision: u64, sent: &SentFiles) -> bool {
+    pub(super) fn is_new(&mut self, revision: u64, sent: &SentFiles) -> bool {
         let is_new = self
             .last_sent
             .as_ref()
@@ -136,7 +136,7 @@ impl Writing {
     }
 
     /// Processes the reply to the request that [`Self::begin`] has prepared.
-    pub fn end(&mut self, sent: SentFiles, answer: &EngineReply) -> Result<Applied, Blocked> {
+    pub(super) fn end(&mut self, sent: SentFiles, answer: &EngineReply) -> Result<Applied, Blocked> {
         match answer {
             EngineReply::Written(written) => self.written(sent, written),
             EngineReply::Failed(failure) => Err(rejection(failure)),
@@ -206,7 +206,7 @@ impl Writing {
 
     /// Returns the time of the next periodic write after `now`, once something was written. It is a whole
     /// second, so that modules with different offsets share some wake-ups of the machine.
-    pub fn next_round(&self, now: Duration) -> Option<Duration> {
+    pub(super) fn next_round(&self, now: Duration) -> Option<Duration> {
         let exact = (self.first? + ROUND).saturating_sub(self.phase);
         let first_round = Duration::from_secs(exact.as_secs());
         let Some(elapsed) = now.checked_sub(first_round) else { return Some(first_round) };

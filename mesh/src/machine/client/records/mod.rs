@@ -144,7 +144,7 @@ pub(super) struct Records {
 }
 
 impl Records {
-    pub fn new(node: String, run: String) -> Self {
+    pub(super) fn new(node: String, run: String) -> Self {
         Self { node, run, ..Self::default() }
     }
 
@@ -186,7 +186,7 @@ impl Records {
     }
 
     /// Has all records of a module deleted. If its removal was reported, that report is still published.
-    pub fn remove(&mut self, module: &str) {
+    pub(super) fn remove(&mut self, module: &str) {
         self.change(module, |records| {
             records.needs = None;
             records.items = None;
@@ -194,12 +194,12 @@ impl Records {
         });
     }
 
-    pub fn set_leftover(&mut self, module: &str, report: Option<Arc<Report>>) {
+    pub(crate) fn set_leftover(&mut self, module: &str, report: Option<Arc<Report>>) {
         self.leftovers.insert(module.to_owned(), report);
         self.dirty.insert(module.to_owned());
     }
 
-    pub fn remove_leftover(&mut self, module: &str) {
+    pub(crate) fn remove_leftover(&mut self, module: &str) {
         if self.leftovers.remove(module).is_some() {
             self.dirty.insert(module.to_owned());
         }
@@ -252,7 +252,7 @@ impl Records {
 
     /// Whether these texts of a collection, by contributor, have all that the broker has taken of this run's
     /// items, and none that was dropped.
-    pub fn is_current(&self, collection: &str, texts: &BTreeMap<String, String>) -> bool {
+    pub(super) fn is_current(&self, collection: &str, texts: &BTreeMap<String, String>) -> bool {
         self.wanted.iter().all(|(module, records)| {
             let Some(items) = &records.items else { return !records.is_gone || !texts.contains_key(module) };
 
@@ -264,7 +264,7 @@ impl Records {
     }
 
     /// The first collection whose present item the broker hasn't taken, and why.
-    pub fn item_fault(&self, module: &str) -> Option<(String, RecordFault)> {
+    pub(crate) fn item_fault(&self, module: &str) -> Option<(String, RecordFault)> {
         let items = self.wanted.get(module)?.items.as_ref()?;
         if self.has_stored_items(module) {
             return None;
@@ -315,7 +315,7 @@ impl Records {
     }
 
     /// Returns true if no work is pending or waiting for a retry.
-    pub fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.dirty.is_empty() && self.open.is_empty() && self.failed.is_empty()
     }
 

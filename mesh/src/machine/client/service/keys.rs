@@ -29,12 +29,12 @@ const MAX_FILE: u64 = 64 * 1024 * 1024;
 pub(in crate::machine::client) struct DigestKey(Zeroizing<[u8; 32]>);
 
 impl DigestKey {
-    pub const fn new(bytes: Zeroizing<[u8; 32]>) -> Self {
+    pub(crate) const fn new(bytes: Zeroizing<[u8; 32]>) -> Self {
         Self(bytes)
     }
 
     /// Returns `sha256:…`, or `hmac-sha256:…` if the content contains a secret.
-    pub fn digest(&self, content: &[u8], sensitive: bool) -> String {
+    pub(crate) fn digest(&self, content: &[u8], sensitive: bool) -> String {
         if !sensitive {
             return Digest::of(content).to_string();
         }
@@ -82,7 +82,7 @@ pub(super) fn store_machine_key(state: &Path, key: &SigningNkey) -> io::Result<(
 
 /// Returns the public signing key, which must be registered with the vault. The client creates the key when
 /// it starts for the first time.
-pub fn public_key(state: &Path) -> Result<PublicNkey, NodeError> {
+pub(crate) fn public_key(state: &Path) -> Result<PublicNkey, NodeError> {
     let path = state.join(MACHINE_KEY);
     match read(&path) {
         Err(NodeError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
@@ -112,7 +112,7 @@ fn read(path: &Path) -> Result<Zeroizing<[u8; 32]>, NodeError> {
 
 /// Returns the digest of a file as it appears in reports: plain, or with the key in this state folder as for
 /// files that contain a secret.
-pub fn digest_of(state: &Path, file: &Path, is_plain: bool) -> Result<String, NodeError> {
+pub(crate) fn digest_of(state: &Path, file: &Path, is_plain: bool) -> Result<String, NodeError> {
     let fault = NodeError::file(file);
     let key = DigestKey(if is_plain { Zeroizing::default() } else { read(&state.join(DIGEST_KEY))? });
 

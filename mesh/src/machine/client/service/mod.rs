@@ -10,16 +10,16 @@ mod keys;
 mod metrics;
 mod programs;
 mod requests;
-mod status;
+pub(crate) mod status;
 mod status_socket;
 mod survey;
 
 pub(super) use keys::DigestKey;
-pub use keys::{digest_of, machine_key, public_key};
+pub use keys::machine_key;
+pub(crate) use keys::{digest_of, public_key};
 pub use metrics::NodeMetrics;
 pub(super) use status::Statuses;
-pub use status::{Missing, Status};
-pub(crate) use status::{ModuleState, ModuleStatus};
+pub(crate) use status::{ModuleState, ModuleStatus, Status};
 pub(crate) use status_socket::ask_status;
 
 use std::fs::{self, File, OpenOptions, Permissions, TryLockError};

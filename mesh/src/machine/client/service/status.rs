@@ -41,7 +41,7 @@ named_enum! {
 
 /// The data for `quartermaster-mesh node status`. It contains no file contents, values or digests.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
+pub(crate) struct Status {
     pub node: String,
     /// Identifies this run of the client.
     pub run: String,
@@ -56,7 +56,7 @@ pub struct Status {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub struct ModuleStatus {
+pub(crate) struct ModuleStatus {
     /// `unplanned`, `fetching`, `gathering`, `writing`, `applied` or `failed`.
     pub state: String,
     /// Revision of the assignment to which the last report belongs.
@@ -81,7 +81,7 @@ pub struct ModuleStatus {
 
 /// A missing value as in the report, with hints on how to find it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Missing {
+pub(crate) struct Missing {
     /// What is missing, why, and since when.
     #[serde(flatten)]
     pub waiting: MissingValue,
@@ -159,7 +159,7 @@ impl Statuses {
         change(self.modules.lock().entry(module.to_owned()).or_default());
     }
 
-    pub fn set_state(&self, module: &str, state: ModuleState) {
+    pub(crate) fn set_state(&self, module: &str, state: ModuleState) {
         self.change(module, |progress| progress.state = state);
     }
 
@@ -233,7 +233,7 @@ impl Statuses {
     }
 
     /// Records the engine's reply to a write request.
-    pub fn written(&self, module: &str, answer: &EngineReply, now: WallClock) {
+    pub(crate) fn written(&self, module: &str, answer: &EngineReply, now: WallClock) {
         let EngineReply::Written(written) = answer else { return };
 
         self.change(module, |progress| {
@@ -252,27 +252,27 @@ impl Statuses {
         self.modules.lock().get(module)?.report.clone()
     }
 
-    pub fn remove(&self, module: &str) {
+    pub(crate) fn remove(&self, module: &str) {
         self.modules.lock().remove(module);
     }
 
-    pub fn leftovers(&self) -> Leftovers {
+    pub(crate) fn leftovers(&self) -> Leftovers {
         self.leftovers.lock().clone()
     }
 
-    pub fn knows_leftovers(&self) -> bool {
+    pub(crate) fn knows_leftovers(&self) -> bool {
         self.knows_leftovers.load(Ordering::SeqCst)
     }
 
-    pub fn note_leftovers_known(&self) {
+    pub(crate) fn note_leftovers_known(&self) {
         self.knows_leftovers.store(true, Ordering::SeqCst);
     }
 
-    pub fn set_leftover(&self, module: &str, report: Option<Arc<Report>>) {
+    pub(crate) fn set_leftover(&self, module: &str, report: Option<Arc<Report>>) {
         self.leftovers.lock().insert(module.to_owned(), report);
     }
 
-    pub fn remove_leftover(&self, module: &str) {
+    pub(crate) fn remove_leftover(&self, module: &str) {
         self.leftovers.lock().remove(module);
     }
 
@@ -288,7 +288,7 @@ impl Statuses {
         all
     }
 
-    pub fn counts(&self) -> BTreeMap<ModuleState, i64> {
+    pub(crate) fn counts(&self) -> BTreeMap<ModuleState, i64> {
         let mut counts = BTreeMap::new();
         for progress in self.all().values() {
             *counts.entry(progress.state).or_default() += 1;
@@ -296,7 +296,7 @@ impl Statuses {
         counts
     }
 
-    pub fn shown(&self) -> BTreeMap<String, ModuleStatus> {
+    pub(crate) fn shown(&self) -> BTreeMap<String, ModuleStatus> {
         self.all().iter().map(|(module, progress)| (module.clone(), progress.shown())).collect()
     }
 }

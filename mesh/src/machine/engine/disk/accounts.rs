@@ -8,14 +8,14 @@ use crate::wire::fill::{FileCode, FileFailure};
 
 /// The users and groups of this machine, including those of a directory such as LDAP.
 #[derive(Debug, Clone, Default)]
-pub struct Accounts(pub(super) AccountDirectory);
+pub(crate) struct Accounts(pub(super) AccountDirectory);
 
 impl Accounts {
     /// The ID of a user. `name` may also be a numeric ID, which is returned as is.
     ///
     /// # Errors
     /// [`FileCode::NoSuchUser`].
-    pub fn user(&self, name: &str) -> Result<u32, FileFailure> {
+    pub(crate) fn user(&self, name: &str) -> Result<u32, FileFailure> {
         name.parse().or_else(|_| existing("user", name, self.0.user(name)).map(|user| user.uid))
     }
 
@@ -23,7 +23,7 @@ impl Accounts {
     ///
     /// # Errors
     /// [`FileCode::NoSuchUser`].
-    pub fn group(&self, name: &str) -> Result<u32, FileFailure> {
+    pub(crate) fn group(&self, name: &str) -> Result<u32, FileFailure> {
         name.parse().or_else(|_| existing("group", name, self.0.group(name)).map(|group| group.gid))
     }
 

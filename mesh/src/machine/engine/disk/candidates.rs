@@ -72,12 +72,12 @@ pub(super) fn is_candidate_folder(name: &[u8]) -> bool {
 
 impl CandidateFolder {
     /// Chooses a name in an existing folder. It is created with its first candidate.
-    pub fn new(real: &str) -> Self {
+    pub(crate) fn new(real: &str) -> Self {
         Self { real: real.to_owned(), path: format!("{real}/{}", temporary_name(NAME)) }
     }
 
     /// The path that stands for a target, and its folder, which is created.
-    pub fn prepare(&self, target: &str) -> Result<(FilePath, Arc<OpenFolder>), FileFailure> {
+    pub(crate) fn prepare(&self, target: &str) -> Result<(FilePath, Arc<OpenFolder>), FileFailure> {
         let rest = target.strip_prefix(&self.real).unwrap_or(target);
         let path = FilePath::parse(&format!("{}{rest}", self.path)).map_err(|error| {
             FileFailure::new(FileCode::PathRefused, format!("validating the file: {error}"))
@@ -91,7 +91,7 @@ impl CandidateFolder {
 
     /// Links to the entries of the real folder that have no candidate and are not `deleted`, or to the
     /// hidden folders that stand for them. `all` has those by their real folders.
-    pub fn link_others(
+    pub(crate) fn link_others(
         &self,
         deleted: &BTreeSet<&str>,
         all: &BTreeMap<String, Self>,

@@ -23,7 +23,7 @@ use crate::wire::fill::{FileCode, FileFailure};
 pub(crate) const MAX_FILE_BYTES: usize = 8 * 1024 * 1024;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct FileAttributes {
+pub(crate) struct FileAttributes {
     pub user: u32,
     pub group: u32,
     /// Permission bits, including set-ID and sticky bits.
@@ -32,7 +32,7 @@ pub struct FileAttributes {
 
 /// An existing regular file, opened for reading.
 #[derive(Debug)]
-pub struct ExistingFile {
+pub(crate) struct ExistingFile {
     fd: OwnedFd,
     pub attributes: FileAttributes,
     size: u64,
@@ -45,7 +45,7 @@ impl ExistingFile {
     ///
     /// # Errors
     /// [`FileCode::PathRefused`] if it is not a regular file.
-    pub fn open(folder: &OpenFolder, name: &str) -> Result<Option<Self>, FileFailure> {
+    pub(crate) fn open(folder: &OpenFolder, name: &str) -> Result<Option<Self>, FileFailure> {
         let fault = |error| system_error(&format!("checking {name}"), error);
 
         // Check the type before opening: opening a device may have side effects.
@@ -78,7 +78,7 @@ impl ExistingFile {
     ///
     /// # Errors
     /// [`FileCode::Io`] if it is larger than `MAX_FILE_BYTES` or can't be read.
-    pub fn read(self, name: &str) -> Result<Zeroizing<Vec<u8>>, FileFailure> {
+    pub(crate) fn read(self, name: &str) -> Result<Zeroizing<Vec<u8>>, FileFailure> {
         let too_large =
             || FileFailure::new(FileCode::Io, format!("{name} is larger than {MAX_FILE_BYTES} bytes"));
         if self.is_too_large() {
@@ -133,7 +133,7 @@ fn not_regular(name: &str, kind: FileType) -> FileFailure {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RemoveEffect {
+pub(crate) enum RemoveEffect {
     Removed,
     Absent,
     NotEmpty,
@@ -165,7 +165,7 @@ pub(super) fn is_temporary(name: &[u8]) -> bool {
 }
 
 /// Removes leftover temporary files and candidates from the folder that contains `path`. Returns their number.
-pub fn sweep(path: &FilePath) -> Result<usize, FileFailure> {
+pub(crate) fn sweep(path: &FilePath) -> Result<usize, FileFailure> {
     let fault = |error| system_error(&format!("cleaning up the directory of {path}"), error);
     let Some(folder) = OpenFolder::open(path)? else { return Ok(0) };
 
@@ -203,7 +203,7 @@ const NAME_KEPT: usize = 200;
 
 /// A temporary file that isn't synced yet. It must be synced before it replaces the target.
 #[derive(Debug)]
-pub struct UnsyncedFile(StagedFile);
+pub(crate) struct UnsyncedFile(StagedFile);
 
 impl UnsyncedFile {
     /// Writes a temporary file with these attributes to `folder`, the folder of `path`. It gets the ACL, the
@@ -211,7 +211,7 @@ impl UnsyncedFile {
     ///
     /// # Errors
     /// [`FileCode::NoSpace`], or another code if the file can't be written.
-    pub fn write(
+    pub(crate) fn write(
         folder: &Arc<OpenFolder>,
         path: &FilePath,
         content: &[u8],
@@ -255,13 +255,13 @@ impl UnsyncedFile {
     ///
     /// # Errors
     /// [`FileCode::NoSpace`], or another code if `fsync` fails.
-    pub fn sync(self) -> Result<StagedFile, FileFailure> {
+    pub(crate) fn sync(self) -> Result<StagedFile, FileFailure> {
         let synced = self.flush();
         self.synced(synced)
     }
 
     /// Creates the target without syncing it, for a file that needn't survive a crash.
-    pub fn reveal(self) -> Result<(), FileFailure> {
+    pub(crate) fn reveal(self) -> Result<(), FileFailure> {
         self.0.replace()
     }
 
@@ -279,7 +279,7 @@ impl UnsyncedFile {
 
 /// Syncs the files in parallel and returns the results in the same order. Parallel syncs are faster, because
 /// journaling file systems combine them into one commit.
-pub fn sync_all(files: Vec<UnsyncedFile>) -> Vec<Result<StagedFile, FileFailure>> {
+pub(crate) fn sync_all(files: Vec<UnsyncedFile>) -> Vec<Result<StagedFile, FileFailure>> {
     let flush = |batch: &[UnsyncedFile]| -> Vec<_> { batch.iter().map(UnsyncedFile::flush).collect() };
     let mut batches = files.chunks(files.len().div_ceil(SYNCED_AT_ONCE).max(1));
     let own = batches.next().unwrap_or_default();
@@ -310,7 +310,7 @@ pub fn sync_all(files: Vec<UnsyncedFile>) -> Vec<Result<StagedFile, FileFailure>
 
 /// A synced temporary file, with or without a name. Dropping it removes it.
 #[derive(Debug)]
-pub struct StagedFile {
+pub(crate) struct StagedFile {
     folder: Arc<OpenFolder>,
     fd: OwnedFd,
     target: String,
@@ -352,7 +352,7 @@ impl StagedFile {
     ///
     /// # Errors
     /// If the rename fails. The target is then unchanged.
-    pub fn replace(mut self) -> Result<(), FileFailure> {
+    pub(crate) fn replace(mut self) -> Result<(), FileFailure> {
         let name = self.named().map_err(|error| self.fault(error))?;
         match fs::renameat(&*self.folder, &name, &*self.folder, &self.target) {
             Ok(()) => {
@@ -380,7 +380,7 @@ impl StagedFile {
     }
 
     /// Creates the target. Returns false if it already exists.
-    pub fn create(self) -> Result<bool, FileFailure> {
+    pub(crate) fn create(self) -> Result<bool, FileFailure> {
         match self.link(&self.target) {
             Ok(()) => Ok(true),
             Err(Errno::EXIST) => Ok(false),

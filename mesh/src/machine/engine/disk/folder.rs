@@ -20,7 +20,7 @@ const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOF
 
 /// An open folder. Operations use its file descriptor, so renaming its parents has no effect on them.
 #[derive(Debug)]
-pub struct OpenFolder {
+pub(crate) struct OpenFolder {
     fd: OwnedFd,
     /// Folders that were created to open this one, outermost first.
     pub made: Vec<String>,
@@ -37,7 +37,7 @@ impl OpenFolder {
     ///
     /// # Errors
     /// [`FileCode::PathRefused`] if a part of the path is a symbolic link or not a folder.
-    pub fn open(path: &FilePath) -> Result<Option<Self>, FileFailure> {
+    pub(crate) fn open(path: &FilePath) -> Result<Option<Self>, FileFailure> {
         let parts = path.folder_parts();
         match open_directly(&parts) {
             Ok(fd) => Ok(Some(Self { fd, made: Vec::new() })),
@@ -68,7 +68,7 @@ impl OpenFolder {
     }
 
     /// Makes completed renames and links in the folder durable.
-    pub fn sync(&self) -> Result<(), FileFailure> {
+    pub(crate) fn sync(&self) -> Result<(), FileFailure> {
         fs::fsync(&self.fd).map_err(|error| system_error("syncing a directory", error))
     }
 }
@@ -172,11 +172,11 @@ const MAX_FOLDERS: usize = 64;
 
 /// The folders of one request. A folder stays open, so renaming it has no effect on the request.
 #[derive(Debug, Default)]
-pub struct FolderCache(HashMap<String, Arc<OpenFolder>>);
+pub(crate) struct FolderCache(HashMap<String, Arc<OpenFolder>>);
 
 impl FolderCache {
     /// The folder that contains `path`, or `None` if it doesn't exist.
-    pub fn open(&mut self, path: &FilePath) -> Result<Option<Arc<OpenFolder>>, FileFailure> {
+    pub(crate) fn open(&mut self, path: &FilePath) -> Result<Option<Arc<OpenFolder>>, FileFailure> {
         if let Some(known) = self.0.get(path.folder()) {
             return Ok(Some(Arc::clone(known)));
         }

@@ -10,11 +10,12 @@ mod extended;
 mod file;
 mod folder;
 
-pub use accounts::Accounts;
+pub(crate) use accounts::Accounts;
 pub(crate) use backup::{backup_path, chunks};
 pub(crate) use candidates::{CandidateFolder, first_entry, folders_between, missing_folders};
-pub(crate) use file::{ExistingFile, FileAttributes, RemoveEffect, StagedFile, UnsyncedFile, remove_folder};
-pub use file::{sweep, sync_all};
+pub(crate) use file::{
+    ExistingFile, FileAttributes, RemoveEffect, StagedFile, UnsyncedFile, remove_folder, sweep, sync_all,
+};
 pub(crate) use folder::{FolderCache, OpenFolder};
 
 use std::fmt;
@@ -41,7 +42,7 @@ pub enum PathError {
 /// An absolute, normalized path of a file: no empty parts, no `.` and no `..`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 #[serde(try_from = "String")]
-pub struct FilePath(String);
+pub(crate) struct FilePath(String);
 
 impl TryFrom<String> for FilePath {
     type Error = PathError;
@@ -58,7 +59,7 @@ impl fmt::Display for FilePath {
 }
 
 impl FilePath {
-    pub fn parse(path: &str) -> Result<Self, PathError> {
+    pub(crate) fn parse(path: &str) -> Result<Self, PathError> {
         let rest = path.strip_prefix('/').ok_or(PathError::Relative)?;
         if path.len() > MAX_PATH || rest.split('/').any(|part| part.len() > MAX_NAME) {
             return Err(PathError::TooLong);
@@ -73,12 +74,12 @@ impl FilePath {
         Ok(Self(path.to_owned()))
     }
 
-    pub fn as_str(&self) -> &str {
+    pub(crate) fn as_str(&self) -> &str {
         &self.0
     }
 
     /// The path of the parent folder; empty for `/`.
-    pub fn folder(&self) -> &str {
+    pub(crate) fn folder(&self) -> &str {
         self.0.rsplit_once('/').map_or("", |(folder, _)| folder)
     }
 
@@ -92,18 +93,18 @@ impl FilePath {
         self.0.strip_prefix(folder).is_some_and(|rest| rest.starts_with('/'))
     }
 
-    pub fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         self.0.rsplit_once('/').map_or(self.0.as_str(), |(_, name)| name)
     }
 }
 
 /// The folders that the engine may write to, including their subfolders. Without any, it can't write files.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Roots(Vec<String>);
+pub(crate) struct Roots(Vec<String>);
 
 impl Roots {
     /// Adds a folder. `/` allows every path.
-    pub fn add(&mut self, root: &str) -> Result<(), PathError> {
+    pub(crate) fn add(&mut self, root: &str) -> Result<(), PathError> {
         let folder = if root == "/" {
             // Folders are stored without their final slash.
             String::new()
@@ -119,7 +120,7 @@ impl Roots {
     ///
     /// # Errors
     /// [`FileCode::PathRefused`].
-    pub fn admit(&self, path: &FilePath) -> Result<(), FileFailure> {
+    pub(crate) fn admit(&self, path: &FilePath) -> Result<(), FileFailure> {
         if self.0.iter().any(|root| path.is_below(root)) {
             return Ok(());
         }

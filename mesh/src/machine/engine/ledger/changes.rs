@@ -94,7 +94,7 @@ impl EngineLedger {
 
 impl LedgerBatch {
     /// Sets the record of a module, unless the ledger already has it.
-    pub fn set_change(&mut self, ledger: &EngineLedger, module: &str, record: ChangeRecord) {
+    pub(crate) fn set_change(&mut self, ledger: &EngineLedger, module: &str, record: ChangeRecord) {
         if ledger.change_of(module) != record {
             self.change = Some((module.to_owned(), record));
         }

@@ -42,7 +42,7 @@ pub(crate) enum EarlierFile {
 }
 
 impl Checkpoint {
-    pub const fn is_current(&self) -> bool {
+    pub(crate) const fn is_current(&self) -> bool {
         self.later.is_empty()
     }
 }

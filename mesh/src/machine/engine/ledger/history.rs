@@ -86,16 +86,16 @@ pub(crate) struct FileState {
 }
 
 impl FileState {
-    pub const fn new(content: Zeroizing<Vec<u8>>, attributes: FileAttributes) -> Self {
+    pub(crate) const fn new(content: Zeroizing<Vec<u8>>, attributes: FileAttributes) -> Self {
         Self { content, attributes, large: None }
     }
 
-    pub fn sha256(&self) -> String {
+    pub(crate) fn sha256(&self) -> String {
         self.large.clone().unwrap_or_else(|| Digest::of(&self.content).hex())
     }
 
     /// The content of a managed file.
-    pub fn editable(&self) -> Result<&[u8], FileFailure> {
+    pub(crate) fn editable(&self) -> Result<&[u8], FileFailure> {
         if self.large.is_some() {
             return Err(FileFailure::new(
                 FileCode::Io,
@@ -192,7 +192,7 @@ impl LedgerBatch {
 
     /// Sets the entry of a file, or replaces it by the original that is `kept`, if any. Parts that the ledger
     /// already has are left out of the batch.
-    pub fn set(
+    pub(crate) fn set(
         &mut self,
         ledger: &EngineLedger,
         path: &FilePath,

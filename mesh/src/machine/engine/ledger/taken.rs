@@ -27,7 +27,7 @@ pub(super) struct TakenKey {
 }
 
 impl TakenKey {
-    pub fn beside(ledger: &Path) -> Self {
+    pub(super) fn beside(ledger: &Path) -> Self {
         Self { path: ledger.with_added_extension("key"), key: None }
     }
 
@@ -55,21 +55,21 @@ impl TakenKey {
         self.get()
     }
 
-    pub fn seal(&mut self, taken: &Taken) -> Result<Vec<u8>, LedgerError> {
+    pub(super) fn seal(&mut self, taken: &Taken) -> Result<Vec<u8>, LedgerError> {
         self.seal_bytes(&to_secret_bytes(taken))
     }
 
-    pub fn seal_bytes(&mut self, bytes: &[u8]) -> Result<Vec<u8>, LedgerError> {
+    pub(crate) fn seal_bytes(&mut self, bytes: &[u8]) -> Result<Vec<u8>, LedgerError> {
         let sealed =
             self.get_or_create().and_then(|key| seal(&key.public(), bytes).map_err(io::Error::other));
         sealed.map_err(|source| LedgerError::File { path: self.path.display().to_string(), source })
     }
 
-    pub fn open_bytes(&mut self, sealed: &[u8]) -> io::Result<Zeroizing<Vec<u8>>> {
+    pub(crate) fn open_bytes(&mut self, sealed: &[u8]) -> io::Result<Zeroizing<Vec<u8>>> {
         self.get()?.open(sealed).map_err(io::Error::other)
     }
 
-    pub fn open(&mut self, sealed: &[u8]) -> Result<Taken, String> {
+    pub(super) fn open(&mut self, sealed: &[u8]) -> Result<Taken, String> {
         let opened = self.open_bytes(sealed);
         // The parser's message is dropped, because it could quote a secret value.
         let taken = opened

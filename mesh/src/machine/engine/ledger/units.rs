@@ -121,7 +121,7 @@ impl EngineLedger {
 
 impl LedgerBatch {
     /// Sets the record of a unit, unless the ledger already has it. The default record deletes it.
-    pub fn set_unit(&mut self, ledger: &EngineLedger, name: &str, record: UnitRecord) {
+    pub(crate) fn set_unit(&mut self, ledger: &EngineLedger, name: &str, record: UnitRecord) {
         if ledger.unit(name) != record {
             self.units.push((name.to_owned(), record));
         }

@@ -21,12 +21,12 @@ const MAX_NAME: usize = 40;
 pub(super) struct ProcessGroup(Option<Pid>);
 
 impl ProcessGroup {
-    pub fn of(leader: &Child) -> Self {
+    pub(super) fn of(leader: &Child) -> Self {
         Self(leader.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)))
     }
 
     /// Kills what still runs after the grace period, and returns its names for a message.
-    pub async fn end(mut self, grace_period: Duration) -> Option<String> {
+    pub(super) async fn end(mut self, grace_period: Duration) -> Option<String> {
         let group = self.0?;
         let deadline = Instant::now() + grace_period;
 

@@ -25,9 +25,8 @@ mod status;
 
 #[cfg(test)]
 pub(crate) use self::status::ModuleFiles;
-pub(crate) use run::run_unsupervised;
-pub use run::{DeclarationSource, EngineConfig, EngineOptions, STATE, run};
-pub(crate) use run::{EngineError, RunningEngine};
+pub use run::{DeclarationSource, EngineConfig, EngineOptions, run};
+pub(crate) use run::{EngineError, RunningEngine, STATE, run_unsupervised};
 pub use status::{EngineMetrics, EngineStatus};
 
 use std::collections::{BTreeMap, BTreeSet};

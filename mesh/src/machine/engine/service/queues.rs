@@ -31,12 +31,12 @@ impl QueueName {
     }
 
     /// A plan gives the command's name, or its path in the folder of commands.
-    pub fn of_validator(words: &[String]) -> Option<Self> {
+    pub(crate) fn of_validator(words: &[String]) -> Option<Self> {
         let name = words.first()?.rsplit('/').next()?;
         Some(Self::Validator(name.to_owned()))
     }
 
-    pub const fn is_validator(&self) -> bool {
+    pub(crate) const fn is_validator(&self) -> bool {
         matches!(self, Self::Validator(_))
     }
 }
@@ -100,12 +100,12 @@ pub(super) struct Turn {
 
 impl Queues {
     /// Waits until the earlier changes of a module are over.
-    pub async fn enter_module(&self, module: &str) -> Turn {
+    pub(crate) async fn enter_module(&self, module: &str) -> Turn {
         self.enter([QueueName::Module(module.to_owned())].into()).await
     }
 
     /// Waits until all these queues are free.
-    pub async fn enter(&self, names: BTreeSet<QueueName>) -> Turn {
+    pub(super) async fn enter(&self, names: BTreeSet<QueueName>) -> Turn {
         let (waiter, admitted) = oneshot::channel();
         let id = self.0.lock().add(names, waiter);
 
@@ -148,7 +148,7 @@ impl Tickets {
 
 impl Turn {
     /// Once the files are placed, a `validate` command sees them, so it needn't wait for their programs.
-    pub fn release_validators(&self) {
+    pub(crate) fn release_validators(&self) {
         let mut tickets = self.queues.0.lock();
         for ticket in tickets.open.iter_mut().filter(|ticket| ticket.id == self.id) {
             ticket.names.retain(|name| !name.is_validator());

@@ -17,7 +17,7 @@ pub(super) struct ReplacedTexts(BTreeMap<String, Vec<Vec<PrivateText>>>);
 
 impl ReplacedTexts {
     /// Adds what a module's files had before a change that the ledger has just recorded.
-    pub fn keep(&mut self, ledger: &EngineLedger, module: &str, texts: Vec<PrivateText>) {
+    pub(super) fn keep(&mut self, ledger: &EngineLedger, module: &str, texts: Vec<PrivateText>) {
         let versions = self.0.entry(module.to_owned()).or_default();
         if !versions.contains(&texts) {
             versions.push(texts);
@@ -30,11 +30,11 @@ impl ReplacedTexts {
         self.forget_notified(ledger);
     }
 
-    pub fn forget_notified(&mut self, ledger: &EngineLedger) {
+    pub(crate) fn forget_notified(&mut self, ledger: &EngineLedger) {
         self.0.retain(|module, _| !ledger.pending_of(module).is_empty());
     }
 
-    pub fn of(&self, module: &str) -> Vec<PrivateText> {
+    pub(super) fn of(&self, module: &str) -> Vec<PrivateText> {
         self.0.get(module).map(|versions| versions.concat()).unwrap_or_default()
     }
 }

@@ -40,7 +40,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Mode of the socket: read and write for its owner and the client's group.
 const SOCKET_MODE: u32 = 0o660;
 
-pub const STATE: &str = "/var/lib/quartermaster-engine";
+pub(crate) const STATE: &str = "/var/lib/quartermaster-engine";
 
 #[derive(Debug, Clone)]
 pub struct EngineConfig {

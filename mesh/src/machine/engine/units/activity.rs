@@ -20,7 +20,7 @@ pub(in crate::machine::engine) struct ActionCount {
 
 impl ActionCount {
     /// Whether an action ran at any time between this count and a later one.
-    pub fn had_action_until(self, later: Self) -> bool {
+    pub(crate) fn had_action_until(self, later: Self) -> bool {
         self.running > 0 || later != self
     }
 }
@@ -43,7 +43,7 @@ pub(in crate::machine::engine) struct RunningAction<'a> {
 }
 
 impl Activity {
-    pub fn begin(&self, action: &OnChange) -> RunningAction<'_> {
+    pub(crate) fn begin(&self, action: &OnChange) -> RunningAction<'_> {
         let mut counts = self.0.lock();
         let program = action.program();
 
@@ -60,12 +60,12 @@ impl Activity {
     }
 
     /// The sum for all programs.
-    pub fn total(&self) -> ActionCount {
+    pub(crate) fn total(&self) -> ActionCount {
         self.0.lock().total
     }
 
     /// The sum for the programs of these actions, whichever module has notified them.
-    pub fn of(&self, actions: &[OnChange]) -> ActionCount {
+    pub(crate) fn of(&self, actions: &[OnChange]) -> ActionCount {
         let counts = self.0.lock();
         let mut sum = ActionCount::default();
 
@@ -76,13 +76,13 @@ impl Activity {
         sum
     }
 
-    pub fn is_running_on(&self, unit: &str) -> bool {
+    pub(crate) fn is_running_on(&self, unit: &str) -> bool {
         self.0.lock().programs.get(&ProgramName::of_unit(unit)).is_some_and(|count| count.running > 0)
     }
 
     /// Takes the condition of a unit, which was read after the total was `before`. Returns true if an action may
     /// be in the middle of restarting the unit.
-    pub fn note(&self, unit: &str, condition: &UnitCondition, before: ActionCount) -> bool {
+    pub(crate) fn note(&self, unit: &str, condition: &UnitCondition, before: ActionCount) -> bool {
         let name = ProgramName::of_unit(unit);
         let mut counts = self.0.lock();
         let total = counts.total;

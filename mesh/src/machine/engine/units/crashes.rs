@@ -54,19 +54,19 @@ fn restarts_after_success(state: &UnitState) -> bool {
 
 impl CrashWatch {
     /// For a unit that has just been given a change, which earlier crashes say nothing about.
-    pub fn starting_at(state: &UnitState) -> Self {
+    pub(crate) fn starting_at(state: &UnitState) -> Self {
         let run = Run::of(state);
         Self { id: run.invocation.clone(), last: Some(run), ..Self::default() }
     }
 
     /// The ID of a run that has ended since the last observation, if only the journal knows its result.
-    pub fn run_to_look_up(&self, state: &UnitState) -> Option<String> {
+    pub(crate) fn run_to_look_up(&self, state: &UnitState) -> Option<String> {
         let last = self.last.as_ref().filter(|last| last.restarts_until(state) > 0)?;
         restarts_after_success(state).then(|| last.invocation.clone())
     }
 
     /// Takes the next state. `has_failed` is the result of [`Self::run_to_look_up`].
-    pub fn update(&mut self, state: &UnitState, has_failed: bool, now: Instant) {
+    pub(super) fn update(&mut self, state: &UnitState, has_failed: bool, now: Instant) {
         let run = Run::of(state);
         if self.id.is_empty() || (run.restarts == 0 && state.get("TriggeredBy").is_empty()) {
             self.id.clone_from(&run.invocation);
@@ -94,12 +94,12 @@ impl CrashWatch {
         self.last = Some(run);
     }
 
-    pub fn has_crashed(&self, now: Instant) -> bool {
+    pub(crate) fn has_crashed(&self, now: Instant) -> bool {
         self.crashed_at.is_some_and(|at| now < at + RECOVERY)
     }
 
     /// Adds what only time can show to the condition that a unit has now.
-    pub fn judge(&self, unit: &str, condition: UnitCondition, now: Instant) -> UnitCondition {
+    pub(super) fn judge(&self, unit: &str, condition: UnitCondition, now: Instant) -> UnitCondition {
         match condition {
             UnitCondition::Running(_) | UnitCondition::Changing if self.has_crashed(now) => {
                 UnitCondition::Died(problem(unit, "has stopped, and was restarted by systemd"))

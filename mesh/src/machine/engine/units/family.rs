@@ -58,7 +58,7 @@ impl FamilyMember {
     }
 
     /// The recorded fault, unless the unit has run or reloaded since, or an operator has reset or masked it.
-    pub fn fault<'a>(&self, record: &'a UnitRecord) -> Option<&'a UnitFault> {
+    pub(super) fn fault<'a>(&self, record: &'a UnitRecord) -> Option<&'a UnitFault> {
         let fault = record.expected.get(&self.name)?.fault.as_ref()?;
         let now = self.state.mark();
         // systemd forgets the ID of an inactive unit that nothing refers to.
@@ -74,7 +74,7 @@ impl FamilyMember {
         (is_same_run && lasts).then_some(fault)
     }
 
-    pub fn has_outage(&self, record: &UnitRecord) -> bool {
+    pub(super) fn has_outage(&self, record: &UnitRecord) -> bool {
         self.fault(record).is_some_and(|fault| !fault.is_reload)
     }
 
@@ -83,7 +83,7 @@ impl FamilyMember {
     }
 
     /// `is_started` means that the action has `start`.
-    pub fn condition(&self, record: &UnitRecord, is_started: bool) -> UnitCondition {
+    pub(super) fn condition(&self, record: &UnitRecord, is_started: bool) -> UnitCondition {
         match self.fault(record) {
             Some(fault) => UnitCondition::Died(fault.reason.clone()),
             None => self.present_condition(record, is_started),
@@ -106,12 +106,17 @@ impl FamilyMember {
         }
     }
 
-    pub fn outage(&self, reason: String) -> UnitFault {
+    pub(super) fn outage(&self, reason: String) -> UnitFault {
         UnitFault { is_reload: false, reason, seen: self.state.mark() }
     }
 
     /// What the job has done to a unit in the record. `error` is that of `systemctl`.
-    pub fn fault_after(&self, record: &UnitRecord, job: &SentJob, error: Option<&str>) -> Option<UnitFault> {
+    pub(crate) fn fault_after(
+        &self,
+        record: &UnitRecord,
+        job: &SentJob,
+        error: Option<&str>,
+    ) -> Option<UnitFault> {
         let expected = record.expected.get(&self.name)?;
         let is_named = self.role == UnitRole::Named;
         let error = error.filter(|_| is_named);
@@ -142,7 +147,7 @@ impl FamilyMember {
 }
 
 impl UnitFamily {
-    pub async fn read(
+    pub(super) async fn read(
         systemctl: Systemctl,
         name: &str,
         record: &UnitRecord,
@@ -196,12 +201,12 @@ impl UnitFamily {
     }
 
     /// The named unit comes first.
-    pub fn members(&self) -> impl Iterator<Item = &FamilyMember> {
+    pub(super) fn members(&self) -> impl Iterator<Item = &FamilyMember> {
         std::iter::once(&self.named).chain(&self.related)
     }
 
     /// The condition of the named unit. A group is always active, so it only runs if one of its parts does.
-    pub fn condition(&self, record: &UnitRecord, is_started: bool) -> UnitCondition {
+    pub(super) fn condition(&self, record: &UnitRecord, is_started: bool) -> UnitCondition {
         let own = self.named.condition(record, is_started);
         if !self.named.state.is_group() || !matches!(own, UnitCondition::Running(_)) {
             return own;
@@ -222,7 +227,7 @@ impl UnitFamily {
     }
 
     /// Whether systemd has stopped a unit because one that it is bound to has died.
-    pub fn was_stopped_by_crash(&self, member: &FamilyMember, record: &UnitRecord) -> bool {
+    pub(crate) fn was_stopped_by_crash(&self, member: &FamilyMember, record: &UnitRecord) -> bool {
         let is_cause = |other: &FamilyMember| {
             let died_at = other.state.time_of("ActiveExit");
             member.state.units("BindsTo").any(|unit| unit == other.state.get("Id"))
@@ -234,7 +239,7 @@ impl UnitFamily {
     }
 
     /// The units that must run after the next action: those that run now, and those that the last one took down.
-    pub fn expected(&self, record: &UnitRecord) -> BTreeMap<String, ExpectedUnit> {
+    pub(super) fn expected(&self, record: &UnitRecord) -> BTreeMap<String, ExpectedUnit> {
         let mut expected = BTreeMap::new();
         for member in self.members() {
             let fault = member.fault(record).filter(|fault| !fault.is_reload).cloned();

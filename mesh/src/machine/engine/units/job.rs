@@ -83,7 +83,7 @@ fn is_accepted(job: &SentJob, state: &UnitState) -> bool {
 
 impl UnitJob<'_> {
     /// Can be repeated. Once the job is delivered, this only returns whether its units have recovered.
-    pub async fn run(mut self) -> Result<(), NotifyError> {
+    pub(crate) async fn run(mut self) -> Result<(), NotifyError> {
         self.units.require_systemd()?;
         self.resume().await?;
 

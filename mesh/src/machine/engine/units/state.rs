@@ -35,11 +35,11 @@ pub(super) struct UnitState {
 }
 
 impl UnitState {
-    pub fn new(properties: &str) -> Self {
+    pub(super) fn new(properties: &str) -> Self {
         Self { properties: properties.to_owned(), has_active_trigger: false, has_leftovers: false }
     }
 
-    pub fn get(&self, name: &str) -> &str {
+    pub(super) fn get(&self, name: &str) -> &str {
         self.properties
             .lines()
             .find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
@@ -47,14 +47,14 @@ impl UnitState {
     }
 
     /// The units in a property such as `RequiredBy`. `systemctl` quotes names that have a backslash.
-    pub fn units(&self, name: &str) -> impl Iterator<Item = String> {
+    pub(super) fn units(&self, name: &str) -> impl Iterator<Item = String> {
         self.get(name).split_whitespace().map(|unit| match unit.strip_prefix('"') {
             Some(quoted) => quoted.trim_end_matches('"').replace(r"\\", r"\"),
             None => unit.to_owned(),
         })
     }
 
-    pub fn mark(&self) -> UnitMark {
+    pub(super) fn mark(&self) -> UnitMark {
         UnitMark {
             invocation: self.get("InvocationID").to_owned(),
             changed_at: self.get("StateChangeTimestampMonotonic").parse().unwrap_or_default(),
@@ -63,26 +63,26 @@ impl UnitState {
         }
     }
 
-    pub fn is_active(&self) -> bool {
+    pub(super) fn is_active(&self) -> bool {
         matches!(self.get("ActiveState"), "active" | "reloading" | "refreshing")
     }
 
-    pub fn is_inactive(&self) -> bool {
+    pub(crate) fn is_inactive(&self) -> bool {
         matches!(self.get("ActiveState"), "inactive" | "failed")
     }
 
     /// The ID of its queued or running job.
-    pub fn job(&self) -> Option<&str> {
+    pub(super) fn job(&self) -> Option<&str> {
         Some(self.get("Job")).filter(|id| !matches!(*id, "" | "0"))
     }
 
     /// Whether it is meant to do its work and exit.
-    pub fn is_task(&self) -> bool {
+    pub(crate) fn is_task(&self) -> bool {
         self.get("Type") == "oneshot" && self.get("RemainAfterExit") == "no"
     }
 
     /// Whether it does nothing but group other units, like Debian's `postgresql.service`.
-    pub fn is_group(&self) -> bool {
+    pub(crate) fn is_group(&self) -> bool {
         let mut commands = self.properties.lines().filter_map(|line| line.strip_prefix("ExecStart={ path="));
         let is_true =
             |command: &str| command.split(' ').next().is_some_and(|path| path.ends_with("/bin/true"));
@@ -90,17 +90,17 @@ impl UnitState {
         is_target || (commands.next().is_some_and(is_true) && commands.next().is_none())
     }
 
-    pub fn has_processes(&self) -> bool {
+    pub(crate) fn has_processes(&self) -> bool {
         matches!(self.get("SubState"), "running" | "reload") || self.has_leftovers
     }
 
     /// Whether it only counts as active because of `RemainAfterExit=`.
-    pub fn has_exited(&self) -> bool {
+    pub(crate) fn has_exited(&self) -> bool {
         self.get("SubState") == "exited"
     }
 
     /// Whether its control group has a process, in version 2 or 1 of control groups.
-    pub fn is_group_populated(&self) -> bool {
+    pub(crate) fn is_group_populated(&self) -> bool {
         let group = self.get("ControlGroup");
         let read = |root: &str, file: &str| {
             fs::read_to_string(format!("/sys/fs/cgroup{root}{group}/{file}")).unwrap_or_default()
@@ -111,23 +111,23 @@ impl UnitState {
     }
 
     /// How often systemd has restarted it by itself, since it was last started by request.
-    pub fn restarts(&self) -> u64 {
+    pub(super) fn restarts(&self) -> u64 {
         self.get("NRestarts").parse().unwrap_or_default()
     }
 
     /// Whether it has ended, and systemd waits for `RestartSec=` to start it again.
-    pub fn awaits_restart(&self) -> bool {
+    pub(crate) fn awaits_restart(&self) -> bool {
         self.get("SubState").starts_with("auto-restart")
     }
 
     /// The time of an event since the boot.
-    pub fn time_of(&self, event: &str) -> Option<Duration> {
+    pub(super) fn time_of(&self, event: &str) -> Option<Duration> {
         let micros = self.get(&format!("{event}TimestampMonotonic")).parse().ok()?;
         (micros > 0).then(|| Duration::from_micros(micros))
     }
 
     /// Whether its main process has ended within [`SHORT_RUN`].
-    pub fn had_short_run(&self) -> bool {
+    pub(crate) fn had_short_run(&self) -> bool {
         let run = self.time_of("ExecMainStart").zip(self.time_of("ExecMainExit"));
         run.is_some_and(|(began, ended)| ended.saturating_sub(began) < SHORT_RUN)
     }
@@ -153,14 +153,14 @@ impl UnitState {
 
     /// Whether its main process has exited with 0 by itself. The unit is still `failed` if its `ExecStop=` then
     /// finds nothing to stop, as after `pg_ctlcluster stop`.
-    pub fn has_exited_cleanly(&self) -> bool {
+    pub(crate) fn has_exited_cleanly(&self) -> bool {
         let is_clean = self.get("ActiveState") == "inactive" || self.get("Result") == "exit-code";
         let ended_first = self.last_run().is_some_and(|[_, left, ended]| ended <= left);
         self.is_inactive() && is_clean && ended_first && self.main_exit() == EXITED
     }
 
     /// Whether it was started after `mark`, and then stopped by somebody.
-    pub fn was_stopped_after(&self, mark: &UnitMark) -> bool {
+    pub(crate) fn was_stopped_after(&self, mark: &UnitMark) -> bool {
         let was_started = self.time_of("InactiveExit") > Some(Duration::from_micros(mark.changed_at));
         was_started
             && self.get("ActiveState") == "inactive"
@@ -168,7 +168,7 @@ impl UnitState {
     }
 
     /// A stop also leaves a unit `failed` if its program exits with an error, as Java does. That doesn't count.
-    pub fn has_failed(&self) -> bool {
+    pub(super) fn has_failed(&self) -> bool {
         let is_failed =
             self.get("ActiveState") == "failed" && !self.ended_on_request() && !self.has_exited_cleanly();
         is_failed || (self.awaits_restart() && self.get("Result") != "success")
@@ -185,7 +185,7 @@ impl UnitState {
     }
 
     /// `may_end` means that it can be a job, so that an exit with 0 is no failure.
-    pub fn condition(&self, unit: &str, may_end: bool) -> UnitCondition {
+    pub(super) fn condition(&self, unit: &str, may_end: bool) -> UnitCondition {
         if self.has_failed() || (self.has_given_up() && !may_end) {
             let result = if self.has_failed() { self.get("Result") } else { "exited by itself" };
             return UnitCondition::Died(problem(unit, &format!("has stopped ({result})")));

@@ -49,31 +49,31 @@ pub(super) struct Systemctl {
 }
 
 impl Systemctl {
-    pub fn is_available(self) -> bool {
+    pub(super) fn is_available(self) -> bool {
         self.is_user || Path::new(BOOTED).exists()
     }
 
-    pub fn may_reload_all(self) -> bool {
+    pub(crate) fn may_reload_all(self) -> bool {
         self.is_user || rustix::process::geteuid().is_root()
     }
 
-    pub async fn reload_all(self) -> Result<(), SystemctlError> {
+    pub(crate) async fn reload_all(self) -> Result<(), SystemctlError> {
         let reloaded = timeout(RELOAD_TIMEOUT, self.systemctl(&["daemon-reload"])).await;
         reloaded.map_err(|_| SystemctlError::new(timed_out(RELOAD_TIMEOUT)))?.map(drop)
     }
 
     /// Runs `systemctl VERB UNIT` until its job has ended. The unit's own timeouts decide how long that takes.
-    pub async fn run(self, verb: &str, unit: &str) -> Result<(), SystemctlError> {
+    pub(super) async fn run(self, verb: &str, unit: &str) -> Result<(), SystemctlError> {
         self.systemctl(&[verb, "--", unit]).await.map(drop)
     }
 
-    pub async fn show(self, unit: &str) -> Result<UnitState, ShowError> {
+    pub(super) async fn show(self, unit: &str) -> Result<UnitState, ShowError> {
         let state = self.show_all(&[unit]).await?.pop();
         state.ok_or_else(|| ShowError("it printed nothing".to_owned()))
     }
 
     /// Returns one state for each unit, in their order.
-    pub async fn show_all(self, units: &[&str]) -> Result<Vec<UnitState>, ShowError> {
+    pub(crate) async fn show_all(self, units: &[&str]) -> Result<Vec<UnitState>, ShowError> {
         if units.is_empty() {
             return Ok(Vec::new());
         }
@@ -102,7 +102,7 @@ impl Systemctl {
 
     /// Whether the journal says that this run of a unit has failed. systemd itself forgets the result of a run
     /// when it starts the next one.
-    pub async fn has_logged_failure(self, invocation: &str) -> bool {
+    pub(crate) async fn has_logged_failure(self, invocation: &str) -> bool {
         let (manager, field) =
             if self.is_user { ("--user", "USER_INVOCATION_ID") } else { ("_PID=1", "INVOCATION_ID") };
         let run = format!("{field}={invocation}");

@@ -76,7 +76,7 @@ fn check_together<'v>(
 impl Arguments {
     /// Reads labels and values in turn. A label is the argument's name, empty for a positional argument, or
     /// `*` or `**` for a list or a map to unpack.
-    pub fn read(labelled: &[Value]) -> Outcome<Self> {
+    pub(super) fn read(labelled: &[Value]) -> Outcome<Self> {
         let mut args = Self::default();
         let mut unpacked = 0;
         for [label, value] in labelled.as_chunks().0 {
@@ -100,32 +100,32 @@ impl Arguments {
         Ok(args)
     }
 
-    pub fn values(&self) -> impl Iterator<Item = &Value> {
+    pub(super) fn values(&self) -> impl Iterator<Item = &Value> {
         self.positional.iter().chain(self.named.iter().map(|(_, value)| value))
     }
 
-    pub fn values_mut(&mut self) -> impl Iterator<Item = &mut Value> {
+    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut Value> {
         self.positional.iter_mut().chain(self.named.iter_mut().map(|(_, value)| value))
     }
 
-    pub fn members(&self) -> impl Iterator<Item = (Value, Value)> {
+    pub(super) fn members(&self) -> impl Iterator<Item = (Value, Value)> {
         self.named.iter().map(|(name, value)| (name.into(), value.clone()))
     }
 }
 
 impl Builtin {
-    pub fn names(&self) -> impl Iterator<Item = &'static str> + use<> {
+    pub(super) fn names(&self) -> impl Iterator<Item = &'static str> + use<> {
         let Self(names, ..) = *self;
         names.split(' ')
     }
 
     /// Whether it takes an argument with this name.
-    pub fn accepts(&self, name: &str) -> bool {
+    pub(super) fn accepts(&self, name: &str) -> bool {
         let Self(_, signature, _) = *self;
         signature.split(' ').any(|parameter| parameter == name || parameter == "**")
     }
 
-    pub fn call(&self, context: Context<'_>, name: &str, input: &Value, args: Arguments) -> Outcome {
+    pub(super) fn call(&self, context: Context<'_>, name: &str, input: &Value, args: Arguments) -> Outcome {
         let Self(_, signature, function) = *self;
 
         // An undefined value passes through all other builtins, so that a later `default` can replace it.
@@ -173,50 +173,50 @@ impl Builtin {
 
 impl Call<'_> {
     /// An argument, even if it is none.
-    pub fn given(&self, name: &str) -> Option<&Value> {
+    pub(super) fn given(&self, name: &str) -> Option<&Value> {
         self.bound.iter().find(|(parameter, _)| *parameter == name).map(|(_, value)| value)
     }
 
     /// An argument, unless it is none.
-    pub fn get(&self, name: &str) -> Option<&Value> {
+    pub(super) fn get(&self, name: &str) -> Option<&Value> {
         self.given(name).filter(|value| !value.is_none())
     }
 
-    pub fn need(&self, name: &str) -> Outcome<&Value> {
+    pub(super) fn need(&self, name: &str) -> Outcome<&Value> {
         self.given(name).ok_or_else(|| refuse(format!("`{}` needs the argument `{name}`", self.name)))
     }
 
-    pub fn value_or(&self, name: &str, default: impl Into<Value>) -> Value {
+    pub(crate) fn value_or(&self, name: &str, default: impl Into<Value>) -> Value {
         self.given(name).cloned().unwrap_or_else(|| default.into())
     }
 
-    pub fn flag(&self, name: &str) -> bool {
+    pub(super) fn flag(&self, name: &str) -> bool {
         self.given(name).is_some_and(Value::is_true)
     }
 
-    pub fn string_or<'s>(&'s self, name: &str, default: &'s str) -> Outcome<&'s str> {
+    pub(crate) fn string_or<'s>(&'s self, name: &str, default: &'s str) -> Outcome<&'s str> {
         self.get(name).map_or(Ok(default), string)
     }
 
     /// A length or a count. A negative one is 0.
-    pub fn size_or(&self, name: &str, default: usize) -> Outcome<usize> {
+    pub(crate) fn size_or(&self, name: &str, default: usize) -> Outcome<usize> {
         let Some(value) = self.get(name) else { return Ok(default) };
         bounded(usize::try_from(integer(value)?.max(0)).unwrap_or(usize::MAX))
     }
 
     /// A maximum, which is off if it is negative or not given.
-    pub fn limit(&self, name: &str) -> Outcome<usize> {
+    pub(super) fn limit(&self, name: &str) -> Outcome<usize> {
         let Some(value) = self.get(name) else { return Ok(usize::MAX) };
         Ok(usize::try_from(integer(value)?).unwrap_or(usize::MAX))
     }
 
     /// The input as text, whatever its type.
-    pub fn text(&self) -> Outcome<String> {
+    pub(super) fn text(&self) -> Outcome<String> {
         text(self.input)
     }
 
     /// The items of the input. An undefined one is an error, except for the filters that only pass it on.
-    pub fn items(&self) -> Outcome<Vec<Value>> {
+    pub(super) fn items(&self) -> Outcome<Vec<Value>> {
         (self.context.spend)(self.input.len().unwrap_or_default())?;
         let items = items(self.input)?;
 
@@ -228,25 +228,25 @@ impl Call<'_> {
     }
 
     /// Counts bytes that the call has created below the slots of its result, which are all that fuel pays for.
-    pub fn count_created(&self, bytes: usize) -> Outcome<()> {
+    pub(crate) fn count_created(&self, bytes: usize) -> Outcome<()> {
         self.context.run.lock().budget.count_created(bytes)
     }
 
     /// Returns a result whose items are new texts or lists, after counting them.
-    pub fn with_new_items(&self, result: Value) -> Outcome {
+    pub(crate) fn with_new_items(&self, result: Value) -> Outcome {
         self.count_created(result.try_iter()?.map(|item| own_size(&item)).sum())?;
         Ok(result)
     }
 
     /// Returns a result that is new at all levels, after counting it.
-    pub fn with_new_levels(&self, result: Value) -> Outcome {
+    pub(crate) fn with_new_levels(&self, result: Value) -> Outcome {
         if result.as_object().is_some() {
             self.count_created(measure(&result)?.size)?;
         }
         Ok(result)
     }
 
-    pub fn unsupported(&self, argument: &str) -> Error {
+    pub(super) fn unsupported(&self, argument: &str) -> Error {
         refuse(format!("`{}` does not support this value of `{argument}`", self.name))
     }
 }

@@ -42,7 +42,7 @@ const ANSIBLE_ONLY: [&str; 15] = [
 ];
 
 impl Translator<'_> {
-    pub fn expression(&mut self, expression: &Expr<'_>) -> Translated {
+    pub(super) fn expression(&mut self, expression: &Expr<'_>) -> Translated {
         if let Some((kind, name)) = self.value_name(expression) {
             self.refer(&kind, &name, expression.span());
             return Ok(format!("{kind}|item({0}, {0})", json_string(&name)));
@@ -79,12 +79,12 @@ impl Translator<'_> {
         })
     }
 
-    pub fn is_local(&self, name: &str) -> bool {
+    pub(super) fn is_local(&self, name: &str) -> bool {
         self.found.scope.iter().any(|local| local == name)
     }
 
     /// The kind and the name in `config.name` or `config["name"]`.
-    pub fn value_name(&self, expression: &Expr<'_>) -> Option<(String, String)> {
+    pub(super) fn value_name(&self, expression: &Expr<'_>) -> Option<(String, String)> {
         let (parent, name) = match expression {
             Expr::GetAttr(node) => (&node.expr, node.name.to_owned()),
             Expr::GetItem(node) => (&node.expr, constant_value(&node.subscript_expr)?.as_str()?.to_owned()),
@@ -331,7 +331,7 @@ impl Translator<'_> {
         Ok(code)
     }
 
-    pub fn call(&mut self, node: &Spanned<ast::Call<'_>>) -> Translated {
+    pub(super) fn call(&mut self, node: &Spanned<ast::Call<'_>>) -> Translated {
         match node.identify_call() {
             ast::CallType::Function(name)
                 if !self.is_local(name) && Family::Function.find(name).is_some() =>
@@ -352,7 +352,7 @@ impl Translator<'_> {
     }
 
     /// A call that MiniJinja makes: of a macro, a block or a recursive loop.
-    pub fn direct_call(&mut self, node: &Spanned<ast::Call<'_>>) -> Translated {
+    pub(crate) fn direct_call(&mut self, node: &Spanned<ast::Call<'_>>) -> Translated {
         let callee = self.expression(&node.expr)?;
         let mut code = match node.identify_call() {
             ast::CallType::Function(name) => format!("{name}("),

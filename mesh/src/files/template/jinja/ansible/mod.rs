@@ -57,7 +57,7 @@ struct Unit {
 
 impl Program {
     /// Renders the main template with one value for each reference.
-    pub fn run(
+    pub(super) fn run(
         &self,
         references: &[Placeholder],
         values: &[Value],

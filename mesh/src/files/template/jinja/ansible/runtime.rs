@@ -37,7 +37,7 @@ pub(super) struct Printer {
 
 impl Printer {
     /// The value behind an output that consists of nothing else. No output at all is the value none.
-    pub fn only_value(&self, output: &str) -> Option<Value> {
+    pub(crate) fn only_value(&self, output: &str) -> Option<Value> {
         if self.has_empty_text {
             return None;
         }

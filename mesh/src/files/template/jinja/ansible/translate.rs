@@ -74,7 +74,7 @@ pub(super) struct Translator<'a> {
 
 impl JinjaTemplate {
     /// Parses the template `name`, whose content is `bytes`. It may include others of `templates`.
-    pub fn parse(name: &str, bytes: &[u8], templates: &Templates) -> Result<Self, JinjaError> {
+    pub(crate) fn parse(name: &str, bytes: &[u8], templates: &Templates) -> Result<Self, JinjaError> {
         let text = utf8(bytes)?;
         with_large_stack(|| Self::translate(name, text, templates))
     }
@@ -155,11 +155,11 @@ impl<'a> Translator<'a> {
         self.found.program.units.insert(self.name.to_owned(), self.unit);
     }
 
-    pub fn line(&self, span: Span) -> usize {
+    pub(super) fn line(&self, span: Span) -> usize {
         usize::from(span.start_line).max(1) + self.skipped_lines
     }
 
-    pub fn fault(&self, span: Span, what: &str) -> JinjaError {
+    pub(super) fn fault(&self, span: Span, what: &str) -> JinjaError {
         JinjaError {
             template: Some(self.name.to_owned()),
             ..JinjaError::new(self.line(span), escape_bounded(what, 300))
@@ -167,11 +167,15 @@ impl<'a> Translator<'a> {
     }
 
     /// The template from the start of one span to the end of another.
-    pub fn written(&self, from: Span, to: Span) -> &'a str {
+    pub(super) fn written(&self, from: Span, to: Span) -> &'a str {
         self.source.get(from.start_offset as usize..to.end_offset as usize).unwrap_or_default()
     }
 
-    pub fn nested<T>(&mut self, span: Span, inner: impl FnOnce(&mut Self) -> Translated<T>) -> Translated<T> {
+    pub(super) fn nested<T>(
+        &mut self,
+        span: Span,
+        inner: impl FnOnce(&mut Self) -> Translated<T>,
+    ) -> Translated<T> {
         if self.found.depth >= MAX_DEPTH {
             return Err(self.fault(span, "the template is nested too deeply: split the expression"));
         }
@@ -183,7 +187,7 @@ impl<'a> Translator<'a> {
     }
 
     /// Translates a part that a run may not reach, so that its config values are optional.
-    pub fn conditional<T>(&mut self, inner: impl FnOnce(&mut Self) -> T) -> T {
+    pub(crate) fn conditional<T>(&mut self, inner: impl FnOnce(&mut Self) -> T) -> T {
         let outer = std::mem::replace(&mut self.found.is_conditional, true);
         let result = inner(self);
         self.found.is_conditional = outer;

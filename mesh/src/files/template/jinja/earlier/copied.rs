@@ -27,7 +27,7 @@ pub(super) struct CopiedSequence {
 
 impl CopiedSequence {
     /// `size` is the result of measuring `lazy`.
-    pub fn new(lazy: &Value, size: usize, total: &Arc<AtomicUsize>) -> Result<Self, Error> {
+    pub(super) fn new(lazy: &Value, size: usize, total: &Arc<AtomicUsize>) -> Result<Self, Error> {
         if total.load(Ordering::Relaxed) + size > MAX_COPIED_BYTES {
             return Err(refuse("the lists that the template creates are larger than 256 MiB in total"));
         }

@@ -71,7 +71,7 @@ impl Guard {
         Self::Sought,
     ];
 
-    pub const fn name(self) -> &'static str {
+    pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Built => "guard:built",
             Self::Computed => "guard:computed",

@@ -151,7 +151,7 @@ impl ReferenceScanner<'_> {
 }
 
 impl JinjaTemplate {
-    pub fn parse_earlier(bytes: &[u8]) -> Result<Self, JinjaError> {
+    pub(crate) fn parse_earlier(bytes: &[u8]) -> Result<Self, JinjaError> {
         let source = utf8(bytes)?;
         check_chains(source, &syntax())?;
         with_large_stack(|| Self::scan_earlier(source))

@@ -44,7 +44,7 @@ impl Drop for RunValues {
 
 impl RunValues {
     /// Checks a value that may be new.
-    pub fn admit(&mut self, value: &Value) -> Result<(), Error> {
+    pub(super) fn admit(&mut self, value: &Value) -> Result<(), Error> {
         let is_admitted = recorded(value).is_some();
         let extent = measure(value)?;
         if !is_admitted {
@@ -65,7 +65,7 @@ impl RunValues {
     }
 
     /// Call this when a loop has gone on, or a namespace has grown.
-    pub fn check_stored_loops(&self) -> Result<(), Error> {
+    pub(crate) fn check_stored_loops(&self) -> Result<(), Error> {
         // No loop can run over a namespace that is not a part of another value.
         if self.watched.is_empty() {
             return Ok(());
@@ -78,7 +78,7 @@ impl RunValues {
     }
 
     /// `{% set receiver.name = value %}`
-    pub fn assign(&mut self, receiver: &Value, name: &str, value: &Value) -> Result<(), Error> {
+    pub(super) fn assign(&mut self, receiver: &Value, name: &str, value: &Value) -> Result<(), Error> {
         let namespace = receiver.downcast_object_ref::<Namespace>().ok_or(ErrorKind::InvalidOperation)?;
         let added = measure(value)?;
         if added.has_loop {
@@ -113,7 +113,7 @@ impl RunValues {
         self.check_stored_loops()
     }
 
-    pub fn copy(&mut self, lazy: &Value) -> Result<Value, Error> {
+    pub(super) fn copy(&mut self, lazy: &Value) -> Result<Value, Error> {
         let extent = measure(lazy)?;
 
         let copy = if lazy.kind() == ValueKind::Map {
@@ -125,7 +125,7 @@ impl RunValues {
     }
 
     /// Takes the lazy result of `left + right`.
-    pub fn sum(&mut self, left: &Value, right: &Value, lazy: &Value) -> Result<Value, Error> {
+    pub(super) fn sum(&mut self, left: &Value, right: &Value, lazy: &Value) -> Result<Value, Error> {
         let extent = measure(left)?.joined(measure(right)?);
         let count = summands(left) + summands(right);
 
@@ -155,7 +155,7 @@ impl RunValues {
     }
 
     /// Takes the lazy result of `map | items`.
-    pub fn view(&mut self, map: &Value, lazy: &Value) -> Result<Value, Error> {
+    pub(super) fn view(&mut self, map: &Value, lazy: &Value) -> Result<Value, Error> {
         let view = KeptSequence::wrap(lazy, SequenceSource::Map(map.clone()));
         self.admit(&view)?;
         Ok(view)

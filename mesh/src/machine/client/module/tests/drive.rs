@@ -36,7 +36,7 @@ use crate::wire::report::{Action, Outcome, ProgramReport, Report};
 use crate::wire::vault::SecretName;
 use crate::wire::{Kind, key};
 
-pub const START: i64 = 1_795_975_200;
+pub(crate) const START: i64 = 1_795_975_200;
 
 pub struct ModuleDriver {
     pub node: Arc<Node>,
@@ -380,15 +380,15 @@ impl ModuleDriver {
     }
 }
 
-pub fn config() -> Bucket {
+pub(crate) fn config() -> Bucket {
     (Kind::Config, key::CONFIG.to_owned())
 }
 
-pub fn items() -> Bucket {
+pub(crate) fn items() -> Bucket {
     (Kind::Collected, key::COLLECT.to_owned())
 }
 
-pub fn put(key: String, value: &str) -> BucketEvent {
+pub(crate) fn put(key: String, value: &str) -> BucketEvent {
     let body = Some(Bytes::copy_from_slice(value.as_bytes()));
     let entry = StreamEntry { subject: String::new(), revision: 1, time: 1, headers: HeaderMap::new(), body };
     BucketEvent::Put { key, revision: 1, entry: Ok(entry) }

@@ -6,7 +6,7 @@ use crate::machine::client::vault::VaultReply;
 use crate::wire::report::{Action, Outcome};
 
 /// A plan with one file from the template `a`.
-pub const FILE: &str = r#""files":[{"path":"/a","template":"a","owner-at-runtime":"owned"}]"#;
+pub(crate) const FILE: &str = r#""files":[{"path":"/a","template":"a","owner-at-runtime":"owned"}]"#;
 
 #[tokio::test(start_paused = true)]
 async fn a_module_is_filled_once_everything_is_there() {

@@ -25,7 +25,7 @@ pub(super) const FILTERS: &[Builtin] = &[
     Builtin("subelements", "subelements skip_missing", subelements),
 ];
 
-pub fn pairs(call: &Call<'_>) -> Outcome {
+pub(crate) fn pairs(call: &Call<'_>) -> Outcome {
     Ok(list(members(call.input)?.into_iter().map(|(key, value)| tuple([key, value]))))
 }
 
@@ -42,7 +42,7 @@ pub(super) fn entries(value: &Value) -> Outcome<Vec<(Value, Value)>> {
 }
 
 /// Python's `dict(…)`.
-pub fn from_arguments(call: &Call<'_>) -> Outcome {
+pub(crate) fn from_arguments(call: &Call<'_>) -> Outcome {
     let count: usize = call.rest.positional.iter().filter_map(Value::len).sum();
     check_size(count.saturating_mul(ITEM_SIZE))?;
 

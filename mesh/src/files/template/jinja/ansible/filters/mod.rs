@@ -68,7 +68,7 @@ fn index(tables: &[&[Builtin]]) -> Index {
 }
 
 impl Family {
-    pub const fn name(self) -> &'static str {
+    pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Filter => "filter",
             Self::Test => "test",
@@ -106,15 +106,15 @@ impl Family {
         }
     }
 
-    pub fn names(self) -> impl Iterator<Item = &'static str> {
+    pub(super) fn names(self) -> impl Iterator<Item = &'static str> {
         self.index().keys().copied()
     }
 
-    pub fn find(self, name: &str) -> Option<&'static Builtin> {
+    pub(super) fn find(self, name: &str) -> Option<&'static Builtin> {
         self.index().get(name.trim_start_matches("ansible.builtin."))
     }
 
-    pub fn call(self, context: Context<'_>, name: &str, input: &Value, args: Arguments) -> Outcome {
+    pub(super) fn call(self, context: Context<'_>, name: &str, input: &Value, args: Arguments) -> Outcome {
         // Names in the template were checked before. An unknown one comes from a value, which may be secret,
         // so it isn't shown.
         let builtin = self.find(name).ok_or_else(|| refuse(format!("unknown {}", self.name())))?;
