@@ -111,7 +111,7 @@ use quartermaster_runtime::config::Severity::{Error, Warning};
 
 #[rustfmt::skip]
 mod refused {
-    use super::loading::Loaded;
+    
 use super::*;
     #[test] fn a_short_interval() { yaml("interval: 59s\n").fault(Error, "interval", "at least 1m") }
     #[test] fn an_interval_that_is_none() { yaml("interval: often\n").fault(Error, "interval", "`often`") }
@@ -192,7 +192,7 @@ use super::*;
 
 #[rustfmt::skip]
 mod warned {
-    use super::loading::Loaded;
+    
 use super::*;
     #[test] fn choria_insecure() { case(&format!("choria_insecure: true\n{HELPER}"), FILES).fault(Warning, "choria_insecure", "TLS") }
     #[test] fn no_password() { case(HELPER, FILES).fault(Warning, "broker_provisioning_password", "client_password") }
@@ -276,7 +276,7 @@ fn a_verify_key_may_be_written_out() {
 
 #[rustfmt::skip]
 mod names {
-    use super::loading::Loaded;
+    
 use super::*;
     fn certname(case: &Case) -> String { case.config().certname }
     #[test] fn root_uses_the_identity() { assert_eq!(certname(&cfg(FILES).env("USER", "bob")), "prov.example.net") }
@@ -305,7 +305,7 @@ fn issuer_networks_need_token_and_seed_only() {
 
 #[rustfmt::skip]
 mod brokers {
-    use super::loading::Loaded;
+    
 use super::*;
     fn servers(lines: &str) -> Servers { cfg(&format!("{}{lines}", FILES.replace("plugin.choria.middleware_hosts = broker.example.net:4222\n", ""))).config().broker.servers }
     #[test] fn a_list() { let Servers::List(list) = servers("plugin.choria.middleware_hosts = a:1, tls://b:2,\n") else { panic!() }; assert_eq!(list.iter().map(ToString::to_string).collect::<Vec<_>>(), ["nats://a:1", "nats://b:2"]) }
@@ -326,7 +326,7 @@ use super::*;
 
 #[rustfmt::skip]
 mod listener {
-    use super::loading::Loaded;
+    
 use super::*;
     fn at(text: &str) -> Option<ListenAddress> { yaml(text).config().listen }
     #[test] fn off() { assert_eq!(at(""), None) }
@@ -337,7 +337,7 @@ use super::*;
 
 #[rustfmt::skip]
 mod log_targets {
-    use super::loading::Loaded;
+    
 use super::*;
     fn target(text: &str) -> LogTarget { yaml(text).config().logfile }
     #[test] fn names_mean_what_they_say() { assert_eq!(target("logfile: stderr\n"), LogTarget::Stderr); assert_eq!(target("logfile: DISCARD\n"), LogTarget::Discard); assert_eq!(target("logfile: stdout\n"), LogTarget::Stdout) }
@@ -465,7 +465,7 @@ fn names_in_certificate_requests_are_written_in_full() {
 
 #[rustfmt::skip]
 mod deny_patterns {
-    use super::loading::Loaded;
+    
 use super::*;
     fn denies(patterns: &str, name: &str) -> bool {
         yaml(&format!("cert_deny_list: {patterns}\n")).config().cert_deny_list.iter().any(|pattern| pattern.0.is_match(name))

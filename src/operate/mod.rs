@@ -58,7 +58,6 @@ pub(crate) use self::peers::Peers;
 pub(crate) use self::removal::RemovedReport;
 pub(crate) use self::report::{ClusterView, StatusReport, claims_view, election_view};
 use self::report::{HealthView, ReadyView, fleet_view, run_state_view};
-pub(crate) use self::report::{claims_view, election_view};
 pub(crate) use self::running::ProgressReport;
 pub(crate) use self::running::{KEEP_RUNNING, SINCE_MS};
 pub(crate) use self::schema::{FieldKind, RequestField, TypeSchema};

@@ -206,7 +206,7 @@ impl AccessControl {
     }
 
     /// Like [`AccessControl::reader`], but for event streams: doesn't extend the session.
-    pub async fn watcher(&self, request: &HttpRequest) -> Result<(Visitor, StreamCredential), Denied> {
+    pub(super) async fn watcher(&self, request: &HttpRequest) -> Result<(Visitor, StreamCredential), Denied> {
         if let Some(token) = bearer_token(request).filter(|_| self.has_login()) {
             self.check_token(request, token).await?;
             return Ok((
@@ -221,7 +221,7 @@ impl AccessControl {
     }
 
     /// False once the session has ended, or the token has been replaced.
-    pub fn is_valid(&self, credential: &StreamCredential) -> bool {
+    pub(super) fn is_valid(&self, credential: &StreamCredential) -> bool {
         match credential {
             StreamCredential::Anonymous => self.settings.anonymous_read,
             StreamCredential::Session(id) => self.find_session(id.expose_secret(), false).is_some(),

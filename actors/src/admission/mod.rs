@@ -40,6 +40,7 @@ pub use orders::{Acceptance, InvitationView, ListedInvitation, OrderError, new_i
 pub(crate) use protection::ConfirmedServer;
 pub use removal::{RemovalOrder, RemovedMachine};
 pub(crate) use settings::EVIDENCE_WITHIN;
+pub use settings::{EvidenceRequirement, NewNames};
 pub use store::AdmissionBucket;
 
 pub(crate) use crate::mirror::BucketError;

@@ -8,7 +8,6 @@ use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::evidence::EvidenceError;
 use rand::{RngExt as _, SeedableRng as _};
 
-use super::settings::{EvidenceRequirement, NewNames};
 use super::*;
 use crate::journal::HistoryLimits;
 
@@ -303,7 +302,7 @@ async fn stored_reservations_hold_against_a_forged_record() {
     let texts: Vec<_> = values.iter().map(|(key, value)| (key.as_str(), value.to_string())).collect();
     let dir = tempfile::tempdir().unwrap();
     let mut admissions =
-        stored(dir.path(), &Vec::from_iter(texts.iter().map(|(key, text)| (*key, text.as_str()))));
+        stored(dir.path(), &texts.iter().map(|(key, text)| (*key, text.as_str())).collect::<Vec<_>>());
     admissions.settings.protects_names = true;
 
     let forged = ConfirmedServer {

@@ -15,9 +15,7 @@ use quartermaster_providers::provider::{
     CallError, CallOutcome, JsonAction, ProviderCall, ProviderHandle, ProviderRequest,
 };
 use quartermaster_runtime::child;
-use quartermaster_runtime::child::{
-    Execution, KILL_WAIT, Launch, Orphans, RunEnding, RunError, RunLimits, SETPRIV,
-};
+use quartermaster_runtime::child::{Execution, Launch, Orphans, RunEnding, RunError, RunLimits, SETPRIV};
 use zeroize::Zeroizing;
 
 use super::HelperSettings;

@@ -222,7 +222,7 @@ impl AttemptHistory {
 
     /// The attempts of a host that are in memory, oldest first.
     #[cfg(test)]
-    pub fn of(&self, host: &Identity) -> Vec<AttemptRecord> {
+    pub(crate) fn of(&self, host: &Identity) -> Vec<AttemptRecord> {
         self.texts(host).into_iter().filter_map(|(_, text)| serde_json::from_str(&text?).ok()).collect()
     }
 

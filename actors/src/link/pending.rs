@@ -142,7 +142,7 @@ impl<T> PendingRequests<T> {
 
     /// Number of ended requests in the table.
     #[cfg(test)]
-    pub fn remembered(&self) -> usize {
+    pub(super) fn remembered(&self) -> usize {
         self.to_check.len()
     }
 

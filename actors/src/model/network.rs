@@ -20,8 +20,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::digest::short_digest;
 
-pub const BROKERS: &str = "plugin.choria.middleware_hosts";
-pub const SRV_DOMAIN: &str = "plugin.choria.srv_domain";
+pub(crate) const BROKERS: &str = "plugin.choria.middleware_hosts";
+pub(crate) const SRV_DOMAIN: &str = "plugin.choria.srv_domain";
 /// Maximum length of a network's name, in bytes.
 const MAX_NAME: usize = 32;
 /// Maximum length of the undeclared brokers in a record or a message, in characters.
@@ -113,7 +113,7 @@ impl<'a> BrokerSettings<'a> {
 }
 
 /// A list of brokers, sorted and without duplicates. Choria may connect to any of them, so their order is no difference.
-pub fn broker_set(brokers: &str) -> String {
+pub(crate) fn broker_set(brokers: &str) -> String {
     let set: BTreeSet<_> = brokers.split(',').map(str::trim).collect();
     Vec::from_iter(set).join(",")
 }
@@ -321,7 +321,7 @@ impl NetworkDirectory {
 
 /// How a new configuration would take a running server out of our reach. That needs an operator's `--force`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub enum Departure {
+pub(crate) enum Departure {
     #[error(
         "the server would move to the network `{0}`, which is not monitored; if that is intended, use `reprovision --force`"
     )]

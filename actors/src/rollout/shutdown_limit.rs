@@ -31,7 +31,7 @@ pub(super) struct ShutdownLimit {
 
 impl ShutdownLimit {
     /// Counts the shutdowns in the journal. Those of names with a record were of retired servers or of duplicates.
-    pub fn restored(settings: &RolloutSettings, records: &Records) -> Self {
+    pub(super) fn restored(settings: &RolloutSettings, records: &Records) -> Self {
         let recent = settings.journal.shutdowns_since(records.now_ms().0.saturating_sub(RECENT_MS));
         let of_new_machines =
             recent.into_iter().filter(|shutdown| records.read().records.get(&shutdown.name).is_none());

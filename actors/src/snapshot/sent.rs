@@ -120,7 +120,7 @@ impl SentParts {
         self.shown.contains_key(name) || self.hidden.contains_key(name)
     }
 
-    pub fn signer(&self) -> Option<String> {
+    pub(crate) fn signer(&self) -> Option<String> {
         self.shown.get(SIGNER).cloned()
     }
 
@@ -131,7 +131,7 @@ impl SentParts {
     /// This summary with the server's own name masked, so that servers of the same kind compare as equal.
     ///
     /// The rollout uses this to find out whether other servers are in service with a lost server's configuration.
-    pub fn shape(&self, name: &Identity) -> Self {
+    pub(crate) fn shape(&self, name: &Identity) -> Self {
         let shown = self
             .shown
             .iter()

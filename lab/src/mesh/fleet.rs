@@ -121,7 +121,7 @@ impl EmulatedMachines {
     }
 
     /// The sorted times of the files that were written after `since`.
-    pub(crate) fn written_after(&self, since: SystemTime) -> Vec<SystemTime> {
+    pub fn written_after(&self, since: SystemTime) -> Vec<SystemTime> {
         let times = self.folders.iter().flat_map(|folder| fs::metadata(folder.join(APP_FILE))?.modified());
         let mut times: Vec<_> = times.filter(|time| *time > since).collect();
         times.sort_unstable();
@@ -257,7 +257,7 @@ impl FleetMesh {
     }
 
     /// A monitoring page of the first broker; `null` if it isn't available.
-    pub(crate) async fn broker_page(&self, path: &str) -> Value {
+    pub async fn broker_page(&self, path: &str) -> Value {
         let monitor = self.brokers.first().map_or(0, |(_, monitor)| *monitor);
         serde_json::from_str(&crate::stage::http_get(monitor, path).await.unwrap_or_default())
             .unwrap_or_default()

@@ -99,8 +99,8 @@ pub async fn execute(
     let deadline = Instant::now() + limits.timeout;
 
     // When this is dropped, processes of the run that have left its process group are killed too.
-    let mark = orphans.begin();
-    let (leader, pipes) = GroupLeader::start(launch, &mark, deadline).await.map_err(RunError::Start)?;
+    let run_mark = orphans.begin();
+    let (leader, pipes) = GroupLeader::start(launch, &run_mark, deadline).await.map_err(RunError::Start)?;
     let mut run = ProcessRun {
         leader: &leader,
         limits,
@@ -248,7 +248,7 @@ pub async fn read_some(pipe: &mut Option<impl AsyncRead + Unpin>, buffer: &mut [
 }
 
 /// The longest line, in bytes before escaping. The rest of a longer line is dropped.
-pub const MAX_LINE: usize = 2 * 1024;
+pub(super) const MAX_LINE: usize = 2 * 1024;
 /// How many bytes beyond [`MAX_LINE`] are read, so that a secret is recognized where the line is cut.
 const LOOKAHEAD: usize = 2 * 1024;
 /// Maximum number of lines logged per run.
@@ -262,7 +262,7 @@ pub(crate) const TAIL_LINE: usize = 512;
 
 /// Turns the bytes of a run's standard error into lines.
 #[derive(Debug, Default)]
-pub struct StderrLines {
+pub(super) struct StderrLines {
     pub(super) mask: Mask,
     line: Vec<u8>,
     /// Number of bytes dropped from the current line.

@@ -23,10 +23,10 @@ use quartermaster_actors::vault::{Security, VaultSeverity};
 use rustix::process::geteuid;
 use serde::Serialize;
 
-pub use self::examine::examine;
+pub(crate) use self::examine::examine;
 pub(crate) use self::examine::examine_credentials;
 pub(crate) use self::render::Style;
-pub use self::render::render;
+pub(crate) use self::render::render;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::config::{FaultKind, Faults, Severity};
 use quartermaster_runtime::exit::Exit;

@@ -24,6 +24,7 @@ use super::reprovision::ReprovisionArgs;
 use super::route::route;
 use super::verdict::FailOn;
 use crate::machine;
+use crate::operate::removed_names;
 use crate::operate::{
     FieldKind, KEEP_RUNNING, MATCH_CASE, RequestField, RequestFields, SENT_MS, SINCE_MS, VERBS, Verb,
     find_verb,

@@ -107,7 +107,7 @@ impl Survey {
 
     /// Requests that these servers are provisioned again. The requests are stored, so they also reach servers
     /// that are switched off now. Returns the estimated duration.
-    pub fn call_back(
+    pub(super) fn call_back(
         &self,
         access: &AccessArgs,
         names: &[String],

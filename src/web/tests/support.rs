@@ -33,7 +33,7 @@ pub(crate) const ADMIN: &str = "admin-token-of-the-test";
 pub(crate) const READER: &str = "read-token-of-the-test";
 pub(crate) const WARNING: &str = "everybody can control this instance";
 
-pub struct TestServer {
+pub(super) struct TestServer {
     pub address: SocketAddr,
     pub run_state: Arc<watch::Sender<RunState>>,
     pub link: Arc<Mutex<LinkState>>,
@@ -45,7 +45,7 @@ pub struct TestServer {
 
 /// A parsed response.
 #[derive(Debug)]
-pub struct Answer {
+pub(super) struct Answer {
     pub status: u16,
     /// In lower case.
     pub head: String,
@@ -55,18 +55,18 @@ pub struct Answer {
 }
 
 impl Answer {
-    pub fn json(&self) -> serde_json::Value {
+    pub(super) fn json(&self) -> serde_json::Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
     /// The unchanged value of this header.
-    pub fn header(&self, name: &str) -> Option<&str> {
+    pub(super) fn header(&self, name: &str) -> Option<&str> {
         let header = |line: &'_ String| line.to_lowercase().starts_with(&format!("{name}:"));
         self.lines.iter().find(|line| header(line)).and_then(|line| Some(line.split_once(':')?.1.trim()))
     }
 
     /// The value for the `Cookie` header.
-    pub fn cookie(&self) -> String {
+    pub(super) fn cookie(&self) -> String {
         self.header("set-cookie").unwrap().split(';').next().unwrap().to_owned()
     }
 
@@ -79,7 +79,7 @@ impl Answer {
 
 /// Returns samples and records changes. Everything else comes from an operator without running actors.
 #[derive(Default)]
-pub struct FakeDesk {
+pub(super) struct FakeDesk {
     /// Verbs with their requests.
     pub changes: Mutex<Vec<(&'static str, Value)>>,
     pub is_silent: Mutex<bool>,
@@ -228,7 +228,7 @@ fn host(hosts: Vec<HostView>, name: &str) -> Result<Value, OperateError> {
 }
 
 /// Settings with or without an admin token and a read token. Without a read token, everybody may read.
-pub fn tokens(admin: bool, read: bool) -> AccessSettings {
+pub(super) fn tokens(admin: bool, read: bool) -> AccessSettings {
     let source = |token: &'static str| -> TokenSource { Arc::new(move || Ok(SecretString::from(token))) };
     AccessSettings {
         admin: admin.then(|| source(ADMIN)),
@@ -240,7 +240,7 @@ pub fn tokens(admin: bool, read: bool) -> AccessSettings {
 }
 
 impl TestServer {
-    pub async fn open() -> Self {
+    pub(super) async fn open() -> Self {
         Self::open_with(tokens(false, false), None).await
     }
 
@@ -288,7 +288,7 @@ impl TestServer {
     }
 
     /// Sends these bytes on a new connection and reads until it is closed.
-    pub async fn raw(&self, request: String) -> Answer {
+    pub(super) async fn raw(&self, request: String) -> Answer {
         let address = self.address;
         let read = tokio::task::spawn_blocking(move || {
             let mut stream = TcpStream::connect(address).unwrap();
@@ -306,7 +306,7 @@ impl TestServer {
     }
 
     /// Sends a request with these additional headers and this body.
-    pub async fn send(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Answer {
+    pub(super) async fn send(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Answer {
         let mut request = format!("{method} {path} HTTP/1.1\r\nConnection: close\r\n");
         if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("host")) {
             write!(request, "Host: {}\r\n", self.address).unwrap();
@@ -320,28 +320,28 @@ impl TestServer {
         self.raw(format!("{request}\r\n{body}")).await
     }
 
-    pub async fn ask(&self, method: &str, path: &str) -> Answer {
+    pub(super) async fn ask(&self, method: &str, path: &str) -> Answer {
         self.send(method, path, &[], "").await
     }
 
-    pub async fn get(&self, path: &str) -> Answer {
+    pub(super) async fn get(&self, path: &str) -> Answer {
         self.ask("GET", path).await
     }
 
-    pub async fn form(&self, path: &str, headers: &[(&str, &str)], fields: &str) -> Answer {
+    pub(super) async fn form(&self, path: &str, headers: &[(&str, &str)], fields: &str) -> Answer {
         let mut headers = headers.to_vec();
         headers.push(("Content-Type", "application/x-www-form-urlencoded"));
         self.send("POST", path, &headers, fields).await
     }
 
     /// Logs in with this token and returns the cookie.
-    pub async fn login(&self, token: &str) -> String {
+    pub(super) async fn login(&self, token: &str) -> String {
         let answer = self.form("/login", &[], &format!("who=kim&token={token}")).await;
         assert_eq!((answer.status, answer.header("location")), (303, Some("/")), "{answer:?}");
         answer.cookie()
     }
 
-    pub async fn close(self) {
+    pub(super) async fn close(self) {
         self.web.stop();
         // Short, because a test may leave an actor behind that never responds.
         self.overseer.stop(Duration::from_secs(1)).await;

@@ -16,5 +16,5 @@ mod unknown;
 mod slow {
     pub mod killed;
 
-    use super::{folder, setup};
+    use super::{folder, observed, setup};
 }

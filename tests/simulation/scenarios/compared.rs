@@ -59,7 +59,7 @@ fn outdated_servers_are_found_right_after_a_change() {
         assert_eq!(site.command("diff --exit-code").await.code, 0);
 
         site.files.change_rules(|rules| {
-            rules.broker_in_table = Some("nats://broker.example.net:4222,nats://other.example.net:4222")
+            rules.broker_in_table = Some("nats://broker.example.net:4222,nats://other.example.net:4222");
         });
         site.order("reprovision --outdated").await;
         fleet.serves_after(2 * SOON, 6).await;

@@ -5,7 +5,7 @@ use std::fs;
 use quartermaster_testkit::files::write_script;
 
 use crate::support::site::{Process, Site};
-use crate::support::until;
+use quartermaster_testkit::wait::until;
 
 /// That of the site's files.
 const PROVISIONING_TOKEN: &str = "s3cret";

@@ -33,7 +33,7 @@ impl Handler<ChildExited> for Owner {
 }
 
 /// A link with a fake broker.
-pub struct Rig {
+pub(super) struct Rig {
     pub broker: FakeBroker,
     pub resolver: FakeResolver,
     pub link: LinkHandle,
@@ -42,7 +42,7 @@ pub struct Rig {
 }
 
 impl Rig {
-    pub fn start(change: impl FnOnce(&mut LinkSettings)) -> Self {
+    pub(super) fn start(change: impl FnOnce(&mut LinkSettings)) -> Self {
         Self::with_credentials(FakeCredentials::new("choria=test"), change)
     }
 
@@ -83,7 +83,7 @@ impl Rig {
     }
 
     /// Starts an instance of the actor, as its supervisor would.
-    pub fn live(&self) -> actix::Addr<BrokerLink> {
+    pub(super) fn live(&self) -> actix::Addr<BrokerLink> {
         let child = ChildId { name: "link", generation: 1 };
         let notice = ExitNotice::new(child, self.owner.clone().recipient());
         let addr = self.link.actor(notice).start();
@@ -91,16 +91,16 @@ impl Rig {
         addr
     }
 
-    pub async fn ready(&self) {
+    pub(super) async fn ready(&self) {
         assert!(self.link.ready(Duration::from_mins(10)).await, "the link connects");
     }
 
-    pub fn events(&self) -> Vec<LinkEvent> {
+    pub(super) fn events(&self) -> Vec<LinkEvent> {
         self.events.lock().unwrap().clone()
     }
 
     /// Details of all connection changes reported so far.
-    pub fn said(&self) -> Vec<String> {
+    pub(super) fn said(&self) -> Vec<String> {
         let said = |event| match event {
             LinkEvent::ConnectionChanged { detail, .. } => Some(detail),
             _ => None,

@@ -36,12 +36,12 @@ impl Records {
     }
 
     /// Whether the configuration has the section `admission`.
-    pub fn has_admission_section(&self) -> bool {
+    pub(crate) fn has_admission_section(&self) -> bool {
         self.admissions().is_some_and(|admissions| !admissions.settings.is_implicit)
     }
 
     /// Whether the name under which this server runs is bound to a host key, or reserved for it.
-    pub fn is_protected(&self, host: &Identity, record: &ServerRecord) -> bool {
+    pub(crate) fn is_protected(&self, host: &Identity, record: &ServerRecord) -> bool {
         self.admissions()
             .is_some_and(|admissions| admissions.is_protected(record.serves_as.as_ref().unwrap_or(host)))
     }

@@ -329,7 +329,7 @@ impl Records {
     /// single instance, whose journal writes the record at its next flush.
     ///
     /// If the bucket is full, stored facts are deleted until the record fits.
-    pub async fn write_record(&self, host: &Identity) -> Result<(), String> {
+    pub(crate) async fn write_record(&self, host: &Identity) -> Result<(), String> {
         let Some(shared) = &self.settings.shared else { return Ok(()) };
 
         for _ in 0..MAX_EVICTIONS {

@@ -106,7 +106,7 @@ impl Records {
     }
 
     /// The entry for this server's record after a rollback: its cause, and how many rollbacks it has had in a row.
-    pub fn next_rollback(&self, host: &Identity, cause: String, is_for_outage: bool) -> Rollback {
+    pub(crate) fn next_rollback(&self, host: &Identity, cause: String, is_for_outage: bool) -> Rollback {
         let digest = self.digest();
         let state = self.read();
         // `digest` identifies the helper and our settings. A revision begins with it, and the helper may add to that.

@@ -108,7 +108,7 @@ impl Records {
     /// Completes the token that a running server has shown with what a token doesn't say, if we issued it while the
     /// journal could not be written. The server has the same provisioning.jwt as before, and without the expiry of that
     /// file it would no longer be renewed.
-    pub fn with_lost_details(
+    pub(crate) fn with_lost_details(
         &self,
         known: Option<&ServerRecord>,
         shown: ServerCredential,

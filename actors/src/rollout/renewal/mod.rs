@@ -189,7 +189,7 @@ impl Renewal {
     }
 
     /// Updates the state with whether the journal is unwritable, and returns that.
-    pub fn refresh_journal_state(&self) -> bool {
+    pub(crate) fn refresh_journal_state(&self) -> bool {
         let is_unwritable = self.settings.journal.is_unwritable();
         self.records.change().note_journal(is_unwritable);
         is_unwritable

@@ -179,7 +179,7 @@ impl Renewal {
     }
 
     /// Returns what would happen to each server and, except in a dry run, stores the request.
-    pub async fn request_calls(&self, hosts: &BTreeSet<Identity>, options: CallOptions) -> CallPlan {
+    pub(crate) async fn request_calls(&self, hosts: &BTreeSet<Identity>, options: CallOptions) -> CallPlan {
         let mut response = self.plan_reprovision(hosts, &options);
         response.plan.dry_run = options.dry_run;
         response.policy_warnings = self.outlook.policy_warnings(hosts);

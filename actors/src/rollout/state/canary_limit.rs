@@ -116,7 +116,7 @@ impl CanaryLimit {
     }
 
     /// How many servers may be unconfirmed.
-    pub fn limit(&self, now: UnixMillis, settings: &StagingSettings) -> usize {
+    pub(crate) fn limit(&self, now: UnixMillis, settings: &StagingSettings) -> usize {
         let recent =
             self.confirmations.iter().filter(|(at, _)| now.since(*at) < settings.confirm_within).count();
 
@@ -350,7 +350,7 @@ impl CanaryLimits {
     ///
     /// Its earlier confirmations still count, but a loss or an open change is withdrawn from every revision. That is
     /// how a pause ends when lost servers come back.
-    pub fn set(&mut self, host: &Identity, result: Option<ChangeResult>) {
+    pub(crate) fn set(&mut self, host: &Identity, result: Option<ChangeResult>) {
         let mut was_unconfirmed = false;
         for canary in &mut self.all {
             if canary.results.get(host).is_some_and(|old| !old.is_confirmed()) {

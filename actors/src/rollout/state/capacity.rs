@@ -18,7 +18,7 @@ const MAX_RATE: f64 = 6000.0;
 
 /// What limits the throughput of renewal.
 #[derive(Debug, Clone, Copy)]
-pub struct Capacity {
+pub(crate) struct Capacity {
     /// How many servers may be in progress at the same time.
     at_once: u32,
     renewal_time: Duration,
@@ -32,7 +32,7 @@ fn saturated(number: usize) -> u32 {
 
 impl Capacity {
     /// About how long this many renewals take. The first server goes alone, because of slow start.
-    pub fn time_for(self, servers: usize) -> Duration {
+    pub(crate) fn time_for(self, servers: usize) -> Duration {
         let Some(others) = saturated(servers).checked_sub(1) else { return Duration::ZERO };
 
         let by_limit = self.renewal_time.saturating_mul(others.div_ceil(self.at_once.max(1)));
@@ -85,7 +85,7 @@ impl Capacity {
 
 impl RolloutState {
     /// The capacity while the failure limit leaves room for this many servers in progress.
-    pub fn capacity(&self, room: usize) -> Capacity {
+    pub(crate) fn capacity(&self, room: usize) -> Capacity {
         Capacity {
             at_once: saturated(room.min(self.staging.max_unconfirmed)),
             renewal_time: self.records.pace.renewal_time(&self.staging),
@@ -95,7 +95,7 @@ impl RolloutState {
 
     /// The renewals per hour with which all running servers are renewed between the start of `renewal.between` and
     /// their expiry, even if they were provisioned together. This visits every record.
-    pub fn needed_renewals(&self) -> f64 {
+    pub(crate) fn needed_renewals(&self) -> f64 {
         let [Percent(start), _] = self.records.schedule.settings().between.0;
         let running = self.records.all().values().filter(|record| is_running(record));
         let lifetimes = running.filter_map(|record| record.credential.life()).filter(|life| !life.is_zero());
@@ -105,7 +105,7 @@ impl RolloutState {
     }
 
     /// The warning if automatic renewal needs more than half of its capacity. A stop is reported separately.
-    pub fn capacity_warning(&self, needed: f64) -> Option<String> {
+    pub(crate) fn capacity_warning(&self, needed: f64) -> Option<String> {
         let settings = self.records.schedule.settings();
         let failed = self.renewal_tally().failed();
         let room = self.max_failures().saturating_sub(failed);

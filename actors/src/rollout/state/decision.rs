@@ -170,7 +170,7 @@ impl RenewalSubject<'_> {
     }
 
     /// Whether the server would be shut down, and an operator's request allows that.
-    pub fn is_meant_to_shut_down(&self) -> bool {
+    pub(crate) fn is_meant_to_shut_down(&self) -> bool {
         self.would_shut_down() && self.request.is_some_and(|request| request.expects_shutdown)
     }
 }

@@ -87,7 +87,7 @@ impl RenewalTally {
     }
 
     /// The stop of renewal, if the failures reach this limit.
-    pub fn stop_at(&self, limit: usize) -> Option<RenewalStop> {
+    pub(crate) fn stop_at(&self, limit: usize) -> Option<RenewalStop> {
         (self.failed() >= limit).then(|| RenewalStop {
             failed: self.failed(),
             limit,
@@ -96,7 +96,7 @@ impl RenewalTally {
         })
     }
 
-    pub fn known_bad(&self, change: &ReplyDiff) -> Option<KnownBadChange> {
+    pub(crate) fn known_bad(&self, change: &ReplyDiff) -> Option<KnownBadChange> {
         let failed_server = self.known_bad.get(change)?.clone();
         Some(KnownBadChange { change: change.clone(), failed_server })
     }
@@ -206,7 +206,7 @@ impl RolloutState {
 
     /// The stop of renewal to report: that at the lowest limit of automatic renewal and of the waiting requests. `None`
     /// if there is neither, because a stop then has no effect.
-    pub fn reported_stop(&self) -> Option<RenewalStop> {
+    pub(crate) fn reported_stop(&self) -> Option<RenewalStop> {
         let tally = self.renewal_tally();
         if tally.failed() == 0 {
             return None;

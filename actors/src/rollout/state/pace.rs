@@ -39,7 +39,7 @@ const MIN_TIMED: usize = 3;
 
 /// Why a server is reprovisioned, which decides the limits that apply to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Urgency {
+pub(crate) enum Urgency {
     /// The server's regular renewal is due, or an operator has requested it.
     Due,
     /// The server's credentials are about to expire.
@@ -80,7 +80,7 @@ pub(crate) enum RenewalHold {
 
 impl RenewalHold {
     /// Whether the hold is unlikely to end by itself.
-    pub const fn needs_operator(&self) -> bool {
+    pub(crate) const fn needs_operator(&self) -> bool {
         matches!(
             self,
             Self::Stopped(_)
@@ -117,17 +117,21 @@ impl Pace {
     }
 
     /// The failure limit for a server with this request.
-    pub fn limit_for(&self, request: Option<ReprovisionRequest>) -> usize {
+    pub(crate) fn limit_for(&self, request: Option<ReprovisionRequest>) -> usize {
         request.and_then(|request| request.max_failures).unwrap_or(self.max_failures)
     }
 
     /// How many servers may be in progress when one with this request starts, including that one.
-    pub fn room_for(&self, request: Option<ReprovisionRequest>, now: UnixSeconds) -> usize {
+    pub(crate) fn room_for(&self, request: Option<ReprovisionRequest>, now: UnixSeconds) -> usize {
         self.limit_for(request).saturating_sub(self.failures_for(request, now))
     }
 
     /// The hold that applies to a server with this request, outside of an emergency.
-    pub fn hold_for(&self, request: Option<ReprovisionRequest>, now: UnixSeconds) -> Option<RenewalHold> {
+    pub(crate) fn hold_for(
+        &self,
+        request: Option<ReprovisionRequest>,
+        now: UnixSeconds,
+    ) -> Option<RenewalHold> {
         if self.room_for(request, now) == 0 {
             return self.tally.stop_at(self.limit_for(request)).map(RenewalHold::Stopped);
         }
@@ -272,7 +276,7 @@ impl RenewalPace {
 
     /// The median time that recent renewals took. A server that needed more than `confirm_within` both to leave and to
     /// come back was repaired in between, and is no measure.
-    pub fn renewal_time(&self, settings: &StagingSettings) -> Duration {
+    pub(crate) fn renewal_time(&self, settings: &StagingSettings) -> Duration {
         let confirmed = self.results.values().filter(|result| result.is_confirmed());
         let times = confirmed.map(|result| result.at.since(result.change.started));
         let mut times: Vec<_> = times.filter(|time| *time <= 2 * settings.confirm_within).collect();

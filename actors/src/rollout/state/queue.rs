@@ -110,7 +110,7 @@ impl SlotQueue {
 impl RolloutState {
     /// The position and the limit of the first request that may be granted while `used` slots are taken. A probe has no
     /// limit.
-    pub fn first_cleared(
+    pub(crate) fn first_cleared(
         &self,
         clearances: &BTreeMap<String, Clearance>,
         used: usize,

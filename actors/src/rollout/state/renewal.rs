@@ -108,7 +108,7 @@ impl RolloutState {
     }
 
     /// Gathers the fleet-wide inputs of [`decide`].
-    pub fn fleet_state(&self, digest: &str, is_paused: bool, now: UnixMillis) -> FleetState<'_> {
+    pub(crate) fn fleet_state(&self, digest: &str, is_paused: bool, now: UnixMillis) -> FleetState<'_> {
         let revision = self.records.canary_limits.latest(digest);
         let RetryTriggers { resumed, data_changed, .. } = self.retry_triggers(&revision);
         // A change that is suspended, because the server's network is unreachable, doesn't make other servers wait.
@@ -165,7 +165,7 @@ impl RolloutState {
     ///
     /// Every server that is evaluated is scheduled again, in case it gets no new credentials. Servers that are not
     /// responding are returned too, but don't count toward `count`.
-    pub fn take_due(&mut self, digest: &str, count: usize, now: UnixMillis) -> Vec<Identity> {
+    pub(crate) fn take_due(&mut self, digest: &str, count: usize, now: UnixMillis) -> Vec<Identity> {
         // Only the pace is needed, which doesn't depend on a pause (`false`).
         let pace = self.fleet_state(digest, false, now).pace;
         if pace.holds.is_empty() {
@@ -272,7 +272,7 @@ impl RolloutState {
         old
     }
 
-    pub fn note_journal(&mut self, is_unwritable: bool) {
+    pub(crate) fn note_journal(&mut self, is_unwritable: bool) {
         if std::mem::replace(&mut self.renewal.is_journal_unwritable, is_unwritable) != is_unwritable {
             self.wake(&[Waiter::Renewal]);
         }

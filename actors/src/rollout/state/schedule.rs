@@ -106,7 +106,7 @@ impl RenewalSchedule {
         self.settings.enabled
     }
 
-    pub const fn settings(&self) -> &RenewalSettings {
+    pub(crate) const fn settings(&self) -> &RenewalSettings {
         &self.settings
     }
 

@@ -193,17 +193,17 @@ impl RecordTable {
     }
 
     /// The numbers of the slots that servers hold.
-    pub fn slots(&self) -> impl ExactSizeIterator<Item = u64> {
+    pub(crate) fn slots(&self) -> impl ExactSizeIterator<Item = u64> {
         self.slots.values().map(|(number, _)| *number)
     }
 
     /// Whether no confirmed server uses the brokers with this digest. False if the brokers are not known.
-    pub fn are_untried(&self, brokers: Option<u64>) -> bool {
+    pub(crate) fn are_untried(&self, brokers: Option<u64>) -> bool {
         brokers.is_some_and(|brokers| !self.confirmed_brokers.contains_key(&brokers))
     }
 
     /// The number of slots whose servers don't have untried brokers.
-    pub fn slots_with_tried_brokers(&self) -> usize {
+    pub(crate) fn slots_with_tried_brokers(&self) -> usize {
         self.slots.values().filter(|(_, brokers)| !self.are_untried(*brokers)).count()
     }
 

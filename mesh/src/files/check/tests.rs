@@ -9,7 +9,7 @@ use crate::wire::registry::RegistryEntry;
 use crate::wire::value::Json;
 
 /// Returns a plan with these members.
-pub fn plan(members: &str) -> Plan {
+pub(crate) fn plan(members: &str) -> Plan {
     let text = format!(
         r#"{{"node":"web1","module":"forge","provisioning":{{"templates":{{"reference":"file:/t","digest":"sha256:{}"}},{members}}}}}"#,
         "0".repeat(64)

@@ -391,7 +391,7 @@ impl ServerRecord {
     }
 
     /// See [`ServerChange::brokers`].
-    pub fn brokers(&self) -> Option<u64> {
+    pub(crate) fn brokers(&self) -> Option<u64> {
         self.change.as_ref()?.brokers
     }
 
@@ -474,7 +474,7 @@ impl ServerRecord {
     /// Releases up to 0.5.0 don't store that time. Without it, a server counts as failed since the start of its phase
     /// if it is out of service after a renewal. The exceptions are a server whose settings have been corrected since,
     /// one that an emergency renewal keeps waiting, and one that an operator has forced out of our reach.
-    pub fn failed_at(&self) -> Option<UnixMillis> {
+    pub(crate) fn failed_at(&self) -> Option<UnixMillis> {
         let is_lost = self.phase().is_stuck_out_of_service()
             && self.counts_as_renewal()
             && self.corrected_at().is_none()
@@ -489,7 +489,7 @@ impl ServerRecord {
     }
 
     /// See [`LossInsight::Corrected`].
-    pub fn corrected_at(&self) -> Option<UnixMillis> {
+    pub(crate) fn corrected_at(&self) -> Option<UnixMillis> {
         match self.insight()? {
             LossInsight::Corrected(at) if self.phase() == RecordPhase::Lost => Some(at),
             _ => None,

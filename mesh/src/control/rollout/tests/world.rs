@@ -28,7 +28,7 @@ pub(crate) const OFFLINE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A revision, named by what it does to a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Release {
+pub(super) enum Release {
     Old,
     Good,
     /// Another good one, which replaces a running rollout.
@@ -44,12 +44,12 @@ pub enum Release {
 }
 
 impl Release {
-    pub const fn is_good(self) -> bool {
+    pub(super) const fn is_good(self) -> bool {
         matches!(self, Self::Old | Self::Good | Self::Fixed)
     }
 }
 
-pub struct Machine {
+pub(super) struct Machine {
     pub online_from: Instant,
     pub given: Release,
     /// When it has processed what it was given.
@@ -88,7 +88,7 @@ impl Machine {
     }
 }
 
-pub struct World {
+pub(super) struct World {
     pub random: StdRng,
     pub machines: BTreeMap<String, Machine>,
     pub rollouts: ModuleRollouts,
@@ -112,7 +112,7 @@ pub struct World {
 }
 
 impl World {
-    pub fn new(random: StdRng, machines: usize) -> Self {
+    pub(super) fn new(random: StdRng, machines: usize) -> Self {
         let now = Instant::now();
         let machine = || Machine { online_from: now, given: Release::Old, applied_at: now, damage: None };
         Self {
@@ -133,7 +133,7 @@ impl World {
         }
     }
 
-    pub fn start(&mut self, release: Release, max_parallel: usize, max_failures: u64) {
+    pub(super) fn start(&mut self, release: Release, max_parallel: usize, max_failures: u64) {
         self.revisions.base = Some(self.revision(Release::Old));
         self.revisions.target = self.revision(release);
         self.target = release;
@@ -160,7 +160,7 @@ impl World {
         Revision { machines: machines.collect(), ..Revision::default() }
     }
 
-    pub fn rollout(&mut self) -> &mut ModuleRollout {
+    pub(super) fn rollout(&mut self) -> &mut ModuleRollout {
         self.rollouts.last.as_mut().unwrap()
     }
 
@@ -182,7 +182,7 @@ impl World {
         }
     }
 
-    pub fn seconds(&self) -> i64 {
+    pub(super) fn seconds(&self) -> i64 {
         self.began.elapsed().as_secs().try_into().unwrap()
     }
 

@@ -241,7 +241,7 @@ pub(super) mod tests {
     use super::*;
 
     /// Reads properties that are separated by spaces. `Event@5` is a timestamp in seconds.
-    pub fn state(properties: &str) -> UnitState {
+    pub(crate) fn state(properties: &str) -> UnitState {
         let line = |word: &str| match word.split_once('@') {
             Some((event, second)) if !word.contains('=') => {
                 format!("{event}TimestampMonotonic={second}000000")
@@ -255,7 +255,7 @@ pub(super) mod tests {
         }
     }
 
-    pub fn name(condition: &UnitCondition) -> &'static str {
+    pub(crate) fn name(condition: &UnitCondition) -> &'static str {
         match condition {
             UnitCondition::Running(_) => "running",
             UnitCondition::Finished => "finished",

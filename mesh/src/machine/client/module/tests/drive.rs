@@ -38,7 +38,7 @@ use crate::wire::{Kind, key};
 
 pub(crate) const START: i64 = 1_795_975_200;
 
-pub struct ModuleDriver {
+pub(super) struct ModuleDriver {
     pub node: Arc<Node>,
     module: Option<JoinHandle<()>>,
     phase: Duration,
@@ -58,7 +58,7 @@ pub struct ModuleDriver {
 
 impl ModuleDriver {
     /// Creates a module for which the registry is known and all buckets are empty.
-    pub async fn new() -> Self {
+    pub(super) async fn new() -> Self {
         Self::with_phase(Duration::ZERO).await
     }
 
@@ -124,7 +124,7 @@ impl ModuleDriver {
         }
     }
 
-    pub async fn pass(&mut self, time: Duration) {
+    pub(super) async fn pass(&mut self, time: Duration) {
         // Requests are recorded in between, in case there are several.
         let end = Instant::now() + time;
         while Instant::now() < end {
@@ -134,11 +134,11 @@ impl ModuleDriver {
         }
     }
 
-    pub async fn settle(&mut self) {
+    pub(super) async fn settle(&mut self) {
         self.pass(Duration::from_millis(250)).await;
     }
 
-    pub async fn registry(&mut self, keep: impl Fn(&RegistryEntry) -> bool) {
+    pub(super) async fn registry(&mut self, keep: impl Fn(&RegistryEntry) -> bool) {
         let entries = RegistryEntry::defaults(None).into_iter().filter(keep).map(|entry| (entry.kind, entry));
         self.node.set_registry(RegistryView { unknown: None, entries: Arc::new(entries.collect()) });
         self.settle().await;
@@ -146,7 +146,7 @@ impl ModuleDriver {
 
     /// Assigns a plan with these members. The value contains the revision, so that each plan has its own
     /// digest.
-    pub async fn assign(&mut self, revision: u64, members: &str) {
+    pub(super) async fn assign(&mut self, revision: u64, members: &str) {
         let digest = self.digest;
         let plan = format!(
             r#","provisioning":{{"templates":{{"reference":"nats-object:t/a","digest":"{digest}"}},{members}}}"#
@@ -171,7 +171,7 @@ impl ModuleDriver {
         self.work().await;
     }
 
-    pub async fn unassign(&mut self) {
+    pub(super) async fn unassign(&mut self) {
         self.node.assign("forge", None);
         self.work().await;
         assert!(self.module.as_ref().unwrap().is_finished());
@@ -183,7 +183,7 @@ impl ModuleDriver {
     }
 
     /// Makes the archive available.
-    pub async fn archive(&mut self, templates: &[(&str, &str)]) {
+    pub(super) async fn archive(&mut self, templates: &[(&str, &str)]) {
         let templates: Templates =
             templates.iter().map(|(name, text)| ((*name).to_owned(), text.as_bytes().into())).collect();
         let templates = Arc::new(templates);
@@ -197,18 +197,18 @@ impl ModuleDriver {
         self.node.update_mirror(bucket, news);
     }
 
-    pub async fn config(&mut self, name: &str, stored: &str) {
+    pub(super) async fn config(&mut self, name: &str, stored: &str) {
         self.news(&config(), put(key::config_key("web1", "forge", name).unwrap(), stored));
         self.work().await;
     }
 
-    pub async fn no_config(&mut self, name: &str) {
+    pub(super) async fn no_config(&mut self, name: &str) {
         self.news(&config(), BucketEvent::Deleted(key::config_key("web1", "forge", name).unwrap()));
         self.work().await;
     }
 
     /// The vault announces a change of a secret and gives this answer to the next request.
-    pub async fn vault(&mut self, name: &str, answer: VaultReply) {
+    pub(super) async fn vault(&mut self, name: &str, answer: VaultReply) {
         let name: SecretName = name.parse().unwrap();
         assert!(self.wants(&Want::Vault(name.clone())), "{name} is not wanted");
         self.version += 1;
@@ -217,21 +217,21 @@ impl ModuleDriver {
         self.work().await;
     }
 
-    pub async fn secret(&mut self, name: &str, value: &str) {
+    pub(super) async fn secret(&mut self, name: &str, value: &str) {
         let value = Value::bytes(Zeroizing::new(value.as_bytes().to_vec()));
         let version = self.version + 1;
         self.vault(name, VaultReply::Value(value, version)).await;
     }
 
     /// A provider writes this entry for the module.
-    pub async fn bound(&mut self, entry: &str) {
+    pub(super) async fn bound(&mut self, entry: &str) {
         let (bucket, key) = self.provider();
         self.news(&bucket, put(key, entry));
         self.work().await;
     }
 
     /// Returns the bucket of the only provider whose values are wanted, and the key of the module's entry.
-    pub fn provider(&self) -> (Bucket, String) {
+    pub(super) fn provider(&self) -> (Bucket, String) {
         let mut state = self.node.state();
         let found = state.wants().find_map(|want| match want {
             Want::Bound { provider, provision, local } => {
@@ -246,7 +246,7 @@ impl ModuleDriver {
     }
 
     /// Replaces the consumers of the provision `read`: node, module, local name and credential of each.
-    pub async fn consumers(&mut self, consumers: &[(&str, &str, &str, &str)]) {
+    pub(super) async fn consumers(&mut self, consumers: &[(&str, &str, &str, &str)]) {
         let mut index = Consumers::default();
         for (node, module, local, credential) in consumers {
             let local = if local.is_empty() { String::new() } else { format!(r#","local":"{local}""#) };
@@ -266,7 +266,7 @@ impl ModuleDriver {
         self.work().await;
     }
 
-    pub fn wants(&self, wanted: &Want) -> bool {
+    pub(super) fn wants(&self, wanted: &Want) -> bool {
         self.node.state().wants().any(|want| want == wanted)
     }
 
@@ -274,26 +274,26 @@ impl ModuleDriver {
         self.node.state().wants().count()
     }
 
-    pub fn state(&self) -> String {
+    pub(super) fn state(&self) -> String {
         self.node.statuses.shown()["forge"].state.clone()
     }
 
     /// Returns the recorded needs as `kind:name`, and whether each has an owner.
-    pub fn needs(&self) -> Vec<(String, bool)> {
+    pub(super) fn needs(&self) -> Vec<(String, bool)> {
         let records = self.node.records();
         let needs = records.wanted["forge"].needs.iter().flatten();
         needs.map(|need| (format!("{}:{}", need.kind, need.name), need.owner.is_some())).collect()
     }
 
     /// Returns the recorded items by collection.
-    pub fn items(&self) -> BTreeMap<String, String> {
+    pub(super) fn items(&self) -> BTreeMap<String, String> {
         let records = self.node.records();
         let items = records.wanted["forge"].items.iter().flat_map(|items| items.filled.values());
         items.map(|item| (item.collection.clone(), item.text.clone())).collect()
     }
 
     /// Returns whether all records of the module are to be deleted.
-    pub fn is_removed(&self) -> bool {
+    pub(super) fn is_removed(&self) -> bool {
         self.node.records().wanted["forge"].is_gone
     }
 
@@ -303,7 +303,7 @@ impl ModuleDriver {
     }
 
     /// Returns the consumers that are left out of the list, with the reasons.
-    pub fn skipped(&self) -> Vec<String> {
+    pub(super) fn skipped(&self) -> Vec<String> {
         let assigned = self.node.assigned("forge").unwrap();
         let Planned::Plan(plan) = &assigned.planned else { panic!("there is a plan") };
         let sources = check::read(&plan.contents, self.templates.last().unwrap()).unwrap();
@@ -315,7 +315,7 @@ impl ModuleDriver {
     }
 
     /// Returns the files of the last request as text.
-    pub fn sent(&self) -> Vec<(String, String)> {
+    pub(super) fn sent(&self) -> Vec<(String, String)> {
         let write = self.writes.last().expect("something was sent");
         let text = |content: &[u8]| String::from_utf8(content.to_vec()).unwrap();
         write.files.iter().map(|file| (file.path.clone(), text(&file.content))).collect()
@@ -363,7 +363,7 @@ impl ModuleDriver {
 
     /// Returns the last report in short form: `applied /a=written`, `waiting config a no-entry`, `failed …`,
     /// `removed`.
-    pub fn said(&self) -> String {
+    pub(super) fn said(&self) -> String {
         let Some(report) = self.reports.last() else { return String::new() };
         let each: Vec<String> = match &report.outcome {
             Outcome::Applied { files, .. } => {
