@@ -3,9 +3,9 @@
 use std::fs;
 
 use quartermaster_testkit::files::write_script;
+use quartermaster_testkit::wait::eventually;
 
 use crate::support::site::{Process, Site};
-use quartermaster_testkit::wait::until;
 
 /// That of the site's files.
 const PROVISIONING_TOKEN: &str = "s3cret";
@@ -14,7 +14,7 @@ async fn failure(site: &Site, words: &str) -> Process {
     let mut process = site.run();
     process.ready().await;
     let _fleet = site.servers("web", 1, |_| ()).await;
-    until("the helper's words in the log", || process.log().contains(words)).await;
+    eventually("the helper's words in the log", || process.log().contains(words)).await;
     process
 }
 
