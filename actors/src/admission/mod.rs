@@ -398,8 +398,6 @@ impl Admissions {
 
     /// Records that a server is about to be reprovisioned, so that it is admitted although its name is not bound.
     pub(crate) async fn note_reprovision_request(&self, name: &Identity) -> Result<(), BucketError> {
-        self.note_request_sent(name).await?;
-
         // Without a bucket the server's record is trusted, and a bound name is admitted by its key. Implicit settings
         // only refuse a name that is not reserved if a machine was removed from it.
         let is_open = self.settings.is_implicit && self.entry(name).earlier_removal().is_none();

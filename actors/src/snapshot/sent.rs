@@ -115,6 +115,14 @@ impl SentParts {
         self.shown.get(name).map(String::as_str)
     }
 
+    /// Whether a server that was provisioned as `host` runs under the name `running` with this configuration.
+    pub(crate) fn gives_name(&self, host: &Identity, running: &Identity) -> bool {
+        match self.digest("identity") {
+            Some(digest) => digest == short_digest(running.as_str().as_bytes()),
+            None => host == running,
+        }
+    }
+
     /// Whether the configuration has this setting, even if its value is hidden.
     pub(crate) fn has_setting(&self, name: &str) -> bool {
         self.shown.contains_key(name) || self.hidden.contains_key(name)

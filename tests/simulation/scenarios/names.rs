@@ -184,6 +184,32 @@ fn deleted_buckets_free_no_name() {
 }
 
 #[test]
+fn forged_record_binds_no_other_name() {
+    simulate(async {
+        let mut site = cluster().await;
+        let original = machine(&mut site, "web", 1, None).await;
+        is_in_state(&site, WEB1, "serving").await;
+        sleep(SOON).await;
+        machine(&mut site, "db", 1, ATTESTS).await.serves(SOON).await;
+        sleep(SOON).await;
+        original.power_off(WEB1);
+
+        // The record of db1 now says that db1 runs as web1.
+        let key = "credential.db1.example.net";
+        let mut record = site.client().records(key).await.remove(key).unwrap();
+        record["serves_as"] = json!(WEB1);
+        record["phase"] = json!("absent");
+        record["version"] = json!(record["version"].as_i64().unwrap() + 1);
+        site.client().request(&format!("$KV.QUARTERMASTER_FLEET.{key}"), record).await;
+
+        sleep(SOON).await;
+        let entry = format!("admission.name.{WEB1}");
+        let entry = &site.client().records(&entry).await[&entry]["entry"];
+        assert!(entry["key"].is_null() && entry["protection"].is_object(), "{entry}");
+    });
+}
+
+#[test]
 fn announced_attestation_is_awaited_and_delays_no_other_machine() {
     simulate(async {
         let mut site = Site::new(json!({})).with_journals();

@@ -174,6 +174,9 @@ impl Records {
         // A server that was confirmed a moment ago must not get a protection later that lacks this request.
         self.protect_name(host).await.map_err(|error| error.to_string())?;
 
+        // A reserved name only opens if the request goes to that name, whatever the record says.
+        admissions.note_request_sent(running).await.map_err(|error| error.to_string())?;
+
         let new_name = (running != host).then_some(running);
         for name in std::iter::once(host).chain(new_name) {
             admissions.note_reprovision_request(name).await.map_err(|error| error.to_string())?;

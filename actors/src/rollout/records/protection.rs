@@ -149,6 +149,8 @@ impl Records {
         let is_in_renewal = record.is_in_renewal();
         let snapshot =
             self.keys().zip(record.snapshot.as_ref()).and_then(|(keys, sealed)| keys.open(&host, sealed));
+        // A forged `serves_as` must not bind another server's name to this host key.
+        let snapshot = snapshot.filter(|snapshot| snapshot.sent.gives_name(&host, &running));
         let server = ConfirmedServer {
             configured: snapshot.as_ref().map_or(record.credential.issued.0, |snapshot| snapshot.taken),
             expires,
