@@ -448,9 +448,9 @@ mod tests {
             ("[2001:DB8::1]:4222", "east", None),
             ("alias:4222, east.example.net:4222, west.example.net:4222", "east", None),
             ("east.example.net:4333", "customer", None),
-            ("nats://east.example.net:4223, b:1", "default", Some("east.example.net:4223,b:1")),
+            ("nats://east.example.net:4223, b:1", "default", Some("b:1,east.example.net:4223")),
             ("nats://user:sec,r/et@other:4222", "default", Some("other:4222")),
-            ("nats://user:se@cr,et@other:4222, b:1", "default", Some("other:4222,b:1")),
+            ("nats://user:se@cr,et@other:4222, b:1", "default", Some("b:1,other:4222")),
         ] {
             assert_eq!(several().place(listing(brokers)), placed(Some(network), undeclared), "{brokers}");
         }
