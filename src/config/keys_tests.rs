@@ -71,6 +71,7 @@ mod unknown_keys {
     #[test] fn far_from_everything() { fault("management: {}\n", Warning, 1, "management", &["--print-default"]) }
     #[test] fn like_an_own_key() { fault("admision: {new: invited}\n", Error, 1, "admision", &["unknown key", "`admission`"]) }
     #[test] fn own_key_outside_its_section() { fault("put_back: true\n", Error, 1, "put_back", &["`renewal.put_back`"]) }
+    #[test] fn only_similar_to_a_key_in_a_section() { fault("users: []\n", Warning, 1, "users", &["it is ignored"]) }
     #[test] fn in_an_own_section() { fault("renewal:\n  zzz: 1\n", Error, 2, "renewal.zzz", &["unknown key", "--print-default"]) }
     #[test] fn feature_of_earlier_choria_provisioners() { fault("features:\n  broker: true\n", Warning, 2, "features.broker", &["it is ignored"]) }
     #[test] fn strict_refuses() { fault("strict: true\nworkerz: 1\n", Error, 2, "workerz", &["`workers`"]) }

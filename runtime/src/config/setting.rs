@@ -431,7 +431,12 @@ impl<'f> Map<'f> {
                 None => schema.unknown_key_help.to_owned(),
             };
 
-            let resembles_own_key = similar.is_some_and(|known| !is_inherited(&known));
+            // The keys in sections have short and common names, so only an exact one counts as misplaced.
+            let is_meant = |known: &str| match known.rsplit_once('.') {
+                Some((_, name)) => [known, name].iter().any(|form| form.eq_ignore_ascii_case(&key.text)),
+                None => true,
+            };
+            let resembles_own_key = similar.is_some_and(|known| !is_inherited(&known) && is_meant(&known));
             if self.faults.strict || is_own_section || resembles_own_key {
                 self.faults.refuse_unknown(&path, &help);
             } else {

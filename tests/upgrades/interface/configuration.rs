@@ -28,7 +28,7 @@ fn default_keys(site: &CommandFolder) -> BTreeSet<String> {
     paths
 }
 
-/// True unless `check` warns about the key or one of its parents, as it does for unknown keys.
+/// True unless `check` reports the key or one of its parents as unknown.
 fn is_known(site: &CommandFolder, path: &str) -> bool {
     let path = path.replace("NAME", "p");
     let document = path.rsplit('.').fold(Value::Null, |inner, name| match name {
@@ -41,8 +41,10 @@ fn is_known(site: &CommandFolder, path: &str) -> bool {
         &format!("identity = a.example.net\nplugin.choria.middleware_hosts = {}\n", site.broker),
     );
     let report = site.json("quartermaster check --config probe.yaml --choria-config probe.cfg");
-    let warnings = items(&report["faults"]).filter(|fault| fault["severity"] == "warning");
-    !warnings
+    let is_unknown =
+        |fault: &&Value| fault["what"].as_str().is_some_and(|what| what.starts_with("unknown key"));
+    !items(&report["faults"])
+        .filter(is_unknown)
         .filter_map(|fault| fault["key"].as_str()?.rsplit('.').next())
         .any(|key| path.split('.').any(|name| name == key))
 }
