@@ -23,7 +23,8 @@ fn documented(document: &Value) -> BTreeSet<(String, String)> {
 }
 
 async fn document(site: &TestServer) -> Value {
-    let answer = site.get("/api/v1/openapi.json").await;
+    let answer =
+        site.send("GET", "/api/v1/openapi.json", &[("Authorization", &format!("Bearer {READER}"))], "").await;
     assert_eq!((answer.status, answer.header("content-type")), (200, Some("application/json")));
     answer.json()
 }
