@@ -117,7 +117,7 @@ use super::*;
     #[test] fn an_interval_that_is_none() { yaml("interval: often\n").fault(Error, "interval", "`often`") }
     #[test] fn renewal_without_its_login() { yaml("renewal: {enabled: true}\nfeatures: {jwt: true}\njwt_verify_cert: signer.pem\n").fault(Error, "renewal.enabled", "running servers") }
     #[test] fn renewal_without_provisioning_tokens() { yaml("renewal: {enabled: true}\nfleet: {}\n").fault(Error, "renewal.enabled", "features.jwt") }
-    #[test] fn a_reversed_range() { yaml("renewal: {between: [80%, 50%]}\n").fault(Error, "renewal.between", "range") }
+    #[test] fn a_reversed_range() { yaml("renewal: {enabled: false, between: [80%, 50%]}\n").fault(Error, "renewal.between", "range") }
     #[test] fn a_share_without_percent_sign() { yaml("staging: {pause_at: 10}\n").fault(Error, "staging.pause_at", "percentage") }
     #[test] fn more_canaries_than_the_limit() { yaml("staging: {canary: 9, max_unconfirmed: 8}\n").fault(Error, "staging.canary", "greater") }
     #[test] fn the_provisioning_collective_for_running_servers() { yaml("fleet: {collectives: [provisioning]}\n").fault(Error, "fleet.collectives[0]", "cannot be a collective of running servers") }

@@ -118,8 +118,18 @@ fn assert_servers_as_seen(sample: &Sample, hosts: &Value, names: &[&str]) {
         let seen = &sample.seen(&format!("host-{name}"))["now"];
         assert!(seen["credential"]["expires"].is_number(), "{name}: {seen}");
 
-        for field in ["/state", "/credential/issued", "/credential/expires", "/machine/key"] {
+        for field in ["/state", "/credential/issued", "/credential/expires"] {
             assert_eq!(entry(hosts, name).pointer(field), seen.pointer(field), "{name}: {field}");
+        }
+
+        // Without admission, the release bound no name. A name is now bound to its server's verified host key.
+        let bound = &entry(hosts, name)["machine"]["key"];
+        match seen.pointer("/machine/key") {
+            Some(key) => assert_eq!(bound, key, "{name}"),
+            None => assert!(
+                bound.is_null() || *bound == sample.seen(&format!("host-{name}"))["proven_key"],
+                "{name}"
+            ),
         }
     }
 }

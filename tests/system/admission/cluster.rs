@@ -58,6 +58,11 @@ async fn what_servers_do_to_the_bucket_is_undone() {
     let unused = get(invitation).await;
     let own = site.servers("web", 1, showing(1, Some(&secret))).await;
     own.wait_until_all_provisioned(FLEET_PATIENCE).await.unwrap();
+    // The entry changes once more when the server is confirmed.
+    quartermaster_testkit::wait::eventually_equals(true, || async {
+        serde_json::from_slice::<Value>(&get(binding).await).unwrap()["entry"]["protection"].is_object()
+    })
+    .await;
     let (bound, used) = (get(binding).await, get(invitation).await);
 
     let mut freed: Value = serde_json::from_slice(&bound).unwrap();
