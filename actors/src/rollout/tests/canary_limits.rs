@@ -265,7 +265,7 @@ fn slot_does_not_pass_to_new_revision() {
             tokio::time::timeout(3 * MINUTE, slot).await == Ok(true)
         };
 
-        site.provision(0..30, 5 * MINUTE).await;
+        site.provision(0..30, MINUTE).await;
         for number in 30..42 {
             assert!(take_slot(number, "4f2a").await);
             rollout.fleet_scan.cycle_ended(&host(number), &CycleOutcome::Provisioned, false);

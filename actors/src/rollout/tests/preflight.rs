@@ -176,18 +176,25 @@ fn early_renewals_respect_the_failure_limit() {
 }
 
 #[test]
-fn unknown_servers_go_one_at_a_time() {
-    simulate(async {
-        let site = SimulatedRollout::with_preflight_checks(30);
-        site.finds(RehearsalReason::FactsUnknown, 0..30);
-        site.world().clock_jump = 300 * DAY;
-        sleep(Duration::from_millis(10_500)).await;
-        let before = site.called().len();
+fn unknown_servers_go_one_at_a_time_until_one_has_returned() {
+    for (has_one_returned, expected) in [(false, 1), (true, 5)] {
+        simulate(async {
+            let site = SimulatedRollout::with_preflight_checks(30);
+            site.finds(RehearsalReason::FactsUnknown, 10..30);
+            // Servers with known facts end slow start.
+            let first = (0..10 + usize::from(has_one_returned)).map(host).collect();
+            site.rollout().reprovision(first, false).await.unwrap();
+            sleep(MINUTE).await;
+            let before = site.called().len();
 
-        site.world().never_return = true;
-        sleep(MINUTE).await;
-        assert!(before > 1 && site.called().len() == before + 1);
-    });
+            site.world().never_return = true;
+            for host in (11..30).map(host) {
+                site.knows(&host, credential(START - 300 * DAY));
+            }
+            sleep(MINUTE).await;
+            assert_eq!(site.called().len() - before, expected);
+        });
+    }
 }
 
 #[test]
