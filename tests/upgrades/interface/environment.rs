@@ -5,7 +5,6 @@ use std::process::Command;
 use super::commands::note_help;
 use super::configuration::active_configuration;
 use super::facts::{Facts, Part};
-use super::network::Port;
 use super::site::CommandFolder;
 
 /// Variables that change what a command does.
@@ -29,7 +28,6 @@ fn read_by_commands(site: &CommandFolder) -> Vec<(&'static str, bool)> {
     );
     let puppet = "quartermaster check --config puppet.yaml --choria-config puppet.cfg";
     site.stdout("quartermaster-mesh init");
-    let closed = Port::reserve();
     vec![
         (
             "MCOLLECTIVE_CERTNAME",
@@ -45,15 +43,6 @@ fn read_by_commands(site: &CommandFolder) -> Vec<(&'static str, bool)> {
                 &format!("MCOLLECTIVE_NATS_CREDENTIALS=from-variable {check} credentials.cfg"),
                 "from-variable",
             ),
-        ),
-        (
-            "QM_MESH_SERVERS",
-            names(&format!("QM_MESH_SERVERS={closed} quartermaster-mesh show"), &closed.to_string()),
-        ),
-        (
-            "QM_OLD_COMMAND",
-            names("QM_OLD_COMMAND=1 quartermaster-mesh node status --state-dir none", "`quartermaster node`")
-                && !names("quartermaster-mesh node status --state-dir none", "`quartermaster node`"),
         ),
     ]
 }

@@ -19,7 +19,7 @@ const STATES: &str = "known waiting in_flight held cooling gave_up done provisio
 #[test]
 fn instance_holds() {
     let (site, web, mut facts) = (CommandFolder::new(), Port::reserve(), Facts::of(Part::Instance));
-    let plain = site.prepare(&format!("listen: {web}\nstate_dir: $T/state\n"));
+    let plain = site.prepare(&format!("listen: {web}\nstate_dir: $T/state\nweb: {{anonymous_read: true}}\n"));
     let control = |arguments: &str| format!("quartermaster {arguments} --server nats://{}", site.broker);
     site.exit_code(&mut facts, "status, unknown flag", "quartermaster status --nothing");
     site.exit_code(&mut facts, "status, no broker", &control("status --timeout 1s"));
