@@ -3,6 +3,7 @@
 //!
 //! Needs Debian's tools and, for the service, root.
 mod accounts;
+mod artifacts;
 mod content;
 mod documented;
 pub mod machine;
@@ -11,7 +12,6 @@ mod node_notified;
 mod node_service;
 mod notified;
 mod production;
-mod released;
 mod service;
 pub mod shipped;
 
