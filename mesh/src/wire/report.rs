@@ -20,7 +20,7 @@ pub struct Report {
     /// Identifies a run of the client process.
     pub run: String,
     /// The version of the client, or of the engine if that is older.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "ProgramVersion::is_unstated")]
     pub version: ProgramVersion,
     /// The revision of the assignment in its bucket.
     pub revision: u64,

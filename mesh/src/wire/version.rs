@@ -26,6 +26,11 @@ impl ProgramVersion {
     ]);
     /// The version of a peer that states none.
     pub(crate) const UNSTATED: Self = Self([0, 6, 0]);
+
+    /// The peer may be any release up to 0.6.0, so output doesn't name its version.
+    pub(crate) fn is_unstated(&self) -> bool {
+        *self == Self::UNSTATED
+    }
 }
 
 const fn number(digits: &str) -> u32 {

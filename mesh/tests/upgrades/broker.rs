@@ -80,7 +80,7 @@ async fn init_keeps_values_and_serials() {
 #[test]
 fn machine_asks_for_init_and_then_follows() {
     let sample = with_broker(FIRST);
-    assert_eq!(each(&sample.operate_json("show"), "state"), ["not believed"; 5]);
+    assert_eq!(each(&sample.operate_json("show"), "state"), ["rejected"; 5]);
     let _programs = [sample.engine(), sample.client()].map(|line| sample.start(&line));
     eventually_blocking("the report says what to do", || {
         sample.report("motd").to_string().contains("run `quartermaster-mesh init`")
