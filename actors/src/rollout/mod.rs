@@ -287,7 +287,7 @@ impl Rollout {
         self.canary.is_braked()
     }
 
-    /// Reprovisions these servers, after those requested earlier that expire sooner. Returns `None` if another
+    /// Reprovisions these servers by name, after those requested earlier that expire sooner. Returns `None` if another
     /// instance is responsible. The error completes "this instance is …".
     ///
     /// This combines `takes_requests` and `request_calls`, without `--force`. It only stores the request, which the
@@ -301,7 +301,8 @@ impl Rollout {
             return Ok(None);
         }
 
-        let calls = self.request_calls(&hosts, CallOptions { dry_run, ..CallOptions::default() }).await;
+        let options = CallOptions { dry_run, named: hosts.clone(), ..CallOptions::default() };
+        let calls = self.request_calls(&hosts, options).await;
         Ok(Some(calls.plan))
     }
 

@@ -138,7 +138,7 @@ impl Records {
     /// Whether an operator has reprovisioned this server by its exact name, or with `--force`.
     pub(crate) fn may_shut_down(&self, host: &Identity) -> bool {
         let request = self.read().records.get(host).and_then(|record| record.request);
-        request.is_some_and(|request| request.expects_shutdown) || !self.is_in_unforced_renewal(host)
+        request.is_some_and(ReprovisionRequest::allows_shutdown) || !self.is_in_unforced_renewal(host)
     }
 
     /// Stores an operator's reprovision request in a server's record, which is created if necessary.

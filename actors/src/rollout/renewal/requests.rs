@@ -200,7 +200,7 @@ impl Renewal {
 
         let digest = self.records.digest();
         let now = self.records.now_ms();
-        let request = ReprovisionRequest { at: now, is_forced, expects_shutdown: false, max_failures };
+        let request = ReprovisionRequest { at: now, is_forced, max_failures, ..ReprovisionRequest::default() };
         let mut left_out = LeftOutGroups::default();
         let state = &mut *self.records.change();
 
@@ -217,9 +217,9 @@ impl Renewal {
         for host in hosts {
             let record = state.records.get(host).unwrap_or(&unrecorded);
             let assessment = state.assess(host, record, now);
-            let expects_shutdown =
-                options.named.contains(host) || (is_forced && assessment.server.would_shut_down());
-            let request = ReprovisionRequest { expects_shutdown, ..request };
+            let is_named = options.named.contains(host);
+            let expects_shutdown = (is_named || is_forced) && assessment.server.would_shut_down();
+            let request = ReprovisionRequest { is_named, expects_shutdown, ..request };
 
             match assessment.request_outcome(request, &fleet, now) {
                 RequestOutcome::Planned => {

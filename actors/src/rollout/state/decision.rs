@@ -169,7 +169,7 @@ impl RenewalSubject<'_> {
         self.rehearsal.is_some_and(Rehearsal::shuts_down)
     }
 
-    /// Whether the server would be shut down, and an operator's request allows that.
+    /// Whether the server would be shut down, and the operator who requested its reprovisioning was shown that.
     pub(crate) fn is_meant_to_shut_down(&self) -> bool {
         self.would_shut_down() && self.request.is_some_and(|request| request.expects_shutdown)
     }
@@ -330,7 +330,8 @@ fn check_obstacles<'a>(
     }
 
     // In an emergency renewal, the attempt treats the shutdown as a deferral.
-    if !is_emergency && server.would_shut_down() && !server.is_meant_to_shut_down() {
+    let allows_shutdown = server.request.is_some_and(ReprovisionRequest::allows_shutdown);
+    if !is_emergency && server.would_shut_down() && !allows_shutdown {
         return Err(Obstacle::WouldShutDown);
     }
 

@@ -114,7 +114,7 @@ fn obstacles_of_the_preflight_check() {
     check(&blocked("would_defer", Some(WouldDefer), "held", true), |site, name| {
         site.world().findings.insert(name.clone(), WouldDefer);
     });
-    check(&blocked("shuts_down", None, "planned", false), |site, _| {
+    check(&blocked("shuts_down", None, "refused", true), |site, _| {
         site.world().changes = vec![PartChange::shutdown()];
     });
     check(&blocked("cloned", Some(Cloned), "held", true), |site, name| {

@@ -180,8 +180,10 @@ pub(crate) struct ReprovisionRequest {
     /// When the request was made. All servers of one command have the same time, which identifies the command.
     pub at: UnixMillis,
     pub is_forced: bool,
-    /// The rules or the helper may shut the server down: the operator has given its exact name, or has forced a
-    /// shutdown that was predicted.
+    /// The operator has given the server's exact name, so the rules or the helper may shut it down.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_named: bool,
+    /// The operator was shown that the server would be shut down, so that doesn't count as a failure.
     pub expects_shutdown: bool,
     /// `--max-failures`, which replaces the failure limit for this server. It is stored in the record's encrypted part
     /// (`private.rs`), so that nobody can raise the limit by writing to a cluster's bucket.
@@ -190,6 +192,11 @@ pub(crate) struct ReprovisionRequest {
 }
 
 impl ReprovisionRequest {
+    /// Whether the rules or the helper may shut the server down, even without `--force`.
+    pub(crate) const fn allows_shutdown(self) -> bool {
+        self.is_named || self.expects_shutdown
+    }
+
     /// Whether `--force` still applies, so that the server is reprovisioned even if that is expected to fail.
     pub(crate) fn forces(self, now: UnixSeconds) -> bool {
         self.is_forced && now < self.at.seconds() + FORCED_FOR
