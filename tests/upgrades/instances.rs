@@ -6,7 +6,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use quartermaster_testkit::date::clock_of_samples;
+use quartermaster_testkit::date::{clock_at, clock_of_samples};
 use quartermaster_testkit::process::Ran;
 use quartermaster_testkit::{require, samples};
 use serde_json::{Value, json};
@@ -230,6 +230,17 @@ fn renewal_stop_request_and_networks_are_kept() {
     assert_eq!(status["rollout"]["requested"], 1, "{status}");
     assert_eq!(status["outlook"]["failed"], 1, "{status}");
     assert!(status["rollout"]["renewal_held"].to_string().contains("lon1.example.net"), "{status}");
+}
+
+#[test]
+fn failure_limit_of_a_request_is_kept() {
+    let sample = Sample::unpack("next", "limited");
+    // 2027-01-05 at 19:30 UTC, just after the sample was made.
+    clock_at(sample.directory.path(), 1_799_177_400);
+    let [status] = sample.answers([("status", "(limit: 1)")]);
+
+    assert_eq!(status["outlook"]["failed"], 1, "{status}");
+    assert_eq!(status["rollout"]["requested"], 2, "{status}");
 }
 
 /// The instance has an empty state directory, so it can only know what the buckets have.
