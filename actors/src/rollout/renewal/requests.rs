@@ -200,7 +200,8 @@ impl Renewal {
 
         let digest = self.records.digest();
         let now = self.records.now_ms();
-        let request = ReprovisionRequest { at: now, is_forced, max_failures, ..ReprovisionRequest::default() };
+        let request =
+            ReprovisionRequest { at: now, is_forced, max_failures, ..ReprovisionRequest::default() };
         let mut left_out = LeftOutGroups::default();
         let state = &mut *self.records.change();
 
