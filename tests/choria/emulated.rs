@@ -18,7 +18,10 @@ fn emulated_servers_pass_the_broker_before_and_after() {
     let network = Network::prepare(lab, Kind::Issuer, &SERVERS);
     let site = Site::open(network.path());
     for name in SERVERS {
-        site.answer(name, &json!({"configuration": issuer_settings(&network, &network.server(name))}));
+        let mut configuration = issuer_settings(&network, &network.server(name));
+        configuration["plugin.security.choria.token_file"] = json!("/etc/choria/server.jwt");
+        configuration["plugin.security.choria.seed_file"] = json!("/etc/choria/server.seed");
+        site.answer(name, &json!({"configuration": configuration}));
     }
     let token = std::fs::read_to_string(network.server(SERVERS[0]).path("provisioning.jwt")).unwrap();
     let mut emulated = EmulatedNetwork::from_jwt(&token).unwrap();

@@ -95,18 +95,17 @@ fn a_restart_that_the_server_refuses_is_reported_with_the_servers_words() {
     let name = "stuck.example.net";
     let mut network = Network::prepare(lab, Kind::Plain, &[name]);
     let site = Site::open(network.path());
-    site.answer(name, &json!({"configuration": settings(&network, name)}));
-    // This file overrides the configuration that the server is sent.
-    let plugins = std::path::PathBuf::from(network.server(name).path("plugin.d"));
-    std::fs::create_dir_all(&plugins).unwrap();
-    std::fs::write(plugins.join("choria.cfg"), "server.provision = true\n").unwrap();
+    // Choria can't parse this. In a plain network, Quartermaster doesn't check the security settings.
+    let mut wrong = settings(&network, name);
+    wrong["plugin.security.client_anon_tls"] = json!("true");
+    site.answer(name, &json!({"configuration": wrong}));
     network.start_server(name);
     Provisioner::configure(&network, "quick.yaml", with_quick_retries);
     let mut provisioner = Provisioner::start_with(&network, "quick.yaml");
 
-    provisioner.says(&[name, "enables provisioning, restart cannot continue"]);
+    provisioner.says(&[name, "could not be parsed, restart cannot continue"]);
     provisioner.shows(r#"choria_provisioner_provision_errors{site="lab"}"#, 1.0);
-    std::fs::remove_dir_all(&plugins).unwrap();
+    site.answer(name, &json!({"configuration": settings(&network, name)}));
     network.tap().within(Duration::from_secs(90), "the server to restart", 1, |h| {
         h.subject == "choria.lifecycle.event.startup.server" && h.data.contains(name)
     });
