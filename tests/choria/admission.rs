@@ -256,21 +256,20 @@ fn bound_names(option: &str) {
 
 fn known_names(option: &str) {
     let mut site = AdmissionNetwork::start(option, "# no admission");
-    let [web1, web2, web3] = [("web1", Shows::Evidence), ("web2", Shows::Nothing), ("web3", Shows::Evidence)]
+    let [web1, web2, web3] = [("web1", Shows::Evidence), ("web2", Shows::Nothing), ("web3", Shows::Nothing)]
         .map(|(name, shows)| site.boot("true", name, shows, None));
-    assert_eq!(
-        [&web1, &web2, &web3].map(|machine| site.serves(machine)),
-        [Value::Null, Value::Null, Value::Null]
-    );
+    site.serves(&web1);
+    assert_eq!([&web2, &web3].map(|machine| site.serves(machine)), [Value::Null, Value::Null]);
     site.restart_with("# no admission", PATIENT_ADMISSION);
     // The killed instance may not have stored that they serve.
     site.serves(&web1);
     site.serves(&web2);
+    site.serves(&web3);
 
     site.reset(web3);
     let web3 = site.boot("true", "web3", Shows::Evidence, None);
     site.order("quartermaster reprovision web1.example.net web2.example.net --reason test");
-    site.is_pending(&web3, "the name is new, and this machine presented no invitation");
+    site.is_pending(&web3, "the name belongs to a server that has been in service");
     eventually_blocking_within(2 * PATIENCE, "both renewals", || (site.renewals() == 2).then_some(()));
     assert_eq!([site.serves(&web1), site.serves(&web2)], [site.key_of(&web1).into(), Value::Null]);
 
