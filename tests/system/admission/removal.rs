@@ -90,6 +90,8 @@ async fn no_command_brings_it_back() {
         assert!(shown.contains(WEB1) && !shown.contains("quartermaster accept"), "{shown}");
     }
 
+    // While the machine also runs with its old configuration, the reset one would be a duplicate.
+    stolen.stop().await;
     order(&site, &format!("accept {WEB1} --key {key} --label role=db --reason found")).await;
     serve(&reset).await;
     assert_eq!(host(&process, "web1")["machine"]["labels"], json!({"role": "db"}));
