@@ -117,20 +117,25 @@ impl Sample {
     /// Gives the files in the ledger the commands of the signed plans again. Otherwise the engine takes the
     /// unmoved path in a plan for a correction of the pending action, and can't run that.
     pub fn keep_planned_commands(&self) {
-        let planned = format!("{ORIGIN}/commands/");
-        self.edit("web1/engine/ledger", |transaction| {
-            if transaction.list_tables().unwrap().all(|table| table.name() != HISTORIES.name()) {
-                return;
-            }
+        // In an unfinished change, the actions that are still to run keep their new paths.
+        for (table, field) in [(HISTORIES, ""), (CHANGES, r#""planned":{"command":[""#)] {
+            let planned = format!("{field}{ORIGIN}/commands/");
+            self.edit("web1/engine/ledger", |transaction| {
+                if transaction.list_tables().unwrap().all(|listed| listed.name() != table.name()) {
+                    return;
+                }
 
-            let mut table = transaction.open_table(HISTORIES).unwrap();
-            let rows = table.iter().unwrap().map(Result::unwrap);
-            let rows: Vec<_> =
-                rows.map(|(path, row)| (path.value().to_owned(), row.value().to_owned())).collect();
-            for (path, row) in rows {
-                table.insert(path.as_str(), row.replace(&self.moved(&planned), &planned).as_str()).unwrap();
-            }
-        });
+                let mut table = transaction.open_table(table).unwrap();
+                let rows = table.iter().unwrap().map(Result::unwrap);
+                let rows: Vec<_> =
+                    rows.map(|(key, row)| (key.value().to_owned(), row.value().to_owned())).collect();
+                for (key, row) in rows {
+                    table
+                        .insert(key.as_str(), row.replace(&self.moved(&planned), &planned).as_str())
+                        .unwrap();
+                }
+            });
+        }
     }
 
     /// Changes one of the sample's databases.
