@@ -35,6 +35,18 @@ fn report_says_which_run_it_was() {
 }
 
 #[test]
+fn fields_keep_their_order() {
+    let site = HelperFolder::script(NOTE_INPUT, "");
+    let file = site.path("input.json");
+    fs::write(&file, r#"{"identity":"web1","csr":null}"#).unwrap();
+
+    site.test(&["--server", file.to_str().unwrap()]);
+
+    let received = fs::read_to_string(site.path("my helper.got")).unwrap();
+    assert_eq!(received, r#"{"identity":"web1","csr":null,"dry_run":true}"#);
+}
+
+#[test]
 fn undeclared_helper_is_told_too() {
     let site = HelperFolder::script(NOTE_INPUT, "");
     let report = String::from_utf8(site.test(&["--identity", IDENTITY]).stdout).unwrap();

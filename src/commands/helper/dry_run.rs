@@ -15,11 +15,17 @@ pub(super) fn has_sign(input: &[u8]) -> bool {
     members.get(DRY_RUN).is_some_and(|sign| sign.get() == "true")
 }
 
+/// Appends the sign and leaves the rest as it is, because some helpers rely on the order of the fields.
+/// `input` is a JSON object with at least one field.
 pub(super) fn with_sign(input: &[u8]) -> Result<Zeroizing<Vec<u8>>, serde_json::Error> {
     let sign = to_raw_value(&true)?;
     let mut members: Members<'_> = serde_json::from_slice(input)?;
-    members.insert(DRY_RUN.to_owned(), &sign);
-    serde_json::to_vec(&members).map(Zeroizing::new)
+
+    match (members.insert(DRY_RUN.to_owned(), &sign), input.trim_ascii_end().strip_suffix(b"}")) {
+        (None, Some(fields)) => Ok([fields, format!(r#","{DRY_RUN}":true}}"#).as_bytes()].concat().into()),
+        (Some(written), _) if written.get() == "true" => Ok(input.to_vec().into()),
+        _ => serde_json::to_vec(&members).map(Zeroizing::new),
+    }
 }
 
 /// Replaces a real server's keys, so that what the helper signs is of no use.
