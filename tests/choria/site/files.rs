@@ -332,7 +332,8 @@ fn install_undoes_nothing() {
     let folder = site("--service");
     folder
         .run("quartermaster site add admin x; cp -r provisioner stale; quartermaster site install --to etc");
-    folder.run("chmod 660 etc/*; quartermaster site remove admin x; quartermaster site install --to etc");
+    folder
+        .run("chmod 660 etc/*.json; quartermaster site remove admin x; quartermaster site install --to etc");
     assert_eq!(folder.run("stat -c %a etc/operators.json"), "660\n");
     refuses(&folder, "install stale --to etc", "older than the installed files");
 
