@@ -278,8 +278,9 @@ fn a_server_of_another_provisioner_is_discovered_and_called_back_but_not_in_a_dr
 fn is_called_back_by_somebody_else(has_login: bool) {
     let mut network = network(Kind::Issuer, "10m", CALLERS);
     network.start_server(WEB);
-    let mut provisioner =
-        start(&network, |yaml| if has_login { yaml + login(&network, "fleet.jwt").as_str() } else { yaml });
+    // By default, a server without a host key would be pending.
+    let with_fleet = |yaml: String| yaml + login(&network, "fleet.jwt").as_str() + "duplicates: allow\n";
+    let mut provisioner = start(&network, |yaml| if has_login { with_fleet(yaml) } else { yaml });
     network.tap().startup(WEB, "server", 1);
     // An earlier return could be the result of a bad configuration.
     sleep(Duration::from_secs(20));

@@ -95,6 +95,13 @@ fn issuer() {
     }
 
     let move_over = |network: &mut Network, server: &str| {
+        let accept = format!(
+            "quartermaster accept {server}.example.net --without-key --reason moved \
+             --config new/provisioner/provisioner.yaml"
+        );
+        quartermaster_testkit::wait::eventually_blocking("the server is accepted", || {
+            network.folder.attempt(&accept).status.success()
+        });
         let lines = block("rotation", "scp ../new/")
             .replace("ssh web1 rm /etc/choria", "rm servers/web1.example.net");
         network.restart(server, lines.replace("web1", server).trim());

@@ -80,7 +80,8 @@ fn forget_during_restart(settings: serde_json::Value) {
 #[test]
 fn missed_forget_ends_a_failing_renewal() {
     simulate(async {
-        let mut site = Site::shared(json!({"retry": {"first": "10m", "cap": "10m"}})).with_journals();
+        let settings = json!({"retry": {"first": "10m", "cap": "10m"}, "renewal": {"put_back": false}});
+        let mut site = Site::shared(settings).with_journals();
         site.share(1).await;
         let fleet = site.servers("web", 2).await;
         site.counts(0, "serving", 2).await;
