@@ -21,6 +21,8 @@ use crate::stage::Power;
 const NAMES: [(&str, bool); 3] = [("web", true), ("db", false), ("app", false)];
 /// Long enough for a discovery and several attempts.
 const TRIES_FOR: Duration = Duration::from_mins(3);
+/// Longer than the test, so that only the test switches a machine on again.
+const OFF_FOR: Duration = Duration::from_hours(24);
 
 #[derive(Debug, Clone, Copy)]
 enum Event {
@@ -54,7 +56,7 @@ impl Play {
 
     /// Switches the owner off, and starts another machine with its name.
     async fn intrude(&mut self, owner: usize) -> Fleet {
-        self.owners[owner].machine.power_off(&self.name(owner));
+        self.owners[owner].machine.servers.switch(&self.name(owner), Power::Cut(Some(OFF_FOR)));
         let evidence = ATTESTS.filter(|_| self.random.random());
         let other = machine(&mut self.site, self.owners[owner].prefix, self.random.random(), evidence).await;
 

@@ -25,7 +25,8 @@ pub async fn machine(site: &mut Site, prefix: &str, seed: u64, evidence: Option<
             settings.evidence = evidence;
         })
         .await;
-    site.order("discover").await;
+    // A paused instance refuses this.
+    site.command("discover --reason test").await;
     machine
 }
 
