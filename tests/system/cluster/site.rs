@@ -31,7 +31,7 @@ impl Member {
         let identity = format!("p{number}.example.net");
         let file = |name: &str| dir.path().join(format!("p{number}.{name}"));
         let monitor = free_port();
-        let listen = format!("listen: 127.0.0.1:{monitor}\nweb: {{anonymous_read: true}}");
+        let listen = format!("listen: 127.0.0.1:{monitor}");
         let lines = lines.replace("OWN", file("own").to_str().unwrap());
         let new: Vec<&str> = lines.lines().chain([listen.as_str()]).collect();
         let key = |line: &str| line.split_once(':').map(|(key, _)| key.to_owned());
