@@ -120,11 +120,12 @@ async fn everything_is_within_reach_of_the_keyboard() {
 #[actix::test]
 async fn an_admin_invites_accepts_and_removes_without_barriers() {
     let axe = std::fs::read_to_string(require::fetched("axe")).unwrap();
-    let (browsers, watched) = (
-        browsers(),
-        Watched::start_with("0", "admission: {new: invited, evidence_within: 1m}\nretry: {first: 5s}\n")
-            .await,
+    let state = tempfile::tempdir().unwrap();
+    let settings = format!(
+        "admission: {{new: invited, evidence_within: 1m}}\nretry: {{first: 5s}}\nstate_dir: {}\n",
+        state.path().display()
     );
+    let (browsers, watched) = (browsers(), Watched::start_with("0", &settings).await);
     let browser = Browser::start(browsers).await;
     browser.looks(360, 740, "dark").await;
     browser.go(&watched.page("/login")).await;

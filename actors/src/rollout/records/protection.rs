@@ -169,6 +169,17 @@ impl Records {
             .is_some_and(|record| record.is_in_renewal() || record.is_retired())
     }
 
+    /// Lets a server back in that has taken an authorization check for a reprovision request.
+    pub(crate) async fn note_check_obeyed(&self, running: &Identity) {
+        let Some(admissions) = self.protecting_admissions() else { return };
+        match admissions.note_request_sent(running).await {
+            Ok(()) => self.note_request_accepted(running).await,
+            Err(error) => {
+                tracing::warn!(host = %running, "the server will be pending when it returns: {error}")
+            }
+        }
+    }
+
     /// Notes that the server that runs under this name has accepted its reprovision request.
     pub(crate) async fn note_request_accepted(&self, running: &Identity) {
         let Some(admissions) = self.protecting_admissions() else { return };

@@ -192,7 +192,11 @@ impl Renewal {
         if !is_known || !self.may_check_server(host) {
             return Err(self.records.scan_interval());
         }
-        AuthorizationChecker::ask(running, route, question).await.ok_or(RETRY_AFTER)
+        let answer = AuthorizationChecker::ask(running, route, question).await.ok_or(RETRY_AFTER)?;
+        if answer == CallAnswer::Obeyed {
+            self.records.note_check_obeyed(running).await;
+        }
+        Ok(answer)
     }
 
     /// Schedules new checks of these servers. If there are at most [`MAX_OPEN`], waits up to `timeout` for their
