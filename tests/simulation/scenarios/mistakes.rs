@@ -254,7 +254,7 @@ fn limit_of_a_request_survives_a_restart_and_its_failures_stop_renewal() {
         let mut locations = Locations::serving(HELPER, [2, 12], Calls::AtOnce, json!({})).await;
         locations.set_broker(MISSPELT);
         let refused = locations.site.command("reprovision --all --max-failures 0 --reason test").await;
-        assert_eq!(refused.code, 2);
+        assert!(refused.code == 1 && refused.err.contains("from 1 to"), "{refused:?}");
 
         locations.site.order("reprovision 'lon*' --max-failures 7").await;
         until_equal(LATER, "servers that are locked out", 1, async || locations.locked_out()).await;
