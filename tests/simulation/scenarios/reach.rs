@@ -153,10 +153,12 @@ fn move_to_an_unreachable_network_delays_only_its_server() {
             East.url()
         ));
         site.order("reprovision 'tokyo*'").await;
-        moving.serves_after(2 * SOON, 12).await;
+        // Slow start takes them one at a time. A backoff after any rollback would last longer than this.
+        let are_back = async || moving.records().all(|record| record.configures > 1) && moving.serving() == 6;
+        until(4 * SOON, "all are rolled back", are_back).await;
 
         site.order("reprovision 'web*'").await;
-        others.serves_after(2 * SOON, 6).await;
+        others.serves_after(4 * SOON, 6).await;
         let status = site.status(0).await;
         assert!(status["rollout"]["renewal_held"].is_null(), "{status}");
         assert_eq!(status["outlook"]["failed"], 0, "{status}");
