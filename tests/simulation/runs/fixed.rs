@@ -28,7 +28,7 @@ plans! {
     dead_machines_keep_no_brake_on_slow: "0 off 1 rules PolicyChange:0+1@0 BadBatch:0+150@2",
     resume_ends_a_stop_by_dead_machines: "0 off 1 max_failures=3 DieInRenewal:1+20@0",
     forget_ends_a_stop_by_dead_machines_slow: "0 off 1 DieInRenewal:0+20@0 Reprovision:0+1@600",
-    refused_requests_stop_bulk_renewal: "0 off 1 rules RegoRefuses:0+1",
+    refused_requests_stop_requested_renewal: "0 off 1 rules RegoRefuses:0+1",
     stop_outlasts_timestamps_edits_and_restarts: "0 off 1 dry_runs max_failures=2 HelperStamps:0+1@0 \
         BadHelper:0+600@0 UnrelatedEdit:0+1@380 Kill:0+5@440",
     stop_by_refusals_outlasts_a_failover_slow: "0 election 1 rules max_failures=2 RegoRefuses:0+360@0 LoseDisk:0+100@200",
