@@ -61,7 +61,7 @@ fn wrap_runs_unchanged_helper() {
         "cat > \"$0.got\"; echo \"site $2 in $HELPER_SITE\" >&2; echo '{\"configuration\":{\"plugin.choria.server.provision\":\"false\"}}'",
     );
     let file = repository().join("proto/tests/vectors/v2.helper-input.json");
-    let (report, code) = site.json(&["--server", file.to_str().unwrap()]);
+    let (report, code) = site.json(&["--real", "--server", file.to_str().unwrap()]);
     assert_eq!((report["decision"].as_str(), code), (Some("configure"), Some(0)), "{report:#}");
     assert_eq!(report["stderr"], json!(["[helper] site north sea in london"]));
     let got: Value = serde_json::from_slice(&fs::read(old.with_extension("got")).unwrap()).unwrap();
@@ -183,7 +183,7 @@ fn provider_failures_are_explained() {
         );
         let path = site.path("provider");
         write_program(&path, program);
-        let (report, code) = site.json(&["--identity", IDENTITY]);
+        let (report, code) = site.json(&["--real", "--identity", IDENTITY]);
         let error = report["errors"][0].as_str().unwrap_or_default();
         assert!(error.contains(words), "{words}: {report:#}");
         assert_eq!(code, Some(1), "{report:#}");
@@ -206,7 +206,7 @@ fn huge_line_fails_in_bounded_memory() {
         ),
     );
     let mut host = Command::new(env!("CARGO_BIN_EXE_quartermaster"))
-        .args(["helper", "test", "--json", "--identity", IDENTITY, "--config"])
+        .args(["helper", "test", "--real", "--json", "--identity", IDENTITY, "--config"])
         .arg(site.path("c.yaml"))
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

@@ -67,7 +67,7 @@ fn freshly_signed_certificate_is_valid() {
 fn recorded_input_arrives_unchanged() {
     let site = HelperFolder::script(&format!("tee \"$0.got\" >/dev/null; {GOOD}"), "");
     let file = repository().join("proto/tests/vectors/v1-x509.helper-input.json");
-    let (report, code) = site.json(&["--server", file.to_str().unwrap()]);
+    let (report, code) = site.json(&["--real", "--server", file.to_str().unwrap()]);
     assert_eq!((report["decision"].as_str(), code), (Some("configure"), Some(0)), "{report:#}");
     assert_eq!(fs::read(site.path("my helper.got")).unwrap(), recorded("v1-x509"));
     assert_eq!(report["requests"][0]["arguments"]["ssldir"], "/etc/choria/ssl");

@@ -165,7 +165,7 @@ fn ansible_recipe() {
     site.fails("web01", "`host_vars` of this host cannot be read");
     site.fails("web02", "a template or encrypted");
     site.decides("web07", "london false");
-    site.check_says(0, "the rules cannot read its variables");
+    site.check_says(1, "the rules cannot read its variables");
 }
 
 #[test]
@@ -187,6 +187,6 @@ fn shared_variables_are_audited_for_the_first_host_that_gets_them() {
 
     // Each host that gets a template fails, and not only the first.
     site.table("hosts.ini", format!("{hidden}[web]\nweb3.example.net\nweb4.example.net\n"), rules);
-    site.check_says(0, "hosts.ini:9");
+    site.check_says(1, "hosts.ini:9");
     site.fails("web4", "a template or encrypted");
 }

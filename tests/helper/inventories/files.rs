@@ -74,7 +74,7 @@ fn defect_fails_only_its_server() {
         site.table(name, content, BY_SITE);
         site.decides("a.net", "in ams");
         site.fails("b.net", &format!("{name}:{line}: {expected}"));
-        site.check_says(0, expected);
+        site.check_says(1, expected);
     }
 }
 
@@ -114,7 +114,7 @@ fn check_names_a_cell_that_a_rule_would_refuse() {
     let site = InventoryFolder::new();
     let rules = "[{names: ['*.net'], configuration: {collectives: [choria, '${row.more}']}}]";
     site.table("h.csv", "name,more\na.net,db\nb.net,\"db,eu\"\n", rules);
-    site.check_says(0, "h.csv:3");
+    site.check_says(1, "h.csv:3");
 }
 
 #[test]

@@ -76,7 +76,7 @@ fn unreadable_cells_fail() {
     ] {
         site.table("h.json", json!({"a.net": {"x": cell}}).to_string(), &all_hold(&[condition]));
         site.fails("a.net", expected);
-        site.check_says(0, expected);
+        site.check_says(1, expected);
     }
 }
 
@@ -89,7 +89,6 @@ fn check_names_doubtful_cells() {
         (",WAHR", r#"row.x == "true""#, "although it looks equivalent"),
         (",7", r#"row.x == "007""#, "although it looks equivalent"),
         (",Ko\u{308}ln", r#"row.x == "Köln""#, "although it looks equivalent"),
-        (",", r#"try(row.x, "yes")"#, "only replaces values that are missing"),
         (",a", "try(row.y, false)", "no row has `y`"),
         ("", "row.x == 1", "ends before a column"),
         (",a,\nb.net,b", "row.x == 1", "more delimiters than the header"),
@@ -99,10 +98,12 @@ fn check_names_doubtful_cells() {
         site.check_says(0, expected);
     }
 
+    site.table("h.csv", "name,x\na.net,", &all_hold(&[r#"try(row.x, "yes")"#]));
+    site.check_says(1, "only replaces values that are missing");
     site.table("h.ini", "a.net\n[all:vars]\nsite=ams # new", BY_SITE);
     site.check_says(0, "the comment in this line is a part of the value");
     site.table("h.yaml", "a.net: {site: }", BY_SITE);
-    site.check_says(0, "`row.site` is null in this row");
+    site.check_says(1, "`row.site` is null in this row");
 
     site.rules("file: h.csv", &all_hold(&[r#"contains(split(row.x, ","), "a")"#]));
     site.check_says(1, "write `split(SEPARATOR, TEXT)`");
