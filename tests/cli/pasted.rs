@@ -11,8 +11,7 @@ use quartermaster_testkit::{repository, require};
 use regex::Regex;
 
 static HARMFUL: LazyLock<Regex> = LazyLock::new(|| {
-    let system =
-        r"\b(rm|mv) |-delete\b|systemctl (restart|stop|disable)|rollout restart|replace -f|helm upgrade";
+    let system = r"\b(rm|mv) |-delete\b|systemctl (restart|stop|disable)|rollout restart|replace -f|helm upgrade|install\.sh$";
     let ours = r"quartermaster (reprovision|remove|forget|drain|rotate (continue|signer|ca|token|rollback))";
     let mesh = r"quartermaster-mesh .*(remove|delete|unassign|--prune)";
     Regex::new(&format!("{system}|{ours}|{mesh}")).unwrap()
