@@ -21,7 +21,7 @@ use quartermaster_proto::helper::HelperReply;
 
 use super::cycle::{Cycle, CycleStop};
 use super::decision::HelperWish;
-use crate::model::network::{BrokerSettings, Departure};
+use crate::model::network::{BrokerSettings, Departure, NetworkName};
 use crate::model::{CycleError, CycleOutcome};
 
 impl Cycle {
@@ -52,14 +52,15 @@ impl Cycle {
         rollout.outlook.departure(name, BrokerSettings::of(reply))
     }
 
-    /// Whether the response has an acceptable configuration, whose network is unreachable at the moment.
-    pub(super) fn is_move_blocked(&self) -> bool {
-        let Some(reply) = &self.decision else { return false };
-        let network = self.context.settings.replies.network.placement_of(reply).network;
+    /// The network of the response's configuration, if that is acceptable and the network is unreachable at the moment.
+    pub(super) fn unreachable_destination(&self) -> Option<NetworkName> {
+        let reply = self.decision.as_ref()?;
+        let network = self.context.settings.replies.network.placement_of(reply).network?;
 
-        HelperWish::of(reply) == Ok(HelperWish::Configure)
-            && network.is_some_and(|network| self.context.rollout.records.network_problem(&network).is_some())
-            && self.unforced_departure(reply).is_none()
+        let is_blocked = HelperWish::of(reply) == Ok(HelperWish::Configure)
+            && self.context.rollout.records.network_problem(&network).is_some()
+            && self.unforced_departure(reply).is_none();
+        is_blocked.then_some(network)
     }
 
     /// Ends the attempt if the response has no configuration, or one that this server must not get.

@@ -24,8 +24,7 @@ use super::cycle::{Cycle, CycleStop};
 use super::rollback_gate::recoverable_failure;
 use super::rollback_trigger::{AttestationNeed, RollbackTrigger};
 use crate::model::CycleOutcome;
-use crate::rollout::Rollback;
-use crate::rollout::{ServerCredential, UnixSeconds};
+use crate::rollout::{Rollback, ServerCredential, UnixSeconds};
 use crate::snapshot::{RollbackConfiguration, ServerSnapshot, Signer};
 use crate::vault::KnownNetwork;
 
@@ -223,8 +222,8 @@ impl Cycle {
         let cause = if is_deferred { format!("the server was deferred: {message}") } else { message };
         tracing::warn!(host = %self.identity, "rolling the server back to its previous configuration, because {cause}");
         // The record's entry about this rollback, with its cause and the number of rollbacks in a row.
-        let is_for_outage = is_deferred && trigger == RollbackTrigger::Decision;
-        let put_back = self.context.rollout.records.next_rollback(&self.identity, cause, is_for_outage);
+        let destination = self.unreachable_destination().filter(|_| is_deferred);
+        let put_back = self.context.rollout.records.next_rollback(&self.identity, cause, destination);
         self.record_rollback_change(last, &reply, token.as_ref(), put_back).await?;
         self.progress.note_rollback_cause(failure);
 

@@ -78,7 +78,9 @@ impl Cycle {
                 Ok(RollbackTrigger::NoFacts { is_accepted_by_name: self.is_accepted_by_name().await? })
             }
             // Neither the rules nor the helper have deferred this server.
-            RollbackTrigger::Deferred if self.is_move_blocked() => Ok(RollbackTrigger::Decision),
+            RollbackTrigger::Deferred if self.unreachable_destination().is_some() => {
+                Ok(RollbackTrigger::Decision)
+            }
             trigger => Ok(trigger),
         }
     }

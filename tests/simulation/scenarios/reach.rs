@@ -153,7 +153,7 @@ fn move_to_an_unreachable_network_delays_only_its_server() {
             East.url()
         ));
         site.order("reprovision 'tokyo*'").await;
-        // Slow start takes them one at a time. A backoff after any rollback would last longer than this.
+        // A backoff after any rollback would last longer than this.
         let are_back = async || moving.records().all(|record| record.configures > 1) && moving.serving() == 6;
         until(4 * SOON, "all are rolled back", are_back).await;
 
@@ -164,6 +164,9 @@ fn move_to_an_unreachable_network_delays_only_its_server() {
         assert_eq!(status["outlook"]["failed"], 0, "{status}");
 
         sleep(Duration::from_mins(20)).await;
-        site.shows(SOON, 0, "/fleet/serving", 9).await;
+        assert_eq!((resets(&moving), moving.serving()), (6, 6));
+
+        site.stage.set(Fault::NetworkDown(East), false);
+        moving.serves_after(LATER, 18).await;
     });
 }

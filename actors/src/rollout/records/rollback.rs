@@ -15,6 +15,7 @@
 use quartermaster_proto::choria::Identity;
 
 use super::Records;
+use crate::model::NetworkName;
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::credential::token_id;
 use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
@@ -106,7 +107,12 @@ impl Records {
     }
 
     /// The entry for this server's record after a rollback: its cause, and how many rollbacks it has had in a row.
-    pub(crate) fn next_rollback(&self, host: &Identity, cause: String, is_for_outage: bool) -> Rollback {
+    pub(crate) fn next_rollback(
+        &self,
+        host: &Identity,
+        cause: String,
+        unreachable_network: Option<NetworkName>,
+    ) -> Rollback {
         let digest = self.digest();
         let state = self.read();
         // `digest` identifies the helper and our settings. A revision begins with it, and the helper may add to that.
@@ -116,7 +122,7 @@ impl Records {
         // changed or an operator has run `resume` since.
         let earlier = state.records.get(host).and_then(|record| record.before_attempt().put_back.as_ref());
         let times = earlier.map_or(0, |earlier| earlier.failures(state.retry_triggers(&revision))) + 1;
-        Rollback { cause, at: self.now_ms(), revision, times, is_for_outage }
+        Rollback { cause, at: self.now_ms(), revision, times, unreachable_network }
     }
 
     pub(crate) fn is_rolled_back(&self, host: &Identity) -> bool {

@@ -60,6 +60,14 @@ impl NetworkState {
             return None;
         }
 
+        // Without a prediction, the last attempt shows the destination. An operator's request resets `times`, and so
+        // tries again.
+        if rehearsal.is_none_or(Rehearsal::is_configuration_unknown) {
+            let rollback = record.put_back.as_ref().filter(|rollback| rollback.times > 0)?;
+            let destination = self.unreachable.get(rollback.unreachable_network.as_ref()?)?;
+            return Some(Obstacle::DestinationUnreachable(destination.as_str()));
+        }
+
         // The new brokers that the preflight check predicts. If no network lists them, `default` is assumed.
         let brokers = rehearsal?.changes.iter().find(|change| change.name == BROKERS)?.to.as_deref()?;
         let destination = self.directory.find(brokers).unwrap_or(NetworkName::of_default());

@@ -267,7 +267,8 @@ impl RenewalPace {
     /// The number of servers that slow start allows in this revision.
     pub(crate) fn concurrency(&self, revision: &str) -> usize {
         let is_new_success = |result: &&ChangeResult| {
-            result.is_confirmed()
+            // Otherwise, servers that can't move would keep all others waiting while they go one at a time.
+            (result.is_confirmed() || result.outcome == ChangeOutcome::MovePostponed)
                 && result.change.started >= self.slow_start_since
                 && result.change.revision == revision
         };

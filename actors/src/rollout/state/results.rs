@@ -30,6 +30,8 @@ pub(crate) enum ChangeOutcome {
     Retired,
     /// The server got no new configuration, for this reason, and was rolled back.
     Rollback(String),
+    /// The server was rolled back, only because the network to which it was to move is unreachable.
+    MovePostponed,
 }
 
 #[derive(Debug, Clone)]
@@ -76,7 +78,7 @@ impl ChangeResult {
             // An `Absent` server was in service, and stopped responding through no change of ours. An `Unverified`
             // one was not seen by an instance that can't ping servers, which is no sign of a failure.
             RecordPhase::Serving | RecordPhase::Unverified | RecordPhase::Absent => match &record.put_back {
-                Some(put_back) if put_back.is_for_outage => return None,
+                Some(put_back) if put_back.unreachable_network.is_some() => ChangeOutcome::MovePostponed,
                 Some(put_back) => ChangeOutcome::Rollback(put_back.cause.clone()),
                 // A renewal only succeeds after the server's first authorization check, and fails if that is refused.
                 None if record.awaits_check() => ChangeOutcome::UnderWay,

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::model::NetworkName;
 use crate::rollout::time::UnixMillis;
 
 /// The delay after each rollback in a row, as a multiple of `staging.confirm_within`. After the last of them, a retry
@@ -26,10 +27,10 @@ pub(crate) struct Rollback {
     pub revision: String,
     /// How often the server was rolled back since that revision began, or since an operator's last request.
     pub times: usize,
-    /// The server was to move to a network that was unreachable. That says nothing about other servers, and its retries
-    /// never run out.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_for_outage: bool,
+    /// The server was to move to this network, which was unreachable. That says nothing about other servers. The renewal
+    /// is retried once the network is back, and its retries never run out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unreachable_network: Option<NetworkName>,
 }
 
 /// The changes in the deployment that may have fixed the cause of a rollback, and so allow another retry.
@@ -62,7 +63,8 @@ impl Rollback {
 
         // New data gets the longest delay, because a table may be exported every minute, and each attempt restarts
         // the server.
-        let after_last = (triggers.data_changed > self.at || self.is_for_outage).then_some(LONGEST_DELAY);
+        let may_continue = triggers.data_changed > self.at || self.unreachable_network.is_some();
+        let after_last = may_continue.then_some(LONGEST_DELAY);
         let factor = DELAYS.get(retries).copied().or(after_last)?;
         Some(self.at + confirm_within * factor)
     }

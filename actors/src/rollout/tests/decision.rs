@@ -69,7 +69,7 @@ impl Case {
             at: at(DUE).millis(),
             revision: "4f2a".to_owned(),
             times,
-            is_for_outage: false,
+            unreachable_network: None,
         });
         case
     }
