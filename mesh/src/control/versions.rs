@@ -22,20 +22,12 @@ use crate::wire::key::{APPLIED, SERVE_0_6, SERVE_VERSION};
 use crate::wire::message::{decode, encode};
 use crate::wire::report::Report;
 use crate::wire::restore::UnheardRequest;
-use crate::wire::version::ProgramVersion;
+use crate::wire::version::{ProgramVersion, Release};
 
 /// How long to wait for another instance of `serve` after a reply.
 const NEXT_INSTANCE: Duration = Duration::from_millis(100);
 /// With more machines than this, all reports are read at once.
 const FEW_MACHINES: usize = 16;
-
-/// The release of a machine: the older of its client's and its engine's. The oldest comes first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Release {
-    /// 0.4.0 or older.
-    Unsupported,
-    Supported(ProgramVersion),
-}
 
 impl Connections {
     /// Asks these machines for their releases. One that is offline has the release of its last report, and is left

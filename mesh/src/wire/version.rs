@@ -33,6 +33,14 @@ impl ProgramVersion {
     }
 }
 
+/// The release of a machine: the older of its client's and its engine's. The oldest comes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Release {
+    /// 0.4.0 or older.
+    Unsupported,
+    Supported(ProgramVersion),
+}
+
 const fn number(digits: &str) -> u32 {
     match u32::from_str_radix(digits, 10) {
         Ok(number) => number,

@@ -3,8 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use quartermaster_mesh::control::versions::Release;
-use quartermaster_mesh::wire::version::ProgramVersion;
+use quartermaster_mesh::wire::version::{ProgramVersion, Release};
 use quartermaster_testkit::files::write_program;
 use quartermaster_testkit::{repository, require};
 use rustix::process::geteuid;

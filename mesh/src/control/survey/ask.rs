@@ -19,7 +19,6 @@ use super::RestoreLosses;
 use super::question::Question;
 use crate::bus::{BrokerError, Bus};
 use crate::control::state::Snapshot;
-use crate::control::versions::Release;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::wire::health::is_from_unsupported_client;
@@ -27,7 +26,7 @@ use crate::wire::key::{HEALTH, HEALTH_INBOX};
 use crate::wire::message::{decode, encode};
 use crate::wire::rollout::{HealthRequest, TextId};
 use crate::wire::survey::{RecheckReply, SurveyReply};
-use crate::wire::version::{MachineVersions, ProgramVersion};
+use crate::wire::version::{MachineVersions, ProgramVersion, Release};
 use crate::wire::{esc, unesc};
 
 /// The remaining machines count as offline when none of them has replied for this long.
