@@ -51,7 +51,7 @@ impl Cycle {
         } else if rollout.records.may_shut_down(&self.identity) {
             Ok(())
         } else {
-            Err("not shut down, because that needs `quartermaster reprovision` with the server's exact name"
+            Err("not shut down, because that needs a reprovision request with the server's exact name"
                 .to_owned())
         };
         if let Err(why) = permission {

@@ -24,7 +24,7 @@ pub(super) fn explain(error: clap::Error, arguments: &[OsString]) -> clap::Error
     let message = match word.as_str() {
         "mesh" if has(&["mesh", "node"]) => "`mesh node` is now `quartermaster-mesh machine`",
         "mesh" if is_first => "`mesh COMMAND` is now `quartermaster-mesh COMMAND`",
-        "check" if has(&["node", "check"]) => "`node check` is now `quartermaster-mesh check`",
+        "check" if has(&["node", "check"]) => "`node check` is now `quartermaster-mesh check FILE`",
         "--servers" => "--servers is now --server, after the command",
         "--credentials" if is_service => "--credentials is now --creds",
         "--state" if is_service => "--state is now --state-dir",
@@ -65,7 +65,7 @@ mod tests {
         for (line, replacement) in [
             ("mesh show --json", "`quartermaster-mesh COMMAND`"),
             ("mesh node add web1", "`quartermaster-mesh machine`"),
-            ("node check module.json", "`quartermaster-mesh check`"),
+            ("node check module.json", "`quartermaster-mesh check FILE`"),
             ("node --node web1 --servers=broker:4222", "is now --server,"),
             ("engine --credentials file", "is now --creds"),
             ("node key --state directory", "is now --state-dir"),
