@@ -48,7 +48,7 @@ fn renewal_needs_once_in_every_step() {
     let yaml = |enabled: bool, once: &str| {
         format!(
             "{YAML}{FLEET}features: {{jwt: true}}\njwt_verify_cert: FOLDER/cert.pem\nrenewal: {{enabled: {enabled}}}\n\
-             providers: {{run: {{source: builtin/exec}}}}\n\
+             state_dir: FOLDER/state\nproviders: {{run: {{source: builtin/exec}}}}\n\
              steps: {{after: [{{name: record, provider: run, action: run, attrs: {{command: [id]}}{once}}}]}}\n"
         )
     };

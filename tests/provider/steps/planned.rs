@@ -40,7 +40,9 @@ fn provisioner_configuration_is_accepted() {
     );
     site.run(&["steps", "plan", "steps.yaml"]).ended(0).says(&["1. a: things make"]);
     site.write("steps.yaml", &steps.replace("steps:", "stepz:"));
-    site.run(&["steps", "plan", "steps.yaml"]).ended(1).says(&["`stepz`: unknown key", "there are no steps"]);
+    site.run(&["steps", "plan", "steps.yaml"]).ended(1).says(&["error: `stepz`: unknown key", "`steps`?"]);
+    site.write("steps.yaml", "providers: {}\n");
+    site.run(&["steps", "plan", "steps.yaml"]).ended(1).says(&["there are no steps"]);
     site.run(&["steps", "plan", "missing.yaml"]).ended(1).says(&["missing.yaml", "it cannot be read"]);
 }
 

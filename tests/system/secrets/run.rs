@@ -135,6 +135,16 @@ impl Scene {
         let helper_key = authority.client_rsa("node").key;
         canaries.key("the helper's key", &helper_key);
         write_helper(&files, &helper_key);
+        // A configuration with a wrong value is not sent, so these servers need real certificates.
+        for name in (FAULTS[0].0..=ROWS).map(node) {
+            let issued = authority.client_rsa(&name);
+            canaries.key("the key of a server", &issued.key);
+            let mut answer = decision(&issued.key);
+            answer["certificate"] = issued.certificate.into();
+            answer["ca"] = authority.pem().into();
+            answer["configuration"].as_object_mut().unwrap().remove("plugin.security.provider");
+            std::fs::write(files.dir.join("answers").join(name), answer.to_string()).unwrap();
+        }
         append(&files.config, "listen: 127.0.0.1:0\nweb: {anonymous_read: true}\nretry:\n  first: 10m\n");
         replace(&files.config, "loglevel: info", "loglevel: debug");
         if x509 {
@@ -204,7 +214,6 @@ impl Scene {
             .await;
         }
         let good = node(ROWS);
-        // It can't start, because its certificate is only a dash.
         eventually("the good server is configured and restarted", || {
             self.fleet
                 .server(&good)

@@ -24,8 +24,9 @@ pub(super) fn site_with_rules() -> Site {
     let site = Site::new();
     write_rules(&site, "{names: ['web*']}");
     site.yaml(&format!(
-        "{FLEET_LOGIN}\n{RENEWAL}\nhelper: null\nrules: {}",
-        site.path("rules.yaml").display()
+        "{FLEET_LOGIN}\n{RENEWAL}\nhelper: null\nrules: {}\nstate_dir: {}",
+        site.path("rules.yaml").display(),
+        site.path("state").display()
     ));
     site
 }
