@@ -95,17 +95,17 @@ fn a_restart_that_the_server_refuses_is_reported_with_the_servers_words() {
     let name = "stuck.example.net";
     let mut network = Network::prepare(lab, Kind::Plain, &[name]);
     let site = Site::open(network.path());
-    // Choria can't parse this. In a plain network, Quartermaster doesn't check the security settings.
-    let mut wrong = settings(&network, name);
-    wrong["plugin.security.client_anon_tls"] = json!("true");
-    site.answer(name, &json!({"configuration": wrong}));
+    site.answer(name, &json!({"configuration": settings(&network, name)}));
+    // Before it restarts, Choria also reads this file in its working directory.
+    let project_file = network.file("choria.conf");
+    std::fs::write(&project_file, "plugin.choria.server.provision = true\n").unwrap();
     network.start_server(name);
     Provisioner::configure(&network, "quick.yaml", with_quick_retries);
     let mut provisioner = Provisioner::start_with(&network, "quick.yaml");
 
-    provisioner.says(&[name, "could not be parsed, restart cannot continue"]);
+    provisioner.says(&[name, "enables provisioning, restart cannot continue"]);
     provisioner.shows(r#"choria_provisioner_provision_errors{site="lab"}"#, 1.0);
-    site.answer(name, &json!({"configuration": settings(&network, name)}));
+    std::fs::remove_file(&project_file).unwrap();
     network.tap().within(Duration::from_secs(90), "the server to restart", 1, |h| {
         h.subject == "choria.lifecycle.event.startup.server" && h.data.contains(name)
     });
