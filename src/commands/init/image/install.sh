@@ -45,7 +45,7 @@ evidence=$choria/evidence.json
 # In a chroot or a container build, nothing can be started.
 [ -d /run/systemd/system ] || is_image=true
 
-enable() { systemctl --quiet ${root:+"--root=$root"} enable "$@"; }
+enable_units() { systemctl --quiet ${root:+"--root=$root"} enable "$@"; }
 
 # Copies the file $1 to the directory $2 with the mode $3. A running program never sees half of it.
 put() {
@@ -108,7 +108,7 @@ if [ ! -f "$here/provisioning.jwt" ] && [ ! -f "$choria/provisioning.jwt" ]; the
 fi
 
 # Choria's rpm doesn't enable the server.
-enable choria-server.service || fail "Cannot enable choria-server.service. Install Choria, and run this script again."
+enable_units choria-server.service || fail "Cannot enable choria-server.service. Install Choria, and run this script again."
 mkdir -p "$choria"
 
 put quartermaster-rescue /usr/local/sbin 0755
@@ -129,7 +129,7 @@ elif [ -e "$evidence" ] && grep -qxF "$announcement" "$evidence"; then
   rm "$evidence"
 fi
 
-enable "$@"
+enable_units "$@"
 if ! $is_image; then
   systemctl daemon-reload
   systemctl restart "$@"
