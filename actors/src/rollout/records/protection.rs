@@ -175,7 +175,7 @@ impl Records {
         match admissions.note_request_sent(running).await {
             Ok(()) => self.note_request_accepted(running).await,
             Err(error) => {
-                tracing::warn!(host = %running, "the server will be pending when it returns: {error}")
+                tracing::warn!(host = %running, "the server will be pending when it returns: {error}");
             }
         }
     }

@@ -60,18 +60,22 @@ impl NetworkState {
             return None;
         }
 
-        // Without a prediction, the last attempt shows the destination. An operator's request resets `times`, and so
-        // tries again.
-        if rehearsal.is_none_or(Rehearsal::is_configuration_unknown) {
-            let rollback = record.put_back.as_ref().filter(|rollback| rollback.times > 0)?;
-            let destination = self.unreachable.get(rollback.unreachable_network.as_ref()?)?;
-            return Some(Obstacle::DestinationUnreachable(destination.as_str()));
-        }
-
-        // The new brokers that the preflight check predicts. If no network lists them, `default` is assumed.
-        let brokers = rehearsal?.changes.iter().find(|change| change.name == BROKERS)?.to.as_deref()?;
-        let destination = self.directory.find(brokers).unwrap_or(NetworkName::of_default());
-        self.unreachable.contains(destination).then(|| Obstacle::DestinationUnreachable(destination.as_str()))
+        let predicted =
+            rehearsal.and_then(|result| result.changes.iter().find(|change| change.name == BROKERS));
+        let destination = match predicted.and_then(|change| change.to.as_deref()) {
+            // If no network lists the new brokers, `default` is assumed.
+            Some(brokers) => self.directory.find(brokers).unwrap_or(NetworkName::of_default()),
+            // Without a prediction, the last attempt shows the destination. An operator's request resets `times`, and
+            // so tries again.
+            None if rehearsal.is_none_or(Rehearsal::is_configuration_unknown) => record
+                .put_back
+                .as_ref()
+                .filter(|rollback| rollback.times > 0)?
+                .unreachable_network
+                .as_ref()?,
+            None => return None,
+        };
+        self.unreachable.get(destination).map(|network| Obstacle::DestinationUnreachable(network.as_str()))
     }
 }
 
@@ -122,4 +126,31 @@ pub(crate) struct ScanCoverage {
     pub networks: BTreeSet<NetworkName>,
     /// The scan has reached every monitored network.
     pub is_whole: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{PartChange, RehearsalReason};
+
+    #[test]
+    fn predicted_move_waits_although_facts_are_unknown() {
+        let east = NetworkName::try_from("east".to_owned()).unwrap();
+        let mut directory = NetworkDirectory::new([("west.example.net", 4222)], None);
+        directory.declare(&east, [("east.example.net", 4222)], true);
+        let networks = NetworkState {
+            directory: Arc::new(directory),
+            unreachable: [east].into(),
+            ..NetworkState::default()
+        };
+
+        let change =
+            PartChange { name: BROKERS.to_owned(), from: None, to: Some("east.example.net:4222".to_owned()) };
+        let result = Rehearsal::new(Some((RehearsalReason::FactsUnknown, String::new())), vec![change]);
+        let record = ServerRecord::default();
+        assert!(matches!(
+            networks.obstacle(&record, Some(&result)),
+            Some(Obstacle::DestinationUnreachable("east"))
+        ));
+    }
 }
