@@ -11,13 +11,17 @@ use tempfile::TempDir;
 use tokio::time::sleep;
 
 use super::staging::{DEAD_BROKER, FLEET_LOGIN, FLEET_PATIENCE, set_broker};
+use crate::cluster::election::make_bucket;
 use crate::cluster::shared::{site, wait_until_sharing};
 use crate::cluster::site::{Member, members};
 use crate::support::site::{PATIENCE, Site};
-use crate::support::{eventually, eventually_within};
+use crate::support::{BrokerOptions, eventually, eventually_within};
 
 /// The releases that can share a cluster with this version.
 const RELEASES: [&str; 1] = ["b3269a25"];
+/// The subjects under which a Choria broker offers the bucket of the leader election.
+const ELECTION_SUBJECTS: &str =
+    r#"mappings: {"choria.streams.STREAM.INFO.>": "$JS.API.STREAM.INFO.>", "choria.streams.$KV.>": "$KV.>"}"#;
 
 /// Two instances that share the work. The one at position `old` runs the release. The first one renews.
 async fn mixed(release: &str, old: usize, yaml: &str) -> (Vec<Member>, Site, TempDir) {
@@ -135,7 +139,9 @@ async fn upgrade_one_at_a_time(release: &str, mode: &str) {
     const SERVERS: usize = 6;
     let program =
         require::success(release, Command::new(repository().join("tools/get-release")).arg(release));
-    let (site, dir) = site();
+    let site = Site::with(BrokerOptions::new().jetstream().extra(ELECTION_SUBJECTS));
+    let dir = tempfile::tempdir().unwrap();
+    make_bucket(&site.broker, Duration::from_secs(6), 1).await;
     set_broker(&site, "true");
     let yaml = format!(
         "cluster: {{mode: {mode}, ttl: 6s}}\nstate_dir: OWN.state\nretry: {{first: 1s, cap: 2s}}\n\
