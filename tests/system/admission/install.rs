@@ -54,7 +54,7 @@ fn readme_binds_the_first_server() {
     let blocks = code_blocks("README.md").into_iter().filter(|(language, _)| language == "sh");
     let commands: String = blocks.map(|(_, text)| text).collect();
     let [init, broker, run, install, hosts] =
-        <[&str; 5]>::try_from(Vec::from_iter(commands.lines())).unwrap();
+        <[&str; 5]>::try_from(commands.lines().collect::<Vec<_>>()).unwrap();
 
     let addresses = format!("localhost:{} --listen 127.0.0.1:{}", free_port(), free_port());
     site.must(&init.replace("choria.example.net", &addresses));
