@@ -5,7 +5,7 @@
 //! This package is the binary `quartermaster-mesh`, which also has the operator's commands. It doesn't depend on
 //! the provisioner.
 //!
-//! Reading order for the client: `files::template`, [`files::archive`], [`files::check`] (validates a plan with its
+//! Reading order for the client: `files::template`, [`files::archive`], `files::check` (validates a plan with its
 //! templates), and `machine::client::module`, whose `Module::reconcile` brings the files of one module up to date.
 
 #![warn(unreachable_pub)]

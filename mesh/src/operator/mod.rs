@@ -3,7 +3,7 @@
 //! In reading order: the [`Site`], which is the operator's directory of keys, and the broker's [`configuration`],
 //! generated from them; creation of the buckets ([`prepare`]) and the registry ([`register`]); template archives
 //! ([`bundle`], [`publish_archive`]); assignments of modules to machines ([`assign()`]); [`set_config`] and
-//! [`bind`], which write values on behalf of their owners; and the state of the [`modules`]. A mesh with its
+//! `bind`, which write values on behalf of their owners; and the state of the [`modules`]. A mesh with its
 //! [`OwnBroker`] also has [`members()`] and a declared state, which the `Operator` changes.
 
 mod access;

@@ -69,7 +69,7 @@ pub(crate) const MAX_KEY: usize = 1_024;
 /// Joins and escapes the parts of a key.
 ///
 /// # Errors
-/// A part is empty, or the key is longer than [`MAX_KEY`].
+/// A part is empty, or the key is longer than `MAX_KEY`.
 pub fn key(parts: &[&str]) -> Result<String, FieldError> {
     if parts.iter().any(|part| part.is_empty()) {
         return Err(FieldError::new("", "a part of the key is empty"));

@@ -2,7 +2,7 @@
 //! services, and the protocol of the engine's socket. See docs/mesh/operations.md.
 //!
 //! Suggested reading order: [`key`]s; assignments with their [`plan`]; the [`registry`] of owners; [`value`]s; the
-//! [`vault`]; [`report`]s; [`ask`]; [`accounts`]; [`signature`]s; the engine's socket ([`fill`]); how machines
+//! [`vault`]; [`report`]s; `ask`; [`accounts`]; [`signature`]s; the engine's socket ([`fill`]); how machines
 //! [`join`]; and how changes reach them in a [`rollout`].
 //!
 //! Unknown JSON fields are ignored, except in plans, where they are reported for the log. Every error says where

@@ -44,7 +44,7 @@ pub enum Outcome {
     Waiting { waiting: Vec<MissingValue> },
     /// The plan can't be applied.
     Failed {
-        /// For people; at most [`MAX_REASON`] bytes.
+        /// For people; at most `MAX_REASON` bytes.
         reason: String,
         /// The time of the next attempt; `None` if it can't succeed without a change.
         #[serde(

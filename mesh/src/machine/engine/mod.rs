@@ -2,7 +2,7 @@
 //!
 //! Suggested reading order: `FileWriter::write` writes the files of one request, as far as `declaration` and
 //! `ownership` allow. `staging` and `removal` decide what each file becomes, and `placement` changes all of
-//! them or none; `disk`, [`ledger`] and `crate::files::managed` are their tools. [`service`] receives the
+//! them or none; `disk`, `ledger` and `crate::files::managed` are their tools. [`service`] receives the
 //! requests, gives each its turn, and notifies programs ([`program`]).
 
 mod checkpoint;
