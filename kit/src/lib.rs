@@ -9,8 +9,8 @@
 //! schema, and the kit checks each request against that schema before the provider sees it.
 //!
 //! ```
-//! use crate::provider::kit::{self, Provider};
-//! use crate::provider::{Execute, Executed, Members, ProviderError, Value};
+//! use quartermaster_kit::provider::kit::{self, Provider};
+//! use quartermaster_kit::provider::{Execute, Executed, Members, ProviderError, Value};
 //!
 //! struct Greeter;
 //!

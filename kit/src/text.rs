@@ -10,7 +10,7 @@ pub const MAX_ERROR_TEXT: usize = 300;
 /// to `max` characters. Shortened text ends with `…`.
 ///
 /// ```
-/// use crate::text::escape_bounded;
+/// use quartermaster_kit::text::escape_bounded;
 /// assert_eq!(escape_bounded("web1\n\u{1b}[31m", 40), "web1\\n\\u{1b}[31m");
 /// assert_eq!(escape_bounded("abcdef", 4), "abc…");
 /// ```

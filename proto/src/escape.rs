@@ -7,7 +7,7 @@
 /// digits. An empty text has no valid token; building a key with it fails.
 ///
 /// ```
-/// use crate::escape::esc;
+/// use quartermaster_proto::escape::esc;
 /// assert_eq!(esc("shell:zsh:normal"), "shell=3Azsh=3Anormal");
 /// assert_eq!(esc("web1.example.com"), "web1=2Eexample=2Ecom");
 /// ```

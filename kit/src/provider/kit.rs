@@ -155,7 +155,7 @@ pub fn serve(
 /// encodes the replies.
 ///
 /// ```
-/// use crate::provider::kit::{HostMessage, Responder};
+/// use quartermaster_kit::provider::kit::{HostMessage, Responder};
 ///
 /// let schema = r#"{"name": "dns", "version": "1.0.0", "protocol": "1", "actions": {"flush": {}}}"#;
 /// let mut responder = Responder::new(schema)?;

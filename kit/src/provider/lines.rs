@@ -18,7 +18,7 @@ pub enum Overlong {
 /// Splits received chunks into lines. Buffers at most the maximum length of a line plus one chunk.
 ///
 /// ```
-/// use crate::provider::{Lines, Overlong};
+/// use quartermaster_kit::provider::{Lines, Overlong};
 /// let mut lines = Lines::new(16, Overlong::Refuse);
 /// lines.push(b"one\r\ntw");
 /// assert_eq!(lines.next_line().unwrap().unwrap(), "one");
@@ -155,7 +155,7 @@ pub struct LogEvent {
 /// of Go and Rust. All other lines are treated as plain text.
 ///
 /// ```
-/// use crate::provider::{Level, LogReader};
+/// use quartermaster_kit::provider::{Level, LogReader};
 /// let mut log = LogReader::default();
 /// let event = log.read(br#"{"level":"warn","msg":"slow zone","zone":"example.test"}"#);
 /// assert_eq!((event.level, event.message.as_str()), (Level::Warn, "slow zone"));

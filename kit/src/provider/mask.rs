@@ -36,7 +36,7 @@ const CHUNK: usize = 256 * 1024;
 /// HTML. `true`, `false` and null are not treated as secrets.
 ///
 /// ```
-/// use crate::provider::{Mask, Value};
+/// use quartermaster_kit::provider::{Mask, Value};
 /// let mask = Mask::new([&Value::from("café/1")]);
 /// assert_eq!(mask.text(r#"{"a":"caf\u00e9\/1","b":"Y2Fmw6kvMQ=="}"#), r#"{"a":"***","b":"***=="}"#);
 /// ```

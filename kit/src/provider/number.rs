@@ -16,7 +16,7 @@ const MAX_ZEROS: i64 = 4_096;
 /// Numbers are compared by value: `1.50` is stored as `1.50`, but equals `1.5`.
 ///
 /// ```
-/// use crate::provider::Number;
+/// use quartermaster_kit::provider::Number;
 /// let number: Number = "9223372036854775808.10".parse().unwrap();
 /// assert_eq!(number.to_string(), "9223372036854775808.10");
 /// assert_eq!(number.normal(), "9223372036854775808.1");

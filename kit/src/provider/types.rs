@@ -12,7 +12,7 @@ use crate::text::escape_bounded;
 /// The printed form is canonical: without white space, and with fields sorted by name.
 ///
 /// ```
-/// use crate::provider::Type;
+/// use quartermaster_kit::provider::Type;
 /// let ty: Type = "object({ status = number, body: string,\n headers = optional(map(string)) })".parse().unwrap();
 /// assert_eq!(ty.to_string(), "object({body=string,headers=optional(map(string)),status=number})");
 /// ```

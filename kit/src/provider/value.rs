@@ -18,7 +18,7 @@ pub type Members = BTreeMap<String, Value>;
 /// Values can be secret: strings are wiped when dropped, and `Debug` only shows types and sizes.
 ///
 /// ```
-/// use crate::provider::{Limits, Value};
+/// use quartermaster_kit::provider::{Limits, Value};
 ///
 /// let record = Value::from_json(r#"{"ttl": 300, "name": "web1"}"#, &Limits::PROVIDER)?;
 ///

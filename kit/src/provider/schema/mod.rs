@@ -27,7 +27,7 @@ pub type Attrs = BTreeMap<String, AttrSchema>;
 /// What a provider declares about itself: its configuration, its actions and its extensions.
 ///
 /// ```
-/// use crate::provider::{Declared as _, Members, Schema, Value};
+/// use quartermaster_kit::provider::{Declared as _, Members, Schema, Value};
 ///
 /// let printed = br#"{"name": "dns", "version": "1.0.0", "protocol": "1", "actions": {"add": {"attrs": {
 ///     "name": {"type": "string", "required": true},

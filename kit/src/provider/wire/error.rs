@@ -21,7 +21,7 @@ const MAX_SHOWN: usize = 200;
 /// logging it. `Display` shows the code and the message, escaped and shortened.
 ///
 /// ```
-/// use crate::provider::{ErrorCode, ProviderError};
+/// use quartermaster_kit::provider::{ErrorCode, ProviderError};
 ///
 /// let error = ProviderError::new(ErrorCode::Unavailable, "the zone is locked")
 ///     .with_detail("a transfer to ns2 is in progress");

@@ -183,7 +183,7 @@ pub struct Invocation {
 /// The result of an action.
 ///
 /// ```
-/// use crate::provider::{Body, Executed, Invocation, Members, Value};
+/// use quartermaster_kit::provider::{Body, Executed, Invocation, Members, Value};
 ///
 /// // The provider has added a record, and says how to remove it.
 /// let record = Members::from([("id".to_owned(), Value::from("r-17"))]);
