@@ -28,7 +28,7 @@ const RECORDED: i64 = 1_795_977_000;
 const NETWORKS: [&str; 3] = ["v1-insecure", "v1-x509", "v2"];
 
 fn vector(name: &str) -> String {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("proto/tests/vectors");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("crates/proto/tests/vectors");
     std::fs::read_to_string(folder.join(name)).unwrap()
 }
 

@@ -12,11 +12,11 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use quartermaster_common::child::Orphans;
 use quartermaster_kit::provider::{Limits, Members, Value};
 use quartermaster_providers::provider::{
     JsonAction, ProviderCall, ProviderHandle, ProviderRequest, ProviderSettings,
 };
-use quartermaster_runtime::child::Orphans;
 use zeroize::Zeroizing;
 
 /// Duration of each throughput measurement.

@@ -7,8 +7,8 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use quartermaster_runtime::child::AccountDirectory;
-pub(crate) use quartermaster_runtime::child::{AccountError, UnixAccount};
+use quartermaster_common::child::AccountDirectory;
+pub(crate) use quartermaster_common::child::{AccountError, UnixAccount};
 use rustix::fs::{Access, access};
 use rustix::process::{getegid, geteuid};
 

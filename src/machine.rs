@@ -12,7 +12,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use quartermaster_actors::link::SystemResolver;
-use quartermaster_runtime::child::system_tool;
+use quartermaster_common::child::system_tool;
 
 /// The context of this process on the real machine.
 pub fn system_context() -> SystemContext<'static> {

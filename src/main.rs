@@ -8,5 +8,5 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    quartermaster_runtime::cli::start::<quartermaster::cli::Command>()
+    quartermaster_common::cli::start::<quartermaster::cli::Command>()
 }

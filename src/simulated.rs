@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use clap::{FromArgMatches as _, Subcommand as _};
-use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::exit::Exit;
 
 use crate::app::NetworkAccess;
 use crate::commands::control::{VerbCommand, run_over};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::helper_support::{Seen, alive_in, eventually, script};
 use quartermaster_actors::helper::{HelperError, HelperSettings, Orphans, RunEnding, execute};
-use quartermaster_testkit::files::{write_program, write_script};
+use quartermaster_test_support::files::{write_program, write_script};
 
 const SHORT: Duration = Duration::from_secs(3);
 /// A timeout that no test reaches, so that the run has to end for another reason.

@@ -9,12 +9,12 @@ use quartermaster_actors::helper::{
     HelperError, HelperHandle, HelperParts, HelperRun, HelperSettings, RunHelper,
 };
 use quartermaster_actors::metrics::Recorder;
+use quartermaster_common::child::Orphans;
 use quartermaster_proto::choria::Identity;
 use quartermaster_providers::provider::{ProviderHandle, ProviderSettings};
-use quartermaster_runtime::child::Orphans;
-use quartermaster_testkit::files::set_mode;
-use quartermaster_testkit::require;
-use quartermaster_testkit::wait::eventually;
+use quartermaster_test_support::files::set_mode;
+use quartermaster_test_support::require;
+use quartermaster_test_support::wait::eventually;
 use tempfile::TempDir;
 use tokio::sync::watch;
 
@@ -30,7 +30,8 @@ impl Helper {
     fn of(code: &str) -> Self {
         let dir = TempDir::new().unwrap();
         let program = dir.path().join("provider");
-        fs::write(dir.path().join("kit.py"), include_str!("../../providers/tests/host/kit.py")).unwrap();
+        fs::write(dir.path().join("kit.py"), include_str!("../../crates/providers/tests/host/kit.py"))
+            .unwrap();
         fs::write(&program, format!("#!{} -Ss\nfrom kit import *\n{code}\n", require::python().display()))
             .unwrap();
         set_mode(&program, 0o755);

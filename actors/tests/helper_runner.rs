@@ -11,10 +11,10 @@ use quartermaster_actors::helper::{
 };
 use quartermaster_actors::metrics::{EventLog, Recorder};
 use quartermaster_actors::model::PausedBy;
-use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::supervise::{
+use quartermaster_common::supervise::{
     Ending, Force, Overseer, OverseerHandle, OverseerSettings, RestartPolicy, release_blocked_threads,
 };
+use quartermaster_proto::choria::Identity;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 

@@ -9,10 +9,10 @@ use quartermaster_actors::journal::{
 };
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::PausedBy;
-use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::supervise::{
+use quartermaster_common::supervise::{
     Ending, Force, Overseer, OverseerHandle, OverseerSettings, release_blocked_threads,
 };
+use quartermaster_proto::choria::Identity;
 use tempfile::TempDir;
 
 const SOON: Duration = Duration::from_secs(20);
@@ -80,7 +80,7 @@ impl SupervisedJournal {
     }
 
     async fn until(&self, reached: impl Fn(&Self) -> bool) {
-        quartermaster_testkit::wait::eventually("the state is reached", || reached(self)).await;
+        quartermaster_test_support::wait::eventually("the state is reached", || reached(self)).await;
     }
 
     async fn stop(self) {

@@ -9,8 +9,8 @@ use std::path::Path;
 use async_nats::HeaderMap;
 use aws_lc_rs::hmac;
 use nkeys::{KeyPair, KeyPairType, decode_seed};
+use quartermaster_common::file::{SMALL_FILE, read_any_text};
 use quartermaster_kit::time::WallClock;
-use quartermaster_runtime::file::{SMALL_FILE, read_any_text};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 

@@ -7,6 +7,7 @@ use async_nats::{Client, jetstream};
 use base64::Engine as _;
 use bytes::Bytes;
 use futures::StreamExt as _;
+use quartermaster_common::clock::now;
 use quartermaster_mesh::bus::fetch::Fetcher;
 use quartermaster_mesh::bus::{Bus, StreamEvent, StreamFilter, watch};
 use quartermaster_mesh::files::archive::FetchError;
@@ -19,7 +20,6 @@ use quartermaster_mesh::wire::registry::{RegistryEntry, ValueSource, VaultSource
 use quartermaster_mesh::wire::report::MissingReason;
 use quartermaster_mesh::wire::signature::next_serial;
 use quartermaster_mesh::wire::vault::{GetReply, GetRequest};
-use quartermaster_runtime::clock::now;
 use tokio::sync::mpsc;
 
 use crate::support::{MeshBroker, vault_site::machine_key};
@@ -275,7 +275,7 @@ async fn t18_a_secret_is_asked_for_in_the_own_name_and_only_its_box_crosses_the_
     let latest = format!("s3cret@{}", next_serial(0, at) + 5 * 60 * 1_000);
     // The broker may not have the subscription yet.
     let first = || async { shown(&client.ask(&source, &name, 81, at).await) };
-    quartermaster_testkit::wait::eventually_equals("s3cret@3".to_owned(), first).await;
+    quartermaster_test_support::wait::eventually_equals("s3cret@3".to_owned(), first).await;
     for expected in ["absent", "refused no", "nothing", "nothing", "nothing", &latest, "nothing"] {
         assert_eq!(shown(&client.ask(&source, &name, 81, at).await), expected);
     }

@@ -13,7 +13,7 @@ use quartermaster_mesh::vault::{
     kv::{KvAuth, KvClient, KvSettings},
     service::ExternalStore as _,
 };
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 use serde_json::json;
 
 const NAME: &str = "own/forge/pw";

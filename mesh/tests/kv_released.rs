@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use quartermaster_mesh::vault::kv::{KvAuth, KvClient, KvSettings};
 use quartermaster_mesh::vault::service::ExternalStore as _;
-use quartermaster_testkit::kv_lab::{KvLab, MOUNT, private};
+use quartermaster_test_support::kv_lab::{KvLab, MOUNT, private};
 use serde_json::json;
 
 const NAME: &str = "own/forge/pw";

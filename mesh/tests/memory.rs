@@ -9,13 +9,13 @@ use std::{
     time::Duration,
 };
 
+use quartermaster_common::clock::now;
 use quartermaster_mesh::vault::{
     SecretValue,
     service::{AdminReply, AdminRequest, run},
 };
-use quartermaster_runtime::clock::now;
-use quartermaster_testkit::process::KillOnDrop;
-use quartermaster_testkit::require;
+use quartermaster_test_support::process::KillOnDrop;
+use quartermaster_test_support::require;
 use rustix::process::Signal;
 
 use crate::support::{
@@ -143,7 +143,7 @@ fn nothing_of_a_secret_is_left_in_the_engines_memory_when_its_file_is_written() 
         let unwiped: Vec<_> = counts.iter().filter(|(name, count)| *name != "toml" && *count > 0).collect();
         assert!(unwiped.is_empty(), "round {round}: {unwiped:?} of {counts:?}");
     }
-    quartermaster_testkit::wait::eventually_blocking("the status is written", || {
+    quartermaster_test_support::wait::eventually_blocking("the status is written", || {
         engine.at("state/status.json").exists()
     });
 }

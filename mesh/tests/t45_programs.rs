@@ -11,8 +11,8 @@ use quartermaster_mesh::machine::engine::program::{ActionError, SystemRunner};
 use quartermaster_mesh::wire::plan::OnChange;
 use quartermaster_mesh::wire::report::ProgramResult::{Done, Failed};
 use quartermaster_mesh::wire::report::{Action, ProgramResult};
-use quartermaster_testkit::files::{set_mode, write_script};
-use quartermaster_testkit::require;
+use quartermaster_test_support::files::{set_mode, write_script};
+use quartermaster_test_support::require;
 use rustix::process::Signal;
 use serde_json::json;
 

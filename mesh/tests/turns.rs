@@ -7,8 +7,8 @@ use std::os::unix::net::UnixStream;
 use std::process::Command;
 
 use quartermaster_mesh::wire::fill::{Body, Reply, Written};
-use quartermaster_testkit::files::write_script;
-use quartermaster_testkit::require;
+use quartermaster_test_support::files::write_script;
+use quartermaster_test_support::require;
 
 use crate::support::engine::{Engine, eventually_blocking};
 

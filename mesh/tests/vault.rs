@@ -12,14 +12,14 @@ use std::{
     time::Duration,
 };
 
+use quartermaster_common::clock::now;
 use quartermaster_mesh::vault::{
     kv::KvSettings,
     service::{AdminReply, AdminRequest, run},
 };
 use quartermaster_mesh::wire::key;
 use quartermaster_mesh::wire::vault::GetReply;
-use quartermaster_runtime::clock::now;
-use quartermaster_testkit::wait::eventually;
+use quartermaster_test_support::wait::eventually;
 use serde_json::json;
 
 use crate::support::{

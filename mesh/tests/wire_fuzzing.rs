@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use quartermaster_mesh::wire::fuzzing::BODIES;
-use quartermaster_testkit::fuzzing::{documents, survives};
+use quartermaster_test_support::fuzzing::{documents, survives};
 
 /// Keys and values of the mesh.
 const MESH_SEEDS: [&str; 24] = [

@@ -22,12 +22,12 @@ use quartermaster_actors::preflight::BindingLookup;
 use quartermaster_actors::rollout::{FleetLogin, Rollout, RolloutSettings, RunningServers};
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::vault::{PkiWatch, VaultEnvironment, VaultHandle, VaultKeeper};
+use quartermaster_common::child::Orphans;
+use quartermaster_common::clock::unix_ms;
+use quartermaster_common::supervise::{ChildSpec, RestartPolicy, Slot, SupervisedChild};
 use quartermaster_proto::choria::event::EventKind;
 use quartermaster_proto::choria::subject;
 use quartermaster_providers::provider::ProviderHandle;
-use quartermaster_runtime::child::Orphans;
-use quartermaster_runtime::clock::unix_ms;
-use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Slot, SupervisedChild};
 use tokio::sync::watch;
 
 use super::cluster::{self, ClusterActors};
@@ -229,7 +229,7 @@ pub(super) fn build(
         control: control.clone(),
         journal: journal.clone(),
         recorder: recorder.clone(),
-        clock: Arc::new(quartermaster_runtime::clock::now),
+        clock: Arc::new(quartermaster_common::clock::now),
         once_steps: config.steps.all().filter(|step| step.once).map(|step| step.name.clone()).collect(),
         authorization_checker: rollout::authorization_checker(config),
         fact_reader: config.fleet.is_some().then(|| Arc::clone(&rehearser).fact_reader()),

@@ -14,7 +14,7 @@ use quartermaster_actors::fleet::FleetHandle;
 use quartermaster_actors::host::ClaimPort;
 use quartermaster_actors::link::{BucketSpec, LinkHandle};
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_runtime::supervise::{RestartPolicy, SupervisedChild};
+use quartermaster_common::supervise::{RestartPolicy, SupervisedChild};
 
 use crate::config::ClusterMode;
 use crate::config::settings::Config;

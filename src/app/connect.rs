@@ -14,10 +14,10 @@ use quartermaster_actors::link::{
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::NetworkName;
 use quartermaster_actors::vault::{PkiReview, VaultEnvironment, VaultError, VaultHandle, VaultSettings};
-use quartermaster_kit::time::rounded;
-use quartermaster_runtime::supervise::{
+use quartermaster_common::supervise::{
     Overseer, OverseerHandle, OverseerSettings, RestartPolicy, Slot, SupervisedChild,
 };
+use quartermaster_kit::time::rounded;
 
 use super::build::build_link;
 use super::fleet_networks::{self, NetworkLinks};
@@ -66,7 +66,7 @@ pub(crate) fn connect_check(config: &Config) -> Result<(ConnectReport, LoginFind
     actix_rt::System::new().block_on(async {
         let recorder = Recorder::new(&config.site).map_err(|error| ConnectError {
             key: "site",
-            what: quartermaster_runtime::text::chain(&error),
+            what: quartermaster_common::text::chain(&error),
             help: String::new(),
         })?;
 
@@ -84,7 +84,7 @@ pub(crate) fn connect_check(config: &Config) -> Result<(ConnectReport, LoginFind
 
         tokio::time::sleep(REFUSED_WITHIN).await;
         let logins = service::logins(config, &link, &fleet, control.as_ref());
-        let findings = logins.findings(quartermaster_runtime::clock::now().seconds());
+        let findings = logins.findings(quartermaster_common::clock::now().seconds());
 
         overseer.stop(STOP_WITHIN).await;
         let report = report?;
@@ -130,7 +130,7 @@ async fn check_network(network: &NetworkLinks) -> Result<(ConnectReport, LoginFi
     tokio::time::sleep(REFUSED_WITHIN).await;
     let links = network.links.iter().map(|link| (network.section, link.clone())).collect();
     let logins = BrokerConnections { links, announcements: String::new() };
-    Ok((report, logins.findings(quartermaster_runtime::clock::now().seconds())))
+    Ok((report, logins.findings(quartermaster_common::clock::now().seconds())))
 }
 
 /// Asks the external Vault server that signs certificates about its token, role and CA. It needs no broker.
@@ -144,7 +144,7 @@ pub(crate) fn pki_check(config: &Config) -> Result<PkiReview, VaultError> {
 async fn try_signing(config: &Config, vault: &VaultHandle) -> Result<(), ConnectError> {
     let failed = |key, page: &str, error: VaultError| ConnectError {
         key,
-        what: quartermaster_runtime::text::chain(&error),
+        what: quartermaster_common::text::chain(&error),
         help: format!("see docs/{page}"),
     };
 

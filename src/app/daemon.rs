@@ -7,10 +7,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use quartermaster_actors::metrics::MetricsHandle;
 use quartermaster_actors::rules::Rules;
-use quartermaster_runtime::child::Orphans;
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::supervise::{Overseer, OverseerHandle};
-use quartermaster_runtime::telemetry::LogTarget;
+use quartermaster_common::child::Orphans;
+use quartermaster_common::exit::Exit;
+use quartermaster_common::supervise::{Overseer, OverseerHandle};
+use quartermaster_common::telemetry::LogTarget;
 
 use super::build::{AppParts, build};
 use super::network::NetworkAccess;

@@ -11,9 +11,9 @@ use quartermaster_actors::vault::{
     DeclaredNetworks, KnownNetwork, LoginFile, Security, TlsMode, VaultEnvironment, VaultFault,
     VaultSettings, VaultSeverity, examine_fleet, examine_keys, own_certificate,
 };
+use quartermaster_common::clock;
+use quartermaster_common::supervise::{RestartPolicy, SupervisedChild};
 use quartermaster_proto::helper::OwnBrokers;
-use quartermaster_runtime::clock;
-use quartermaster_runtime::supervise::{RestartPolicy, SupervisedChild};
 
 use super::network::NetworkAccess;
 use super::{service, settings};

@@ -34,15 +34,15 @@ use actix_rt::Arbiter;
 use quartermaster_actors::fleet::{FleetHandle, HOST_PING_EVERY};
 use quartermaster_actors::link::{AgentDeadlines, LinkHandle, LinkSettings, Servers};
 use quartermaster_actors::rules::Rules;
+use quartermaster_common::child::Orphans;
+use quartermaster_common::exit::Exit;
+use quartermaster_common::notify;
+use quartermaster_common::notify::StatusReporter;
+use quartermaster_common::signals::Signals;
+use quartermaster_common::supervise::{OverseerHandle, OverseerSettings, Watchdog};
+use quartermaster_common::telemetry::LogTarget;
 use quartermaster_proto::choria::event::{Event, EventFormat, EventKind};
 use quartermaster_proto::choria::{Generation, event, subject};
-use quartermaster_runtime::child::Orphans;
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::notify;
-use quartermaster_runtime::notify::StatusReporter;
-use quartermaster_runtime::signals::Signals;
-use quartermaster_runtime::supervise::{OverseerHandle, OverseerSettings, Watchdog};
-use quartermaster_runtime::telemetry::LogTarget;
 
 pub use self::build::ActorSlots;
 pub(crate) use self::connect::{
@@ -110,7 +110,7 @@ pub(crate) fn run(config: &Config, options: &RunOptions, rules: Option<Rules>) -
         match App::start(config, options, rules) {
             Ok(app) => app.serve().await,
             Err(error) => {
-                let why = quartermaster_runtime::text::chain(&error);
+                let why = quartermaster_common::text::chain(&error);
                 let help = match error {
                     AppError::Web(_) => "; `quartermaster check` shows what to change",
                     _ => "",
@@ -257,7 +257,7 @@ fn announce(identity: &str, link: &LinkHandle) {
             id: uuid::Uuid::new_v4().to_string(),
             identity,
             component: COMPONENT.to_owned(),
-            timestamp: quartermaster_runtime::clock::now().seconds(),
+            timestamp: quartermaster_common::clock::now().seconds(),
             version: Some(env!("CARGO_PKG_VERSION").to_owned()),
             new_version: None,
         };

@@ -26,7 +26,7 @@ impl NetworkAccess {
         observer: LinkObserver,
     ) -> LinkParts {
         let Self { broker, resolver } = self.clone();
-        let clock = Arc::new(quartermaster_runtime::clock::now);
+        let clock = Arc::new(quartermaster_common::clock::now);
         LinkParts { broker, resolver, ..LinkParts::real(credentials, clock, observer) }
     }
 }

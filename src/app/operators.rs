@@ -19,9 +19,9 @@ use quartermaster_actors::journal::Seal;
 use quartermaster_actors::rules::AdminList;
 use quartermaster_actors::service::{EndpointKind, EndpointReply, EndpointRequest, RequestHandler};
 use quartermaster_actors::vault::Security;
-use quartermaster_runtime::clock;
-use quartermaster_runtime::file::{SMALL_FILE, read_text};
-use quartermaster_runtime::threads::spawn_blocking;
+use quartermaster_common::clock;
+use quartermaster_common::file::{SMALL_FILE, read_text};
+use quartermaster_common::threads::spawn_blocking;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

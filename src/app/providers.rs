@@ -5,9 +5,9 @@ use std::path::Path;
 use actix::Actor as _;
 use actix_rt::Arbiter;
 use quartermaster_actors::metrics::{MetricsError, Recorder};
+use quartermaster_common::child::Orphans;
+use quartermaster_common::supervise::{RestartPolicy, SupervisedChild};
 use quartermaster_providers::provider::{ProviderHandle, ProviderParts, ProviderRunner, ProviderSettings};
-use quartermaster_runtime::child::Orphans;
-use quartermaster_runtime::supervise::{RestartPolicy, SupervisedChild};
 use serde_json::Value;
 
 use crate::app::trace::{TraceError, TraceFile};

@@ -47,7 +47,7 @@ impl From<&OperateError> for ErrorBody {
         Self {
             code: error.code().to_owned(),
             status: error.status(),
-            message: quartermaster_runtime::text::chain(error),
+            message: quartermaster_common::text::chain(error),
             at: error.at().map(str::to_owned),
         }
     }

@@ -13,8 +13,8 @@ use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::OwnCredential;
 use quartermaster_actors::rollout::{AuthorizationChecker, InstancePort, SharedStore};
 use quartermaster_actors::vault::{LoginFile, PkiWatch, VaultEnvironment, VaultHandle};
-use quartermaster_runtime::supervise::{RestartPolicy, SupervisedChild};
-use quartermaster_runtime::text::chain;
+use quartermaster_common::supervise::{RestartPolicy, SupervisedChild};
+use quartermaster_common::text::chain;
 
 use super::cluster::ClusterActors;
 use super::fleet_networks::NetworkCredentials;
@@ -157,7 +157,7 @@ pub(super) fn admissions(
     recorder: &Recorder,
 ) -> Option<Arc<Admissions>> {
     let settings = config.effective_admission()?;
-    let clock = Arc::new(quartermaster_runtime::clock::now);
+    let clock = Arc::new(quartermaster_common::clock::now);
     let bucket = shared
         .map(|shared| AdmissionBucket::new(shared.link.clone(), shared.bucket.clone(), &settings.secret));
     Some(Arc::new(settings.open(bucket, journal.clone(), recorder.clone(), clock)))

@@ -12,11 +12,11 @@ use quartermaster_actors::link::{LinkHandle, LinkObserver};
 use quartermaster_actors::model::LinkEvent;
 use quartermaster_actors::service::{OPEN_TO_ALL, ServiceHandle, ServiceSettings};
 use quartermaster_actors::vault::VaultEnvironment;
+use quartermaster_common::clock::rfc3339;
+use quartermaster_common::config::Choice as _;
+use quartermaster_common::supervise::{OverseerHandle, RestartPolicy, SupervisedChild};
 use quartermaster_proto::choria::event::EventKind;
 use quartermaster_proto::choria::subject;
-use quartermaster_runtime::clock::rfc3339;
-use quartermaster_runtime::config::Choice as _;
-use quartermaster_runtime::supervise::{OverseerHandle, RestartPolicy, SupervisedChild};
 
 use super::build::AppParts;
 use super::network::NetworkAccess;
@@ -114,7 +114,7 @@ fn service_settings(config: &Config, link: &LinkHandle, responder: &ControlRespo
         description: "Provisions Choria servers",
         metadata: BTreeMap::from(metadata.map(|(key, value)| (key.to_owned(), value))),
         endpoints: responder::endpoints(&prefix, &instance),
-        started: rfc3339(quartermaster_runtime::clock::now().seconds()),
+        started: rfc3339(quartermaster_common::clock::now().seconds()),
         handler: responder.handler(),
         busy: responder.busy(),
         link: link.clone(),
@@ -197,7 +197,7 @@ fn cluster_source(config: &Config, parts: &AppParts) -> StatusSource<ClusterView
     let instance = config.identity.clone();
 
     Arc::new(move || {
-        let of_logins = logins.findings(quartermaster_runtime::clock::now().seconds());
+        let of_logins = logins.findings(quartermaster_common::clock::now().seconds());
         let findings = of_logins.into_iter().map(|(_, finding)| finding).chain(files.findings(&instance));
         let of_networks = rollout.network_health_problems().into_iter().map(Finding::of_network);
         ClusterView { findings: findings.chain(of_networks).collect(), ..cluster.view() }
@@ -216,7 +216,7 @@ fn warning_source(config: &Config, parts: &AppParts) -> StatusSource<Vec<String>
             warnings.push(JOURNAL_NOT_DURABLE.to_owned());
         }
         warnings.extend(rules.as_ref().and_then(|rules| rules.warning()));
-        warnings.extend(replies.warning(quartermaster_runtime::clock::now().seconds()));
+        warnings.extend(replies.warning(quartermaster_common::clock::now().seconds()));
         warnings
     })
 }

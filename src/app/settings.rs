@@ -22,13 +22,13 @@ use quartermaster_actors::rules::{Rules, RulesSite};
 use quartermaster_actors::vault::{
     KnownNetwork, PROVISIONER_USER, Security, TlsMode, VaultSettings, own_certificate,
 };
+use quartermaster_common::config::Faults;
 use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::csr::CsrPolicy;
 use quartermaster_proto::helper::OwnBrokers;
 use quartermaster_providers::provider::{
     HELPER_PROVIDER, HELPER_WINDOW, ProviderSettings, ProviderSource, StartMode,
 };
-use quartermaster_runtime::config::Faults;
 
 use super::fleet_networks;
 use crate::config::settings::Config;

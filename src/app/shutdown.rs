@@ -17,12 +17,12 @@ use std::time::Duration;
 use quartermaster_actors::election::ElectionHandle;
 use quartermaster_actors::fleet::{FleetSnapshot, HostQuery, HostView};
 use quartermaster_actors::model::{HostState, Step};
-use quartermaster_runtime::cli::out::{same_file, say};
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::notify;
-use quartermaster_runtime::signals::Signals;
-use quartermaster_runtime::supervise::OverseerHandle;
-use quartermaster_runtime::telemetry::LogTarget;
+use quartermaster_common::cli::out::{same_file, say};
+use quartermaster_common::exit::Exit;
+use quartermaster_common::notify;
+use quartermaster_common::signals::Signals;
+use quartermaster_common::supervise::OverseerHandle;
+use quartermaster_common::telemetry::LogTarget;
 
 use super::STOP_WITHIN;
 use super::build::AppParts;

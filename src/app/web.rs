@@ -14,10 +14,10 @@ use std::time::{Duration, Instant};
 use actix_rt::Arbiter;
 use parking_lot::Mutex;
 use quartermaster_actors::metrics::MetricsHandle;
+use quartermaster_common::file::{SMALL_FILE, decode, read_any_text};
+use quartermaster_common::tls::{KeyPairError, certified_key};
 use quartermaster_proto::choria::certificate::certificates;
 use quartermaster_proto::choria::pem::{PemError, private_key};
-use quartermaster_runtime::file::{SMALL_FILE, decode, read_any_text};
-use quartermaster_runtime::tls::{KeyPairError, certified_key};
 use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs;
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -193,7 +193,7 @@ impl ReloadingCertificate {
                 tracing::info!(component = "web", "Loaded the new certificate of the web listener");
             }
             Err(error) => {
-                let error = quartermaster_runtime::text::chain(&error);
+                let error = quartermaster_common::text::chain(&error);
                 tracing::error!(
                     component = "web",
                     "The new certificate cannot be used, keeping the old one: {error}"
@@ -297,7 +297,7 @@ mod tests {
         assert!(matches!(read_certificate(&files), Err(ListenTlsError::Read(..))));
         write(&files, "one.example.net");
         std::fs::write(&files.certificate, "").unwrap();
-        let empty = quartermaster_runtime::text::causes(&read_certificate(&files).unwrap_err());
+        let empty = quartermaster_common::text::causes(&read_certificate(&files).unwrap_err());
         assert!(
             empty.ends_with("c.pem` cannot be used: it does not contain a certificate in PEM"),
             "{empty}"

@@ -14,13 +14,13 @@ use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 
 use clap::{Parser, Subcommand, ValueEnum};
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::cli::{AnyCommand, CommandLine, LogArgs, Program, log_to_stderr, parse};
-use quartermaster_runtime::config::Faults;
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::telemetry;
-use quartermaster_runtime::telemetry::{LogConfig, LogLevel};
-use quartermaster_runtime::text::causes;
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::cli::{AnyCommand, CommandLine, LogArgs, Program, log_to_stderr, parse};
+use quartermaster_common::config::Faults;
+use quartermaster_common::exit::Exit;
+use quartermaster_common::telemetry;
+use quartermaster_common::telemetry::{LogConfig, LogLevel};
+use quartermaster_common::text::causes;
 
 use crate::app::RunOptions;
 use crate::commands::check::{CheckArgs, Style, load_and_examine, render};

@@ -5,7 +5,7 @@
 use std::ffi::OsString;
 
 use clap::error::ErrorKind;
-use quartermaster_runtime::cli::skip_global_flags;
+use quartermaster_common::cli::skip_global_flags;
 
 /// The error for a command line whose command is in another binary. The first argument is the name of this binary.
 pub(super) fn refusal(arguments: &[OsString]) -> Option<clap::Error> {

@@ -1,5 +1,5 @@
 use clap::CommandFactory as _;
-use quartermaster_runtime::telemetry::LogFormat;
+use quartermaster_common::telemetry::LogFormat;
 
 use super::*;
 

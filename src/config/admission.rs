@@ -4,8 +4,8 @@
 
 use quartermaster_actors::admission::{AdmissionSettings, EvidenceRequirement, NewNames};
 use quartermaster_actors::rollout::DuplicatePolicy;
-use quartermaster_runtime::config::{FaultKind, Faults};
-use quartermaster_runtime::file::{SMALL_FILE, read_text};
+use quartermaster_common::config::{FaultKind, Faults};
+use quartermaster_common::file::{SMALL_FILE, read_text};
 use secrecy::ExposeSecret as _;
 
 use super::sections::ClusterMode;

@@ -4,8 +4,8 @@
 //! the sender's certificate, and looks it up in its action policies. An instance's own name is `identity` in
 //! choria.cfg.
 
+use quartermaster_common::config::Faults;
 use quartermaster_proto::choria::certificate::CertificateFacts;
-use quartermaster_runtime::config::Faults;
 
 /// By default, Choria servers only accept callers whose names end like this.
 const CLIENT_ENDINGS: [&str; 2] = [".mcollective", ".choria"];

@@ -6,8 +6,8 @@
 use std::path::{Path, PathBuf};
 
 use quartermaster_actors::vault::{LocalCa, VaultPki};
+use quartermaster_common::config::Faults;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::config::Faults;
 
 use crate::config::settings::Config;
 

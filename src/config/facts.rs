@@ -3,8 +3,8 @@
 //! Facts are kept for rehearsals. The instances of a cluster share them, and so need a secret that all of
 //! them have and servers don't.
 
-use quartermaster_runtime::config::{FaultKind, Faults};
-use quartermaster_runtime::file::{SMALL_FILE, read_text};
+use quartermaster_common::config::{FaultKind, Faults};
+use quartermaster_common::file::{SMALL_FILE, read_text};
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::admission::MIN_SECRET;

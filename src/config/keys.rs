@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::sync::LazyLock;
 
-use quartermaster_runtime::config::setting::{KeyDefinition, SettingType as _};
+use quartermaster_common::config::setting::{KeyDefinition, SettingType as _};
 
 use super::settings;
 

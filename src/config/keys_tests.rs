@@ -2,8 +2,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quartermaster_runtime::config::fault::Severity;
-use quartermaster_runtime::config::{Faults, yaml};
+use quartermaster_common::config::fault::Severity;
+use quartermaster_common::config::{Faults, yaml};
 use regex::Regex;
 
 use super::*;
@@ -184,7 +184,7 @@ fn texts(folder: &Path, found: &mut Vec<(PathBuf, String)>) {
 fn every_key_that_messages_and_documentation_name_exists() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut found = Vec::new();
-    for folder in ["src", "actors/src", "providers/src", "runtime/src", "docs", "packaging"] {
+    for folder in ["src", "actors/src", "crates/providers/src", "crates/common/src", "docs", "packaging"] {
         texts(&root.join(folder), &mut found);
     }
     // Not sections: in expressions, `steps.` is followed by the name of a step, and `providers.lock` is a

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use quartermaster_actors::link::Servers;
 use quartermaster_actors::vault::Security;
+use quartermaster_common::config::SettingType as _;
+use quartermaster_common::telemetry::{LogLevel, LogTarget};
 use quartermaster_proto::choria::Generation;
-use quartermaster_runtime::config::SettingType as _;
-use quartermaster_runtime::telemetry::{LogLevel, LogTarget};
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::loading::Loaded;
@@ -106,8 +106,8 @@ fn cfg(text: &str) -> Case {
     case(&format!("{HELPER}{PASSWORD}"), text)
 }
 
-use quartermaster_runtime::config::Severity;
-use quartermaster_runtime::config::Severity::{Error, Warning};
+use quartermaster_common::config::Severity;
+use quartermaster_common::config::Severity::{Error, Warning};
 
 #[rustfmt::skip]
 mod refused {

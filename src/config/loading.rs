@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use quartermaster_runtime::config::yaml::{self, YamlNode, YamlValue};
-use quartermaster_runtime::config::{Fault, Faults, SettingType as _, Severity};
-use quartermaster_runtime::file::{NotUnicode, SMALL_FILE, decode, read_bytes};
+use quartermaster_common::config::yaml::{self, YamlNode, YamlValue};
+use quartermaster_common::config::{Fault, Faults, SettingType as _, Severity};
+use quartermaster_common::file::{NotUnicode, SMALL_FILE, decode, read_bytes};
 
 use super::keys::KEYS;
 use super::settings::Config;

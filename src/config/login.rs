@@ -6,9 +6,9 @@
 
 use std::path::Path;
 
-use quartermaster_runtime::config::{Fault, Faults, yaml};
-use quartermaster_runtime::file::{SMALL_FILE, read_text};
-use quartermaster_runtime::suggest::misspells;
+use quartermaster_common::config::{Fault, Faults, yaml};
+use quartermaster_common::file::{SMALL_FILE, read_text};
+use quartermaster_common::suggest::misspells;
 
 use super::keys::KEYS;
 use super::schema;

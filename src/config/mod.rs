@@ -2,7 +2,7 @@
 //! and the commands load them the same way.
 //!
 //! Each key of the YAML file is defined once, as a field of a struct in `settings` or `sections`, or in the
-//! settings of the part that uses it; [`quartermaster_runtime::config`] explains how. `rules` checks combinations
+//! settings of the part that uses it; [`quartermaster_common::config`] explains how. `rules` checks combinations
 //! of keys. `choria_cfg` reads choria.cfg and the files it includes, and `network` checks its values. `loading`
 //! runs all of these.
 

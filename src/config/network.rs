@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use quartermaster_actors::link::{ServerAddress, Servers};
 use quartermaster_actors::vault::{ClientTls, LegacyNames, PROVISIONER_USER, Security, own_certificate};
+use quartermaster_common::config::fault::Faults;
+use quartermaster_common::suggest::near;
 use quartermaster_proto::choria::{Generation, Identity};
-use quartermaster_runtime::config::fault::Faults;
-use quartermaster_runtime::suggest::near;
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::callers::certified_name;

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use quartermaster_actors::link::{ServerAddress, Servers};
 use quartermaster_actors::model::{NetworkDirectory, NetworkName};
 use quartermaster_actors::vault::Security;
-use quartermaster_runtime::config::fault::Faults;
-use quartermaster_runtime::section;
+use quartermaster_common::config::fault::Faults;
+use quartermaster_common::section;
 
 use super::rollout::{FleetConfig, check_collectives};
 use super::sections::Brokers;

@@ -6,10 +6,10 @@
 use std::ops::Deref;
 use std::sync::LazyLock;
 
+use quartermaster_common::config::setting::text;
+use quartermaster_common::config::yaml::{YamlNode, YamlValue};
+use quartermaster_common::config::{Faults, SettingType};
 use quartermaster_proto::choria::csr::deny_pattern;
-use quartermaster_runtime::config::setting::text;
-use quartermaster_runtime::config::yaml::{YamlNode, YamlValue};
-use quartermaster_runtime::config::{Faults, SettingType};
 use regex::{Regex, RegexBuilder};
 use serde_json::Value as Json;
 

@@ -5,10 +5,10 @@ use std::num::NonZeroUsize;
 use std::path::Path;
 use std::time::Duration;
 
+use quartermaster_common::config::fault::Severity;
+use quartermaster_common::config::{Faults, SettingType as _, yaml};
 use quartermaster_providers::builtin::Builtin;
 use quartermaster_providers::provider::{ProviderCompat, ProviderConfine, ProviderSettings, *};
-use quartermaster_runtime::config::fault::Severity;
-use quartermaster_runtime::config::{Faults, SettingType as _, yaml};
 use secrecy::ExposeSecret as _;
 
 use crate::config::settings::Config;

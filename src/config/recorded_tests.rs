@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::path::Path;
 
-use quartermaster_runtime::config::setting::SettingType as _;
-use quartermaster_runtime::config::yaml;
-use quartermaster_runtime::section;
-use quartermaster_runtime::shell::split;
+use quartermaster_common::config::setting::SettingType as _;
+use quartermaster_common::config::yaml;
+use quartermaster_common::section;
+use quartermaster_common::shell::split;
 use serde_json::{Value as Json, json};
 
 use super::choria_cfg;

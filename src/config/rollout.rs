@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use quartermaster_actors::rollout::DuplicatePolicy;
 use quartermaster_actors::vault::Security;
+use quartermaster_common::config::fault::Faults;
+use quartermaster_common::section;
 use quartermaster_proto::choria::subject;
-use quartermaster_runtime::config::fault::Faults;
-use quartermaster_runtime::section;
 
 use super::callers::check_callers;
 use super::networks::NetworkConfig;

@@ -9,13 +9,13 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use quartermaster_actors::link::ServerAddress;
+use quartermaster_common::config::FaultKind;
+use quartermaster_common::config::fault::Faults;
+use quartermaster_common::config::setting::Choice as _;
 use quartermaster_kit::provider::{Mask, Value};
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::csr::IDENTITY;
 use quartermaster_providers::provider::{HELPER_PROVIDER, HELPER_WINDOW, ProviderSource, check_variables};
-use quartermaster_runtime::config::FaultKind;
-use quartermaster_runtime::config::fault::Faults;
-use quartermaster_runtime::config::setting::Choice as _;
 use secrecy::ExposeSecret;
 
 use super::pattern::default_deny_list;

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::LazyLock;
 
-use quartermaster_runtime::config::{ConfigSchema, Faults, SettingType as _};
+use quartermaster_common::config::{ConfigSchema, Faults, SettingType as _};
 use secrecy::SecretString;
 
 use super::choria_cfg::{CfgKind, SETTINGS};

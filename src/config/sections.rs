@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use quartermaster_actors::link::{ServerAddress, ServerAddressError};
 use quartermaster_actors::vault::ClientTls;
-use quartermaster_runtime::config::fault::Faults;
-use quartermaster_runtime::config::setting::{SettingType, text};
-use quartermaster_runtime::config::yaml::{YamlNode, YamlValue};
-use quartermaster_runtime::{choices, section, shell};
+use quartermaster_common::config::fault::Faults;
+use quartermaster_common::config::setting::{SettingType, text};
+use quartermaster_common::config::yaml::{YamlNode, YamlValue};
+use quartermaster_common::{choices, section, shell};
 use secrecy::SecretString;
 use serde_json::Value as Json;
 

@@ -9,11 +9,11 @@ use quartermaster_actors::helper::HelperSettings;
 use quartermaster_actors::host::CycleSettings;
 use quartermaster_actors::rollout::{DuplicatePolicy, RenewalSettings, StagingSettings};
 use quartermaster_actors::vault::{Security, VaultSettings};
+use quartermaster_common::config::SettingType as _;
+use quartermaster_common::section;
+use quartermaster_common::telemetry::{LogLevel, LogTarget};
 use quartermaster_providers::provider::{AllowedPrograms, ProviderSettings};
 use quartermaster_providers::steps::StepsConfig;
-use quartermaster_runtime::config::SettingType as _;
-use quartermaster_runtime::section;
-use quartermaster_runtime::telemetry::{LogLevel, LogTarget};
 use secrecy::SecretString;
 use serde_json::json;
 

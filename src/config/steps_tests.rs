@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
+use quartermaster_common::config::setting::SettingType as _;
+use quartermaster_common::config::{Faults, yaml};
 use quartermaster_kit::provider::{UndoRequest, Value};
 use quartermaster_providers::steps::{OnFailure, StepsConfig};
-use quartermaster_runtime::config::setting::SettingType as _;
-use quartermaster_runtime::config::{Faults, yaml};
 
 use crate::config::settings::Config;
 

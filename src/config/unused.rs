@@ -5,8 +5,8 @@
 //! all are removed: the undo of a step from before a restart would still run its provider, and renewal would
 //! still read the signing key.
 
+use quartermaster_common::config::Faults;
 use quartermaster_providers::provider::HELPER_PROVIDER;
-use quartermaster_runtime::config::Faults;
 
 use super::{ClusterMode, HelperProtocol};
 use crate::config::settings::Config;

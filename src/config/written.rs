@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quartermaster_runtime::config::yaml::{YamlNode, YamlValue};
+use quartermaster_common::config::yaml::{YamlNode, YamlValue};
 use serde_json::Value;
 
 /// The shape of a value in the file, without its content.

@@ -12,9 +12,9 @@ use quartermaster_actors::admission::{
     new_invitation,
 };
 use quartermaster_actors::model::FailureReason;
+use quartermaster_common::duration::parse_duration;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::{INVITATION_FACT, InvitationDigest, MachineKey};
-use quartermaster_runtime::duration::parse_duration;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use zeroize::Zeroizing;
@@ -249,7 +249,7 @@ async fn invite(
     let invitation = NameInvitation {
         pattern,
         uses: uses.unwrap_or(if ephemeral { EPHEMERAL_USES } else { 1 }),
-        expires: quartermaster_runtime::clock::now().seconds().saturating_add(seconds),
+        expires: quartermaster_common::clock::now().seconds().saturating_add(seconds),
         labels: parse_labels(&texts)?,
         by: reason.who,
         ..NameInvitation::default()

@@ -19,9 +19,9 @@ use futures::future::BoxFuture;
 use quartermaster_actors::admission::InvitationView;
 use quartermaster_actors::fleet::RetriedHosts;
 use quartermaster_actors::rollout::CallPlan;
+use quartermaster_common::clock::rfc3339;
+use quartermaster_common::threads::{spawn, spawn_blocking};
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_runtime::clock::rfc3339;
-use quartermaster_runtime::threads::{spawn, spawn_blocking};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::Semaphore;
@@ -283,7 +283,7 @@ impl Operator {
 
         let record = AuditRecord {
             format: FORMAT,
-            time: rfc3339(quartermaster_runtime::clock::now().seconds()),
+            time: rfc3339(quartermaster_common::clock::now().seconds()),
             id,
             instance: self.instance.clone(),
             site: self.site.clone(),

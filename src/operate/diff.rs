@@ -205,7 +205,7 @@ async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage,
     let rollout = &operator.rollout;
     let selection = Selection::of_configured(&operator, &request.names).await?;
     let unapplied = operator.unapplied().await;
-    let since_ms = Some(quartermaster_runtime::clock::unix_ms() - 1);
+    let since_ms = Some(quartermaster_common::clock::unix_ms() - 1);
     let rest = selection.after(request.after.as_deref());
     let mut hosts: Vec<_> = rest.take(request.most.unwrap_or(MAX_PAGE)).cloned().collect();
 

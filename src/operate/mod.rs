@@ -38,7 +38,7 @@ use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::link::LinkSnapshot;
 use quartermaster_actors::model::HostState;
 use quartermaster_actors::rollout::Rollout;
-use quartermaster_runtime::supervise::{AskError, OverseerHandle, SendRefused};
+use quartermaster_common::supervise::{AskError, OverseerHandle, SendRefused};
 use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;

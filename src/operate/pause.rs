@@ -54,7 +54,7 @@ pub(super) async fn pause(
     let changed = !operator.control.state().paused.is_some_and(|by| by.who == who && by.why == why);
 
     if changed {
-        operator.control.pause(who, why, quartermaster_runtime::clock::now().seconds()).await;
+        operator.control.pause(who, why, quartermaster_common::clock::now().seconds()).await;
         operator.rollout.note_pause();
     }
 

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use quartermaster_actors::link::{BrokerClient, LinkHandle, client_of};
-use quartermaster_runtime::threads::spawn;
+use quartermaster_common::threads::spawn;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::watch;

@@ -10,9 +10,9 @@ use quartermaster_actors::election::{ElectionSnapshot, ElectionState};
 use quartermaster_actors::fleet::FleetSnapshot;
 use quartermaster_actors::link::{LinkSnapshot, LinkState};
 use quartermaster_actors::model::{ClockSkewSummary, Counts, FleetOutlook, RolloutView};
-use quartermaster_runtime::clock::rfc3339;
-use quartermaster_runtime::supervise::{ChildSnapshot, ExitCause};
-use quartermaster_runtime::telemetry::plain_text;
+use quartermaster_common::clock::rfc3339;
+use quartermaster_common::supervise::{ChildSnapshot, ExitCause};
+use quartermaster_common::telemetry::plain_text;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use quartermaster_actors::model::FailureReason;
 use quartermaster_actors::rollout::{CallOptions, CallPlan, CallProgress, LeftOut};
+use quartermaster_common::threads::spawn;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::threads::spawn;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -169,7 +169,7 @@ async fn select_outdated(
     let rollout = &operator.rollout;
     let servers = rollout.outlook.servers();
     let max_age_ms = MAX_RESULT_AGE_MS + SLOW_PREFLIGHT_MS * i64::try_from(servers.len()).unwrap_or_default();
-    let since_ms = since_ms.unwrap_or_else(|| quartermaster_runtime::clock::unix_ms() - max_age_ms);
+    let since_ms = since_ms.unwrap_or_else(|| quartermaster_common::clock::unix_ms() - max_age_ms);
 
     let left = operator.rollout.rehearse_since(&servers, since_ms, PREFLIGHT_BUDGET).await;
     if left > 0 {

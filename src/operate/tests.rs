@@ -11,7 +11,7 @@ use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::link::{LinkSnapshot, LinkState};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::rollout::RolloutSettings;
-use quartermaster_runtime::supervise::{Overseer, OverseerHandle, OverseerSettings, SendRefused, Slot};
+use quartermaster_common::supervise::{Overseer, OverseerHandle, OverseerSettings, SendRefused, Slot};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 

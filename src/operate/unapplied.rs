@@ -7,8 +7,8 @@
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{Context, SHA256};
+use quartermaster_common::file::{SMALL_FILE, read_bytes};
 use quartermaster_providers::provider::{HELPER_PROVIDER, ProviderHandle, changed_code, reload_error};
-use quartermaster_runtime::file::{SMALL_FILE, read_bytes};
 
 use super::{Finding, FindingKind, FindingLevel, Operator};
 

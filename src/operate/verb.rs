@@ -12,7 +12,7 @@ use std::sync::{Arc, LazyLock};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quartermaster_actors::service::EndpointKind;
-use quartermaster_runtime::suggest::near;
+use quartermaster_common::suggest::near;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};

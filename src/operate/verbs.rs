@@ -17,8 +17,8 @@ use quartermaster_actors::model::{
     AttemptResult, CONDITION_REASONS, ClockSkew, FailureReason, HostState, Rehearsal, RehearsalReason,
     RenewalCondition,
 };
+use quartermaster_common::suggest::near;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::suggest::near;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
@@ -418,7 +418,7 @@ async fn hosts(operator: Arc<Operator>, query: HostQuery) -> Result<HostsReport,
 
 /// The servers whose credentials expire within `time`, such as `7d`.
 pub(super) fn expiring(operator: &Operator, time: &str) -> Result<BTreeSet<Identity>, OperateError> {
-    let within = quartermaster_runtime::duration::parse_duration(time)
+    let within = quartermaster_common::duration::parse_duration(time)
         .or_else(|error| bad("/expires_within", error.to_string()))?;
     Ok(operator.rollout.expiring(within))
 }

@@ -353,7 +353,7 @@ impl AccessControl {
         match source() {
             Ok(token) => Some(SecretDigest::of(token.expose_secret().as_bytes())),
             Err(error) => {
-                let error = quartermaster_runtime::text::chain(&error);
+                let error = quartermaster_common::text::chain(&error);
                 tracing::error!(component = "web", key, "The token file cannot be used: {error}");
                 None
             }

@@ -60,7 +60,7 @@ async fn handle(
     match response {
         Ok(json) => uncached(StatusCode::OK).content_type("application/json").body(json),
         Err(fault) => {
-            error(StatusCode::from(&fault), fault.code(), &quartermaster_runtime::text::chain(&fault))
+            error(StatusCode::from(&fault), fault.code(), &quartermaster_common::text::chain(&fault))
         }
     }
 }

@@ -8,8 +8,8 @@ use actix_web::http::header::{LOCATION, SET_COOKIE};
 use actix_web::{HttpRequest, HttpResponse, web};
 use maud::Markup;
 use quartermaster_actors::fleet::RetriedHosts;
-use quartermaster_runtime::page::in_url;
-use quartermaster_runtime::text;
+use quartermaster_common::page::in_url;
+use quartermaster_common::text;
 use serde::Deserialize;
 use serde_json::json;
 

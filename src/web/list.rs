@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 
 use quartermaster_actors::fleet::{HostQuery, HostView};
 use quartermaster_actors::model::{HostState, shown_cause};
-use quartermaster_runtime::page::in_url;
+use quartermaster_common::page::in_url;
 use serde::Deserialize;
 
 use super::WebState;

@@ -23,7 +23,7 @@ use maud::html;
 use parking_lot::Mutex;
 use quartermaster_actors::control::RunStateReceiver;
 use quartermaster_actors::fleet::{FleetOverview, RetriedHosts};
-use quartermaster_runtime::http::CONNECTION_LIMIT;
+use quartermaster_common::http::CONNECTION_LIMIT;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -112,7 +112,7 @@ impl WebSite {
             rate: self.live.rates.lock().now(),
             overview,
             overview_is_fresh: is_fresh,
-            now: quartermaster_runtime::clock::now(),
+            now: quartermaster_common::clock::now(),
         }
     }
 
@@ -157,7 +157,7 @@ impl WebSite {
     fn sample_rates(&self) {
         let fleet = self.state.operator.status().fleet;
         let now = Instant::now();
-        let wall = quartermaster_runtime::clock::now();
+        let wall = quartermaster_common::clock::now();
         self.live.rates.lock().sample(fleet.provisioned_total, fleet.failed_total, now, wall);
     }
 

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use actix_rt::Arbiter;
 use actix_web::web;
 use quartermaster_actors::metrics::MetricsHandle;
-use quartermaster_runtime::http::serve_http;
+use quartermaster_common::http::serve_http;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

@@ -7,7 +7,7 @@ use actix_web::http::header::{ALLOW, CACHE_CONTROL, HeaderValue, WWW_AUTHENTICAT
 use actix_web::http::{Method, StatusCode};
 use actix_web::{HttpRequest, HttpResponse, HttpResponseBuilder, Resource, web};
 use maud::Markup;
-use quartermaster_runtime::page::{ICON, STYLE};
+use quartermaster_common::page::{ICON, STYLE};
 use serde::Serialize;
 use utoipa::ToSchema;
 

@@ -1,5 +1,5 @@
 //! Tests each row of the table in docs/admission.md with real servers, the real script and OpenSSH, in both kinds of network.
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 use serde_json::Value;
 
 use super::first_server::five_commands;

@@ -1,5 +1,5 @@
 //! Runs the commands of docs/production.md with real servers, on one instance and on a cluster.
-use quartermaster_testkit::broker::free_port;
+use quartermaster_test_support::broker::free_port;
 
 use super::admission::{AdmissionNetwork, CONFIG, PATIENT_ADMISSION, Shows};
 use super::first_server::five_commands;

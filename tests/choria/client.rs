@@ -1,7 +1,7 @@
 //! The admin's `client/choria`, and what the manual tells an operator to do with Choria.
 use std::time::Duration;
 
-use quartermaster_testkit::manual::code_blocks;
+use quartermaster_test_support::manual::code_blocks;
 
 use super::first_server::five_commands;
 use super::support::choria;

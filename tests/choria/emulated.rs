@@ -1,5 +1,5 @@
 //! Tests emulated servers of `quartermaster-lab emulate` in a real issuer network: the real broker must accept them.
-use quartermaster_lab::emulate::{EmulatorSettings, Fleet, Network as EmulatedNetwork, ServerPhase};
+use quartermaster_emulator::emulate::{EmulatorSettings, Fleet, Network as EmulatedNetwork, ServerPhase};
 use quartermaster_proto::choria::token::VerifyKey;
 use serde_json::json;
 

@@ -8,9 +8,9 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
-use quartermaster_testkit::files::{write_private, write_script};
-use quartermaster_testkit::manual::code_blocks;
-use quartermaster_testkit::require;
+use quartermaster_test_support::files::{write_private, write_script};
+use quartermaster_test_support::manual::code_blocks;
+use quartermaster_test_support::require;
 use serde_json::{Value, json};
 
 use super::first_server::five_commands;

@@ -1,9 +1,9 @@
 //! Follows the README and the tutorial from nothing to a renewed server, with the Choria broker and a real server.
 use std::net::{TcpListener, UdpSocket};
 
-use quartermaster_testkit::broker::free_port;
-use quartermaster_testkit::manual::assert_shown;
-use quartermaster_testkit::require;
+use quartermaster_test_support::broker::free_port;
+use quartermaster_test_support::manual::assert_shown;
+use quartermaster_test_support::require;
 use serde_json::Value;
 
 use super::support::folder::{Folder, block, blocks};

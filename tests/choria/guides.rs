@@ -1,8 +1,8 @@
 //! Follows the guides about rules, helpers, policies, sites and providers, and compares the output that they show.
 use std::fs;
 
-use quartermaster_testkit::manual::assert_shown;
-use quartermaster_testkit::require;
+use quartermaster_test_support::manual::assert_shown;
+use quartermaster_test_support::require;
 
 use super::first_server::five_commands;
 use super::support::folder::{Folder, block};

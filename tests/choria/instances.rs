@@ -3,7 +3,7 @@ use std::fs;
 
 use quartermaster_proto::choria::network::{ClientRole, TokenTerms};
 use quartermaster_proto::choria::sign::SigningKey;
-use quartermaster_testkit::broker::free_port;
+use quartermaster_test_support::broker::free_port;
 use serde_json::{Value, json};
 
 use super::first_server::five_commands;
@@ -114,7 +114,7 @@ fn shared_certificate_renews() {
 }
 
 fn replies_stay_apart(options: &str, broker_variables: &str) {
-    quartermaster_testkit::require::programs(&["curl"]);
+    quartermaster_test_support::require::programs(&["curl"]);
     let mut folder = two_instances(options);
     let commands = five_commands();
     let port = free_port();
@@ -167,7 +167,7 @@ fn own_certificate_renews() {
 fn own_token_renews() {
     let mut folder = two_instances("");
     let key = |file| SigningKey::from_text(&folder.text(file)).unwrap();
-    let now = quartermaster_runtime::clock::now();
+    let now = quartermaster_common::clock::now();
     let terms = TokenTerms { now, seconds: Some(700 * 86_400), random: Default::default() };
     let token =
         ClientRole::Fleet.token("second", &key("second/fleet.seed"), &key("offline/issuer.seed"), terms);

@@ -4,9 +4,9 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use quartermaster_testkit::broker::free_port;
-use quartermaster_testkit::manual::assert_shown;
-use quartermaster_testkit::require;
+use quartermaster_test_support::broker::free_port;
+use quartermaster_test_support::manual::assert_shown;
+use quartermaster_test_support::require;
 
 use super::first_server::five_commands;
 use super::support::folder::{Folder, block, unchained};

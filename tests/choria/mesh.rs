@@ -1,10 +1,10 @@
 //! Tests that a provisioned Choria server joins a mesh with three settings in the helper's reply.
 
-use quartermaster_lab::mesh::fleet::{APP, FleetMesh, write_app};
+use quartermaster_emulator::mesh::fleet::{APP, FleetMesh, write_app};
 use quartermaster_mesh::join::{JoinSettings, MachineIdentity};
 use quartermaster_mesh::operator::{OwnBroker, Site as MeshSite};
 use quartermaster_mesh::signer::SigningNkey;
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 use serde_json::{Map, Value, json};
 
 use super::networks::{SERVERS_REQUEST, SIGN, issuer_settings, x509_settings};
@@ -74,7 +74,7 @@ async fn joins(is_x509: bool) {
     }
     let honest = JoinSettings::from_choria(&config).unwrap();
     let (keys, pins, now) =
-        ([(); 3].map(|()| SigningNkey::generate()), [honest.mesh.pin], quartermaster_runtime::clock::now());
+        ([(); 3].map(|()| SigningNkey::generate()), [honest.mesh.pin], quartermaster_common::clock::now());
     let request = honest.request(&keys).unwrap();
     assert_eq!(trust.verify(&request, &pins, now), Ok(()));
     assert!(

@@ -78,7 +78,7 @@ fn assert_keeps_secrets(network: &Network, log: &str) {
 
 /// Checks that the helper got the same input as the Choria Provisioner's helper in the recorded run.
 fn assert_helper_input(site: &Site, recording: &str, varying: &[&str]) {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("proto/tests/vectors").join(recording);
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("crates/proto/tests/vectors").join(recording);
     let recorded: Json = serde_json::from_slice(&std::fs::read(file).expect("the recording")).expect("JSON");
     // The recorded server had the path of its facts from its build.
     let received = site.received(SERVERS[0])[0].replace(r#""chf":"/etc/choria/facts.json","#, "");

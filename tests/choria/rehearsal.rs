@@ -2,7 +2,7 @@
 use quartermaster_proto::choria::chain::sign_claims;
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::parse_provisioning;
-use quartermaster_testkit::manual::assert_shown;
+use quartermaster_test_support::manual::assert_shown;
 use serde_json::{Value, json};
 
 use super::first_server::five_commands;

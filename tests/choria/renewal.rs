@@ -4,9 +4,9 @@
 use std::thread::sleep;
 use std::time::Duration;
 
+use quartermaster_common::clock;
 use quartermaster_proto::choria::certificate::expiry_dates;
 use quartermaster_proto::choria::token::parse_server;
-use quartermaster_runtime::clock;
 use serde_json::{Value, json};
 
 use super::control::{answered, refused};
@@ -315,7 +315,7 @@ fn an_existing_governor_needs_only_the_permissions_streams_user_and_governor() {
     check.args(["check", "--connect", "--config"]).arg(network.file("admin.yaml"));
     check.arg("--choria-config").arg(network.file("choria.cfg")).env("SSL_CERT_FILE", "/dev/null");
     // The broker accepts clients before it has enabled JetStream.
-    quartermaster_testkit::wait::eventually_blocking("the check passes", || {
+    quartermaster_test_support::wait::eventually_blocking("the check passes", || {
         let checked = check.output().unwrap();
         println!("{checked:?}");
         checked.status.success()

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 use serde_json::Value;
 
 use super::control::answered;

@@ -2,7 +2,7 @@
 //! times in `make test-long`.
 use std::fs;
 
-use quartermaster_testkit::sized;
+use quartermaster_test_support::sized;
 use serde_json::{Value, json};
 
 use super::rotation::network::{Network, TOKENS};

@@ -1,7 +1,7 @@
 //! Runs docs/switching.md as printed, with real servers and with files in the form of the Choria Provisioner.
 //! Quartermaster stands in for that program too, with those files alone, so it keeps nothing about its servers.
-use quartermaster_testkit::manual::{assert_shown, code_blocks};
-use quartermaster_testkit::require;
+use quartermaster_test_support::manual::{assert_shown, code_blocks};
+use quartermaster_test_support::require;
 use serde_json::{Value, json};
 
 use super::support::folder::{Folder, unchained};

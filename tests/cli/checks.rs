@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 
-use quartermaster_testkit::files::set_mode;
+use quartermaster_test_support::files::set_mode;
 
 use super::site::{BINARY, CFG, FLEET, Site, YAML, code, stderr, stdout};
 
@@ -121,10 +121,10 @@ fn a_signing_token_without_a_chain_is_an_error() {
                plugin.security.provider = choria\nplugin.security.choria.token_file = FOLDER/signer.jwt\n\
                plugin.security.choria.seed_file = FOLDER/signer.seed\n";
     let site = Site::new(&yaml, cfg);
-    let signer = include_str!("../../proto/tests/vectors/v2.signer.jwt");
+    let signer = include_str!("../../crates/proto/tests/vectors/v2.signer.jwt");
     site.write("signer.jwt", signer, 0o600);
-    site.write("signer.seed", include_str!("../../proto/tests/vectors/v2.signer.seed"), 0o600);
-    site.write("issuer.public", include_str!("../../proto/tests/vectors/v2.issuer.public"), 0o600);
+    site.write("signer.seed", include_str!("../../crates/proto/tests/vectors/v2.signer.seed"), 0o600);
+    site.write("issuer.public", include_str!("../../crates/proto/tests/vectors/v2.issuer.public"), 0o600);
     site.write("plain.jwt", signer, 0o600);
     code(&site.check(&[]), 0);
     site.write("plain.jwt", &without_chain(signer), 0o600);

@@ -2,13 +2,13 @@
 
 use std::process::Command;
 
-use quartermaster_runtime::cli::{Program, definition};
-use quartermaster_testkit::process::Ran;
-use quartermaster_testkit::terminal::on_terminal;
+use quartermaster_common::cli::{Program, definition};
+use quartermaster_test_support::process::Ran;
+use quartermaster_test_support::terminal::on_terminal;
 
 fn command(line: &str) -> Command {
     let mut words = line.split(' ');
-    let mut command = Command::new(quartermaster_lab::program(words.next().unwrap()).unwrap());
+    let mut command = Command::new(quartermaster_emulator::program(words.next().unwrap()).unwrap());
     command.args(words).env("NO_COLOR", "1");
     command
 }

@@ -1,7 +1,7 @@
 //! Tests the command lines of all programs: every command has a help text, and its examples are valid.
 
-use quartermaster_runtime::cli::{Program, definition};
-use quartermaster_testkit::terminal::on_terminal;
+use quartermaster_common::cli::{Program, definition};
+use quartermaster_test_support::terminal::on_terminal;
 
 fn check<P: Program>() {
     definition::<P>().debug_assert();
@@ -29,7 +29,7 @@ fn check_help(command: &mut clap::Command, examples: &str) {
 
     let name = command.get_bin_name().unwrap_or_else(|| command.get_name());
     let mut words = name.split(' ');
-    let program = quartermaster_lab::program(words.next().unwrap()).unwrap();
+    let program = quartermaster_emulator::program(words.next().unwrap()).unwrap();
     let short =
         on_terminal(std::process::Command::new(program).args(words).arg("-h").env("NO_COLOR", "1"), 80);
     let fits = short.lines().count() < 24 && short.lines().all(|line| line.chars().count() <= 80);
@@ -48,7 +48,7 @@ fn check_help(command: &mut clap::Command, examples: &str) {
 fn every_command_has_a_description_and_examples_that_work() {
     check::<quartermaster::cli::Command>();
     check::<quartermaster_mesh::command::MeshCommand>();
-    check::<quartermaster_lab::command::Command>();
+    check::<quartermaster_emulator::command::Command>();
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn refusal(line: &str) -> Option<String> {
     let parsed = match words[0].as_str() {
         "quartermaster" => definition::<quartermaster::cli::Command>().try_get_matches_from(&words),
         "quartermaster-lab" => {
-            definition::<quartermaster_lab::command::Command>().try_get_matches_from(&words)
+            definition::<quartermaster_emulator::command::Command>().try_get_matches_from(&words)
         }
         _ => definition::<quartermaster_mesh::command::MeshCommand>().try_get_matches_from(&words),
     };
@@ -90,7 +90,7 @@ fn refusal(line: &str) -> Option<String> {
 
 #[test]
 fn recommended_commands_are_whole() {
-    let files = quartermaster_testkit::require::success(
+    let files = quartermaster_test_support::require::success(
         "git",
         std::process::Command::new("git").args(["ls-files", "*src/*.rs", ":!*test*", ":!*compat*", ":!lab"]),
     );
@@ -122,7 +122,7 @@ fn recommended_commands_are_whole() {
 /// Most of these commands are also run, in tests/choria and tests/system.
 #[test]
 fn commands_in_the_manual_are_valid() {
-    let pages = quartermaster_testkit::require::success(
+    let pages = quartermaster_test_support::require::success(
         "git",
         std::process::Command::new("git").args(["ls-files", "*README.md", "docs/*.md", ":!tests"]),
     );
@@ -143,7 +143,7 @@ fn commands_in_the_manual_are_valid() {
 
 #[test]
 fn contents_list_every_page() {
-    let pages = quartermaster_testkit::require::success(
+    let pages = quartermaster_test_support::require::success(
         "git",
         std::process::Command::new("git").args(["ls-files", "docs/*.md", ":!docs/contents.md"]),
     );

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 
-use quartermaster_testkit::{repository, require};
+use quartermaster_test_support::{repository, require};
 use regex::Regex;
 
 static HARMFUL: LazyLock<Regex> = LazyLock::new(|| {

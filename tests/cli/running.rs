@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use quartermaster_testkit::process::KillOnDrop;
-use quartermaster_testkit::wait::eventually_blocking;
+use quartermaster_test_support::process::KillOnDrop;
+use quartermaster_test_support::wait::eventually_blocking;
 
 use super::site::{BINARY, CFG, Site, YAML, code, stderr};
 

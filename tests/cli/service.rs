@@ -1,7 +1,7 @@
 //! Tests `check` as root with the permissions of the service's user.
 
-use quartermaster_testkit::files::set_mode;
-use quartermaster_testkit::require;
+use quartermaster_test_support::files::set_mode;
+use quartermaster_test_support::require;
 use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::chown;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::LazyLock;
 
-use quartermaster_testkit::files::write_with_mode;
+use quartermaster_test_support::files::write_with_mode;
 
 pub const BINARY: &str = env!("CARGO_BIN_EXE_quartermaster");
 
@@ -23,7 +23,7 @@ pub const CFG: &str = "identity = prov.example.net\nplugin.choria.middleware_hos
 
 /// A self-signed certificate and its RSA key. The key is a stored one, because generating it is slow.
 pub static CERTIFICATE: LazyLock<(String, String)> = LazyLock::new(|| {
-    let key = rcgen::KeyPair::from_pem(include_str!("../../testkit/keys/rsa-1.pem")).unwrap();
+    let key = rcgen::KeyPair::from_pem(include_str!("../../crates/test-support/keys/rsa-1.pem")).unwrap();
     let mut params = rcgen::CertificateParams::new(vec!["prov.example.net".to_owned()]).unwrap();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     (params.self_signed(&key).unwrap().pem(), key.serialize_pem())

@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::path::Path;
 use std::process::{Child, Stdio};
 
-use quartermaster_testkit::process::KillOnDrop;
+use quartermaster_test_support::process::KillOnDrop;
 
 use super::site::{BINARY, CFG, Site, YAML, code};
 

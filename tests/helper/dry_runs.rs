@@ -18,7 +18,7 @@ fn input(site: &HelperFolder) -> Value {
 #[test]
 fn report_says_which_run_it_was() {
     let site = HelperFolder::script(NOTE_INPUT, ALLOWED);
-    let recorded = repository().join("proto/tests/vectors/v2.helper-input.json");
+    let recorded = repository().join("crates/proto/tests/vectors/v2.helper-input.json");
 
     for whom in [["--identity", IDENTITY], ["--server", recorded.to_str().unwrap()]] {
         let real = String::from_utf8(site.test(&[&whom[..], &["--real"]].concat()).stdout).unwrap();

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use quartermaster_testkit::files::{set_mode, write_script};
-use quartermaster_testkit::process::Ran;
+use quartermaster_test_support::files::{set_mode, write_script};
+use quartermaster_test_support::process::Ran;
 use serde_json::Value;
 use tempfile::TempDir;
 

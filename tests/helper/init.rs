@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use quartermaster_testkit::files::write_script;
-use quartermaster_testkit::require;
+use quartermaster_test_support::files::write_script;
+use quartermaster_test_support::require;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 

@@ -178,7 +178,7 @@ fn apply(attrs: &Value, value: &str) -> (Output, TempDir) {
 
 #[test]
 fn steps_keep_text() {
-    quartermaster_testkit::require::programs(&["bash", "flock"]);
+    quartermaster_test_support::require::programs(&["bash", "flock"]);
     let shell = |script: &str| json!({"command": ["env", "sh", "-ec", script]});
     for (attrs, kept, refused) in [
         (shell("echo § >out"), "a.b", &["a;true", "a b", "*", "-n", ""][..]),

@@ -5,9 +5,9 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use quartermaster_testkit::files::write_program;
-use quartermaster_testkit::require;
-use quartermaster_testkit::wait::eventually_blocking;
+use quartermaster_test_support::files::write_program;
+use quartermaster_test_support::require;
+use quartermaster_test_support::wait::eventually_blocking;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -667,7 +667,7 @@ fn wrappers_follow_the_protocol() {
         language.write(&helper, "print('{}')", "puts '{}'");
         let provider = dir.path().join("provider");
         let command = format!("exec '{}' '{}' \"$@\"", language.wrapper().display(), helper.display());
-        quartermaster_testkit::files::write_script(&provider, &command);
+        quartermaster_test_support::files::write_script(&provider, &command);
 
         let output = Command::new(env!("CARGO_BIN_EXE_quartermaster"))
             .args(["provider", "check", "--try", r#"provision={"identity":"web1"}"#])

@@ -5,8 +5,8 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use quartermaster_testkit::files::write_program;
-use quartermaster_testkit::require;
+use quartermaster_test_support::files::write_program;
+use quartermaster_test_support::require;
 use serde_json::{Value, json};
 
 use super::folder::HelperFolder;
@@ -60,7 +60,7 @@ fn wrap_runs_unchanged_helper() {
         "old",
         "cat > \"$0.got\"; echo \"site $2 in $HELPER_SITE\" >&2; echo '{\"configuration\":{\"plugin.choria.server.provision\":\"false\"}}'",
     );
-    let file = repository().join("proto/tests/vectors/v2.helper-input.json");
+    let file = repository().join("crates/proto/tests/vectors/v2.helper-input.json");
     let (report, code) = site.json(&["--real", "--server", file.to_str().unwrap()]);
     assert_eq!((report["decision"].as_str(), code), (Some("configure"), Some(0)), "{report:#}");
     assert_eq!(report["stderr"], json!(["[helper] site north sea in london"]));

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -264,7 +264,7 @@ fn verdict_and_rule_fit_a_small_terminal() {
     let mut shell = Command::new("sh");
     shell.args(["-c", program, env!("CARGO_BIN_EXE_quartermaster")]).current_dir(dir.path());
 
-    let screen = quartermaster_testkit::terminal::on_terminal(&shell, 80);
+    let screen = quartermaster_test_support::terminal::on_terminal(&shell, 80);
 
     let rows: usize = screen.lines().map(|line| line.chars().count().div_ceil(80).max(1)).sum();
     assert!(

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use quartermaster_proto::helper::HelperReply;
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

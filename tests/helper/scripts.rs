@@ -6,8 +6,8 @@ use std::process::{Command, Output};
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::{AdmissionFacts, EvidenceError, FreshKey};
-use quartermaster_testkit::files::write_script;
-use quartermaster_testkit::require;
+use quartermaster_test_support::files::write_script;
+use quartermaster_test_support::require;
 use serde_json::value::to_raw_value;
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -20,7 +20,8 @@ pub fn repository() -> PathBuf {
 
 /// Input of a helper, recorded from a real Choria Provisioner.
 pub fn recorded(network: &str) -> Vec<u8> {
-    fs::read(repository().join("proto/tests/vectors").join(format!("{network}.helper-input.json"))).unwrap()
+    fs::read(repository().join("crates/proto/tests/vectors").join(format!("{network}.helper-input.json")))
+        .unwrap()
 }
 
 /// Runs a sample with the provisioner's helper runner. Returns the result and its messages.

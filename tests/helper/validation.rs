@@ -197,7 +197,7 @@ fn narrow_terminal_breaks_no_word() {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_quartermaster"));
     command.args(["check", "--rules", "rules.yaml"]).current_dir(dir.path()).env("NO_COLOR", "1");
 
-    let screen = quartermaster_testkit::terminal::on_terminal(&command, 60);
+    let screen = quartermaster_test_support::terminal::on_terminal(&command, 60);
 
     assert!(screen.contains("`collectives`") && screen.contains("`lookup.file`"), "{screen}");
     assert!(screen.lines().all(|line| line.chars().count() <= 60), "{screen}");

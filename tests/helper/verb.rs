@@ -3,8 +3,8 @@
 use std::fs;
 use std::process::{Command, Output};
 
-use quartermaster_testkit::files::set_mode;
-use quartermaster_testkit::require;
+use quartermaster_test_support::files::set_mode;
+use quartermaster_test_support::require;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -66,7 +66,7 @@ fn freshly_signed_certificate_is_valid() {
 #[test]
 fn recorded_input_arrives_unchanged() {
     let site = HelperFolder::script(&format!("tee \"$0.got\" >/dev/null; {GOOD}"), "");
-    let file = repository().join("proto/tests/vectors/v1-x509.helper-input.json");
+    let file = repository().join("crates/proto/tests/vectors/v1-x509.helper-input.json");
     let (report, code) = site.json(&["--real", "--server", file.to_str().unwrap()]);
     assert_eq!((report["decision"].as_str(), code), (Some("configure"), Some(0)), "{report:#}");
     assert_eq!(fs::read(site.path("my helper.got")).unwrap(), recorded("v1-x509"));
@@ -251,7 +251,9 @@ fn leftover_processes_are_killed() {
             })
         })
     };
-    quartermaster_testkit::wait::eventually_blocking("the killed process is gone", || left().count() == 0);
+    quartermaster_test_support::wait::eventually_blocking("the killed process is gone", || {
+        left().count() == 0
+    });
 }
 
 #[test]

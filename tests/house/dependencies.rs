@@ -48,7 +48,7 @@ pub fn proto_is_pure(tree: &Tree) -> Vec<Offence> {
         !["kit/src/provider/kit.rs", "kit/src/provider/pipes.rs"].contains(&file)
             && (any(path, &IMPURE) || path.ends_with("Instant::now") || path.ends_with("SystemTime::now"))
     };
-    let folders = ["proto/src/", "kit/src/", "mesh/src/wire/"];
+    let folders = ["crates/proto/src/", "kit/src/", "mesh/src/wire/"];
     folders.into_iter().flat_map(|folder| names(tree, folder, rule, impure)).collect()
 }
 
@@ -69,7 +69,7 @@ pub fn plans_are_plain(tree: &Tree) -> Vec<Offence> {
 
 pub fn tasks_can_be_simulated(tree: &Tree) -> Vec<Offence> {
     let rule = "a simulation must be able to freeze and kill each task, and to set its clock: use `spawn`, \
-                `spawn_blocking` and `ActorThread` of quartermaster_runtime::threads, and its `clock`";
+                `spawn_blocking` and `ActorThread` of quartermaster_common::threads, and its `clock`";
     let escapes = [
         "tokio::spawn",
         "tokio::task::spawn",
@@ -155,7 +155,7 @@ pub fn programs_start_processes_through_child(tree: &Tree) -> Vec<Offence> {
     let starts = |file: &str, path: &str| {
         any(path, &["std::process::Command", "tokio::process::Command"]) && !exceptions.contains(&file)
     };
-    ["src/", "providers/src/", "mesh/src/"]
+    ["src/", "crates/providers/src/", "mesh/src/"]
         .into_iter()
         .flat_map(|prefix| names(tree, prefix, rule, starts))
         .collect()
@@ -185,7 +185,7 @@ pub fn one_place_wires(tree: &Tree) -> Vec<Offence> {
     let agents = ["Overseer", "ChildSpec", "Keeper", "Runner", "Discoverer", "BrokerLink"];
     names(tree, "src/", rule, |file, path| {
         let last = path.rsplit("::").next().unwrap_or(path);
-        any(path, &["quartermaster_actors", "quartermaster_providers", "quartermaster_runtime"])
+        any(path, &["quartermaster_actors", "quartermaster_providers", "quartermaster_common"])
             && agents.iter().any(|agent| last.ends_with(agent))
             && !wiring.iter().any(|place| file.starts_with(place))
     })

@@ -67,7 +67,7 @@ pub fn map_shows_every_actor(tree: &Tree) -> Vec<Offence> {
     let rule = "ARCHITECTURE.md shows every actor: its mailbox, bound, restart policy and what happens when it is full";
     let map = tree.get("ARCHITECTURE.md").unwrap_or_default();
     let mut offences = Vec::new();
-    for (file, text) in ["actors/src/", "providers/src/", "runtime/src/"]
+    for (file, text) in ["actors/src/", "crates/providers/src/", "crates/common/src/"]
         .into_iter()
         .flat_map(|folder| tree.rust(folder))
         .filter(|(file, _)| !is_test_file(file))
@@ -124,9 +124,9 @@ const TOP_LEVEL: [&str; 21] = [
     ".ci/run",
     "src",
     "actors",
-    "proto",
+    "kit",
     "mesh",
-    "lab",
+    "crates",
     "tests",
     "benches",
     "docs",
@@ -143,7 +143,7 @@ pub fn no_machine_is_named(tree: &Tree) -> Vec<Offence> {
     let homes = ["work", "root"].map(|home| format!("/{home}/"));
     let mut offences = Vec::new();
     for (file, text) in tree.files() {
-        let is_data = ["proto/tests/vectors/", "Cargo.lock"].iter().any(|data| file.starts_with(data));
+        let is_data = ["crates/proto/tests/vectors/", "Cargo.lock"].iter().any(|data| file.starts_with(data));
         for (number, line) in text.lines().enumerate() {
             let named = homes.iter().find(|home| {
                 line.split(['"', '\'', ' ', '=', '(', '`', ':']).any(|word| word.starts_with(home.as_str()))

@@ -63,12 +63,16 @@ fn a_runtime_in_proto_offends() {
     check(
         dependencies::proto_is_pure,
         &[
-            ("proto/src/a.rs", "use std::fmt;\nuse std::{fs, time::Duration};"),
-            ("proto/src/b.rs", "fn f() { tokio::spawn(g()); }"),
+            ("crates/proto/src/a.rs", "use std::fmt;\nuse std::{fs, time::Duration};"),
+            ("crates/proto/src/b.rs", "fn f() { tokio::spawn(g()); }"),
             ("kit/src/c.rs", "use std::env;"),
-            ("proto/tests/d.rs", "use std::fs;"),
+            ("crates/proto/tests/d.rs", "use std::fs;"),
         ],
-        &["proto/src/a.rs:2 std::fs", "proto/src/b.rs:1 tokio::spawn", "kit/src/c.rs:1 std::env"],
+        &[
+            "crates/proto/src/a.rs:2 std::fs",
+            "crates/proto/src/b.rs:1 tokio::spawn",
+            "kit/src/c.rs:1 std::env",
+        ],
     );
 }
 
@@ -166,10 +170,10 @@ fn wiring_outside_the_app_offends() {
     check(
         dependencies::one_place_wires,
         &[
-            ("src/app/mod.rs", "use quartermaster_runtime::supervise::Overseer;"),
-            ("src/web/state.rs", "use quartermaster_runtime::supervise::{Overseer, OverseerHandle};"),
+            ("src/app/mod.rs", "use quartermaster_common::supervise::Overseer;"),
+            ("src/web/state.rs", "use quartermaster_common::supervise::{Overseer, OverseerHandle};"),
         ],
-        &["src/web/state.rs:1 quartermaster_runtime::supervise::Overseer"],
+        &["src/web/state.rs:1 quartermaster_common::supervise::Overseer"],
     );
 }
 
@@ -225,7 +229,7 @@ fn a_missing_path_on_the_map_offends() {
         layout::map_names_existing_paths,
         &[
             ("ARCHITECTURE.md", "`src/page`, `page/`, `mod.rs`, `Page` and/or\n`src/page.rs`, `age/mod.rs`"),
-            ("runtime/src/page/mod.rs", ""),
+            ("crates/common/src/page/mod.rs", ""),
         ],
         &["ARCHITECTURE.md:2 src/page.rs", "ARCHITECTURE.md:2 age/mod.rs"],
     );
@@ -252,11 +256,11 @@ fn a_version_in_a_package_offends() {
         &[
             ("Cargo.toml", "[workspace.dependencies]\na = \"1\"\n[dependencies]\na.workspace = true"),
             (
-                "proto/Cargo.toml",
+                "crates/proto/Cargo.toml",
                 "[package]\nversion = \"1\"\n[dev-dependencies]\na = \"1\"\nb = { workspace = true }",
             ),
         ],
-        &["proto/Cargo.toml:4 a = \"1\""],
+        &["crates/proto/Cargo.toml:4 a = \"1\""],
     );
 }
 

@@ -48,7 +48,7 @@ pub struct Message<'a> {
 pub fn messages(tree: &Tree) -> Vec<Message<'_>> {
     let is_shipped = |file: &str| {
         file.contains("src/")
-            && !file.starts_with("testkit/")
+            && !file.starts_with("crates/test-support/")
             && !file.contains("/testing/")
             && !is_test_file(file)
     };

@@ -34,13 +34,13 @@ pub fn check(packages: &Packages) -> Vec<String> {
     let mut offences = Vec::new();
     for (package, dependencies) in packages {
         let allowed: &[&str] = match package.trim_start_matches("quartermaster") {
-            "" => &["actors", "providers", "vault-client", "proto", "runtime", "kit"],
-            "-actors" => &["providers", "vault-client", "proto", "runtime", "kit"],
-            "-lab" => &["mesh", "proto", "runtime", "kit"],
-            "-mesh" => &["vault-client", "proto", "runtime", "kit"],
-            "-providers" => &["runtime", "kit"],
-            "-proto" | "-runtime" => &["kit"],
-            "-testkit" | "-vault-client" => &["runtime"],
+            "" => &["actors", "providers", "vault-client", "proto", "common", "kit"],
+            "-actors" => &["providers", "vault-client", "proto", "common", "kit"],
+            "-emulator" => &["mesh", "proto", "common", "kit"],
+            "-mesh" => &["vault-client", "proto", "common", "kit"],
+            "-providers" => &["common", "kit"],
+            "-proto" | "-common" => &["kit"],
+            "-test-support" | "-vault-client" => &["common"],
             "-kit" => &[],
             _ => {
                 offences.push(format!(
@@ -95,10 +95,10 @@ pub fn tree_of_kit() -> BTreeSet<String> {
 /// Before you add a line, read the code behind the feature. Otherwise replace the dependency that enables it.
 const TEST_ONLY_FEATURES: [(&str, &str, &str); 9] = [
     ("either", "use_std", "it is another name for `std`, which the packaged build has"),
-    ("quartermaster", "otel", "it only enables `quartermaster-runtime/otel`"),
+    ("quartermaster", "otel", "it only enables `quartermaster-common/otel`"),
     ("quartermaster-actors", "testing", "it adds fakes, and messages that only tests send"),
-    ("quartermaster-runtime", "otel", "it adds no tracing layer unless the environment names a collector"),
-    ("quartermaster-runtime", "testing", "it adds messages that only tests send"),
+    ("quartermaster-common", "otel", "it adds no tracing layer unless the environment names a collector"),
+    ("quartermaster-common", "testing", "it adds messages that only tests send"),
     ("reqwest", "blocking", "it adds the module `blocking`, which only the export of traces uses"),
     ("serde_json", "unbounded_depth", "the depth stays limited unless `disable_recursion_limit` is called"),
     ("zerocopy", "derive", "it only re-exports derive macros"),

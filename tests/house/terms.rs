@@ -39,14 +39,14 @@ const STABLE_TEXTS: [(&str, &str); 9] = [
     ("src/commands/control/status.rs", "verdict: "),
     ("src/commands/control/status.rs", "staging: "),
     // Values in JSON output.
-    ("lab/src/mesh/bench/machines/phases.rs", ": processor time of "),
-    ("lab/src/mesh/demo/steps.rs", "the catalogue is valid"),
+    ("crates/emulator/src/mesh/bench/machines/phases.rs", ": processor time of "),
+    ("crates/emulator/src/mesh/demo/steps.rs", "the catalogue is valid"),
     // Stored in shared records.
     ("actors/src/rollout/state/private.rs", "it could not be called back"),
     // Lock files have the digest of this schema.
-    ("providers/src/builtin/file.rs", "\"description\":"),
+    ("crates/providers/src/builtin/file.rs", "\"description\":"),
     // Scripts, with a variable of that name.
-    ("lab/src/bench/initialised.rs", "\"directory\""),
+    ("crates/emulator/src/bench/initialised.rs", "\"directory\""),
     ("src/commands/site/texts.rs", "cd \"$folder\""),
 ];
 

@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use quartermaster_testkit::files::write_with_mode;
-use quartermaster_testkit::require;
+use quartermaster_test_support::files::write_with_mode;
+use quartermaster_test_support::require;
 use tempfile::TempDir;
 
 const YAML: &str = "helper: /bin/cat\nchoria_insecure: true\n";

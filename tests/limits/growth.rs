@@ -5,7 +5,7 @@ use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::agents::{InventoryReply, decode_output};
 use quartermaster_proto::choria::envelope::{Reply, open_reply, seal_reply};
 use quartermaster_proto::choria::rpc::decode_reply;
-use quartermaster_testkit::{fuzzing, sized};
+use quartermaster_test_support::{fuzzing, sized};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};

@@ -1,11 +1,11 @@
 //! The readers of untrusted text, and the bound on their memory. The fuzz target `memory` includes this file.
 
+use quartermaster_common::config::yaml;
 use quartermaster_kit::json::{self, Limits};
 use quartermaster_kit::provider::{self, Schema, Type, Value};
 use quartermaster_mesh::wire::plan::read_module_file;
 use quartermaster_proto::choria::{certificate, envelope, pem};
 use quartermaster_proto::helper::decode_reply;
-use quartermaster_runtime::config::yaml;
 
 /// A reader may take this many bytes for each byte of its input, and `FIXED` more.
 const MULTIPLE: u64 = 400;

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 
 /// One request of the exporter: its first line and its body.
 fn receive(stream: &mut TcpStream) -> Option<(String, Vec<u8>)> {
@@ -56,7 +56,7 @@ fn every_cycle_arrives_at_the_collector_with_its_steps() {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
     let arrived = collect(listener);
-    let demo = Command::new(quartermaster_lab::program("quartermaster-lab").unwrap())
+    let demo = Command::new(quartermaster_emulator::program("quartermaster-lab").unwrap())
         .args(["demo", "--servers", "3", "--json", "--nats-server", nats.to_str().unwrap()])
         .env("OTEL_EXPORTER_OTLP_ENDPOINT", &address)
         .env("OTEL_RESOURCE_ATTRIBUTES", "deployment.environment=lab")

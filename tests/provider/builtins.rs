@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_common::child::Orphans;
 use quartermaster_kit::provider::{Execute, Executed, Limits, Members, UndoRequest, Value};
 use quartermaster_providers::builtin::Builtin;
 use quartermaster_providers::provider::{
     ProviderCall, ProviderHandle, ProviderReply, ProviderRequest, ProviderSettings, probe,
 };
-use quartermaster_runtime::child::Orphans;
 use tempfile::TempDir;
 
 use super::support::program;

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use quartermaster_testkit::require;
-use quartermaster_testkit::wait::eventually_blocking;
+use quartermaster_test_support::require;
+use quartermaster_test_support::wait::eventually_blocking;
 use tempfile::TempDir;
 
 use super::support::program;

@@ -10,7 +10,7 @@ use quartermaster_providers::builtin::Builtin;
 use quartermaster_providers::provider::{
     CallError, CallOutcome, ProviderCall, ProviderHandle, ProviderReply, ProviderRequest, ProviderSettings,
 };
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 use tempfile::TempDir;
 
 use super::builtins::{members, runner, script, shown};

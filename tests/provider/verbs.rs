@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 use serde_json::Value;
 use tempfile::TempDir;
 

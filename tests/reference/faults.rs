@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use clap::ValueEnum as _;
-use quartermaster_lab::emulate::{FAULTS, Malformation};
+use quartermaster_emulator::emulate::{FAULTS, Malformation};
 
 use super::check_page;
 

@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::process::Command;
 
-use quartermaster_testkit::{repository, require};
+use quartermaster_test_support::{repository, require};
 
 use super::check_page;
 

@@ -1,4 +1,4 @@
-//! Checks that proto/README.md lists every module that defines a wire format, with a fingerprint of the format. So a change of
+//! Checks that crates/proto/README.md lists every module that defines a wire format, with a fingerprint of the format. So a change of
 //! a format can't be forgotten in the documentation.
 
 use std::{
@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quartermaster_testkit::repository;
+use quartermaster_test_support::repository;
 use sha2::{Digest as _, Sha256};
 
 /// All Rust files in `folder` except tests, sorted.
@@ -58,8 +58,8 @@ fn shapes(source: &str) -> String {
 /// The fingerprints of the modules that have a wire format.
 fn modules() -> BTreeMap<String, String> {
     let folders = [
-        ("choria", "proto/src/choria"),
-        ("helper", "proto/src/helper"),
+        ("choria", "crates/proto/src/choria"),
+        ("helper", "crates/proto/src/helper"),
         ("mesh", "mesh/src/wire"),
         ("provider", "kit/src/provider"),
     ];
@@ -81,7 +81,7 @@ fn modules() -> BTreeMap<String, String> {
 
 /// The fingerprints in the page, by module.
 fn listed() -> BTreeMap<String, String> {
-    let page = fs::read_to_string(repository().join("proto/README.md")).unwrap();
+    let page = fs::read_to_string(repository().join("crates/proto/README.md")).unwrap();
     page.lines()
         .filter_map(|line| line.strip_prefix("| `"))
         .map(|line| {
@@ -104,7 +104,7 @@ fn the_page_lists_every_module_with_the_fingerprint_of_its_shapes() {
     let gone: Vec<&String> = listed.keys().filter(|module| !modules.contains_key(*module)).collect();
     assert!(
         stale.is_empty() && gone.is_empty(),
-        "read proto/README.md again, say there what changed on the wire, then set the fingerprints:\n{}\nno longer there: {gone:?}",
+        "read crates/proto/README.md again, say there what changed on the wire, then set the fingerprints:\n{}\nno longer there: {gone:?}",
         stale.join("\n")
     );
 }

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::fs;
 
 use quartermaster_actors::model::{FailureReason, RehearsalReason};
-use quartermaster_testkit::repository;
+use quartermaster_test_support::repository;
 
 use super::check_file;
 

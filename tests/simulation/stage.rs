@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
-use quartermaster_lab::emulate::{EmulatedHistory, EmulatorSettings, ReceivedCallBack};
+use quartermaster_emulator::emulate::{EmulatedHistory, EmulatorSettings, ReceivedCallBack};
 use serde_json::Value;
 
 /// All instances call under one name, because the policy that rules write permits only one.

@@ -6,9 +6,9 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use quartermaster_testkit::date::{clock_at, clock_of_samples};
-use quartermaster_testkit::process::Ran;
-use quartermaster_testkit::{require, samples};
+use quartermaster_test_support::date::{clock_at, clock_of_samples};
+use quartermaster_test_support::process::Ran;
+use quartermaster_test_support::{require, samples};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -182,7 +182,7 @@ fn explanation_of_a_step_and_trimmed_outputs_open() {
 fn losses_requests_answers_keys_and_shutdown_are_kept() {
     let sample = Sample::unpack("83087a68", "held");
     // An hour after the sample was made, because a shutdown is only listed for a day.
-    quartermaster_testkit::date::clock_at(sample.directory.path(), 1_799_069_000);
+    quartermaster_test_support::date::clock_at(sample.directory.path(), 1_799_069_000);
     let [hosts, shut_down, status, ams1, ams2] = sample.answers([
         ("hosts", "lon3.example.net"),
         ("hosts?cause=shut_down", "old1.example.net"),

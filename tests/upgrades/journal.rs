@@ -14,7 +14,7 @@ use quartermaster_actors::model::{AttemptResult, FailureReason, HostState};
 use quartermaster_actors::rollout::Rollout;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::agents::ConfigureInput;
-use quartermaster_testkit::samples;
+use quartermaster_test_support::samples;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

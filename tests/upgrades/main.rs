@@ -18,7 +18,7 @@ mod slow {
     pub mod runs;
 }
 
-use quartermaster_testkit::repository;
+use quartermaster_test_support::repository;
 use regex::Regex;
 
 /// The version can't be raised before the last release is recorded.

@@ -9,8 +9,8 @@ use quartermaster_actors::model::HostState;
 use quartermaster_actors::rollout::Rollout;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Identity;
-use quartermaster_testkit::date::clock_of_samples;
-use quartermaster_testkit::samples;
+use quartermaster_test_support::date::clock_of_samples;
+use quartermaster_test_support::samples;
 use serde_json::{Value, json};
 
 use crate::corpus::differences;

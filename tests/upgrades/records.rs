@@ -13,7 +13,7 @@ use quartermaster_actors::rollout::{Rollout, RolloutSettings};
 use quartermaster_actors::snapshot::SnapshotKeys;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Identity;
-use quartermaster_testkit::samples;
+use quartermaster_test_support::samples;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 

@@ -9,9 +9,9 @@ use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::snapshot::SnapshotKeys;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Identity;
-use quartermaster_testkit::date::clock_of_samples;
-use quartermaster_testkit::process::Ran;
-use quartermaster_testkit::samples;
+use quartermaster_test_support::date::clock_of_samples;
+use quartermaster_test_support::process::Ran;
+use quartermaster_test_support::samples;
 use serde_json::{Value, json};
 
 use crate::corpus::differences;

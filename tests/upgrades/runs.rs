@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quartermaster_testkit::process::Ran;
-use quartermaster_testkit::{require, samples};
+use quartermaster_test_support::process::Ran;
+use quartermaster_test_support::{require, samples};
 
 use crate::steps_folder::StepsFolder;
 

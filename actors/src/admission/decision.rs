@@ -9,9 +9,9 @@
 
 use std::collections::BTreeMap;
 
+use quartermaster_common::clock::rfc3339;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::{EvidenceError, InvitationDigest, MachineKey};
-use quartermaster_runtime::clock::rfc3339;
 use serde::{Deserialize, Serialize};
 
 use super::settings::{AdmissionSettings, EvidenceRequirement, NewNames};

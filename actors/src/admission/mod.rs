@@ -48,9 +48,9 @@ pub(crate) use crate::mirror::BucketError;
 use std::collections::HashMap;
 
 use parking_lot::Mutex;
+use quartermaster_common::clock::Clock;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::{InvitationDigest, MachineKey, MachineMark};
-use quartermaster_runtime::clock::Clock;
 
 use self::decision::AdmittedAs;
 use self::entry::{AdmissionValue, InvitationEntry, NameEntry, Removal, as_invitation};

@@ -23,9 +23,9 @@
 
 use std::collections::BTreeMap;
 
+use quartermaster_common::clock::rfc3339;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::MachineKey;
-use quartermaster_runtime::clock::rfc3339;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

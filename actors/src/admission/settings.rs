@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quartermaster_runtime::{choices, section};
+use quartermaster_common::{choices, section};
 use secrecy::SecretString;
 
 choices! {

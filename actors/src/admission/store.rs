@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use aws_lc_rs::{hmac, pbkdf2};
 use parking_lot::{Mutex, MutexGuard};
-use quartermaster_runtime::clock::Clock;
+use quartermaster_common::clock::Clock;
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;

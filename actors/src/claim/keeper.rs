@@ -21,9 +21,9 @@ use std::time::Duration;
 
 use actix::{Actor, ActorFutureExt, AsyncContext, Context, Handler, Message, ResponseFuture, WrapFuture};
 use futures::StreamExt as _;
+use quartermaster_common::supervise::ExitNotice;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::supervise::ExitNotice;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, sleep};
 
@@ -450,4 +450,4 @@ impl Handler<LeaveCluster> for ClaimKeeper {
     }
 }
 
-quartermaster_runtime::supervised!(ClaimKeeper);
+quartermaster_common::supervised!(ClaimKeeper);

@@ -26,9 +26,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use quartermaster_common::supervise::{ChildSpec, RestartPolicy, SendRefused, Slot};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_providers::steps::Boxed;
-use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, SendRefused, Slot};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

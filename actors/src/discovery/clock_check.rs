@@ -31,7 +31,7 @@ impl Discoverer {
             return;
         }
 
-        let ahead_seconds = timestamp.saturating_sub(quartermaster_runtime::clock::now().seconds());
+        let ahead_seconds = timestamp.saturating_sub(quartermaster_common::clock::now().seconds());
         let skew = ClockSkew { host: host.clone(), ahead_seconds };
         // `note_start` adds or removes the server, depending on its skew. It returns true if the skew is to be logged,
         // which excludes repeated events and those beyond a rate limit.

@@ -20,12 +20,12 @@ use std::time::Duration;
 
 use actix::{Actor, ActorFutureExt, AsyncContext, Context, Handler, Message, SpawnHandle, WrapFuture};
 use bytes::Bytes;
+use quartermaster_common::supervise::{ExitNotice, SendRefused};
+use quartermaster_common::text::chain;
 use quartermaster_proto::choria::event;
 use quartermaster_proto::choria::event::{Event, EventError, EventKind};
 use quartermaster_proto::choria::identity::{Identity, IdentityError};
 use quartermaster_providers::steps::Boxed;
-use quartermaster_runtime::supervise::{ExitNotice, SendRefused};
-use quartermaster_runtime::text::chain;
 use tokio::time::Instant;
 
 use self::plan::{DiscoveryInput, DiscoveryPlan, Effect};
@@ -268,7 +268,7 @@ impl Handler<EventArrived> for Discoverer {
     }
 }
 
-quartermaster_runtime::supervised!(Discoverer);
+quartermaster_common::supervised!(Discoverer);
 
 /// Why an event was rejected.
 #[derive(Debug, thiserror::Error)]

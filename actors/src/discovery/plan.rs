@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use quartermaster_runtime::backoff::Backoff;
+use quartermaster_common::backoff::Backoff;
 
 /// The delay after a failed discovery. It doubles with each further failure, up to the interval.
 const RETRY_DELAY: Duration = Duration::from_secs(2);

@@ -25,7 +25,7 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Task, task};
+use quartermaster_common::supervise::{ChildSpec, RestartPolicy, Task, task};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

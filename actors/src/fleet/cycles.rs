@@ -17,10 +17,10 @@ use std::time::Duration;
 use actix::fut::wrap_future;
 use actix::{Actor, ActorFutureExt, Addr, AsyncContext, Context, Handler};
 use futures::future::join_all;
+use quartermaster_common::supervise::{ChildExited, ChildId, ExitCause, ExitNotice, Ping};
+use quartermaster_common::threads::ActorThread;
 use quartermaster_proto::choria::Identity;
 use quartermaster_providers::steps::StepLog;
-use quartermaster_runtime::supervise::{ChildExited, ChildId, ExitCause, ExitNotice, Ping};
-use quartermaster_runtime::threads::ActorThread;
 use rand::RngExt;
 use tokio::time::{sleep, timeout};
 

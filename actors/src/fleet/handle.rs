@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use actix::{Context, Handler, Message, MessageResult};
+use quartermaster_common::supervise::{AskError, SendRefused, Slot};
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_runtime::supervise::{AskError, SendRefused, Slot};
 use tokio::sync::watch;
 
 use super::{BindingView, FleetKeeper, FleetSnapshot, ForgetOutcome, RetriedHosts, RosterEntry, now};

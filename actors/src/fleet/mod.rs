@@ -39,8 +39,8 @@ use std::time::{Duration, Instant};
 
 use actix::{Actor, ActorFutureExt, Addr, AsyncContext, Context, SpawnHandle, WrapFuture};
 use parking_lot::{Mutex, MutexGuard};
+use quartermaster_common::supervise::ExitNotice;
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_runtime::supervise::ExitNotice;
 use tokio::sync::{Notify, watch};
 
 use self::cycles::HostThread;
@@ -440,7 +440,7 @@ impl Drop for FleetKeeper {
 #[derive(Debug, actix::Message)]
 #[rtype(result = "usize")]
 pub struct ForceHosts {
-    pub ending: quartermaster_runtime::supervise::Ending,
+    pub ending: quartermaster_common::supervise::Ending,
     pub most: usize,
 }
 
@@ -451,13 +451,13 @@ impl actix::Handler<ForceHosts> for FleetKeeper {
     fn handle(&mut self, force: ForceHosts, _: &mut Self::Context) -> usize {
         let forced: Vec<_> = self.running.values().take(force.most).collect();
         for running in &forced {
-            running.addr.do_send(quartermaster_runtime::supervise::Force(force.ending));
+            running.addr.do_send(quartermaster_common::supervise::Force(force.ending));
         }
         forced.len()
     }
 }
 
-quartermaster_runtime::supervised!(FleetKeeper);
+quartermaster_common::supervised!(FleetKeeper);
 
 /// The time on tokio's clock, which tests can pause.
 fn now() -> Instant {

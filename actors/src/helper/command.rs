@@ -7,7 +7,7 @@
 
 use std::path::{Path, PathBuf};
 
-use quartermaster_runtime::child::find_program;
+use quartermaster_common::child::find_program;
 
 /// If the helper is one of these commands, its script is among the arguments. Revisions depend on this list.
 const INTERPRETERS: [&str; 12] = [
@@ -159,7 +159,7 @@ fn in_path(word: &str) -> Option<PathBuf> {
 
 #[cfg(test)]
 mod tests {
-    use quartermaster_testkit::files::write_script;
+    use quartermaster_test_support::files::write_script;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 //!
 //! Provisioning attempts request runs through a [`HelperHandle`], and preflight checks request dry runs. Each run
 //! needs one of a fixed number of slots (`workers`), and waits in a bounded queue until it gets one. [`HelperRunner`]
-//! manages both, [`execute()`] is one run, and [`quartermaster_runtime::child`] handles the process. The response is
+//! manages both, [`execute()`] is one run, and [`quartermaster_common::child`] handles the process. The response is
 //! parsed here, but its content is not interpreted.
 
 pub(crate) mod command;
@@ -11,7 +11,7 @@ mod run;
 mod runner;
 
 pub use self::command::{HelperWords, HelperWrapper};
-pub use quartermaster_runtime::child::{Execution, Orphans, RunEnding, allowed_environment};
+pub use quartermaster_common::child::{Execution, Orphans, RunEnding, allowed_environment};
 pub use run::{HelperError, execute};
 #[cfg(feature = "testing")]
 pub use runner::PanicInRun;
@@ -24,11 +24,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::Actor as _;
+use quartermaster_common::section;
+use quartermaster_common::supervise::{ChildSpec, RestartPolicy, Slot};
 use quartermaster_kit::provider::Mask;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::{HelperInput, HelperReply, dry_run_json};
-use quartermaster_runtime::section;
-use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Slot};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use zeroize::Zeroizing;

@@ -8,14 +8,14 @@ use std::io;
 use std::os::unix::process::ExitStatusExt as _;
 use std::time::Duration;
 
+use quartermaster_common::child;
+use quartermaster_common::child::{Execution, Launch, Orphans, RunEnding, RunError, RunLimits, SETPRIV};
 use quartermaster_kit::provider::{CallContext, HostCode, Value};
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::helper::{HelperReply, HelperReplyError, PROVISION, decode_reply, reply_of_outputs};
 use quartermaster_providers::provider::{
     CallError, CallOutcome, JsonAction, ProviderCall, ProviderHandle, ProviderRequest,
 };
-use quartermaster_runtime::child;
-use quartermaster_runtime::child::{Execution, Launch, Orphans, RunEnding, RunError, RunLimits, SETPRIV};
 use zeroize::Zeroizing;
 
 use super::HelperSettings;
@@ -237,7 +237,7 @@ pub enum HelperError {
 impl HelperError {
     /// The error and its causes in one line.
     pub fn chain(&self) -> String {
-        quartermaster_runtime::text::causes(self)
+        quartermaster_common::text::causes(self)
     }
 
     /// The helper's last lines on standard error, oldest first; escaped and limited in length.

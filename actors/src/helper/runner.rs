@@ -14,11 +14,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use actix::{Actor, Context, Handler, Message};
+use quartermaster_common::child::Orphans;
+use quartermaster_common::supervise::ExitNotice;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::{HelperInput, HelperReply, dry_run_obstacle};
 use quartermaster_providers::provider::{ProviderHandle, declared_schema};
-use quartermaster_runtime::child::Orphans;
-use quartermaster_runtime::supervise::ExitNotice;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -188,7 +188,7 @@ impl Actor for HelperRunner {
     }
 }
 
-quartermaster_runtime::supervised!(HelperRunner);
+quartermaster_common::supervised!(HelperRunner);
 
 impl Handler<QueueRun> for HelperRunner {
     type Result = ();

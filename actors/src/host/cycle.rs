@@ -19,14 +19,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::Recipient;
+use quartermaster_common::backoff::Backoff;
+use quartermaster_common::text::chain;
+use quartermaster_common::threads::spawn;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::agents::{ActionOutput, decode_output};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::rpc::{self, RpcError};
 use quartermaster_proto::helper::HelperReply;
-use quartermaster_runtime::backoff::Backoff;
-use quartermaster_runtime::text::chain;
-use quartermaster_runtime::threads::spawn;
 use rand::RngExt as _;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};

@@ -65,10 +65,10 @@ pub use settings::{CycleSettings, FeatureKeys, SiteSteps};
 use std::sync::Arc;
 
 use actix::{Actor, ActorContext, ActorFutureExt, AsyncContext, Context, Handler, Recipient, WrapFuture};
+use quartermaster_common::supervise::ExitNotice;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::HelperReply;
 use quartermaster_providers::steps::{StepLog, StepPort};
-use quartermaster_runtime::supervise::ExitNotice;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, Span};
 
@@ -160,7 +160,7 @@ impl Handler<StopCycle> for HostProvisioner {
     }
 }
 
-quartermaster_runtime::supervised!(HostProvisioner);
+quartermaster_common::supervised!(HostProvisioner);
 
 /// A report of an attempt to its owner.
 #[derive(Debug, actix::Message)]

@@ -7,6 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_common::clock::rfc3339;
+use quartermaster_common::text::chain;
 use quartermaster_kit::provider::Members;
 use quartermaster_kit::time::{rounded, whole_ms};
 use quartermaster_proto::choria::chain::ServerTokenOrder;
@@ -15,8 +17,6 @@ use quartermaster_proto::choria::token::{ProvisioningClaims, TokenError};
 use quartermaster_proto::helper::{HelperInput, HelperReply};
 use quartermaster_providers::provider::CallOutcome;
 use quartermaster_providers::steps::{Boxed, StepReference};
-use quartermaster_runtime::clock::rfc3339;
-use quartermaster_runtime::text::chain;
 use secrecy::SecretString;
 
 use super::Commitment;

@@ -7,11 +7,11 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
+use quartermaster_common::section;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::csr::{self, CheckedCsr, CsrPolicy};
 use quartermaster_proto::helper::{Features, HelperReply};
 use quartermaster_providers::steps::StepSpec;
-use quartermaster_runtime::section;
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::ReplyCheck;

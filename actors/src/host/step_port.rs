@@ -6,11 +6,11 @@
 
 use std::sync::Arc;
 
+use quartermaster_common::child::printable;
 use quartermaster_kit::provider::{Executed, LookupResult, Mask};
 use quartermaster_proto::choria::Identity;
 use quartermaster_providers::provider::CallError;
 use quartermaster_providers::steps::{Boxed, StepCall, StepPort};
-use quartermaster_runtime::child::printable;
 
 use super::progress::{CycleProgress, STEP, UNDO};
 use crate::journal::attempts::StepFailure;

@@ -8,8 +8,8 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use quartermaster_common::text::chain;
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_runtime::text::chain;
 use redb::{ReadableTable as _, WriteTransaction};
 
 use super::journal::{Journal, RowChange};

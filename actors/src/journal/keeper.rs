@@ -11,8 +11,8 @@ use parking_lot::MutexGuard;
 use std::time::Duration;
 
 use actix::{Actor, AsyncContext as _, Context, Handler};
-use quartermaster_runtime::supervise::{ChildSpec, ExitNotice, RestartPolicy};
-use quartermaster_runtime::text::chain;
+use quartermaster_common::supervise::{ChildSpec, ExitNotice, RestartPolicy};
+use quartermaster_common::text::chain;
 use tokio::time::Instant;
 
 use super::reader::JournalReader;
@@ -316,4 +316,4 @@ impl Handler<WritesDue> for JournalKeeper {
     }
 }
 
-quartermaster_runtime::supervised!(JournalKeeper);
+quartermaster_common::supervised!(JournalKeeper);

@@ -62,10 +62,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
+use quartermaster_common::supervise::Slot;
+use quartermaster_common::text::chain;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_providers::steps::{Ledger, LedgerRecord};
-use quartermaster_runtime::supervise::Slot;
-use quartermaster_runtime::text::chain;
 use tokio::sync::{oneshot, watch};
 use zeroize::Zeroizing;
 

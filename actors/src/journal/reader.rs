@@ -12,8 +12,8 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use quartermaster_common::text::chain;
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_runtime::text::chain;
 use redb::{Database, ReadOnlyTable, ReadableDatabase as _, TableDefinition, TableError};
 use serde::de::DeserializeOwned;
 

@@ -10,8 +10,8 @@ use std::io::{self, Read as _, Seek as _, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use quartermaster_runtime::durable;
-use quartermaster_runtime::utc::format_utc;
+use quartermaster_common::durable;
+use quartermaster_common::utc::format_utc;
 use rustix::fs::{Access, access};
 
 use super::attempts::HistoryLimits;
@@ -332,7 +332,7 @@ pub fn read_key(path: &Path) -> io::Result<Option<Seal>> {
 
 /// The key in this state directory, if it has one that we may read.
 pub(crate) fn existing_key(directory: &Path) -> Option<Seal> {
-    Seal::new(&quartermaster_runtime::file::read_bytes(directory.join(KEY), KEY_BYTES as u64).ok()?)
+    Seal::new(&quartermaster_common::file::read_bytes(directory.join(KEY), KEY_BYTES as u64).ok()?)
 }
 
 /// Formats a UTC time for a file name. The names sort by time.

@@ -13,10 +13,10 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use quartermaster_common::text::chain;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::envelope::Proof;
-use quartermaster_runtime::text::chain;
 use zeroize::Zeroizing;
 
 use super::client::{BrokerClient, NatsClient};

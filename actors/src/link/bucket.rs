@@ -15,8 +15,8 @@ use async_nats::jetstream::context::{
 use async_nats::jetstream::kv;
 use async_nats::{HeaderMap, RequestErrorKind, jetstream};
 use base64::Engine as _;
+use quartermaster_common::text::chain;
 use quartermaster_kit::time::rounded;
-use quartermaster_runtime::text::chain;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 

@@ -80,9 +80,9 @@ use actix::{
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quartermaster_common::clock::Clock;
+use quartermaster_common::supervise::{AskError, ChildSpec, ExitNotice, RestartPolicy, Slot};
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::clock::Clock;
-use quartermaster_runtime::supervise::{AskError, ChildSpec, ExitNotice, RestartPolicy, Slot};
 use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 
@@ -401,7 +401,7 @@ impl Drop for BrokerLink {
     }
 }
 
-quartermaster_runtime::supervised!(BrokerLink);
+quartermaster_common::supervised!(BrokerLink);
 
 type LinkWork<T> = Box<dyn FnOnce(Rc<LinkInstance>) -> ResponseFuture<Result<T, LinkError>> + Send>;
 

@@ -21,7 +21,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, TryFutureExt};
 use parking_lot::Mutex;
-use quartermaster_runtime::text::chain;
+use quartermaster_common::text::chain;
 use rustls::{CertificateError, OtherError};
 use secrecy::ExposeSecret;
 use tokio::sync::mpsc;
@@ -415,8 +415,8 @@ impl Session for NatsSession {
 
 #[cfg(test)]
 mod tests {
-    use quartermaster_testkit::broker::BrokerOptions;
-    use quartermaster_testkit::wait::eventually;
+    use quartermaster_test_support::broker::BrokerOptions;
+    use quartermaster_test_support::wait::eventually;
 
     use super::*;
     use crate::link::fake::plain_attempt;

@@ -16,8 +16,8 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use quartermaster_common::text::chain;
 use quartermaster_proto::choria::{Generation, Identity, envelope};
-use quartermaster_runtime::text::chain;
 
 use super::broker::printable;
 use super::messages::{AgentReply, ConflictFlag, LinkError, WeakConflictFlag};

@@ -7,7 +7,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use quartermaster_runtime::file::{SMALL_FILE, read_any_text};
+use quartermaster_common::file::{SMALL_FILE, read_any_text};
 
 const PORT: u16 = 53;
 /// Further name servers are ignored.

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
-use quartermaster_runtime::supervise::ExitCause;
+use quartermaster_common::supervise::ExitCause;
 
 use super::{MetricFactory, Recorder, log_event, metric_group, name, text};
 use crate::model::LinkEvent;

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use actix::{Actor, Context, Handler};
-use quartermaster_runtime::supervise::{AskError, ChildSpec, ExitNotice, RestartPolicy, Slot};
+use quartermaster_common::supervise::{AskError, ChildSpec, ExitNotice, RestartPolicy, Slot};
 
 use super::{MetricsError, Recorder};
 
@@ -39,7 +39,7 @@ impl Actor for MetricsKeeper {
     }
 }
 
-quartermaster_runtime::supervised!(MetricsKeeper);
+quartermaster_common::supervised!(MetricsKeeper);
 
 impl Handler<RenderMetrics> for MetricsKeeper {
     type Result = Result<Vec<u8>, MetricsError>;

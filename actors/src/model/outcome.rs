@@ -5,9 +5,9 @@
 //! says what went wrong, and selects the advice for operators. Both come from fixed sets, and never from the
 //! message text.
 
+use quartermaster_common::supervise::ExitCause;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::evidence::MachineKey;
-use quartermaster_runtime::supervise::ExitCause;
 
 use super::failure::Failure;
 use crate::model::reason::FailureReason;

@@ -8,8 +8,8 @@
 //! has three fingerprints: `signer` for the key or CA that signs a server's credentials, `roots` for the trusted CAs,
 //! and `token` for the provisioning token, the shared secret that a server expects in our requests.
 
+use quartermaster_common::text::chain;
 use quartermaster_proto::choria::token::parse_provisioning;
-use quartermaster_runtime::text::chain;
 use secrecy::ExposeSecret as _;
 
 use crate::model::{InstanceKeys, KeySet};

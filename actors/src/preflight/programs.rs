@@ -12,12 +12,12 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use quartermaster_common::text::chain;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::throwaway::throwaway_ed25519;
 use quartermaster_proto::helper::HelperInput;
 use quartermaster_providers::provider::ProviderHandle;
 use quartermaster_providers::steps::KnownStep;
-use quartermaster_runtime::text::chain;
 
 use super::Problem;
 use crate::helper::{DryRun, HelperHandle};

@@ -22,8 +22,8 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared, join_all};
 use parking_lot::{Mutex, MutexGuard};
+use quartermaster_common::threads::spawn;
 use quartermaster_proto::choria::token::ProvisioningClaims;
-use quartermaster_runtime::threads::spawn;
 use tokio::time::Instant;
 
 use super::{AT_ONCE, Problem};
@@ -241,8 +241,8 @@ fn describe(servers: &Servers) -> String {
 
 #[cfg(test)]
 mod tests {
-    use quartermaster_testkit::authority::Authority;
-    use quartermaster_testkit::broker::{BrokerOptions, free_port};
+    use quartermaster_test_support::authority::Authority;
+    use quartermaster_test_support::broker::{BrokerOptions, free_port};
     use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
     use super::*;

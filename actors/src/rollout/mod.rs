@@ -80,8 +80,8 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
+use quartermaster_common::supervise::{ChildSpec, RestartPolicy, Task, task};
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Task, task};
 
 use self::canary::CanaryRollout;
 use self::fleet_scan::{FleetScanner, ScanScope};

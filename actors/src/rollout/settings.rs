@@ -8,9 +8,9 @@
 
 use std::time::Duration;
 
-use quartermaster_runtime::config::yaml::{YamlNode, YamlValue};
-use quartermaster_runtime::config::{Faults, SettingType};
-use quartermaster_runtime::{choices, section};
+use quartermaster_common::config::yaml::{YamlNode, YamlValue};
+use quartermaster_common::config::{Faults, SettingType};
+use quartermaster_common::{choices, section};
 use serde_json::Value as Json;
 
 use super::window::RenewalWindow;

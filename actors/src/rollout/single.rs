@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use quartermaster_runtime::supervise::SendRefused;
+use quartermaster_common::supervise::SendRefused;
 
 use super::{DuplicatePolicy, InstancePort, Rollout};
 use crate::control::{ControlHandle, RunState};

@@ -58,7 +58,7 @@ impl UnixSeconds {
 
     /// The day in UTC, such as `2026-12-23`.
     pub(crate) fn date(self) -> String {
-        let time = quartermaster_runtime::clock::rfc3339(self.0);
+        let time = quartermaster_common::clock::rfc3339(self.0);
         time.split('T').next().unwrap_or_default().to_owned()
     }
 

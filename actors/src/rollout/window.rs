@@ -8,9 +8,9 @@ use std::ops::Range;
 use jiff::Timestamp;
 use jiff::civil::{Date, Time, Weekday};
 use jiff::tz::TimeZone;
-use quartermaster_runtime::config::yaml::YamlNode;
-use quartermaster_runtime::config::{Faults, SettingType};
-use quartermaster_runtime::section;
+use quartermaster_common::config::yaml::YamlNode;
+use quartermaster_common::config::{Faults, SettingType};
+use quartermaster_common::section;
 use serde_json::Value as Json;
 
 use super::time::{DAY, UnixSeconds};

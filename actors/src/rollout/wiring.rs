@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_runtime::clock::Clock;
+use quartermaster_common::clock::Clock;
 
 use super::servers::{AuthorizationChecker, FactReader};
 use super::settings::{DuplicatePolicy, RenewalSettings, StagingSettings};

@@ -11,14 +11,14 @@
 //! variables, to a `PartialValue`, of which parts may be unknown. A `reply` is the response that a rule produces.
 //! The root `fleet` has names that differ between deployments and broker networks, such as `fleet.collective`.
 
+use quartermaster_common::config::Faults;
+use quartermaster_common::config::setting::join;
+use quartermaster_common::suggest::near;
 use quartermaster_kit::provider::{Field, Segment, Type, Value};
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::{HelperReply, reply_of_outputs};
 use quartermaster_providers::steps::{PartialValue, Scope, StepTemplate};
-use quartermaster_runtime::config::Faults;
-use quartermaster_runtime::config::setting::join;
-use quartermaster_runtime::suggest::near;
 
 use super::cells::EMPTY_PAGE;
 use super::evaluate::{ending, refers_to};

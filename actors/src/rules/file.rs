@@ -14,11 +14,11 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use aws_lc_rs::digest::{Context, SHA256};
+use quartermaster_common::config::setting::{Map, SettingType, join};
+use quartermaster_common::config::yaml::{self, YamlNode, YamlValue};
+use quartermaster_common::config::{ConfigSchema, Faults, Severity};
 use quartermaster_kit::provider::{Members, Segment, ValidationError, Value};
 use quartermaster_providers::steps::StepTemplate;
-use quartermaster_runtime::config::setting::{Map, SettingType, join};
-use quartermaster_runtime::config::yaml::{self, YamlNode, YamlValue};
-use quartermaster_runtime::config::{ConfigSchema, Faults, Severity};
 use serde_json::Value as Json;
 
 use super::evaluate::refers_to;

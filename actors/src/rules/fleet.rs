@@ -10,10 +10,10 @@
 
 use std::path::{Path, PathBuf};
 
+use quartermaster_common::config::Faults;
 use quartermaster_kit::provider::{Segment, Value};
 use quartermaster_proto::helper::NetworkTrust;
 use quartermaster_providers::steps::StepTemplate;
-use quartermaster_runtime::config::Faults;
 
 use super::TrackedFiles;
 use super::file::Rule;

@@ -34,11 +34,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::RwLock;
+use quartermaster_common::config::Faults;
+use quartermaster_common::threads::spawn_blocking;
 use quartermaster_kit::provider::Members;
 use quartermaster_proto::helper::{HelperInput, HelperReply, HelperReplyError};
 use quartermaster_providers::steps::StepTemplate;
-use quartermaster_runtime::config::Faults;
-use quartermaster_runtime::threads::spawn_blocking;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 

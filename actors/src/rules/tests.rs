@@ -20,7 +20,7 @@ fn open(rules: &str, table: &str, content: &[u8]) -> (Option<Rules>, Vec<String>
 async fn decide(rules: &Rules, name: &str) -> Result<HelperReply, String> {
     let input = json!({"identity": name, "inventory": r#"{"facts":{"role":"web","note":"a\nb = c"}}"#});
     let reply = rules.decide(input.to_string().as_bytes()).await.reply;
-    reply.map(|found| found.reply).map_err(|error| quartermaster_runtime::text::chain(&error))
+    reply.map(|found| found.reply).map_err(|error| quartermaster_common::text::chain(&error))
 }
 
 async fn reply(rules: &str) -> Result<HelperReply, String> {

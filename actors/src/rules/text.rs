@@ -5,8 +5,8 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use quartermaster_runtime::config::{Faults, Severity, TextPosition};
-use quartermaster_runtime::file::{NotUnicode, decode, read_bytes};
+use quartermaster_common::config::{Faults, Severity, TextPosition};
+use quartermaster_common::file::{NotUnicode, decode, read_bytes};
 use zeroize::Zeroizing;
 
 /// Workbooks, archives and UTF-16 without a byte order mark have a zero among this many bytes at their start.

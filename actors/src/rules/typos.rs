@@ -7,11 +7,11 @@
 //! A `StepTemplate` is a parsed value of the file, which may contain `${…}` expressions. A *key* is its path in the
 //! file, which the warning names.
 
+use quartermaster_common::config::Faults;
+use quartermaster_common::config::setting::join;
+use quartermaster_common::suggest::misspells;
 use quartermaster_kit::provider::Value;
 use quartermaster_providers::steps::StepTemplate;
-use quartermaster_runtime::config::Faults;
-use quartermaster_runtime::config::setting::join;
-use quartermaster_runtime::suggest::misspells;
 
 const CHORIA_SETTINGS: &str = include_str!("choria-settings.txt");
 pub(super) const BRACES_HELP: &str =

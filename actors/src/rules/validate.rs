@@ -14,13 +14,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use quartermaster_common::config::{Faults, Severity};
+use quartermaster_common::text::causes;
 use quartermaster_kit::provider::{Segment, Type, Value};
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::{policy_findings, problems_in_every_network, reply_of_outputs};
 use quartermaster_providers::steps::{PartialValue, Scope, StepReference, StepTemplate};
-use quartermaster_runtime::config::{Faults, Severity};
-use quartermaster_runtime::text::causes;
 use serde::Serialize;
 
 use super::cells::EMPTY_PAGE;

@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Task, task};
+use quartermaster_common::supervise::{ChildSpec, RestartPolicy, Task, task};
 use tokio::sync::watch;
 
 use self::serve::{EndpointStats, serve};

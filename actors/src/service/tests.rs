@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quartermaster_kit::time::WallClock;
-use quartermaster_proto::choria::Generation;
-use quartermaster_runtime::supervise::{
+use quartermaster_common::supervise::{
     Ending, Force, Overseer, OverseerHandle, OverseerSettings, RestartPolicy, Slot, Task,
 };
-use quartermaster_testkit::wait::eventually;
+use quartermaster_kit::time::WallClock;
+use quartermaster_proto::choria::Generation;
+use quartermaster_test_support::wait::eventually;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
@@ -112,7 +112,7 @@ impl Rig {
         });
         let child = service.child(RestartPolicy::standard().at_once());
         let task = child.slot().clone();
-        let children: Vec<Box<dyn quartermaster_runtime::supervise::SupervisedChild>> =
+        let children: Vec<Box<dyn quartermaster_common::supervise::SupervisedChild>> =
             vec![Box::new(link.child(RestartPolicy::standard().at_once())), Box::new(child)];
         let overseer = Overseer::launch(OverseerSettings::default(), children, Arc::new(|_| ()));
         let rig = Self { broker, service, task, overseer, gate };

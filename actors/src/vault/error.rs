@@ -7,14 +7,14 @@
 use std::io;
 use std::path::PathBuf;
 
+use quartermaster_common::supervise::AskError;
+use quartermaster_common::tls::KeyPairError;
 use quartermaster_proto::choria::authority::AuthorityError;
 use quartermaster_proto::choria::chain::{ChainError, IssueError};
 use quartermaster_proto::choria::ecdh::EcdhError;
 use quartermaster_proto::choria::pem::PemError;
 use quartermaster_proto::choria::sign::SignError;
 use quartermaster_proto::choria::token::TokenError;
-use quartermaster_runtime::supervise::AskError;
-use quartermaster_runtime::tls::KeyPairError;
 use quartermaster_vault_client::{RequestError, SetupError};
 
 use super::settings::NoRandomness;

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_common::text::causes;
 use quartermaster_kit::time::{WallClock, rounded};
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::authority::Authority;
@@ -26,7 +27,6 @@ use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{ClientPermissions, StandardClaims, VerifyKey, issuer_of_client};
 use quartermaster_proto::choria::trust::{ChainDefect, ChainRefusal};
 use quartermaster_proto::helper::NetworkTrust;
-use quartermaster_runtime::text::causes;
 
 use super::certificates::{self, CA_CERTIFICATE, CA_KEY, CaLimits, LocalCa};
 use super::files::{NatsCredentials, key_matches_token, parse_key, parse_token, parse_verify_key};

@@ -13,10 +13,10 @@ use std::sync::Arc;
 use aws_lc_rs::digest::{Digest, SHA256, digest};
 use nkeys::KeyPair;
 use parking_lot::Mutex;
+use quartermaster_common::file::{SMALL_FILE, decode_any, read_open};
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{ClientClaims, VerifyKey, parse_client};
-use quartermaster_runtime::file::{SMALL_FILE, decode_any, read_open};
 use secrecy::SecretString;
 use zeroize::Zeroizing;
 

@@ -58,12 +58,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::{Actor, Context, Handler, Message, ResponseFuture};
+use quartermaster_common::supervise::{ChildSpec, ExitNotice, Liveness, RestartPolicy, Slot};
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::envelope::Proof;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::choria::trust::ChainRefusal;
-use quartermaster_runtime::supervise::{ChildSpec, ExitNotice, Liveness, RestartPolicy, Slot};
 use secrecy::{ExposeSecret as _, SecretString};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -419,7 +419,7 @@ impl Actor for VaultKeeper {
     }
 }
 
-quartermaster_runtime::supervised!(VaultKeeper, |me| me.liveness());
+quartermaster_common::supervised!(VaultKeeper, |me| me.liveness());
 
 /// A function that runs on a signing thread. It may read files and compute signatures.
 type VaultWork<T> = Box<dyn FnOnce(&Store) -> Result<T, VaultError> + Send>;

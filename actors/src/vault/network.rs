@@ -16,11 +16,11 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use quartermaster_common::clock;
 use quartermaster_proto::choria::token::{VerifyKey, issuer_of_client};
 use quartermaster_proto::helper::{
     HelperReply, NetworkTrust, OwnBrokers, PolicyCaller, ServerNetwork, call_back_obstacle,
 };
-use quartermaster_runtime::clock;
 
 use super::Security;
 use super::files::{self, WatchedFile};

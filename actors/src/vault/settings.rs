@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_common::section;
 use quartermaster_kit::time::WallClock;
-use quartermaster_runtime::section;
 use secrecy::SecretString;
 use zeroize::Zeroizing;
 
@@ -165,7 +165,7 @@ impl VaultEnvironment {
     /// Uses the system clock and random numbers.
     pub fn system() -> Self {
         Self {
-            clock: Arc::new(quartermaster_runtime::clock::now),
+            clock: Arc::new(quartermaster_common::clock::now),
             random: Arc::new(|bytes| aws_lc_rs::rand::fill(bytes).map_err(|_| NoRandomness)),
         }
     }

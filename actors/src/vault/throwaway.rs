@@ -6,9 +6,9 @@
 
 use std::sync::OnceLock;
 
+use quartermaster_common::threads::spawn_blocking;
 use quartermaster_proto::choria::agents::CsrReply;
 use quartermaster_proto::choria::throwaway::{ThrowawayError, ThrowawayKey};
-use quartermaster_runtime::threads::spawn_blocking;
 
 /// Generated once, because a new key for each request would take a hundred times as long.
 static KEY: OnceLock<ThrowawayKey> = OnceLock::new();

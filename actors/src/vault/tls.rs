@@ -7,10 +7,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use quartermaster_common::tls::certified_key;
 use quartermaster_proto::choria::broker_certificate::PeerCertificate;
 use quartermaster_proto::choria::certificate::{armour, certificates};
 use quartermaster_proto::choria::pem::{self, Block};
-use quartermaster_runtime::tls::certified_key;
 use rustls::client::ResolvesClientCert;
 use rustls::crypto::aws_lc_rs;
 use rustls::sign::CertifiedKey;

@@ -9,8 +9,8 @@ use std::cell::RefCell;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use quartermaster_common::tls::Unverified;
 use quartermaster_proto::choria::broker_certificate::{CertificateDefect, PeerCertificate};
-use quartermaster_runtime::tls::Unverified;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, SignatureVerificationAlgorithm, UnixTime};

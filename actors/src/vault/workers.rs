@@ -7,7 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use actix::{Actor, Addr, Handler, ResponseFuture, SyncArbiter, SyncContext};
-use quartermaster_runtime::simulator::is_simulated;
+use quartermaster_common::simulator::is_simulated;
 
 use super::store::Store;
 use super::{VaultError, VaultRequest};

@@ -17,8 +17,8 @@ use quartermaster_actors::host::HelperFailure;
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::{AttemptResult, Counts, HostState, RetryRule};
 use quartermaster_actors::testing::{FakeFleet, FakeHelper, FakeHost, run_local};
+use quartermaster_common::supervise::{ChildExited, ChildId, Ending, ExitNotice, Force, Slot, Stop};
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_runtime::supervise::{ChildExited, ChildId, Ending, ExitNotice, Force, Slot, Stop};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 

@@ -1,7 +1,7 @@
 //! Runs small shell scripts as helpers and inspects their processes. Shared by several test binaries.
 #![allow(dead_code, reason = "shared by several test binaries, none of which uses all of it")]
 
-pub use quartermaster_testkit::wait::eventually;
+pub use quartermaster_test_support::wait::eventually;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use quartermaster_actors::helper::{Execution, HelperError, HelperSettings, Orphans, execute};
 use quartermaster_proto::helper::HelperReply;
-use quartermaster_testkit::files::write_script;
+use quartermaster_test_support::files::write_script;
 use tempfile::TempDir;
 
 /// A run that lasts this long hangs. Processes that must not be waited for sleep much longer.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::{CycleError, CycleOutcome, LinkEvent};
-use quartermaster_runtime::supervise::ExitCause;
+use quartermaster_common::supervise::ExitCause;
 
 use super::SOON;
 

@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use quartermaster_actors::metrics::{MetricsHandle, MetricsKeeper, Recorder};
 use quartermaster_actors::model::{Counts, CycleError, CycleOutcome, LinkEvent, Step};
-use quartermaster_runtime::supervise::{ChildState, Ending, ExitCause, Force, Overseer, OverseerSettings};
+use quartermaster_common::supervise::{ChildState, Ending, ExitCause, Force, Overseer, OverseerSettings};
 
 /// The operators' documentation.
 const PAGE: &str = include_str!("../../../docs/reference/control.md");
 
 /// Metrics exported by a real Choria Provisioner after one host, with site `lab`.
-const PEER: &str = include_str!("../../../proto/tests/vectors/choria-provisioner.metrics.txt");
+const PEER: &str = include_str!("../../../crates/proto/tests/vectors/choria-provisioner.metrics.txt");
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -40,7 +40,7 @@ const SUMMARIES: [&str; 2] = ["rpc_time", "helper_time"];
 struct Scraper {
     recorder: Recorder,
     handle: MetricsHandle,
-    overseer: quartermaster_runtime::supervise::OverseerHandle,
+    overseer: quartermaster_common::supervise::OverseerHandle,
 }
 
 impl Scraper {
@@ -432,7 +432,7 @@ async fn check_numbers_survive(ending: Ending) {
     scraper.until_generation(2).await;
     let after = scraper.scrape().await;
     assert!((after.value(r#"choria_provisioner_event_discovered{site="lab"}"#) - 1.0).abs() < 1e-9);
-    quartermaster_runtime::supervise::release_blocked_threads();
+    quartermaster_common::supervise::release_blocked_threads();
     scraper.end().await;
 }
 

@@ -6,8 +6,8 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use quartermaster_actors::vault::{NoRandomness, VaultEnvironment, VaultError, VaultHandle, VaultSettings};
+use quartermaster_common::supervise::{Ending, Force, Overseer, OverseerSettings, release_blocked_threads};
 use quartermaster_proto::choria::ecdh::KeyPair;
-use quartermaster_runtime::supervise::{Ending, Force, Overseer, OverseerSettings, release_blocked_threads};
 use secrecy::SecretString;
 
 use crate::site::{KeyFolder, RSA, chain, environment};

@@ -12,7 +12,7 @@ use quartermaster_proto::choria::chain::{issuer_signature, organisation_claim, s
 use quartermaster_proto::choria::ksuid::Ksuid;
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{ClientClaims, ClientPermissions, StandardClaims};
-use quartermaster_testkit::files::{replace_with_mode, set_mode};
+use quartermaster_test_support::files::{replace_with_mode, set_mode};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, date_time_ymd};
 use tempfile::TempDir;
 
@@ -29,8 +29,11 @@ pub const OTHER_MEMBER: [u8; 32] = [3; 32];
 
 /// Stored keys, because generating an RSA key is slow and every test has its own process.
 pub static RSA: LazyLock<[KeyPair; 2]> = LazyLock::new(|| {
-    [include_str!("../../../testkit/keys/rsa-1.pem"), include_str!("../../../testkit/keys/rsa-2.pem")]
-        .map(|pem| KeyPair::from_pem(pem).unwrap())
+    [
+        include_str!("../../../crates/test-support/keys/rsa-1.pem"),
+        include_str!("../../../crates/test-support/keys/rsa-2.pem"),
+    ]
+    .map(|pem| KeyPair::from_pem(pem).unwrap())
 });
 
 pub static CA: LazyLock<CertifiedIssuer<'static, KeyPair>> = LazyLock::new(|| {

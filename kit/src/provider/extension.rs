@@ -13,7 +13,7 @@ use crate::named_enum;
 pub const PROTOCOL: &str = "1";
 
 named_enum! {
-    /// An extension of the provider protocol, see proto/README.md.
+    /// An extension of the provider protocol, see crates/proto/README.md.
     #[derive(PartialOrd, Ord)]
     pub enum Extension {
         /// Calls contain information about their origin.

@@ -1,5 +1,5 @@
 //! The provider protocol: JSON Lines between a *host*, such as Quartermaster, and its providers, the processes that
-//! execute actions for it. Both sides use these types. See proto/README.md.
+//! execute actions for it. Both sides use these types. See crates/proto/README.md.
 //!
 //! Suggested reading order: [`Value`]s and [`Type`]s, the [`Schema`] that a provider declares, and the messages.
 

@@ -8,7 +8,7 @@ use quartermaster_kit::provider::{
 
 use super::support::{members, reply, ty};
 
-const EXCHANGE: &str = include_str!("../../../proto/tests/vectors/provider-exchange.txt");
+const EXCHANGE: &str = include_str!("../../../crates/proto/tests/vectors/provider-exchange.txt");
 
 fn lines(whose: &'static str) -> [&'static str; 6] {
     let lines: Vec<_> = EXCHANGE.lines().filter_map(|line| line.strip_prefix(whose)).collect();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_runtime::backoff::Backoff;
+use quartermaster_common::backoff::Backoff;
 
 /// Exponential backoff: the delay doubles from `first` up to `cap`. With `jitter`, it varies by up to 20%.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use async_nats::{Auth, AuthError};
 use nkeys::KeyPair;
-use quartermaster_runtime::file::{SMALL_FILE, read_any_text};
+use quartermaster_common::file::{SMALL_FILE, read_any_text};
 use zeroize::Zeroizing;
 
 use crate::signer::SigningNkey;

@@ -11,7 +11,7 @@ use async_nats::jetstream::ErrorCode;
 use async_nats::jetstream::context::PublishErrorKind;
 use async_nats::jetstream::stream::LastRawMessageErrorKind;
 use bytes::Bytes;
-use quartermaster_runtime::clock::now;
+use quartermaster_common::clock::now;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::bus::request::{refused, repeat_if_lost, stream};

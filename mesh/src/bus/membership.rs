@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_runtime::clock::now;
-use quartermaster_runtime::durable;
-use quartermaster_runtime::text::causes;
+use quartermaster_common::clock::now;
+use quartermaster_common::durable;
+use quartermaster_common::text::causes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quartermaster_runtime::backoff::Backoff;
+use quartermaster_common::backoff::Backoff;
 
 use super::patience::Patience;
 

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use parking_lot::Mutex;
-use quartermaster_runtime::durable;
+use quartermaster_common::durable;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;

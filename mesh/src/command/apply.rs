@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::duration::parse_cfg_duration;
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::suggest::{hint, near};
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::duration::parse_cfg_duration;
+use quartermaster_common::exit::Exit;
+use quartermaster_common::suggest::{hint, near};
 use serde_json::json;
 
 use super::arrival::{Arrival, UncheckedArgs};

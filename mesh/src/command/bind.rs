@@ -3,8 +3,8 @@
 //! Normally the provider's helper program answers a consumer with the values to use. This command writes that
 //! answer instead, with the helper's account.
 
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::exit::Exit;
 use serde_json::json;
 
 use super::site::{CommandResult, SiteArgs, escaped, print};

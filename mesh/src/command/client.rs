@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quartermaster_common::cli::LogArgs;
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::duration::parse_cfg_duration;
+use quartermaster_common::exit::Exit;
+use quartermaster_common::suggest::{hint, near};
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_runtime::cli::LogArgs;
-use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::duration::parse_cfg_duration;
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::suggest::{hint, near};
 
 use super::site::{counted, fail};
 use crate::command::daemon::{MetricsServer, failed, serve, systemd_credential, watched};
@@ -147,7 +147,7 @@ fn run(args: &NodeArgs, log: &LogArgs) -> Exit {
 
     let host = settings.node.clone();
     let work =
-        |stop| service::run(settings, metrics, Arc::new(quartermaster_runtime::clock::now), on_start, stop);
+        |stop| service::run(settings, metrics, Arc::new(quartermaster_common::clock::now), on_start, stop);
     let exit_code = |error: &NodeError| if error.is_configuration() { Exit::Config } else { Exit::Failure };
     let exit = serve(log, Some(&host), work, exit_code);
     drop(reporter);

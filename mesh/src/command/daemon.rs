@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 
 use actix_web::{HttpResponse, web};
 use prometheus::{Registry, TextEncoder};
-use quartermaster_runtime::cli::LogArgs;
-use quartermaster_runtime::cli::out::say;
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::http::serve_http;
-use quartermaster_runtime::notify::StatusReporter;
-use quartermaster_runtime::signals::Signals;
-use quartermaster_runtime::supervise::Heartbeat;
-use quartermaster_runtime::telemetry::{LogConfig, LogLevel, LogTarget, plain_text};
-use quartermaster_runtime::text::causes;
-use quartermaster_runtime::{notify, telemetry};
+use quartermaster_common::cli::LogArgs;
+use quartermaster_common::cli::out::say;
+use quartermaster_common::exit::Exit;
+use quartermaster_common::http::serve_http;
+use quartermaster_common::notify::StatusReporter;
+use quartermaster_common::signals::Signals;
+use quartermaster_common::supervise::Heartbeat;
+use quartermaster_common::telemetry::{LogConfig, LogLevel, LogTarget, plain_text};
+use quartermaster_common::text::causes;
+use quartermaster_common::{notify, telemetry};
 
 use super::site::fail;
 

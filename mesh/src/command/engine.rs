@@ -6,9 +6,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quartermaster_runtime::cli::LogArgs;
-use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::cli::LogArgs;
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::exit::Exit;
 use serde_json::json;
 
 use super::site::{counted, print};

@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::cli::{list, table};
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::suggest::{hint, near};
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::cli::{list, table};
+use quartermaster_common::exit::Exit;
+use quartermaster_common::suggest::{hint, near};
 use serde_json::{Map, Value, json};
 
 use super::arrival::{UncheckedArgs, follow_active};

@@ -7,9 +7,9 @@
 
 use std::path::Path;
 
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::quote::quoted;
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::exit::Exit;
+use quartermaster_common::quote::quoted;
 use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};

@@ -8,12 +8,12 @@ use std::io::{IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quartermaster_runtime::child::system_tool;
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::cli::{LogArgs, log_to_stderr};
-use quartermaster_runtime::clock::now;
-use quartermaster_runtime::duration::parse_cfg_duration;
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::child::system_tool;
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::cli::{LogArgs, log_to_stderr};
+use quartermaster_common::clock::now;
+use quartermaster_common::duration::parse_cfg_duration;
+use quartermaster_common::exit::Exit;
 use serde_json::json;
 use zeroize::Zeroizing;
 

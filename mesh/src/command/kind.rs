@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use futures::future::LocalBoxFuture;
-use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::exit::Exit;
 
 use super::fixed_users::FixedUsersMesh;
 use super::groups::ChangeArgs;

@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::cli::{list, table};
-use quartermaster_runtime::clock::rfc3339;
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::cli::{list, table};
+use quartermaster_common::clock::rfc3339;
+use quartermaster_common::exit::Exit;
 use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, escaped, fail, print, print_json};

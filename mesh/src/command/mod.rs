@@ -37,9 +37,9 @@ pub use reports::summarize;
 
 use std::ffi::OsString;
 
-use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::cli::{CommandLine, LogArgs, Program, log_to_stderr, parse};
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::cli::{CommandLine, LogArgs, Program, log_to_stderr, parse};
+use quartermaster_common::exit::Exit;
 
 use self::apply::{ApplyArgs, DiffArgs, ExportArgs, apply, diff, export};
 use self::bind::{BindArgs, bind};

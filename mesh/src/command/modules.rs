@@ -5,8 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::exit::Exit;
 use serde_json::{Value, json};
 
 use super::groups::ChangeArgs;

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::exit::Exit;
 
 use super::groups::{ChangeArgs, change_value};
 use super::kind::{Mesh, MeshFuture};

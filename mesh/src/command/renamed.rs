@@ -50,7 +50,7 @@ fn refusal(message: &str) -> clap::Error {
 
 #[cfg(test)]
 mod tests {
-    use quartermaster_runtime::cli::Program as _;
+    use quartermaster_common::cli::Program as _;
 
     use super::*;
     use crate::command::MeshCommand;

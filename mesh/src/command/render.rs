@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::suggest::{hint, near};
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::exit::Exit;
+use quartermaster_common::suggest::{hint, near};
 use serde_json::{Value, json};
 
 use super::file_changes::printable;

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use futures::StreamExt as _;
-use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::cli::{list, table};
-use quartermaster_runtime::clock::rfc3339;
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::cli::{list, table};
+use quartermaster_common::clock::rfc3339;
+use quartermaster_common::exit::Exit;
 use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, counted, escaped, print_json, warn};

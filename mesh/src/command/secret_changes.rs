@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quartermaster_runtime::suggest::{hint, near};
+use quartermaster_common::suggest::{hint, near};
 use tokio::time::timeout;
 
 use super::secrets::ask_remote;

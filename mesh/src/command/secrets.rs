@@ -8,9 +8,9 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::cli::{list, table};
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::cli::{list, table};
+use quartermaster_common::exit::Exit;
 use serde_json::json;
 use zeroize::Zeroizing;
 

@@ -9,11 +9,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_runtime::cli::LogArgs;
-use quartermaster_runtime::duration::parse_cfg_duration;
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::file::{SMALL_FILE, read_bytes};
-use quartermaster_runtime::http::serve_http;
+use quartermaster_common::cli::LogArgs;
+use quartermaster_common::duration::parse_cfg_duration;
+use quartermaster_common::exit::Exit;
+use quartermaster_common::file::{SMALL_FILE, read_bytes};
+use quartermaster_common::http::serve_http;
 
 use super::daemon::{MetricsServer, listen, misconfigured, serve, systemd_credential, watched};
 use super::site::SiteArgs;

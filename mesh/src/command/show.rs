@@ -3,10 +3,10 @@
 //! It combines what the broker has stored, the signed assignments and the last reports of the machines'
 //! clients, with what the machines say now, if they can be asked. Faults of the registry concern all modules.
 
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::cli::{list, table};
-use quartermaster_runtime::clock::rfc3339;
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::cli::{list, table};
+use quartermaster_common::clock::rfc3339;
+use quartermaster_common::exit::Exit;
 use serde_json::{Value, json};
 
 use super::reports::{state_now, summarize};

@@ -4,9 +4,9 @@
 use std::path::PathBuf;
 
 use futures::FutureExt as _;
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::telemetry::plain_text;
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::exit::Exit;
+use quartermaster_common::telemetry::plain_text;
 use serde_json::Value;
 
 use crate::bus::login::recent_enough;

@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::cli::screen::{ProblemRow, REDRAW, Screen, Terminal};
-use quartermaster_runtime::cli::{list, table};
-use quartermaster_runtime::clock::{now, rfc3339};
-use quartermaster_runtime::duration::parse_cfg_duration;
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::cli::screen::{ProblemRow, REDRAW, Screen, Terminal};
+use quartermaster_common::cli::{list, table};
+use quartermaster_common::clock::{now, rfc3339};
+use quartermaster_common::duration::parse_cfg_duration;
+use quartermaster_common::exit::Exit;
 use serde_json::json;
 
 use super::rollout;
@@ -57,7 +57,7 @@ pub(super) async fn watch(site_args: &SiteArgs, args: &WatchArgs, out: &mut Out)
                 Err(error) => {
                     let verdict = format!(
                         "the state of the mesh is not known: {}",
-                        quartermaster_runtime::text::chain(&error)
+                        quartermaster_common::text::chain(&error)
                     );
                     (json!({"ok": false, "verdict": verdict}), format!("✗ {verdict}\n"))
                 }

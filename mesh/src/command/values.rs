@@ -4,9 +4,9 @@
 
 use std::path::PathBuf;
 
-use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::cli::{list, table};
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::cli::{list, table};
+use quartermaster_common::exit::Exit;
 use serde_json::json;
 
 use super::bare_value::Ambiguity;

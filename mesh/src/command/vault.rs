@@ -7,9 +7,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quartermaster_runtime::cli::LogArgs;
-use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::cli::LogArgs;
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::exit::Exit;
 
 use super::arrival::UncheckedArgs;
 use super::secrets::{SecretFile, SocketArgs, read_secret, read_secret_files, secret_file};
@@ -365,7 +365,7 @@ fn run(args: &VaultArgs, log: &LogArgs) -> Exit {
         reporter = watched(running.heartbeat.clone(), move || running.status().to_owned());
     };
 
-    let work = |stop| service::run(settings, Arc::new(quartermaster_runtime::clock::now), on_start, stop);
+    let work = |stop| service::run(settings, Arc::new(quartermaster_common::clock::now), on_start, stop);
     let exit_for = |error: &ServiceError| if error.is_configuration() { Exit::Config } else { Exit::Failure };
     let exit = serve(log, None, work, exit_for);
     drop(reporter);

@@ -8,7 +8,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use quartermaster_runtime::file::decode;
+use quartermaster_common::file::decode;
 
 use crate::files::archive::{
     self, ArchiveError, MAX_ENTRIES, MAX_FETCHED, MAX_TEMPLATE, MAX_UNPACKED, Templates,

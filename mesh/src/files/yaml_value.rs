@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use quartermaster_runtime::config::yaml::{ScalarStyle, YamlKey, YamlNode, YamlValue, parse_data};
+use quartermaster_common::config::yaml::{ScalarStyle, YamlKey, YamlNode, YamlValue, parse_data};
 
 use crate::wire::scalar::{Scalar, has_jinja};
 use crate::wire::value::{Json, with_marks};

@@ -17,11 +17,11 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use quartermaster_common::durable;
+use quartermaster_common::file::{SMALL_FILE, read_any_text};
+use quartermaster_common::text::causes;
 use quartermaster_proto::choria::certificate::{CertificateFacts, armour, certificates};
 use quartermaster_proto::choria::token::parse_server;
-use quartermaster_runtime::durable;
-use quartermaster_runtime::file::{SMALL_FILE, read_any_text};
-use quartermaster_runtime::text::causes;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;

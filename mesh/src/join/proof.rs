@@ -5,11 +5,11 @@
 //! key.
 
 use aws_lc_rs::signature::{ED25519, UnparsedPublicKey};
+use quartermaster_common::file::{SMALL_FILE, read_any_text};
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::certificate::{CERTIFICATE, blocks, common_name};
 use quartermaster_proto::choria::pem::private_key;
 use quartermaster_proto::choria::token::{VerifyKey, verify_server};
-use quartermaster_runtime::file::{SMALL_FILE, read_any_text};
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::{fs, io};
 
-use quartermaster_runtime::durable;
+use quartermaster_common::durable;
 
 /// Permission bits that a key file may have.
 const PRIVATE: u32 = 0o600;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use quartermaster_runtime::supervise::{
+use quartermaster_common::supervise::{
     ActorEnding, Overseer, OverseerHandle, OverseerSettings, RestartPolicy, SupervisedChild, task,
 };
 

@@ -11,7 +11,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use quartermaster_runtime::clock::now;
+use quartermaster_common::clock::now;
 
 use crate::bus::BusSettings;
 use crate::error::MeshError;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use nkeys::KeyPairType;
-use quartermaster_runtime::clock::now;
+use quartermaster_common::clock::now;
 use serde::Deserialize;
 use serde_json::Value;
 

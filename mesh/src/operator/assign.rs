@@ -4,7 +4,7 @@
 //! provider that doesn't offer what a plan requests is an error. A missing one is only a warning, because it
 //! may be assigned later.
 
-use quartermaster_runtime::suggest::{hint, near};
+use quartermaster_common::suggest::{hint, near};
 
 use super::StoredPlans;
 use super::state::{Selection, reports};

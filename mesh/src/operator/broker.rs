@@ -16,8 +16,8 @@ use std::path::PathBuf;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use nkeys::KeyPairType;
-use quartermaster_runtime::clock::now;
-use quartermaster_runtime::durable;
+use quartermaster_common::clock::now;
+use quartermaster_common::durable;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;

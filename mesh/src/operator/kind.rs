@@ -5,7 +5,7 @@
 
 use std::fs;
 
-use quartermaster_runtime::file::{DATA_FILE, read_bytes};
+use quartermaster_common::file::{DATA_FILE, read_bytes};
 use zeroize::Zeroizing;
 
 use super::site::SETTINGS;

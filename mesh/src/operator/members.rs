@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use quartermaster_runtime::clock::now;
+use quartermaster_common::clock::now;
 
 use super::{MAX_LOGIN_SECONDS, Operator};
 use crate::bus::Bus;

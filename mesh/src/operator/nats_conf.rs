@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use nkeys::KeyPairType;
 use serde_json::{Value, json};
 
-use quartermaster_runtime::file::{DATA_FILE, decode_any, read_any_text};
+use quartermaster_common::file::{DATA_FILE, decode_any, read_any_text};
 
 use super::OwnBroker;
 use super::broker::{ACCOUNTS, LONG_AGO, jwt};

@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quartermaster_runtime::text::causes;
+use quartermaster_common::text::causes;
 
 use super::{OwnBroker, prepare_service, publish_archive, register};
 use crate::bus::entries::{get, read_entries, serial_after};

@@ -9,8 +9,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use nkeys::KeyPair;
-use quartermaster_runtime::durable;
-use quartermaster_runtime::file::{DATA_FILE, read_text};
+use quartermaster_common::durable;
+use quartermaster_common::file::{DATA_FILE, read_text};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 

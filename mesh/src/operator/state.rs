@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use quartermaster_runtime::suggest::{hint, near};
+use quartermaster_common::suggest::{hint, near};
 
 use crate::bus::Bus;
 use crate::bus::entries::{BucketEntry, read_entries};

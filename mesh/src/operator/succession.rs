@@ -9,8 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quartermaster_runtime::clock::now;
-use quartermaster_runtime::durable;
+use quartermaster_common::clock::now;
+use quartermaster_common::durable;
 
 use super::broker::ACCOUNTS;
 use super::site::{ALWAYS, CONTROLLER};

@@ -6,7 +6,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use quartermaster_runtime::suggest::{hint, near};
+use quartermaster_common::suggest::{hint, near};
 
 use crate::bus::Bus;
 use crate::bus::fetch::Fetcher;

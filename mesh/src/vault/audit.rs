@@ -8,8 +8,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use quartermaster_common::durable;
 use quartermaster_kit::time::WallClock;
-use quartermaster_runtime::durable;
 use serde::Serialize;
 
 use super::identity::Requester;

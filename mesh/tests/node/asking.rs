@@ -61,7 +61,7 @@ async fn t55_a_declared_value_of_an_assigned_module_is_answered_as_it_is_stored(
     site.assign_text("web1.plain", r#"{"node":"web1","module":"plain","serial":1}"#).await;
     site.says("web1", "forge", "applied a=written").await;
     let runner = ToolRunner::connect(&site).await;
-    quartermaster_testkit::wait::eventually_equals(r#"{"value":"x"}"#.to_owned(), || {
+    quartermaster_test_support::wait::eventually_equals(r#"{"value":"x"}"#.to_owned(), || {
         runner.ask("plain", "config", "a")
     })
     .await;

@@ -16,7 +16,7 @@ use quartermaster_mesh::wire::report::{Outcome, Report};
 use quartermaster_mesh::wire::version::ProgramVersion;
 use serde_json::{Value, json};
 
-use quartermaster_testkit::broker::{Broker, BrokerOptions};
+use quartermaster_test_support::broker::{Broker, BrokerOptions};
 
 /// An operator's machine: a directory with keys, a catalogue, and the broker.
 struct Operator {
@@ -34,7 +34,7 @@ impl Operator {
     }
 
     fn command(&self, line: &str) -> Command {
-        let mut command = Command::new(quartermaster_lab::program("quartermaster-mesh").unwrap());
+        let mut command = Command::new(quartermaster_emulator::program("quartermaster-mesh").unwrap());
         command.args(line.split(' ')).env("QM_MESH_SITE", self.at("mesh")).env_remove("QM_MESH_SERVER");
         if let Some(servers) = &self.servers {
             command.env("QM_MESH_SERVER", servers);

@@ -162,7 +162,7 @@ async fn t38_a_list_of_consumers_is_private_owned_and_of_a_provider() {
         let (file, templates) = (site.at(&format!("{name}.json")), site.at(&format!("{name}.tar")));
         fs::write(&file, module.assignment().to_string()).unwrap();
         fs::write(&templates, module.bytes()).unwrap();
-        let run = Command::new(quartermaster_lab::program("quartermaster-mesh").unwrap())
+        let run = Command::new(quartermaster_emulator::program("quartermaster-mesh").unwrap())
             .args(["check", "--templates"])
             .args([&templates, &file])
             .output()

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use quartermaster_mesh::wire::plan::Digest;
 use quartermaster_mesh::wire::{Kind, esc, key, registry, unesc};
-use quartermaster_testkit::wait::eventually_equals;
+use quartermaster_test_support::wait::eventually_equals;
 use serde_json::json;
 
 use crate::support::Site;
@@ -44,7 +44,7 @@ async fn t1_a_module_with_everything_there_is_filled_and_its_report_is_published
     let secret = report["files"][0]["digest"].as_str().unwrap().to_owned();
     assert!(secret.starts_with("hmac-sha256:"), "{secret}");
     let file = site.web1().path("etc/app.ini");
-    let printed = Command::new(quartermaster_lab::program("quartermaster-mesh").unwrap())
+    let printed = Command::new(quartermaster_emulator::program("quartermaster-mesh").unwrap())
         .args(["node", "digest"])
         .arg(file)
         .arg("--state-dir")

@@ -4,7 +4,7 @@
 use std::fs;
 use std::process::Command;
 
-use quartermaster_testkit::files::write_script;
+use quartermaster_test_support::files::write_script;
 use serde_json::{Value, json};
 
 use crate::support::{Fleet, Program, Team};

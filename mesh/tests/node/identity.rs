@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use quartermaster_common::clock::now;
 use quartermaster_mesh::signer::SigningNkey;
 use quartermaster_mesh::vault::service::{AdminReply, AdminRequest};
 use quartermaster_mesh::wire::key;
 use quartermaster_mesh::wire::vault::{GetReply, GetRequest};
-use quartermaster_runtime::clock::now;
 use zeroize::Zeroizing;
 
 use crate::support::{Site, eventually};

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 use quartermaster_mesh::wire::accounts::Account;
-use quartermaster_testkit::{repository, require};
+use quartermaster_test_support::{repository, require};
 use serde_json::{Value, json};
 
 use crate::support::{Fleet, Program, eventually};
@@ -202,7 +202,7 @@ async fn the_tutorial_works_as_written() {
     let script = commands.join(&format!("echo {END_OF_STEP}"));
 
     let mut bash = Command::new("bash");
-    let program = quartermaster_lab::program("quartermaster-mesh").unwrap();
+    let program = quartermaster_emulator::program("quartermaster-mesh").unwrap();
     let folders = [program.parent(), nats.parent()].map(|folder| folder.unwrap().display().to_string());
     bash.env("PATH", format!("{}:/usr/bin:/bin", folders.join(":")));
     bash.args(["-ec", &format!("trap 'kill $(jobs -p) 2>/dev/null || true' EXIT\n{script}")]);

@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use crate::support::{Options, Site, eventually, never};
-use quartermaster_testkit::kv_lab::{KvLab, MOUNT, private};
+use quartermaster_test_support::kv_lab::{KvLab, MOUNT, private};
 
 /// A HashiCorp Vault server, the file with its secret ID, and a mesh whose vault logs in there with
 /// `AppRole`.

@@ -1,11 +1,11 @@
 //! Changes to the keys and brokers of a running mesh.
 
 use futures::StreamExt as _;
-use quartermaster_lab::mesh::fleet::EmulatedMachines;
+use quartermaster_emulator::mesh::fleet::EmulatedMachines;
 use quartermaster_mesh::bus::entries::read_entries;
 use quartermaster_mesh::wire::key::{CONFIG, MEMBERS, kv_subject};
 use quartermaster_mesh::wire::rollout::HealthRequest;
-use quartermaster_testkit::authority::Authority;
+use quartermaster_test_support::authority::Authority;
 use serde_json::{Value, json};
 
 use crate::support::{Fleet, Ready, Team};

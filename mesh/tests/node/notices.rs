@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::stream::Config;
 use futures::StreamExt as _;
-use quartermaster_lab::mesh::fleet::EmulatedMachines;
+use quartermaster_emulator::mesh::fleet::EmulatedMachines;
 use quartermaster_mesh::bus::Bus;
 use quartermaster_mesh::wire::key::{CONFIG, MACHINES, kv_subject};
 use rustix::process::Signal;
@@ -206,12 +206,12 @@ async fn stalled_broker_causes_no_consumers_slow() {
 
 #[tokio::test]
 async fn bench_compares_two_sizes_slow() {
-    let mut lab = tokio::process::Command::new(quartermaster_lab::program("quartermaster-lab").unwrap());
+    let mut lab = tokio::process::Command::new(quartermaster_emulator::program("quartermaster-lab").unwrap());
     lab.args(
         "bench-mesh --grow-from 1 --machines 3 --modules 2 --values 2 --phases change,status --json"
             .split(' '),
     );
-    lab.args(["--time-limit", "90", "--nats-server"]).arg(quartermaster_testkit::require::nats_server());
+    lab.args(["--time-limit", "90", "--nats-server"]).arg(quartermaster_test_support::require::nats_server());
     let output = lab.output().await.unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 

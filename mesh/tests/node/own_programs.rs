@@ -72,7 +72,7 @@ async fn helper_deposits_a_credential() {
         let sealed = STANDARD.encode(box_key.seal(&mut OsRng, b"issued token").unwrap());
         let body = json!({"name": format!("provision/db/postgres/{consumer}"), "box": sealed}).to_string();
 
-        let time = quartermaster_runtime::clock::now().nanos() / 1_000_000;
+        let time = quartermaster_common::clock::now().nanos() / 1_000_000;
         let text = format!("mesh-sig/1\n{time}\n{subject}\n{}", hex::encode(Sha256::digest(&body)));
         let signature = STANDARD.encode(signer.sign(text.as_bytes()).unwrap());
         let mut headers = HeaderMap::new();

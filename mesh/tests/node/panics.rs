@@ -7,9 +7,9 @@ use std::backtrace::Backtrace;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
+use quartermaster_common::telemetry::{self, LogConfig, LogFormat, LogLevel, LogTarget};
 use quartermaster_mesh::machine::client::service::{self, NodeMetrics, Settings};
 use quartermaster_mesh::wire::vault::GetRequest;
-use quartermaster_runtime::telemetry::{self, LogConfig, LogFormat, LogLevel, LogTarget};
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -43,7 +43,7 @@ fn process_whose_client_panics() {
             drop(aim);
             panic!("a trap of this test");
         }
-        quartermaster_runtime::clock::now()
+        quartermaster_common::clock::now()
     };
     let settings = Settings {
         node: value(&arguments, "--node"),

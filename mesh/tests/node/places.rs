@@ -7,8 +7,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
-use quartermaster_testkit::files::{set_mode, write_with_mode};
-use quartermaster_testkit::require;
+use quartermaster_test_support::files::{set_mode, write_with_mode};
+use quartermaster_test_support::require;
 use serde_json::json;
 
 use crate::support::{Options, Site, eventually_equals};

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use quartermaster_mesh::wire::version::{ProgramVersion, Release};
-use quartermaster_testkit::files::write_program;
-use quartermaster_testkit::{repository, require};
+use quartermaster_test_support::files::write_program;
+use quartermaster_test_support::{repository, require};
 use rustix::process::geteuid;
 use serde_json::json;
 

@@ -66,7 +66,7 @@ async fn t23_a_rotation_reaches_its_file_and_nothing_else() {
 
 /// The digest of a file on disk, in the form used in reports of files with secrets.
 fn digest_of(site: &Site, file: &str) -> String {
-    let run = Command::new(quartermaster_lab::program("quartermaster-mesh").unwrap())
+    let run = Command::new(quartermaster_emulator::program("quartermaster-mesh").unwrap())
         .args(["node", "digest"])
         .arg(site.web1().path(file))
         .arg("--state-dir")

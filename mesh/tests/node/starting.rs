@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
-use quartermaster_testkit::files::{write_private, write_with_mode};
+use quartermaster_test_support::files::{write_private, write_with_mode};
 
 use crate::support::{Options, Program, Site, eventually, still_there};
 

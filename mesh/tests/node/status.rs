@@ -2,7 +2,7 @@
 
 use std::io::{Read as _, Write as _};
 
-use quartermaster_testkit::broker::free_port;
+use quartermaster_test_support::broker::free_port;
 use serde_json::Value;
 
 use crate::support::{Fleet, Team};
@@ -56,7 +56,7 @@ async fn no_state_is_better_than_the_truth() {
     team.fails("status --fail-on offline", "last seen 20").await;
     team.fails("report --fail-on offline", "offline").await;
     let screen =
-        quartermaster_testkit::terminal::on_terminal(team.command("status").env("NO_COLOR", "1"), 160);
+        quartermaster_test_support::terminal::on_terminal(team.command("status").env("NO_COLOR", "1"), 160);
     assert!(
         screen.starts_with("✗ 1 of 2 machines needs attention  ") && screen.contains("WHAT TO DO"),
         "{screen}"

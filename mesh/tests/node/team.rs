@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use quartermaster_testkit::broker::free_port;
-use quartermaster_testkit::process::KillOnDrop;
-use quartermaster_testkit::require;
-use quartermaster_testkit::wait::eventually_blocking;
+use quartermaster_test_support::broker::free_port;
+use quartermaster_test_support::process::KillOnDrop;
+use quartermaster_test_support::require;
+use quartermaster_test_support::wait::eventually_blocking;
 use serde_json::{Value, json};
 
 use crate::support::{Fleet, Options, Ready, Site, Team, eventually};
@@ -149,7 +149,7 @@ async fn commands_work_at_the_first_try_after_a_failover_slow() {
     // For four minutes, the cluster can place the machine's consumer on the crashed broker. The machine's
     // last attempt in that time can take two more minutes, because its timeouts grow.
     let limit = std::time::Duration::from_mins(7);
-    quartermaster_testkit::wait::eventually_within(limit, "the last value", || {
+    quartermaster_test_support::wait::eventually_within(limit, "the last value", || {
         machines.count("number4") == 1
     })
     .await;

@@ -1,7 +1,7 @@
 //! Several vaults, and vaults that are new.
 
-use quartermaster_lab::mesh::fleet::EmulatedMachines;
-use quartermaster_testkit::kv_lab::{KvLab, MOUNT, private};
+use quartermaster_emulator::mesh::fleet::EmulatedMachines;
+use quartermaster_test_support::kv_lab::{KvLab, MOUNT, private};
 use serde_json::json;
 
 use crate::support::{Fleet, Ready, Team};

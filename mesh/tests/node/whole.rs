@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use async_nats::HeaderMap;
-use quartermaster_lab::mesh::fleet::EmulatedMachines;
+use quartermaster_emulator::mesh::fleet::EmulatedMachines;
 use quartermaster_mesh::wire::accounts::kv_stream;
 use quartermaster_mesh::wire::key::CONFIG;
 use quartermaster_mesh::wire::rollout::{ServiceReply, ServiceRequest};

@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::time::Duration;
 
 use quartermaster_mesh::wire::key;
-use quartermaster_testkit::files::set_mode;
+use quartermaster_test_support::files::set_mode;
 use serde_json::json;
 
 use crate::support::{Site, eventually, eventually_equals, never};

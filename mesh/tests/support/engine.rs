@@ -2,7 +2,7 @@
 //! variables.
 #![allow(dead_code, reason = "several test programs share this and each uses a part of it")]
 
-pub use quartermaster_testkit::wait::eventually_blocking;
+pub use quartermaster_test_support::wait::eventually_blocking;
 use std::{
     env, fs,
     io::{BufRead as _, BufReader, Write as _},
@@ -15,8 +15,8 @@ use std::{
 use quartermaster_mesh::machine::engine::service::{DeclarationSource, EngineConfig, EngineOptions, run};
 use quartermaster_mesh::wire::fill::{Body, FillFile, Op, Reply, Request, Write, Written};
 use quartermaster_mesh::wire::plan::Digest;
-use quartermaster_testkit::files::write_script;
-use quartermaster_testkit::require;
+use quartermaster_test_support::files::write_script;
+use quartermaster_test_support::require;
 use zeroize::Zeroizing;
 
 use super::child;

@@ -14,8 +14,8 @@ use nkeys::KeyPair;
 use quartermaster_mesh::bus::{Bus, BusSettings};
 use quartermaster_mesh::operator::{User, configuration};
 use quartermaster_mesh::wire::accounts::Account;
-use quartermaster_testkit::broker::{Broker, BrokerOptions};
-pub use quartermaster_testkit::kv_lab;
+use quartermaster_test_support::broker::{Broker, BrokerOptions};
+pub use quartermaster_test_support::kv_lab;
 use tempfile::TempDir;
 
 /// A running broker. It is stopped on drop.

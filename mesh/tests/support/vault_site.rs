@@ -8,6 +8,7 @@ use std::{
 };
 
 use async_nats::{HeaderMap, jetstream};
+use quartermaster_common::clock::now;
 use quartermaster_mesh::bus::{Bus, BusSettings};
 use quartermaster_mesh::sealed::BoxKey;
 use quartermaster_mesh::signer::SigningNkey;
@@ -21,8 +22,7 @@ use quartermaster_mesh::wire::key;
 use quartermaster_mesh::wire::plan::Digest;
 use quartermaster_mesh::wire::signature::{HEADER, next_serial, public_of, sign};
 use quartermaster_mesh::wire::vault::{GetReply, GetRequest, SecretChanged};
-use quartermaster_runtime::clock::now;
-use quartermaster_testkit::files::write_private;
+use quartermaster_test_support::files::write_private;
 use tokio::{sync::oneshot, task::JoinHandle};
 use zeroize::Zeroizing;
 

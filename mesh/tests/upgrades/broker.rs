@@ -7,10 +7,10 @@ use async_nats::{HeaderMap, jetstream};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use nkeys::KeyPair;
+use quartermaster_common::clock::now;
 use quartermaster_mesh::bus::entries::read_entries;
 use quartermaster_mesh::wire::accounts::Account;
 use quartermaster_mesh::wire::key::{self, ASSIGNMENTS, CONFIG, REGISTRY};
-use quartermaster_runtime::clock::now;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 

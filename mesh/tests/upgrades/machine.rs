@@ -4,7 +4,7 @@ use std::fs;
 
 use quartermaster_mesh::bus::seen::Seen;
 use quartermaster_mesh::wire::key;
-use quartermaster_testkit::repository;
+use quartermaster_test_support::repository;
 use redb::TableDefinition;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use serde_json::{Value, json};

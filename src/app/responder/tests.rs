@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quartermaster_actors::service::{EndpointKind, EndpointReply, EndpointRequest};
-use quartermaster_runtime::supervise::{Overseer, OverseerSettings};
+use quartermaster_common::supervise::{Overseer, OverseerSettings};
 use serde_json::Value;
 
 use super::*;

@@ -1,7 +1,7 @@
 //! What begins a revision, and what doesn't.
 
 use quartermaster_actors::vault::{CertificateSettings, LocalCa};
-use quartermaster_testkit::samples;
+use quartermaster_test_support::samples;
 
 use super::*;
 use crate::config::sections::HelperCommand;

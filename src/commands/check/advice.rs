@@ -7,10 +7,10 @@ use std::time::Duration;
 use quartermaster_actors::host::unknown_roots;
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::vault::Security;
+use quartermaster_common::config::Faults;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::helper::{locked_out_admins, policy_findings};
 use quartermaster_providers::steps::{StepConfig, failing_at_renewal};
-use quartermaster_runtime::config::Faults;
 
 use crate::app::operators::admin_callers;
 use crate::app::settings;

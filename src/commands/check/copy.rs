@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use quartermaster_runtime::cli::out::say;
+use quartermaster_common::cli::out::say;
 
 use crate::commands::site::install::destination;
 use crate::config::{INITIALISED_FILE, PACKAGED_FILE};

@@ -27,12 +27,12 @@ pub(crate) use self::examine::examine;
 pub(crate) use self::examine::examine_credentials;
 pub(crate) use self::render::Style;
 pub(crate) use self::render::render;
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::config::{FaultKind, Faults, Severity};
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::fold::fold_for_stdout;
-use quartermaster_runtime::telemetry::LogTarget;
-use quartermaster_runtime::text::chain;
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::config::{FaultKind, Faults, Severity};
+use quartermaster_common::exit::Exit;
+use quartermaster_common::fold::fold_for_stdout;
+use quartermaster_common::telemetry::LogTarget;
+use quartermaster_common::text::chain;
 
 use self::service::InstalledService;
 use crate::account::user_name;

@@ -3,9 +3,9 @@
 use std::fmt::Write as _;
 
 use miette::{GraphicalReportHandler, GraphicalTheme, LabeledSpan, MietteDiagnostic, NamedSource, Report};
-use quartermaster_runtime::cli::out::allows_color;
-use quartermaster_runtime::config::{Fault, Faults, Severity};
-use quartermaster_runtime::telemetry::plain_text;
+use quartermaster_common::cli::out::allows_color;
+use quartermaster_common::config::{Fault, Faults, Severity};
+use quartermaster_common::telemetry::plain_text;
 
 use crate::machine::Environment;
 
@@ -113,7 +113,7 @@ fn excerpt(text: &mut String, fault: &Fault, faults: &Faults, color: bool) {
 
 #[cfg(test)]
 mod tests {
-    use quartermaster_runtime::config::{FaultKind, TextPosition};
+    use quartermaster_common::config::{FaultKind, TextPosition};
 
     use super::*;
 

@@ -4,10 +4,10 @@ use std::io::IsTerminal as _;
 use std::path::Path;
 
 use quartermaster_actors::rules::{RowCounts, validate_rules};
-use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::config::{Fault, Faults, Severity};
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::fold::fold_for_stdout;
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::config::{Fault, Faults, Severity};
+use quartermaster_common::exit::Exit;
+use quartermaster_common::fold::fold_for_stdout;
 use serde::Serialize;
 
 use super::{Style, exit_for, problem_count, render};

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use quartermaster_runtime::child::system_tool;
-use quartermaster_runtime::config::Faults;
-use quartermaster_runtime::file::{SMALL_FILE, read_text};
-use quartermaster_runtime::shell::split;
-use quartermaster_runtime::telemetry::LogTarget;
+use quartermaster_common::child::system_tool;
+use quartermaster_common::config::Faults;
+use quartermaster_common::file::{SMALL_FILE, read_text};
+use quartermaster_common::shell::split;
+use quartermaster_common::telemetry::LogTarget;
 use rustix::thread::CapabilitySet;
 
 use crate::account::{AccountError, UnixAccount};

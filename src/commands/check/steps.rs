@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quartermaster_actors::host::unknown_roots;
+use quartermaster_common::config::{FaultKind, Faults};
 use quartermaster_kit::provider::{ActionSchema, Declared as _, Members, Schema, ValidationError, Value};
 use quartermaster_proto::helper::{dry_run_obstacle, schema_problems};
 use quartermaster_providers::provider::{CallError, HELPER_PROVIDER, ProviderSettings};
 use quartermaster_providers::steps::{
     PartialValue, ResolvedStep, StepConfig, StepProblem, StepTemplate, resolve_steps,
 };
-use quartermaster_runtime::config::{FaultKind, Faults};
 
 use crate::app::settings;
 use crate::app::steps::known_step;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use quartermaster_runtime::config::{Faults, Severity};
+use quartermaster_common::config::{Faults, Severity};
 
 use super::super::load_and_examine;
 

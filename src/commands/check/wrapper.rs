@@ -6,9 +6,9 @@ use std::fs::File;
 use std::path::Path;
 
 use quartermaster_actors::helper::HelperWrapper;
+use quartermaster_common::child::{find_program, lacks_interpreter_line, missing_interpreter};
+use quartermaster_common::config::Faults;
 use quartermaster_providers::provider::HELPER_PROVIDER;
-use quartermaster_runtime::child::{find_program, lacks_interpreter_line, missing_interpreter};
-use quartermaster_runtime::config::Faults;
 
 use super::examine::{startable, writable_by_all};
 use crate::account::{how_to_read, user_name};

@@ -7,8 +7,8 @@ use std::fmt::Write as _;
 
 use quartermaster_actors::admission::{InvitationView, Labels, ListedInvitation, RemovedMachine};
 use quartermaster_actors::fleet::HostView;
-use quartermaster_runtime::cli::{list, table};
-use quartermaster_runtime::clock::rfc3339;
+use quartermaster_common::cli::{list, table};
+use quartermaster_common::clock::rfc3339;
 
 use super::ask::InstanceReplies;
 use super::show::readable;

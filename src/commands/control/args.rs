@@ -12,10 +12,10 @@ use clap::builder::{PossibleValue, PossibleValuesParser, Resettable, TypedValueP
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Args as _, Command, FromArgMatches, Subcommand};
 use clap_complete::{ArgValueCompleter, CompletionCandidate};
+use quartermaster_common::duration::parse_duration;
+use quartermaster_common::suggest::near;
+use quartermaster_common::telemetry::plain_text;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::duration::parse_duration;
-use quartermaster_runtime::suggest::near;
-use quartermaster_runtime::telemetry::plain_text;
 use serde_json::Value;
 
 use super::ask::Instances;

@@ -14,7 +14,7 @@ use async_nats::{Message, StatusCode};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use quartermaster_actors::link::BrokerClient;
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::exit::Exit;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -130,7 +130,7 @@ pub(crate) enum AskFault {
 
 impl From<async_nats::Error> for AskFault {
     fn from(error: async_nats::Error) -> Self {
-        Self::Broker(quartermaster_runtime::text::chain(error.as_ref()))
+        Self::Broker(quartermaster_common::text::chain(error.as_ref()))
     }
 }
 
@@ -271,7 +271,7 @@ impl<'a> Instances<'a> {
         extra: Duration,
     ) -> Result<T, String> {
         let failed =
-            |why: String| quartermaster_runtime::telemetry::plain_text(&format!("{instance}: {why}"), false);
+            |why: String| quartermaster_common::telemetry::plain_text(&format!("{instance}: {why}"), false);
         let replies = self.request(Some(instance), verb, fields.clone(), self.access.timeout + extra).await;
         let reply = replies.map_err(|fault| failed(fault.to_string()))?.replies.pop();
 

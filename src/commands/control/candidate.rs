@@ -11,11 +11,11 @@ use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::{Rehearsal, RehearsalReason};
 use quartermaster_actors::preflight::ExternalPrograms;
 use quartermaster_actors::rules::Rules;
+use quartermaster_common::child::{Orphans, find_program};
+use quartermaster_common::cli::out::say;
+use quartermaster_common::shell;
+use quartermaster_common::text::chain;
 use quartermaster_providers::provider::ProviderHandle;
-use quartermaster_runtime::child::{Orphans, find_program};
-use quartermaster_runtime::cli::out::say;
-use quartermaster_runtime::shell;
-use quartermaster_runtime::text::chain;
 use tokio::sync::watch;
 
 use crate::app::rehearsal::SiteDecider;

@@ -11,11 +11,11 @@ use std::path::PathBuf;
 
 use quartermaster_actors::model::{Rehearsal, RehearsalGroup, RehearsalResult, policy_warnings};
 use quartermaster_actors::rollout::{RehearsalCase, RehearsalPort as _};
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::exit::Exit;
+use quartermaster_common::fold::fold_for_stdout;
+use quartermaster_common::telemetry::plain_text;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::fold::fold_for_stdout;
-use quartermaster_runtime::telemetry::plain_text;
 use serde_json::json;
 
 use super::ask::Instances;

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quartermaster_actors::admission::InvitationView;
-use quartermaster_runtime::clock::rfc3339;
+use quartermaster_common::clock::rfc3339;
 
 use super::show::readable;
 use super::{AccessArgs, with_instances};

@@ -11,12 +11,12 @@ use quartermaster_actors::model::{
     AttemptResult, ClockSkew, ConditionStatus, CredentialView, HostState, RehearsalResult, RenewalCondition,
     Step, shown_cause,
 };
-use quartermaster_runtime::cli::screen::{Mark, Terminal};
-use quartermaster_runtime::cli::{self, table};
-use quartermaster_runtime::cli::{fitted, wrap};
-use quartermaster_runtime::clock::rfc3339;
-use quartermaster_runtime::fold::fold_for_stdout;
-use quartermaster_runtime::page;
+use quartermaster_common::cli::screen::{Mark, Terminal};
+use quartermaster_common::cli::{self, table};
+use quartermaster_common::cli::{fitted, wrap};
+use quartermaster_common::clock::rfc3339;
+use quartermaster_common::fold::fold_for_stdout;
+use quartermaster_common::page;
 
 use super::admission;
 use super::ask::InstanceReplies;
@@ -39,7 +39,7 @@ const MIN_WIDTH_FOR_DETAIL_COLUMN: usize = 80;
 
 /// `in 29 d 4 h` or `expired 3 h 4 min ago`.
 fn expiry(credential: &CredentialView) -> String {
-    let left = credential.expires.saturating_sub(quartermaster_runtime::clock::now().seconds());
+    let left = credential.expires.saturating_sub(quartermaster_common::clock::now().seconds());
     let time = span(left.unsigned_abs().saturating_mul(1000));
     if left > 0 { format!("in {time}") } else { format!("expired {time} ago") }
 }
@@ -88,7 +88,7 @@ pub(super) fn list(replies: &InstanceReplies) -> String {
     let has_rules = pages.iter().any(|report| report.has_rules);
     let has_networks = rows.iter().any(|(host, _)| host.network.is_some());
     let is_terminal = terminal.is_some();
-    let now = quartermaster_runtime::clock::now().seconds();
+    let now = quartermaster_common::clock::now().seconds();
     for (host, instance) in &rows {
         let cells = [
             Cell::new(&host.identity),
@@ -275,7 +275,7 @@ fn condition_for_terminal(condition: &RenewalCondition, terminal: Terminal) -> S
     };
     let label = format!("    {} {}", mark.sign(), condition.kind.statement());
 
-    let now = quartermaster_runtime::clock::now().seconds();
+    let now = quartermaster_common::clock::now().seconds();
     let age = |at: i64| format!(" ({} ago)", page::span(now.saturating_sub(at).max(1).unsigned_abs()));
     let detail = format!("{}{}", condition.detail, condition.observed.map(age).unwrap_or_default());
 

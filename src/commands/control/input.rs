@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_common::clock::rfc3339;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::HelperInput;
-use quartermaster_runtime::clock::rfc3339;
 
 use super::AccessArgs;
 use super::ask::Instances;

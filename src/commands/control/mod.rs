@@ -21,8 +21,8 @@ mod verdict;
 mod watch;
 
 use quartermaster_actors::service::EndpointKind;
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::exit::Exit;
 use serde_json::Value;
 
 pub(crate) use self::args::{AccessArgs, VerbCommand, WatchArgs};
@@ -150,7 +150,7 @@ pub(crate) async fn run_over(
 
         // With the time of sending, a late `pause` or `resume` can't undo a newer one.
         if verb.field(SENT_MS).is_some() {
-            fields.insert(SENT_MS.to_owned(), quartermaster_runtime::clock::unix_ms().into());
+            fields.insert(SENT_MS.to_owned(), quartermaster_common::clock::unix_ms().into());
         }
 
         let replies = match verb.name {

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use quartermaster_actors::rollout::{CallPlan, CallProgress, LeftOut};
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::fold::fold_for_stdout;
-use quartermaster_runtime::telemetry::plain_text;
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::exit::Exit;
+use quartermaster_common::fold::fold_for_stdout;
+use quartermaster_common::telemetry::plain_text;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quartermaster_actors::vault::Security;
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::file::{SMALL_FILE, read_text};
+use quartermaster_common::exit::Exit;
+use quartermaster_common::file::{SMALL_FILE, read_text};
 use secrecy::SecretString;
 
 use super::AccessArgs;

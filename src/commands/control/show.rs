@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
+use quartermaster_common::cli::screen::Terminal;
+use quartermaster_common::fold::fold_for_stdout;
+use quartermaster_common::telemetry::plain_text;
 use quartermaster_kit::time::rounded;
-use quartermaster_runtime::cli::screen::Terminal;
-use quartermaster_runtime::fold::fold_for_stdout;
-use quartermaster_runtime::telemetry::plain_text;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 

@@ -6,10 +6,10 @@
 
 use quartermaster_actors::fleet::{CANNOT_CONFIRM, FleetOverview, Problem};
 use quartermaster_actors::model::{HostState, RolloutView, shown_cause};
-use quartermaster_runtime::cli::screen::{ProblemRow, Screen, Terminal};
-use quartermaster_runtime::clock::{now, rfc3339};
-use quartermaster_runtime::fold::fold_for_stdout;
-use quartermaster_runtime::page;
+use quartermaster_common::cli::screen::{ProblemRow, Screen, Terminal};
+use quartermaster_common::clock::{now, rfc3339};
+use quartermaster_common::fold::fold_for_stdout;
+use quartermaster_common::page;
 
 use super::ask::InstanceReplies;
 use super::show::{each, problems, readable, span};

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use clap::{Arg, ArgAction, ValueEnum, value_parser};
 use quartermaster_actors::fleet::FleetOverview;
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::exit::Exit;
 use serde_json::json;
 
 use super::ask::InstanceReplies;

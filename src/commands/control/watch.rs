@@ -5,10 +5,10 @@
 use std::io::IsTerminal as _;
 use std::ops::ControlFlow;
 
-use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::cli::screen::{REDRAW, Terminal};
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::fold::fold_for_stdout;
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::cli::screen::{REDRAW, Terminal};
+use quartermaster_common::exit::Exit;
+use quartermaster_common::fold::fold_for_stdout;
 use serde_json::Value;
 
 use super::ask::{InstanceReplies, InstanceReply, Instances};
@@ -107,7 +107,7 @@ async fn print_replies(
         Err(fault) => format!("✗ {fault}\n"),
     };
 
-    let now = quartermaster_runtime::clock::rfc3339(quartermaster_runtime::clock::now().seconds());
+    let now = quartermaster_common::clock::rfc3339(quartermaster_common::clock::now().seconds());
     let frame = if args.access.json {
         format!("{shown}\n")
     } else if let Some(terminal) = Terminal::of_stdout() {

@@ -21,6 +21,13 @@ use parking_lot::Mutex;
 use quartermaster_actors::helper::{HelperSettings, HelperWords, execute};
 use quartermaster_actors::rules::{Rules, RulesDecision};
 use quartermaster_actors::vault::{Security, examine_name};
+use quartermaster_common::child::Orphans;
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::cli::screen::Terminal;
+use quartermaster_common::config::Faults;
+use quartermaster_common::exit::Exit;
+use quartermaster_common::file::{DATA_FILE, decode, read_bytes, read_stream};
+use quartermaster_common::text::causes;
 use quartermaster_kit::provider::Value;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::identity::Identity;
@@ -31,13 +38,6 @@ use quartermaster_proto::helper::{
 use quartermaster_providers::provider::{
     CallOutcome, JsonAction, ProviderCall, ProviderEvent, ProviderHandle, ProviderReply, ProviderRequest,
 };
-use quartermaster_runtime::child::Orphans;
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::cli::screen::Terminal;
-use quartermaster_runtime::config::Faults;
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::file::{DATA_FILE, decode, read_bytes, read_stream};
-use quartermaster_runtime::text::causes;
 use secrecy::ExposeSecret as _;
 use zeroize::Zeroizing;
 
@@ -213,7 +213,7 @@ fn certifies(config: &Config, name: &Identity, reply: &HelperReply) -> Result<bo
         return Ok(false);
     }
 
-    match examine_name(&settings::vault(config), name, quartermaster_runtime::clock::now()) {
+    match examine_name(&settings::vault(config), name, quartermaster_common::clock::now()) {
         Some(refusal) => Err(refusal),
         None => Ok(true),
     }
@@ -231,7 +231,7 @@ fn test(args: &HelperTestArgs, config: &Config, rules: Option<&Rules>) -> Result
         return Err(TestError::DryRunNotAllowed);
     }
 
-    let (mut input, server, origin) = input(args, config, quartermaster_runtime::clock::now().seconds())?;
+    let (mut input, server, origin) = input(args, config, quartermaster_common::clock::now().seconds())?;
     if is_dry_run(args, config) {
         input = dry_run::with_sign(&input)?;
     }
@@ -291,7 +291,7 @@ fn judge(
         upgrades_optional: config.cycle.upgrades_optional,
         token: config.cycle.token.expose_secret(),
         // After the helper has run: a certificate is valid from the moment when it was signed.
-        now: quartermaster_runtime::clock::now().seconds(),
+        now: quartermaster_common::clock::now().seconds(),
         network: network.current(),
         joins_network: network.is_destination_of(reply),
         certifies: if would_sign { Ok(true) } else { certifies },

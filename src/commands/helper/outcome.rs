@@ -13,6 +13,7 @@ use quartermaster_actors::host::{
     Features, HelperWish, OwnParts, ServerSoftware, configure_request, key_problem, restart_request,
     update_request,
 };
+use quartermaster_common::suggest::{hint, near};
 use quartermaster_proto::choria::agents::{ConfigureInput, CsrReply, ShutdownInput};
 use quartermaster_proto::choria::chain::{MIN_VALIDITY, ServerTokenOrder};
 use quartermaster_proto::choria::identity::Identity;
@@ -20,7 +21,6 @@ use quartermaster_proto::helper::{
     CallAuthority, HelperReply, PolicyCaller, ReplyTarget, ServerCertainties, ServerNetwork,
     judge_reply_given,
 };
-use quartermaster_runtime::suggest::{hint, near};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use quartermaster_actors::helper::{Execution, HelperSettings, RunEnding};
 use quartermaster_actors::rules::RuleVerdict;
+use quartermaster_common::cli::screen::Terminal;
+use quartermaster_common::exit::Exit;
+use quartermaster_common::fold::fold_for_stdout;
+use quartermaster_common::quote::quoted;
 use quartermaster_kit::time::whole_ms;
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_runtime::cli::screen::Terminal;
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::fold::fold_for_stdout;
-use quartermaster_runtime::quote::quoted;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 

@@ -9,13 +9,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use quartermaster_actors::host::Features;
+use quartermaster_common::file::{SMALL_FILE, decode, read_bytes};
 use quartermaster_kit::json;
 use quartermaster_proto::choria::evidence::MachineKey;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::throwaway::{ThrowawayError, ThrowawayKey, throwaway_ed25519};
 use quartermaster_proto::choria::token::{ProvisioningClaims, parse_provisioning};
 use quartermaster_proto::helper::{HelperInput, VerifiedMachine};
-use quartermaster_runtime::file::{SMALL_FILE, decode, read_bytes};
 use serde_json::json;
 use serde_json::value::{RawValue, to_raw_value};
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use quartermaster_actors::link::ServerAddress;
-use quartermaster_runtime::child::{find_program, system_tool};
+use quartermaster_common::child::{find_program, system_tool};
 use tempfile::NamedTempFile;
 
 use crate::commands::site::{Site, SiteError};

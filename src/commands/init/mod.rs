@@ -12,8 +12,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::exit::Exit;
 
 use crate::commands::site::renew::renew;
 use crate::commands::site::{Description, DescriptionError, FolderArgs, Site, SiteError, finish};

@@ -5,12 +5,12 @@
 
 use std::path::Path;
 
+use quartermaster_common::clock;
+use quartermaster_common::text::causes;
 use quartermaster_proto::choria::authority::Authority;
 use quartermaster_proto::choria::certificate::{CERTIFICATE, armour, blocks};
 use quartermaster_proto::choria::evidence::FACTS_FILES;
 use quartermaster_proto::choria::token::{VerifyKey, verify_provisioning};
-use quartermaster_runtime::clock;
-use quartermaster_runtime::text::causes;
 use rcgen::KeyPair;
 use zeroize::Zeroizing;
 

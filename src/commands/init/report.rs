@@ -3,8 +3,8 @@
 //! If the site has joined an existing network, its brokers only need additional settings. New servers need
 //! provisioning.jwt, and with `--admission` also an invitation.
 
-use quartermaster_runtime::fold::fold_for_stdout;
-use quartermaster_runtime::quote::quoted;
+use quartermaster_common::fold::fold_for_stdout;
+use quartermaster_common::quote::quoted;
 
 use super::InitArgs;
 use crate::commands::site::Site;

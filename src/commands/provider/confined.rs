@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::exit::Exit;
 use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
 use rustix::thread::{set_no_new_privs, set_thread_groups};
 

@@ -15,11 +15,11 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use clap::Subcommand;
+use quartermaster_common::child::printable;
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::exit::Exit;
 use quartermaster_kit::provider::{Limits, Members, Value};
 use quartermaster_providers::provider::{CallError, Inherit, ProviderEnv, ProviderSettings};
-use quartermaster_runtime::child::printable;
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::exit::Exit;
 use tokio::task::LocalSet;
 
 #[derive(Debug, Subcommand)]

@@ -9,8 +9,8 @@
 use std::io::{BufRead as _, Write as _, stdin, stdout};
 use std::path::{Path, PathBuf};
 
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::file::read_text;
+use quartermaster_common::exit::Exit;
+use quartermaster_common::file::read_text;
 use serde_json::{Value, json};
 
 use super::CommandResult;

@@ -10,16 +10,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quartermaster_common::child::Orphans;
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::durable;
+use quartermaster_common::exit::Exit;
+use quartermaster_common::file::{DATA_FILE, read_bytes, read_text};
+use quartermaster_common::text::causes;
 use quartermaster_kit::provider::{Schema, Warning};
 use quartermaster_providers::provider::{
     CallError, Probed, ProviderSettings, digest, has_schema_digest, probe, probe_by_describe, schema_digest,
 };
-use quartermaster_runtime::child::Orphans;
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::durable;
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::file::{DATA_FILE, read_bytes, read_text};
-use quartermaster_runtime::text::causes;
 use serde::{Deserialize, Serialize};
 
 use super::{CommandResult, explained, settings};

@@ -6,14 +6,14 @@ use std::io::IsTerminal as _;
 use std::num::NonZeroU32;
 
 use quartermaster_actors::helper::{HelperError, HelperSettings, execute};
+use quartermaster_common::child::Orphans;
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::duration::parse_duration;
+use quartermaster_common::exit::Exit;
+use quartermaster_common::text::causes;
 use quartermaster_kit::provider::{DoneState, ErrorCode, Execute, Executed, Members, ProviderError, Value};
 use quartermaster_proto::helper::{ATTRS, DRY_RUN, PROVISION};
 use quartermaster_providers::builtin::{AsyncProvider, Builtin, Surroundings, serve};
-use quartermaster_runtime::child::Orphans;
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::duration::parse_duration;
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::text::causes;
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 

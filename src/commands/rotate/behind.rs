@@ -12,7 +12,7 @@ use std::io;
 
 use quartermaster_actors::model::{HostKeys, HostState, InstanceKeys, KeySet};
 use quartermaster_actors::snapshot::root_fingerprints;
-use quartermaster_runtime::telemetry::plain_text;
+use quartermaster_common::telemetry::plain_text;
 use serde::Serialize;
 
 use super::broker::Handshake;

@@ -8,9 +8,9 @@ use std::net::{TcpStream, ToSocketAddrs as _};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use quartermaster_common::clock;
+use quartermaster_common::tls::Unverified;
 use quartermaster_proto::choria::certificate::{CERTIFICATE, blocks, leads_to};
-use quartermaster_runtime::clock;
-use quartermaster_runtime::tls::Unverified;
 use rustls::client::ResolvesClientCert;
 use rustls::pki_types::ServerName;
 use rustls::sign::CertifiedKey;

@@ -20,11 +20,11 @@ mod watch;
 
 use std::time::Duration;
 
-use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::duration::parse_duration;
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::fold::fold_for_stdout;
-use quartermaster_runtime::text::causes;
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::duration::parse_duration;
+use quartermaster_common::exit::Exit;
+use quartermaster_common::fold::fold_for_stdout;
+use quartermaster_common::text::causes;
 use serde_json::json;
 
 use self::behind::Behind;

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use quartermaster_actors::model::KeySet;
-use quartermaster_runtime::telemetry::plain_text;
+use quartermaster_common::telemetry::plain_text;
 use serde::Serialize;
 
 use super::behind::{Behind, MemberKind};

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::{Duration, Instant};
 
+use quartermaster_common::cli::out::say;
 use quartermaster_kit::time::rounded;
-use quartermaster_runtime::cli::out::say;
 
 use super::behind::{self, Behind, MemberKind};
 use super::broker::Handshake;

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 
 use clap::{Subcommand, ValueEnum};
 use quartermaster_actors::link::ServerAddress;
-use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::login::without_login;
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::exit::Exit;
+use quartermaster_common::login::without_login;
 
 use super::description::{address, host, operator};
 use super::install::{InstallArgs, install};

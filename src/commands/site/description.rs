@@ -8,12 +8,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use quartermaster_actors::link::ServerAddress;
+use quartermaster_common::config::yaml::{self, YamlNode, YamlValue};
+use quartermaster_common::duration::{parse_duration, show_duration};
+use quartermaster_common::suggest::{hint, near};
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::network::PEER_PORT_OFFSET;
 use quartermaster_proto::choria::trust::NameCoverage;
-use quartermaster_runtime::config::yaml::{self, YamlNode, YamlValue};
-use quartermaster_runtime::duration::{parse_duration, show_duration};
-use quartermaster_runtime::suggest::{hint, near};
 use quartermaster_vault_client::is_confidential;
 use serde_json::{Value, json};
 

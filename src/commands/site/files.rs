@@ -11,9 +11,9 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use quartermaster_runtime::cli::out::say;
-use quartermaster_runtime::durable::{self, FileAccess};
-use quartermaster_runtime::file::{DATA_FILE, read_any_text, read_text};
+use quartermaster_common::cli::out::say;
+use quartermaster_common::durable::{self, FileAccess};
+use quartermaster_common::file::{DATA_FILE, read_any_text, read_text};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;

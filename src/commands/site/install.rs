@@ -14,9 +14,9 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use quartermaster_runtime::child::AccountDirectory;
-use quartermaster_runtime::durable::{self, FileAccess};
-use quartermaster_runtime::file::{SMALL_FILE, decode, read_bytes};
+use quartermaster_common::child::AccountDirectory;
+use quartermaster_common::durable::{self, FileAccess};
+use quartermaster_common::file::{SMALL_FILE, decode, read_bytes};
 use zeroize::Zeroizing;
 
 use super::changes::{CHANGES, ChangeLog};

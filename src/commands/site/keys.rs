@@ -6,11 +6,11 @@
 use std::path::Path;
 use std::time::Duration;
 
+use quartermaster_common::clock;
+use quartermaster_common::text::causes;
 use quartermaster_proto::choria::authority::{Authority, CertificateTerms};
 use quartermaster_proto::choria::network::TokenTerms;
 use quartermaster_proto::choria::sign::SigningKey;
-use quartermaster_runtime::clock;
-use quartermaster_runtime::text::causes;
 use zeroize::Zeroizing;
 
 use super::SiteError;

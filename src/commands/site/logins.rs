@@ -7,6 +7,8 @@
 //! In a network with tokens, signing needs the issuer. It is in `offline/`, which is usually kept elsewhere.
 
 use quartermaster_actors::link::ServerAddress;
+use quartermaster_common::clock;
+use quartermaster_common::text::causes;
 use quartermaster_proto::choria::authority::{Authority, CertificateUse};
 use quartermaster_proto::choria::certificate::{CERTIFICATE, blocks, leads_to};
 use quartermaster_proto::choria::chain::sign_claims;
@@ -18,8 +20,6 @@ use quartermaster_proto::choria::token::{
     ClientClaims, ClientPermissions, VerifyKey, issuer_of_client, parse_client, parse_provisioning,
     verify_provisioning,
 };
-use quartermaster_runtime::clock;
-use quartermaster_runtime::text::causes;
 use rcgen::{KeyPair, PKCS_RSA_SHA256, RsaKeySize};
 use zeroize::Zeroizing;
 

@@ -36,14 +36,14 @@ mod verify;
 
 use std::path::{Path, PathBuf};
 
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::exit::Exit;
+use quartermaster_common::fold::fold_for_stdout;
+use quartermaster_common::text::causes;
 use quartermaster_proto::choria::authority::{Authority, AuthorityError};
 use quartermaster_proto::choria::chain::IssueError;
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::trust::ChainRefusal;
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::fold::fold_for_stdout;
-use quartermaster_runtime::text::causes;
 use zeroize::Zeroizing;
 
 pub(crate) use self::command::{SiteArgs, run};
@@ -90,7 +90,7 @@ pub(crate) enum SiteError {
     #[error("quartermaster-mesh could not create the mesh: {0}")]
     Mesh(String),
     #[error(transparent)]
-    Account(#[from] quartermaster_runtime::child::LookupError),
+    Account(#[from] quartermaster_common::child::LookupError),
     #[error("failed to create a key")]
     Key(#[from] rcgen::Error),
     #[error(transparent)]

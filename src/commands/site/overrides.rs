@@ -1,8 +1,8 @@
 //! Finds the keys of site.yaml that an edit of a generated file has overruled, so that no command shows a value
 //! that is not in effect.
 
+use quartermaster_common::login::without_login;
 use quartermaster_proto::choria::token::parse_provisioning;
-use quartermaster_runtime::login::without_login;
 use serde_json::Value;
 
 use super::logins::IMAGE_TOKEN;

@@ -9,6 +9,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use quartermaster_common::clock;
 use quartermaster_kit::time::{WallClock, rounded};
 use quartermaster_proto::choria::authority::{Authority, CertificateUse};
 use quartermaster_proto::choria::certificate::{
@@ -17,7 +18,6 @@ use quartermaster_proto::choria::certificate::{
 use quartermaster_proto::choria::network::{broker_token, renew_client_token};
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{VerifyKey, parse_client, parse_server, verify_server};
-use quartermaster_runtime::clock;
 use rcgen::{KeyPair, SubjectPublicKeyInfo};
 
 use super::files::{read, read_lossy, unusable};

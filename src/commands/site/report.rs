@@ -14,8 +14,8 @@ use std::fmt;
 use std::path::Path;
 
 use quartermaster_actors::link::ServerAddress;
+use quartermaster_common::quote::quoted;
 use quartermaster_proto::choria::network::PEER_PORT_OFFSET;
-use quartermaster_runtime::quote::quoted;
 
 use super::description::{this_machine, written};
 use super::logins::IMAGE_TOKEN;

@@ -9,8 +9,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
-use quartermaster_runtime::config::{Faults, Severity};
-use quartermaster_runtime::file::{DATA_FILE, decode, read_bytes};
+use quartermaster_common::config::{Faults, Severity};
+use quartermaster_common::file::{DATA_FILE, decode, read_bytes};
 use regex::bytes::{NoExpand, Regex};
 use zeroize::Zeroizing;
 

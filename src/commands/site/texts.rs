@@ -6,8 +6,8 @@
 //! image.public verifies the provisioning.jwt with which new servers first log in.
 
 use quartermaster_actors::link::ServerAddress;
+use quartermaster_common::quote::quoted;
 use quartermaster_proto::choria::network::BrokerFile;
-use quartermaster_runtime::quote::quoted;
 use serde_json::{Map, Value, json};
 use zeroize::Zeroizing;
 

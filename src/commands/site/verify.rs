@@ -3,10 +3,10 @@
 //! An existing CA can have constraints that signing doesn't check. Without this, the operator would only
 //! learn of them when a broker refuses a connection.
 
+use quartermaster_common::clock;
 use quartermaster_proto::choria::authority::CertificateUse;
 use quartermaster_proto::choria::certificate::{CERTIFICATE, CertificateFacts, blocks};
 use quartermaster_proto::choria::trust::{NameCoverage, SignerScope, verify};
-use quartermaster_runtime::clock;
 
 use super::{Site, SiteError};
 

@@ -9,7 +9,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use quartermaster_actors::journal::{Seal, read_key};
-use quartermaster_runtime::durable;
+use quartermaster_common::durable;
 use zeroize::Zeroizing;
 
 use super::record::RecordError;

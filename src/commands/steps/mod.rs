@@ -22,16 +22,16 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use quartermaster_actors::host::SiteSteps;
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::config::Faults;
+use quartermaster_common::exit::Exit;
+use quartermaster_common::signals::Signals;
+use quartermaster_common::text::causes;
 use quartermaster_kit::provider::{
     DiagnosticSeverity, Execute, Extension, Members, Path as ValuePath, ValidationError,
 };
 use quartermaster_providers::provider::{ProviderCall, ProviderReply, ProviderRequest};
 use quartermaster_providers::steps::{Ledger, LedgerRecord, StepSpec, StepsOutcome};
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::config::Faults;
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::signals::Signals;
-use quartermaster_runtime::text::causes;
 use tokio_util::sync::CancellationToken;
 
 use self::output::{RunOutput, to_json, to_text};
@@ -384,7 +384,7 @@ fn validation_call(step: &PlannedStep<'_>) -> ProviderCall {
 
 /// The start time and a random number, so that run ids sort by time.
 fn run_id() -> String {
-    let seconds = quartermaster_runtime::clock::now().seconds();
-    let now = quartermaster_runtime::utc::format_utc(seconds, "%Y%m%dT%H%M%SZ").unwrap_or_default();
+    let seconds = quartermaster_common::clock::now().seconds();
+    let now = quartermaster_common::utc::format_utc(seconds, "%Y%m%dT%H%M%SZ").unwrap_or_default();
     format!("{now}_{:08x}", rand::random::<u32>())
 }

@@ -5,11 +5,11 @@
 
 use std::fmt::Write as _;
 
+use quartermaster_common::child::printable;
+use quartermaster_common::cli::out::{Out, say};
 use quartermaster_kit::provider::{Progress, UndoRequest, Value};
 use quartermaster_providers::provider::CallError;
 use quartermaster_providers::steps::{Ledger, LedgerRecord, PartialValue, StepEntry, UnresolvedStep};
-use quartermaster_runtime::child::printable;
-use quartermaster_runtime::cli::out::{Out, say};
 
 use super::record::RunSecrets;
 use super::undo::NOTHING_TO_UNDO;

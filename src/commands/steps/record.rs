@@ -21,11 +21,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use parking_lot::Mutex;
 use quartermaster_actors::journal::Seal;
+use quartermaster_common::clock::rfc3339;
+use quartermaster_common::durable;
 use quartermaster_kit::provider::{Limits, Mask, Members, Value};
 use quartermaster_providers::provider::schema_digest;
 use quartermaster_providers::steps::{Ledger, LedgerRecord};
-use quartermaster_runtime::clock::rfc3339;
-use quartermaster_runtime::durable;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -476,7 +476,7 @@ fn joined(objects: &[&str]) -> String {
 
 /// The current time as a JSON object.
 fn now() -> String {
-    format!("{{\"at\":\"{}\"}}", rfc3339(quartermaster_runtime::clock::now().seconds()))
+    format!("{{\"at\":\"{}\"}}", rfc3339(quartermaster_common::clock::now().seconds()))
 }
 
 fn lock(file: &File, path: &Path) -> Result<(), RecordError> {

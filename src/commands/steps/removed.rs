@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use clap::Subcommand;
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::exit::Exit;
 
 use super::{StepsError, exit};
 

@@ -4,12 +4,12 @@ use std::path::Path;
 
 use quartermaster_actors::host::{helper_root, roots_of_row};
 use quartermaster_actors::rules::Rules;
+use quartermaster_common::file::{DATA_FILE, read_text};
+use quartermaster_common::text::chain;
 use quartermaster_kit::provider::{Members, Segment, Value};
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::HelperInput;
 use quartermaster_providers::steps::{StepSpec, StepTemplate, helper_secrets};
-use quartermaster_runtime::file::{DATA_FILE, read_text};
-use quartermaster_runtime::text::chain;
 
 use super::record::RunSecrets;
 use super::{InputArgs, StepsError, print};

@@ -14,6 +14,8 @@ use std::time::Duration;
 use actix_rt::Arbiter;
 use futures::future::join_all;
 use parking_lot::Mutex;
+use quartermaster_common::child::Orphans;
+use quartermaster_common::cli::out::say;
 use quartermaster_kit::provider::{
     Declared as _, ErrorCode, Executed, Invocation, Level, LookupResult, Members, Schema,
 };
@@ -21,8 +23,6 @@ use quartermaster_providers::provider::{CallError, LogLine, ProviderEvent, Provi
 use quartermaster_providers::steps::{
     Boxed, Ledger, LedgerRecord, Providers, StepCall, StepContext, StepLog, StepPort, UndoResult,
 };
-use quartermaster_runtime::child::Orphans;
-use quartermaster_runtime::cli::out::say;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -176,7 +176,7 @@ impl StepsSession {
                 output.show(RunEvent::Recorded { record, json: &run_record.masked_line(record) });
             }),
             mask: Arc::new(move |text| secrets.mask(text)),
-            wall_ms: quartermaster_runtime::clock::unix_ms,
+            wall_ms: quartermaster_common::clock::unix_ms,
         }
     }
 

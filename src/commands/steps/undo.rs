@@ -9,10 +9,10 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use quartermaster_common::exit::Exit;
 use quartermaster_kit::provider::Schema;
 use quartermaster_providers::provider::has_schema_digest;
 use quartermaster_providers::steps::{UndoResult, UnresolvedReason, UnresolvedStep};
-use quartermaster_runtime::exit::Exit;
 
 use super::output::{RunEvent, RunOutput};
 use super::record::{OpenedRecord, RecordedProvider, RunHeader, RunRecord, RunSecrets};

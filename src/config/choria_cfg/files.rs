@@ -8,9 +8,9 @@
 
 use std::path::{Path, PathBuf};
 
-use quartermaster_runtime::config::fault::{Faults, Severity, TextPosition};
-use quartermaster_runtime::file::{SMALL_FILE, decode_any, read_bytes};
-use quartermaster_runtime::suggest::misspells;
+use quartermaster_common::config::fault::{Faults, Severity, TextPosition};
+use quartermaster_common::file::{SMALL_FILE, decode_any, read_bytes};
+use quartermaster_common::suggest::misspells;
 
 use super::{ChoriaCfg, SETTINGS};
 use crate::account::how_to_read;

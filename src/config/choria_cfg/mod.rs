@@ -14,7 +14,7 @@ use serde_json::Value as Json;
 #[cfg(test)]
 pub(crate) use self::files::{CfgLine, parse_lines};
 pub(crate) use self::files::{default_path, read};
-use quartermaster_runtime::duration::{parse_cfg_duration, show_duration};
+use quartermaster_common::duration::{parse_cfg_duration, show_duration};
 
 use crate::config::SECRET_KEYS;
 use crate::machine::SystemContext;

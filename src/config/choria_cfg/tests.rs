@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use quartermaster_runtime::config::fault::Faults;
+use quartermaster_common::config::fault::Faults;
 
 use super::*;
 use crate::machine::{HostNames, SystemContext};

@@ -6,7 +6,7 @@
 
 use quartermaster_actors::link::{LinkCondition, LinkHandle};
 use quartermaster_actors::vault::PresentedCertificate;
-use quartermaster_runtime::clock::rfc3339;
+use quartermaster_common::clock::rfc3339;
 
 use super::{Finding, FindingKind, FindingLevel};
 

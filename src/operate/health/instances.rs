@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use quartermaster_runtime::clock::rfc3339;
+use quartermaster_common::clock::rfc3339;
 
 use super::finding::shortened;
 use super::{Finding, FindingKind, FindingLevel, InstanceReports, StatusReport, by_number};

@@ -22,7 +22,7 @@ mod servers;
 mod tests;
 
 use quartermaster_actors::fleet::FleetOverview;
-use quartermaster_runtime::cli::screen::Mark;
+use quartermaster_common::cli::screen::Mark;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

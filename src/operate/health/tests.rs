@@ -3,7 +3,7 @@
 use quartermaster_actors::link::LinkState;
 use quartermaster_actors::model::{FailureReason, RehearsalReason};
 use quartermaster_actors::vault::PresentedCertificate;
-use quartermaster_runtime::supervise::{Overseer, OverseerSettings};
+use quartermaster_common::supervise::{Overseer, OverseerSettings};
 use serde_json::{Value, json};
 
 use super::*;

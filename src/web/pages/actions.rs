@@ -4,7 +4,7 @@
 //! on the state is a live part, whose ID is the name of its verb. Its form is not, because it has the CSRF token.
 
 use maud::{Markup, html};
-use quartermaster_runtime::page::Text;
+use quartermaster_common::page::Text;
 
 use super::{Part, csrf, part};
 use crate::operate::{Button, ButtonPlace, VERBS};

@@ -5,7 +5,7 @@
 use maud::{Markup, html};
 use quartermaster_actors::admission::{Labels, ListedInvitation};
 use quartermaster_actors::fleet::BindingView;
-use quartermaster_runtime::page::{Text, clock, count};
+use quartermaster_common::page::{Text, clock, count};
 
 use super::overview::{Part, facts};
 use super::{csrf, part, table_head};

@@ -7,7 +7,7 @@
 use std::fmt::Write as _;
 
 use maud::{Markup, html};
-use quartermaster_runtime::page::{grouped, time_of_day};
+use quartermaster_common::page::{grouped, time_of_day};
 
 use super::table_head;
 use crate::web::rate::{Range, Rate};

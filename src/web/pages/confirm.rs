@@ -1,7 +1,7 @@
 //! Renders the confirmation page of a destructive action: what will happen, and the form that confirms it.
 
 use maud::{Markup, html};
-use quartermaster_runtime::page::{Text, count, in_url};
+use quartermaster_common::page::{Text, count, in_url};
 
 use super::csrf;
 use super::manual::with_code;

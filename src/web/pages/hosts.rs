@@ -11,7 +11,7 @@ use maud::{Markup, html};
 use quartermaster_actors::fleet::HostView;
 use quartermaster_actors::journal::{AttemptRecord, ExplainedAttempt, HelperRecord, ServerDetails};
 use quartermaster_actors::model::{HostState, shown_cause};
-use quartermaster_runtime::page::{Text, clock, count, short_span, span};
+use quartermaster_common::page::{Text, clock, count, short_span, span};
 
 use super::actions::{form, host_button, live_form, offered, reason_field};
 use super::chart::share_of_bar;

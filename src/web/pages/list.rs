@@ -4,7 +4,7 @@
 use maud::{Markup, html};
 use quartermaster_actors::fleet::{FleetOverview, HostView};
 use quartermaster_actors::model::{AttemptResult, HostState, Rehearsal, shown_cause};
-use quartermaster_runtime::page::{Text, clock, count, span};
+use quartermaster_common::page::{Text, clock, count, span};
 
 use super::actions::retry_all;
 use super::hosts::{next_try, running_step};

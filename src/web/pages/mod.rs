@@ -21,7 +21,7 @@ mod runbook;
 mod verdict;
 
 use maud::{Markup, html};
-use quartermaster_runtime::page::{Text, clock, document};
+use quartermaster_common::page::{Text, clock, document};
 
 pub(super) use self::admission::{invitations, invitations_parts};
 pub(super) use self::chart::chart;

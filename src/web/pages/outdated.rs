@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use quartermaster_actors::model::{Rehearsal, RehearsalGroup, RehearsalResult};
-use quartermaster_runtime::page::{Text, count};
+use quartermaster_common::page::{Text, count};
 
 use super::manual::{remedy, with_code};
 use super::{Part, host_link, part, table_head};

@@ -5,8 +5,8 @@
 use maud::{Markup, html};
 use quartermaster_actors::fleet::{CANNOT_CONFIRM, FleetOverview, RetriedHosts, SlowestStep};
 use quartermaster_actors::model::{HostState, RolloutView, shown_cause};
+use quartermaster_common::page::{Text, clock, count, grouped, in_url, short_span, span};
 use quartermaster_kit::time::WallClock;
-use quartermaster_runtime::page::{Text, clock, count, grouped, in_url, short_span, span};
 
 use super::actions::{instance_button, live_form, offered};
 use super::chart::{bar, ranges, share_of_bar};

@@ -7,7 +7,7 @@ use maud::{Markup, html};
 use quartermaster_actors::model::{
     ClockSkew, ConditionStatus, Rehearsal, RenewalCondition, detail_for, shown_cause,
 };
-use quartermaster_runtime::page::{Text, clock};
+use quartermaster_common::page::{Text, clock};
 
 use super::manual::{remedy, with_code};
 use super::outdated::{badge, changes};

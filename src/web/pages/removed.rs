@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use quartermaster_actors::admission::RemovedMachine;
-use quartermaster_runtime::page::{Text, clock, count};
+use quartermaster_common::page::{Text, clock, count};
 
 use super::admission::flag;
 use super::manual::with_code;

@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use quartermaster_actors::model::{RehearsalGroup, detail_for};
 use quartermaster_actors::rollout::CallPlan;
-use quartermaster_runtime::page::{Text, in_url};
+use quartermaster_common::page::{Text, in_url};
 
 use super::csrf;
 use super::manual::{remedy, with_code};

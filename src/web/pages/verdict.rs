@@ -6,8 +6,8 @@
 use maud::{Markup, html};
 use quartermaster_actors::fleet::Problem;
 use quartermaster_actors::model::{FailureReason, shown_cause};
-use quartermaster_runtime::cli::screen::Mark;
-use quartermaster_runtime::page::{Text, count, in_url, span};
+use quartermaster_common::cli::screen::Mark;
+use quartermaster_common::page::{Text, count, in_url, span};
 
 use super::manual::{remedy, with_code};
 use super::overview::{PageData, host_link, upper_first};

@@ -1,6 +1,6 @@
 //! Tests the HTML of the web pages.
 
-use quartermaster_runtime::page::in_url;
+use quartermaster_common::page::in_url;
 
 use super::samples::FIRST_NAME;
 use super::support::*;

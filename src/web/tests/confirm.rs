@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use quartermaster_actors::fleet::{BindingView, HostView};
 use quartermaster_actors::model::HostState;
+use quartermaster_common::page::in_url;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::page::in_url;
 use regex::Regex;
 use serde_json::{Value, json};
 

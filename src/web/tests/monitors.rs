@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use quartermaster_actors::control::RunState;
-use quartermaster_runtime::supervise::{Ending, Force};
+use quartermaster_common::supervise::{Ending, Force};
 
 use super::support::*;
 use crate::config::ListenAddress;

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use quartermaster_runtime::http::MAX_REQUESTS;
+use quartermaster_common::http::MAX_REQUESTS;
 
 use super::support::*;
 use super::tls;

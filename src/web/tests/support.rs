@@ -15,7 +15,7 @@ use quartermaster_actors::link::LinkState;
 use quartermaster_actors::metrics::{MetricsHandle, MetricsKeeper, Recorder};
 use quartermaster_actors::model::{Counts, PausedBy};
 use quartermaster_actors::service::EndpointKind;
-use quartermaster_runtime::supervise::{AskError, Overseer, OverseerHandle, OverseerSettings, Slot};
+use quartermaster_common::supervise::{AskError, Overseer, OverseerHandle, OverseerSettings, Slot};
 use secrecy::SecretString;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -256,7 +256,7 @@ impl TestServer {
             OverseerSettings { ping_every: Duration::from_millis(20), ..OverseerSettings::default() };
         let overseer = Overseer::launch(settings, vec![Box::new(keeper)], Arc::new(|_| {}));
         let mut states = overseer.subscribe();
-        let running = states.wait_for(quartermaster_runtime::supervise::SupervisionSnapshot::all_running);
+        let running = states.wait_for(quartermaster_common::supervise::SupervisionSnapshot::all_running);
         tokio::time::timeout(SOON, running).await.unwrap().unwrap();
 
         let link = Arc::new(Mutex::new(connected()));

@@ -4,7 +4,7 @@
 
 use std::process::{Command, Stdio};
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 
 use crate::support::choria;
 

@@ -9,8 +9,8 @@ use std::thread;
 use hickory_resolver::proto::op::{Message, ResponseCode};
 use hickory_resolver::proto::rr::rdata::{A, CNAME, NS, SRV};
 use hickory_resolver::proto::rr::{Name, RData, Record};
-use quartermaster_testkit::require;
-use quartermaster_testkit::wait::eventually_blocking;
+use quartermaster_test_support::require;
+use quartermaster_test_support::wait::eventually_blocking;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 
 use super::{Machine, assert_none};

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quartermaster_testkit::broker::BrokerOptions;
+use quartermaster_test_support::broker::BrokerOptions;
 
 use self::Rules::{Issuer, IssuerWithoutCa, Legacy, Puppet, Strict};
 use self::Verdict::{Both, Neither, OnlyGo, OnlyOurs};

@@ -2,9 +2,9 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use quartermaster_runtime::config::yaml::{self, YamlValue};
-use quartermaster_runtime::file::decode;
-use quartermaster_testkit::sized;
+use quartermaster_common::config::yaml::{self, YamlValue};
+use quartermaster_common::file::decode;
+use quartermaster_test_support::sized;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};

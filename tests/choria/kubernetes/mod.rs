@@ -1,8 +1,8 @@
 //! Runs `manual.py` on a real Kubernetes node, with an image of today's program.
 use std::process::{Command, Stdio};
 
-use quartermaster_testkit::manual::assert_shown;
-use quartermaster_testkit::{repository, require};
+use quartermaster_test_support::manual::assert_shown;
+use quartermaster_test_support::{repository, require};
 
 use super::support::choria;
 

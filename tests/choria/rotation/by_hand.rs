@@ -1,6 +1,6 @@
 //! The runbooks for what `rotate` doesn't replace, and its refusals.
-use quartermaster_testkit::broker::free_port;
-use quartermaster_testkit::require;
+use quartermaster_test_support::broker::free_port;
+use quartermaster_test_support::require;
 
 use super::network::{Network, TOKENS};
 use crate::first_server::five_commands;
@@ -99,7 +99,7 @@ fn issuer() {
             "quartermaster accept {server}.example.net --without-key --reason moved \
              --config new/provisioner/provisioner.yaml"
         );
-        quartermaster_testkit::wait::eventually_blocking("the server is accepted", || {
+        quartermaster_test_support::wait::eventually_blocking("the server is accepted", || {
             network.folder.attempt(&accept).status.success()
         });
         let lines = block("rotation", "scp ../new/")

@@ -1,7 +1,7 @@
 //! Three brokers, and three instances that each have their own copy of the files.
 use std::net::{TcpListener, UdpSocket};
 
-use quartermaster_testkit::broker::free_port;
+use quartermaster_test_support::broker::free_port;
 
 use super::network::Network;
 use crate::first_server::five_commands;

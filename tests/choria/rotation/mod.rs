@@ -3,7 +3,7 @@ mod by_hand;
 mod cluster;
 pub mod network;
 
-use quartermaster_testkit::broker::free_port;
+use quartermaster_test_support::broker::free_port;
 use serde_json::json;
 
 use self::network::{CERTIFICATES, Network, TOKENS};

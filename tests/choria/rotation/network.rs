@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 use serde_json::Value;
 
 use crate::first_server::five_commands;

@@ -1,5 +1,5 @@
 //! Adopts the folders that the release 0152f7e9 has written, in another place than where it wrote them.
-use quartermaster_testkit::date::clock_of_samples;
+use quartermaster_test_support::date::clock_of_samples;
 
 use super::{CONFIG, Folder, RULES, claims, has, lacks, refuses, snapshot};
 

@@ -2,7 +2,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use quartermaster_testkit::{repository, require};
+use quartermaster_test_support::{repository, require};
 
 pub const NEW: &str = "0.30.0";
 /// Only for slow tests, so that `make test` builds one version.

@@ -4,9 +4,9 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
-use quartermaster_testkit::broker::free_port;
-use quartermaster_testkit::files::write_script;
-use quartermaster_testkit::manual::code_blocks;
+use quartermaster_test_support::broker::free_port;
+use quartermaster_test_support::files::write_script;
+use quartermaster_test_support::manual::code_blocks;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -73,7 +73,7 @@ impl Folder {
             let file = dir.path().join("bin").join(name);
             write_script(&file, script);
         }
-        let mesh = quartermaster_lab::program("quartermaster-mesh").unwrap();
+        let mesh = quartermaster_emulator::program("quartermaster-mesh").unwrap();
         for program in [mesh, choria::on_machine(), choria::program(choria::NEW)] {
             symlink(&program, dir.path().join("bin").join(program.file_name().unwrap())).unwrap();
         }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 
 pub struct Lab {
     program: PathBuf,

@@ -13,7 +13,7 @@ pub mod shown;
 pub mod site;
 pub mod tap;
 
-pub use quartermaster_testkit::wait::eventually_blocking_within;
+pub use quartermaster_test_support::wait::eventually_blocking_within;
 use std::time::Duration;
 
 /// Time limit for things that normally take seconds. It only matters for failing tests.

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -55,7 +55,7 @@ impl Network {
             Kind::Issuer => "issuer",
         };
         let dir = path.to_str().expect("a path in UTF-8");
-        let [port, monitor] = [(); 2].map(|()| quartermaster_testkit::broker::free_port().to_string());
+        let [port, monitor] = [(); 2].map(|()| quartermaster_test_support::broker::free_port().to_string());
         lab.run(path, &[&["network", word, dir, &port, &monitor], servers].concat());
         let facts: Value =
             serde_json::from_slice(&fs::read(path.join("network.json")).expect("network.json"))
@@ -87,7 +87,7 @@ impl Network {
             fs::copy(self.file(file), directory.join(file)).unwrap();
         }
 
-        let port = quartermaster_testkit::broker::free_port();
+        let port = quartermaster_test_support::broker::free_port();
         let description = serde_json::json!({"kind": "issuer", "port": port});
         fs::write(directory.join("network.json"), description.to_string()).unwrap();
 

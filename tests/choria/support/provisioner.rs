@@ -34,7 +34,7 @@ impl Provisioner {
 
     /// Starts it with a clock that stands still in the past. The clocks of Choria's programs are not affected.
     pub fn start_with_wrong_clock(network: &Network) -> Self {
-        let library = quartermaster_testkit::date::clock_of_samples(network.path());
+        let library = quartermaster_test_support::date::clock_of_samples(network.path());
         Self::start_with_variables(network, "provisioner.yaml", "choria.cfg", &[("LD_PRELOAD", library)])
     }
 
@@ -49,8 +49,9 @@ impl Provisioner {
 
     /// Starts Quartermaster 0.6.0, which sends an unusable configuration unless `strict` is set.
     pub fn start_without_checks(network: &Network, yaml: &str) -> Self {
-        let tool = quartermaster_testkit::repository().join("tools/get-release");
-        let program = quartermaster_testkit::require::success("b3269a25", Command::new(tool).arg("b3269a25"));
+        let tool = quartermaster_test_support::repository().join("tools/get-release");
+        let program =
+            quartermaster_test_support::require::success("b3269a25", Command::new(tool).arg("b3269a25"));
         Self::start_program(&program, network, yaml, "choria.cfg", &[])
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use quartermaster_testkit::manual::ManualExample;
+use quartermaster_test_support::manual::ManualExample;
 use regex::Regex;
 
 use super::folder::Folder;

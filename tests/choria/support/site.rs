@@ -2,7 +2,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quartermaster_testkit::files::replace_with_mode;
+use quartermaster_test_support::files::replace_with_mode;
 use serde_json::Value;
 
 /// Uses `answers/IDENTITY`. If it is executable, it gets the path of the recorded input and prints the reply; otherwise it is the

@@ -1,8 +1,8 @@
 //! Compares our verdicts with those of Go on hierarchies of CAs that lab/chains.go generates from seeds.
+use quartermaster_common::clock;
 use quartermaster_proto::choria::authority::{Authority, CertificateTerms, CertificateUse};
 use quartermaster_proto::choria::certificate::{CERTIFICATE, blocks};
 use quartermaster_proto::choria::trust::{NameCoverage, SignerScope, verify};
-use quartermaster_runtime::clock;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -1,10 +1,10 @@
 //! Token, role, CA and setup.sh with `vault server -dev`.
 use std::io::{Read as _, Write as _};
 
+use quartermaster_common::clock;
 use quartermaster_proto::choria::certificate::expiry_dates;
-use quartermaster_runtime::clock;
-use quartermaster_testkit::broker::free_port;
-use quartermaster_testkit::require;
+use quartermaster_test_support::broker::free_port;
+use quartermaster_test_support::require;
 use serde_json::{Value, json};
 
 use super::{BELOW_ROOT, CONFIG, INIT, NEW_CA, ask_go, fails, outcome, says};

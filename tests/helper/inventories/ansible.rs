@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::process::Command;
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 use serde_json::{Value, json};
 
 use super::{BY_SITE, InventoryFolder, recipe};

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 
 use super::{BY_SITE, InventoryFolder};
 

@@ -9,7 +9,7 @@ mod values;
 use std::fs;
 use std::path::PathBuf;
 
-use quartermaster_testkit::files::write_private;
+use quartermaster_test_support::files::write_private;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

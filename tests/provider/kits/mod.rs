@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use quartermaster_testkit::{repository, require};
+use quartermaster_test_support::{repository, require};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

@@ -1,6 +1,6 @@
 //! Tests the restrictions of providers' processes, which also apply to the processes they start.
 
-use quartermaster_testkit::files::set_mode;
+use quartermaster_test_support::files::set_mode;
 
 use super::folder::StepsFolder;
 use super::observed::lines;

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use quartermaster_testkit::process::Ran;
+use quartermaster_test_support::process::Ran;
 use tempfile::TempDir;
 
 pub struct StepsFolder {

@@ -1,6 +1,6 @@
 //! Tests signals: running steps are cancelled, and completed ones are undone.
 
-use quartermaster_testkit::wait::eventually_blocking;
+use quartermaster_test_support::wait::eventually_blocking;
 use rustix::process::Signal;
 
 use super::folder::StepsFolder;

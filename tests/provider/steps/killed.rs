@@ -1,6 +1,6 @@
 //! Kills `apply` and `undo` at every point: the record shows what is left, and `undo` removes it.
 
-use quartermaster_testkit::wait::eventually_blocking;
+use quartermaster_test_support::wait::eventually_blocking;
 use rustix::process::Signal;
 
 use super::folder::StepsFolder;

@@ -3,8 +3,8 @@
 use std::fs;
 use std::process::{Child, Command, Stdio};
 
-use quartermaster_testkit::process::Ran;
-use quartermaster_testkit::require;
+use quartermaster_test_support::process::Ran;
+use quartermaster_test_support::require;
 
 use super::folder::StepsFolder;
 use super::observed::lines;

@@ -14,9 +14,9 @@ use quartermaster::machine::{HostNames, SystemContext};
 use quartermaster::operate::{Operator, VERBS};
 use quartermaster::simulated::{ask_api, run_command};
 use quartermaster_actors::metrics::MetricsHandle;
-use quartermaster_runtime::child::Orphans;
-use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::child::Orphans;
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::exit::Exit;
 use serde_json::Value;
 use tokio::sync::Notify;
 
@@ -136,7 +136,7 @@ impl Instance {
 /// Replaces `to`. A missing folder counts as an empty one.
 pub fn copy_folder(from: &Path, to: &Path) {
     let _ = fs::remove_dir_all(to);
-    quartermaster_runtime::durable::create_private_folder(to).unwrap();
+    quartermaster_common::durable::create_private_folder(to).unwrap();
     for file in fs::read_dir(from).into_iter().flatten().flatten().filter(|file| file.file_name() != "moved")
     {
         fs::copy(file.path(), to.join(file.file_name())).unwrap();

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::LazyLock;
 use std::{env, fs};
 
-use quartermaster_testkit::repository;
+use quartermaster_test_support::repository;
 use tempfile::NamedTempFile;
 
 use super::process;

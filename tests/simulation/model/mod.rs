@@ -12,8 +12,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
-use quartermaster_lab::emulate::EmulatorSettings;
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::exit::Exit;
+use quartermaster_emulator::emulate::EmulatorSettings;
 use serde_json::Value;
 use tokio::time::timeout;
 

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, LocalBoxFuture};
+use quartermaster_common::simulator::{Simulator, replace_simulator};
 use quartermaster_kit::time::WallClock;
-use quartermaster_runtime::simulator::{Simulator, replace_simulator};
 use rustix::process::{Resource, Rlimit, setrlimit};
 use tokio::task::LocalSet;
 use tokio::time::{Instant, sleep};

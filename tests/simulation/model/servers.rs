@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _};
 use quartermaster_actors::link::Session as _;
-use quartermaster_lab::emulate::{
+use quartermaster_common::clock;
+use quartermaster_emulator::emulate::{
     EmulatedHistory, EmulatedServer, EmulatorSettings, ReceivedCallBack, ServerAction,
 };
 use quartermaster_proto::choria::envelope::open_request;
 use quartermaster_proto::choria::{Identity, subject};
-use quartermaster_runtime::clock;
 use rand::seq::IndexedRandom as _;
 use tokio::task::{JoinSet, spawn_local};
 use tokio::time::sleep;

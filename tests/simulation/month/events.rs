@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_runtime::clock::unix_ms;
+use quartermaster_common::clock::unix_ms;
 use tokio::time::sleep;
 
 use super::Month;

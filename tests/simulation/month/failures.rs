@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use quartermaster_lab::emulate::{ReceivedCallBack, ServerPhase};
-use quartermaster_runtime::clock::unix_ms;
+use quartermaster_common::clock::unix_ms;
+use quartermaster_emulator::emulate::{ReceivedCallBack, ServerPhase};
 
 use super::account::{Accounts, BRAKED};
 use super::deck::{Kind, Subject};

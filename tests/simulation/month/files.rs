@@ -4,11 +4,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quartermaster_lab::emulate::Network;
+use quartermaster_common::clock::{self, unix_ms};
+use quartermaster_emulator::emulate::Network;
 use quartermaster_proto::choria::evidence::FACTS_FILES;
 use quartermaster_proto::choria::network::{ClientRole, ImageToken, TokenTerms};
 use quartermaster_proto::choria::sign::SigningKey;
-use quartermaster_runtime::clock::{self, unix_ms};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
@@ -38,9 +38,9 @@ pub const SECOND_NETWORK: &str = "east";
 const IMAGE_KEY: [u8; 32] = [1; 32];
 const ISSUER_KEY: [u8; 32] = [2; 32];
 const SIGNER_KEY: [u8; 32] = [3; 32];
-const CA_KEY: &str = include_str!("../../../testkit/keys/rsa-1.pem");
+const CA_KEY: &str = include_str!("../../../crates/test-support/keys/rsa-1.pem");
 /// Instances, brokers and the signing CA share it.
-const LEAF_KEY: &str = include_str!("../../../testkit/keys/rsa-2.pem");
+const LEAF_KEY: &str = include_str!("../../../crates/test-support/keys/rsa-2.pem");
 
 const HELPER: &str = r#"IFS= read -r request
 identity=${request#*\"identity\":\"}

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quartermaster_runtime::clock::unix_ms;
+use quartermaster_common::clock::unix_ms;
 
 use super::deck::Kind;
 use super::files::CANARY;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use quartermaster_runtime::clock::unix_ms;
+use quartermaster_common::clock::unix_ms;
 
 use super::account::Accounts;
 use super::deck::Kind;

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use quartermaster_lab::emulate::ServerPhase;
-use quartermaster_runtime::clock::unix_ms;
+use quartermaster_common::clock::unix_ms;
+use quartermaster_emulator::emulate::ServerPhase;
 use serde_json::Value;
 
 use super::account::{Account, Accounts, OVERDUE, STATES};

@@ -5,10 +5,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_lab::emulate::{
+use quartermaster_common::clock::unix_ms;
+use quartermaster_emulator::emulate::{
     EmulatedHistory, EmulatorSettings, FaultPlan, ReceivedCallBack, ServerPhase,
 };
-use quartermaster_runtime::clock::unix_ms;
 use tokio::time::Instant;
 
 use super::deck::Layout;

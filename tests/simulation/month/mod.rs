@@ -32,8 +32,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, resume_unwind};
 
 use futures::FutureExt as _;
-use quartermaster_runtime::clock::unix_ms;
-use quartermaster_runtime::simulator::is_simulated;
+use quartermaster_common::clock::unix_ms;
+use quartermaster_common::simulator::is_simulated;
 use tokio::time::{Instant, sleep};
 
 use self::account::{Account, Accounts, BRAKED, HELD, ask_all};

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quartermaster_runtime::clock::unix_ms;
+use quartermaster_common::clock::unix_ms;
 use serde_json::Value;
 use tokio::time::Instant;
 

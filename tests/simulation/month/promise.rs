@@ -1,7 +1,7 @@
 //! Whenever the verdict says "ready for renewal", and nothing has changed since its observations, a call of any server
 //! succeeds.
 
-use quartermaster_lab::emulate::FaultPlan;
+use quartermaster_emulator::emulate::FaultPlan;
 use serde_json::json;
 
 use super::Month;

@@ -1,6 +1,6 @@
 //! The month's own model of the way back: whatever makes a decision fail, a server that can be put back serves again.
 
-use quartermaster_lab::emulate::ReceivedCallBack;
+use quartermaster_emulator::emulate::ReceivedCallBack;
 
 use super::account::Accounts;
 use super::deck::{Kind, Layout, Subject};
@@ -108,7 +108,7 @@ fn last_call_back(world: &World, name: &str, machine: &Machine) -> Option<Receiv
 
 /// Whether the instances knew which reply it had at this call, and it had time left.
 fn has_confirmed_reply(world: &World, machine: &Machine, call: &ReceivedCallBack) -> bool {
-    let now = quartermaster_runtime::clock::unix_ms();
+    let now = quartermaster_common::clock::unix_ms();
     let has_time = call.expires.is_some_and(|expires| expires - now / 1000 > timing().life * LAST_CALL / 100);
     let was_configured_at = machine.record.configured.iter().rfind(|request| request.at_ms <= call.at_ms);
 

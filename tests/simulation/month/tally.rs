@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quartermaster_runtime::simulator::is_simulated;
+use quartermaster_common::simulator::is_simulated;
 use tokio::time::Instant;
 
 use super::files::PUT_BACK_WITHIN;

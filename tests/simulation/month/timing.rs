@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_runtime::simulator::is_simulated;
+use quartermaster_common::simulator::is_simulated;
 
 pub struct Timing {
     /// The life of a server's credential, in seconds.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quartermaster_runtime::clock::unix_ms;
+use quartermaster_common::clock::unix_ms;
 use tokio::time::Instant;
 
 use super::deck::{Kind, Layout, Subject};

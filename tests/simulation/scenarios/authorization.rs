@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use std::fs;
 
-use quartermaster_lab::emulate::FaultPlan;
+use quartermaster_emulator::emulate::FaultPlan;
 use serde_json::json;
 use tokio::time::sleep;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quartermaster_actors::model::{FailureReason, RehearsalReason};
-use quartermaster_runtime::clock::rfc3339;
+use quartermaster_common::clock::rfc3339;
 use serde_json::json;
 use tokio::time::sleep;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_lab::emulate::{FaultPlan, ServerPhase};
+use quartermaster_emulator::emulate::{FaultPlan, ServerPhase};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -80,7 +80,7 @@ async fn condition(site: &Site, kind: &str) -> String {
 }
 
 fn today() -> String {
-    quartermaster_runtime::clock::rfc3339(quartermaster_runtime::clock::now().seconds())[..10].to_owned()
+    quartermaster_common::clock::rfc3339(quartermaster_common::clock::now().seconds())[..10].to_owned()
 }
 
 #[test]

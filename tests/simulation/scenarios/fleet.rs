@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quartermaster_lab::emulate::{EmulatedHistory, ServerPhase};
+use quartermaster_emulator::emulate::{EmulatedHistory, ServerPhase};
 
 use super::wait::until_equal;
 use crate::stage::{Power, Servers};

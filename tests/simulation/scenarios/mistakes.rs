@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quartermaster_lab::emulate::{FaultPlan, ServerPhase};
+use quartermaster_emulator::emulate::{FaultPlan, ServerPhase};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -116,8 +116,7 @@ impl Locations {
                 let configured = fleet.servers.record(name).configured;
                 for call in fleet.servers.call_backs(name).iter().filter(|call| call.is_obeyed) {
                     let next = configured.iter().find(|request| request.at_ms >= call.at_ms);
-                    let end =
-                        next.map_or_else(quartermaster_runtime::clock::unix_ms, |request| request.at_ms);
+                    let end = next.map_or_else(quartermaster_common::clock::unix_ms, |request| request.at_ms);
                     assert!(
                         end - call.at_ms <= PUT_BACK_WITHIN_MS,
                         "{name} was out for {} ms",

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_lab::emulate::ServerPhase;
+use quartermaster_emulator::emulate::ServerPhase;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 

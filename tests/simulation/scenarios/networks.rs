@@ -4,7 +4,7 @@
 use std::fs;
 use std::time::Duration;
 
-use quartermaster_lab::emulate::ServerPhase;
+use quartermaster_emulator::emulate::ServerPhase;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use quartermaster_lab::emulate::FaultPlan;
+use quartermaster_emulator::emulate::FaultPlan;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use quartermaster_lab::emulate::{FaultPlan, ServerPhase};
+use quartermaster_emulator::emulate::{FaultPlan, ServerPhase};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use serde_json::{Value, json};
 use tokio::time::sleep;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
-use quartermaster_lab::emulate::EmulatorSettings;
+use quartermaster_emulator::emulate::EmulatorSettings;
 use rustix::stdio::dup2_stderr;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use async_nats::Message;
-use quartermaster_lab::emulate::{FaultPlan, ServerPhase};
+use quartermaster_emulator::emulate::{FaultPlan, ServerPhase};
 use quartermaster_proto::choria::envelope::open_request;
 use quartermaster_proto::choria::rpc;
 use serde_json::json;

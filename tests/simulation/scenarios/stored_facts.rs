@@ -1,6 +1,6 @@
 //! A cluster stores the facts of a server beside its record, and deletes them with it.
 
-use quartermaster_lab::emulate::FaultPlan;
+use quartermaster_emulator::emulate::FaultPlan;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quartermaster_lab::emulate::FaultPlan;
+use quartermaster_emulator::emulate::FaultPlan;
 use quartermaster_proto::choria::envelope::open_request;
 use serde_json::json;
 use tokio::time::sleep;

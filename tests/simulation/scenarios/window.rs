@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_runtime::clock;
+use quartermaster_common::clock;
 use serde_json::json;
 use tokio::time::sleep;
 

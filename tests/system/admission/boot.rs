@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 use serde_json::Value;
 
 use crate::packaging::machine::Machine;

@@ -59,7 +59,7 @@ async fn what_servers_do_to_the_bucket_is_undone() {
     let own = site.servers("web", 1, showing(1, Some(&secret))).await;
     own.wait_until_all_provisioned(FLEET_PATIENCE).await.unwrap();
     // The entry changes once more when the server is confirmed.
-    quartermaster_testkit::wait::eventually_equals(true, || async {
+    quartermaster_test_support::wait::eventually_equals(true, || async {
         serde_json::from_slice::<Value>(&get(binding).await).unwrap()["entry"]["protection"].is_object()
     })
     .await;
@@ -91,7 +91,7 @@ async fn what_servers_do_to_the_bucket_is_undone() {
         .await;
 
     // A forged record says that web2 was called back.
-    let now = quartermaster_runtime::clock::unix_ms();
+    let now = quartermaster_common::clock::unix_ms();
     let called = json!({"version": now, "phase": "called", "since": now, "called_back": true});
     bucket(&site).await.unwrap().put("credential.web2.example.net", called.to_string().into()).await.unwrap();
     let process = members[1].process();

@@ -1,7 +1,7 @@
 //! Runs `image/install.sh` under systemd. The first test follows the README, with a real Choria broker and server.
 
-use quartermaster_testkit::manual::code_blocks;
-use quartermaster_testkit::require;
+use quartermaster_test_support::manual::code_blocks;
+use quartermaster_test_support::require;
 
 use crate::packaging::machine::Machine;
 use crate::support::free_port;

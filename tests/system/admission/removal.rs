@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_testkit::wait::eventually_equals;
+use quartermaster_test_support::wait::eventually_equals;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quartermaster_lab::emulate::{EmulatorSettings, Fleet};
-use quartermaster_testkit::files::{write_private, write_program};
+use quartermaster_emulator::emulate::{EmulatorSettings, Fleet};
+use quartermaster_test_support::files::{write_private, write_program};
 use serde_json::{Value, json};
 
 use crate::control::site::{Ran, verb};
@@ -74,7 +74,7 @@ async fn a_thousand_impostors_neither_get_names_nor_pause() {
     let secret = secret_of(&command(&site, "invite 'web*.example.net' --uses 100").await.out);
     // Any of them would stay away after its restart.
     let never_back = |settings: &mut EmulatorSettings| {
-        settings.faults = quartermaster_lab::emulate::FaultPlan::parse("no_return=all").unwrap();
+        settings.faults = quartermaster_emulator::emulate::FaultPlan::parse("no_return=all").unwrap();
     };
     let bare = site.servers("web1000", 400, never_back).await;
     let guessing = site

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use async_nats::jetstream;
-use quartermaster_testkit::wait::eventually_equals;
+use quartermaster_test_support::wait::eventually_equals;
 use tempfile::TempDir;
 
 use super::election::{ACCOUNTS, make_bucket, with_login};
@@ -84,13 +84,13 @@ async fn a_standby_leads_after_its_leader_died_though_three_brokers_keep_the_key
 
     // A broker is killed. Servers are provisioned no matter which instance leads afterwards.
     let all = urls(&site, &others);
-    let login = |settings: &mut quartermaster_lab::emulate::EmulatorSettings| {
+    let login = |settings: &mut quartermaster_emulator::emulate::EmulatorSettings| {
         with_login(settings);
         settings.brokers = all;
     };
     let fleet = site.servers("web", 60, login).await;
     fleet.wait_until(PATIENCE, |stats| stats.configures >= 5).await.unwrap();
-    let killed = quartermaster_runtime::clock::now().nanos() / 1_000_000;
+    let killed = quartermaster_common::clock::now().nanos() / 1_000_000;
     others[0].stop();
     fleet.wait_until_all_provisioned(2 * PATIENCE).await.unwrap();
     assert_eq!(repeated(&fleet, &[("p2.example.net".to_owned(), killed)]), Vec::<String>::new());
@@ -111,7 +111,7 @@ async fn sharing_survives_dead_broker() {
     let all = urls(&site, &others);
     let fleet = site.servers("web", servers, |settings| settings.brokers = all).await;
     fleet.wait_until(PATIENCE, |stats| stats.configures >= 30).await.unwrap();
-    let killed = quartermaster_runtime::clock::now().nanos() / 1_000_000;
+    let killed = quartermaster_common::clock::now().nanos() / 1_000_000;
     others[0].stop();
     fleet.wait_until_all_provisioned(2 * PATIENCE).await.unwrap();
     // Replies on their way through the killed broker are lost.

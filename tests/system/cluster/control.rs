@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_nats::{Client, ConnectOptions, jetstream};
 use futures::{StreamExt as _, TryStreamExt as _};
-use quartermaster_lab::emulate::Fleet;
+use quartermaster_emulator::emulate::Fleet;
 use serde_json::Value;
 
 use super::election::with_login;
@@ -171,7 +171,7 @@ async fn while_the_broker_of_control_is_away_no_server_is_configured_and_afterwa
     );
     let mut members = members(&site, &dir, 2, &yaml);
     share(&mut members).await;
-    let quickly = |settings: &mut quartermaster_lab::emulate::EmulatorSettings| {
+    let quickly = |settings: &mut quartermaster_emulator::emulate::EmulatorSettings| {
         settings.lock_time = Duration::from_secs(1);
     };
     let fleet = site.servers("web", SERVERS, quickly).await;

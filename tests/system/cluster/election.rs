@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use async_nats::jetstream::{self, kv};
 use futures::StreamExt as _;
-use quartermaster_lab::emulate::{EmulatorSettings, Fleet};
+use quartermaster_emulator::emulate::{EmulatorSettings, Fleet};
 use quartermaster_proto::choria::envelope::open_request;
 use rustix::process::Signal;
 use tempfile::TempDir;

@@ -1,7 +1,7 @@
 //! Tests shared work on a broker that allows the instances exactly what the manual lists.
 
 use async_nats::{ConnectOptions, jetstream};
-use quartermaster_testkit::repository;
+use quartermaster_test_support::repository;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

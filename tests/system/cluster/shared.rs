@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quartermaster_lab::emulate::Fleet;
+use quartermaster_emulator::emulate::Fleet;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -89,7 +89,7 @@ async fn three_instances_share_the_servers_while_one_after_the_other_is_killed()
         fleet.wait_until(2 * PATIENCE, |stats| stats.provisioned >= goal).await.unwrap();
         let next = kills.len() % members.len();
         members[next].kill();
-        kills.push((members[next].identity.clone(), quartermaster_runtime::clock::now().nanos() / 1_000_000));
+        kills.push((members[next].identity.clone(), quartermaster_common::clock::now().nanos() / 1_000_000));
         members[next].start();
     }
     fleet.wait_until_all_provisioned(PATIENCE).await.unwrap();
@@ -159,7 +159,7 @@ async fn the_oldest_broker_in_the_manual_works_and_an_older_one_is_named() {
     for (series, says) in [("2.10", None), ("2.9", Some("needs nats-server 2.10.8 or later"))] {
         let broker = BrokerOptions::new()
             .jetstream()
-            .start_version(&quartermaster_testkit::require::old_nats_server(series));
+            .start_version(&quartermaster_test_support::require::old_nats_server(series));
         let (site, dir) = (Site::at(broker), tempfile::tempdir().unwrap());
         let mut members = members(&site, &dir, 1, SHARED);
         members[0].start();

@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 
 use super::site::{Instance, client};
 use crate::support::site::Site;

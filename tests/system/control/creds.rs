@@ -15,7 +15,7 @@ use crate::support::{BrokerOptions, eventually};
 fn token(claims: &Value, by: &KeyPair, about: &KeyPair) -> String {
     let part = |value: &Value| BASE64_URL_SAFE_NO_PAD.encode(value.to_string());
     let body = json!({
-        "jti": "test", "iat": quartermaster_runtime::clock::now().seconds(), "name": "test",
+        "jti": "test", "iat": quartermaster_common::clock::now().seconds(), "name": "test",
         "iss": by.public_key(), "sub": about.public_key(), "nats": claims,
     });
     let signed = format!("{}.{}", part(&json!({"typ": "JWT", "alg": "ed25519-nkey"})), part(&body));

@@ -26,7 +26,7 @@ fn started(number: usize) -> Vec<u8> {
         id: uuid::Uuid::new_v4().to_string(),
         identity: format!("ghost{number}.example.net"),
         component: "provision_mode_server".to_owned(),
-        timestamp: quartermaster_runtime::clock::now().seconds(),
+        timestamp: quartermaster_common::clock::now().seconds(),
         version: Some("0.29.4".to_owned()),
         new_version: None,
     };

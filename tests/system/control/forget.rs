@@ -14,7 +14,7 @@ async fn dry_run_names_and_keeps() {
     let _fleets = [site.servers("web", 2, |_| ()).await, site.servers("db", 1, |_| ()).await];
     let serving =
         || async { good(&client, "quartermaster.hosts", json!({"state": "serving"})).await["total"].take() };
-    quartermaster_testkit::wait::eventually_equals(json!(3), serving).await;
+    quartermaster_test_support::wait::eventually_equals(json!(3), serving).await;
 
     let url = site.broker.url();
     for (selection, expected) in [

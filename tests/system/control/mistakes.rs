@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use quartermaster_testkit::files::set_mode;
+use quartermaster_test_support::files::set_mode;
 
 use super::site::{BINARY, Instance, client, verb};
 use crate::support::site::{PATIENCE, Site};
@@ -70,7 +70,7 @@ async fn only_a_typo_in_the_login_blocks() {
 
 #[test]
 fn closed_folder_is_not_called_missing() {
-    quartermaster_testkit::require::programs(&["setpriv"]);
+    quartermaster_test_support::require::programs(&["setpriv"]);
     let dir = tempfile::tempdir().unwrap();
     let closed = dir.path().join("provisioner");
     fs::create_dir(&closed).unwrap();

@@ -1,7 +1,7 @@
 //! Tests that commands and the HTTP API find a server's name in any case, on all instances of a cluster.
 
-use quartermaster_lab::emulate::Fleet;
-use quartermaster_testkit::files::write_private;
+use quartermaster_emulator::emulate::Fleet;
+use quartermaster_test_support::files::write_private;
 use serde_json::Value;
 use tempfile::TempDir;
 

@@ -4,7 +4,7 @@
 use std::fs;
 use std::time::Duration;
 
-use quartermaster_lab::emulate::Fleet;
+use quartermaster_emulator::emulate::Fleet;
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -118,7 +118,7 @@ async fn a_drain_finishes_what_is_in_flight_begins_nothing_and_leaves_with_zero(
     eventually("four helpers run", || helpers_started(&site) == 4).await;
     let in_flight =
         async || good(&client, "quartermaster.status", json!({})).await["fleet"]["provisioning"].clone();
-    quartermaster_testkit::wait::eventually_equals(json!(4), in_flight).await;
+    quartermaster_test_support::wait::eventually_equals(json!(4), in_flight).await;
     let answer = good(&client, "quartermaster.drain", by("ann", "a new version")).await;
     assert_eq!((&answer["run_state"]["draining"], &answer["in_flight"]), (&json!(true), &json!(4)));
     let status = good(&client, "quartermaster.status", json!({})).await;

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use futures::StreamExt as _;
-use quartermaster_testkit::samples;
+use quartermaster_test_support::samples;
 use serde_json::{Value, json};
 
 use super::site::{Ran, ask, client, heard, verb};

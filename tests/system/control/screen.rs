@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use quartermaster_lab::emulate::FaultPlan;
-use quartermaster_testkit::terminal::on_terminal;
+use quartermaster_emulator::emulate::FaultPlan;
+use quartermaster_test_support::terminal::on_terminal;
 use serde_json::Value;
 
 use super::site::{BINARY, Ran, client, heard, verb};
@@ -14,7 +14,7 @@ use crate::support::site::{Process, Site};
 fn shown(site: &Site, line: &str, columns: usize) -> String {
     let mut command = Command::new(BINARY);
     command.args(line.split(' ')).args(["--server", &site.broker.url()]).env("NO_COLOR", "1");
-    quartermaster_testkit::wait::eventually_blocking("the figures are there", || {
+    quartermaster_test_support::wait::eventually_blocking("the figures are there", || {
         Some(on_terminal(&command, columns)).filter(|text| !text.contains("did not respond"))
     })
 }
@@ -32,7 +32,7 @@ async fn start(site: &Site) -> Process {
 
 /// `status` leaves it out if the instance is too busy.
 pub fn overview(process: &Process) -> serde_json::Value {
-    quartermaster_testkit::wait::eventually_blocking("the overview is there", || {
+    quartermaster_test_support::wait::eventually_blocking("the overview is there", || {
         Some(process.status()["overview"].take()).filter(serde_json::Value::is_object)
     })
 }
@@ -228,7 +228,7 @@ async fn narrow_terminal_cuts_no_state_and_no_word() {
 
 /// Waits until `host` shows `condition`, and returns its checklist up to the first line of the last condition.
 fn checklist(site: &Site, host: &str, columns: usize, condition: &str) -> Vec<String> {
-    quartermaster_testkit::wait::eventually_blocking(condition, || {
+    quartermaster_test_support::wait::eventually_blocking(condition, || {
         // This runs the preflight check, on which most conditions depend.
         shown(site, "diff", columns);
         let screen = shown(site, &format!("host {host}"), columns);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
-use quartermaster_lab::emulate::FaultPlan;
+use quartermaster_emulator::emulate::FaultPlan;
 use serde_json::{Value, json};
 
 use super::schema::faults;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use async_nats::Client;
 use futures::StreamExt as _;
-pub use quartermaster_testkit::process::Ran;
+pub use quartermaster_test_support::process::Ran;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 

@@ -4,7 +4,7 @@ use std::io::Read as _;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use quartermaster_lab::emulate::FaultPlan;
+use quartermaster_emulator::emulate::FaultPlan;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::site::{BINARY, Instance, client, good, verb};

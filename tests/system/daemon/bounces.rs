@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use quartermaster_lab::emulate::FaultPlan;
+use quartermaster_emulator::emulate::FaultPlan;
 use serde_json::Value;
 
 use crate::faults::stage::asked;

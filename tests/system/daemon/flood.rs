@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use quartermaster_lab::emulate::FaultPlan;
+use quartermaster_emulator::emulate::FaultPlan;
 use quartermaster_proto::choria::event::{self, Event, EventFormat, EventKind};
 use quartermaster_proto::choria::{Identity, discovery, envelope};
 use serde_json::json;
@@ -17,7 +17,7 @@ const SUBJECT: &str = "choria.lifecycle.event.startup.provision_mode_server";
 const SERVERS: &str = "choria.lifecycle.event.startup.server";
 
 fn unix_now() -> i64 {
-    quartermaster_runtime::clock::now().seconds()
+    quartermaster_common::clock::now().seconds()
 }
 
 /// The startup event of a server in provisioning mode.
@@ -279,7 +279,7 @@ async fn a_thousand_machines_that_vanish_do_not_hold_up_fifty_that_stay() {
     let site = Site::new();
     let mut process = site.run();
     process.ready().await;
-    let gone = |settings: &mut quartermaster_lab::emulate::EmulatorSettings| {
+    let gone = |settings: &mut quartermaster_emulator::emulate::EmulatorSettings| {
         settings.faults = FaultPlan::parse("vanish=all").unwrap();
     };
     let vanished = site.servers("gone", 1000, gone).await;

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use quartermaster_lab::emulate::{FaultPlan, Fleet, PrepareSettings};
-use quartermaster_testkit::require;
+use quartermaster_emulator::emulate::{FaultPlan, Fleet, PrepareSettings};
+use quartermaster_test_support::require;
 use rustix::process::Signal;
 use serde_json::Value;
 

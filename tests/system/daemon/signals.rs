@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quartermaster_lab::emulate::{FaultPlan, Fleet};
+use quartermaster_emulator::emulate::{FaultPlan, Fleet};
 use rustix::process::Signal;
 
 use crate::support::eventually;
@@ -102,7 +102,7 @@ async fn a_server_between_configure_and_restart_is_restarted_however_long_it_tak
     let mut process = site.run();
     process.ready().await;
     // The reply to `configure` arrives after running cycles have been told to end.
-    let late = |settings: &mut quartermaster_lab::emulate::EmulatorSettings| {
+    let late = |settings: &mut quartermaster_emulator::emulate::EmulatorSettings| {
         settings.faults = FaultPlan::parse("late:13s/configure=all").unwrap();
     };
     let fleet = site.servers("web", 3, late).await;

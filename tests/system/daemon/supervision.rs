@@ -8,8 +8,8 @@ use actix::dev::ToEnvelope;
 use actix::{Actor, Handler};
 use quartermaster::app::{ActorSlots, App, HeartbeatSettings, RunOptions};
 use quartermaster_actors::fleet::ForceHosts;
-use quartermaster_runtime::supervise::{ChildState, Ending, ExitCause, Force, Slot, SupervisionSnapshot};
-use quartermaster_runtime::telemetry::LogTarget;
+use quartermaster_common::supervise::{ChildState, Ending, ExitCause, Force, Slot, SupervisionSnapshot};
+use quartermaster_common::telemetry::LogTarget;
 
 use crate::support::site::{Inside, PATIENCE, Site, watched_closely};
 use crate::support::sized;

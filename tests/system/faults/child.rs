@@ -15,8 +15,8 @@ use quartermaster::config::load;
 use quartermaster::machine::system_context;
 use quartermaster_actors::fleet::ForceHosts;
 use quartermaster_actors::link::AgentDeadlines;
-use quartermaster_runtime::supervise::{Ending, Force, Slot};
-use quartermaster_runtime::telemetry::{self, LogConfig, LogFormat, LogLevel, LogTarget};
+use quartermaster_common::supervise::{Ending, Force, Slot};
+use quartermaster_common::telemetry::{self, LogConfig, LogFormat, LogLevel, LogTarget};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::Value;
 

@@ -1,6 +1,6 @@
 //! Fault tests of clocks: half of the servers are 30 seconds ahead, the other half 30 seconds behind.
 
-use quartermaster_lab::emulate::ServerReport;
+use quartermaster_emulator::emulate::ServerReport;
 
 use super::stage::{Row, Stage};
 use crate::support::{Authority, BrokerOptions};

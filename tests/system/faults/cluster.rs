@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::{self, kv};
 use futures::StreamExt as _;
-use quartermaster_lab::emulate::{EmulatorSettings, Fleet, Network, PrepareSettings, prepare};
+use quartermaster_emulator::emulate::{EmulatorSettings, Fleet, Network, PrepareSettings, prepare};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use quartermaster_actors::journal::{AttemptRecord, HistoryLimits, JournalHandle, StepRecord};
 use quartermaster_actors::model::AttemptResult;
-use quartermaster_lab::emulate::{EmulatedHistory, ServerReport};
+use quartermaster_emulator::emulate::{EmulatedHistory, ServerReport};
 use quartermaster_proto::choria::Identity;
 
 use crate::support::proxy::now_ms;

@@ -7,7 +7,9 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use quartermaster_lab::emulate::{EmulatorSettings, FaultPlan, Fleet, Network, PrepareSettings, prepare};
+use quartermaster_emulator::emulate::{
+    EmulatorSettings, FaultPlan, Fleet, Network, PrepareSettings, prepare,
+};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tempfile::TempDir;
@@ -224,7 +226,7 @@ impl Stage {
             dir,
         };
         stage.power_on(WARM).await;
-        let done = |stats: &quartermaster_lab::emulate::FleetStats| stats.provisioned == WARM as u64;
+        let done = |stats: &quartermaster_emulator::emulate::FleetStats| stats.provisioned == WARM as u64;
         if let Err(error) = stage.fleet.wait_until(CALM, done).await {
             panic!("{}: {error}\n{}", stage.told(), stage.provisioner.tail());
         }
@@ -362,8 +364,9 @@ impl Stage {
     /// Waits until all remaining servers run in normal mode.
     pub async fn calm_down(&self) {
         let servers = self.servers as u64;
-        let done =
-            |stats: &quartermaster_lab::emulate::FleetStats| stats.provisioned + stats.vanished == servers;
+        let done = |stats: &quartermaster_emulator::emulate::FleetStats| {
+            stats.provisioned + stats.vanished == servers
+        };
         if let Err(error) = self.fleet.wait_until(CALM, done).await {
             let status = self.provisioner.status().unwrap_or_default();
             panic!("{}: {error}\n{status:#}\n{}", self.told(), self.provisioner.tail());

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-use quartermaster_lab::emulate::{ServerPhase, ServerReport};
+use quartermaster_emulator::emulate::{ServerPhase, ServerReport};
 
 use super::stage::{CONNECTIONS, Cause, Stage};
 

@@ -5,8 +5,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use quartermaster_lab::emulate::{EmulatorSettings, Fleet, Network, NetworkFiles, PrepareSettings, prepare};
-use quartermaster_testkit::require;
+use quartermaster_emulator::emulate::{
+    EmulatorSettings, Fleet, Network, NetworkFiles, PrepareSettings, prepare,
+};
+use quartermaster_test_support::require;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{BrokerOptions, append, eventually, replace, sized};

@@ -1,7 +1,7 @@
 //! Tests what `diff` says and runs when the helper keeps running.
 
-use quartermaster_testkit::files::write_program;
-use quartermaster_testkit::require;
+use quartermaster_test_support::files::write_program;
+use quartermaster_test_support::require;
 use serde_json::Value;
 
 use crate::slow::remedies::scene::Scene;

@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::PathBuf;
 
-use quartermaster_testkit::files::write_program;
-use quartermaster_testkit::require;
+use quartermaster_test_support::files::write_program;
+use quartermaster_test_support::require;
 
 use crate::support::site::Site;
 

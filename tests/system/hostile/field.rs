@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quartermaster_lab::emulate::{
+use quartermaster_emulator::emulate::{
     EmulatorSettings, FaultPlan, Fleet, Network, NetworkFiles, PrepareSettings, ServerPhase, prepare,
 };
 use serde_json::Value;
@@ -177,7 +177,7 @@ impl Field {
         assert_eq!(panics["panicked"], 0, "an actor panicked");
     }
 
-    fn record(&self, name: &str) -> quartermaster_lab::emulate::EmulatedHistory {
+    fn record(&self, name: &str) -> quartermaster_emulator::emulate::EmulatedHistory {
         let stranger = self.strangers.iter().find(|(known, _)| known == name).map(|(_, fleet)| fleet);
         stranger.unwrap_or(&self.fleet).server(name).unwrap().record
     }

@@ -1,6 +1,6 @@
 //! Tests that each hostile server fails alone: with its own error, logged and counted once, while all others are provisioned.
 
-use quartermaster_lab::emulate::NetworkFiles;
+use quartermaster_emulator::emulate::NetworkFiles;
 
 use super::field::{Fate, Field, Kind, Row, node};
 use crate::support::{eventually, replace};

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use quartermaster_lab::emulate::{EmulatedHistory, FaultPlan, Fleet, ServerPhase};
+use quartermaster_emulator::emulate::{EmulatedHistory, FaultPlan, Fleet, ServerPhase};
 use rustix::process::Signal;
 
 use crate::support::site::{PATIENCE, Process, Site};
@@ -99,7 +99,7 @@ impl SlowSite {
         }
         let was_answered = fleet.server(&server).unwrap().record.last_action.as_deref() == Some("restart");
         process.signal(Signal::KILL);
-        let at_ms = quartermaster_runtime::clock::now().nanos() / 1_000_000;
+        let at_ms = quartermaster_common::clock::now().nanos() / 1_000_000;
         process.wait(PATIENCE).await;
         *process = self.provisioner().await;
         fleet
@@ -244,7 +244,7 @@ async fn history_survives_kill() {
     process.wait(PATIENCE).await;
     let path = bench.site.path("state");
     let limits = quartermaster_actors::journal::HistoryLimits::STANDARD;
-    let now_ms = quartermaster_runtime::clock::now().nanos() / 1_000_000;
+    let now_ms = quartermaster_common::clock::now().nanos() / 1_000_000;
     let (journal, _) = quartermaster_actors::journal::JournalHandle::open(&path, limits, now_ms).unwrap();
     let identity = quartermaster_proto::choria::Identity::parse(&server).unwrap();
     let history = journal.history(&identity);

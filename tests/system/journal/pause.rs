@@ -5,7 +5,7 @@ use std::future::ready;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use quartermaster_lab::emulate::{FaultPlan, Fleet};
+use quartermaster_emulator::emulate::{FaultPlan, Fleet};
 use rustix::process::Signal;
 use serde_json::json;
 

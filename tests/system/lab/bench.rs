@@ -4,8 +4,8 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use quartermaster_testkit::files::write_program;
-use quartermaster_testkit::require;
+use quartermaster_test_support::files::write_program;
+use quartermaster_test_support::require;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -23,7 +23,7 @@ fn mentions(dir: &Path) -> Vec<String> {
 /// Starts a measurement with its files below `dir`.
 fn started(dir: &Path, arguments: &[&str]) -> Child {
     let nats = require::nats_server();
-    let mut command = Command::new(quartermaster_lab::program("quartermaster-lab").unwrap());
+    let mut command = Command::new(quartermaster_emulator::program("quartermaster-lab").unwrap());
     command.args(["bench", "--json", "--warm-up", "2", "--restart-delay", "100ms"]).args(arguments);
     if !arguments.iter().any(|word| ["--staging", "--soak"].contains(word)) {
         command.args(["--staging", "on"]);
@@ -202,14 +202,14 @@ fn an_interrupt_ends_every_process() {
     }
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(1));
-    quartermaster_testkit::wait::eventually_blocking("no process is left", || {
+    quartermaster_test_support::wait::eventually_blocking("no process is left", || {
         mentions(dir.path()).is_empty()
     });
 }
 
 #[test]
 fn a_provisioner_that_cannot_know_its_files_is_refused() {
-    let output = Command::new(quartermaster_lab::program("quartermaster-lab").unwrap())
+    let output = Command::new(quartermaster_emulator::program("quartermaster-lab").unwrap())
         .args(["bench", "--against", "true --config {config}"])
         .output()
         .unwrap();
@@ -317,9 +317,9 @@ fn figures_measure_an_older_build() {
     let older = dir.path().join("older");
     write_program(&older, "#!/bin/sh\necho \"$1\" >> \"$0.calls\"\nexec \"$TODAY\" \"$@\"\n");
 
-    let output = Command::new(quartermaster_lab::program("quartermaster-lab").unwrap())
+    let output = Command::new(quartermaster_emulator::program("quartermaster-lab").unwrap())
         .args(["figures", "--tables", "memory", "--servers", "1", "--runs", "1", "--older", "older"])
-        .env("TODAY", quartermaster_lab::program("quartermaster").unwrap())
+        .env("TODAY", quartermaster_emulator::program("quartermaster").unwrap())
         .env("QM_NATS_SERVER", require::nats_server())
         .current_dir(dir.path())
         .output()

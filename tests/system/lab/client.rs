@@ -32,7 +32,7 @@ impl Scripted {
     }
 
     async fn send(&mut self, agent: &str, subject: String, payload: Vec<u8>) {
-        let now = quartermaster_runtime::clock::now();
+        let now = quartermaster_common::clock::now();
         let random = rand::random::<[u8; 16]>();
         let id = match self.generation {
             Generation::V1 => v1_id(random),

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use quartermaster_testkit::files::write_script;
-use quartermaster_testkit::require;
+use quartermaster_test_support::files::write_script;
+use quartermaster_test_support::require;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::mentions;
@@ -18,7 +18,7 @@ fn demo(dir: &Path, provisioner: &str) -> Child {
 
 fn started(dir: &Path, arguments: &[&str]) -> Child {
     let nats = require::nats_server();
-    let mut command = Command::new(quartermaster_lab::program("quartermaster-lab").unwrap());
+    let mut command = Command::new(quartermaster_emulator::program("quartermaster-lab").unwrap());
     command.args(["demo", "--servers", "5", "--keep"]).arg(dir.join("kept")).args(arguments);
     command.env("QM_NATS_SERVER", nats).env("TMPDIR", dir);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use quartermaster_lab::emulate::{
+use quartermaster_emulator::emulate::{
     EmulatorSettings, FaultPlan, Fleet, Network, NetworkFiles, PrepareSettings, ServerPhase, prepare,
 };
 use serde_json::json;

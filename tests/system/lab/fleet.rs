@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_lab::emulate::{EmulatorSettings, FaultPlan, Fleet, Network, ServerPhase};
+use quartermaster_emulator::emulate::{EmulatorSettings, FaultPlan, Fleet, Network, ServerPhase};
 use quartermaster_proto::choria::Generation;
 use serde_json::{Value, json};
 

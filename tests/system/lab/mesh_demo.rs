@@ -4,8 +4,8 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use quartermaster_testkit::files::set_mode;
-use quartermaster_testkit::require;
+use quartermaster_test_support::files::set_mode;
+use quartermaster_test_support::require;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -13,7 +13,7 @@ use crate::support::mentions;
 
 fn started(dir: &Path) -> Child {
     let nats = require::nats_server();
-    let mut command = Command::new(quartermaster_lab::program("quartermaster-lab").unwrap());
+    let mut command = Command::new(quartermaster_emulator::program("quartermaster-lab").unwrap());
     command.args(["demo-node", "--json", "--keep"]).arg(dir.join("kept"));
     command.env("QM_NATS_SERVER", nats).env("TMPDIR", dir);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()

@@ -9,7 +9,7 @@ use quartermaster_actors::control::{ControlHandle, LeadingUntil, RunState, RunSt
 use quartermaster_actors::election::{ElectionHandle, ElectionState, ElectorSettings};
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::metrics::{EventLog, Recorder};
-use quartermaster_runtime::supervise::{
+use quartermaster_common::supervise::{
     Ending, Force, Overseer, OverseerHandle, OverseerSettings, RestartPolicy, Slot, Task,
 };
 use tokio::sync::watch;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use quartermaster_actors::link::{ConflictFlag, EventSubscription, LinkError};
-use quartermaster_runtime::supervise::{Ending, Force, OverseerSettings, release_blocked_threads};
+use quartermaster_common::supervise::{Ending, Force, OverseerSettings, release_blocked_threads};
 
 use crate::support::link::{Host, Link, TestCredentials, at, call};
 use crate::support::{Broker, BrokerOptions, eventually};

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::mpsc;
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 
 use super::machine::Machine;
 use super::service::{Installed, SERVERS};

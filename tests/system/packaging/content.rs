@@ -5,8 +5,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use quartermaster_lab::emulate::{PrepareSettings, prepare};
-use quartermaster_testkit::require;
+use quartermaster_emulator::emulate::{PrepareSettings, prepare};
+use quartermaster_test_support::require;
 
 use super::shipped::{PROGRAMS, REPOSITORY, package, rpm_package, run, text_of, unpacked};
 use crate::support::{BrokerOptions, Daemon, append, eventually};

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 use tempfile::TempDir;
 
 use super::shipped::{REPOSITORY, package, run, text_of};

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -159,7 +159,7 @@ fn the_node_sides_units_fill_a_file_and_go_on_after_a_stop_and_a_hang() {
         "the warning names the path",
         "journalctl --priority=warning --unit=quartermaster-node | grep 'host=web1 module=site' | grep '/srv/www/site.conf' | grep -q 'Read-only file system'",
     );
-    quartermaster_testkit::wait::eventually_blocking("the report names the path", || {
+    quartermaster_test_support::wait::eventually_blocking("the report names the path", || {
         let report = String::from_utf8(installed.mesh("report web1 site").stdout).unwrap();
         report.contains("/srv/www/site.conf") && report.contains("Read-only file system")
     });

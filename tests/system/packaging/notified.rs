@@ -4,8 +4,8 @@ use std::os::unix::net::UnixDatagram;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use quartermaster_lab::emulate::{NetworkFiles, PrepareSettings, prepare};
-use quartermaster_testkit::require;
+use quartermaster_emulator::emulate::{NetworkFiles, PrepareSettings, prepare};
+use quartermaster_test_support::require;
 use rustix::process::Signal;
 use tempfile::TempDir;
 

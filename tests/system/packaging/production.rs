@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use quartermaster_testkit::manual::assert_shown;
-use quartermaster_testkit::{repository, require};
+use quartermaster_test_support::manual::assert_shown;
+use quartermaster_test_support::{repository, require};
 use regex::Regex;
 
 use super::machine::Machine;

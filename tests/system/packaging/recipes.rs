@@ -1,7 +1,7 @@
 //! Tests the recipes of docs/mesh/modules.md as they are printed, with Debian's programs under the packaged unit.
 //! With them, `services.sh` tries health, turns and whole changes on a real nginx, and `postgresql.sh` a database.
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 
 use super::machine::Machine;
 use crate::support::free_port;

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use quartermaster_lab::emulate::Fleet;
+use quartermaster_emulator::emulate::Fleet;
 
 use super::machine::Machine;
 use super::shipped::{REPOSITORY, rpm_package};

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::OnceLock;
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 
 pub const BINARY: &str = env!("CARGO_BIN_EXE_quartermaster");
 /// The provisioner is first.
@@ -14,7 +14,7 @@ pub const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
 
 /// The program of the mesh.
 pub fn mesh_program() -> PathBuf {
-    quartermaster_lab::program("quartermaster-mesh").unwrap()
+    quartermaster_emulator::program("quartermaster-mesh").unwrap()
 }
 
 /// The output of a command; panics with its errors if it failed.

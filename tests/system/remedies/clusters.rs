@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_lab::emulate::EmulatorSettings;
+use quartermaster_emulator::emulate::EmulatorSettings;
 use rustix::process::Signal;
 
 use super::machine::fault;

@@ -1,6 +1,6 @@
 //! Drills for an instance that doesn't start, reaches a limit, or loses its broker.
 
-use quartermaster_runtime::supervise::{Ending, ExitCause, Force};
+use quartermaster_common::supervise::{Ending, ExitCause, Force};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
 use super::machine::fault;

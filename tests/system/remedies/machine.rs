@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_lab::emulate::{EmulatorSettings, FaultPlan, Fleet, Network};
+use quartermaster_emulator::emulate::{EmulatorSettings, FaultPlan, Fleet, Network};
 
 pub struct Machine {
     pub name: String,

@@ -1,6 +1,6 @@
 //! Drills for running servers whose call would fail. Each must keep serving, and be renewed after the remedy.
 
-use quartermaster_lab::emulate::FaultPlan;
+use quartermaster_emulator::emulate::FaultPlan;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;

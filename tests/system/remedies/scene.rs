@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ed25519_dalek::{Signer as _, SigningKey};
-use quartermaster_lab::emulate::EmulatorSettings;
-use quartermaster_testkit::wait::eventually_blocking;
+use quartermaster_emulator::emulate::EmulatorSettings;
+use quartermaster_test_support::wait::eventually_blocking;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! Drills for provider steps. After each, the server must have everything exactly once.
 
-use quartermaster_testkit::files::set_mode;
-use quartermaster_testkit::require;
+use quartermaster_test_support::files::set_mode;
+use quartermaster_test_support::require;
 use serde_json::{Value, json};
 
 use super::advice::Advice;

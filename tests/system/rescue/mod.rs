@@ -4,7 +4,7 @@ mod systemd;
 
 use std::process::Command;
 
-use quartermaster_testkit::{repository, require};
+use quartermaster_test_support::{repository, require};
 
 use crate::support::free_port;
 

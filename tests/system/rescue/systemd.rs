@@ -1,6 +1,6 @@
 //! Follows docs/rescue.md under systemd, with a real Choria broker and server and the files of `init`.
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 
 use crate::packaging::machine::Machine;
 use crate::support::free_port;

@@ -1,7 +1,7 @@
 //! Tests a real broker whose bucket has no room for the facts of servers, or refuses them.
 
 use async_nats::jetstream::{self, kv, stream};
-use quartermaster_lab::emulate::FaultPlan;
+use quartermaster_emulator::emulate::FaultPlan;
 
 use super::staging::{FLEET_LOGIN, FLEET_PATIENCE};
 use crate::cluster::shared::{share, site};

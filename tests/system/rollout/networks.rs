@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use quartermaster_lab::emulate::{FaultPlan, Fleet};
+use quartermaster_emulator::emulate::{FaultPlan, Fleet};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -157,7 +157,7 @@ async fn unmonitored_network_is_never_contacted() {
     instance.process().ready().await;
     let _servers = (deployment.servers("shop", 1).await, deployment.servers("west", 1).await);
     reaches(&mut instance, "shop1.example.net", "unconfirmed", "customer").await;
-    quartermaster_testkit::wait::eventually_equals(true, || async {
+    quartermaster_test_support::wait::eventually_equals(true, || async {
         let status = instance.command(&["status"]).await.out;
         status.contains('✓') && status.contains("1 not monitored in `customer`")
     })

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_lab::emulate::{Fleet, ServerPhase};
+use quartermaster_emulator::emulate::{Fleet, ServerPhase};
 
 use crate::control::site::{by, client, good};
 use crate::faults::stage::asked;
@@ -81,7 +81,7 @@ async fn a_bad_configuration_reaches_only_the_canary_servers_and_all_serve_after
     let totals = totals.unwrap_or_else(|error| panic!("{error}\n{}", process.log()));
     assert_eq!(totals.configures, totals.servers + lost.len() as u64);
     eventually("all are confirmed", || process.fleet("serving") == totals.servers).await;
-    quartermaster_testkit::wait::eventually_equals(totals.servers, || async {
+    quartermaster_test_support::wait::eventually_equals(totals.servers, || async {
         process.metric("quartermaster_hosts_confirmed_total")
     })
     .await;

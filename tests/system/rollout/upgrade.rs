@@ -4,8 +4,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use quartermaster_lab::emulate::Fleet;
-use quartermaster_testkit::{repository, require};
+use quartermaster_emulator::emulate::Fleet;
+use quartermaster_test_support::{repository, require};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::sleep;

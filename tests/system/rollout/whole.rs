@@ -1,8 +1,8 @@
 //! Tests that the page and the HTTP API of every instance show the whole fleet of a cluster.
 
-use quartermaster_lab::emulate::Fleet;
-use quartermaster_testkit::files::write_private;
-use quartermaster_testkit::wait::eventually_equals;
+use quartermaster_emulator::emulate::Fleet;
+use quartermaster_test_support::files::write_private;
+use quartermaster_test_support::wait::eventually_equals;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

@@ -9,12 +9,12 @@ use quartermaster_actors::helper::RunHelper;
 use quartermaster_actors::host::CycleSettings;
 use quartermaster_actors::link::{AgentCall, AgentReply, ConflictFlag, Login};
 use quartermaster_actors::vault::VaultSettings;
-use quartermaster_lab::emulate::{Network, PrepareSettings, prepare};
+use quartermaster_emulator::emulate::{Network, PrepareSettings, prepare};
 use quartermaster_proto::choria::agents::{ConfigureInput, Gen25519Input, JwtInput, JwtReply};
 use quartermaster_proto::choria::rpc;
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::helper;
-use quartermaster_testkit::canaries::Canaries;
+use quartermaster_test_support::canaries::Canaries;
 use secrecy::SecretString;
 use serde_json::json;
 use zeroize::Zeroizing;
@@ -73,7 +73,7 @@ fn a_call_and_its_answer_show_no_secret() {
         &AgentReply {
             payload: SECRET.as_bytes().to_vec(),
             token: Some(SECRET.to_owned()),
-            time: quartermaster_runtime::clock::now(),
+            time: quartermaster_common::clock::now(),
             took: Duration::ZERO,
         },
     );

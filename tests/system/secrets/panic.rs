@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use quartermaster::app::{App, RunOptions};
 use quartermaster_actors::fleet::ForceHosts;
-use quartermaster_lab::emulate::{EmulatorSettings, Fleet, Network, PrepareSettings, prepare};
-use quartermaster_runtime::supervise::{Ending, Force, SupervisionSnapshot};
-use quartermaster_runtime::telemetry::{self, LogConfig, LogFormat, LogLevel, LogTarget};
-use quartermaster_testkit::canaries::Canaries;
-use quartermaster_testkit::process::KillOnDrop;
+use quartermaster_common::supervise::{Ending, Force, SupervisionSnapshot};
+use quartermaster_common::telemetry::{self, LogConfig, LogFormat, LogLevel, LogTarget};
+use quartermaster_emulator::emulate::{EmulatorSettings, Fleet, Network, PrepareSettings, prepare};
+use quartermaster_test_support::canaries::Canaries;
+use quartermaster_test_support::process::KillOnDrop;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::run::{POLICY, SETTING, TOKEN, decision, write_helper};

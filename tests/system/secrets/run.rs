@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use quartermaster_lab::emulate::{
+use quartermaster_emulator::emulate::{
     EmulatorSettings, FaultPlan, Fleet, Network, NetworkFiles, PrepareSettings, prepare,
 };
-use quartermaster_testkit::canaries::Canaries;
+use quartermaster_test_support::canaries::Canaries;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

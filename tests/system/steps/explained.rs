@@ -1,7 +1,7 @@
 //! Tests what an operator sees of a failed step, and that a retry runs its corrected provider.
 
-use quartermaster_testkit::files::write_program;
-use quartermaster_testkit::require;
+use quartermaster_test_support::files::write_program;
+use quartermaster_test_support::require;
 use serde_json::{Value, json};
 
 use crate::slow::remedies::scene::Scene;

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use quartermaster_testkit::files::write_program;
+use quartermaster_test_support::files::write_program;
 use rustix::process::Signal;
 
 use super::site::Steps;

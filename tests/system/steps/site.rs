@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 use serde_json::Value;
 
 use crate::support::site::Site;

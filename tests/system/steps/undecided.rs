@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quartermaster_testkit::files::write_program;
+use quartermaster_test_support::files::write_program;
 
 use super::site::Steps;
 use crate::control::site::{Instance, client, verb};
@@ -13,7 +13,7 @@ const HOST: &str = "web1.example.net";
 
 /// A site whose providers can't look up the outcome of a request. One of them is killed after it has executed a step but before
 /// it replies.
-async fn undecided() -> (Steps, Instance, quartermaster_lab::emulate::Fleet, String) {
+async fn undecided() -> (Steps, Instance, quartermaster_emulator::emulate::Fleet, String) {
     let steps = Steps::new();
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/steps/registry.py");
     let text = fs::read_to_string(example).unwrap();
@@ -36,7 +36,7 @@ async fn undecided() -> (Steps, Instance, quartermaster_lab::emulate::Fleet, Str
         instance.log().contains("then run `retry` or `forget`")
     })
     .await;
-    quartermaster_testkit::wait::eventually_equals(true, || async {
+    quartermaster_test_support::wait::eventually_equals(true, || async {
         let status = verb(&["status", "--server", &url, "--json"]).await;
         status.out.contains("\"pending_undo\": 1") || status.out.contains("\"pending_undo\":1")
     })

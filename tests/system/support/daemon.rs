@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use quartermaster_lab::emulate::NetworkFiles;
+use quartermaster_emulator::emulate::NetworkFiles;
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -113,7 +113,7 @@ impl Daemon {
     }
 
     pub fn signal(&self, signal: Signal) {
-        quartermaster_testkit::process::send_signal(&self.child, signal);
+        quartermaster_test_support::process::send_signal(&self.child, signal);
     }
 
     pub async fn ended(&mut self) -> ExitStatus {

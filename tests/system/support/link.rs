@@ -11,10 +11,10 @@ use quartermaster_actors::link::{
     Login, NatsBroker, ServerAddress, Servers,
 };
 use quartermaster_actors::model::LinkEvent;
+use quartermaster_common::supervise::{Overseer, OverseerHandle, OverseerSettings, RestartPolicy};
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::envelope::Proof;
 use quartermaster_proto::choria::{Generation, Identity};
-use quartermaster_runtime::supervise::{Overseer, OverseerHandle, OverseerSettings, RestartPolicy};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use secrecy::SecretString;

@@ -9,7 +9,7 @@ mod tests;
 
 pub use daemon::{Daemon, append, replace};
 pub use processes::mentions;
-pub use quartermaster_testkit::authority::{Authority, Issued};
-pub use quartermaster_testkit::broker::{Broker, BrokerOptions, free_port};
-pub use quartermaster_testkit::sized;
-pub use quartermaster_testkit::wait::{eventually, eventually_within};
+pub use quartermaster_test_support::authority::{Authority, Issued};
+pub use quartermaster_test_support::broker::{Broker, BrokerOptions, free_port};
+pub use quartermaster_test_support::sized;
+pub use quartermaster_test_support::wait::{eventually, eventually_within};

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 
 /// The current time in Unix milliseconds.
 pub fn now_ms() -> i64 {
-    quartermaster_runtime::clock::unix_ms()
+    quartermaster_common::clock::unix_ms()
 }
 
 /// Delivery times of messages, by the last part of their subject. For a reply, this is the ID of its request.

@@ -13,9 +13,11 @@ use quartermaster::app::{ActorSlots, App, HeartbeatSettings, RunOptions};
 use quartermaster::config::{Config, load};
 use quartermaster::machine::system_context;
 use quartermaster_actors::fleet;
-use quartermaster_lab::emulate::{EmulatorSettings, Fleet, Network, NetworkFiles, PrepareSettings, prepare};
-use quartermaster_runtime::supervise::{OverseerHandle, OverseerSettings, release_blocked_threads};
-use quartermaster_testkit::files::write_program;
+use quartermaster_common::supervise::{OverseerHandle, OverseerSettings, release_blocked_threads};
+use quartermaster_emulator::emulate::{
+    EmulatorSettings, Fleet, Network, NetworkFiles, PrepareSettings, prepare,
+};
+use quartermaster_test_support::files::write_program;
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process_group, prlimit};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -195,7 +197,7 @@ impl Process {
     }
 
     pub fn signal(&self, signal: Signal) {
-        quartermaster_testkit::process::send_signal(&self.child, signal);
+        quartermaster_test_support::process::send_signal(&self.child, signal);
     }
 
     /// With a limit on the size of its files, its disk is as good as full. It has to ignore SIGXFSZ.

@@ -4,9 +4,9 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use quartermaster_testkit::files::write_script;
-use quartermaster_testkit::process::Ran;
-use quartermaster_testkit::repository;
+use quartermaster_test_support::files::write_script;
+use quartermaster_test_support::process::Ran;
+use quartermaster_test_support::repository;
 
 use crate::support::{Authority, BrokerOptions};
 
@@ -55,7 +55,7 @@ print(hashlib.sha256(open("made_up-1.0-py3-none-any.whl", "rb").read()).hexdiges
 #[test]
 fn a_wheel_without_the_pinned_hash_is_refused() {
     let python = std::env::var("QM_PYTHON_WITH_PIP").unwrap_or_else(|_| "python3".to_owned());
-    quartermaster_testkit::require::success("pip", Command::new(python).args(["-c", "import pip"]));
+    quartermaster_test_support::require::success("pip", Command::new(python).args(["-c", "import pip"]));
 
     let dir = tempfile::tempdir().unwrap();
     let made = Command::new("python3").args(["-c", WHEEL]).current_dir(dir.path()).output().unwrap();
@@ -88,7 +88,7 @@ fn tool(name: &str, folder: &Path) -> Command {
 #[test]
 fn wheel_is_the_last_resort_and_says_so() {
     let python = std::env::var("QM_PYTHON_WITH_PIP").unwrap_or_else(|_| "python3".to_owned());
-    quartermaster_testkit::require::success("pip", Command::new(python).args(["-c", "import pip"]));
+    quartermaster_test_support::require::success("pip", Command::new(python).args(["-c", "import pip"]));
     let conda = r#"echo 'echo conda' | install -D /dev/stdin "$5/bin/made-up""#;
     let go = r#"echo 'echo go' | install /dev/stdin "$GOBIN/made-up""#;
 

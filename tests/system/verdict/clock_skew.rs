@@ -1,9 +1,9 @@
 //! Tests the note about servers whose startup event shows a wrong clock.
 
-use quartermaster_lab::emulate::FaultPlan;
+use quartermaster_common::clock;
+use quartermaster_emulator::emulate::FaultPlan;
 use quartermaster_proto::choria::event::{self, Event, EventFormat, EventKind};
 use quartermaster_proto::choria::subject;
-use quartermaster_runtime::clock;
 
 use super::servers::site_with_rules;
 use super::{everywhere, on_the_web, run, start};

@@ -13,7 +13,7 @@ mod slow {
 
 use std::process::Command;
 
-use quartermaster_testkit::terminal::on_terminal;
+use quartermaster_test_support::terminal::on_terminal;
 use serde_json::Value;
 
 use crate::control::site::{BINARY, Ran, verb};

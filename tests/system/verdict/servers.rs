@@ -4,8 +4,8 @@ use std::path::Path;
 use std::process::Command;
 
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle};
-use quartermaster_lab::emulate::FaultPlan;
-use quartermaster_testkit::terminal::on_terminal;
+use quartermaster_emulator::emulate::FaultPlan;
+use quartermaster_test_support::terminal::on_terminal;
 
 use super::{everywhere, on_the_web, run, start};
 use crate::control::site::BINARY;
@@ -99,7 +99,7 @@ fn stored_text(state_dir: &Path) -> String {
 
 /// Reads the fact as another program would, from the journal alone.
 fn rack_in_journal(state_dir: &Path) -> String {
-    let now_ms = quartermaster_runtime::clock::now().nanos() / 1_000_000;
+    let now_ms = quartermaster_common::clock::now().nanos() / 1_000_000;
     let (journal, _) = JournalHandle::open(state_dir, HistoryLimits::default(), now_ms).unwrap();
     journal.details(&"web1.example.net".parse().unwrap()).unwrap().facts["rack"].clone()
 }

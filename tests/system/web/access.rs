@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use quartermaster_testkit::files::write_script;
-use quartermaster_testkit::wait::eventually;
+use quartermaster_test_support::files::write_script;
+use quartermaster_test_support::wait::eventually;
 
 use crate::support::site::{Process, Site};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use fantoccini::Locator;
 use fantoccini::actions::{InputSource as _, KeyAction, KeyActions};
 use fantoccini::key::Key;
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 use serde_json::{Value, json};
 
 use super::browser::{TOKEN, Watched, assert_header_has_one_line, log_in};
@@ -15,7 +15,7 @@ use crate::support::browser::{Browser, browsers};
 use crate::support::eventually;
 
 /// A provisioner with servers, one of which is rejected, and a browser.
-async fn watched() -> (Watched, quartermaster_lab::emulate::Fleet, Browser) {
+async fn watched() -> (Watched, quartermaster_emulator::emulate::Fleet, Browser) {
     let browsers = browsers();
     let watched = Watched::start("0").await;
     let fleet = watched.fleet(12, Duration::ZERO).await;

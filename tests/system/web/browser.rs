@@ -5,9 +5,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use quartermaster_lab::emulate::{EmulatorSettings, Fleet, Network, NetworkFiles, PrepareSettings, prepare};
-use quartermaster_testkit::files::{write_private, write_program};
-use quartermaster_testkit::require;
+use quartermaster_emulator::emulate::{
+    EmulatorSettings, Fleet, Network, NetworkFiles, PrepareSettings, prepare,
+};
+use quartermaster_test_support::files::{write_private, write_program};
+use quartermaster_test_support::require;
 use serde_json::{Value, json};
 
 use crate::support::browser::{Browser, browsers};
@@ -361,7 +363,7 @@ async fn pictures_for_the_docs_are_drawn_on_request() {
                 json!({"role": "web", "os": {"name": "Debian", "release": "12"}, "db_password": "x"})
                     .to_string();
             settings.faults =
-                quartermaster_lab::emulate::FaultPlan::parse("jwt_expired=0.02,signature_wrong=0.005")
+                quartermaster_emulator::emulate::FaultPlan::parse("jwt_expired=0.02,signature_wrong=0.005")
                     .unwrap();
         })
         .await;

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quartermaster_lab::emulate::{
+use quartermaster_emulator::emulate::{
     EmulatorSettings, FaultPlan, Fleet, Network, NetworkFiles, PrepareSettings, prepare,
 };
 use rustix::process::Signal;
@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::support::{Broker, BrokerOptions, Daemon, append, eventually, replace};
 
 /// Metrics exported by a real Choria Provisioner with site `lab`.
-const PEER: &str = include_str!("../../../proto/tests/vectors/choria-provisioner.metrics.txt");
+const PEER: &str = include_str!("../../../crates/proto/tests/vectors/choria-provisioner.metrics.txt");
 
 /// Includes one hostile server.
 const SERVERS: usize = 30;

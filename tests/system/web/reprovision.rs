@@ -1,6 +1,6 @@
 //! Tests the button *Reprovision* in a browser, with rules and a running server.
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 use serde_json::{Value, json};
 
 use super::browser::{TOKEN, log_in};

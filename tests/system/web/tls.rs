@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quartermaster_lab::emulate::{PrepareSettings, prepare};
-use quartermaster_testkit::files::write_private;
+use quartermaster_emulator::emulate::{PrepareSettings, prepare};
+use quartermaster_test_support::files::write_private;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};

@@ -7,12 +7,12 @@ mod members;
 
 use std::collections::BTreeSet;
 
-use quartermaster_testkit::repository;
+use quartermaster_test_support::repository;
 
 use self::members::StoredTypes;
 use crate::interface::read;
 
-const PROVISIONER: &[&str] = &["actors/src", "providers/src", "proto/src", "kit/src"];
+const PROVISIONER: &[&str] = &["actors/src", "crates/providers/src", "crates/proto/src", "kit/src"];
 const CONTROL: &[&str] = &["mesh/src/control", "mesh/src/wire"];
 const ENGINE: &[&str] = &["mesh/src/machine/engine", "mesh/src/wire"];
 const MESH: &str = "mesh/src/format.rs";
@@ -51,7 +51,7 @@ const STORES: &[Store] = &[
     Store {
         name: "run",
         number: ("src/commands/steps/record.rs", "FORMAT"),
-        folders: &["src/commands/steps", "providers/src", "kit/src"],
+        folders: &["src/commands/steps", "crates/providers/src", "kit/src"],
         values: "header=RunHeader line=LedgerRecord",
     },
     Store {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quartermaster_testkit::repository;
+use quartermaster_test_support::repository;
 use regex::Regex;
 use serde_json::{Value, json};
 

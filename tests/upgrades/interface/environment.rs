@@ -77,7 +77,7 @@ fn read_by_tests() -> Vec<(&'static str, bool)> {
 #[test]
 #[ignore = "child process"]
 fn process_that_prints_its_size() {
-    println!("size: {}", quartermaster_testkit::sized("short", "long"));
+    println!("size: {}", quartermaster_test_support::sized("short", "long"));
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
-use quartermaster_testkit::repository;
+use quartermaster_test_support::repository;
 
 use super::site::{CommandFolder, poll};
 

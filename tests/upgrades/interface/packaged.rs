@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quartermaster_testkit::repository;
+use quartermaster_test_support::repository;
 use regex::Regex;
 
 use super::facts::{Facts, Part, read};

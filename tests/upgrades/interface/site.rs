@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use quartermaster_testkit::files::write_with_mode;
-use quartermaster_testkit::require;
+use quartermaster_test_support::files::write_with_mode;
+use quartermaster_test_support::require;
 use serde_json::Value;
 use tempfile::TempDir;
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 use serde_json::Value;
 
 use super::{StepsFolder, source};

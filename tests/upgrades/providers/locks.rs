@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use quartermaster_testkit::files::write_program;
-use quartermaster_testkit::{require, samples};
+use quartermaster_test_support::files::write_program;
+use quartermaster_test_support::{require, samples};
 use serde_json::Value;
 
 use super::{StepsFolder, run, source};

@@ -6,7 +6,7 @@ mod locks;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use quartermaster_testkit::process::Ran;
+use quartermaster_test_support::process::Ran;
 
 use crate::steps_folder::StepsFolder;
 

@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use quartermaster_runtime::section;
+use quartermaster_common::section;
 
 section! {
     #[derive(Debug, Copy)]

@@ -6,8 +6,8 @@
 
 use std::time::{Duration, Instant};
 
+use quartermaster_common::backoff::Backoff;
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_runtime::backoff::Backoff;
 
 use super::queue::Priority;
 use super::{Departure, RetryPolicy, Roster, ServerState, UNFINISHED_GRACE};

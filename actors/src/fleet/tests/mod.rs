@@ -1,6 +1,6 @@
 //! Tests how the roster queues, starts and retries provisioning attempts. Times are in seconds from the start.
 
-use quartermaster_runtime::supervise::ExitCause;
+use quartermaster_common::supervise::ExitCause;
 use zeroize::Zeroizing;
 
 mod departures;

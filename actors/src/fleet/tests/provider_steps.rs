@@ -3,10 +3,10 @@
 
 use std::time::{Duration, Instant};
 
+use quartermaster_common::supervise::ExitCause;
 use quartermaster_kit::provider::{Invocation, Members};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_providers::steps::{Ledger, LedgerRecord};
-use quartermaster_runtime::supervise::ExitCause;
 use zeroize::Zeroizing;
 
 use super::{MINUTE, configure, settings};

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use actix::{Actor as _, Context, Handler};
 use ed25519_dalek::{Signer as _, SigningKey};
+use quartermaster_common::supervise::{ChildExited, ChildId, ExitNotice};
 use quartermaster_kit::provider::{
     ErrorCode, Executed, HostCode, Invocation, Limits, LookupResult, Members, ProviderError, UndoRequest,
     Value as Attributes,
@@ -18,7 +19,6 @@ use quartermaster_providers::provider::{CallError, CallOutcome};
 use quartermaster_providers::steps::{
     Boxed, Ledger, LedgerRecord, StepCall, StepLog, StepPort, StepSpec, StepTemplate,
 };
-use quartermaster_runtime::supervise::{ChildExited, ChildId, ExitNotice};
 use secrecy::SecretString;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -103,7 +103,7 @@ pub(super) struct Story {
 }
 
 fn recorded(file: &str, action: &str) -> Value {
-    let path = format!("{}/../proto/tests/vectors/{file}", env!("CARGO_MANIFEST_DIR"));
+    let path = format!("{}/../crates/proto/tests/vectors/{file}", env!("CARGO_MANIFEST_DIR"));
     let text = std::fs::read_to_string(path).unwrap();
     text.lines()
         .filter_map(|line| serde_json::from_str::<Value>(line).ok())

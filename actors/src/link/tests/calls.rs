@@ -154,7 +154,7 @@ async fn open_calls_fail_at_once_when_the_link_ends() {
     assert_eq!(rig.link.snapshot().pending, 1);
     let began = Instant::now();
     let addr = rig.link.slot().addr().unwrap();
-    addr.do_send(quartermaster_runtime::supervise::Force(quartermaster_runtime::supervise::Ending::Panic));
+    addr.do_send(quartermaster_common::supervise::Force(quartermaster_common::supervise::Ending::Panic));
     assert_eq!(waiting.await.unwrap(), Err(LinkError::Down));
     assert!(began.elapsed() < Duration::from_secs(1));
     rig.broker.respond(|_, request| reply_to(request, HOST, b"pong").into_iter().collect());

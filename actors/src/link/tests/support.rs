@@ -4,10 +4,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use actix::{Actor, Context, Handler};
+use quartermaster_common::clock::Clock;
+use quartermaster_common::supervise::{ChildExited, ChildId, ExitNotice};
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::{Generation, Identity};
-use quartermaster_runtime::clock::Clock;
-use quartermaster_runtime::supervise::{ChildExited, ChildId, ExitNotice};
 use zeroize::Zeroizing;
 
 use crate::link::fake::{FakeBroker, FakeCredentials, FakeResolver};

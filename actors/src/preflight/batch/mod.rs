@@ -21,14 +21,14 @@ pub(super) mod steps;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use quartermaster_common::clock;
+use quartermaster_common::text::chain;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::EvidenceError;
 use quartermaster_proto::choria::question::CallQuestion;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::helper::{HelperInput, HelperReply, VerifiedMachine, policy_findings};
-use quartermaster_runtime::clock;
-use quartermaster_runtime::text::chain;
 use secrecy::ExposeSecret as _;
 use tokio::sync::{Mutex, OnceCell};
 

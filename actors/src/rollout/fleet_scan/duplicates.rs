@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use quartermaster_common::threads::spawn;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::threads::spawn;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 

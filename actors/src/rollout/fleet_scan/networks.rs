@@ -7,8 +7,8 @@
 use std::collections::{BTreeSet, HashMap};
 
 use futures::future::{join_all, select_all};
+use quartermaster_common::text::chain;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::text::chain;
 use tokio::time::sleep;
 
 use super::{FleetScanner, RETRY_EVERY};

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use quartermaster_common::threads::spawn;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::threads::spawn;
 use tokio::time::sleep;
 
 use super::{FleetScanner, MAX_PINGS};

@@ -35,9 +35,9 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{RemoteHandle, join_all};
 use parking_lot::Mutex;
+use quartermaster_common::threads::{cores, spawn, spawn_blocking};
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::CallAuthority;
-use quartermaster_runtime::threads::{cores, spawn, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::fact_store::FactStore;

@@ -10,8 +10,8 @@
 
 use std::time::Duration;
 
+use quartermaster_common::text::chain;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::text::chain;
 use tokio::time::Instant;
 
 use super::Records;

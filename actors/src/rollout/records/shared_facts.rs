@@ -21,8 +21,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
+use quartermaster_common::text::chain;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::text::chain;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -32,8 +32,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
+use quartermaster_common::threads::spawn;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::threads::spawn;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::fleet_scan::{FleetScanner, ScanScope};

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quartermaster_common::text::chain;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::text::chain;
 use tokio::sync::Notify;
 
 use super::state::credential::ServerCredential;

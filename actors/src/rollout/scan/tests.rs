@@ -4,13 +4,13 @@ use std::num::NonZeroUsize;
 
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
+use quartermaster_common::supervise::{Overseer, OverseerSettings, RestartPolicy};
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::chain::{ServerTokenOrder, TokenIssuer, issue_server_token};
 use quartermaster_proto::choria::envelope::{OpenRequest, Proof, Reply, open_request, seal_signed_reply};
 use quartermaster_proto::choria::sign::SigningKey;
-use quartermaster_runtime::supervise::{Overseer, OverseerSettings, RestartPolicy};
-use quartermaster_testkit::broker::BrokerOptions;
+use quartermaster_test_support::broker::BrokerOptions;
 use secrecy::ExposeSecret as _;
 use zeroize::Zeroizing;
 

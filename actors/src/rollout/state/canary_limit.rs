@@ -32,9 +32,9 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
+use quartermaster_common::backoff::Backoff;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::backoff::Backoff;
 
 use super::record::ServerChange;
 use super::results::{ChangeOutcome, ChangeResult, ChangeResults};

@@ -16,8 +16,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_common::backoff::Backoff;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::backoff::Backoff;
 
 use super::RolloutState;
 use super::diffs::{ReplyDiff, WorkingChanges};

@@ -9,7 +9,7 @@ use crate::model::HostState;
 struct Confirmations(Mutex<usize>);
 
 impl SeenPort for Confirmations {
-    fn noticed(&self, seen: SeenHost) -> Result<(), quartermaster_runtime::supervise::SendRefused> {
+    fn noticed(&self, seen: SeenHost) -> Result<(), quartermaster_common::supervise::SendRefused> {
         *self.0.lock().unwrap() += usize::from(matches!(seen, SeenHost::Confirmed(_)));
         Ok(())
     }

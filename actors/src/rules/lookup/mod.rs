@@ -16,11 +16,11 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quartermaster_common::config::Faults;
+use quartermaster_common::section;
 use quartermaster_kit::provider::{Members, ValidationError, Value};
 use quartermaster_proto::choria::Identity;
 use quartermaster_providers::steps::{Scope, StepReference, StepTemplate};
-use quartermaster_runtime::config::Faults;
-use quartermaster_runtime::section;
 
 use self::http::HttpRows;
 use super::cells::EMPTY_PAGE;

@@ -12,9 +12,9 @@
 
 use std::path::{Path, PathBuf};
 
+use quartermaster_common::config::{Faults, Severity};
 use quartermaster_kit::provider::Value;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::config::{Faults, Severity};
 
 use super::ansible::HostRows;
 use super::index::{EntryKind, RowDefect, normalize_key};

@@ -27,9 +27,9 @@ mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quartermaster_common::choices;
 use quartermaster_kit::provider::Value;
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_runtime::choices;
 use zeroize::Zeroizing;
 
 use self::ansible::{AnsibleInventory, HostRows};

@@ -17,9 +17,9 @@ use std::io::{BufReader, Read as _};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use libyaml_safer::{EventData, Parser, ScalarStyle};
+use quartermaster_common::config::yaml::parse_inventory;
+use quartermaster_common::config::yaml::{self, YamlNode, YamlValue};
 use quartermaster_kit::provider::Value;
-use quartermaster_runtime::config::yaml::parse_inventory;
-use quartermaster_runtime::config::yaml::{self, YamlNode, YamlValue};
 use zeroize::Zeroizing;
 
 use super::{TableError, json};

@@ -20,11 +20,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quartermaster_common::section;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::authority::{Authority, CertificateTerms, CertificateUse};
 use quartermaster_proto::choria::certificate::{CERTIFICATE, CertificateFacts, blocks};
 use quartermaster_proto::choria::trust::{ChainRefusal, verify};
-use quartermaster_runtime::section;
 use serde_json::json;
 use zeroize::Zeroizing;
 

@@ -17,14 +17,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use quartermaster_common::clock::rfc3339;
+use quartermaster_common::section;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::certificate::{
     CERTIFICATE, CertificateFacts, armour, blocks, intermediates,
 };
 use quartermaster_proto::helper::judge_certificate;
-use quartermaster_runtime::clock::rfc3339;
-use quartermaster_runtime::section;
 use quartermaster_vault_client::{
     HttpResponse, Method, RequestError, VaultAccess, VaultAuth, VaultClient, error_text,
 };

@@ -13,9 +13,9 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
+use quartermaster_common::text::chain;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::throwaway::ThrowawayError;
-use quartermaster_runtime::text::chain;
 use quartermaster_vault_client::RequestError;
 use tokio::time::Instant;
 

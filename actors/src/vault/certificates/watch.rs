@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use quartermaster_runtime::clock;
-use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Task, task};
-use quartermaster_runtime::text::chain;
+use quartermaster_common::clock;
+use quartermaster_common::supervise::{ChildSpec, RestartPolicy, Task, task};
+use quartermaster_common::text::chain;
 use quartermaster_vault_client::TokenLife;
 use tokio::time::Instant;
 

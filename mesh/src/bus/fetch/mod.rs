@@ -15,7 +15,7 @@ use std::{fs, io};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
-use quartermaster_runtime::durable;
+use quartermaster_common::durable;
 use reqwest::{Client, StatusCode, redirect};
 use rustix::fs::{Timespec, Timestamps, UTIME_NOW, futimens};
 use serde::Deserialize;

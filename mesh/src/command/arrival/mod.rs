@@ -14,8 +14,8 @@ mod programs;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::exit::Exit;
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::exit::Exit;
 
 use self::originals::restore_hints;
 use self::programs::{Interest, ProgramWatch};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quartermaster_runtime::quote::{command_line, quoted};
+use quartermaster_common::quote::{command_line, quoted};
 
 use crate::control::state::{ALL, DeclaredState, ModuleSetting, PLAN};
 use crate::wire::join::NamePattern;

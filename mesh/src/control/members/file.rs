@@ -7,7 +7,7 @@
 use std::io;
 use std::path::Path;
 
-use quartermaster_runtime::file::{decode, decode_any};
+use quartermaster_common::file::{decode, decode_any};
 use serde::{Deserialize, Serialize};
 
 use super::Access;

@@ -11,10 +11,10 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use quartermaster_common::clock::now;
+use quartermaster_common::durable;
+use quartermaster_common::file::read_bytes;
 use quartermaster_kit::time::WallClock;
-use quartermaster_runtime::clock::now;
-use quartermaster_runtime::durable;
-use quartermaster_runtime::file::read_bytes;
 
 use super::Access;
 use super::file::{Line, Writer, encode_line, first_line, parse};

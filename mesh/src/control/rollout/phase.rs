@@ -10,8 +10,8 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use quartermaster_runtime::clock::now;
-use quartermaster_runtime::text::causes;
+use quartermaster_common::clock::now;
+use quartermaster_common::text::causes;
 use tokio::time::sleep;
 
 use super::port::PhasePort;

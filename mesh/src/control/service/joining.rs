@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use async_nats::Message;
 use futures::StreamExt as _;
+use quartermaster_common::clock::now;
+use quartermaster_common::text::causes;
 use quartermaster_proto::choria::subject::is_inbox;
-use quartermaster_runtime::clock::now;
-use quartermaster_runtime::text::causes;
 use tokio::time::timeout;
 
 use super::Service;

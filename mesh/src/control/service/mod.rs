@@ -31,8 +31,8 @@ use std::time::Duration;
 
 use async_nats::jetstream::stream::Info;
 use parking_lot::Mutex;
-use quartermaster_runtime::supervise::Heartbeat;
-use quartermaster_runtime::text::causes;
+use quartermaster_common::supervise::Heartbeat;
+use quartermaster_common::text::causes;
 use tokio::sync::watch;
 
 use crate::bus::login::Connections;

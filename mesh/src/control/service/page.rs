@@ -11,7 +11,7 @@ use actix_web::{HttpRequest, HttpResponse, web};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use maud::{Markup, html};
-use quartermaster_runtime::page::{ICON, STYLE, Text, clock, count, document, remedy};
+use quartermaster_common::page::{ICON, STYLE, Text, clock, count, document, remedy};
 use zeroize::Zeroizing;
 
 use super::RunningService;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, stream};
-use quartermaster_runtime::text::causes;
+use quartermaster_common::text::causes;
 use tokio::time::sleep;
 
 use super::policy::Repairs;

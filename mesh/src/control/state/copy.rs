@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quartermaster_runtime::durable;
+use quartermaster_common::durable;
 
 use super::{Head, ProgressUpdate};
 use crate::bus::entries::{EntryWrite, unpack};

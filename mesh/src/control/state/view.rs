@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quartermaster_runtime::clock::{now, rfc3339};
+use quartermaster_common::clock::{now, rfc3339};
 use serde::Serialize;
 
 use super::rollouts::EarlierRollout;

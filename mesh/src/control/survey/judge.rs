@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quartermaster_common::clock::rfc3339;
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_runtime::clock::rfc3339;
 
 use super::Condition::{Applied, Behind, Failed, Offline, Unchecked, Unknown, Waiting};
 use super::{Condition, Finding, MachineView, Repair};

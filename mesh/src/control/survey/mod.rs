@@ -24,8 +24,8 @@ pub(crate) use status::{MeshStatus, Standing};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use quartermaster_common::clock::now;
 use quartermaster_kit::named_enum;
-use quartermaster_runtime::clock::now;
 use serde::Serialize;
 
 use self::judge::{Expected, ExpectedModule, Versions};

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use quartermaster_testkit::{repository, require};
+use quartermaster_test_support::{repository, require};
 
 use super::tests::{plan, templates};
 use super::*;

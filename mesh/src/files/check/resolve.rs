@@ -3,8 +3,8 @@
 //! The value of `${kind:name}` is either in the plan itself, as a placement value, or must be fetched (a
 //! [`Want`]).
 
+use quartermaster_common::suggest::{hint, misspells};
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_runtime::suggest::{hint, misspells};
 
 use crate::files::managed::ManagedError;
 use crate::files::template::jinja::JinjaError;

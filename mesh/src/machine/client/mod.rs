@@ -32,8 +32,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use quartermaster_common::clock::Clock;
 use quartermaster_kit::time::WallClock;
-use quartermaster_runtime::clock::Clock;
 use svix_ksuid::{Ksuid, KsuidLike as _};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use quartermaster_runtime::config::yaml::{YamlValue, parse};
+use quartermaster_common::config::yaml::{YamlValue, parse};
 use serde_json::value::RawValue;
 
 use super::{ARCHIVE, FILE, MODULES, TEMPLATES};

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use quartermaster_runtime::config::yaml::{YamlKey, YamlNode, YamlValue, parse_up_to};
+use quartermaster_common::config::yaml::{YamlKey, YamlNode, YamlValue, parse_up_to};
 use serde_json::{Number, Value};
 
 use crate::control::state::{DeclaredState, ModuleSetting, read_plan};

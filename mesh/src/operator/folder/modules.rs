@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quartermaster_runtime::suggest::{hint, near};
+use quartermaster_common::suggest::{hint, near};
 
 use super::migrate::keep_stored_texts;
 use super::{ARCHIVE, FolderAssignment, MODULES, SiteFolder, TEMPLATES};
@@ -122,7 +122,7 @@ impl SiteFolder {
                 }
                 Err(error) => {
                     faults
-                        .insert(format!("{MODULES}/{from}: {}", quartermaster_runtime::text::causes(&error)));
+                        .insert(format!("{MODULES}/{from}: {}", quartermaster_common::text::causes(&error)));
                 }
             }
         }

@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::path::{Component, Path};
 
-use quartermaster_runtime::config::TextPosition;
-use quartermaster_runtime::config::yaml::{YamlKey, YamlNode, YamlValue, parse_data};
-use quartermaster_runtime::file::{DATA_FILE, read_text};
-use quartermaster_runtime::suggest::{hint, near};
+use quartermaster_common::config::TextPosition;
+use quartermaster_common::config::yaml::{YamlKey, YamlNode, YamlValue, parse_data};
+use quartermaster_common::file::{DATA_FILE, read_text};
+use quartermaster_common::suggest::{hint, near};
 
 use super::migrate::earlier_merges;
 use super::{FILE, FolderAssignment, MODULES, SiteFolder};
@@ -439,7 +439,7 @@ impl Reader<'_> {
         let value = match path {
             Some(path) if self.is_inside_folder(Path::new(&path)) => {
                 Json::from_file(&self.folder.dir.join(path), is_json)
-                    .map_err(|error| quartermaster_runtime::text::causes(&error))
+                    .map_err(|error| quartermaster_common::text::causes(&error))
             }
             _ => Err("must be the path of a file inside the directory of mesh.yaml".to_owned()),
         };

@@ -7,7 +7,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use quartermaster_runtime::quote::command_line;
+use quartermaster_common::quote::command_line;
 use serde::Serialize;
 
 use super::machine::{MachinePreview, PreviewFile};

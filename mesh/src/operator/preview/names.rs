@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quartermaster_runtime::suggest::{hint, misspells};
+use quartermaster_common::suggest::{hint, misspells};
 
 use crate::control::state::{ALL, DeclaredState, ModuleSetting, PLAN};
 

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quartermaster_runtime::suggest::{hint, near};
+use quartermaster_common::suggest::{hint, near};
 use serde::Serialize;
 
 use super::{Preview, machine_names};

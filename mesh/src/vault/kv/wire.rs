@@ -252,7 +252,7 @@ pub(super) fn metadata(status: u16, body: &[u8]) -> Result<ExternalMetadata, Ext
     }
 
     let Metadata { current_version, versions } = parsed(body)?;
-    let now = quartermaster_runtime::clock::now().seconds();
+    let now = quartermaster_common::clock::now().seconds();
 
     let current = versions.get(&current_version.to_string()).filter(|version| version.exists_at(now));
     let version = current

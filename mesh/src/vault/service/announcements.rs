@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::jetstream;
-use quartermaster_runtime::text::causes;
+use quartermaster_common::text::causes;
 
 use super::operations::VaultService;
 use crate::bus::Bus;

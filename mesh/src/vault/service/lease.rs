@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::HeaderMap;
-use quartermaster_runtime::text::causes;
+use quartermaster_common::text::causes;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 

@@ -33,10 +33,10 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prometheus::{Histogram, HistogramOpts, IntCounterVec, IntGauge, Opts, Registry};
-use quartermaster_runtime::clock::Clock;
-use quartermaster_runtime::durable;
-use quartermaster_runtime::file::{DATA_FILE, read_text};
-use quartermaster_runtime::supervise::Heartbeat;
+use quartermaster_common::clock::Clock;
+use quartermaster_common::durable;
+use quartermaster_common::file::{DATA_FILE, read_text};
+use quartermaster_common::supervise::Heartbeat;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
+use quartermaster_common::clock::Clock;
+use quartermaster_common::text::causes;
 use quartermaster_kit::time::WallClock;
-use quartermaster_runtime::clock::Clock;
-use quartermaster_runtime::text::causes;
 use tokio::sync::{Notify, oneshot, watch};
 
 use super::editor::ModuleLocks;

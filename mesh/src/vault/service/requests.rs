@@ -12,9 +12,9 @@ use async_nats::{Message, Subscriber};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
+use quartermaster_common::text::causes;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::subject::is_inbox;
-use quartermaster_runtime::text::causes;
 
 use super::operations::VaultService;
 use crate::bus::Bus;

@@ -12,8 +12,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_nats::jetstream;
+use quartermaster_common::text::causes;
 use quartermaster_kit::time::WallClock;
-use quartermaster_runtime::text::causes;
 use tokio::time::{sleep, timeout};
 
 use super::announcements::publish_confirmed;

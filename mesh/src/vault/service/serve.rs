@@ -14,8 +14,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt as _;
 use parking_lot::Mutex;
+use quartermaster_common::text::causes;
 use quartermaster_kit::time::WallClock;
-use quartermaster_runtime::text::causes;
 
 use super::operations::VaultService;
 use super::{AdminReply, OperatorRequest};
@@ -305,7 +305,7 @@ pub(crate) async fn ask_sealed(
 
     let sealed = seal(&key, &text).map_err(|error| MeshError::refused(error.to_string()))?;
     let sealed = STANDARD.encode(sealed);
-    let now = quartermaster_runtime::clock::now().seconds();
+    let now = quartermaster_common::clock::now().seconds();
     let signed = SignedText::new(controller, purpose::ADMINISTRATE, &(now, sealed));
 
     match connections.ask_vault(ServiceRequest::Sealed(signed)).await? {

@@ -21,8 +21,8 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
+use quartermaster_common::durable;
 use quartermaster_kit::time::WallClock;
-use quartermaster_runtime::durable;
 use redb::{
     Builder, Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _,
     TableDefinition, WriteTransaction,

@@ -6,7 +6,7 @@
 use std::io::{self, Write as _};
 use std::time::{Duration, Instant};
 
-use quartermaster_runtime::text::causes;
+use quartermaster_common::text::causes;
 use redb::{Database, WriteTransaction};
 
 use super::{SecretStore, StorageError};

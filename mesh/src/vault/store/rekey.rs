@@ -6,7 +6,7 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, fchown};
 
-use quartermaster_runtime::durable;
+use quartermaster_common::durable;
 use redb::{
     Builder, Key, ReadTransaction, ReadableDatabase as _, ReadableTable as _, TableDefinition, TableError,
     Value, WriteTransaction,

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use quartermaster_testkit::files::write_with_mode;
+use quartermaster_test_support::files::write_with_mode;
 use serde_json::Value;
 
 use super::Month;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use quartermaster_testkit::files::write_with_mode;
+use quartermaster_test_support::files::write_with_mode;
 use serde_json::json;
 
 use super::commands::Command;

@@ -27,7 +27,7 @@ mod tally;
 
 use std::time::{Duration, Instant};
 
-use quartermaster_runtime::clock::{now, rfc3339};
+use quartermaster_common::clock::{now, rfc3339};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;

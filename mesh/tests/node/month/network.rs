@@ -4,8 +4,8 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_testkit::broker::free_port;
-use quartermaster_testkit::relay::Relay;
+use quartermaster_test_support::broker::free_port;
+use quartermaster_test_support::relay::Relay;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use quartermaster_testkit::require;
+use quartermaster_test_support::require;
 use serde_json::{Value, json};
 
 use super::{assert_says, declare, file, module, warned};

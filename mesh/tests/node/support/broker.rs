@@ -10,7 +10,7 @@ use std::time::Duration;
 use async_nats::{Client, ConnectOptions};
 use nkeys::KeyPair;
 use quartermaster_mesh::wire::accounts::Account;
-use quartermaster_testkit::broker::{Broker, BrokerOptions};
+use quartermaster_test_support::broker::{Broker, BrokerOptions};
 
 /// The end of the list of users in the broker's configuration.
 const END: &str = "  ]\n}\n";
@@ -43,7 +43,7 @@ fn options(dir: &Path, tester: &str, accounts: &[Account]) -> BrokerOptions {
         let seed = fs::read_to_string(dir.join(account.name())).unwrap();
         format!("{}={}", account.name(), KeyPair::from_seed(&seed).unwrap().public_key())
     });
-    let program = quartermaster_lab::program("quartermaster-mesh").unwrap();
+    let program = quartermaster_emulator::program("quartermaster-mesh").unwrap();
     let run = Command::new(program).arg("accounts").args(listed).output().unwrap();
     assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));
     let printed = String::from_utf8(run.stdout).unwrap();
@@ -58,7 +58,7 @@ fn options(dir: &Path, tester: &str, accounts: &[Account]) -> BrokerOptions {
 impl MeshBroker {
     /// Starts a broker with these accounts in this directory, and writes a credentials file for each.
     pub fn start(dir: &Path, accounts: &[Account]) -> Self {
-        Self::start_version(quartermaster_testkit::require::nats_server(), dir, accounts)
+        Self::start_version(quartermaster_test_support::require::nats_server(), dir, accounts)
     }
 
     pub fn start_version(program: &Path, dir: &Path, accounts: &[Account]) -> Self {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use quartermaster_testkit::canaries::Canaries;
+use quartermaster_test_support::canaries::Canaries;
 
 use super::{Program, Tap};
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use quartermaster_mesh::wire::accounts::Account;
-use quartermaster_testkit::files::write_program;
+use quartermaster_test_support::files::write_program;
 use serde_json::Value;
 
 use super::{ANY_PORT, Module, Program, eventually};

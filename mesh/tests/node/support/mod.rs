@@ -29,7 +29,7 @@ pub use fleet::{Fleet, sized};
 pub use machine::{Machine, still_there};
 pub use module::Module;
 pub use program::Program;
-pub use quartermaster_testkit::wait::{eventually, eventually_equals, never};
+pub use quartermaster_test_support::wait::{eventually, eventually_equals, never};
 pub use ready::{Ready, ask_vault, vault_problem};
 pub use site::{Options, Site};
 pub use tap::Tap;

@@ -47,7 +47,7 @@ impl Program {
         environment: &[(String, String)],
         dir: &Path,
     ) -> Self {
-        let own = quartermaster_lab::program("quartermaster-mesh").unwrap();
+        let own = quartermaster_emulator::program("quartermaster-mesh").unwrap();
         let mut command = Command::new("sh");
         command
             .arg("-c")
@@ -80,7 +80,7 @@ impl Program {
     }
 
     pub fn signal(&self, signal: Signal) {
-        quartermaster_testkit::process::send_signal(&self.child, signal);
+        quartermaster_test_support::process::send_signal(&self.child, signal);
     }
 
     pub async fn ended(&mut self) -> ExitStatus {

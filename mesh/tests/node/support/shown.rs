@@ -37,7 +37,7 @@ impl Program {
 impl Site {
     /// Runs a `quartermaster-mesh` command in the site's directory.
     pub fn verb(&self, verb: &[&str], more: &[&str]) -> Output {
-        let mut command = Command::new(quartermaster_lab::program("quartermaster-mesh").unwrap());
+        let mut command = Command::new(quartermaster_emulator::program("quartermaster-mesh").unwrap());
         command.args(verb).args(more).env_remove("QM_MESH_SERVER").current_dir(self.dir()).output().unwrap()
     }
 

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use base64::Engine as _;
 use ed25519_dalek::SigningKey;
+use quartermaster_common::clock::now;
 use quartermaster_mesh::machine::client::service::machine_key;
 use quartermaster_mesh::sealed::seal;
 use quartermaster_mesh::signer::SigningNkey;
@@ -18,8 +19,7 @@ use quartermaster_mesh::wire::key;
 use quartermaster_mesh::wire::nkey::PublicNkey;
 use quartermaster_mesh::wire::registry::RegistryEntry;
 use quartermaster_mesh::wire::vault::{GetReply, GetRequest, PutReply, PutRequest};
-use quartermaster_runtime::clock::now;
-use quartermaster_testkit::files::write_private;
+use quartermaster_test_support::files::write_private;
 use serde_json::Value;
 use tempfile::TempDir;
 use zeroize::Zeroizing;
@@ -86,7 +86,7 @@ impl Site {
         let folder = dir.path().join("broker");
         let broker = match options.nats {
             Some(series) => MeshBroker::start_version(
-                &quartermaster_testkit::require::old_nats_server(series),
+                &quartermaster_test_support::require::old_nats_server(series),
                 &folder,
                 &accounts,
             ),
@@ -360,7 +360,7 @@ impl Site {
     }
 
     fn vault_verb(&self, verb: &[&str], more: &[&str], input: &[u8]) -> Output {
-        let mut command = Command::new(quartermaster_lab::program("quartermaster-mesh").unwrap());
+        let mut command = Command::new(quartermaster_emulator::program("quartermaster-mesh").unwrap());
         command.arg("vault").args(verb).args(more).current_dir(self.dir.path());
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -378,7 +378,7 @@ impl Site {
 
     /// The output of `quartermaster-mesh node key` on a machine.
     pub fn node_key(&self, node: &str) -> String {
-        let mut command = Command::new(quartermaster_lab::program("quartermaster-mesh").unwrap());
+        let mut command = Command::new(quartermaster_emulator::program("quartermaster-mesh").unwrap());
         let run =
             command.args(["node", "key", "--state-dir"]).arg(self.machine(node).state()).output().unwrap();
         assert!(run.status.success(), "{run:?}");

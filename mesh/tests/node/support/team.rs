@@ -7,13 +7,13 @@ use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use quartermaster_lab::mesh::fleet::EmulatedMachines;
+use quartermaster_emulator::mesh::fleet::EmulatedMachines;
 use quartermaster_mesh::wire::join::NamePattern;
 use quartermaster_mesh::wire::key::HEALTH_INBOX;
 use quartermaster_mesh::wire::rollout::HealthRequest;
-use quartermaster_testkit::broker::free_port;
-pub use quartermaster_testkit::process::Ran;
-use quartermaster_testkit::require;
+use quartermaster_test_support::broker::free_port;
+pub use quartermaster_test_support::process::Ran;
+use quartermaster_test_support::require;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt as _;
@@ -59,8 +59,10 @@ impl Team {
         while ports.len() < brokers {
             ports.extend(Some(next()).filter(is_free));
         }
-        let (program, nats) =
-            (quartermaster_lab::program("quartermaster-mesh").unwrap(), require::nats_server().to_owned());
+        let (program, nats) = (
+            quartermaster_emulator::program("quartermaster-mesh").unwrap(),
+            require::nats_server().to_owned(),
+        );
         Self {
             programs: BTreeMap::new(),
             ports: ports.into_iter().collect(),

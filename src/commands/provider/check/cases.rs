@@ -11,13 +11,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_common::child::{Launch, Orphans};
 use quartermaster_kit::provider::{
     Body, Call, CallId, Cancel, Declared as _, ErrorCode, Execute, Extension, HostCode, Invocation,
     LookupResult, Members, ProviderError, Request, Schema, UndoRequest, Validate, ValidationError, Value,
     Warning, encode, encode_cancel,
 };
 use quartermaster_providers::provider::Probed;
-use quartermaster_runtime::child::{Launch, Orphans};
 use tokio::time::Instant;
 
 use super::process::{LIMITS, TestedExit, TestedProcess};

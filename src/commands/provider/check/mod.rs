@@ -11,16 +11,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_common::child::{Launch, Orphans};
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::cli::{fitted, table};
+use quartermaster_common::duration::parse_cfg_duration;
+use quartermaster_common::exit::Exit;
+use quartermaster_common::file::{DATA_FILE, read_text};
 use quartermaster_kit::provider::{
     Call, Configure, Declared as _, HostHello, HostOffer, Members, Schema, ValidationError,
 };
 use quartermaster_providers::provider::{ProviderSettings, command, probe};
-use quartermaster_runtime::child::{Launch, Orphans};
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::cli::{fitted, table};
-use quartermaster_runtime::duration::parse_cfg_duration;
-use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::file::{DATA_FILE, read_text};
 use serde::Serialize;
 
 use self::process::{LIMITS, TestedProcess};

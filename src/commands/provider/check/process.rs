@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quartermaster_common::child::{GroupLeader, Launch, Orphans, Pipes, RunMark, printable, read_some};
 use quartermaster_kit::provider::{
     Body, Call, CallId, Frame, Limits, Lines, Mask, Overlong, Reply, Request, decode, encode, excerpt,
 };
 use quartermaster_kit::time::rounded;
-use quartermaster_runtime::child::{GroupLeader, Launch, Orphans, Pipes, RunMark, printable, read_some};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{ChildStderr, ChildStdin, ChildStdout};
 use tokio::time::{Instant, sleep_until, timeout_at};

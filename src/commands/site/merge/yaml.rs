@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use quartermaster_runtime::config::yaml::{self, YamlError, YamlKey, YamlNode, YamlValue};
+use quartermaster_common::config::yaml::{self, YamlError, YamlKey, YamlNode, YamlValue};
 use serde_json::{Map, Value};
 
 use super::{Merged, Side, conflict, join, whole_file};

@@ -7,10 +7,10 @@
 //! A CA moves in the phases `Trust` (both roots are trusted), `Reissue` (the signer changes), `Switch` (the
 //! site's own logins change) and `Retire` (the other root is dropped).
 
+use quartermaster_common::clock;
 use quartermaster_proto::choria::authority::Authority;
 use quartermaster_proto::choria::certificate::{CERTIFICATE, armour, blocks, expiry_dates, leads_to};
 use quartermaster_proto::choria::token::parse_client;
-use quartermaster_runtime::clock;
 use rcgen::KeyPair;
 use zeroize::Zeroizing;
 

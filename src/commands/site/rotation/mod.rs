@@ -10,7 +10,7 @@ mod material;
 use std::collections::BTreeSet;
 use std::fmt;
 
-use quartermaster_runtime::clock;
+use quartermaster_common::clock;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 

@@ -8,7 +8,7 @@ mod files;
 mod markdown;
 
 use maud::{Markup, html};
-use quartermaster_runtime::page::{self, Text};
+use quartermaster_common::page::{self, Text};
 
 pub(in crate::web) use self::files::{DIAGRAM, DIAGRAM_URL, ManualPage};
 pub(super) use self::markdown::render;

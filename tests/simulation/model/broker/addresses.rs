@@ -9,7 +9,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quartermaster::app::NetworkAccess;
 use quartermaster_actors::link::{Attempt, Broker, ConnectFault, Session, SrvError, SrvResolver, SrvTarget};
-use quartermaster_runtime::clock;
+use quartermaster_common::clock;
 use tokio::time::sleep;
 
 use super::{Brokers, ModelSession, Network, instance_of};

@@ -11,7 +11,7 @@ use quartermaster_actors::link::fake::FakeCredentials;
 use quartermaster_actors::link::{
     Attempt, Broker as _, BrokerClient, BucketSpec, NatsBroker, ServerAddress, Session, ValueWatch,
 };
-use quartermaster_testkit::broker::{Broker, BrokerOptions};
+use quartermaster_test_support::broker::{Broker, BrokerOptions};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 

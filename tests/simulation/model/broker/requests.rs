@@ -1,8 +1,8 @@
 //! Records which requests the instances send to running servers, and into which network.
 
 use async_nats::Message;
+use quartermaster_common::clock::unix_ms;
 use quartermaster_proto::choria::envelope::open_request;
-use quartermaster_runtime::clock::unix_ms;
 
 use super::Client;
 use crate::stage::{FleetRequest, TOKEN};

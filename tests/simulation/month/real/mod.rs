@@ -11,9 +11,9 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
-use quartermaster_lab::emulate::{EmulatedHistory, EmulatorSettings, Fleet, ReceivedCallBack};
-use quartermaster_testkit::broker::free_port;
-use quartermaster_testkit::process::KillOnDrop;
+use quartermaster_emulator::emulate::{EmulatedHistory, EmulatorSettings, Fleet, ReceivedCallBack};
+use quartermaster_test_support::broker::free_port;
+use quartermaster_test_support::process::KillOnDrop;
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
 use serde_json::{Value, json};
 use tokio::task::{block_in_place, spawn_blocking};

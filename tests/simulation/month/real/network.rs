@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use quartermaster_testkit::broker::{Broker, BrokerOptions, free_port};
-use quartermaster_testkit::relay::Relay;
+use quartermaster_test_support::broker::{Broker, BrokerOptions, free_port};
+use quartermaster_test_support::relay::Relay;
 use tokio::time::timeout;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use quartermaster_runtime::config::{Fault, Faults, Severity};
+use quartermaster_common::config::{Fault, Faults, Severity};
 
 use super::variables::{Variables, is_encrypted};
 use super::{AnsibleInventory, tree};

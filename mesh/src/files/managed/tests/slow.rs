@@ -4,7 +4,7 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Command, Stdio};
 
-use quartermaster_testkit::{repository, require};
+use quartermaster_test_support::{repository, require};
 use serde_json::{Value as Json, json};
 
 use super::{FileClaims, ManagedError, merge, withdraw};

@@ -4,7 +4,7 @@
 //! error. The place depends on the value's kind, as in `${kind:name}`. Placement values are in the module's
 //! plan. For other kinds, the registry names a bucket or the vault.
 
-use quartermaster_runtime::suggest::near;
+use quartermaster_common::suggest::near;
 
 use super::status::ModuleStatus;
 use crate::files::check::{provision_of, secret_of};

@@ -8,8 +8,8 @@ use std::path::Path;
 use std::{fmt, fs, io};
 
 use aws_lc_rs::hmac;
-use quartermaster_runtime::durable;
-use quartermaster_runtime::file::{SMALL_FILE, read_bytes};
+use quartermaster_common::durable;
+use quartermaster_common::file::{SMALL_FILE, read_bytes};
 use zeroize::Zeroizing;
 
 use super::NodeError;

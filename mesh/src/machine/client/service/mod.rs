@@ -29,9 +29,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_runtime::clock::Clock;
-use quartermaster_runtime::durable;
-use quartermaster_runtime::supervise::{Heartbeat, OverseerHandle};
+use quartermaster_common::clock::Clock;
+use quartermaster_common::durable;
+use quartermaster_common::supervise::{Heartbeat, OverseerHandle};
 use tokio::time::timeout;
 
 use self::health::serve_health;

@@ -1,7 +1,7 @@
 //! Looks up the owners and groups of files.
 
-use quartermaster_runtime::child::{AccountDirectory, LookupError};
-use quartermaster_runtime::text::causes;
+use quartermaster_common::child::{AccountDirectory, LookupError};
+use quartermaster_common::text::causes;
 
 use crate::logged::OrLog as _;
 use crate::wire::fill::{FileCode, FileFailure};

@@ -3,7 +3,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::Path;
 use std::sync::Arc;
 
-use quartermaster_runtime::child::AccountDirectory;
+use quartermaster_common::child::AccountDirectory;
 
 use super::folder::set_attributes;
 use super::*;

@@ -8,8 +8,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use quartermaster_common::text::causes;
 use quartermaster_kit::json::to_secret_bytes;
-use quartermaster_runtime::text::causes;
 use redb::TableDefinition;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;

@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn sample_of_format_3_gives_its_file_back() {
-        let folder = quartermaster_testkit::samples::unpack("0.2.0", "ledger");
+        let folder = quartermaster_test_support::samples::unpack("0.2.0", "ledger");
         let store = LedgerStore::open(&folder.path().join("ledger")).unwrap();
         let (_, record) = store.ledger().files().next().unwrap();
         let written = std::fs::read(folder.path().join("app.cnf")).unwrap();
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn sample_of_format_4_has_its_originals() {
-        let folder = quartermaster_testkit::samples::unpack("0.2.0", "originals");
+        let folder = quartermaster_test_support::samples::unpack("0.2.0", "originals");
         let store = LedgerStore::open(&folder.path().join("ledger")).unwrap();
         let history = |name: &str| {
             store.ledger().history(&FilePath::parse(&format!("/run/m/root/etc/{name}")).unwrap()).unwrap()
@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn samples_keep_their_unfinished_change() {
-        let folder = quartermaster_testkit::samples::unpack("next", "unfinished");
+        let folder = quartermaster_test_support::samples::unpack("next", "unfinished");
 
         for (name, version) in [("format-5", 5), ("format-6", 6)] {
             let path = folder.path().join(name);

@@ -7,9 +7,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use quartermaster_common::durable;
+use quartermaster_common::file::{SMALL_FILE, read_bytes};
 use quartermaster_kit::json::to_secret_bytes;
-use quartermaster_runtime::durable;
-use quartermaster_runtime::file::{SMALL_FILE, read_bytes};
 use redb::TableDefinition;
 use zeroize::Zeroizing;
 

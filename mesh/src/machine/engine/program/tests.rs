@@ -3,7 +3,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use quartermaster_testkit::wait::eventually;
+use quartermaster_test_support::wait::eventually;
 
 use super::*;
 use crate::wire::plan::OnChange;

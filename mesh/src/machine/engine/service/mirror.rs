@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quartermaster_runtime::durable;
+use quartermaster_common::durable;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -249,7 +249,7 @@ mod tests {
 
     #[test]
     fn format_3_keeps_the_cause_of_a_removal() {
-        let sample = quartermaster_testkit::repository().join("tests/upgrades/stored/next").join(SAVED);
+        let sample = quartermaster_test_support::repository().join("tests/upgrades/stored/next").join(SAVED);
         let text = std::fs::read(&sample).unwrap();
         let arrivals = parse_arrivals(&text).unwrap();
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quartermaster_runtime::quote::command_line;
+use quartermaster_common::quote::command_line;
 use tokio::time::Instant;
 
 use super::queues::Turn;

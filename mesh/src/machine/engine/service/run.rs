@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quartermaster_runtime::durable;
-use quartermaster_runtime::supervise::{Heartbeat, OverseerHandle};
+use quartermaster_common::durable;
+use quartermaster_common::supervise::{Heartbeat, OverseerHandle};
 use rustix::fs::{Access, access};
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 

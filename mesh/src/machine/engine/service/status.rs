@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use prometheus::{Histogram, HistogramOpts, IntCounterVec, IntGauge, Opts, Registry};
-use quartermaster_runtime::durable;
+use quartermaster_common::durable;
 use serde::{Deserialize, Serialize};
 
 use super::EngineError;

@@ -71,7 +71,7 @@ fn rollback_drops_a_command_that_never_succeeded() {
 #[test]
 fn stored_samples_are_read_whole() {
     fn assert_round_trip<T: serde::Serialize + serde::de::DeserializeOwned>(name: &str) {
-        let sample = quartermaster_testkit::repository().join("tests/upgrades/stored/next").join(name);
+        let sample = quartermaster_test_support::repository().join("tests/upgrades/stored/next").join(name);
         let text = fs::read_to_string(sample).unwrap();
         let row: T = serde_json::from_str(&text).unwrap();
         assert_eq!(serde_json::to_string(&row).unwrap(), text.trim());

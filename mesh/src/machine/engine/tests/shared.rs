@@ -102,7 +102,7 @@ fn extended_attributes_stay_as_they_are() {
             .and_then(|()| set(&path, "user.origin", b"pkg"))
             .is_err()
         {
-            quartermaster_testkit::require::skip("needs ACLs and extended attributes");
+            quartermaster_test_support::require::skip("needs ACLs and extended attributes");
         }
         if has_acl {
             set(&path, ACL, &acl(65_534)).unwrap();

@@ -3,8 +3,8 @@
 use std::fs;
 use std::time::Duration;
 
+use quartermaster_common::quote::quoted;
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_runtime::quote::quoted;
 
 use super::systemctl::MAX_ERROR;
 use crate::machine::engine::ledger::UnitMark;

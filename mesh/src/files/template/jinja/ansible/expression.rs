@@ -10,7 +10,7 @@
 use minijinja::Value;
 use minijinja::machinery::ast::{self, BinOpKind, CallArg, CompareOpKind, Expr, Spanned, UnaryOpKind};
 use minijinja::machinery::{Span, parse_expr};
-use quartermaster_runtime::suggest::{hint, near};
+use quartermaster_common::suggest::{hint, near};
 
 use super::filters::Family;
 use super::python::shortened;

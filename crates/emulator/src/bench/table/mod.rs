@@ -1,0 +1,197 @@
+//! `quartermaster-lab figures`: the figures of docs/performance.md, in one run.
+//!
+//! Each row provisions emulated servers. `rows.rs` has their settings, and `columns.rs` what is shown of them.
+//! A table whose rows are compared is followed by one with their ratios.
+
+mod columns;
+mod rows;
+
+use std::io::Write as _;
+use std::path::PathBuf;
+
+use quartermaster_common::exit::Exit;
+
+use self::columns::FigureColumn;
+use self::rows::{FigureRow, FigureTable, Measured};
+use super::report::{MachineInfo, Versions};
+use super::{BenchPrograms, BenchRun, BenchSetting, Children, RunFigures, words};
+use crate::program;
+use crate::stage::{NatsServerArg, ProgressView, StageError, block_on, until_interrupted, work_dir};
+
+/// Arguments of `quartermaster-lab figures`.
+#[derive(Debug, Clone, clap::Args)]
+pub struct FiguresArgs {
+    /// Also benchmark Choria Provisioner with this command; {config} and {choria_config} are replaced with the
+    /// paths of its configuration files
+    #[arg(long, value_name = "CMD")]
+    against: Option<String>,
+    /// Also benchmark this older `quartermaster` binary, in the tables init, certificates, instances and memory
+    #[arg(long, value_name = "PROGRAM", value_parser = existing_program)]
+    older: Option<PathBuf>,
+    /// The tables to measure
+    #[arg(
+        long,
+        value_name = "TABLE,...",
+        value_delimiter = ',',
+        default_value = "init,fleets,certificates,instances,memory,renewal,slow-helper"
+    )]
+    tables: Vec<FigureTable>,
+    /// Number of servers in the smallest fleet. The other fleets have 2, 3, 10 and 50 times as many servers
+    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u16).range(1..=1000))]
+    servers: u16,
+    /// Number of runs for each row, of which the median is shown
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
+    runs: u8,
+    #[command(flatten)]
+    nats_server: NatsServerArg,
+}
+
+/// The absolute path, because the program is started in another directory.
+fn existing_program(path: &str) -> Result<PathBuf, String> {
+    let program = std::path::absolute(path).ok().filter(|program| program.is_file());
+    program.ok_or_else(|| "not a file: give the path of a `quartermaster` binary".to_owned())
+}
+
+/// Measures, and prints Markdown.
+pub(crate) fn run(args: &FiguresArgs) -> Exit {
+    match words("--against", args.against.as_deref(), &["{config}", "{choria_config}"]) {
+        Ok(against) => block_on(async {
+            let [provisioner, lab] =
+                ["quartermaster", "quartermaster-lab"].map(|name| program(name).map_err(StageError::Program));
+            let programs = BenchPrograms {
+                has_init: false,
+                provisioner: provisioner?,
+                lab: lab?,
+                nats_server: args.nats_server.find().await?,
+                broker: None,
+            };
+            let mut tables = Tables { programs, children: Children::default() };
+            let outcome = until_interrupted(Box::pin(tables.print(args, against.as_deref()))).await;
+            tables.children.stop().await;
+            Ok(if outcome?.is_some() { Exit::Success } else { Exit::Failure })
+        }),
+        Err(why) => {
+            let _ = writeln!(std::io::stderr(), "error: {why}");
+            Exit::Usage
+        }
+    }
+}
+
+fn print(line: &str) {
+    let _ = writeln!(std::io::stdout(), "{line}");
+}
+
+/// A row with what it has measured, one run for each round.
+struct MeasuredRow<'a> {
+    row: FigureRow,
+    programs: BenchPrograms,
+    other: Option<&'a [String]>,
+    runs: Vec<RunFigures>,
+}
+
+/// `first` is the text of the first two heads.
+fn print_heads(first: &str, columns: &[FigureColumn]) {
+    let heads: Vec<_> = columns.iter().map(|column| column.head).collect();
+    print(&format!("| {first} | {} |\n|---|---|{}", heads.join(" | "), "---|".repeat(heads.len())));
+}
+
+fn print_medians(rows: &[MeasuredRow<'_>], columns: &[FigureColumn]) {
+    print_heads("| servers", columns);
+    for MeasuredRow { row, runs, .. } in rows {
+        let cells: Vec<_> = columns.iter().map(|column| column.cell(runs)).collect();
+        print(&format!("| {} | {} | {} |", row.title(), row.setting.servers, cells.join(" | ")));
+    }
+}
+
+/// Prints nothing unless a row and its base were both measured.
+fn print_ratios(rows: &[MeasuredRow<'_>], columns: &[FigureColumn]) {
+    let base_of =
+        |row: &FigureRow| rows.iter().find(|base| row.base == Some((base.row.program, base.row.name)));
+    let pairs: Vec<_> =
+        rows.iter().filter_map(|measured| Some((measured, base_of(&measured.row)?))).collect();
+    if pairs.is_empty() {
+        return;
+    }
+
+    print("");
+    print_heads("median ratio (range) | divided by", columns);
+    for (measured, base) in pairs {
+        let cells: Vec<_> = columns.iter().map(|column| column.ratio(&measured.runs, &base.runs)).collect();
+        print(&format!("| {} | {} | {} |", measured.row.title(), base.row.title(), cells.join(" | ")));
+    }
+}
+
+struct Tables {
+    programs: BenchPrograms,
+    children: Children,
+}
+
+impl Tables {
+    async fn print(&mut self, args: &FiguresArgs, against: Option<&[String]>) -> Result<(), StageError> {
+        let versions = Versions::of(&self.programs, None);
+        print(&format!("{}\n{}, {}", MachineInfo::here().line(), versions.quartermaster, versions.broker));
+
+        for table in &args.tables {
+            print("");
+            self.print_table(*table, args, against).await?;
+        }
+        Ok(())
+    }
+
+    async fn print_table(
+        &mut self,
+        table: FigureTable,
+        args: &FiguresArgs,
+        against: Option<&[String]>,
+    ) -> Result<(), StageError> {
+        let mut rows = Vec::new();
+        for row in table.rows(args.servers.into()) {
+            let current = self.programs.clone();
+            let (programs, other) = match (row.program, args.older.clone(), against) {
+                (Measured::Current, ..) => (current, None),
+                (Measured::Older, Some(provisioner), _) => {
+                    (BenchPrograms { has_init: true, provisioner, ..current }, None)
+                }
+                (Measured::Choria, _, Some(command)) => (current, Some(command)),
+                _ => continue,
+            };
+            rows.push(MeasuredRow { row, programs, other, runs: Vec::new() });
+        }
+
+        // In turns, so that a change in the machine's speed affects all rows alike.
+        for _ in 0..args.runs {
+            for MeasuredRow { row, programs, other, runs } in &mut rows {
+                runs.push(self.measure(programs, &row.setting, *other).await?);
+            }
+        }
+
+        print_medians(&rows, table.columns());
+        print_ratios(&rows, table.columns());
+        Ok(())
+    }
+
+    /// One run. It is an error unless every server comes back and, if we measure Quartermaster rather than
+    /// the `other` provisioner, is configured only once.
+    async fn measure(
+        &mut self,
+        programs: &BenchPrograms,
+        setting: &BenchSetting,
+        other: Option<&[String]>,
+    ) -> Result<RunFigures, StageError> {
+        let ((dir, _temporary), mut view) = (work_dir(None)?, ProgressView::new(setting.servers as u64));
+        let mut run = BenchRun { programs, setting, other, dir: &dir, view: &mut view };
+        let setup = run.stage(&mut self.children).await?;
+        let figures = run.measure(&setup, &mut self.children).await;
+        self.children.stop().await;
+        self.children = Children::default();
+        let figures = figures?;
+        if figures.complete() && (figures.duplicate_configures == 0 || other.is_some()) {
+            return Ok(figures);
+        }
+        let RunFigures { provisioned, servers, duplicate_configures, .. } = figures;
+        let how = format!(
+            "{provisioned} of {servers} servers came into service, and {duplicate_configures} were configured twice"
+        );
+        Err(StageError::Ended { how, log: Vec::new() })
+    }
+}

@@ -1,0 +1,165 @@
+//! The `steps` section: the provider steps that run in each cycle, before and after a server is configured.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quartermaster_common::config::fault::Faults;
+use quartermaster_common::{choices, section};
+use quartermaster_kit::provider::{Members, UndoRequest, ValidationError, Value, is_name};
+
+use crate::provider::settings::ProviderSettings;
+use crate::steps::{StepRetry, StepSpec, StepTemplate};
+
+/// Maximum number of steps in total.
+const MAX_STEPS: usize = 64;
+
+section! {
+    /// The steps of a cycle, checked as far as possible without the providers' schemas.
+    #[derive(Debug)]
+    pub struct StepsConfig {
+        /// Steps that run before the server receives its configuration, in the listed order.
+        before: Vec<StepConfig> = Vec::new();
+        /// Steps that run after the server receives its configuration and before it restarts. They have the same
+        /// keys as the steps in `before`.
+        after: Vec<StepConfig> = Vec::new();
+    }
+}
+
+section! {
+    #[derive(Debug)]
+    pub struct StepConfig {
+        /// A unique name. Later steps refer to this step's outputs as `steps.<name>`. Required.
+        name: String = String::new(), example "record";
+        /// The name of an entry in `providers`. Required.
+        provider: String = String::new(), example "NAME";
+        /// The provider action to run. Required.
+        action: String = String::new(), example "record_create";
+        /// Attributes of the action, see docs/providers/steps.md#references.
+        attrs: Members = Members::new(), example "{zone: example.net, name: '${server.identity}'}";
+        /// `true`, `false` or an expression in `${…}`. The step is skipped if it is false. Default: true.
+        when: Option<Value> = None, example r#"'${server.facts.os == "linux"}'"#;
+        /// Timeout for one provider call, at most one day. 0s: use the timeout that the action declares, or else
+        /// the provider's `timeouts.execute`.
+        timeout: Duration = Duration::ZERO, in Duration::ZERO..=Duration::from_hours(24);
+        /// Whether the step is undone if provisioning fails. `auto`: if the provider returns an undo action.
+        /// `always`: also request an undo action where the provider would normally keep the change. `never`: keep
+        /// the change.
+        undo: UndoRequest = UndoRequest::Auto;
+        /// Maximum number of attempts. A provider call is retried only if it is known to have had no effect: the
+        /// provider was down, or returned `unavailable` or `rate_limited`.
+        tries: u32 = 1, in 1..=100;
+        /// What to do if the step fails. `fail`: the provisioning attempt fails, see
+        /// docs/providers/steps.md#failures. `ignore`: log the failure and continue.
+        on_failure: OnFailure = OnFailure::Fail;
+        /// `true`: skip the step for a server that has already been in service, for example during renewal.
+        /// `false`: run the step every time a server is provisioned.
+        once: bool = false;
+    }
+    and {
+        /// The path of its key in the file, for messages.
+        path: String = String::new();
+    }
+}
+
+choices! {
+    /// What happens if a step fails.
+    pub enum OnFailure { "fail" => Fail, "ignore" => Ignore }
+}
+
+impl StepsConfig {
+    pub fn all(&self) -> impl Iterator<Item = &StepConfig> {
+        self.before.iter().chain(&self.after)
+    }
+
+    pub const fn is_empty(&self) -> bool {
+        self.before.is_empty() && self.after.is_empty()
+    }
+
+    /// Checks all steps. Those without a name, provider or action are removed.
+    pub fn complete(&mut self, providers: &BTreeMap<String, ProviderSettings>, faults: &mut Faults) {
+        let mut names: Vec<String> = Vec::new();
+        for (list, steps) in [("before", &mut self.before), ("after", &mut self.after)] {
+            for (index, step) in steps.iter_mut().enumerate() {
+                step.path = format!("steps.{list}[{index}]");
+                step.check(&names, providers, faults);
+                names.push(step.name.clone());
+            }
+
+            steps.retain(|StepConfig { name, provider, action, .. }| {
+                [name, provider, action].iter().all(|value| !value.is_empty())
+            });
+        }
+
+        if self.all().count() > MAX_STEPS {
+            let help = "combine several steps in one action of a provider";
+            faults.error("steps", format!("there are more than {MAX_STEPS} steps"), help);
+        }
+    }
+}
+
+impl StepConfig {
+    /// `names` are those of the steps before it.
+    fn check(&self, names: &[String], providers: &BTreeMap<String, ProviderSettings>, faults: &mut Faults) {
+        let Self { path, name, provider, action, .. } = self;
+        for (key, value) in [("name", name), ("provider", provider), ("action", action)] {
+            if value.is_empty() {
+                faults.error(path, format!("{key} is missing"), &format!("add `{key}: …`"));
+            }
+        }
+
+        let key = format!("{path}.name");
+        if names.contains(name) && !name.is_empty() {
+            let what = format!("another step has the name {name:?}");
+            faults.error(&key, what, "use a different name for each step");
+        } else if !is_name(name) && !name.is_empty() {
+            let help = "use letters, digits, _ and -, starting with a letter";
+            faults.error(&key, format!("{name:?} is not a valid name"), help);
+        }
+
+        // A provider that is in the file but invalid has already been reported.
+        if !provider.is_empty() && !faults.is_set(&format!("providers.{provider}")) {
+            let known: Vec<&str> = providers.keys().map(String::as_str).collect();
+            let help = if known.is_empty() {
+                "add the provider to `providers`".to_owned()
+            } else {
+                format!("known: {}", known.join(", "))
+            };
+            faults.error(&format!("{path}.provider"), format!("unknown provider {provider:?}"), &help);
+        }
+    }
+}
+
+/// An invalid value in a step.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid setting `{key}`: {what}")]
+pub struct StepError {
+    key: String,
+    what: String,
+}
+
+impl StepConfig {
+    /// Parses its templates.
+    pub fn spec(&self) -> Result<StepSpec, StepError> {
+        let wrong = |part: &str, complaints: Vec<ValidationError>| StepError {
+            key: format!("{}.{part}", self.path),
+            what: complaints.first().map(ToString::to_string).unwrap_or_default(),
+        };
+
+        let attrs = StepTemplate::read(&self.attrs.clone().into()).map_err(|found| wrong("attrs", found))?;
+        let when =
+            self.when.as_ref().map(StepTemplate::read).transpose().map_err(|found| wrong("when", found))?;
+
+        Ok(StepSpec {
+            name: self.name.clone(),
+            provider: self.provider.clone(),
+            action: self.action.clone(),
+            attrs,
+            when,
+            timeout: Some(self.timeout).filter(|limit| !limit.is_zero()),
+            undo: self.undo,
+            tries: self.tries,
+            retry: StepRetry::DEFAULT,
+            ignore_failure: self.on_failure == OnFailure::Ignore,
+        })
+    }
+}
