@@ -20,7 +20,7 @@ mod slow {
 use std::fs;
 use std::path::PathBuf;
 
-use quartermaster_testkit::repository;
+use quartermaster_test_support::repository;
 use serde_json::{Value, json};
 
 use self::cases::Case;

@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use quartermaster_testkit::files::set_mode;
+use quartermaster_test_support::files::set_mode;
 use serde_json::{Value, json};
 
 use super::{Case, Corpus, differences};
