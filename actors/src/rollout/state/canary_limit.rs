@@ -6,7 +6,8 @@
 //! number of new servers that were confirmed within the last `confirm_within`, and at least `canary`. So it shrinks
 //! again when that evidence gets old, because the inventory or a helper's data may have changed unnoticed. Provisioning
 //! pauses if more than the share `pause_at` are *lost*, that is, did not come into service. A single lost server never
-//! causes a pause.
+//! causes a pause. Provisioning also pauses, and gets no probes, once `canary` servers are lost with *untried* brokers,
+//! which no confirmed server uses. Other servers say nothing about those brokers, however many are confirmed.
 //!
 //! During a pause, single servers are tried as *probes*, and `canary` successes in a row end the pause. A revision
 //! only gets probes if the machines are the likely cause:
@@ -29,7 +30,7 @@
 //! sliding window with at most one result for each server, ordered by when the changes began. It keeps the latest 200
 //! finished results, and all that are under way. A result's `at` is the time at which it got its outcome.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use quartermaster_common::backoff::Backoff;
@@ -76,6 +77,8 @@ pub(crate) struct CanaryLimit {
     results: ChangeResults,
     /// The new servers that were recently confirmed, by time. There may be more of them than `results` keeps.
     confirmations: BTreeSet<(UnixMillis, Identity)>,
+    /// These are kept apart from `results`, from which the confirmations of other servers would push them.
+    lost_with_untried_brokers: BTreeMap<Identity, ChangeResult>,
     /// The revision has worked for enough servers to get probes during a pause.
     pub is_proven: bool,
 }
@@ -150,6 +153,7 @@ impl CanaryLimit {
     fn start_over(&mut self, from: UnixMillis) {
         if self.results.start_over(from) {
             self.drop_confirmations_before(from);
+            self.lost_with_untried_brokers.retain(|_, loss| loss.change.started >= from);
         }
     }
 
@@ -165,8 +169,21 @@ impl CanaryLimit {
         self.is_proven || losses.all(|loss| loss.is_configuration_blameless)
     }
 
+    /// How many servers with untried brokers may hold a slot. The lost ones have freed theirs, but still count.
+    pub(crate) fn untried_limit(&self, settings: &StagingSettings) -> usize {
+        // With a `canary` of 1, a second server has to be tried before the revision can pause.
+        settings.canary.saturating_sub(self.lost_with_untried_brokers.len()).max(1)
+    }
+
+    fn has_bad_brokers(&self, settings: &StagingSettings) -> bool {
+        self.lost_with_untried_brokers.len() >= settings.canary.max(2)
+    }
+
     /// How many new servers this revision may have unconfirmed now, or whether it is paused.
     pub(crate) fn clearance(&self, now: UnixMillis, settings: &StagingSettings) -> Clearance {
+        if self.has_bad_brokers(settings) {
+            return Clearance::Paused;
+        }
         if self.results.lost() == 0 {
             return Clearance::Open(self.limit(now, settings));
         }
@@ -213,36 +230,45 @@ impl CanaryLimit {
 
     /// The servers that did not come into service, with their reasons, the latest first.
     pub(crate) fn lost(&self) -> impl Iterator<Item = (&Identity, &str)> {
-        self.results.iter().rev().filter_map(|(host, result)| match &result.outcome {
+        let older =
+            self.lost_with_untried_brokers.iter().filter(|(host, _)| self.results.get(host).is_none());
+        self.results.iter().rev().chain(older).filter_map(|(host, result)| match &result.outcome {
             ChangeOutcome::Lost(why) => Some((host, why.as_str())),
             _ => None,
         })
     }
 
-    /// The reason for pausing this revision, for operators. `None` if its losses are within `pause_at`.
+    /// The reason for pausing this revision, for operators. `None` if it is not paused.
     pub(crate) fn pause_cause(&self, now: UnixMillis, settings: &StagingSettings) -> Option<String> {
-        if self.results.lost() == 0 {
-            return None;
-        }
-
-        let Tally { confirmed, lost, .. } = self.tally(now, settings);
-        let all = confirmed + lost;
-        if !settings.is_too_many(lost, all) {
+        if self.results.lost() == 0 && !self.has_bad_brokers(settings) {
             return None;
         }
 
         let revision = &self.revision;
-        let (_, why) = self.lost().next()?;
-        let names = self.lost().take(NAMED).map(|(host, _)| host.as_str()).collect::<Vec<_>>().join(", ");
-        Some(format!(
-            "{lost} of the last {all} servers provisioned with revision {revision} are not in service, such as \
-             {names} ({why})"
-        ))
+        let Tally { confirmed, lost, .. } = self.tally(now, settings);
+        let all = confirmed + lost;
+        let (servers, examples): (_, Vec<_>) = if settings.is_too_many(lost, all) {
+            let servers = format!("{lost} of the last {all} servers provisioned with revision {revision}");
+            (servers, self.lost().take(NAMED).collect())
+        } else if self.has_bad_brokers(settings) {
+            let untried = &self.lost_with_untried_brokers;
+            let servers = format!(
+                "{} servers provisioned with revision {revision} and with brokers that no confirmed server uses",
+                untried.len()
+            );
+            (servers, self.lost().filter(|(host, _)| untried.contains_key(*host)).take(NAMED).collect())
+        } else {
+            return None;
+        };
+
+        let (_, why) = examples.first()?;
+        let names = examples.iter().map(|(host, _)| host.as_str()).collect::<Vec<_>>().join(", ");
+        Some(format!("{servers} are not in service, such as {names} ({why})"))
     }
 
     /// Tells operators how the pause ends.
     pub(crate) fn advice(&self, settings: &StagingSettings) -> String {
-        if self.may_probe() {
+        if self.may_probe() && !self.has_bad_brokers(settings) {
             let explanation = if self.is_proven {
                 "This revision has worked before"
             } else {
@@ -288,7 +314,18 @@ impl CanaryLimits {
 
     /// Whether any revision counts this server as lost.
     pub(crate) fn counts_loss(&self, host: &Identity) -> bool {
-        self.all.iter().any(|canary| canary.results.get(host).is_some_and(ChangeResult::is_lost))
+        self.all.iter().any(|canary| {
+            canary.results.get(host).is_some_and(ChangeResult::is_lost)
+                || canary.lost_with_untried_brokers.contains_key(host)
+        })
+    }
+
+    /// Stops blaming the losses on brokers that a confirmed server uses.
+    pub(crate) fn note_tried_brokers(&mut self, are_tried: impl Fn(u64) -> bool) {
+        for canary in &mut self.all {
+            let losses = &mut canary.lost_with_untried_brokers;
+            losses.retain(|_, loss| loss.change.brokers.is_some_and(|brokers| !are_tried(brokers)));
+        }
     }
 
     /// The revision that was used last among those with this digest of helper and configuration. A revision
@@ -318,6 +355,7 @@ impl CanaryLimits {
             revision: revision.to_owned(),
             results,
             confirmations: BTreeSet::new(),
+            lost_with_untried_brokers: BTreeMap::new(),
             is_proven: false,
         }
     }
@@ -349,10 +387,11 @@ impl CanaryLimits {
     /// Sets the result of a server's latest provisioning as a new server.
     ///
     /// Its earlier confirmations still count, but a loss or an open change is withdrawn from every revision. That is
-    /// how a pause ends when lost servers come back.
+    /// how a pause ends when lost servers come back. [`Self::note_tried_brokers`] must follow.
     pub(crate) fn set(&mut self, host: &Identity, result: Option<ChangeResult>) {
         let mut was_unconfirmed = false;
         for canary in &mut self.all {
+            was_unconfirmed |= canary.lost_with_untried_brokers.remove(host).is_some();
             if canary.results.get(host).is_some_and(|old| !old.is_confirmed()) {
                 canary.results.remove(host);
                 was_unconfirmed = true;
@@ -376,10 +415,14 @@ impl CanaryLimits {
         let is_new_confirmation = result.is_confirmed() && !is_known && (was_unconfirmed || is_prompt);
 
         let at = result.at;
+        let loss = (result.is_lost() && !result.is_configuration_blameless).then(|| result.clone());
         // False if the change began before the latest `start_over`.
         let is_counted = canary.results.insert(host, result);
         if is_counted && is_new_confirmation {
             canary.confirmations.insert((at, host.clone()));
+        }
+        if is_counted && let Some(loss) = loss {
+            canary.lost_with_untried_brokers.insert(host.clone(), loss);
         }
     }
 

@@ -115,9 +115,9 @@ impl RolloutState {
         clearances: &BTreeMap<String, Clearance>,
         used: usize,
     ) -> Option<(usize, Option<usize>)> {
-        // At most `canary` slots go to servers with untried brokers. Any slot that no record here explains, such as one
-        // that another instance has just taken, may be one of them.
-        let untried_limit = LazyCell::new(|| self.staging.canary + self.records.slots_with_tried_brokers());
+        // Any slot that no record here explains, such as one that another instance has just taken, may have gone to a
+        // server with untried brokers.
+        let tried = LazyCell::new(|| self.records.slots_with_tried_brokers());
 
         let mut current = self.queue.waiting.iter().enumerate().filter(|(_, request)| !request.is_outdated);
         current.find_map(|(position, SlotRequest { planned, .. })| {
@@ -127,7 +127,10 @@ impl RolloutState {
                 Clearance::Probe => return Some((position, None)),
                 Clearance::Open(_) if planned.placement.is_unmonitored => usize::MAX,
                 Clearance::Open(limit) if self.records.are_untried(planned.brokers) => {
-                    limit.min(*untried_limit)
+                    let canary = self.records.canary_limits.get(&planned.revision);
+                    let untried =
+                        canary.map_or(self.staging.canary, |canary| canary.untried_limit(&self.staging));
+                    limit.min(untried + *tried)
                 }
                 Clearance::Open(limit) => limit,
             };

@@ -376,6 +376,7 @@ impl RecordTable {
         };
 
         self.canary_limits.set(host, result);
+        self.canary_limits.note_tried_brokers(|brokers| self.confirmed_brokers.contains_key(&brokers));
     }
 
     /// Passes the result of the server's renewal to slow start. The canary limits get it too, because it may show

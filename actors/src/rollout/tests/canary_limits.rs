@@ -85,6 +85,36 @@ fn untried_brokers_reach_only_the_canaries_and_delay_no_others() {
 }
 
 #[test]
+fn wrong_broker_costs_only_the_canaries_however_many_others_are_confirmed() {
+    simulate(async {
+        let site = SimulatedRollout::start(|_| ());
+        let send = |hosts: std::ops::Range<usize>, brokers: &str| {
+            site.world().networks.brokers.extend(hosts.map(|number| (host(number), brokers.to_owned())));
+        };
+        send(0..2000, "a:4222");
+        assert_eq!(site.provision(0..300, Duration::from_secs(20)).await, 300);
+
+        // Some of the losses come first, and more confirmations follow than the results keep.
+        send(300..340, "a:4999");
+        site.world().bad = (300..303).chain(703..740).collect();
+        assert_eq!(site.provision(300..303, Duration::from_secs(20)).await, 3);
+        assert_eq!(site.provision(400..800, 5 * MINUTE).await, 400);
+        assert!(!site.is_paused());
+
+        assert_eq!(site.provision(303..340, 120 * MINUTE).await, 2);
+        let pause = site.rollout().settings.control.state().paused.unwrap();
+        assert!(pause.why.contains("brokers that no confirmed server uses"), "{pause:?}");
+        assert_eq!(site.rollout().view().not_serving.len(), 5);
+
+        send(300..340, "b:4222");
+        site.world().bad.clear();
+        site.rollout().canary.resume(true).await.unwrap();
+        sleep(5 * MINUTE).await;
+        assert!((305..340).all(|number| site.world().serving.contains_key(&host(number))));
+    });
+}
+
+#[test]
 fn a_revision_that_turns_bad_reaches_at_most_the_limit() {
     simulate(async {
         let site = SimulatedRollout::start(|settings| settings.staging.max_unconfirmed = 100);
