@@ -47,7 +47,7 @@ impl Cycle {
     pub(super) async fn shutdown_for_helper(&mut self, reason: &str) -> Result<CycleOutcome, CycleStop> {
         let rollout = &self.context.rollout;
         let permission = if !self.is_in_renewal() {
-            rollout.grant_shutdown(&self.identity)
+            rollout.grant_shutdown(&self.identity).await
         } else if rollout.records.may_shut_down(&self.identity) {
             Ok(())
         } else {

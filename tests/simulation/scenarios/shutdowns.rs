@@ -95,6 +95,24 @@ fn further_shutdowns_wait_for_resume() {
 }
 
 #[test]
+fn cluster_has_one_limit() {
+    simulate(async {
+        let mut site = Site::shared(json!({"cluster": {"connection": "fleet"}}));
+        site.share(3).await;
+        site.set_helper_line(REFUSES_DB);
+        let fleet = site.servers("db", 30).await;
+        sleep(Duration::from_mins(5)).await;
+        assert_eq!((fleet.count(ServerPhase::Stopped), fleet.configures()), (5, 0));
+
+        let status = site.command("status --fail-on bad").await;
+        assert!(status.out.contains("servers is withheld"), "{status:?}");
+
+        site.order("resume").await;
+        fleet.reaches(LATER, ServerPhase::Stopped, 30).await;
+    });
+}
+
+#[test]
 fn correction_brings_withheld_machines_into_service() {
     simulate(async {
         let (mut site, _) = Site::running(json!({}), 1, |_| ()).await;
