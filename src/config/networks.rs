@@ -136,6 +136,7 @@ impl Config {
             }
             (None, Servers::Srv { domain, .. }) => NetworkDirectory::new([], Some(domain)),
         };
+        directory.has_fleet_server = fleet.server.is_some();
 
         for (name, network) in fleet.declared_networks() {
             let conflict = directory.declare(&name, hosts_and_ports(network.addresses()), network.monitored);

@@ -58,7 +58,7 @@ pub(crate) struct KeysReport {
     pub missing: Vec<String>,
     /// While `previous_token` is set: the first hosts in provisioning mode that have not shown `token`.
     pub waiting: Vec<String>,
-    /// The brokers of the monitored entries of `fleet.networks`, as `host:port`, each with the name of its network.
+    /// The brokers of `fleet.server` and the monitored `fleet.networks`, as `host:port`, each with its network.
     #[serde(default)]
     pub network_brokers: BTreeMap<String, String>,
 }

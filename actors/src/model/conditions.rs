@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::RehearsalReason;
+use super::network::Departure;
 
 /// The values of [`RenewalCondition::reason`] that are not names of a [`RehearsalReason`].
 pub const CONDITION_REASONS: [&str; 15] = [
@@ -192,8 +193,8 @@ pub(crate) struct PreflightChecks {
     pub has_limited_rollback: bool,
     /// Warnings about the policies that the server would get.
     pub warnings: Vec<String>,
-    /// The new brokers, if the configuration is only refused because they are neither declared nor the server's own.
-    pub unknown_brokers: Option<String>,
+    /// Set if the configuration is only refused for this.
+    pub departure: Option<Departure>,
     /// Set if the inventory lookup failed because of an outage.
     pub outage: Option<InventoryOutage>,
     /// When the server's facts and provisioning.jwt were stored, in Unix seconds. `None` if they are unknown.

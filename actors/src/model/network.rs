@@ -144,6 +144,8 @@ pub struct NetworkDirectory {
     srv_domain: Option<String>,
     /// Without the section `fleet`, no network is declared, and so no destination is undeclared.
     has_fleet: bool,
+    /// The brokers of `default` are those of `fleet.server`, which need not be the provisioning brokers.
+    pub has_fleet_server: bool,
 }
 
 impl NetworkDirectory {
@@ -194,9 +196,11 @@ impl NetworkDirectory {
         self.declared.get(name) == Some(&false)
     }
 
-    /// The addresses of the monitored entries of `fleet.networks`, as `host:port`, each with its network.
+    /// The addresses of `fleet.server` and of the monitored entries of `fleet.networks`, as `host:port`, each with its
+    /// network.
     pub(crate) fn further_monitored_brokers(&self) -> BTreeMap<String, String> {
-        let monitored = self.brokers.iter().filter(|(_, name)| self.declared.get(*name) == Some(&true));
+        let is_monitored = |name| self.declared.get(name).copied().unwrap_or(self.has_fleet_server);
+        let monitored = self.brokers.iter().filter(|(_, name)| is_monitored(*name));
         monitored.map(|(address, name)| (address.clone(), name.to_string())).collect()
     }
 
@@ -287,16 +291,32 @@ impl NetworkDirectory {
         }
     }
 
-    /// How this configuration would take a running server out of our reach. `present` are the brokers that the server
-    /// uses now, if they are known.
-    pub(crate) fn departure(&self, settings: BrokerSettings<'_>, present: Option<&str>) -> Option<Departure> {
+    /// How this configuration would take a running server out of our reach. `present` is what the server uses now.
+    pub(crate) fn departure(
+        &self,
+        settings: BrokerSettings<'_>,
+        present: BrokerSettings<'_>,
+    ) -> Option<Departure> {
         let placement = self.place(settings);
         if placement.is_unmonitored {
             return placement.network.map(Departure::Unmonitored);
         }
 
+        if settings.brokers.is_none() {
+            let is_present_known = present.brokers.is_some() || present.srv_domain.is_some();
+            let digest = settings.digest();
+            let is_unknown =
+                is_present_known && digest != present.digest() && !self.has_own_srv_domain(settings);
+            return is_unknown.then(|| match settings.srv_domain {
+                Some(domain) => {
+                    Departure::UnknownSrvDomain { domain: escape_bounded(domain, MAX_BROKERS), digest }
+                }
+                None => Departure::NoBrokers { digest },
+            });
+        }
+
         let brokers = placement.undeclared_brokers?;
-        (!share_a_broker(&brokers, present?)).then_some(Departure::UnknownBrokers(brokers))
+        (!share_a_broker(&brokers, present.brokers?)).then_some(Departure::UnknownBrokers(brokers))
     }
 
     /// Why a server with this configuration may not be found, for `check` and `helper test`.
@@ -320,16 +340,27 @@ impl NetworkDirectory {
 }
 
 /// How a new configuration would take a running server out of our reach. That needs an operator's `--force`.
+///
+/// All but `Unmonitored` are acceptable after all if a confirmed server uses the same destination, which only the
+/// records can tell.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub(crate) enum Departure {
     #[error(
         "the server would move to the network `{0}`, which is not monitored; if that is intended, use `reprovision --force`"
     )]
     Unmonitored(NetworkName),
-    /// The brokers are neither declared nor the server's present ones. They are acceptable after all if another
-    /// confirmed server uses one of them, which only the records can tell.
     #[error("no declared network and no confirmed server has the broker {}; {}", .0, how_to_declare(.0))]
     UnknownBrokers(String),
+    #[error(
+        "no confirmed server finds its brokers through the SRV domain {domain}; correct `{SRV_DOMAIN}` if it is wrong, or \
+         try it on one server with `reprovision --force`"
+    )]
+    UnknownSrvDomain { domain: String, digest: u64 },
+    #[error(
+        "the configuration would no longer name any broker; set `{BROKERS}`, or try it on one server with \
+         `reprovision --force`"
+    )]
+    NoBrokers { digest: u64 },
 }
 
 /// Whether these comma-separated lists of brokers have an address in common.
@@ -503,7 +534,28 @@ mod tests {
             ("nats://typo:4222", None, None),
             ("east.example.net:4333", None, Some(Departure::Unmonitored(name("customer")))),
         ] {
+            let present = BrokerSettings { brokers: present, srv_domain: None };
             assert_eq!(several().departure(listing(brokers), present), expected, "{brokers} {present:?}");
+        }
+    }
+
+    #[test]
+    fn another_srv_domain_or_no_broker_is_a_departure() {
+        let directory = NetworkDirectory::new([], Some("example.net"));
+        let through = |domain| BrokerSettings { brokers: None, srv_domain: Some(domain) };
+        let nothing = BrokerSettings::default();
+
+        for (new, present, is_departure) in [
+            (through("exmaple.net"), through("example.net"), true),
+            (through("east.example.net"), listing("east:4222"), true),
+            (nothing, listing("east:4222"), true),
+            (nothing, through("example.net"), true),
+            (through("EAST.example.net"), through("east.example.net"), false),
+            (through("example.net"), listing("east:4222"), false),
+            (through("exmaple.net"), nothing, false),
+            (nothing, nothing, false),
+        ] {
+            assert_eq!(directory.departure(new, present).is_some(), is_departure, "{new:?} {present:?}");
         }
     }
 

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{key_fingerprint, root_fingerprints, short_digest, signer_fingerprint};
 use crate::journal::{REDACTED, is_displayable_setting};
 use crate::model::PartChange;
-use crate::model::network::{BROKERS, broker_set};
+use crate::model::network::{BROKERS, BrokerSettings, broker_set};
 
 /// The names of the parts for the key or CA that signed the credentials, and for the root CAs that the server trusts.
 const SIGNER: &str = "(signer)";
@@ -113,6 +113,14 @@ impl SentParts {
     /// The value of a setting that holds no secret.
     pub(crate) fn setting(&self, name: &str) -> Option<&str> {
         self.shown.get(name).map(String::as_str)
+    }
+
+    /// Where the configuration sends its server. Empty if its brokers are hidden.
+    pub(crate) fn broker_settings(&self) -> BrokerSettings<'_> {
+        if self.hidden.contains_key(BROKERS) {
+            return BrokerSettings::default();
+        }
+        BrokerSettings::read(|name| self.setting(name))
     }
 
     /// Whether a server that was provisioned as `host` runs under the name `running` with this configuration.

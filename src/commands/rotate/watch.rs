@@ -94,8 +94,11 @@ impl PhaseWatch {
             behind::broker(&self.goal, &format!("{}:{}", broker.host(), broker.port()), None, handshake)
         });
 
-        let reported: BTreeMap<_, _> =
+        let mut reported: BTreeMap<_, _> =
             survey.instances.iter().flat_map(|report| &report.network_brokers).collect();
+        for broker in &self.description.brokers {
+            reported.remove(&format!("{}:{}", broker.host(), broker.port()));
+        }
         let further = reported.into_iter().filter_map(|(address, network)| {
             let handshake =
                 host_and_port(address).and_then(|(host, port)| Handshake::with(host, port, timeout));

@@ -236,6 +236,29 @@ fn ca_waits_for_the_brokers_of_further_networks() {
     }
 }
 
+#[test]
+fn ca_waits_for_a_broker_that_only_fleet_server_names() {
+    let mut network = Network::start(CERTIFICATES, &[]);
+    let (own, stopped) =
+        (network.folder.run("sed -n 's/.*client_port *= *//p' broker/broker.conf"), free_port());
+    let fleet = format!("\nfleet:\n  server: 'localhost:{},localhost:{stopped}'", own.trim());
+    network.folder.change("provisioner/provisioner.yaml", "\nfleet:", &fleet);
+    network.restart_instance();
+
+    network.rotate("ca");
+    network.restart_broker();
+    network.is_held_by(&["broker"]);
+    assert_eq!(network.json("status")["behind"][0]["name"], format!("localhost:{stopped}"));
+}
+
+#[test]
+fn rotation_passes_its_failure_limit_on() {
+    let network = Network::start(TOKENS, &["web1"]);
+    assert_eq!(network.json("signer --max-failures 17 --wait=3m")["ok"], true);
+    network.logs("instance", "max failures 17");
+    assert!(!network.is_signed_by("web1", "old/provisioner"));
+}
+
 /// Takes these phases, and restarts the broker in those that change its files.
 fn follow(network: &mut Network, phases: &[&str]) {
     for next in phases {

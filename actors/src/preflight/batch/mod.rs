@@ -39,7 +39,7 @@ use crate::admission::Applicant;
 use crate::helper::{DryRun, HelperHandle};
 use crate::host::{HelperWish, ReplyRecipient, ServerSoftware, update_request};
 use crate::model::conditions::{ConditionKind, PreflightChecks};
-use crate::model::network::{BROKERS, BrokerSettings, Departure};
+use crate::model::network::{BROKERS, BrokerSettings};
 use crate::model::{CycleError, PartChange, Rehearsal, RehearsalReason as Reason};
 use crate::preflight::site::RehearsalSite;
 use crate::rollout::RehearsalCase;
@@ -417,18 +417,16 @@ impl<'a> PreflightBatch<'a> {
 
     /// Fails if the configuration would take the server out of our reach.
     fn check_departure(&self, server: &mut CheckedServer<'_>, reply: &HelperReply) -> Result<(), Problem> {
-        let present = server.snapshot.as_ref().and_then(|snapshot| snapshot.sent.setting(BROKERS));
+        let present =
+            server.snapshot.as_ref().map(|snapshot| snapshot.sent.broker_settings()).unwrap_or_default();
         let directory = self.site.network.directory();
         // A server that is in an unmonitored network already can't leave our reach.
-        let is_in_reach =
-            !directory.place(BrokerSettings { brokers: present, srv_domain: None }).is_unmonitored;
+        let is_in_reach = !directory.place(present).is_unmonitored;
         let departure = directory.departure(BrokerSettings::of(reply), present).filter(|_| is_in_reach);
         let Some(departure) = departure else { return Ok(()) };
 
         let problem = (Reason::ReplyUnfit, departure.to_string());
-        if let Departure::UnknownBrokers(brokers) = departure {
-            server.checks.unknown_brokers = Some(brokers);
-        }
+        server.checks.departure = Some(departure);
         Err(problem)
     }
 

@@ -1,8 +1,9 @@
 //! Completes the rule that a running server only leaves our reach if an operator says so, with what the records know.
 //!
 //! A configuration is a [`Departure`] if it leads to an unmonitored network, or if none of its brokers is declared or
-//! used by a confirmed server. A preflight check only sees its own server, so its result is corrected here. A
-//! provisioning attempt asks here about the real response, and then defers the server.
+//! used by a confirmed server. Without a list of brokers, the SRV domain stands for them. A preflight check only sees
+//! its own server, so its result is corrected here. A provisioning attempt asks here about the real response, and then
+//! defers the server.
 
 use std::collections::BTreeSet;
 
@@ -10,10 +11,10 @@ use quartermaster_proto::choria::Identity;
 
 use super::Outlook;
 use super::port::RehearsalCase;
-use crate::model::network::{BROKERS, BrokerSettings, Departure, share_a_broker};
+use crate::model::network::{BrokerSettings, Departure, share_a_broker};
 use crate::model::{Rehearsal, RehearsalReason};
 use crate::rollout::state::RolloutState;
-use crate::rollout::state::record::RecordPhase;
+use crate::rollout::state::record::{RecordPhase, ServerRecord};
 
 /// The lists of undeclared brokers with which servers are in service. This reads all records.
 fn confirmed_brokers(state: &RolloutState) -> BTreeSet<&str> {
@@ -21,24 +22,32 @@ fn confirmed_brokers(state: &RolloutState) -> BTreeSet<&str> {
     serving.filter_map(|record| record.placement.undeclared_brokers.as_deref()).collect()
 }
 
-fn is_confirmed(brokers: &str, confirmed: &BTreeSet<&str>) -> bool {
-    confirmed.iter().any(|known| share_a_broker(brokers, known))
+/// Whether a confirmed server is where this departure leads.
+fn is_confirmed(departure: &Departure, state: &RolloutState, brokers: &BTreeSet<&str>) -> bool {
+    match departure {
+        Departure::Unmonitored(_) => false,
+        Departure::UnknownBrokers(new) => brokers.iter().any(|known| share_a_broker(new, known)),
+        Departure::UnknownSrvDomain { digest, .. } | Departure::NoBrokers { digest } => {
+            !state.records.are_untried(Some(*digest))
+        }
+    }
 }
 
 impl Outlook {
     /// Withdraws the problem of unknown brokers from each result for which a confirmed server uses one of them, or
     /// whose record was restored from a backup, so that the server's present brokers are not known.
     pub(super) fn accept_confirmed_brokers(&self, cases: &[RehearsalCase], results: &mut [Rehearsal]) {
-        if results.iter().all(|found| found.checks.unknown_brokers.is_none()) {
+        if results.iter().all(|found| found.checks.departure.is_none()) {
             return;
         }
 
         let state = self.records.read();
         let confirmed = confirmed_brokers(&state);
         for (RehearsalCase { host, .. }, found) in cases.iter().zip(results) {
-            let Some(brokers) = found.checks.unknown_brokers.take() else { continue };
-            let is_restored = state.records.get(host).is_some_and(|record| state.may_be_outdated(record));
-            if is_restored || is_confirmed(&brokers, &confirmed) {
+            let Some(departure) = found.checks.departure.take() else { continue };
+            let is_restored = !matches!(departure, Departure::Unmonitored(_))
+                && state.records.get(host).is_some_and(|record| state.may_be_outdated(record));
+            if is_restored || is_confirmed(&departure, &state, &confirmed) {
                 *found = found.clone().without(RehearsalReason::ReplyUnfit, host.as_str());
             }
         }
@@ -46,30 +55,25 @@ impl Outlook {
 
     /// How a configuration with these settings would take this reprovisioned server out of our reach.
     pub(crate) fn departure(&self, host: &Identity, settings: BrokerSettings<'_>) -> Option<Departure> {
-        let present = self.brokers_before_renewal(host);
-        match self.settings.directory.departure(settings, present.as_deref())? {
-            Departure::UnknownBrokers(brokers)
-                if is_confirmed(&brokers, &confirmed_brokers(&self.records.read())) =>
-            {
-                None
-            }
-            departure => Some(departure),
-        }
+        let record = self.record_before_renewal(host);
+        let snapshot = record.as_ref().and_then(|record| {
+            // A renamed server's snapshot is encrypted for the name in `way_back`.
+            self.rehearser()?.keys().open(record.way_back().unwrap_or(host), record.snapshot.as_ref()?)
+        });
+        let mut present =
+            snapshot.as_ref().map(|snapshot| snapshot.sent.broker_settings()).unwrap_or_default();
+        present.brokers =
+            present.brokers.or_else(|| record.as_ref()?.placement.undeclared_brokers.as_deref());
+
+        let departure = self.settings.directory.departure(settings, present)?;
+        let state = self.records.read();
+        (!is_confirmed(&departure, &state, &confirmed_brokers(&state))).then_some(departure)
     }
 
-    /// The brokers with which the server was running when it was reprovisioned. `None` if they are not known.
-    fn brokers_before_renewal(&self, host: &Identity) -> Option<String> {
-        let record = {
-            let state = self.records.read();
-            let record = state.records.get(host)?.before_attempt();
-            (record.is_reprovisioning() && !state.may_be_outdated(record)).then(|| record.clone())?
-        };
-
-        // A renamed server's snapshot is encrypted for the name in `way_back`.
-        let name = record.way_back().unwrap_or(host);
-        let snapshot =
-            record.snapshot.as_ref().and_then(|sealed| self.rehearser()?.keys().open(name, sealed));
-        let sent = snapshot.and_then(|snapshot| snapshot.sent.setting(BROKERS).map(str::to_owned));
-        sent.or_else(|| record.placement.undeclared_brokers.clone())
+    /// The record with which the server was running when it was reprovisioned. `None` if it may be outdated.
+    fn record_before_renewal(&self, host: &Identity) -> Option<ServerRecord> {
+        let state = self.records.read();
+        let record = state.records.get(host)?.before_attempt();
+        (record.is_reprovisioning() && !state.may_be_outdated(record)).then(|| record.clone())
     }
 }
