@@ -652,3 +652,17 @@ impl ServerRecord {
         self
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn named_request_and_postponed_move_are_read() {
+        let sample = include_bytes!("../../../../../tests/upgrades/stored/next/record.json");
+        let record: ServerRecord = crate::stored::decode(sample).unwrap();
+
+        assert!(record.request.unwrap().allows_shutdown());
+        assert_eq!(record.put_back.unwrap().unreachable_network.unwrap().to_string(), "east");
+    }
+}
