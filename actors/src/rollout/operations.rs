@@ -75,10 +75,13 @@ impl Rollout {
         let is_paused = self.settings.control.state().paused.is_some_and(|pause| !pause.automatic);
         let is_other_paused =
             is_for_all && self.records.is_shared() && self.records.read().orders().is_pause_ended_by(sent_ms);
-        let has_allowed = !is_paused && !is_other_paused && self.allow_withheld_shutdowns();
 
         let (has_changed, stored) = self.canary.handle_resume(is_for_all, sent_ms).await;
-        (has_changed || has_allowed, stored)
+        if is_paused || is_other_paused {
+            return (has_changed, stored);
+        }
+        let (has_allowed, shared) = self.allow_withheld_shutdowns().await;
+        (has_changed || has_allowed, stored.and(shared))
     }
 
     /// The names of these servers' records, which differ for a server that its configuration has renamed.

@@ -5,7 +5,10 @@
 //! deferred machine gets no credentials either. `resume` allows the shutdowns that are withheld at that moment.
 //!
 //! After a restart, an instance's count comes from the journal's history of attempts. A cluster also counts the
-//! shutdowns of all instances in one value of its bucket, which an instance updates before each shutdown.
+//! shutdowns of all instances in one value of its bucket, which an instance updates before each shutdown. That value
+//! also has what `resume` has allowed, because a machine's next attempt may run on another instance.
+//!
+//! All times are in Unix milliseconds, and each entry lasts for a day.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,18 +19,19 @@ use serde::{Deserialize, Serialize};
 use super::Rollout;
 use super::records::Records;
 use super::wiring::RolloutSettings;
+use crate::digest::short_digest;
 use crate::model::shutdowns::RECENT_MS;
 use crate::stored::{decode, encode};
 
 const SHUTDOWNS_KEY: &str = "shutdowns";
 /// Maximum number of withheld shutdowns that are remembered. That is as many machines as can wait for provisioning.
 const MAX_WITHHELD: usize = 50_000;
+/// This many fit into a value of the bucket. Further machines are only allowed on the instance that withheld them.
+const MAX_SHARED_ALLOWED: usize = 1000;
 
 /// The shutdowns that count toward the limit.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 struct GrantedShutdowns {
-    /// Unix milliseconds.
     at: BTreeMap<Identity, i64>,
 }
 
@@ -57,11 +61,44 @@ impl GrantedShutdowns {
     }
 }
 
+/// The value in a cluster's bucket.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct SharedShutdowns {
+    granted: GrantedShutdowns,
+    /// By the digest of the name, so that the size of the value doesn't depend on the names.
+    allowed: BTreeMap<u64, i64>,
+}
+
+impl SharedShutdowns {
+    /// Adds a shutdown, unless there is no room for it. `own` restores what the bucket may have lost.
+    fn grant(&mut self, host: &Identity, own: &ShutdownLimit, limit: usize, now_ms: i64) -> bool {
+        let allowed_at = self.allowed.remove(&short_digest(host.as_str().as_bytes()));
+        let is_allowed =
+            allowed_at.is_some_and(|at_ms| is_recent(at_ms, now_ms)) || own.is_allowed(host, now_ms);
+
+        let stored = std::mem::take(&mut self.granted.at);
+        let all = GrantedShutdowns::latest(stored.into_iter().chain(own.granted.at.clone()), limit);
+        let is_granted = is_allowed || all.have_room(host, limit, now_ms);
+
+        let added = is_granted.then(|| (host.clone(), now_ms));
+        self.granted = GrantedShutdowns::latest(all.at.into_iter().chain(added), limit);
+        is_granted
+    }
+
+    fn allow(&mut self, hosts: &[Identity], now_ms: i64) {
+        self.allowed.retain(|_, at_ms| is_recent(*at_ms, now_ms));
+
+        let room = MAX_SHARED_ALLOWED.saturating_sub(self.allowed.len());
+        let digests = hosts.iter().take(room).map(|host| short_digest(host.as_str().as_bytes()));
+        self.allowed.extend(digests.map(|digest| (digest, now_ms)));
+    }
+}
+
 const fn is_recent(at_ms: i64, now_ms: i64) -> bool {
     now_ms.saturating_sub(at_ms) < RECENT_MS
 }
 
-/// The times are in Unix milliseconds, and an entry lasts for a day.
 #[derive(Debug, Default)]
 pub(super) struct ShutdownLimit {
     granted: GrantedShutdowns,
@@ -87,35 +124,32 @@ impl ShutdownLimit {
             || self.granted.contain(host, now_ms)
     }
 
-    /// Whether this machine may be shut down, as far as this instance knows.
-    fn grant(&mut self, host: &Identity, limit: usize, now_ms: i64) -> bool {
-        if !self.is_allowed(host, now_ms) && !self.granted.have_room(host, limit, now_ms) {
-            self.withhold(host, now_ms);
-            return false;
-        }
-
-        self.allowed.remove(host);
-        self.withheld.remove(host);
-        self.granted.at.retain(|_, at_ms| is_recent(*at_ms, now_ms));
-        self.granted.at.insert(host.clone(), now_ms);
-        true
+    fn has_room(&self, host: &Identity, limit: usize, now_ms: i64) -> bool {
+        self.is_allowed(host, now_ms) || self.granted.have_room(host, limit, now_ms)
     }
 
-    fn withhold(&mut self, host: &Identity, now_ms: i64) {
-        self.withheld.insert(host.clone(), now_ms);
-        if self.withheld.len() > MAX_WITHHELD {
-            self.withheld.pop_first();
+    fn note(&mut self, host: &Identity, is_granted: bool, now_ms: i64) {
+        if is_granted {
+            self.allowed.remove(host);
+            self.withheld.remove(host);
+            self.granted.at.retain(|_, at_ms| is_recent(*at_ms, now_ms));
+            self.granted.at.insert(host.clone(), now_ms);
+        } else {
+            self.withheld.insert(host.clone(), now_ms);
+            if self.withheld.len() > MAX_WITHHELD {
+                self.withheld.pop_first();
+            }
         }
     }
 
-    /// Returns whether any shutdown was withheld.
-    fn allow_withheld(&mut self, now_ms: i64) -> bool {
-        let withheld = std::mem::take(&mut self.withheld);
-        let has_any = !withheld.is_empty();
+    /// Returns the machines whose shutdown was withheld.
+    fn allow_withheld(&mut self, now_ms: i64) -> Vec<Identity> {
+        let mut withheld = std::mem::take(&mut self.withheld);
+        withheld.retain(|_, at_ms| is_recent(*at_ms, now_ms));
 
-        self.allowed.extend(withheld.into_keys().map(|host| (host, now_ms)));
         self.allowed.retain(|_, at_ms| is_recent(*at_ms, now_ms));
-        has_any
+        self.allowed.extend(withheld.keys().map(|host| (host.clone(), now_ms)));
+        withheld.into_keys().collect()
     }
 }
 
@@ -129,20 +163,24 @@ impl Rollout {
         }
 
         let (limit, now_ms) = (self.settings.staging.canary, self.records.now_ms().0);
-        let in_cluster = self.count_shutdown_in_cluster(host, limit, now_ms).await;
+        let mut in_cluster = None;
+        let stored = self
+            .update_shared_shutdowns(|shared| {
+                *in_cluster.insert(shared.grant(host, &self.shutdown_limit.lock(), limit, now_ms))
+            })
+            .await;
 
         let mut own = self.shutdown_limit.lock();
-        // An operator's decision doesn't depend on the bucket.
-        let is_granted = if in_cluster == Ok(true) || own.is_allowed(host, now_ms) {
-            own.grant(host, limit, now_ms)
-        } else {
-            own.withhold(host, now_ms);
-            false
+        let is_granted = match stored {
+            Ok(()) => in_cluster.unwrap_or_else(|| own.has_room(host, limit, now_ms)),
+            // An operator's decision doesn't depend on the bucket.
+            Err(_) => own.is_allowed(host, now_ms),
         };
+        own.note(host, is_granted, now_ms);
 
-        match in_cluster {
+        match stored {
             _ if is_granted => Ok(()),
-            Ok(_) => Err(format!(
+            Ok(()) => Err(format!(
                 "not shut down, because the limit of {limit} in 24 hours (`staging.canary`) is reached"
             )),
             Err(error) => {
@@ -151,28 +189,18 @@ impl Rollout {
         }
     }
 
-    /// Adds a shutdown to the count in the cluster's bucket, and returns false if it has no room.
-    async fn count_shutdown_in_cluster(
+    /// Writes the cluster's value if `change` returns true. A single instance has none, and doesn't call `change`.
+    async fn update_shared_shutdowns(
         &self,
-        host: &Identity,
-        limit: usize,
-        now_ms: i64,
-    ) -> Result<bool, String> {
-        let Some(shared) = &self.settings.shared else { return Ok(true) };
+        mut change: impl FnMut(&mut SharedShutdowns) -> bool,
+    ) -> Result<(), String> {
+        let Some(shared) = &self.settings.shared else { return Ok(()) };
 
-        let mut has_room = false;
-        let add = |stored: &[u8]| {
-            let own = self.shutdown_limit.lock();
-            let stored: GrantedShutdowns = decode(stored).unwrap_or_default();
-            // The bucket may have lost our earlier shutdowns.
-            let all = GrantedShutdowns::latest(stored.at.into_iter().chain(own.granted.at.clone()), limit);
-
-            has_room = own.is_allowed(host, now_ms) || all.have_room(host, limit, now_ms);
-            let with_host = all.at.into_iter().chain([(host.clone(), now_ms)]);
-            encode(&GrantedShutdowns::latest(with_host, limit)).ok().filter(|_| has_room)
+        let changed = |stored: &[u8]| {
+            let mut value: SharedShutdowns = decode(stored).unwrap_or_default();
+            if change(&mut value) { encode(&value).ok() } else { None }
         };
-        shared.update::<GrantedShutdowns>(SHUTDOWNS_KEY, None, add).await?;
-        Ok(has_room)
+        shared.update::<SharedShutdowns>(SHUTDOWNS_KEY, None, changed).await.map(|_| ())
     }
 
     /// Notes that the rules or the helper no longer want to shut this machine down.
@@ -182,16 +210,24 @@ impl Rollout {
         limit.allowed.remove(host);
     }
 
-    /// The number of machines whose shutdown is withheld. Forgets those for which `is_waiting` is false.
+    /// The number of machines whose shutdown is withheld, and for which `is_waiting` is true.
     pub(crate) fn withheld_shutdowns(&self, is_waiting: impl Fn(&Identity) -> bool) -> usize {
-        let withheld = &mut self.shutdown_limit.lock().withheld;
-        withheld.retain(|host, _| is_waiting(host));
-        withheld.len()
+        self.shutdown_limit.lock().withheld.keys().filter(|host| is_waiting(host)).count()
     }
 
-    pub(super) fn allow_withheld_shutdowns(&self) -> bool {
-        let now = self.records.now_ms();
-        self.shutdown_limit.lock().allow_withheld(now.0)
+    /// Returns whether any shutdown was withheld, and whether the other instances can know that it is allowed.
+    pub(super) async fn allow_withheld_shutdowns(&self) -> (bool, Result<(), String>) {
+        let now_ms = self.records.now_ms().0;
+        let hosts = self.shutdown_limit.lock().allow_withheld(now_ms);
+        if hosts.is_empty() {
+            return (false, Ok(()));
+        }
+
+        let allow = |shared: &mut SharedShutdowns| {
+            shared.allow(&hosts, now_ms);
+            true
+        };
+        (true, self.update_shared_shutdowns(allow).await)
     }
 }
 
@@ -202,7 +238,13 @@ mod tests {
     const HOUR_MS: i64 = 3_600_000;
 
     fn grants(limit: &mut ShutdownLimit, names: &str, hour: i64) -> Vec<bool> {
-        names.split(' ').map(|name| limit.grant(&Identity::parse(name).unwrap(), 2, hour * HOUR_MS)).collect()
+        let grant = |name| {
+            let host = Identity::parse(name).unwrap();
+            let is_granted = limit.has_room(&host, 2, hour * HOUR_MS);
+            limit.note(&host, is_granted, hour * HOUR_MS);
+            is_granted
+        };
+        names.split(' ').map(grant).collect()
     }
 
     #[test]
@@ -216,19 +258,23 @@ mod tests {
     #[test]
     fn stored_count_is_read() {
         let sample = include_bytes!("../../../tests/upgrades/stored/next/shutdowns.json");
-        let stored: GrantedShutdowns = decode(sample).unwrap();
-        let have_room =
-            |name, limit| stored.have_room(&Identity::parse(name).unwrap(), limit, 1_800_000_100_000);
-        assert_eq!([have_room("db1", 2), have_room("db3", 2), have_room("db3", 3)], [true, false, true]);
+        let grants = |name, limit| {
+            let mut stored: SharedShutdowns = decode(sample).unwrap();
+            stored.grant(&Identity::parse(name).unwrap(), &ShutdownLimit::default(), limit, 1_800_000_100_000)
+        };
+        assert_eq!(
+            [grants("db1", 2), grants("db3", 2), grants("db3", 3), grants("db4", 2)],
+            [true, false, true, true]
+        );
     }
 
     #[test]
     fn resume_allows_only_the_withheld_shutdowns() {
         let mut limit = ShutdownLimit::default();
-        assert!(!limit.allow_withheld(0));
+        assert!(limit.allow_withheld(0).is_empty());
         assert_eq!(grants(&mut limit, "a b c d e", 0), [true, true, false, false, false]);
 
-        assert!(limit.allow_withheld(0));
+        assert_eq!(limit.allow_withheld(0).len(), 3);
         assert_eq!(grants(&mut limit, "f c d e", 1), [false, true, true, true]);
     }
 }

@@ -39,7 +39,7 @@ const STORES: &[Store] = &[
         name: "cluster",
         number: ("actors/src/stored.rs", "FORMAT"),
         folders: PROVISIONER,
-        values: "claim=ClaimRecord census=CensusReport shutdowns=GrantedShutdowns \
+        values: "claim=ClaimRecord census=CensusReport shutdowns=SharedShutdowns \
                  record=ServerRecord orders=OperatorOrders snapshot=ServerSnapshot record.sealed=PrivatePart",
     },
     Store {
