@@ -11,8 +11,8 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use quartermaster_actors::fleet::{RetryPolicy, Roster, RosterSettings, Sighting, Standing};
 use quartermaster_actors::model::CycleOutcome;
+use quartermaster_actors::scheduler::{RetryPolicy, Roster, RosterSettings, Sighting, Standing};
 use quartermaster_common::child::{Launch, Orphans, RunLimits, execute};
 use quartermaster_proto::choria::identity::Identity;
 

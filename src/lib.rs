@@ -7,14 +7,14 @@
 #![warn(unreachable_pub)]
 
 mod account;
-pub mod app;
+pub mod api;
 pub mod cli;
-mod commands;
 pub mod config;
+pub mod daemon;
 pub mod machine;
-pub mod operate;
 mod redact;
 pub mod simulated;
+mod site;
 mod web;
 
-pub use commands::site::fuzzing::fuzz_site;
+pub use self::site::fuzzing::fuzz_site;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use quartermaster_actors::link::SystemResolver;
+use quartermaster_actors::broker::SystemResolver;
 use quartermaster_common::child::system_tool;
 
 /// The context of this process on the real machine.

@@ -7,10 +7,10 @@ use clap::{FromArgMatches as _, Subcommand as _};
 use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
 
-use crate::app::NetworkAccess;
-use crate::commands::control::{VerbCommand, run_over};
+use crate::api::{OperateError, Operator, RequestFields, Verb, run_for_cluster};
+use crate::cli::control::{VerbCommand, run_over};
+use crate::daemon::NetworkAccess;
 use crate::machine::SystemContext;
-use crate::operate::{OperateError, Operator, RequestFields, Verb, run_for_cluster};
 
 /// Runs a command that talks to instances, such as `pause`.
 pub async fn run_command(

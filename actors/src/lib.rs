@@ -2,7 +2,7 @@
 //! servers in provisioning mode, get a configuration for each from the rules or the helper, send it with the
 //! server's credentials, confirm that the server comes into service, and later renew the credentials.
 //!
-//! The daemon (`src/app` in the root package) creates and connects these parts. Only `link` talks to the broker,
+//! The daemon (`src/daemon` in the root package) creates and connects these parts. Only `link` talks to the broker,
 //! and only `vault` reads signing keys.
 //!
 //! The supervision tree (owner, then owned):
@@ -19,9 +19,6 @@
 
 #![warn(unreachable_pub)]
 
-mod mirror;
-mod stored;
-
 pub mod model;
 
 pub mod control;
@@ -30,23 +27,25 @@ pub mod metrics;
 mod send_times;
 pub mod snapshot;
 
-pub mod link;
+pub mod broker;
 pub mod vault;
 
 pub mod admission;
-pub mod claim;
-pub mod election;
 pub mod service;
 
 pub mod helper;
 pub mod rules;
 
+mod canary;
+pub mod cluster;
 mod digest;
 pub mod discovery;
-pub mod fleet;
 pub mod host;
 pub mod preflight;
-pub mod rollout;
+pub mod renewal;
+mod scan;
+pub mod scheduler;
+pub mod servers;
 
 #[cfg(feature = "testing")]
 pub mod testing;

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use actix::{Actor, Addr, Context, Handler};
 use ed25519_dalek::{Signer as _, SigningKey};
+use quartermaster_actors::broker::{AgentCall, LinkError};
 use quartermaster_actors::control::RunState;
 use quartermaster_actors::host::TokenRefusal;
 use quartermaster_actors::host::{
     ClaimEnd, ClaimPort, ClaimedHost, Commitment, CycleContext, CycleEvent, CycleProgress, CycleReport,
     CycleSettings, CycleStart, Features, HostProvisioner, LinkPort, Resume, StopCycle, VaultPort,
 };
-use quartermaster_actors::link::{AgentCall, LinkError};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::FailureReason;
 use quartermaster_actors::testing::{FakeFleet, FakeHelper, FakeHost, run_local};

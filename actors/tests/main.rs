@@ -2,10 +2,10 @@
 #![cfg(test)]
 
 mod control;
-mod fleet;
 mod helper_contract;
 mod helper_provider;
 mod helper_runner;
 mod helper_support;
 mod host;
 mod journal;
+mod scheduler;

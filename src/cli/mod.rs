@@ -7,7 +7,12 @@
 #[cfg(test)]
 mod tests;
 
+pub(crate) mod check;
+pub(crate) mod control;
+mod helper;
 mod moved;
+mod provider;
+mod steps;
 
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
@@ -22,15 +27,16 @@ use quartermaster_common::telemetry;
 use quartermaster_common::telemetry::{LogConfig, LogLevel};
 use quartermaster_common::text::causes;
 
-use crate::app::RunOptions;
-use crate::commands::check::{CheckArgs, Style, load_and_examine, render};
-use crate::commands::helper::HelperTestArgs;
-use crate::commands::init::InitArgs;
-use crate::commands::provider::ProviderCommand;
-use crate::commands::steps::StepsCommand;
-use crate::commands::{check, control, helper, init, provider, rotate, site, steps};
+use crate::cli::check::{CheckArgs, Style, load_and_examine, render};
+use crate::cli::helper::HelperTestArgs;
+use crate::cli::provider::ProviderCommand;
+use crate::cli::steps::StepsCommand;
+use crate::cli::{check, control, helper, provider, steps};
 use crate::config::{INITIALISED_FILE, initialised_file};
-use crate::{app, machine};
+use crate::daemon::RunOptions;
+use crate::site::init::InitArgs;
+use crate::site::{self, init, rotate};
+use crate::{daemon, machine};
 
 /// When started under this name, the program accepts the command line of the Choria Provisioner.
 const CHORIA_NAME: &str = "choria-provisioner";
@@ -209,7 +215,7 @@ fn run_provisioner(args: &RunArgs, log: &LogArgs) -> Exit {
         trace_wire: args.trace_wire.clone(),
         ..RunOptions::default()
     };
-    let exit = app::run(&config, &options, rules);
+    let exit = daemon::run(&config, &options, rules);
     telemetry.close();
     exit
 }

@@ -3,7 +3,7 @@
 //! The secret authenticates the bindings, which the instances of a cluster share (docs/admission.md).
 
 use quartermaster_actors::admission::{AdmissionSettings, EvidenceRequirement, NewNames};
-use quartermaster_actors::rollout::DuplicatePolicy;
+use quartermaster_actors::servers::DuplicatePolicy;
 use quartermaster_common::config::{FaultKind, Faults};
 use quartermaster_common::file::{SMALL_FILE, read_text};
 use secrecy::ExposeSecret as _;

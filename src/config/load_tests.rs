@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use quartermaster_actors::link::Servers;
+use quartermaster_actors::broker::Servers;
 use quartermaster_actors::vault::Security;
 use quartermaster_common::config::SettingType as _;
 use quartermaster_common::telemetry::{LogLevel, LogTarget};

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quartermaster_actors::link::{ServerAddress, Servers};
+use quartermaster_actors::broker::{ServerAddress, Servers};
 use quartermaster_actors::vault::{ClientTls, LegacyNames, PROVISIONER_USER, Security, own_certificate};
 use quartermaster_common::config::fault::Faults;
 use quartermaster_common::suggest::near;

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use quartermaster_actors::link::{ServerAddress, Servers};
+use quartermaster_actors::broker::{ServerAddress, Servers};
 use quartermaster_actors::model::{NetworkDirectory, NetworkName};
 use quartermaster_actors::vault::Security;
 use quartermaster_common::config::fault::Faults;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quartermaster_actors::rollout::DuplicatePolicy;
+use quartermaster_actors::servers::DuplicatePolicy;
 use quartermaster_actors::vault::Security;
 use quartermaster_common::config::fault::Faults;
 use quartermaster_common::section;

@@ -8,7 +8,7 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use quartermaster_actors::link::ServerAddress;
+use quartermaster_actors::broker::ServerAddress;
 use quartermaster_common::config::FaultKind;
 use quartermaster_common::config::fault::Faults;
 use quartermaster_common::config::setting::Choice as _;

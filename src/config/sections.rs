@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quartermaster_actors::link::{ServerAddress, ServerAddressError};
+use quartermaster_actors::broker::{ServerAddress, ServerAddressError};
 use quartermaster_actors::vault::ClientTls;
 use quartermaster_common::config::fault::Faults;
 use quartermaster_common::config::setting::{SettingType, text};

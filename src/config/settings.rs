@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use quartermaster_actors::admission::AdmissionSettings;
-use quartermaster_actors::fleet::RosterSettings;
 use quartermaster_actors::helper::HelperSettings;
 use quartermaster_actors::host::CycleSettings;
-use quartermaster_actors::rollout::{DuplicatePolicy, RenewalSettings, StagingSettings};
+use quartermaster_actors::scheduler::RosterSettings;
+use quartermaster_actors::servers::{DuplicatePolicy, RenewalSettings, StagingSettings};
 use quartermaster_actors::vault::{Security, VaultSettings};
 use quartermaster_common::config::SettingType as _;
 use quartermaster_common::section;

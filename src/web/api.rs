@@ -1,6 +1,6 @@
 //! The HTTP API `/api/v1`: the routes of all verbs, and the OpenAPI document that describes them.
 //!
-//! Routes and document are both generated from the table of verbs in `crate::operate`, so they always agree.
+//! Routes and document are both generated from the table of verbs in `crate::api`, so they always agree.
 
 use actix_web::http::{Method, StatusCode};
 use actix_web::{HttpRequest, HttpResponse, Route, web};
@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use super::WebSite;
 use super::access::Denied;
 use super::routes::{ErrorView, denied, error, json, uncached};
-use crate::operate::{OperateError, RequestFields, TypeSchema, VERBS, Verb, read_fields};
+use crate::api::{OperateError, RequestFields, TypeSchema, VERBS, Verb, read_fields};
 
 /// The beginning of all paths.
 const BASE: &str = "/api/v1";

@@ -7,7 +7,7 @@ use actix_web::http::StatusCode;
 use actix_web::http::header::{LOCATION, SET_COOKIE};
 use actix_web::{HttpRequest, HttpResponse, web};
 use maud::Markup;
-use quartermaster_actors::fleet::RetriedHosts;
+use quartermaster_actors::scheduler::RetriedHosts;
 use quartermaster_common::page::in_url;
 use quartermaster_common::text;
 use serde::Deserialize;
@@ -23,7 +23,7 @@ use super::pages::{self, ManualPage, PageKind, Shell, parts};
 use super::reprovision::{Reprovision, accepted};
 use super::routes::{html, uncached};
 use super::sessions::LoginSession;
-use crate::operate::{ButtonPlace, ChangeReport, NewInvitation, OperateError, Verb, find_verb};
+use crate::api::{ButtonPlace, ChangeReport, NewInvitation, OperateError, Verb, find_verb};
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -222,7 +222,7 @@ pub(super) async fn login(
     form: Option<web::Form<LoginForm>>,
 ) -> HttpResponse {
     let Some(web::Form(LoginForm { who, token })) = form else { return invalid_form() };
-    let who = quartermaster_kit::text::escape_bounded(who.trim(), crate::operate::MAX_WHO);
+    let who = quartermaster_kit::text::escape_bounded(who.trim(), crate::api::MAX_WHO);
     if who.is_empty() {
         let wrong = "enter your name, which is recorded in the audit log with every change";
         return login_form(StatusCode::BAD_REQUEST, Some(wrong), "");

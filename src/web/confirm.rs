@@ -10,9 +10,7 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::WebState;
-use crate::operate::{
-    ChangeReport, ForgetPreview, HostReport, InvitationsReport, OperateError, RequestFields,
-};
+use crate::api::{ChangeReport, ForgetPreview, HostReport, InvitationsReport, OperateError, RequestFields};
 
 /// What a request would do now.
 #[derive(Debug, Serialize)]

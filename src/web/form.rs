@@ -1,6 +1,6 @@
 //! Reads the forms that are sent to `/change`, and turns them into the request of a verb.
 
-use crate::operate::{Button, RequestFields, Verb, find_verb};
+use crate::api::{Button, RequestFields, Verb, find_verb};
 
 /// The inputs of a form that was sent to `/change`, as names and values.
 pub(super) struct ChangeForm(pub Vec<(String, String)>);

@@ -5,14 +5,14 @@
 
 use std::cmp::Ordering;
 
-use quartermaster_actors::fleet::{HostQuery, HostView};
 use quartermaster_actors::model::{HostState, shown_cause};
+use quartermaster_actors::scheduler::{HostQuery, HostView};
 use quartermaster_common::page::in_url;
 use serde::Deserialize;
 
 use super::WebState;
 use super::pages::{Part, hosts_parts};
-use crate::operate::{HOSTS_PER_MESSAGE, HostsReport, OperateError, removed_names};
+use crate::api::{HOSTS_PER_MESSAGE, HostsReport, OperateError, removed_names};
 
 /// A column of the list.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -22,7 +22,7 @@ use futures::Stream;
 use maud::html;
 use parking_lot::Mutex;
 use quartermaster_actors::control::RunStateReceiver;
-use quartermaster_actors::fleet::{FleetOverview, RetriedHosts};
+use quartermaster_actors::scheduler::{FleetOverview, RetriedHosts};
 use quartermaster_common::http::CONNECTION_LIMIT;
 use serde::Deserialize;
 use serde_json::json;
@@ -34,7 +34,7 @@ use super::pages::{PageData, Part, parts, title};
 use super::rate::{Range, Rates, SAMPLE_EVERY};
 use super::routes::{plain, uncached};
 use super::{WebSite, pages};
-use crate::operate::{OperateError, StatusReply, StatusReport};
+use crate::api::{OperateError, StatusReply, StatusReport};
 
 /// Timeout for the fleet's overview. After it, the last one is shown.
 const OVERVIEW_LIMIT: Duration = Duration::from_millis(800);

@@ -34,8 +34,8 @@ use serde_json::Value;
 use self::access::AccessControl;
 pub(crate) use self::access::{AccessSettings, MAX_TOKEN, MIN_TOKEN, TokenFileError, TokenSource};
 use self::live::LivePages;
+use crate::api::{OperateError, Operator, RequestFields, Verb, VerbFuture, Via, find_verb};
 use crate::config::ListenAddress;
-use crate::operate::{OperateError, Operator, RequestFields, Verb, VerbFuture, Via, find_verb};
 
 /// Runs a verb for the listener.
 pub(crate) type RunVerb = Arc<dyn Fn(&'static Verb, RequestFields) -> VerbFuture + Send + Sync>;

@@ -3,12 +3,12 @@
 //! The confirmation carries a digest of the dry run that was shown. That is run again, and the server is only
 //! called if the result is the same. No other input of the form reaches the verb, so a call can't be forced.
 
-use quartermaster_actors::rollout::CallPlan;
+use quartermaster_actors::renewal::CallPlan;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use super::WebState;
-use crate::operate::{ChangeReport, OperateError};
+use crate::api::{ChangeReport, OperateError};
 
 /// The reason in the audit record of a dry run.
 const DRY_RUN: &str = "dry run in the web UI";

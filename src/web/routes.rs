@@ -14,7 +14,7 @@ use utoipa::ToSchema;
 use super::access::Denied;
 use super::pages::{DIAGRAM, DIAGRAM_URL};
 use super::{WebSite, api, browse, live};
-use crate::operate::OperateError;
+use crate::api::OperateError;
 
 /// The content type that Prometheus expects for version 0.0.4 of its text format.
 const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use crate::support::{must, recorded, repository};
 
-const EVIDENCE: &str = "src/commands/init/image/quartermaster-evidence";
+const EVIDENCE: &str = "src/site/init/image/quartermaster-evidence";
 /// The first example of RFC 8032.
 const SEED: &str = "9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60";
 const PUBLIC: &str = "d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a";
@@ -258,7 +258,7 @@ fn evidence_says_what_it_lacks() {
 #[test]
 fn rescue_says_what_it_lacks() {
     require::programs(&["bash"]);
-    let script = repository().join("src/commands/init/image/quartermaster-rescue");
+    let script = repository().join("src/site/init/image/quartermaster-rescue");
 
     for (before, words) in
         [("BASH_VERSION=4.2.46", "needs bash 4.4"), ("PATH=$PWD", "needs the program base64")]

@@ -5,6 +5,7 @@
 
 mod control;
 mod daemon;
+mod health;
 mod helper;
 mod hostile;
 mod journal;
@@ -13,7 +14,6 @@ mod link;
 mod secrets;
 mod steps;
 mod support;
-mod verdict;
 mod web;
 
 mod packaging;
@@ -23,9 +23,9 @@ mod slow {
     pub mod admission;
     pub mod cluster;
     pub mod faults;
-    pub mod remedies;
     pub mod rescue;
     pub mod rollout;
+    pub mod runbooks;
 }
 
 use slow::{admission, cluster, faults, rollout};

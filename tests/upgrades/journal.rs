@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quartermaster_actors::fleet::{RetryPolicy, Roster, RosterSettings, ServerState};
 use quartermaster_actors::host::Resume;
 use quartermaster_actors::journal::{Clocks, HistoryLimits, JournalHandle, RestoredState, StateDirError};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::{AttemptResult, FailureReason, HostState};
-use quartermaster_actors::rollout::Rollout;
+use quartermaster_actors::scheduler::{RetryPolicy, Roster, RosterSettings, ServerState};
+use quartermaster_actors::servers::Rollout;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::agents::ConfigureInput;
 use quartermaster_test_support::samples;

@@ -6,7 +6,7 @@ use quartermaster_actors::admission::AdmissionSettings;
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::HostState;
-use quartermaster_actors::rollout::Rollout;
+use quartermaster_actors::servers::Rollout;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Identity;
 use quartermaster_test_support::date::clock_of_samples;

@@ -9,7 +9,7 @@ use quartermaster_actors::control::{ControlHandle, RunState};
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::{FailureReason, NetworkProblem};
-use quartermaster_actors::rollout::{Rollout, RolloutSettings};
+use quartermaster_actors::servers::{Rollout, RolloutSettings};
 use quartermaster_actors::snapshot::SnapshotKeys;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Identity;

@@ -1,7 +1,7 @@
 //! Frees the names of ephemeral machines, such as autoscaled VMs. A machine is ephemeral if its invitation says so.
 //! All other names stay bound to their machine's host key, however long the machine is offline.
 //!
-//! The fleet scan (`rollout/fleet_scan/ephemeral.rs`) marks a name as *reclaimable* when its ephemeral owner has
+//! The fleet scan (`scan/ephemeral.rs`) marks a name as *reclaimable* when its ephemeral owner has
 //! not responded for long enough. Another ephemeral machine may then take the name. That mark is only kept in
 //! memory, while `release` frees a name permanently in the store.
 //!

@@ -43,7 +43,7 @@ pub(crate) use settings::EVIDENCE_WITHIN;
 pub use settings::{EvidenceRequirement, NewNames};
 pub use store::AdmissionBucket;
 
-pub(crate) use crate::mirror::BucketError;
+pub(crate) use crate::cluster::mirror::BucketError;
 
 use std::collections::HashMap;
 
@@ -56,9 +56,9 @@ use self::decision::AdmittedAs;
 use self::entry::{AdmissionValue, InvitationEntry, NameEntry, Removal, as_invitation};
 use self::removal::fingerprint_key;
 use self::store::{AdmissionStore, INVITATION, NAME};
+use crate::cluster::mirror::BucketCopy;
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
-use crate::mirror::BucketCopy;
 
 /// Maximum number of names and invitations.
 const MAX_ENTRIES: usize = 1_000_000;

@@ -5,7 +5,7 @@
 //! only gets it between a reprovision request and the server's next confirmation, or after the server's credentials
 //! have expired.
 //!
-//! `rollout/records/protection.rs` reports confirmed servers from their records, which running servers may be able to
+//! `servers/store/protection.rs` reports confirmed servers from their records, which running servers may be able to
 //! forge. So only a snapshot, which is authenticated by its encryption, changes a host key, and a record can only
 //! extend a reservation.
 

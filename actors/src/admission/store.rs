@@ -25,11 +25,11 @@ use zeroize::Zeroizing;
 
 use super::decision::NameBinding;
 use super::entry::{AdmissionValue, FORMAT, NameEntry};
+use crate::broker::{BucketSpec, LinkHandle};
+use crate::cluster::mirror::{BucketCopy, BucketError, MirroredBucket, in_batches, write_back};
+use crate::cluster::stored::{StoredError, decode_up_to, encode_as};
 use crate::journal::JournalHandle;
-use crate::link::{BucketSpec, LinkHandle};
 use crate::metrics::Recorder;
-use crate::mirror::{BucketCopy, BucketError, MirroredBucket, in_batches, write_back};
-use crate::stored::{StoredError, decode_up_to, encode_as};
 
 /// Prefixes of the keys in the journal and in the bucket. A name in lower case, a digest or an encoded
 /// fingerprint follows.

@@ -11,7 +11,7 @@ use quartermaster_proto::choria::evidence::MachineMark;
 
 use super::entry::{NameEntry, Successor};
 use super::{Admissions, Applicant};
-use crate::link::Addressee;
+use crate::broker::Addressee;
 
 impl NameEntry {
     /// The value that the field `successor` gets when the applicant is admitted. `None` if the applicant is not known

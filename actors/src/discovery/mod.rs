@@ -29,8 +29,8 @@ use quartermaster_providers::steps::Boxed;
 use tokio::time::Instant;
 
 use self::plan::{DiscoveryInput, DiscoveryPlan, Effect};
+use crate::broker::LinkHandle;
 use crate::control::RunStateReceiver;
-use crate::link::LinkHandle;
 use crate::metrics::Recorder;
 use crate::model::skew_table::ClockSkews;
 

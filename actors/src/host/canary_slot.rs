@@ -16,7 +16,7 @@ use super::credentials::IssuedConfiguration;
 use super::cycle::{Cycle, CycleStop};
 use crate::model::network::BrokerSettings;
 use crate::model::{CycleOutcome, Step};
-use crate::rollout::{PlannedChange, ServerCredential};
+use crate::servers::{PlannedChange, ServerCredential};
 
 /// Maximum length of the helper's `revision`, in characters.
 const MAX_REVISION: usize = 64;

@@ -42,8 +42,8 @@ use super::rollback_gate::RollbackGate;
 use super::server_data::ServerData;
 use super::step_state::StepState;
 use super::{CycleContext, CycleEnd, CycleEvent, CycleReport, CycleStart, Features, Resume};
+use crate::broker::{AgentCall, ConflictFlag, LinkError};
 use crate::journal::Intent;
-use crate::link::{AgentCall, ConflictFlag, LinkError};
 use crate::model::{CallFailure, CycleError, CycleOutcome, RemoteAction, Step, WRONG_TOKEN};
 
 /// How long to wait for the first answer before the roster lets another attempt start in this one's place.

@@ -15,7 +15,8 @@ use tokio::time::{Instant, sleep};
 
 use super::cycle::{Cycle, CycleStop};
 use crate::model::CycleError;
-use crate::rollout::{ChangeRefusal, ReplyDiff};
+use crate::renewal::diffs::ReplyDiff;
+use crate::renewal::returned::ChangeRefusal;
 use crate::snapshot::{SentParts, Signer};
 
 /// How long a server waits for the result of those ahead of it. A good one is confirmed within seconds.

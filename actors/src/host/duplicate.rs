@@ -1,14 +1,14 @@
 //! Handles a server in provisioning mode that has the name of a running server, as a cloned machine does.
 //!
 //! `Cycle::provision` starts the check first, so that its ping runs alongside the first requests, and awaits the result
-//! before the helper runs. `rollout/fleet_scan` sends the ping over the fleet connection, and turns an answer into the
+//! before the helper runs. `scan` sends the ping over the fleet connection, and turns an answer into the
 //! action that the operator has configured for duplicates: provision the machine anyway, let it wait in provisioning
 //! mode, or shut it down. If the name may be that of a running server and the ping can't be sent, the attempt fails
 //! instead of assuming that the name is free.
 
 use super::cycle::{Cycle, CycleStop};
 use crate::model::{CycleError, Step};
-use crate::rollout::{DuplicateAction, DuplicateCheck};
+use crate::scan::duplicates::{DuplicateAction, DuplicateCheck};
 
 impl Cycle {
     /// Starts to look for a running server with the same name.

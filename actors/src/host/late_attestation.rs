@@ -23,7 +23,7 @@ use super::LinkPort;
 use super::admission::has_attestation_file;
 use super::cycle::Cycle;
 use super::name_conflict::OTHERS_WITHIN;
-use crate::link::{AgentCall, ConflictFlag};
+use crate::broker::{AgentCall, ConflictFlag};
 
 /// When the server is polled, counted from the `restart` request.
 const POLL_TIMES: [Duration; 2] = [Duration::from_millis(700), Duration::from_millis(1600)];

@@ -77,7 +77,7 @@ use crate::control::RunStateReceiver;
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
 use crate::model::CycleOutcome;
-use crate::rollout::Rollout;
+use crate::servers::Rollout;
 
 pub use quartermaster_proto::helper::Features;
 

@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 use super::cycle::{Cycle, CycleStop};
 use super::server_data::ServerData;
 use crate::admission::Admissions;
-use crate::link::{Addressee, AgentCall, ConflictFlag};
+use crate::broker::{Addressee, AgentCall, ConflictFlag};
 use crate::model::{CycleError, CycleOutcome, GEN25519, GENCSR, INVENTORY, RemoteAction};
 
 /// How long the other machines have for their replies after the first one.

@@ -33,7 +33,7 @@ use super::provider_steps::{IS_NEW, UNDO_TRIES};
 use super::{CycleContext, Resume};
 use crate::journal::AttemptRecord;
 use crate::model::{AttemptResult, Step};
-use crate::rollout::OnceSteps;
+use crate::servers::OnceSteps;
 
 /// The delay before a failed write of the server's record is repeated.
 const WRITE_AGAIN_AFTER: Duration = Duration::from_secs(1);

@@ -20,9 +20,9 @@ use quartermaster_providers::steps::{Boxed, StepReference};
 use secrecy::SecretString;
 
 use super::Commitment;
+use crate::broker::{AgentCall, LinkError, LinkHandle};
 use crate::helper::{FailedRun, HelperError, HelperHandle, HelperRun, RunHelper};
 use crate::journal::HelperRecord;
-use crate::link::{AgentCall, LinkError, LinkHandle};
 use crate::model::RetryRule;
 use crate::model::failure::Failure;
 use crate::model::reason::FailureReason;

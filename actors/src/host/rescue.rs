@@ -15,7 +15,7 @@ use quartermaster_proto::helper::HelperReply;
 
 use super::cycle::Cycle;
 use crate::model::CycleError;
-use crate::rollout::PlannedChange;
+use crate::servers::PlannedChange;
 use crate::snapshot::SealedSnapshot;
 
 /// The script for rescues does nothing on a server without this setting.

@@ -24,7 +24,8 @@ use super::cycle::{Cycle, CycleStop};
 use super::rollback_gate::recoverable_failure;
 use super::rollback_trigger::{AttestationNeed, RollbackTrigger};
 use crate::model::CycleOutcome;
-use crate::rollout::{Rollback, ServerCredential, UnixSeconds};
+use crate::renewal::rollback::Rollback;
+use crate::servers::{ServerCredential, UnixSeconds};
 use crate::snapshot::{RollbackConfiguration, ServerSnapshot, Signer};
 use crate::vault::KnownNetwork;
 

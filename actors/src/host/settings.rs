@@ -15,7 +15,7 @@ use quartermaster_providers::steps::StepSpec;
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::ReplyCheck;
-use crate::link::ReservedNames;
+use crate::broker::ReservedNames;
 use crate::model::CycleError;
 
 section! {

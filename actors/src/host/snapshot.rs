@@ -8,7 +8,7 @@
 use quartermaster_proto::helper::{CallAuthority, HelperInput, HelperReply};
 
 use super::cycle::Cycle;
-use crate::rollout::ServerCredential;
+use crate::servers::ServerCredential;
 use crate::snapshot::{FACTS_LIMIT, SealedSnapshot, SentParts, ServerSnapshot, Signer};
 
 impl Cycle {

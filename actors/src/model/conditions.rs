@@ -1,7 +1,7 @@
 //! The conditions that must hold for a server to be renewed, like the status conditions of a Kubernetes object.
 //! Each is true, false or unknown, and a condition that could not be checked is never reported as true.
 //!
-//! A preflight check collects its raw results in `PreflightChecks`. `rollout/state/assessment` turns those into the
+//! A preflight check collects its raw results in `PreflightChecks`. `renewal/assessment` turns those into the
 //! `RenewalCondition` values that the command line, the API and the web UI show.
 
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! The API types that report the state of the canary rollout and the expiry of credentials. `rollout/report.rs`
+//! The API types that report the state of the canary rollout and the expiry of credentials. `servers/report.rs`
 //! fills them, and `status`, the web UI and the metrics read them.
 //!
 //! Instances of different releases exchange these types, so field names never change, and new fields need a default. In

@@ -1,4 +1,4 @@
-//! The API types for the servers that were told to shut down within the last day. `fleet/shutdowns.rs` fills them,
+//! The API types for the servers that were told to shut down within the last day. `scheduler/shutdowns.rs` fills them,
 //! and the health summary reports them, so that operators notice a rule that shuts down the wrong servers.
 //!
 //! Only a limited number of servers is listed by name, so that the report fits into one NATS message. Merging the

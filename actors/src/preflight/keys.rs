@@ -1,4 +1,4 @@
-//! Reports fingerprints of the keys that this instance uses, and of those that each server has. `rollout/keys.rs`
+//! Reports fingerprints of the keys that this instance uses, and of those that each server has. `servers/keys.rs`
 //! compares them, so that `quartermaster rotate` can tell who still has an old key.
 //!
 //! Our signing key is identified by signing a trial token or certificate, which also shows that it works. A server's

@@ -1,7 +1,7 @@
 //! Preflight checks: predict what would happen to a running server if it were reprovisioned now.
 //!
 //! A check repeats the decisions of a provisioning attempt on the server's *snapshot*, the encrypted copy of what it
-//! reported and was sent last time. It sends nothing to the server, and runs no provider step. `rollout/outlook` runs
+//! reported and was sent last time. It sends nothing to the server, and runs no provider step. `preflight/forecast` runs
 //! the checks for renewal, and `quartermaster diff` for operators (docs/diff.md). In released names, such as
 //! [`Rehearser`], "rehearsal" means a preflight check.
 //!
@@ -9,6 +9,7 @@
 //! whether the server's provisioning.jwt still leads to our brokers.
 
 mod batch;
+pub(crate) mod forecast;
 mod keys;
 pub(crate) mod programs;
 mod route;
@@ -23,14 +24,16 @@ use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_providers::provider::reload;
 
 use self::batch::PreflightBatch;
+use self::forecast::port::Decider;
 use self::route::Routes;
 use crate::admission::NameBinding;
-use crate::link::{LinkHandle, Servers, SrvResolver};
+use crate::broker::{LinkHandle, Servers, SrvResolver};
 use crate::model::{InstanceKeys, KeySet, Rehearsal, RehearsalReason};
-use crate::rollout::{Decider, FactReader, RehearsalCase, RehearsalPort};
 use crate::rules::needs_inventory_rpc;
+use crate::servers::FactReader;
 use crate::snapshot::{RouteNote, ServerSnapshot, SnapshotKeys};
 
+pub use self::forecast::port::{RehearsalCase, RehearsalPort};
 pub use self::programs::ExternalPrograms;
 pub use self::site::RehearsalSite;
 

@@ -1,7 +1,7 @@
 //! The preflight checks that involve the deployment's executables: a dry run of the helper, and whether the helper
 //! and the providers can be started.
 //!
-//! `batch` calls these checks, and `src/app` supplies the handles. No provider step is run. The helper only gets
+//! `batch` calls these checks, and `src/daemon` supplies the handles. No provider step is run. The helper only gets
 //! throwaway keys, so nobody can use what it signs in a dry run.
 //!
 //! A failed check returns a `Problem`: a reason code, and a message for operators. `RehearsalSite` has the settings,

@@ -27,7 +27,9 @@ use quartermaster_proto::choria::token::ProvisioningClaims;
 use tokio::time::Instant;
 
 use super::{AT_ONCE, Problem};
-use crate::link::{Destination, LinkHandle, OwnConnection, ServerAddress, Servers, SrvResolver, destination};
+use crate::broker::{
+    Destination, LinkHandle, OwnConnection, ServerAddress, Servers, SrvResolver, destination,
+};
 use crate::model::RehearsalReason;
 use crate::snapshot::{RouteNote, short_digest};
 
@@ -246,7 +248,7 @@ mod tests {
     use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
     use super::*;
-    use crate::link::{SrvError, SrvTarget};
+    use crate::broker::{SrvError, SrvTarget};
 
     /// Only `example.net` has a record, with this port.
     struct OneRecord(u16);

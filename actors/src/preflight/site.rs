@@ -1,6 +1,6 @@
 //! The inputs of preflight checks that are the same for all servers: the deployment's settings, rules and keys.
 //!
-//! `src/app` builds this value, and `batch` reads it. Real provisioning uses the same settings, rules and signing
+//! `src/daemon` builds this value, and `batch` reads it. Real provisioning uses the same settings, rules and signing
 //! keys, so that a check predicts what provisioning would do.
 
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! The NATS service through which operators control an instance: it receives requests, passes them to a handler and
-//! sends the responses. The daemon supplies the endpoints and the handler (`src/app/service.rs`), and runs one
+//! sends the responses. The daemon supplies the endpoints and the handler (`src/daemon/service.rs`), and runs one
 //! service for `control` and one for admins and readers.
 //!
 //! The service's ID and statistics survive reconnects and restarts, and a request to all instances is answered by
@@ -21,7 +21,7 @@ use quartermaster_common::supervise::{ChildSpec, RestartPolicy, Task, task};
 use tokio::sync::watch;
 
 use self::serve::{EndpointStats, serve};
-use crate::link::LinkHandle;
+use crate::broker::LinkHandle;
 
 /// What survives a restart of the task.
 struct ServiceShared {

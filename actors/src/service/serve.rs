@@ -23,7 +23,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::{EndpointKind, EndpointReply, EndpointRequest, OPEN_TO_ALL, ServiceSettings, ServiceShared};
-use crate::link::{PublishFault, RawMessage, Session};
+use crate::broker::{PublishFault, RawMessage, Session};
 
 /// Maximum number of concurrent commands. Further ones are rejected and can be retried.
 const MAX_COMMANDS: usize = 32;

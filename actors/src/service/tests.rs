@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
 use super::*;
-use crate::link::fake::{FakeBroker, FakeCredentials, FakeResolver};
-use crate::link::{LinkHandle, LinkParts, LinkSettings, RawMessage, ServerAddress, Servers};
+use crate::broker::fake::{FakeBroker, FakeCredentials, FakeResolver};
+use crate::broker::{LinkHandle, LinkParts, LinkSettings, RawMessage, ServerAddress, Servers};
 
 /// A service with a fake broker. The endpoints `echo` (a query) and `change` (a command) respond at once,
 /// `slow` and `hold` when permitted, `fail` responds with an error, and `panic` never responds.

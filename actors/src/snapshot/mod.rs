@@ -13,6 +13,7 @@ mod keys;
 mod recent;
 mod rollback;
 mod sent;
+pub(crate) mod store;
 
 use quartermaster_kit::json;
 use quartermaster_proto::choria::envelope::wipe;

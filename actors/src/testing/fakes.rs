@@ -17,13 +17,13 @@ use quartermaster_proto::helper::decode_reply;
 use quartermaster_providers::steps::Boxed;
 use secrecy::SecretString;
 
+use crate::broker::{AgentCall, LinkError};
 use crate::control::RunStateReceiver;
 use crate::discovery::DiscoveryPort;
 use crate::host::{
     CycleContext, CycleSettings, HelperAnswer, HelperFailure, HelperPort, LinkPort, TokenRefusal, VaultPort,
 };
 use crate::journal::{HelperRecord, JournalHandle};
-use crate::link::{AgentCall, LinkError};
 use crate::metrics::Recorder;
 use crate::model::{FailureReason, RetryRule};
 use crate::vault::{IssuedCertificate, SealedKey};
@@ -255,7 +255,7 @@ impl FakeFleet {
             link: Arc::new(self.clone()),
             helper: Arc::new(helper.clone()),
             vault: Arc::new(FakeVault),
-            rollout: crate::rollout::Rollout::for_tests(&journal, &recorder),
+            rollout: crate::servers::Rollout::for_tests(&journal, &recorder),
             journal,
             claims: None,
             steps: None,

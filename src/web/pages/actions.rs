@@ -7,7 +7,7 @@ use maud::{Markup, html};
 use quartermaster_common::page::Text;
 
 use super::{Part, csrf, part};
-use crate::operate::{Button, ButtonPlace, VERBS};
+use crate::api::{Button, ButtonPlace, VERBS};
 use crate::web::sessions::LoginSession;
 
 /// The names of the verbs whose buttons are in these places, with the buttons.

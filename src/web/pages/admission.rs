@@ -4,12 +4,12 @@
 
 use maud::{Markup, html};
 use quartermaster_actors::admission::{Labels, ListedInvitation};
-use quartermaster_actors::fleet::BindingView;
+use quartermaster_actors::scheduler::BindingView;
 use quartermaster_common::page::{Text, clock, count};
 
 use super::overview::{Part, facts};
 use super::{csrf, part, table_head};
-use crate::operate::{InvitationsReport, NewInvitation};
+use crate::api::{InvitationsReport, NewInvitation};
 use crate::web::access::Visitor;
 use crate::web::sessions::LoginSession;
 

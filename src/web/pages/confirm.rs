@@ -6,7 +6,7 @@ use quartermaster_common::page::{Text, count, in_url};
 use super::csrf;
 use super::manual::with_code;
 use super::removed::names;
-use crate::operate::{ForgetPreview, servers};
+use crate::api::{ForgetPreview, servers};
 use crate::web::confirm::Consequence;
 use crate::web::form::{ChangeForm, RequestedChange};
 use crate::web::sessions::LoginSession;

@@ -8,9 +8,9 @@
 use std::collections::BTreeMap;
 
 use maud::{Markup, html};
-use quartermaster_actors::fleet::HostView;
 use quartermaster_actors::journal::{AttemptRecord, ExplainedAttempt, HelperRecord, ServerDetails};
 use quartermaster_actors::model::{HostState, shown_cause};
+use quartermaster_actors::scheduler::HostView;
 use quartermaster_common::page::{Text, clock, count, short_span, span};
 
 use super::actions::{form, host_button, live_form, offered, reason_field};
@@ -20,7 +20,7 @@ use super::marks::ServerMarks;
 use super::overview::{Part, facts, state_label};
 use super::part;
 use super::problems::{Problems, remedies, renewal};
-use crate::operate::{ButtonPlace, HostReport};
+use crate::api::{ButtonPlace, HostReport};
 use crate::web::access::Visitor;
 use crate::web::sessions::LoginSession;
 

@@ -2,8 +2,8 @@
 //! it changes.
 
 use maud::{Markup, html};
-use quartermaster_actors::fleet::{FleetOverview, HostView};
 use quartermaster_actors::model::{AttemptResult, HostState, Rehearsal, shown_cause};
+use quartermaster_actors::scheduler::{FleetOverview, HostView};
 use quartermaster_common::page::{Text, clock, count, span};
 
 use super::actions::retry_all;
@@ -12,7 +12,7 @@ use super::manual::with_code;
 use super::marks::ServerMarks;
 use super::overview::{Part, host_link, state_label};
 use super::part;
-use crate::operate::HostsReport;
+use crate::api::HostsReport;
 use crate::web::access::Visitor;
 use crate::web::list::{Column, HostList};
 

@@ -4,8 +4,8 @@
 //! and the state's dot loses its green.
 
 use maud::{Markup, html};
-use quartermaster_actors::fleet::HostView;
 use quartermaster_actors::model::{HostState, Rehearsal};
+use quartermaster_actors::scheduler::HostView;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ServerMarks {

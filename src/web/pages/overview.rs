@@ -3,8 +3,8 @@
 //! The same functions render the first view and all updates.
 
 use maud::{Markup, html};
-use quartermaster_actors::fleet::{CANNOT_CONFIRM, FleetOverview, RetriedHosts, SlowestStep};
 use quartermaster_actors::model::{HostState, RolloutView, shown_cause};
+use quartermaster_actors::scheduler::{CANNOT_CONFIRM, FleetOverview, RetriedHosts, SlowestStep};
 use quartermaster_common::page::{Text, clock, count, grouped, in_url, short_span, span};
 use quartermaster_kit::time::WallClock;
 
@@ -12,7 +12,7 @@ use super::actions::{instance_button, live_form, offered};
 use super::chart::{bar, ranges, share_of_bar};
 use super::verdict::{banner, problems, verdict};
 use super::{csrf, part};
-use crate::operate::{ButtonPlace, StatusReport, retry_summary};
+use crate::api::{ButtonPlace, StatusReport, retry_summary};
 use crate::web::access::Visitor;
 use crate::web::rate::{Range, Rate};
 

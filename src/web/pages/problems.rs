@@ -12,8 +12,8 @@ use quartermaster_common::page::{Text, clock};
 use super::manual::{remedy, with_code};
 use super::outdated::{badge, changes};
 use super::verdict::runbook;
-use crate::operate::HostReport;
-use crate::operate::repeats::ShownTexts;
+use crate::api::HostReport;
+use crate::api::repeats::ShownTexts;
 
 struct Problem {
     /// A reason or a few words. A note has none, because it need not be bad news.

@@ -7,7 +7,7 @@ use quartermaster_common::page::{Text, clock, count};
 use super::admission::flag;
 use super::manual::with_code;
 use super::{Part, csrf, part, table_head};
-use crate::operate::{ChangeReport, ForgetPreview, RemovedReport, servers};
+use crate::api::{ChangeReport, ForgetPreview, RemovedReport, servers};
 use crate::web::access::Visitor;
 
 pub(super) fn revoke_choice() -> Markup {

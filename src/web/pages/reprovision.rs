@@ -2,14 +2,14 @@
 
 use maud::{Markup, html};
 use quartermaster_actors::model::{RehearsalGroup, detail_for};
-use quartermaster_actors::rollout::CallPlan;
+use quartermaster_actors::renewal::CallPlan;
 use quartermaster_common::page::{Text, in_url};
 
 use super::csrf;
 use super::manual::{remedy, with_code};
 use super::outdated::{badge, changes};
 use super::verdict::runbook;
-use crate::operate::ChangeReport;
+use crate::api::ChangeReport;
 use crate::web::reprovision::{Reprovision, accepted, digest};
 use crate::web::sessions::LoginSession;
 

@@ -4,14 +4,14 @@
 //! `Unproven` or `Good`, in ascending order. A finding that is only a note is never a root cause.
 
 use maud::{Markup, html};
-use quartermaster_actors::fleet::Problem;
 use quartermaster_actors::model::{FailureReason, shown_cause};
+use quartermaster_actors::scheduler::Problem;
 use quartermaster_common::cli::screen::Mark;
 use quartermaster_common::page::{Text, count, in_url, span};
 
 use super::manual::{remedy, with_code};
 use super::overview::{PageData, host_link, upper_first};
-use crate::operate::{Finding, FindingKind, FindingLevel, FleetVerdict, InstanceReports};
+use crate::api::{Finding, FindingKind, FindingLevel, FleetVerdict, InstanceReports};
 
 pub(super) fn verdict(data: &PageData) -> FleetVerdict {
     // The overview, which lists the problems, is an earlier one if it didn't arrive in time. So the counts

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use quartermaster_actors::fleet::{BindingView, HostView};
 use quartermaster_actors::model::HostState;
+use quartermaster_actors::scheduler::{BindingView, HostView};
 use quartermaster_common::page::in_url;
 use quartermaster_proto::choria::Identity;
 use regex::Regex;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::samples::FIRST_NAME;
 use super::support::*;
-use crate::operate::VERBS;
+use crate::api::VERBS;
 
 const SERVING: &str = "done-1.example.net";
 const FAILED: &str = "web-3.example.net";

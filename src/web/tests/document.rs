@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::schema::faults;
 use super::support::*;
-use crate::operate::VERBS;
+use crate::api::VERBS;
 use crate::web::api::routes;
 
 const ORDER: &str = "{\"who\": \"kim\", \"why\": \"maintenance\"}";

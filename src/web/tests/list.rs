@@ -1,7 +1,7 @@
 //! Tests the order, the search and the marks of the list of servers.
 
-use quartermaster_actors::fleet::HostView;
 use quartermaster_actors::model::{CredentialView, HostState};
+use quartermaster_actors::scheduler::HostView;
 use quartermaster_proto::choria::Identity;
 
 use super::samples::FIRST_NAME;

@@ -27,7 +27,7 @@ fn files(directory: &str, extension: &str) -> Vec<String> {
 fn references_in_code() -> BTreeSet<String> {
     let reference = Regex::new(r"[ (](docs/[a-z/-]+\.md(#[a-z0-9_-]+)?)").unwrap();
     let mut urls = BTreeSet::new();
-    for directory in ["actors/src", "crates/providers/src", "src/app", "src/config", "src/operate"] {
+    for directory in ["actors/src", "crates/providers/src", "src/daemon", "src/config", "src/api"] {
         for file in files(directory, "rs") {
             let code = std::fs::read_to_string(Path::new(REPOSITORY).join(file)).unwrap();
             urls.extend(reference.captures_iter(&code).map(|found| format!("/{}", &found[1])));

@@ -1,11 +1,11 @@
 //! Sample hosts, some with hostile text.
 
-use quartermaster_actors::fleet::{
-    Advice, FailureGroup, FailureView, FleetOverview, HostView, OldestWaiting, Problem, SlowestStep,
-};
 use quartermaster_actors::journal::{AttemptRecord, HelperRecord, StepRecord};
 use quartermaster_actors::model::{
     AttemptResult, Counts, CredentialView, FailureReason, HostShutdown, HostState, RecentShutdowns,
+};
+use quartermaster_actors::scheduler::{
+    Advice, FailureGroup, FailureView, FleetOverview, HostView, OldestWaiting, Problem, SlowestStep,
 };
 use quartermaster_proto::choria::Identity;
 

@@ -6,14 +6,14 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quartermaster_actors::broker::LinkState;
 use quartermaster_actors::control::{ControlHandle, RunState};
-use quartermaster_actors::fleet::{
-    FleetHandle, FleetOverview, FleetSnapshot, HostPage, HostQuery, HostView, RetriedHosts,
-};
 use quartermaster_actors::journal::JournalHandle;
-use quartermaster_actors::link::LinkState;
 use quartermaster_actors::metrics::{MetricsHandle, MetricsKeeper, Recorder};
 use quartermaster_actors::model::{Counts, PausedBy};
+use quartermaster_actors::scheduler::{
+    FleetHandle, FleetOverview, FleetSnapshot, HostPage, HostQuery, HostView, RetriedHosts,
+};
 use quartermaster_actors::service::EndpointKind;
 use quartermaster_common::supervise::{AskError, Overseer, OverseerHandle, OverseerSettings, Slot};
 use secrecy::SecretString;
@@ -21,11 +21,11 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::samples;
-use crate::config::ListenAddress;
-use crate::operate::{
+use crate::api::{
     ChangeReport, ForgetPreview, HostReport, HostsReport, OperateError, Operator, RequestFields,
     StatusReport, Verb, VerbFuture, Via, tests as operate,
 };
+use crate::config::ListenAddress;
 use crate::web::*;
 
 pub(crate) const SOON: Duration = Duration::from_secs(20);

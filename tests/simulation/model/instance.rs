@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use quartermaster::app::{Daemon, RunOptions, SignalSource};
+use quartermaster::api::{Operator, VERBS};
 use quartermaster::config::load;
+use quartermaster::daemon::{Daemon, RunOptions, SignalSource};
 use quartermaster::machine::{HostNames, SystemContext};
-use quartermaster::operate::{Operator, VERBS};
 use quartermaster::simulated::{ask_api, run_command};
 use quartermaster_actors::metrics::MetricsHandle;
 use quartermaster_common::child::Orphans;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _};
-use quartermaster_actors::link::Session as _;
+use quartermaster_actors::broker::Session as _;
 use quartermaster_common::clock;
 use quartermaster_emulator::emulate::{
     EmulatedHistory, EmulatedServer, EmulatorSettings, ReceivedCallBack, ServerAction,

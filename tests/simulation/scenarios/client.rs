@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_nats::{Message, Request};
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, Stream, StreamExt as _};
-use quartermaster_actors::link::BrokerClient as _;
+use quartermaster_actors::broker::BrokerClient as _;
 use serde_json::{Value, json};
 use tokio::task::unconstrained;
 use tokio::time::{sleep, timeout};

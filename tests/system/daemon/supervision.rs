@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use actix::dev::ToEnvelope;
 use actix::{Actor, Handler};
-use quartermaster::app::{ActorSlots, App, HeartbeatSettings, RunOptions};
-use quartermaster_actors::fleet::ForceHosts;
+use quartermaster::daemon::{ActorSlots, App, HeartbeatSettings, RunOptions};
+use quartermaster_actors::scheduler::ForceHosts;
 use quartermaster_common::supervise::{ChildState, Ending, ExitCause, Force, Slot, SupervisionSnapshot};
 use quartermaster_common::telemetry::LogTarget;
 

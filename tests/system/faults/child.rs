@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use actix::dev::ToEnvelope;
 use actix::{Actor, Handler};
-use quartermaster::app::{ActorSlots, App, NetworkTimeouts, RunOptions};
 use quartermaster::config::load;
+use quartermaster::daemon::{ActorSlots, App, NetworkTimeouts, RunOptions};
 use quartermaster::machine::system_context;
-use quartermaster_actors::fleet::ForceHosts;
-use quartermaster_actors::link::AgentDeadlines;
+use quartermaster_actors::broker::AgentDeadlines;
+use quartermaster_actors::scheduler::ForceHosts;
 use quartermaster_common::supervise::{Ending, Force, Slot};
 use quartermaster_common::telemetry::{self, LogConfig, LogFormat, LogLevel, LogTarget};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};

@@ -4,7 +4,7 @@ use quartermaster_test_support::files::write_program;
 use quartermaster_test_support::require;
 use serde_json::Value;
 
-use crate::slow::remedies::scene::Scene;
+use crate::slow::runbooks::scene::Scene;
 
 const SIGN: &str = r#", "dry_run": {"type": "bool"}"#;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_actors::link::{LinkState, ServerAddress, Servers, SrvTarget};
+use quartermaster_actors::broker::{LinkState, ServerAddress, Servers, SrvTarget};
 
 use crate::support::link::{Host, Link, TestCredentials, at};
 use crate::support::{Authority, Broker, BrokerOptions, eventually, free_port};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use async_nats::jetstream::{self, kv};
 use futures::StreamExt as _;
+use quartermaster_actors::cluster::election::{ElectionHandle, ElectionState, ElectorSettings};
 use quartermaster_actors::control::{ControlHandle, LeadingUntil, RunState, RunStateReceiver};
-use quartermaster_actors::election::{ElectionHandle, ElectionState, ElectorSettings};
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::metrics::{EventLog, Recorder};
 use quartermaster_common::supervise::{

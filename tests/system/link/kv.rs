@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::{self, kv};
 use futures::StreamExt as _;
-use quartermaster_actors::link::{KvSeen, watch_rebuilding};
+use quartermaster_actors::broker::{KvSeen, watch_rebuilding};
 
 use crate::support::link::Link;
 use crate::support::{BrokerOptions, eventually};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quartermaster_actors::link::{ConflictFlag, EventSubscription, LinkError};
+use quartermaster_actors::broker::{ConflictFlag, EventSubscription, LinkError};
 use quartermaster_common::supervise::{Ending, Force, OverseerSettings, release_blocked_threads};
 
 use crate::support::link::{Host, Link, TestCredentials, at, call};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quartermaster_actors::link::fake::reply_to;
-use quartermaster_actors::link::{ConflictFlag, LinkError};
+use quartermaster_actors::broker::fake::reply_to;
+use quartermaster_actors::broker::{ConflictFlag, LinkError};
 use quartermaster_actors::model::LinkEvent;
 use zeroize::Zeroizing;
 
@@ -89,7 +89,7 @@ async fn links_with_one_login_hear_only_their_replies() {
     let link = || {
         Link::start(TestCredentials::default(), |settings| {
             settings.servers = at(&[&broker]);
-            settings.inbox = quartermaster_actors::link::Inbox::OwnCalls;
+            settings.inbox = quartermaster_actors::broker::Inbox::OwnCalls;
         })
     };
     let caller = link();

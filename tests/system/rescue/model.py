@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-SCRIPT = HERE.parents[2] / "src/commands/init/image/quartermaster-rescue"
+SCRIPT = HERE.parents[2] / "src/site/init/image/quartermaster-rescue"
 DAY = 86400
 NOW = int(time.time())
 ROOT = tempfile.TemporaryDirectory()

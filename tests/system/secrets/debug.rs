@@ -5,9 +5,9 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use quartermaster::config::{Config, load};
+use quartermaster_actors::broker::{AgentCall, AgentReply, ConflictFlag, Login};
 use quartermaster_actors::helper::RunHelper;
 use quartermaster_actors::host::CycleSettings;
-use quartermaster_actors::link::{AgentCall, AgentReply, ConflictFlag, Login};
 use quartermaster_actors::vault::VaultSettings;
 use quartermaster_emulator::emulate::{Network, PrepareSettings, prepare};
 use quartermaster_proto::choria::agents::{ConfigureInput, Gen25519Input, JwtInput, JwtReply};

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use quartermaster::app::{App, RunOptions};
-use quartermaster_actors::fleet::ForceHosts;
+use quartermaster::daemon::{App, RunOptions};
+use quartermaster_actors::scheduler::ForceHosts;
 use quartermaster_common::supervise::{Ending, Force, SupervisionSnapshot};
 use quartermaster_common::telemetry::{self, LogConfig, LogFormat, LogLevel, LogTarget};
 use quartermaster_emulator::emulate::{EmulatorSettings, Fleet, Network, PrepareSettings, prepare};

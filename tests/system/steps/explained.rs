@@ -4,7 +4,7 @@ use quartermaster_test_support::files::write_program;
 use quartermaster_test_support::require;
 use serde_json::{Value, json};
 
-use crate::slow::remedies::scene::Scene;
+use crate::slow::runbooks::scene::Scene;
 
 const SECRET: &str = "made-up-7391";
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _};
-use quartermaster_actors::link::fake::{FakeResolver, reply_to};
-use quartermaster_actors::link::{
+use quartermaster_actors::broker::fake::{FakeResolver, reply_to};
+use quartermaster_actors::broker::{
     AgentCall, BrokerCredentials, BrokerCredentialsError, ConflictFlag, LinkHandle, LinkParts, LinkSettings,
     Login, NatsBroker, ServerAddress, Servers,
 };

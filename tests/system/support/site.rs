@@ -9,10 +9,10 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use quartermaster::app::{ActorSlots, App, HeartbeatSettings, RunOptions};
 use quartermaster::config::{Config, load};
+use quartermaster::daemon::{ActorSlots, App, HeartbeatSettings, RunOptions};
 use quartermaster::machine::system_context;
-use quartermaster_actors::fleet;
+use quartermaster_actors::scheduler;
 use quartermaster_common::supervise::{OverseerHandle, OverseerSettings, release_blocked_threads};
 use quartermaster_emulator::emulate::{
     EmulatorSettings, Fleet, Network, NetworkFiles, PrepareSettings, prepare,
@@ -323,7 +323,7 @@ enum Ask {
 pub struct Inside {
     pub positions: ActorSlots,
     pub overseer: OverseerHandle,
-    pub fleet: fleet::FleetHandle,
+    pub fleet: scheduler::FleetHandle,
     asks: mpsc::UnboundedSender<Ask>,
     thread: Option<JoinHandle<()>>,
 }

@@ -4,7 +4,7 @@ use quartermaster_test_support::require;
 use serde_json::{Value, json};
 
 use super::browser::{TOKEN, log_in};
-use crate::slow::remedies::scene::{GOOD_RULES, Scene};
+use crate::slow::runbooks::scene::{GOOD_RULES, Scene};
 use crate::support::browser::{Browser, browsers};
 
 /// Checks the page on a phone, and saves it for `make pictures`.

@@ -37,7 +37,7 @@ const STORES: &[Store] = &[
     },
     Store {
         name: "cluster",
-        number: ("actors/src/stored.rs", "FORMAT"),
+        number: ("actors/src/cluster/stored.rs", "FORMAT"),
         folders: PROVISIONER,
         values: "claim=ClaimRecord census=CensusReport \
                  record=ServerRecord orders=OperatorOrders snapshot=ServerSnapshot record.sealed=PrivatePart",
@@ -50,20 +50,20 @@ const STORES: &[Store] = &[
     },
     Store {
         name: "run",
-        number: ("src/commands/steps/record.rs", "FORMAT"),
-        folders: &["src/commands/steps", "crates/providers/src", "kit/src"],
+        number: ("src/cli/steps/record.rs", "FORMAT"),
+        folders: &["src/cli/steps", "crates/providers/src", "kit/src"],
         values: "header=RunHeader line=LedgerRecord",
     },
     Store {
         name: "site",
-        number: ("src/commands/site/state.rs", "FORMAT"),
-        folders: &["src/commands/site"],
+        number: ("src/site/state.rs", "FORMAT"),
+        folders: &["src/site"],
         values: "state=StoredSite changes=ChangeLog pending=PendingChange",
     },
     Store {
         name: "rotation",
-        number: ("src/commands/site/rotation/mod.rs", "FORMAT"),
-        folders: &["src/commands/site"],
+        number: ("src/site/rotation/mod.rs", "FORMAT"),
+        folders: &["src/site"],
         values: "state=StoredState",
     },
     Store {

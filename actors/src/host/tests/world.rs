@@ -25,6 +25,7 @@ use tokio::sync::watch;
 use tokio::task::LocalSet;
 use tokio::time::Instant;
 
+use crate::broker::{AgentCall, ConflictFlag, LinkError, ReservedNames};
 use crate::control::{LeadingUntil, RunState};
 use crate::host::{
     ClaimPort, ClaimedHost, Commitment, CycleContext, CycleEnd, CycleEvent, CycleProgress, CycleReport,
@@ -32,7 +33,6 @@ use crate::host::{
     Resume, SiteSteps, TokenRefusal, VaultPort,
 };
 use crate::journal::JournalHandle;
-use crate::link::{AgentCall, ConflictFlag, LinkError, ReservedNames};
 use crate::metrics::Recorder;
 use crate::model::{CALLS, CycleOutcome, FailureReason, Step};
 use crate::vault::{IssuedCertificate, SealedKey};
@@ -280,7 +280,7 @@ impl Stage {
             link: stage.clone(),
             helper: stage.clone(),
             vault: stage.clone(),
-            rollout: crate::rollout::Rollout::for_tests(&journal, &recorder),
+            rollout: crate::servers::Rollout::for_tests(&journal, &recorder),
             journal,
             claims: claimed_elsewhere.then(|| stage.clone() as Arc<dyn ClaimPort>),
             steps: Some(stage.clone()),

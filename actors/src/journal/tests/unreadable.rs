@@ -9,7 +9,6 @@ use quartermaster_providers::steps::LedgerRecord;
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, WriteTransaction};
 
 use super::formats::directory;
-use crate::fleet::{RetryPolicy, Roster, RosterSettings, Sighting};
 use crate::host::Resume;
 use crate::journal::secrets::encode_record;
 use crate::journal::state_dir::{FILE, StateDirectory};
@@ -17,6 +16,7 @@ use crate::journal::store::{CYCLES, FORMAT, ROSTER, STEPS, UNREADABLE};
 use crate::journal::{
     Clocks, CycleStarted, HistoryLimits, Journal, JournalHandle, SavedServer, SavedState, ServerHistory,
 };
+use crate::scheduler::{RetryPolicy, Roster, RosterSettings, Sighting};
 
 const NOW: i64 = 1000;
 const MINUTE: Duration = Duration::from_mins(1);
@@ -107,11 +107,11 @@ fn check_waits(directory: &Path, row: &str) {
         for event in 0..3 {
             now += 60 * MINUTE;
             roster.handle_timeouts(now, 10);
-            roster.notice(&web1(), Sighting::Answered, crate::fleet::Standing::default(), now, 0.5);
+            roster.notice(&web1(), Sighting::Answered, crate::scheduler::Standing::default(), now, 0.5);
             roster.notice(
                 &web1(),
                 Sighting::Started { event, stamp: 1, now: 1 },
-                crate::fleet::Standing::default(),
+                crate::scheduler::Standing::default(),
                 now,
                 0.5,
             );

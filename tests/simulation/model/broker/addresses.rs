@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use quartermaster::app::NetworkAccess;
-use quartermaster_actors::link::{Attempt, Broker, ConnectFault, Session, SrvError, SrvResolver, SrvTarget};
+use quartermaster::daemon::NetworkAccess;
+use quartermaster_actors::broker::{
+    Attempt, Broker, ConnectFault, Session, SrvError, SrvResolver, SrvTarget,
+};
 use quartermaster_common::clock;
 use tokio::time::sleep;
 

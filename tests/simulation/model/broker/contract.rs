@@ -7,8 +7,8 @@ use std::time::Duration;
 use async_nats::{HeaderMap, Request, RequestErrorKind, StatusCode};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
-use quartermaster_actors::link::fake::FakeCredentials;
-use quartermaster_actors::link::{
+use quartermaster_actors::broker::fake::FakeCredentials;
+use quartermaster_actors::broker::{
     Attempt, Broker as _, BrokerClient, BucketSpec, NatsBroker, ServerAddress, Session, ValueWatch,
 };
 use quartermaster_test_support::broker::{Broker, BrokerOptions};

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, Stream, StreamExt as _, TryFutureExt as _, TryStreamExt as _};
-use quartermaster_actors::link::{
+use quartermaster_actors::broker::{
     BrokerClient, BucketFault, BucketFound, BucketSpec, BucketValue, ClientFuture, CreateFailure, Headers,
     Items, PublishFault, RawMessage, ServerAddress, Session, SessionFuture, ValueWatch,
 };

@@ -1,0 +1,394 @@
+//! Computes the limit of the canary rollout: how many new servers may be unconfirmed, and when provisioning pauses.
+//! The loop that grants slots (`mod.rs`) enforces it. The results come from the servers' records, so a pause
+//! ends by itself when its missing servers come back.
+//!
+//! Each *revision* (a version of helper and configuration) has its own [`CanaryLimit`]. The limit is four times the
+//! number of new servers that were confirmed within the last `confirm_within`, and at least `canary`. So it shrinks
+//! again when that evidence gets old, because the inventory or a helper's data may have changed unnoticed. Provisioning
+//! pauses if more than the share `pause_at` are *lost*, that is, did not come into service. A single lost server never
+//! causes a pause.
+//!
+//! During a pause, single servers are tried as *probes*, and `canary` successes in a row end the pause. A revision
+//! only gets probes if the machines are the likely cause:
+//!
+//! - The revision is *proven*: it was within `pause_at` after `PROVEN_AFTER` new servers, or as many renewals.
+//! - Or each lost server never answered `configure`, or got a configuration with which another server works, apart
+//!   from its name and credentials.
+//!
+//! Broken machines tend to come in batches, so the probe is the server whose name differs most from those of the lost
+//! ones. The first probe starts `confirm_within` after the latest loss. That wait doubles with each failed probe, up
+//! to an hour.
+//!
+//! `canary`, `pause_at`, `confirm_within` and `max_unconfirmed` are keys of the section `staging`. `confirm_within`
+//! is the time that a server has to come into service, and `max_unconfirmed` is the highest limit.
+//!
+//! For example, five confirmations raise the limit to 20, and 20 more raise it to 100. With `pause_at` of 10%,
+//! two lost servers among the first ten results pause provisioning.
+//!
+//! A *change* is one provisioning of a server, and its result is under way, confirmed or lost. `ChangeResults` is a
+//! sliding window with at most one result for each server, ordered by when the changes began. It keeps the latest 200
+//! finished results, and all that are under way. A result's `at` is the time at which it got its outcome.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+
+use quartermaster_common::backoff::Backoff;
+use quartermaster_kit::time::rounded;
+use quartermaster_proto::choria::Identity;
+
+use crate::servers::counted;
+use crate::servers::record::ServerChange;
+use crate::servers::results::{ChangeOutcome, ChangeResult, ChangeResults};
+use crate::servers::settings::StagingSettings;
+use crate::servers::time::UnixMillis;
+
+/// Number of remembered revisions.
+const MAX_REVISIONS: usize = 32;
+/// Number of servers that the reason of a pause names.
+const NAMED: usize = 5;
+/// A revision is proven once it was within `pause_at` over this many servers.
+const PROVEN_AFTER: usize = 20;
+/// Each recent confirmation allows this many unconfirmed servers.
+const SLOTS_PER_CONFIRMATION: usize = 4;
+/// The longest backoff after probes have failed.
+const MAX_PROBE_DELAY: Duration = Duration::from_hours(1);
+
+/// How many new servers may be configured with a revision now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Clearance {
+    /// This many servers may be unconfirmed.
+    Open(usize),
+    /// The revision is paused, but one server may test whether the pause can end.
+    Probe,
+    Paused,
+}
+
+/// The number of bytes with which both names begin.
+fn common_prefix(one: &Identity, other: &Identity) -> usize {
+    let pairs = one.as_str().bytes().zip(other.as_str().bytes());
+    pairs.take_while(|(a, b)| a == b).count()
+}
+
+/// The canary limit of one revision of helper and configuration, with the results from which it follows.
+#[derive(Debug)]
+pub(crate) struct CanaryLimit {
+    revision: String,
+    results: ChangeResults,
+    /// The new servers that were recently confirmed, by time. There may be more of them than `results` keeps.
+    confirmations: BTreeSet<(UnixMillis, Identity)>,
+    /// The revision has worked for enough servers to get probes during a pause.
+    pub is_proven: bool,
+}
+
+/// The automatic pause of a revision with which too many servers did not come into service.
+pub(crate) struct CanaryPause<'a> {
+    /// The limit and the results of the paused revision.
+    pub brake: &'a CanaryLimit,
+    /// The reason for the pause, for operators.
+    pub pause_cause: String,
+}
+
+/// The counts of a revision's results at one moment.
+#[derive(Default)]
+struct Tally {
+    confirmed: usize,
+    lost: usize,
+    /// Under way for longer than any confirmed server took.
+    slow: usize,
+}
+
+impl CanaryLimit {
+    fn tally(&self, now: UnixMillis, settings: &StagingSettings) -> Tally {
+        let confirmed = self.results.values().filter(|result| result.is_confirmed());
+        let times = confirmed.clone().map(|result| result.at.since(result.change.started));
+        // A server that turned up after it was lost says nothing about the usual time. Until a time is known,
+        // all open changes count as slow.
+        let slowest = times.filter(|took| *took <= settings.confirm_within).max();
+        let is_slow = |result: &&ChangeResult| {
+            result.is_under_way() && Some(now.since(result.change.started)) > slowest
+        };
+
+        Tally {
+            confirmed: confirmed.count(),
+            lost: self.results.lost(),
+            slow: self.results.values().filter(is_slow).count(),
+        }
+    }
+
+    /// How many servers may be unconfirmed.
+    pub(crate) fn limit(&self, now: UnixMillis, settings: &StagingSettings) -> usize {
+        let recent =
+            self.confirmations.iter().filter(|(at, _)| now.since(*at) < settings.confirm_within).count();
+
+        // A loss only shows after `confirm_within`. Until then, the confirmations of a revision that works for most
+        // servers would raise the limit without end. So they are no evidence while the slow servers would cause a pause.
+        let Tally { confirmed, lost, slow } = self.tally(now, settings);
+        if settings.is_too_many(lost + slow, confirmed.max(recent) + lost + slow) {
+            return settings.initial_limit();
+        }
+        (recent * SLOTS_PER_CONFIRMATION).max(settings.canary).min(settings.max_unconfirmed)
+    }
+
+    /// Ends a pause after enough probes, drops old confirmations, and notices when the revision is proven.
+    fn advance(&mut self, now: UnixMillis, settings: &StagingSettings) {
+        // After `canary` confirmed probes in a row, the losses before them no longer count.
+        if let Some(from) = self.results.latest_streak(settings.canary, |result| result.change.is_probe) {
+            self.start_over(from);
+        }
+        self.drop_confirmations_before(now - settings.confirm_within);
+
+        if !self.is_proven {
+            let Tally { confirmed, lost, slow } = self.tally(now, settings);
+            // `is_too_many(bad, all)`: at least two results are bad, and more than the share `pause_at`.
+            let is_in_doubt = settings.is_too_many(lost + slow, confirmed + lost + slow);
+            self.is_proven = confirmed + lost >= PROVEN_AFTER && !is_in_doubt;
+        }
+    }
+
+    /// Disregards the finished changes that began before `from`, and the confirmations until then. Does nothing if they
+    /// are disregarded already, so every `advance` may repeat the call.
+    fn start_over(&mut self, from: UnixMillis) {
+        if self.results.start_over(from) {
+            self.drop_confirmations_before(from);
+        }
+    }
+
+    fn drop_confirmations_before(&mut self, time: UnixMillis) {
+        while self.confirmations.first().is_some_and(|(at, _)| *at < time) {
+            self.confirmations.pop_first();
+        }
+    }
+
+    /// Whether probes are allowed, because the losses are probably temporary or caused by the machines.
+    pub(crate) fn may_probe(&self) -> bool {
+        let mut losses = self.results.values().filter(|result| result.is_lost());
+        self.is_proven || losses.all(|loss| loss.is_configuration_blameless)
+    }
+
+    /// How many new servers this revision may have unconfirmed now, or whether it is paused.
+    pub(crate) fn clearance(&self, now: UnixMillis, settings: &StagingSettings) -> Clearance {
+        if self.results.lost() == 0 {
+            return Clearance::Open(self.limit(now, settings));
+        }
+
+        let Tally { confirmed, lost, slow } = self.tally(now, settings);
+        if settings.is_too_many(lost, confirmed + lost) {
+            let is_due = self.may_probe() && self.next_probe(settings).is_some_and(|at| at <= now);
+            return if is_due { Clearance::Probe } else { Clearance::Paused };
+        }
+
+        // A lost server has freed its slot. If the slow servers would cause a pause once they are lost too, the limit
+        // shrinks by those slots, so that no further servers take them while the pause is impending.
+        let withheld = if settings.is_too_many(lost + slow, confirmed + lost + slow) { lost } else { 0 };
+        Clearance::Open(self.limit(now, settings).saturating_sub(withheld))
+    }
+
+    /// When the next probe may begin: at once after a success, and with exponential backoff after failures. `None`
+    /// while a probe is in progress.
+    fn next_probe(&self, settings: &StagingSettings) -> Option<UnixMillis> {
+        let probes = self.results.values().rev().take_while(|result| result.change.is_probe);
+        match probes.clone().next() {
+            Some(last) if last.is_under_way() => return None,
+            Some(last) if last.is_confirmed() => return Some(last.at),
+            _ => {}
+        }
+
+        let failed = u32::try_from(probes.take_while(|result| result.is_lost()).count()).unwrap_or(u32::MAX);
+        let delay = Backoff { first: settings.confirm_within, cap: MAX_PROBE_DELAY }.delay(failed);
+        let last_loss =
+            self.results.values().filter(|result| result.is_lost()).map(|result| result.at).max()?;
+        Some(last_loss + delay)
+    }
+
+    /// How much of its name a machine shares with the latest lost ones. Broken machines tend to come in
+    /// batches, so one that shares little is the better probe.
+    pub(crate) fn name_similarity(&self, host: &Identity) -> usize {
+        let mut name_similarity = 0;
+        for (age, (lost, _)) in self.lost().take(NAMED).enumerate() {
+            // The latest loss weighs most.
+            name_similarity += common_prefix(lost, host) * (NAMED - age);
+        }
+        name_similarity
+    }
+
+    /// The servers that did not come into service, with their reasons, the latest first.
+    pub(crate) fn lost(&self) -> impl Iterator<Item = (&Identity, &str)> {
+        self.results.iter().rev().filter_map(|(host, result)| match &result.outcome {
+            ChangeOutcome::Lost(why) => Some((host, why.as_str())),
+            _ => None,
+        })
+    }
+
+    /// The reason for pausing this revision, for operators. `None` if its losses are within `pause_at`.
+    pub(crate) fn pause_cause(&self, now: UnixMillis, settings: &StagingSettings) -> Option<String> {
+        if self.results.lost() == 0 {
+            return None;
+        }
+
+        let Tally { confirmed, lost, .. } = self.tally(now, settings);
+        let all = confirmed + lost;
+        if !settings.is_too_many(lost, all) {
+            return None;
+        }
+
+        let revision = &self.revision;
+        let (_, why) = self.lost().next()?;
+        let names = self.lost().take(NAMED).map(|(host, _)| host.as_str()).collect::<Vec<_>>().join(", ");
+        Some(format!(
+            "{lost} of the last {all} servers provisioned with revision {revision} are not in service, such as \
+             {names} ({why})"
+        ))
+    }
+
+    /// Tells operators how the pause ends.
+    pub(crate) fn advice(&self, settings: &StagingSettings) -> String {
+        if self.may_probe() {
+            let explanation = if self.is_proven {
+                "This revision has worked before"
+            } else {
+                "The fault seems to be with those machines"
+            };
+            let wait = rounded(settings.confirm_within);
+            let good_ones_end = counted(settings.canary, "success in a row ends", "successes in a row end");
+            format!(
+                "{explanation}, so provisioning is retried after {wait}, one server at a time; {good_ones_end} \
+                the pause"
+            )
+        } else {
+            "Correct the rules or the helper, or run `quartermaster resume --reason REASON`".to_owned()
+        }
+    }
+}
+
+/// The canary limits of the recent revisions.
+#[derive(Debug, Default)]
+pub(crate) struct CanaryLimits {
+    settings: StagingSettings,
+    /// Ordered by use, with the latest revision at the back.
+    all: VecDeque<CanaryLimit>,
+    /// When the newest change began.
+    newest: UnixMillis,
+    /// When an operator last ran `resume`.
+    resumed: UnixMillis,
+}
+
+impl CanaryLimits {
+    pub(crate) fn new(settings: StagingSettings) -> Self {
+        Self { settings, ..Self::default() }
+    }
+
+    pub(crate) fn get(&self, revision: &str) -> Option<&CanaryLimit> {
+        self.all.iter().rfind(|canary| canary.revision == revision)
+    }
+
+    /// The limits of all revisions that begin with this digest of the rules or the helper and our settings.
+    pub(crate) fn of_digest(&self, digest: &str) -> impl Iterator<Item = &CanaryLimit> {
+        self.all.iter().filter(move |canary| canary.revision.starts_with(digest))
+    }
+
+    /// Whether any revision counts this server as lost.
+    pub(crate) fn counts_loss(&self, host: &Identity) -> bool {
+        self.all.iter().any(|canary| canary.results.get(host).is_some_and(ChangeResult::is_lost))
+    }
+
+    /// The revision that was used last among those with this digest of helper and configuration. A revision
+    /// begins with its digest, and the helper may add to that.
+    pub(crate) fn latest(&self, digest: &str) -> String {
+        let canary = self.all.iter().rfind(|canary| canary.revision.starts_with(digest));
+        canary.map_or(digest, |canary| &canary.revision).to_owned()
+    }
+
+    /// Makes this the latest revision.
+    pub(crate) fn set_latest(&mut self, revision: &str) {
+        let position = self.all.iter().rposition(|canary| canary.revision == revision);
+        let known = position.and_then(|index| self.all.remove(index));
+        let canary = known.unwrap_or_else(|| self.new_canary_limit(revision));
+
+        self.all.push_back(canary);
+        while self.all.len() > MAX_REVISIONS {
+            self.all.pop_front();
+        }
+    }
+
+    fn new_canary_limit(&self, revision: &str) -> CanaryLimit {
+        let mut results = ChangeResults::default();
+        results.start_over(self.resumed);
+
+        CanaryLimit {
+            revision: revision.to_owned(),
+            results,
+            confirmations: BTreeSet::new(),
+            is_proven: false,
+        }
+    }
+
+    /// Registers the revision of a change. Changes may arrive in any order, and the revision of the newest one is the
+    /// latest.
+    pub(crate) fn note(&mut self, change: &ServerChange) {
+        if change.started >= self.newest {
+            self.newest = change.started;
+            self.set_latest(&change.revision);
+        } else if self.get(&change.revision).is_none() && self.all.len() < MAX_REVISIONS {
+            // An older change must not make its revision the latest, so the new entry moves to the front.
+            self.set_latest(&change.revision);
+            self.all.rotate_right(1);
+        }
+    }
+
+    /// Marks a revision as proven if it has renewed enough servers, even if it has provisioned few new ones.
+    pub(crate) fn note_renewals(&mut self, revision: &str, renewals: &ChangeResults) {
+        let unproven = self.all.iter_mut().rfind(|canary| canary.revision == revision && !canary.is_proven);
+        let Some(canary) = unproven else { return };
+
+        let own = renewals.values().filter(|result| result.change.revision == revision);
+        let confirmed = own.clone().filter(|result| result.is_confirmed()).count();
+        let lost = own.filter(|result| result.is_lost()).count();
+        canary.is_proven = confirmed >= PROVEN_AFTER && !self.settings.is_too_many(lost, confirmed + lost);
+    }
+
+    /// Sets the result of a server's latest provisioning as a new server.
+    ///
+    /// Its earlier confirmations still count, but a loss or an open change is withdrawn from every revision. That is
+    /// how a pause ends when lost servers come back.
+    pub(crate) fn set(&mut self, host: &Identity, result: Option<ChangeResult>) {
+        let mut was_unconfirmed = false;
+        for canary in &mut self.all {
+            if canary.results.get(host).is_some_and(|old| !old.is_confirmed()) {
+                canary.results.remove(host);
+                was_unconfirmed = true;
+            }
+        }
+
+        let Some(result) = result else { return };
+        let revision = &result.change.revision;
+        self.note(&result.change);
+        let Some(canary) = self.all.iter_mut().rfind(|canary| canary.revision == *revision) else { return };
+        // Each change records whether its revision was proven when it began, so that `is_proven` can be restored from
+        // the records.
+        canary.is_proven |= result.change.is_proven;
+
+        // A record is reported again whenever it changes, but one confirmation must only raise the limit once.
+        let is_known =
+            canary.results.get(host).is_some_and(|old| old.change.started == result.change.started);
+        // A record that is read from storage was never seen unconfirmed. Its `at` is no confirmation if it is long after
+        // the change, but the time when the server became absent or came back.
+        let is_prompt = result.at.since(result.change.started) <= 2 * self.settings.confirm_within;
+        let is_new_confirmation = result.is_confirmed() && !is_known && (was_unconfirmed || is_prompt);
+
+        let at = result.at;
+        // False if the change began before the latest `start_over`.
+        let is_counted = canary.results.insert(host, result);
+        if is_counted && is_new_confirmation {
+            canary.confirmations.insert((at, host.clone()));
+        }
+    }
+
+    /// Updates all limits for the results so far. `resumed` is when an operator last ran `resume`.
+    pub(crate) fn advance(&mut self, now: UnixMillis, resumed: UnixMillis) {
+        self.resumed = resumed;
+        for canary in &mut self.all {
+            canary.start_over(resumed);
+            canary.advance(now, &self.settings);
+        }
+    }
+}

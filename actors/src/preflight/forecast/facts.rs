@@ -1,0 +1,459 @@
+//! Fetches the current facts of running servers, and runs their preflight checks with them. `mod.rs` passes every
+//! batch through `check_cases`.
+//!
+//! Facts can change after provisioning, so the stored ones may predict the wrong result. A server is only asked if
+//! the rules, the helper or a step read facts, and if it reads no other fact files than in provisioning mode, whose
+//! facts the check has to predict. `fact_store.rs` caches the answers.
+//!
+//! Current facts may be forged, so they only affect the result of their own server. They are merged into a temporary
+//! copy of its snapshot, and never reach its record, on which rollback and admission rely. A failure that doesn't
+//! occur with the stored facts gets the reason `facts_changed`, which still allows emergency renewal.
+//!
+//! In this file, an `inventory` value is the reply to Choria's `rpcutil#inventory`, which contains the facts. The
+//! *inventory service* and `InventoryOutage` are unrelated, and mean the service in which the rules look servers up.
+//!
+//! A `Rehearsal` is the result of a preflight check, and the `rehearser` runs the checks. A *case* is the input of one:
+//! a server's name and its encrypted snapshot. `records.read()` takes the lock on the rollout's state.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use quartermaster_kit::json;
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::choria::evidence::AdmissionFacts;
+use serde_json::value::{RawValue, to_raw_value};
+use tokio::time::{Instant, timeout_at};
+
+use super::Outlook;
+use super::fact_store::{CurrentFacts, FactEntry, FetchResult, LastFetch};
+use super::port::{RehearsalCase, RehearsalPort};
+use super::results::CheckTrigger;
+use crate::digest::short_digest;
+use crate::model::conditions::{ConditionKind, FactsVersion, InventoryOutage};
+use crate::model::{Rehearsal, RehearsalReason};
+use crate::servers::record::RecordPhase;
+use crate::servers::running::{FactReader, InventoryAnswer, PingResult};
+use crate::servers::time::UnixSeconds;
+use crate::snapshot::{SealedSnapshot, ServerSnapshot, SnapshotKeys};
+
+/// Maximum number of open requests. Each reply may have up to 1 MiB.
+const AT_ONCE: usize = 64;
+/// How long one server has to answer, and all servers of one batch together.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const BATCH_WITHIN: Duration = Duration::from_secs(4);
+/// When the facts of a blocked server are fetched again: if an operator waits, and otherwise.
+const URGENT_REFETCH_AFTER: Duration = Duration::from_secs(5);
+const REFETCH_AFTER: Duration = Duration::from_mins(1);
+/// When a server that has refused is asked again, unless `diff` does so. Choria logs each refusal.
+const REFUSAL_LASTS: Duration = Duration::from_mins(10);
+
+/// The fields of a JSON object. Their values stay as text, so that numbers keep their digits.
+type RawFields = BTreeMap<String, Box<RawValue>>;
+
+/// Whether the result blocks the server's renewal, and other facts might change that.
+pub(super) fn is_blocked_by_facts(found: &Rehearsal) -> bool {
+    // The digest is zero unless the check has used current facts that differ from the stored ones. `Decided` is the
+    // condition "the rules or the helper produce a usable configuration".
+    let has_changed_facts = found.checks.facts_digest() != 0;
+    let mut reasons = found.checks.problems.iter().map(|(reason, _)| *reason);
+
+    // `reason.may_depend_on_facts()` says that facts can cause this kind of failure at all. `reads_facts` lists the
+    // conditions whose checks may have read this server's facts. `depends_on_facts` requires both, and excludes a
+    // lookup that failed in an outage of the inventory service.
+    reasons.any(|reason| found.checks.depends_on_facts(reason))
+        || (found.shuts_down() && found.checks.reads_facts.contains(&ConditionKind::Decided))
+        || (found.would_fail() && has_changed_facts)
+}
+
+/// Why the rules or the helper produce no usable configuration for the server, if that reason can depend on facts.
+fn decision_failure(found: &Rehearsal) -> Option<RehearsalReason> {
+    let mut reasons = found.checks.problems.iter().map(|(reason, _)| *reason);
+    reasons
+        .find(|reason| ConditionKind::of(*reason) == ConditionKind::Decided && reason.may_depend_on_facts())
+}
+
+/// Whether only a second check, on the stored facts, can tell if the current facts are the cause.
+fn needs_comparison(found: &Rehearsal) -> bool {
+    // A rate limit of the inventory service has nothing to do with the server.
+    let is_limited = found.checks.outage == Some(InventoryOutage::Limited);
+    let is_blocked = found.shuts_down() || decision_failure(found).is_some();
+    found.checks.facts_digest() != 0 && is_blocked && !is_limited
+}
+
+/// Changes the reason to `facts_changed` for a failure or shutdown that occurs with the current facts, but not with
+/// the stored ones.
+fn attribute_to_facts(host: &Identity, mut current: Rehearsal, stored: &Rehearsal) -> Rehearsal {
+    let changed =
+        |detail: &str| (RehearsalReason::FactsChanged, format!("the server's facts have changed: {detail}"));
+    let failure = decision_failure(&current).filter(|reason| Some(*reason) != decision_failure(stored));
+
+    if current.shuts_down() && !stored.shuts_down() {
+        // `changes` lists what reprovisioning would change, and here its only entry is the shutdown. Replace that with
+        // a failure that names the facts.
+        current.changes.clear();
+        current.checks.problems.push(changed("would be shut down"));
+    } else if let Some(problem) =
+        current.checks.problems.iter_mut().find(|(reason, _)| Some(*reason) == failure)
+    {
+        *problem = changed(&problem.1);
+        // The failure now counts as this server's own. With `outage` set, `results.rs` would treat it as one of the
+        // inventory service, and might postpone the result.
+        current.checks.outage = None;
+    }
+    Rehearsal::of_checks(current.checks, current.changes, host.as_str())
+}
+
+/// The facts in an `inventory` reply. `None` if the reply is invalid.
+fn facts_in(inventory: &str) -> Option<RawFields> {
+    let outputs: BTreeMap<String, &RawValue> = serde_json::from_str(inventory).ok()?;
+    let facts: Option<RawFields> = serde_json::from_str(outputs.get("facts")?.get()).ok()?;
+    Some(facts.unwrap_or_default())
+}
+
+/// The facts that are new, or have another value than in the stored inventory.
+fn changed_facts(stored: &str, mut current: Box<RawValue>) -> Option<RawFields> {
+    // As during provisioning, only admission may see the host key attestation and the invitation.
+    AdmissionFacts::take_from(&mut current);
+
+    let stored = facts_in(stored).unwrap_or_default();
+    let mut facts = facts_in(current.get())?;
+    facts.retain(|name, value| stored.get(name).is_none_or(|stored| stored.get() != value.get()));
+    Some(facts)
+}
+
+/// Merges the changed facts into the stored `inventory` reply. Other facts stay, because a running server may read
+/// fewer fact files than one in provisioning mode.
+fn overlay(stored: &str, changed: RawFields) -> Option<String> {
+    let mut facts = facts_in(stored).unwrap_or_default();
+    facts.extend(changed);
+
+    let mut outputs: RawFields = serde_json::from_str(stored).ok()?;
+    outputs.insert("facts".to_owned(), to_raw_value(&facts).ok()?);
+    serde_json::to_string(&outputs).ok()
+}
+
+/// The label that ties encrypted facts to their server.
+fn label(host: &Identity) -> String {
+    format!("current facts of {host}")
+}
+
+/// A copy of the snapshot with the changed facts, which `changed` has in encrypted form. `None` if they are too large
+/// for it.
+fn snapshot_with(
+    keys: &SnapshotKeys,
+    host: &Identity,
+    mut snapshot: ServerSnapshot,
+    changed: &str,
+) -> Option<SealedSnapshot> {
+    let inventory = overlay(&snapshot.input.inventory, keys.open_part(&label(host), changed)?)?;
+    // Wipes the old facts from memory before they are replaced.
+    snapshot.drop_facts();
+    snapshot.input.inventory = inventory;
+    // No check needs the configuration for a rollback.
+    snapshot.reply = None;
+
+    let sealed = keys.seal(host, &mut snapshot)?;
+    // `seal` drops facts that are too large.
+    snapshot.has_facts().then_some(sealed)
+}
+
+impl Outlook {
+    /// Fetches the facts of servers that an operator has asked about.
+    pub(crate) async fn fetch_facts(&self, hosts: &[Identity]) {
+        let Some(rehearser) = &self.settings.rehearser else { return };
+
+        // `edition` returns a version string of the rules, which we don't need. As a side effect it reloads changed
+        // rules, which may have begun to read facts.
+        rehearser.edition().await;
+        self.fetch_where(hosts, |_, _| true).await;
+    }
+
+    /// Fetches the facts of the servers that are about to be reprovisioned.
+    pub(crate) async fn fetch_candidate_facts(&self, hosts: &[Identity]) {
+        let has_refused = |entry: &FactEntry| {
+            entry.last_fetch == LastFetch::Unavailable && !self.is_older(entry, REFUSAL_LASTS)
+        };
+        self.fetch_where(hosts, |_, entry| !entry.is_some_and(has_refused)).await;
+    }
+
+    /// Runs the preflight check of each server with the latest facts that we have or can fetch. Returns the results in
+    /// the same order.
+    ///
+    /// Most servers are not asked for their facts:
+    ///
+    /// 1. Facts are fetched first if they may have blocked the server's last check, if the server is about to be
+    ///    reprovisioned, or if the cache has evicted them to make room (`is_evicted`).
+    /// 2. All servers are checked with the cached facts, or else with the stored ones.
+    /// 3. Servers that may now be blocked by their facts are asked, and are checked again if the facts differ.
+    pub(super) async fn check_cases(
+        &self,
+        rehearser: &dyn RehearsalPort,
+        trigger: CheckTrigger,
+        cases: &[RehearsalCase],
+    ) -> Vec<Rehearsal> {
+        let hosts: Vec<_> = cases.iter().map(|case| case.host.clone()).collect();
+        let is_wanted = |host: &Identity, entry: Option<&FactEntry>| {
+            let was_blocked =
+                self.records.read().records.preflight_results.get(host).is_some_and(is_blocked_by_facts);
+            let is_needed = was_blocked
+                || trigger == CheckTrigger::BeforeReprovision
+                || entry.is_some_and(|entry| entry.is_evicted);
+            is_needed && self.may_refetch(host, entry, trigger)
+        };
+        self.fetch_where(&hosts, is_wanted).await;
+        let mut results = self.check_with_known_facts(rehearser, trigger, cases).await;
+
+        // Outdated facts must not block a server, so fetch the facts of those that have only just failed, and check
+        // them again if the facts differ.
+        let blocked = cases.iter().zip(&results).filter(|(_, found)| is_blocked_by_facts(found));
+        let blocked: Vec<_> = blocked.map(|(case, _)| case.host.clone()).collect();
+        let asked = self.fetch_where(&blocked, |host, entry| self.may_refetch(host, entry, trigger)).await;
+
+        let mut repeated = Vec::new();
+        for (case, found) in cases.iter().zip(&mut results).filter(|(case, _)| asked.contains(&case.host)) {
+            let version =
+                self.facts.lock().get(&case.host).and_then(|entry| Some(entry.facts.as_ref()?.version));
+            // The facts are the same as in the check, so the result stays, and only notes when they were fetched.
+            if version.map_or(0, |version| version.digest) == found.checks.facts_digest() {
+                *found = found.clone().with_current_facts(version, case.host.as_str());
+            } else {
+                repeated.push((case.clone(), found));
+            }
+        }
+
+        let (cases, places): (Vec<_>, Vec<_>) = repeated.into_iter().unzip();
+        let repeated = self.check_with_known_facts(rehearser, trigger, &cases).await;
+        for (place, found) in places.into_iter().zip(repeated) {
+            *place = found;
+        }
+        results
+    }
+
+    /// Checks the servers with their cached facts, without fetching any. A server that may be blocked by changed
+    /// facts is checked again with the stored ones, to find the cause.
+    async fn check_with_known_facts(
+        &self,
+        rehearser: &dyn RehearsalPort,
+        trigger: CheckTrigger,
+        stored: &[RehearsalCase],
+    ) -> Vec<Rehearsal> {
+        if stored.is_empty() {
+            return Vec::new();
+        }
+
+        let overlaid = |case: &RehearsalCase| match self.case_with_current_facts(rehearser.keys(), case) {
+            Some((case, version)) => (case, Some(version)),
+            None => (case.clone(), None),
+        };
+        let (cases, versions): (Vec<_>, Vec<_>) = stored.iter().map(overlaid).unzip();
+        // `rehearse_calls` adds the checks that are too costly for a whole fleet.
+        let mut results = match trigger {
+            CheckTrigger::BeforeReprovision => rehearser.rehearse_calls(&cases).await,
+            CheckTrigger::Background | CheckTrigger::OnDemand => rehearser.rehearse(&cases).await,
+        };
+        self.accept_confirmed_brokers(&cases, &mut results);
+
+        let mut in_doubt = Vec::new();
+        for ((case, version), found) in stored.iter().zip(versions).zip(&mut results) {
+            if version.is_some() {
+                *found = found.clone().with_current_facts(version, case.host.as_str());
+            }
+            if needs_comparison(found) {
+                in_doubt.push((case.clone(), found));
+            }
+        }
+
+        let (cases, places): (Vec<_>, Vec<_>) = in_doubt.into_iter().unzip();
+        if !cases.is_empty() {
+            let mut with_stored_facts = rehearser.rehearse(&cases).await;
+            self.accept_confirmed_brokers(&cases, &mut with_stored_facts);
+            for ((case, place), stored) in cases.iter().zip(places).zip(with_stored_facts) {
+                *place = attribute_to_facts(&case.host, place.clone(), &stored);
+            }
+        }
+        results
+    }
+
+    /// The case with the server's cached facts merged in, and their version. `None` if only the stored facts are
+    /// known.
+    fn case_with_current_facts(
+        &self,
+        keys: &SnapshotKeys,
+        case: &RehearsalCase,
+    ) -> Option<(RehearsalCase, FactsVersion)> {
+        let entry = self.facts.lock().get(&case.host)?.clone();
+        let stored = keys.open(&case.host, case.snapshot.as_ref()?)?;
+        if stored.taken != entry.stored_at {
+            // The server has been provisioned since.
+            self.facts.lock().remove(&case.host);
+            return None;
+        }
+
+        let CurrentFacts { version, changed } = entry.facts?;
+        let snapshot = match changed {
+            Some(changed) => Some(snapshot_with(keys, &case.host, stored, &changed)?),
+            None => case.snapshot.clone(),
+        };
+        Some((RehearsalCase { host: case.host.clone(), snapshot }, version))
+    }
+
+    /// Whether the server was last asked for its facts at least `age` ago.
+    fn is_older(&self, entry: &FactEntry, age: Duration) -> bool {
+        let now = self.records.now_ms();
+        // The clock may have been set back.
+        now < entry.asked_at || now.since(entry.asked_at) >= age
+    }
+
+    /// Whether a check may ask the server for its facts, without an operator having asked for that.
+    ///
+    /// The trigger `OnDemand` means that an operator is waiting, or that renewal is choosing its candidates.
+    /// `Unavailable` means that the server has refused, or that its reply could not be used.
+    fn may_refetch(&self, host: &Identity, entry: Option<&FactEntry>, trigger: CheckTrigger) -> bool {
+        let is_due = entry.is_none_or(|entry| match entry.last_fetch {
+            LastFetch::Answered if entry.is_evicted => true,
+            LastFetch::Answered if trigger == CheckTrigger::OnDemand => {
+                self.is_older(entry, URGENT_REFETCH_AFTER)
+            }
+            LastFetch::Answered | LastFetch::NoAnswer => self.is_older(entry, REFETCH_AFTER),
+            LastFetch::Unavailable | LastFetch::OtherFiles => self.is_older(entry, REFUSAL_LASTS),
+        });
+        // A *silent* server did not answer the last ping or fleet scan.
+        is_due && !self.records.read().is_silent(host)
+    }
+
+    /// Fetches the facts of the selected servers, if they are in service and their check reads facts. Returns the
+    /// servers that were asked.
+    async fn fetch_where(
+        &self,
+        hosts: &[Identity],
+        selects: impl Fn(&Identity, Option<&FactEntry>) -> bool,
+    ) -> Vec<Identity> {
+        let Some(reader) = &self.settings.fact_reader else { return Vec::new() };
+
+        let is_asked = |host: &&Identity| {
+            let entry = self.facts.lock().get(host).cloned();
+            let is_serving = self.records.read().records.phase(host) == Some(RecordPhase::Serving);
+            is_serving && selects(host, entry.as_ref()) && (reader.are_facts_read)(host)
+        };
+        let asked: Vec<_> = hosts.iter().filter(is_asked).cloned().collect();
+
+        let end = Instant::now() + BATCH_WITHIN;
+        let fetches: Vec<_> = asked.iter().map(|host| self.fetch(host, end)).collect();
+        futures::stream::iter(fetches).buffer_unordered(AT_ONCE).count().await;
+        asked
+    }
+
+    /// Fetches one server's facts, and caches those that differ from the stored ones.
+    async fn fetch(&self, host: &Identity, batch_end: Instant) {
+        let Some(keys) = self.settings.rehearser.as_ref().map(|rehearser| rehearser.keys()) else { return };
+        let Ok(Some(sealed)) = self.snapshot_with_facts(host).await else { return };
+        let Some(stored) = keys.open(host, &sealed) else { return };
+
+        if stored.may_read_other_fact_files() {
+            let now = self.records.now_ms();
+            return self.facts.lock().record(host, stored.taken, FetchResult::OtherFiles, now);
+        }
+
+        let answer = if !stored.has_facts() {
+            // Without stored facts to merge into, those that only exist in provisioning mode might be missing. So the
+            // server is not asked. `Refused` is borrowed for its effect: the facts count as `Unavailable`.
+            InventoryAnswer::Refused
+        } else if Instant::now() < batch_end {
+            let end = batch_end.min(Instant::now() + ANSWER_WITHIN);
+            timeout_at(end, self.ask_for_inventory(host)).await.unwrap_or(InventoryAnswer::None)
+        } else {
+            InventoryAnswer::None
+        };
+
+        let now = self.records.now_ms();
+        let current_facts = |inventory| {
+            let changed = changed_facts(&stored.input.inventory, inventory)?;
+            if changed.is_empty() {
+                let version = FactsVersion { fetched_ms: now.0, digest: 0 };
+                return Some(CurrentFacts { version, changed: None });
+            }
+
+            // At least 1, because 0 means that no fact differs.
+            let digest = short_digest(&json::to_secret_bytes(&changed)).max(1);
+            let sealed = keys.seal_part(&label(host), &changed)?;
+            // Facts that can't be decrypted again exceed the size limit.
+            keys.open_part::<RawFields>(&label(host), &sealed)?;
+            Some(CurrentFacts {
+                version: FactsVersion { fetched_ms: now.0, digest },
+                changed: Some(sealed.into()),
+            })
+        };
+        let result = match answer {
+            InventoryAnswer::Inventory(inventory) => {
+                current_facts(inventory).map_or(FetchResult::Unavailable, FetchResult::Facts)
+            }
+            InventoryAnswer::Refused => FetchResult::Unavailable,
+            InventoryAnswer::None => FetchResult::NoAnswer,
+        };
+        self.facts.lock().record(host, stored.taken, result, now);
+    }
+
+    async fn ask_for_inventory(&self, host: &Identity) -> InventoryAnswer {
+        // The configuration may have renamed the server. The ping finds the connection (`route`) on which it answers.
+        let running = self.records.read().records.running_name(host);
+        match self.records.ping(&running).await {
+            PingResult::Answered { route, .. } => FactReader::inventory(&running, route).await,
+            PingResult::Silent | PingResult::Unknown => InventoryAnswer::None,
+        }
+    }
+
+    /// Drops the facts of servers that have no record any more.
+    pub(super) fn prune_facts(&self) {
+        let mut hosts = self.facts.lock().hosts();
+        hosts.retain(|host| self.records.read().records.get(host).is_none());
+
+        for host in hosts {
+            self.facts.lock().remove(&host);
+        }
+    }
+
+    /// One warning for each of these servers whose result depends on facts, and had to use the stored ones.
+    pub(crate) fn stored_facts_warnings(&self, hosts: &[Identity]) -> Vec<String> {
+        let warning = |host: &Identity| {
+            let why = match self.facts.lock().get(host)?.last_fetch {
+                LastFetch::NoAnswer => "it did not answer the request for its current facts",
+                LastFetch::OtherFiles => {
+                    "its `plugin.yaml` lists fact files that it doesn't read in provisioning mode; see \
+                     docs/diff.md#current-facts"
+                }
+                LastFetch::Answered | LastFetch::Unavailable => {
+                    "its current facts could not be read; see docs/policies.md#let-quartermaster-read-facts"
+                }
+            };
+
+            let state = self.records.read();
+            let checks = &state.records.preflight_results.get(host)?.checks;
+            let stored_at = checks.stored_at.filter(|_| checks.uses_stored_facts())?;
+            let date = UnixSeconds(stored_at).date();
+            Some(format!("{host} was checked with its stored facts of {date}, because {why}"))
+        };
+        hosts.iter().filter_map(warning).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn current_facts_replace_stored_ones_by_name() {
+        let stored =
+            r#"{"collectives":["provisioning"],"facts":{"id":1.50,"os":{"major":8,"old":1},"zone":"a"}}"#;
+        let current = r#"{"collectives":["choria"],
+            "facts":{"id":1.50,"os":{"major":9},"rack":"r12","quartermaster_invitation":"secret"}}"#;
+
+        let changed = changed_facts(stored, RawValue::from_string(current.to_owned()).unwrap()).unwrap();
+
+        assert_eq!(changed.keys().collect::<Vec<_>>(), ["os", "rack"]);
+        assert_eq!(
+            overlay(stored, changed).unwrap(),
+            r#"{"collectives":["provisioning"],"facts":{"id":1.50,"os":{"major":9},"rack":"r12","zone":"a"}}"#
+        );
+    }
+}

@@ -1,0 +1,499 @@
+//! The renewal forecast: keeps the latest preflight check of every server up to date.
+//!
+//! A preflight check predicts what would happen if a server were reprovisioned now. The module `preflight` computes
+//! it from the server's *snapshot*, the encrypted copy of what the server reported and was sent. This module decides
+//! when checks run: in a background loop, when an operator asks, and just before renewal reprovisions a server. It
+//! also gives provisioning attempts and commands access to the snapshots.
+//!
+//! Results are only kept in memory. A *stale* result stays readable until the background loop replaces it. All
+//! results become stale when the *edition* changes: a string that covers the rules, their lookup table, the helper,
+//! our configuration and keys, the last restore from a backup, and whether this instance renews servers.
+//!
+//! A `Rehearsal` is the result of a check, and the `rehearser` runs the checks. `records.read()` and `records.change()`
+//! take the lock on the rollout's state. The *responsible* instance is the one that renews servers. The event
+//! `Resealed` only replaces the snapshot in a record.
+//!
+//! A check needs the server's Choria facts. *Stored* facts are those of its last provisioning, and are kept apart from
+//! the snapshot (`stored_facts.rs`). *Current* facts are fetched from the running server (`facts.rs`). The *inventory*
+//! is the lookup table of the rules, which is a file or an HTTP service.
+
+pub(crate) mod cache;
+mod departures;
+mod fact_store;
+mod facts;
+mod host_keys;
+mod losses;
+pub(crate) mod port;
+mod results;
+mod stored_facts;
+mod summary;
+mod sweep;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::{RemoteHandle, join_all};
+use parking_lot::Mutex;
+use quartermaster_common::threads::{cores, spawn, spawn_blocking};
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::helper::CallAuthority;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use self::fact_store::FactStore;
+use self::facts::is_blocked_by_facts;
+use self::port::{Decider, RehearsalCase, RehearsalPort};
+use self::results::{CheckTrigger, FinishedBatch};
+use self::stored_facts::ConversionPass;
+use self::summary::CachedOutlook;
+use self::sweep::{BatchTally, SweepPace};
+use crate::model::Rehearsal;
+use crate::servers::record::RecordEvent;
+use crate::servers::store::Records;
+use crate::servers::time::UnixMillis;
+use crate::servers::wiring::RolloutSettings;
+
+use crate::snapshot::{SealedSnapshot, ServerSnapshot};
+
+/// The pause between two batches in the background.
+const PAUSE: Duration = Duration::from_millis(250);
+/// The pause if nothing is stale, if checks use an HTTP service or the helper, and while servers are being
+/// provisioned.
+const LONG_PAUSE: Duration = Duration::from_secs(1);
+/// Number of servers in one batch.
+const BATCH: usize = 128;
+/// The size of a batch if checks use an HTTP service or the helper, and while provisioning is busy.
+const SMALL_BATCH: usize = 8;
+/// With more record changes than this between two batches, provisioning is busy and needs the CPU.
+const BUSY_RECORD_CHANGES: u64 = 300;
+/// The most threads that share a batch for which an operator waits.
+const MAX_THREADS: usize = 4;
+/// How often all servers are checked although no change is known.
+const ALL_EVERY: Duration = Duration::from_hours(24);
+/// The longest time between two samples. A sample rechecks a few servers to notice what no file shows, such as a
+/// change in DNS or an expiry.
+const SAMPLE_EVERY: Duration = Duration::from_secs(30);
+
+/// Whether the result blocks a renewal, and might stop doing so without a change of our files. That is a predicted
+/// failure, or a predicted shutdown that the server's facts may have caused.
+fn is_blocked(found: &Rehearsal) -> bool {
+    found.would_fail() || is_blocked_by_facts(found)
+}
+
+/// The renewal forecast: what would happen to each server if it were reprovisioned now.
+pub struct Outlook {
+    pub(crate) settings: Arc<RolloutSettings>,
+    pub(crate) records: Arc<Records>,
+    summary: Mutex<Option<CachedOutlook>>,
+    /// The current facts that running servers have reported, as opposed to those stored with their snapshots.
+    facts: Mutex<FactStore>,
+}
+
+impl Outlook {
+    pub(crate) fn new(settings: Arc<RolloutSettings>, records: Arc<Records>) -> Self {
+        Self { settings, records, summary: Mutex::new(None), facts: Mutex::default() }
+    }
+
+    /// Runs preflight checks in the background: for stale results, for all servers daily, and in between for a sample
+    /// of the blocked servers and one other.
+    pub(crate) async fn run(&self) {
+        let Some(rehearser) = &self.settings.rehearser else { return };
+        // `confirm_within` is how long a configured server has to come into service.
+        let sample_every = SAMPLE_EVERY.min(self.settings.staging.confirm_within / 4);
+        let mut sampled_at = Instant::now();
+        let mut all_invalidated_at = Instant::now();
+        // The last blocked and the last other server that were sampled. The next sample continues after them.
+        let mut last_failing = None;
+        let mut last_good = None;
+        let mut generation = self.records.read().records.generation();
+        let mut pace = SweepPace::new(sample_every, Instant::now());
+        // The name at which the next batch of stale servers starts. Batches go round-robin in the order of names.
+        let mut position = None;
+        let mut is_sample_pending = false;
+        // The progress of `move_facts_out_of_records` through all records.
+        let mut conversion = ConversionPass::default();
+
+        loop {
+            self.invalidate_if_inputs_changed().await;
+            self.invalidate_rebound_names();
+
+            // `pace` slows the checks down while the inventory service fails or has a rate limit.
+            let allowed = pace.allowance(self.batch(), Instant::now());
+            let stale = self.next_stale_batch(&mut generation, position.as_ref(), allowed);
+            if allowed > 0 && stale.is_empty() {
+                pace.note_idle(Instant::now());
+            }
+            let tally = self.run_preflight_batch(CheckTrigger::Background, &stale).await;
+            pace.note_batch(tally, Instant::now());
+            position = self.position_after(&stale).or(position);
+            self.rekey(&stale);
+            // An earlier release or a renewal may have left facts inside a record, where they take up memory.
+            self.move_facts_out_of_records(&stale, &mut conversion);
+
+            // A sample that is due stays pending until `pace` allows checks again.
+            let is_time_to_sample = sampled_at.elapsed() >= sample_every;
+            is_sample_pending |= is_time_to_sample;
+            if is_sample_pending && allowed > 0 {
+                let sample = {
+                    let preflight_results = &self.records.read().records.preflight_results;
+                    let failing =
+                        preflight_results.select_round_robin(&mut last_failing, allowed, is_blocked);
+                    let good =
+                        preflight_results.select_round_robin(&mut last_good, 1, |found| !is_blocked(found));
+                    [failing, good].concat()
+                };
+                let tally = self.run_preflight_batch(CheckTrigger::Background, &sample).await;
+                pace.note_batch(tally, Instant::now());
+                is_sample_pending = false;
+            }
+
+            if is_time_to_sample {
+                // A route is the broker to which a server's provisioning.jwt leads. Routes are checked separately,
+                // because samples would take long to reach the few servers of an older image that names other
+                // brokers.
+                if rehearser.have_routes_changed().await {
+                    self.records.change().records.preflight_results.mark_all_stale();
+                }
+                // A new server that did not come up allows probes if its configuration works on another server.
+                self.mark_blameless_losses();
+                // Drops the current facts of servers that no longer have a record.
+                self.prune_facts();
+                sampled_at = Instant::now();
+            }
+
+            if all_invalidated_at.elapsed() >= ALL_EVERY {
+                self.records.change().records.preflight_results.mark_all_stale();
+                all_invalidated_at = Instant::now();
+            }
+
+            // Each new machine holds a canary slot until it is confirmed in service.
+            let is_provisioning = self.records.read().records.slots().len() > 0;
+            let may_hurry = !stale.is_empty() && !is_provisioning && !self.uses_helper_or_http();
+            sleep(if may_hurry { PAUSE } else { LONG_PAUSE }).await;
+        }
+    }
+
+    /// Up to `allowed` servers with stale results, from `position` on. `generation` is the records' change counter at
+    /// the last batch, and is updated.
+    fn next_stale_batch(
+        &self,
+        generation: &mut u64,
+        position: Option<&Identity>,
+        allowed: usize,
+    ) -> Vec<Identity> {
+        // An instance that doesn't renew needs its results less urgently, so it yields to provisioning sooner.
+        let busy_threshold =
+            if self.records.is_responsible() { BUSY_RECORD_CHANGES } else { BUSY_RECORD_CHANGES / 10 };
+
+        let records = &self.records.read().records;
+        let is_busy = records.generation() - *generation > busy_threshold;
+        *generation = records.generation();
+
+        let count = if is_busy { SMALL_BATCH.min(allowed) } else { allowed };
+        records.preflight_results.stale_from(position, count)
+    }
+
+    /// Where the next batch starts: at the first server of this batch that is still stale, or else at its end.
+    fn position_after(&self, batch: &[Identity]) -> Option<Identity> {
+        let preflight_results = &self.records.read().records.preflight_results;
+        batch.iter().find(|host| preflight_results.stale().contains(*host)).or_else(|| batch.last()).cloned()
+    }
+
+    /// Whether the rules or the helper produce configurations, and how. `None` without preflight checks.
+    fn decider(&self) -> Option<Decider> {
+        self.settings.rehearser.as_ref().map(|rehearser| rehearser.decider())
+    }
+
+    /// Whether each preflight check queries an HTTP service or runs the helper. Their answers can change at any time.
+    /// To limit their load, batches are then small.
+    pub(crate) fn uses_helper_or_http(&self) -> bool {
+        matches!(self.decider(), Some(Decider::RulesOverHttp | Decider::HelperWithDryRuns(_)))
+    }
+
+    /// The number of servers in a full batch.
+    fn batch(&self) -> usize {
+        match self.decider() {
+            Some(Decider::HelperWithDryRuns(at_once)) => (2 * at_once).min(SMALL_BATCH),
+            Some(Decider::RulesOverHttp) => SMALL_BATCH,
+            _ => BATCH,
+        }
+    }
+
+    /// Marks all results as stale if the edition has changed.
+    async fn invalidate_if_inputs_changed(&self) {
+        let Some(rehearser) = &self.settings.rehearser else { return };
+        // `digest` identifies the current helper and configuration.
+        let files = rehearser.edition().await + self.records.digest().as_str();
+        let is_responsible = self.records.is_responsible();
+
+        let state = &mut *self.records.change();
+        // `signer_expires` and `signer_error` describe our signing key. `restored` is when an instance last started
+        // with records that may be outdated, such as those of a backup.
+        let edition = format!(
+            "{files} {is_responsible} {:?} {} {:?}",
+            state.records.schedule().signer_expires,
+            state.signer_error().is_some(),
+            state.orders().restored
+        );
+        state.records.preflight_results.set_edition(edition, self.records.now_ms());
+    }
+
+    /// Marks a server's result as stale if its name was bound to another machine, here or on another instance.
+    fn invalidate_rebound_names(&self) {
+        let Some(admissions) = self.records.admissions() else { return };
+        let names = admissions.take_rebound();
+
+        let records = &mut self.records.change().records;
+        for name in names {
+            // A server that its configuration has renamed keeps its record under the original name.
+            let host = records.recorded_name(&name).clone();
+            records.preflight_results.mark_stale(&host);
+        }
+    }
+
+    /// Runs the preflight checks of these servers now, and keeps the results.
+    pub(crate) async fn rehearse(&self, hosts: &[Identity]) {
+        self.run_preflight_batch(CheckTrigger::OnDemand, hosts).await;
+    }
+
+    /// Runs the final preflight check before a server is reprovisioned. Returns whether it hit the inventory's rate
+    /// limit, or `None` if the stored facts could not be read.
+    pub(crate) async fn preflight_before_reprovision(&self, host: &Identity) -> Option<bool> {
+        let tally =
+            self.run_preflight_batch(CheckTrigger::BeforeReprovision, std::slice::from_ref(host)).await;
+        (!tally.has_unreadable_facts).then_some(tally.is_limited)
+    }
+
+    /// Checks the candidates for renewal that have no current result.
+    ///
+    /// Each is checked again just before it is reprovisioned. So if checks use the helper or an HTTP service, a stale
+    /// result is good enough here.
+    pub(crate) async fn preflight_candidates(&self, mut hosts: Vec<Identity>) {
+        let is_costly = self.uses_helper_or_http();
+        hosts.retain(|host| {
+            let preflight_results = &self.records.read().records.preflight_results;
+            // `found_at` is the time of any result, and `current_at` only of one that is not stale.
+            let checked_at =
+                if is_costly { preflight_results.found_at(host) } else { preflight_results.current_at(host) };
+            checked_at.is_none()
+        });
+        self.rehearse(&hosts).await;
+    }
+
+    /// Loads the snapshots and facts of these servers, checks them as one batch, and keeps the results.
+    async fn run_preflight_batch(&self, trigger: CheckTrigger, hosts: &[Identity]) -> BatchTally {
+        let Some(rehearser) = self.settings.rehearser.as_ref().filter(|_| !hosts.is_empty()) else {
+            return BatchTally::default();
+        };
+
+        let edition = self.records.read().records.preflight_results.edition().to_owned();
+        let began = self.records.now_ms();
+        let cases: Vec<_> = hosts.iter().filter_map(|host| self.case(host)).collect();
+        // Each digest changes when the cluster's bucket receives other stored facts of that server.
+        let digests: Vec<_> = hosts.iter().map(|host| self.records.shared_facts_digest(host)).collect();
+        let (cases, unreadable) =
+            if rehearser.needs_facts().await { self.load_facts(cases).await } else { (cases, Vec::new()) };
+        // Fetches current facts where they are needed, and returns one result for each case, in order.
+        let found = self.check_cases(rehearser.as_ref(), trigger, &cases).await;
+
+        let results = cases.into_iter().zip(found).collect();
+        let tally = self.store_batch_results(FinishedBatch { trigger, edition, began, results, unreadable });
+
+        // Facts reach the bucket after their record, and so may have arrived during the check.
+        for (host, digest) in hosts.iter().zip(digests) {
+            if self.records.shared_facts_digest(host) != digest {
+                self.records.change().records.preflight_results.mark_stale(host);
+            }
+        }
+        tally
+    }
+
+    /// The input for a server's check. `None` if it has no record, or its network is not monitored.
+    fn case(&self, host: &Identity) -> Option<RehearsalCase> {
+        let snapshot =
+            self.records.read().records.get(host).filter(|record| !record.is_unmonitored())?.snapshot.clone();
+        Some(RehearsalCase { host: host.clone(), snapshot })
+    }
+
+    /// Re-encrypts snapshots that use an earlier key, such as that of an instance before it joined a cluster.
+    fn rekey(&self, hosts: &[Identity]) {
+        let Some(rehearser) = &self.settings.rehearser else { return };
+        let is_responsible = self.records.is_responsible();
+
+        for host in hosts {
+            let state = &mut *self.records.change();
+            let Some(record) = state.records.get(host) else { continue };
+            let Some(old) = &record.snapshot else { continue };
+
+            // The instance that renews may not have the new key yet. So other instances only convert snapshots that
+            // nobody else can read anyway.
+            let may_rekey = is_responsible || rehearser.keys().is_only_ours(host, old);
+            if may_rekey
+                && let Some(rekeyed) = rehearser.keys().rekeyed(host, old)
+                && !record.phase().is_under_way()
+            {
+                self.records.apply(state, host, RecordEvent::Resealed(rekeyed));
+            }
+        }
+    }
+
+    /// Runs the preflight checks of these servers in order until `time` is up, and returns how many are done. A batch
+    /// that is still running then finishes in the background.
+    pub async fn refresh(self: &Arc<Self>, hosts: &[Identity], time: Duration) -> usize {
+        let end = Instant::now() + time;
+        if timeout_at(end, self.invalidate_if_inputs_changed()).await.is_err() {
+            return 0;
+        }
+
+        let mut done = 0;
+        for batch in hosts.chunks(self.batch() * self.threads()) {
+            let running = spawn(Arc::clone(self).preflight_on_threads(batch.to_vec()));
+            let is_finished = matches!(timeout_at(end, running).await, Ok(Ok(())));
+            if !is_finished {
+                break;
+            }
+
+            done += batch.len();
+            if Instant::now() >= end {
+                break;
+            }
+        }
+        done
+    }
+
+    /// How many batches `refresh` checks at once. One, if that would multiply the load on the helper or the inventory.
+    fn threads(&self) -> usize {
+        if self.uses_helper_or_http() {
+            return 1;
+        }
+        cores().min(MAX_THREADS)
+    }
+
+    /// Checks the first batch on this thread, and each further batch on a thread of its own.
+    async fn preflight_on_threads(self: Arc<Self>, hosts: Vec<Identity>) {
+        let mut batches = hosts.chunks(self.batch());
+        let first = batches.next().unwrap_or_default();
+        let others: Vec<_> = batches.map(|batch| self.start_thread(batch.to_vec())).collect();
+
+        self.rehearse(first).await;
+        join_all(others).await;
+    }
+
+    /// Checks a batch on another thread. Dropping the handle cancels the work, so the thread doesn't outlive this
+    /// runtime.
+    fn start_thread(self: &Arc<Self>, hosts: Vec<Identity>) -> RemoteHandle<()> {
+        let outlook = Arc::clone(self);
+        let (work, handle) = async move { outlook.rehearse(&hosts).await }.remote_handle();
+
+        spawn_blocking(|| tokio::runtime::Handle::current().block_on(work));
+        handle
+    }
+
+    /// Checks these servers for an operator who waits: first those without a current result, and then, while `time`
+    /// lasts, all others. Returns how many servers are left with an outdated result.
+    pub async fn catch_up(self: &Arc<Self>, hosts: &BTreeSet<Identity>, time: Duration) -> usize {
+        let began = Instant::now();
+        let now = self.records.now_ms();
+        // No result is older than time zero, so this only checks the servers without a current one.
+        let left = self.refresh_older(hosts, UnixMillis::default(), time).await;
+        if left > 0 {
+            return left;
+        }
+
+        // The second pass rechecks the results that count as current. If one of them turns out different, such as after
+        // an edit in an HTTP inventory, all others become stale, so they are counted afterwards.
+        self.refresh_older(hosts, now, time.saturating_sub(began.elapsed())).await;
+        let preflight_results = &self.records.read().records.preflight_results;
+        let is_behind = |host: &&Identity| {
+            preflight_results.current_at(host).is_none() && preflight_results.get(host).is_some()
+        };
+        hosts.iter().filter(is_behind).count()
+    }
+
+    /// Checks those of these servers whose result is stale or older than `since`, the oldest first. Returns how many
+    /// are left when `time` is up.
+    pub(crate) async fn refresh_older(
+        self: &Arc<Self>,
+        hosts: &BTreeSet<Identity>,
+        since: UnixMillis,
+        time: Duration,
+    ) -> usize {
+        let began = Instant::now();
+        if timeout_at(began + time, self.invalidate_if_inputs_changed()).await.is_err() {
+            return hosts.len();
+        }
+
+        let mut older = {
+            let preflight_results = &self.records.read().records.preflight_results;
+            let older = hosts.iter().filter(|host| !preflight_results.is_checked_since(host, since));
+            older.map(|host| (preflight_results.current_at(host), host.clone())).collect::<Vec<_>>()
+        };
+        older.sort();
+
+        let older: Vec<_> = older.into_iter().map(|(_, host)| host).collect();
+        older.len() - self.refresh(&older, time.saturating_sub(began.elapsed())).await
+    }
+
+    pub(crate) fn rehearser(&self) -> Option<&dyn RehearsalPort> {
+        self.settings.rehearser.as_deref()
+    }
+
+    /// The preflight checker, if snapshots are worth storing in records. They aren't if there is no fleet connection,
+    /// and the helper allows no dry runs.
+    pub(crate) fn preflight_for_snapshots(&self) -> Option<&dyn RehearsalPort> {
+        let rehearser = self.settings.rehearser.as_deref()?;
+        // `sees_servers` means that there is a fleet connection. `Decider::Helper` is a helper without dry runs.
+        (self.records.sees_servers() || rehearser.decider() != Decider::Helper).then_some(rehearser)
+    }
+
+    /// Keeps the snapshot of a server's latest provisioning attempt in memory, for [`Self::latest_snapshot`].
+    pub(crate) fn keep_recent(&self, host: &Identity, mut snapshot: ServerSnapshot) {
+        let Some(rehearser) = &self.settings.rehearser else { return };
+        if let Some(sealed) = rehearser.keys().seal(host, &mut snapshot) {
+            self.records.change().records.preflight_results.recent.insert(host, sealed);
+        }
+    }
+
+    /// Who may reprovision a server, according to the configuration that it was last sent.
+    pub(crate) fn last_policy(&self, host: &Identity) -> Option<CallAuthority> {
+        // While an attempt is configuring the server, `before_attempt` is the record from before that attempt.
+        let sealed = self.records.read().records.get(host)?.before_attempt().snapshot.clone()?;
+        Some(self.settings.rehearser.as_ref()?.keys().open(host, &sealed)?.authority())
+    }
+
+    /// Deletes the stored configuration from a server's snapshot, so that the server can't be rolled back to it.
+    pub(crate) fn discard_reply(&self, name: &Identity) {
+        // A renewal that is under way has its own rollback target, which this rules out.
+        self.records.forbid_rollback(name);
+
+        let Some(rehearser) = &self.settings.rehearser else { return };
+        let state = &mut *self.records.change();
+        let host = state.records.recorded_name(name).clone();
+
+        let sealed = state.records.get(&host).and_then(|record| record.snapshot.as_ref());
+        if let Some(without_reply) = sealed.and_then(|sealed| rehearser.keys().without_reply(&host, sealed)) {
+            self.records.apply(state, &host, RecordEvent::Resealed(without_reply));
+        }
+    }
+
+    /// The snapshot in a server's record, re-encrypted for a CLI command, which has the deployment's configuration
+    /// but not this instance's own key. Includes the facts if the journal has them.
+    pub fn snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
+        let rehearser = self.settings.rehearser.as_ref()?;
+        let sealed = self.sealed_snapshot(host)?.with_facts(self.settings.journal.facts(host).ok().flatten());
+        rehearser.keys().reseal_for_command(host, &sealed)
+    }
+
+    /// Like [`Self::snapshot`], but for the server's latest provisioning attempt, even if that has failed.
+    pub fn latest_snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
+        self.recent_snapshot(host).or_else(|| self.snapshot(host))
+    }
+
+    /// The in-memory snapshot of the server's latest attempt, re-encrypted for a command. `None` once the record has
+    /// it.
+    pub(crate) fn recent_snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
+        let recent = self.records.read().records.preflight_results.recent.get(host).cloned()?;
+        self.rehearser()?.keys().reseal_for_command(host, &recent)
+    }
+}

@@ -1,0 +1,195 @@
+//! Presents the latest preflight results to operators: for one server, in groups, and as counts for the whole fleet.
+//!
+//! Commands such as `status`, `host` and `diff` read them here. Nothing in this file runs a check or changes a record.
+//! Whether a server will be renewed always comes from `renewal/assessment`, so that all screens agree.
+//!
+//! A `Rehearsal` is the result of a preflight check, and its `reason` names its most serious problem. An `Assessment`
+//! combines that result with the server's record. Three methods select servers by a reason: `with_reason` by the cached
+//! result, `listed_under` by the result as the assessment presents it, and `with_condition` by the reason of any
+//! renewal condition.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quartermaster_proto::choria::Identity;
+use tokio::time::Instant;
+
+use super::Outlook;
+use super::port::Decider;
+use crate::model::conditions::RenewalCondition;
+use crate::model::preflight::policy_warnings;
+use crate::model::{FleetOutlook, Rehearsal, RehearsalGroup, RehearsalReason};
+use crate::renewal::assessment::{Assessment, OutlookCounts};
+use crate::servers::record::{RecordPhase, ServerRecord};
+use crate::servers::state::RolloutState;
+use crate::servers::time::summary_lifetime;
+
+/// How long a summary is reused while no record and no result changes.
+const SUMMARY_KEPT: Duration = Duration::from_secs(1);
+
+/// The last summary, which is reused because making one visits every record.
+pub(super) struct CachedOutlook {
+    /// The change counters of the records and of the results when the summary was made.
+    generation: [u64; 2],
+    made_at: Instant,
+    summary: FleetOutlook,
+}
+
+impl CachedOutlook {
+    /// Whether the summary may be reused. `summary_lifetime` allows that despite changes, for 50 ms per thousand
+    /// servers.
+    fn is_usable(&self, generation: [u64; 2], servers: usize) -> bool {
+        let age = self.made_at.elapsed();
+        age < summary_lifetime(servers) || (self.generation == generation && age < SUMMARY_KEPT)
+    }
+}
+
+impl Outlook {
+    /// The servers that have the configuration that we last sent them, as far as we know. They may be switched off.
+    pub fn servers(&self) -> BTreeSet<Identity> {
+        let state = self.records.read();
+        let configured = state.records.all().iter().filter(|(_, record)| record.is_configured());
+        configured.map(|(host, _)| host.clone()).collect()
+    }
+
+    /// Those of [`Self::servers`] that would get a different configuration now (configuration drift).
+    pub fn outdated(&self) -> BTreeSet<Identity> {
+        let mut hosts = self.servers();
+        let state = self.records.read();
+        hosts.retain(|host| state.records.preflight_results.get(host).is_some_and(Rehearsal::is_outdated));
+        hosts
+    }
+
+    /// The servers in service that may be outdated, because their preflight check fails before it produces a
+    /// configuration to compare.
+    pub fn uncompared(&self) -> BTreeSet<Identity> {
+        use RehearsalReason::{FactsChanged, NotAdmitted, RulesFail, WouldDefer};
+        // The server's changed facts make the check fail, admission refuses it, or the rules fail or defer it.
+        let has_no_reply = |found: &Rehearsal| {
+            matches!(found.reason, Some(FactsChanged | NotAdmitted | RulesFail | WouldDefer))
+        };
+
+        let records = &self.records.read().records;
+        let failing = records.preflight_results.iter().filter(|(_, found)| has_no_reply(found));
+        let hosts = failing.map(|(host, _)| host);
+        hosts.filter(|host| records.phase(host) == Some(RecordPhase::Serving)).cloned().collect()
+    }
+
+    /// The servers whose preflight result has this reason.
+    pub(crate) fn with_reason(&self, reason: RehearsalReason) -> Vec<Identity> {
+        let records = &self.records.read().records;
+        let matching = records.preflight_results.iter().filter(|(_, found)| found.reason == Some(reason));
+        let hosts = matching.map(|(host, _)| host);
+        hosts.filter(|host| records.get(host).is_some_and(ServerRecord::is_configured)).cloned().collect()
+    }
+
+    /// Passes the assessment of a server to `show`. `None` unless it is one of [`Self::servers`].
+    fn view<T>(&self, host: &Identity, show: impl FnOnce(&Assessment<'_>) -> T) -> Option<T> {
+        let state = self.records.read();
+        let record = state.records.get(host).filter(|record| record.is_configured())?;
+        Some(show(&state.assess(host, record, self.records.now_ms())))
+    }
+
+    /// The servers for which `quartermaster host` shows this reason.
+    pub(crate) fn with_condition(&self, reason: &str) -> BTreeSet<Identity> {
+        let mut hosts = self.servers();
+        hosts.retain(|host| self.view(host, |assessment| assessment.has_reason(reason)) == Some(true));
+        hosts
+    }
+
+    /// The servers that `diff` or the health summary lists under this reason, which is their most serious one.
+    pub(crate) fn listed_under(&self, reason: RehearsalReason) -> BTreeSet<Identity> {
+        let mut hosts = self.servers();
+        hosts.retain(|host| {
+            // The forecast differs in one case: it counts a rate-limited lookup as not checked yet, and not as failing.
+            self.of(host).is_some_and(|found| {
+                found.reason == Some(reason)
+                    || found.for_renewal_forecast(host.as_str()).reason == Some(reason)
+            })
+        });
+        hosts
+    }
+
+    /// The latest preflight result of one of [`Self::servers`].
+    pub fn of(&self, host: &Identity) -> Option<Rehearsal> {
+        self.view(host, |assessment| assessment.preflight().into_owned())
+    }
+
+    /// The conditions for a server's renewal. Empty unless it is one of [`Self::servers`], and we have a fleet
+    /// connection.
+    pub(crate) fn conditions(&self, host: &Identity) -> Vec<RenewalCondition> {
+        let conditions = self.view(host, |assessment| assessment.condition_views(host));
+        conditions.filter(|_| self.records.sees_servers()).unwrap_or_default()
+    }
+
+    /// The warnings of these servers' preflight checks about the action policies that they would get.
+    pub(crate) fn policy_warnings<'a>(&self, hosts: impl IntoIterator<Item = &'a Identity>) -> Vec<String> {
+        let preflight_results = &self.records.read().records.preflight_results;
+        policy_warnings(
+            hosts.into_iter().filter_map(|host| Some((host.as_str(), preflight_results.get(host)?))),
+        )
+    }
+
+    /// Groups the latest preflight results of these servers, with at most `named` names in each group.
+    pub fn groups<'a>(
+        &self,
+        hosts: impl IntoIterator<Item = &'a Identity>,
+        named: usize,
+    ) -> Vec<RehearsalGroup> {
+        let found: Vec<_> = hosts.into_iter().filter_map(|host| Some((host, self.of(host)?))).collect();
+        RehearsalGroup::collect(found.iter().map(|(host, found)| (host.as_str(), found)), named)
+    }
+
+    /// The counts for the whole fleet.
+    pub fn summary(&self) -> FleetOutlook {
+        let state = self.records.read();
+        let generation = [state.records.generation(), state.records.preflight_results.generation()];
+        let mut last = self.summary.lock();
+        if let Some(cached) = &*last
+            && cached.is_usable(generation, state.records.all().len())
+        {
+            return self.with_present_figures(&state, cached.summary.clone());
+        }
+
+        let summary = self.summarize(&state);
+        *last = Some(CachedOutlook { generation, made_at: Instant::now(), summary: summary.clone() });
+        self.with_present_figures(&state, summary)
+    }
+
+    /// Adds the figures that can change while all records stay the same.
+    fn with_present_figures(&self, state: &RolloutState, summary: FleetOutlook) -> FleetOutlook {
+        FleetOutlook {
+            // Whether a fleet scan has run.
+            has_census: state.fleet_scan.was_taken(),
+            // The servers that count against `renewal.max_failures`.
+            failed: state.renewal_tally().failed(),
+            is_stopped: state.reported_stop().is_some(),
+            // The attempts that have waited for a canary slot for longer than a server may take to come up.
+            awaiting_canary: state.queue.waiting_longer_than(self.settings.staging.confirm_within),
+            ..summary
+        }
+    }
+
+    fn summarize(&self, state: &RolloutState) -> FleetOutlook {
+        let now = self.records.now_ms();
+        let has_admission = self.records.has_admission_section();
+        let mut counts = OutlookCounts::default();
+        let mut unbound = 0;
+
+        for (host, record) in state.records.all() {
+            counts.add(state, host, record, now);
+            let is_serving = record.phase() == RecordPhase::Serving;
+            // With admission, counts the servers in service whose name is bound to no SSH host key.
+            unbound += usize::from(has_admission && is_serving && !self.records.is_bound(host));
+        }
+
+        let decider = self.settings.rehearser.as_ref().map(|rehearser| rehearser.decider());
+        FleetOutlook {
+            unbound,
+            sees_servers: self.records.sees_servers(),
+            renews: self.settings.renewal.enabled,
+            has_rules: matches!(decider, Some(Decider::Rules | Decider::RulesOverHttp)),
+            ..counts.finish()
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Adds up the assessments of all servers into the renewal forecast, [`FleetOutlook`], for the health summary and the
+//! metrics.
+//!
+//! `preflight/forecast/summary.rs` passes each record to [`OutlookCounts::add`], and then calls [`OutlookCounts::finish`]. Each
+//! server is counted for at most one problem.
+//!
+//! An `Assessment` lists the conditions for one server's renewal, each true, false or unknown. A false one has an
+//! `Obstacle`. These terms decide where a server is counted:
+//!
+//! - A `Rehearsal` is the result of a preflight check. It is *stale* (`unrehearsed`) if the server is due for another
+//!   check, and also *superseded* if the rules or other shared inputs have changed since.
+//! - A server is *outdated* if a renewal would change its configuration, and *blocked* if its renewal is due soon and
+//!   would not extend its credentials.
+//! - A *gap* is a condition that is false or unknown for a server that isn't counted for another problem.
+//! - A server is *retired* if the rules or the helper shut it down at a renewal, *locked out* if its credentials
+//!   expired while it was absent, and *silent* if it counts as in service but missed the last fleet scan.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quartermaster_proto::choria::Identity;
+
+use super::{Assessment, Condition, Obstacle};
+use crate::model::conditions::{ConditionGap, ConditionKind, ConditionStatus};
+use crate::model::{FleetOutlook, Rehearsal, RehearsalGroup, RehearsalReason, RehearsalResult};
+use crate::servers::record::{RecordPhase, ServerRecord};
+use crate::servers::state::RolloutState;
+use crate::servers::time::UnixMillis;
+
+/// Number of servers that a summary names for each reason.
+const NAMED: usize = 5;
+/// A renewal that would gain no time counts in `FleetOutlook::blocked` if it is due within this time.
+const BLOCKED_WITHIN: Duration = Duration::from_hours(30 * 24);
+
+/// A renewal forecast that is being added up.
+#[derive(Default)]
+pub(crate) struct OutlookCounts {
+    summary: FleetOutlook,
+    reasons: BTreeMap<RehearsalReason, RehearsalGroup>,
+    gaps: BTreeMap<(ConditionKind, &'static str), ConditionGap>,
+}
+
+impl OutlookCounts {
+    pub(crate) fn add(
+        &mut self,
+        state: &RolloutState,
+        host: &Identity,
+        record: &ServerRecord,
+        now: UnixMillis,
+    ) {
+        let is_serving = record.phase() == RecordPhase::Serving;
+        self.summary.retired += usize::from(record.is_retired());
+        self.summary.locked_out += usize::from(state.is_locked_out(record, now.seconds()));
+        self.summary.silent += usize::from(is_serving && state.fleet_scan.silent.contains(host));
+        // The other figures only concern servers that have the configuration that we last sent, in a monitored network.
+        // That excludes those that are being reprovisioned, are lost or are retired.
+        if !record.is_configured() {
+            return;
+        }
+
+        let assessment = state.assess(host, record, now);
+        let is_superseded = state.records.preflight_results.predates_change(host);
+        self.summary.unrehearsed += usize::from(state.records.preflight_results.stale().contains(host));
+        let is_blocked = is_serving && self.count_blocked(&assessment, now);
+
+        let Some(found) = assessment.server.rehearsal else { return };
+        // Rollback is limited if the server has no verified SSH host key. Decrypting every snapshot for each summary
+        // would be too slow, so the preflight check notes this.
+        if is_serving && found.checks.has_limited_rollback && state.records.schedule().is_rollback_enabled() {
+            self.summary.limited_rollback += 1;
+            self.summary.limited_rollback_example.get_or_insert_with(|| host.to_string());
+        }
+
+        // `for_renewal_forecast` turns a lookup that the inventory has rate-limited into "not checked yet", because
+        // that recovers by itself. `complete` then turns a result without a failure into one, if the assessment has an
+        // obstacle that the preflight check can't detect, such as a refused reprovision request.
+        let found = found.for_renewal_forecast(host.as_str());
+        let found = assessment.complete(&found);
+        // A shutdown is no problem if the operator's open reprovision request expects it.
+        let is_shutdown_meant = record.request.is_some_and(|request| request.expects_shutdown);
+        let would_shut_down = found.shuts_down() && !is_shutdown_meant;
+
+        let is_counted = is_blocked || found.would_fail() || would_shut_down;
+        if is_serving && !assessment.server.is_silent && !is_counted {
+            // Unknown conditions are no gap if the server is already counted as unknown: in `count_result` if its
+            // result has a reason, or in `unrehearsed` if that is superseded.
+            self.count_gap(host, &assessment, found.reason.is_some() || is_superseded);
+        }
+        self.summary.outdated += usize::from(found.is_outdated());
+
+        // An absent machine is often gone from the inventory too, so its preflight check would be a false alarm.
+        if record.phase() != RecordPhase::Absent {
+            self.summary.would_shut_down += usize::from(would_shut_down);
+            self.count_result(host, &found, is_superseded);
+        }
+    }
+
+    pub(crate) fn finish(self) -> FleetOutlook {
+        FleetOutlook {
+            reasons: self.reasons.into_values().collect(),
+            gaps: Some(self.gaps.into_values().collect()),
+            ..self.summary
+        }
+    }
+
+    /// Counts the server if it is due soon, and new credentials would not last longer. Returns whether it was
+    /// counted.
+    fn count_blocked(&mut self, assessment: &Assessment<'_>, now: UnixMillis) -> bool {
+        let mut obstacles = assessment.conditions.iter().filter_map(Condition::obstacle);
+        let is_due_soon = assessment.server.is_due(now.seconds() + BLOCKED_WITHIN);
+        let Some(obstacle) = obstacles.find(|obstacle| is_due_soon && obstacle.gains_no_time()) else {
+            return false;
+        };
+
+        self.summary.blocked += 1;
+        self.summary.blocked_by.get_or_insert_with(|| obstacle.to_string());
+        true
+    }
+
+    /// Counts the server's first false condition, or else its first unknown one.
+    fn count_gap(&mut self, host: &Identity, assessment: &Assessment<'_>, is_counted_as_unknown: bool) {
+        // The health summary reports a known bad change with the stop of renewal.
+        let is_gap = |condition: &&Condition<'_>| match condition.status() {
+            ConditionStatus::False => condition.obstacle() != Some(Obstacle::ChangeIsKnownBad),
+            ConditionStatus::Unknown => !is_counted_as_unknown,
+            ConditionStatus::True => false,
+        };
+        // `False` sorts before `Unknown`.
+        let weakest = assessment.conditions.iter().filter(is_gap).min_by_key(|condition| condition.status());
+        let Some(weakest) = weakest else { return };
+
+        let first = || ConditionGap { hosts: 0, example: host.to_string(), condition: weakest.view(host) };
+        self.gaps.entry((weakest.kind, weakest.reason())).or_insert_with(first).hosts += 1;
+    }
+
+    /// Counts the result of the server's preflight check, grouped by its reason.
+    fn count_result(&mut self, host: &Identity, found: &Rehearsal, is_superseded: bool) {
+        match found.result {
+            RehearsalResult::Same => {
+                self.summary.same += 1;
+                self.summary.same_before_change += usize::from(is_superseded);
+            }
+            RehearsalResult::WouldFail => self.summary.would_fail += 1,
+            RehearsalResult::Unknown => self.summary.unknown += 1,
+            // `add` has counted this server in `outdated`.
+            RehearsalResult::Differs => {}
+        }
+
+        let Some(reason) = found.reason else { return };
+        let group = self.reasons.entry(reason).or_insert_with(|| RehearsalGroup {
+            rehearsal: Rehearsal { changes: Vec::new(), ..found.clone() },
+            hosts: 0,
+            names: Vec::new(),
+            remedy: reason.remedy(host.as_str()),
+        });
+        group.hosts += 1;
+        if group.names.len() < NAMED {
+            group.names.push(host.to_string());
+        }
+    }
+}

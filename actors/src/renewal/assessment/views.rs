@@ -1,0 +1,338 @@
+//! Turns the [`Assessment`] of a server's renewal into what each command shows: `hosts`, `host`, `diff`,
+//! `reprovision` and `rotate`.
+//!
+//! Each command has its own method, but all read the same assessment, so their outputs can't contradict each other.
+//! All functions here are pure. The wording of true and unknown conditions is here, and that of obstacles in
+//! `obstacle.rs`.
+//!
+//! `Rehearsal` is the result of a preflight check, and `put_back` is a server's last rollback. The conditions are
+//! `Obeys` (accepts reprovision requests), `Returns` (can reach the provisioning broker), `Decided` (gets a usable
+//! configuration), `Signed` (can get new credentials), `Steps` (its provider steps are valid) and `LastAttempt`.
+
+use std::borrow::Cow;
+
+use quartermaster_proto::choria::Identity;
+
+use super::conditions::{ConditionState, Support, UnknownReason};
+use super::{Assessment, Condition, Obstacle};
+use crate::model::conditions::{ConditionKind as Kind, ConditionStatus, RenewalCondition};
+use crate::model::{Rehearsal, RehearsalReason, RehearsalResult};
+use crate::renewal::decision::{FleetState, RenewalDecision, WaitReason};
+use crate::renewal::pace::RenewalHold;
+use crate::servers::record::{RecordPhase, ReprovisionRequest};
+use crate::servers::time::{UnixMillis, UnixSeconds};
+
+const PREFLIGHT_FAILS: &str = "the preflight check failed, so the request waits until the cause is fixed; use \
+    --force to override";
+const RENEWAL_STOPPED: &str = "renewal is stopped; see `quartermaster status`";
+
+/// What `reprovision` does with a server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum RequestOutcome {
+    /// The request is stored, and the server is reprovisioned in its turn.
+    Planned,
+    /// The server is being provisioned already.
+    InProgress,
+    /// The request is stored, and waits until this cause is gone.
+    Held(String),
+    /// The request is not stored, for this reason.
+    Refused(String),
+}
+
+impl<'a> Assessment<'a> {
+    /// The first obstacle among the conditions.
+    fn obstacle(&self) -> Option<Obstacle<'a>> {
+        self.conditions.iter().find_map(Condition::obstacle)
+    }
+
+    /// For `hosts`: the most important reason why the server won't get new credentials when it is due.
+    ///
+    /// A server that doesn't run with what we last sent it (`out_of_service`), or is not known to (`is_configured`), is
+    /// not judged by its conditions. `needs_request` says that only an operator's request renews the server, because
+    /// the expiry of its provisioning.jwt is unknown.
+    pub(crate) fn problem(&self) -> Option<Obstacle<'a>> {
+        if self.out_of_service.is_some() || !self.server.record.is_configured() {
+            return self.out_of_service.or(self.server.network_obstacle);
+        }
+        self.obstacle().or_else(|| self.needs_request.then_some(Obstacle::ProvisioningJwtUnknown))
+    }
+
+    /// For `host`: all conditions, each with the age of the server's data on which it is based.
+    pub(crate) fn condition_views(&self, host: &Identity) -> Vec<RenewalCondition> {
+        let view = |condition: &Condition<'_>| {
+            let mut view = condition.view(host);
+            if let Some((data, at)) = self.checked_data(condition) {
+                view.detail = format!("{}; according to {data} as of {}", view.detail, at.date());
+            }
+            view
+        };
+        self.conditions.iter().map(view).collect()
+    }
+
+    /// The name and the time of the server's data on which a condition is based. That data may be much older than the
+    /// check.
+    fn checked_data(&self, condition: &Condition<'_>) -> Option<(&'static str, UnixSeconds)> {
+        let checks = &self.server.rehearsal?.checks;
+        let stored_at = UnixSeconds(checks.stored_at?);
+        // `OtherToken`: the token in the server's provisioning.jwt is not one that we are configured with.
+        let has_other_token =
+            matches!(condition.obstacle(), Some(Obstacle::Preflight(RehearsalReason::OtherToken, _)));
+
+        if condition.kind == Kind::Returns || has_other_token {
+            return Some(("provisioning.jwt", stored_at));
+        }
+        // `reads_facts` lists the conditions whose checks may have read the server's facts. Those were either fetched
+        // from the running server, or stored at its last provisioning.
+        checks.reads_facts.contains(&condition.kind).then(|| match checks.current_facts {
+            Some(facts) => ("current facts", UnixMillis(facts.fetched_ms).seconds()),
+            None => ("stored facts", stored_at),
+        })
+    }
+
+    /// For `diff`: the result of the preflight check, or else an obstacle that the check can't detect.
+    pub(crate) fn preflight(&self) -> Cow<'a, Rehearsal> {
+        self.server.rehearsal.map_or_else(|| Cow::Owned(Rehearsal::not_yet()), |found| self.complete(found))
+    }
+
+    /// Adds an obstacle to a preflight result that has no failure. An obstacle from the last attempt is preferred,
+    /// because it is the most informative.
+    pub(super) fn complete<'r>(&self, found: &'r Rehearsal) -> Cow<'r, Rehearsal> {
+        // In reverse, because `LastAttempt` is the last condition.
+        let mut obstacles = self.conditions.iter().rev().filter_map(Condition::obstacle);
+        let failure = obstacles.find_map(|obstacle| Some((obstacle.as_preflight_reason()?, obstacle)));
+
+        match failure.filter(|_| !found.would_fail()) {
+            Some((reason, obstacle)) => {
+                Cow::Owned(Rehearsal::new(Some((reason, obstacle.to_string())), found.changes.clone()))
+            }
+            None => Cow::Borrowed(found),
+        }
+    }
+
+    /// For `hosts --cause`: whether `host` shows this reason.
+    pub(crate) fn has_reason(&self, name: &str) -> bool {
+        self.conditions.iter().any(|condition| condition.reason() == name)
+            || self.preflight().reason.is_some_and(|reason| reason.name() == name)
+    }
+
+    /// For `reprovision`: what happens to this request. The first of these cases applies:
+    ///
+    /// 1. A provisioning is in progress that fulfills the request.
+    /// 2. The request is stored, but held by a clone (`is_ambiguous`), an unreachable network, a failed preflight
+    ///    check, a known bad change, or the failure limit.
+    /// 3. The server only has to wait, or can be reprovisioned at once, so the request is planned.
+    /// 4. Any other obstacle refuses the request.
+    pub(crate) fn request_outcome(
+        &self,
+        request: ReprovisionRequest,
+        fleet: &FleetState<'_>,
+        now: UnixMillis,
+    ) -> RequestOutcome {
+        let would_fail = self.server.rehearsal.is_some_and(Rehearsal::would_fail) && !request.is_forced;
+        // What the renewal loop would decide if the request were stored.
+        let decision = self.if_requested(request, fleet, now);
+        let is_stopped =
+            matches!(fleet.pace.hold_for(Some(request), now.seconds()), Some(RenewalHold::Stopped(_)));
+
+        match decision {
+            RenewalDecision::Wait { because: WaitReason::InProgress, .. }
+                if !self.needs_another_attempt() =>
+            {
+                RequestOutcome::InProgress
+            }
+            RenewalDecision::Wait { because: WaitReason::InProgress, .. }
+                if self.server.is_ambiguous && !request.is_forced =>
+            {
+                RequestOutcome::Held(Obstacle::Cloned.to_string())
+            }
+            RenewalDecision::Blocked {
+                because: because @ (Obstacle::NetworkUnreachable(_) | Obstacle::DestinationUnreachable(_)),
+            } => RequestOutcome::Held(because.to_string()),
+            _ if would_fail => RequestOutcome::Held(PREFLIGHT_FAILS.to_owned()),
+            RenewalDecision::Blocked {
+                because: because @ (Obstacle::ChangeIsKnownBad | Obstacle::Cloned),
+            } => RequestOutcome::Held(because.to_string()),
+            // A new request resets the retries after a rollback, so that obstacle ends.
+            RenewalDecision::Blocked { because: Obstacle::RolledBack(_) }
+            | RenewalDecision::Wait { because: WaitReason::Hold(_), .. }
+                if is_stopped =>
+            {
+                RequestOutcome::Held(RENEWAL_STOPPED.to_owned())
+            }
+            RenewalDecision::Blocked { because: Obstacle::RolledBack(_) }
+            | RenewalDecision::Wait { .. }
+            | RenewalDecision::Reprovision { .. } => RequestOutcome::Planned,
+            RenewalDecision::Blocked { because } => RequestOutcome::Refused(because.to_string()),
+        }
+    }
+
+    /// Whether the provisioning that is in progress won't give the server what a request is for.
+    ///
+    /// That is the case if the server is being rolled back. It is also the case if the server has already been
+    /// configured (`Restarting`), unless a preflight check shows that it would get the `Same` configuration again.
+    fn needs_another_attempt(&self) -> bool {
+        let record = self.server.record;
+        let is_up_to_date = self.server.rehearsal.is_some_and(|found| found.result == RehearsalResult::Same);
+        record.is_rolled_back() || (record.phase() == RecordPhase::Restarting && !is_up_to_date)
+    }
+
+    /// For `reprovision --wait` and `rotate`: why a requested server is not simply waiting for its turn.
+    pub(crate) fn why_not_reprovisioned(&self, fleet: &FleetState<'_>, now: UnixMillis) -> Option<String> {
+        let server = &self.server;
+        let record = server.record;
+        // `times` is 0 if a request since the last rollback has reset the retries.
+        let rollback =
+            record.put_back.as_ref().filter(|rollback| rollback.times > 0 && !record.is_reprovisioning());
+
+        match (self.if_requested(server.request.unwrap_or_default(), fleet, now), rollback) {
+            (RenewalDecision::Blocked { .. }, _)
+                if let Some(found) = server.rehearsal.filter(|found| found.would_fail()) =>
+            {
+                Some(found.detail.clone())
+            }
+            (_, Some(rollback)) => Some(Obstacle::RolledBack(&rollback.cause).to_string()),
+            (RenewalDecision::Blocked { because }, _) => Some(because.to_string()),
+            (RenewalDecision::Wait { because: because @ WaitReason::InProgress, .. }, _) => {
+                Some(because.to_string())
+            }
+            // A request that did not reach the server, or that it refused, starts a backoff. Its end is not compared
+            // with `now`, so that the reason is still shown between that end and the next attempt.
+            _ if server.backoff_until.is_none() => None,
+            _ if server.is_silent => Some(WaitReason::Silent.to_string()),
+            _ => record.failure.clone().or_else(|| record.refusal.clone()),
+        }
+    }
+}
+
+impl Condition<'_> {
+    pub(crate) fn view(&self, host: &Identity) -> RenewalCondition {
+        let (detail, remedy) = match self.state {
+            ConditionState::Met(support) => (support.detail().to_owned(), String::new()),
+            ConditionState::Unknown(missing) => {
+                (missing.detail(self.kind).to_owned(), missing.remedy(self.kind, host))
+            }
+            ConditionState::Blocked(obstacle) => (obstacle.to_string(), obstacle.remedy(host)),
+        };
+        RenewalCondition {
+            kind: self.kind,
+            status: self.status(),
+            reason: self.reason().to_owned(),
+            detail,
+            remedy,
+            observed: self.observed.map(|at| at.0),
+        }
+    }
+
+    pub(crate) const fn status(&self) -> ConditionStatus {
+        match self.state {
+            ConditionState::Met(_) => ConditionStatus::True,
+            ConditionState::Unknown(_) => ConditionStatus::Unknown,
+            ConditionState::Blocked(_) => ConditionStatus::False,
+        }
+    }
+
+    /// The condition's `reason` in JSON.
+    pub(crate) const fn reason(&self) -> &'static str {
+        match self.state {
+            ConditionState::Met(support) => support.name(),
+            ConditionState::Unknown(missing) => missing.name(),
+            ConditionState::Blocked(obstacle) => obstacle.name(),
+        }
+    }
+}
+
+impl Support {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Answered => "answered",
+            Self::SentPolicy => "sent_policy",
+            Self::Preflight => "rehearsed",
+            Self::Confirmed => "confirmed",
+        }
+    }
+
+    const fn detail(self) -> &'static str {
+        match self {
+            Self::Answered => "passed the authorization check",
+            Self::SentPolicy => "allowed by the action policy that the server was sent",
+            Self::Preflight => "passed the preflight check",
+            Self::Confirmed => "confirmed in service",
+        }
+    }
+}
+
+impl<'a> UnknownReason<'a> {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Preflight(reason, _) => reason.name(),
+            Self::NotAsked => "not_asked",
+            Self::NoAnswer => "no_answer",
+            Self::DidNotAgree => "did_not_agree",
+            Self::NotObserved => "not_observed",
+        }
+    }
+
+    const fn detail(self, kind: Kind) -> &'a str {
+        match self {
+            Self::Preflight(_, detail) => detail,
+            Self::NotAsked => {
+                "no recent authorization check shows whether the server accepts reprovision requests"
+            }
+            Self::NoAnswer => "the server is running, but does not answer authorization checks",
+            Self::DidNotAgree => {
+                "the server did not pass its last authorization check, and these checks are now off"
+            }
+            Self::NotObserved => not_observed(kind).0,
+        }
+    }
+
+    fn remedy(self, kind: Kind, host: &Identity) -> String {
+        let text = match self {
+            Self::Preflight(reason, _) => return reason.remedy(host.as_str()),
+            Self::NotAsked => {
+                "resume provisioning if it is paused, switch off any clone of the server, then run: \
+                quartermaster diff {host}"
+            }
+            Self::NoAnswer => {
+                "restore the server's provisioning.jwt and restart Choria on it, then run: quartermaster diff {host}"
+            }
+            Self::DidNotAgree => {
+                "correct the cause, then run: quartermaster reprovision {host} --reason corrected"
+            }
+            Self::NotObserved => not_observed(kind).1,
+        };
+        text.replace("{host}", host.as_str())
+    }
+}
+
+/// The message and the fix for a condition about which nothing was observed.
+const fn not_observed(kind: Kind) -> (&'static str, &'static str) {
+    match kind {
+        Kind::Obeys => (
+            "no authorization check can be sent to the server, and its action policy or provisioning token is unknown",
+            "see docs/reference/renewal.md#authorization-checks",
+        ),
+        Kind::Returns => (
+            "the server's provisioning.jwt is unknown, or was created without --default",
+            "install a provisioning.jwt that was created with --default, then run: quartermaster reprovision \
+             {host} --reason replaced",
+        ),
+        Kind::Signed => (
+            "no preflight check has tested signing for this server",
+            "make the helper sign certificates in dry runs too, then run: quartermaster diff {host}",
+        ),
+        Kind::Steps => (
+            "a provider step depends on a value that is only known during real provisioning",
+            "see docs/renewal.md#check-that-servers-can-be-renewed",
+        ),
+        Kind::Decided => (
+            "the server's new configuration, or the Choria upgrade that precedes it, could not be checked",
+            "wait for the server's next renewal, or to test it now, run: quartermaster reprovision {host} --reason check",
+        ),
+        Kind::Other => ("the server's new configuration could not be checked", "quartermaster diff {host}"),
+        Kind::LastAttempt => (
+            "the server has not been seen in service since its last provisioning",
+            "quartermaster host {host}",
+        ),
+    }
+}

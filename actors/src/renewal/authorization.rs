@@ -1,0 +1,237 @@
+//! Sends authorization checks, which test whether a running server would accept a reprovision request, like
+//! `kubectl auth can-i`.
+//!
+//! They reveal a policy that would prevent renewal long before the credentials expire. `Rollout::child` runs the
+//! loop, `authorization_schedule.rs` schedules the checks, and `quartermaster diff` can request new ones. Each answer is
+//! stored in the server's record.
+//!
+//! An answer may be forged, so it never blocks the renewal of its server. But the first check after a renewal decides
+//! whether that renewal has succeeded, so a refusal then counts against `renewal.max_failures`.
+//!
+//! A check (`CallQuestion`) is a reprovision request with invalid data. Choria authorizes a request before it decodes
+//! the data, so the error shows whether the request is allowed (`CallAnswer`). Early releases of Choria decode nothing
+//! and would really enter provisioning mode, so a check is only sent if the server's version is known to be safe.
+//!
+//! `authorization_checks` is the schedule of the checks: `open` has those in flight, `move_to` sets the time of a
+//! server's next check, and `note` derives that time from the record. A record `awaits_check` from the confirmation
+//! of its renewal until the first check has a result. `records.change()` takes the write lock on the rollout's state.
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::choria::question::{CallAnswer, CallQuestion};
+use tokio::time::{Instant, sleep};
+
+use super::{POLL, Renewal};
+use crate::renewal::authorization_schedule::ServerAnswer;
+use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
+use crate::servers::running::{AuthorizationChecker, PingResult};
+use crate::servers::state::RolloutState;
+use crate::servers::time::DAY;
+
+/// The time between two checks if an operator or a renewal waits for the answer.
+const URGENT_GAP: Duration = Duration::from_millis(5);
+/// The time between two routine checks.
+const GAP: Duration = Duration::from_millis(50);
+/// The time between two routine checks while any server is being provisioned or renewed.
+const BUSY_GAP: Duration = Duration::from_secs(1);
+/// Maximum number of checks in flight.
+const MAX_OPEN: usize = 64;
+/// The delay before a server that was not reached is checked again.
+const RETRY_AFTER: Duration = Duration::from_mins(2);
+/// An answer that repeats the stored one is only written again after this time.
+const REWRITE_SAME_ANSWER_AFTER: Duration = Duration::from_mins(1);
+/// A request for more than [`MAX_OPEN`] servers skips those that have accepted a check within this time.
+const RECENT: Duration = Duration::from_hours(1);
+
+impl Renewal {
+    /// Sends each check when it is due, forever. Returns at once if authorization checks are disabled.
+    pub(crate) async fn run_authorization_checks(&self) {
+        let Some(authorization_checker) = &self.settings.authorization_checker else { return };
+        let mut open = FuturesUnordered::new();
+        let mut last = Instant::now();
+        self.records.change().records.authorization_checks.open.clear();
+
+        loop {
+            // A digest of our client identity. Answers to another identity don't count, so if it has changed,
+            // `check_as` reschedules all checks.
+            let login = authorization_checker.client_identity_digest();
+            self.records.change().records.check_as(login);
+
+            let next = self.next_authorization_check().filter(|_| open.len() < MAX_OPEN);
+            let wait = next.as_ref().map_or(POLL, |(_, gap)| gap.saturating_sub(last.elapsed()));
+            if wait.is_zero()
+                && let Some((host, _)) = next
+            {
+                self.records.change().records.authorization_checks.open.insert(host.clone());
+                open.push(self.ask(login, host));
+                last = Instant::now();
+                continue;
+            }
+
+            tokio::select! {
+                biased;
+                Some(()) = open.next() => {}
+                () = self.records.authorization_check_due() => {}
+                () = sleep(wait) => {}
+            }
+        }
+    }
+
+    /// Whether checks are enabled, this instance may reprovision servers now, and it has a fleet connection
+    /// (`sees_servers`) on which at least one network is reachable (no `fleet_problem`).
+    fn can_send_checks(&self) -> bool {
+        let is_on = self.records.read().records.authorization_checks.checks_as().is_some();
+        is_on
+            && self.may_reprovision()
+            && self.records.sees_servers()
+            && self.records.fleet_problem().is_none()
+    }
+
+    /// Whether checks that no renewal waits for may be sent. Any pause stops those, even an automatic one.
+    pub(super) fn may_send_routine_checks(&self) -> bool {
+        self.can_send_checks() && self.settings.control.state().paused.is_none()
+    }
+
+    /// Whether this server may be checked now. Renewal may continue during an automatic pause, and so do the checks
+    /// that it waits for.
+    fn may_check_server(&self, host: &Identity) -> bool {
+        let is_renewing = self.records.read().records.get(host).is_some_and(ServerRecord::awaits_check);
+        if is_renewing { self.can_send_checks() } else { self.may_send_routine_checks() }
+    }
+
+    /// The next server to check, and the minimum time since the previous check.
+    fn next_authorization_check(&self) -> Option<(Identity, Duration)> {
+        let (host, is_urgent) = self.records.read().records.authorization_checks.next(self.records.now())?;
+        if !self.may_check_server(&host) {
+            return None;
+        }
+        if is_urgent {
+            return Some((host, URGENT_GAP));
+        }
+
+        let state = self.records.read();
+        let is_busy = state.records.awaited_records().any(|(_, record)| record.phase().is_under_way());
+        Some((host, if is_busy { BUSY_GAP } else { GAP }))
+    }
+
+    /// Checks one server, and stores its answer or schedules a retry. `login` is a digest of our client identity.
+    async fn ask(&self, login: u64, host: Identity) {
+        let record = self.records.read().records.get(&host).cloned().unwrap_or_default();
+        let says = self.send_authorization_check(&host, &record).await;
+
+        let now = self.records.now();
+        let can_send_checks = self.can_send_checks();
+        let state = &mut *self.records.change();
+        state.records.authorization_checks.open.remove(&host);
+        // If the server has changed meanwhile, it already has a new check scheduled. But `Obeyed`, which means that
+        // it took the check for a real reprovision request, is always recorded.
+        let has_obeyed = says == Ok(CallAnswer::Obeyed);
+        if !has_obeyed && !is_still_in_service(state, &host, &record) {
+            return;
+        }
+
+        let says = match says {
+            Ok(says) => says,
+            // We can't send checks now, so the check that the renewal waits for stays due instead of timing out.
+            Err(_) if record.awaits_check() && !can_send_checks => return,
+            Err(delay) => {
+                if record.awaits_check() {
+                    // The renewal stops waiting for the check, and doesn't count as failed.
+                    self.records.apply(state, &host, RecordEvent::CheckTimedOut);
+                }
+                return state.records.authorization_checks.move_to(&host, now + delay);
+            }
+        };
+        let repeated = state.records.authorization_checks.answer(&record).filter(|old| old.says == says);
+        if repeated.is_some_and(|old| now.since(old.at) < REWRITE_SAME_ANSWER_AFTER) {
+            return state.records.authorization_checks.note(&host, Some(&record));
+        }
+
+        self.records.apply(
+            state,
+            &host,
+            RecordEvent::AuthorizationChecked(ServerAnswer { says, at: now, login }),
+        );
+        // `Unclear` includes a timeout. One reply may have been lost, so the first such result is retried soon.
+        if says == CallAnswer::Unclear && repeated.is_none() {
+            state.records.authorization_checks.move_to(&host, now + RETRY_AFTER);
+        }
+    }
+
+    /// Pings a server, and sends it a check if that is safe with its Choria version. The error is the delay until the
+    /// next try, which is a day if the version is unknown or unsafe.
+    async fn send_authorization_check(
+        &self,
+        host: &Identity,
+        record: &ServerRecord,
+    ) -> Result<CallAnswer, Duration> {
+        // The version comes from the encrypted snapshot, because the rest of the record could be forged. `rehearser`,
+        // which runs preflight checks, has the keys.
+        let question = || {
+            let snapshot = self.settings.rehearser.as_ref()?.keys().open(host, record.snapshot.as_ref()?)?;
+            CallQuestion::for_version(&snapshot.version)
+        };
+        let question = question().ok_or(DAY)?;
+
+        // The server's configuration may have renamed it. `ping_owner` ignores former owners of the name.
+        let running = record.serves_as.as_ref().unwrap_or(host);
+        let PingResult::Answered { route, token } = self.fleet_scan.ping_owner(running).await else {
+            return Err(RETRY_AFTER);
+        };
+
+        // The snapshot's version only applies to the machine that we configured. A clone, or a machine with another
+        // token, may run a version that would take the check for a real request.
+        let is_known = {
+            let state = self.records.read();
+            is_still_in_service(&state, host, record)
+                && state.runs_recorded_configuration(host, record, token.as_deref())
+        };
+        if !is_known || !self.may_check_server(host) {
+            return Err(self.records.scan_interval());
+        }
+        let answer = AuthorizationChecker::ask(running, route, question).await.ok_or(RETRY_AFTER)?;
+        if answer == CallAnswer::Obeyed {
+            self.records.note_check_obeyed(running).await;
+        }
+        Ok(answer)
+    }
+
+    /// Schedules new checks of these servers. If there are at most [`MAX_OPEN`], waits up to `timeout` for their
+    /// answers.
+    pub(crate) async fn recheck_authorization(&self, hosts: &[Identity], timeout: Duration) {
+        if !self.may_send_routine_checks() {
+            return;
+        }
+
+        let are_few = hosts.len() <= MAX_OPEN;
+        let now = self.records.now();
+        for host in hosts {
+            let state = &mut *self.records.change();
+            let answer =
+                state.records.get(host).and_then(|record| state.records.authorization_checks.answer(record));
+            let has_accepted = answer
+                .is_some_and(|answer| answer.says == CallAnswer::Allows && now.since(answer.at) < RECENT);
+            if are_few || !has_accepted {
+                // With `are_few`, the check is urgent, because the caller waits for it.
+                state.request_authorization_check(host, are_few);
+            }
+        }
+
+        let end = Instant::now() + timeout;
+        let is_awaited = |host| self.records.read().records.authorization_checks.is_awaited(host);
+        while are_few && Instant::now() < end && hosts.iter().any(is_awaited) {
+            sleep(URGENT_GAP).await;
+        }
+    }
+}
+
+/// Whether the server has stayed in service, unchanged, since its record was `asked`.
+fn is_still_in_service(state: &RolloutState, host: &Identity, asked: &ServerRecord) -> bool {
+    state
+        .records
+        .get(host)
+        .is_some_and(|record| record.phase() == RecordPhase::Serving && record.since == asked.since)
+}

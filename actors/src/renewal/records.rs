@@ -1,0 +1,223 @@
+//! Reads and writes the parts of the records that concern reprovisioning: operators' requests, servers that are
+//! expected in provisioning mode, and requests that have failed.
+//!
+//! `renewal` decides when each server is reprovisioned, and provisioning attempts ask here whether a server is
+//! expected. A request from `quartermaster reprovision` stays in the server's record until the server is configured
+//! or the request is canceled, so it survives a restart or a failover.
+//!
+//! A server needs a valid provisioning.jwt to connect in provisioning mode. That token is *unknown* if the record
+//! doesn't have its expiry.
+//!
+//! Two kinds of request occur here. An *operator's request* (`record.request`) asks us to reprovision a server. A
+//! *reprovision request* is the RPC that we then send, as we do for a scheduled renewal. From that RPC on, a record
+//! `is_reprovisioning` until the server is configured, and `is_in_renewal` until the server is in service again.
+//!
+//! If its configuration renames a server, the record keeps the original name (`recorded_name`), and `serves_as` has the
+//! new one. `self.read()` and `self.change()` take the lock on the rollout's state, whereas `record.change` describes
+//! the server's latest provisioning or renewal. `apply` passes an event to a record's state machine.
+
+use quartermaster_proto::choria::Identity;
+
+use crate::discovery::SeenHost;
+use crate::model::RenewalResult;
+use crate::servers::record::{RecordEvent, RecordPhase, ReprovisionRequest, ServerRecord};
+use crate::servers::state::RolloutState;
+use crate::servers::store::Records;
+use crate::servers::store::persist::REQUESTED;
+use crate::servers::time::UnixSeconds;
+
+impl Records {
+    /// Whether the server of this name was sent a reprovision request, and has not been configured since.
+    pub(crate) fn expects(&self, host: &Identity) -> bool {
+        let records = &self.read().records;
+        let is_expected = |record: &ServerRecord| {
+            // If an attempt of this process is configuring the server (`is_in_attempt`), the server is no longer
+            // expected. An attempt of another process may have exited before it configured anything, so in that
+            // case the record from before the attempt counts.
+            let record = if record.is_in_attempt() { record } else { record.before_attempt() };
+            record.is_reprovisioning() && record.phase() != RecordPhase::Serving
+        };
+        [records.recorded_name(host), host].into_iter().filter_map(|name| records.get(name)).any(is_expected)
+    }
+
+    /// Handles a machine in provisioning mode, and returns whether we have reprovisioned it. A server that its
+    /// configuration has renamed returns under the new name, so its record moves there.
+    pub(crate) fn note_arrival(&self, host: &Identity) -> bool {
+        {
+            let state = &mut *self.change();
+            let recorded = state.records.recorded_name(host).clone();
+            self.move_record(state, &recorded, host);
+        }
+        self.expects(host)
+    }
+
+    /// Moves the record of a reprovisioned server to another of its names. Does nothing for other servers.
+    pub(crate) fn move_record(&self, state: &mut RolloutState, from: &Identity, to: &Identity) {
+        let Some(record) = state.records.get(from) else { return };
+        if !record.is_reprovisioning() || from == to {
+            return;
+        }
+
+        // The moved record needs a higher version than any record that the new name already has.
+        let min_version = state.records.get(to).map_or(0, |old| old.version + 1);
+        let mut record = record.clone();
+        record.serves_as = None;
+        record.version = record.version.max(min_version);
+
+        self.replace(state, from, None);
+        self.replace(state, to, Some(record));
+        // This takes the old name out of the list of servers in provisioning mode.
+        self.tell_fleet(SeenHost::Elsewhere(from.clone()));
+    }
+
+    /// Reports that a server could not be reprovisioned and is unchanged. The next try waits for one fleet scan
+    /// interval.
+    pub(crate) fn reprovision_failed(
+        &self,
+        state: &mut RolloutState,
+        host: &Identity,
+        result: RenewalResult,
+        reason: &str,
+    ) {
+        self.settings.recorder.renewal_ended(host.as_str(), result, reason);
+        state.records.note_failed_reprovision(host, reason);
+        state.back_off(host, self.now(), self.scan_interval());
+    }
+
+    /// Handles a server that has refused or ignored its reprovision request, and reverts its record.
+    pub(crate) fn reprovision_refused(
+        &self,
+        state: &mut RolloutState,
+        host: &Identity,
+        result: RenewalResult,
+        reason: &str,
+    ) {
+        if state.records.phase(host) != Some(RecordPhase::Expected) {
+            return;
+        }
+
+        // `Unchanged` restores the record from before the request, and `Refused` adds the reason to it.
+        self.apply(state, host, RecordEvent::Unchanged);
+        // Only a refusal is stored, because a request that had no effect may have been lost in transit.
+        if result == RenewalResult::Refused {
+            self.apply(state, host, RecordEvent::Refused(reason.to_owned()));
+        }
+
+        // Besides the backoff that the next line starts, the scheduled renewal moves to a later time.
+        state.postpone(host, self.now());
+        self.reprovision_failed(state, host, result, reason);
+    }
+
+    /// Whether the server was reprovisioned although its provisioning was expected to fail, and no operator has
+    /// forced that.
+    ///
+    /// That happens in an emergency renewal. The attempt then lets the server wait in provisioning mode instead of
+    /// sending it an unusable configuration (`host/config_checks.rs`).
+    pub(crate) fn is_failure_foreseen(&self, host: &Identity) -> bool {
+        let is_forced =
+            |record: &ServerRecord| record.request.is_some_and(|request| request.forces(self.now()));
+        self.read()
+            .records
+            .get(host)
+            .is_some_and(|record| record.is_reprovisioning() && record.is_foreseen() && !is_forced(record))
+    }
+
+    /// Whether we have taken the server out of service, and no operator has forced that. An attempt refuses to send
+    /// such a server a configuration that would lock it out.
+    pub(crate) fn is_in_unforced_renewal(&self, host: &Identity) -> bool {
+        // The operator's request stays in the record until the server is configured. After that, `change` has the
+        // flag. `--force` expires, so it is checked as of the start of the change, and stays in effect for that change.
+        let is_forced = |record: &ServerRecord| match (record.request, &record.change) {
+            (Some(request), Some(change)) => request.forces(change.started.seconds()),
+            (None, Some(change)) => change.is_forced,
+            (_, None) => false,
+        };
+        self.read().records.get(host).is_some_and(|record| record.is_in_renewal() && !is_forced(record))
+    }
+
+    /// Whether an operator has reprovisioned this server by its exact name, or with `--force`.
+    pub(crate) fn may_shut_down(&self, host: &Identity) -> bool {
+        let request = self.read().records.get(host).and_then(|record| record.request);
+        request.is_some_and(ReprovisionRequest::allows_shutdown) || !self.is_in_unforced_renewal(host)
+    }
+
+    /// Stores an operator's reprovision request in a server's record, which is created if necessary.
+    pub(crate) fn request(&self, state: &mut RolloutState, host: &Identity, request: ReprovisionRequest) {
+        if self.is_removed(host) {
+            return;
+        }
+
+        if state.records.get(host).is_none() {
+            // `sighted` is the record of a running server of which nothing else is known.
+            state.set_record(host, Some(ServerRecord::sighted(self.now_ms())));
+        }
+        self.apply(state, host, RecordEvent::Requested(request));
+    }
+
+    /// Migrates the requests that earlier releases stored under separate keys into the records. The records must have
+    /// been loaded.
+    pub(crate) fn convert_requests(&self, state: &mut RolloutState) {
+        for (host, since) in self.by_host::<UnixSeconds>(REQUESTED) {
+            // A request is met if the server has got credentials since, or is being changed right now.
+            let is_met =
+                |record: &ServerRecord| record.credential.issued > since || record.phase().is_under_way();
+            if !state.records.get(&host).is_some_and(is_met) {
+                let request = ReprovisionRequest { at: since.millis(), ..ReprovisionRequest::default() };
+                self.request(state, &host, request);
+            }
+            self.settings.journal.delete(&format!("{REQUESTED}{host}"));
+        }
+    }
+
+    /// Cancels all reprovision requests of operators. Returns false if none was still waiting to be sent.
+    pub(crate) fn cancel_requests(&self) -> bool {
+        let is_responsible = self.is_responsible();
+        let state = &mut *self.change();
+
+        // These servers have already been sent their request. If it has no effect, it must not be repeated. Only the
+        // responsible instance sends requests, so only that instance changes these records. `awaited_records` has
+        // the servers with a change under way, and those that are out of service after one.
+        if is_responsible {
+            let called: Vec<_> = state
+                .records
+                .awaited_records()
+                .filter(|(_, record)| record.is_reprovisioning() && record.request.is_some())
+                .map(|(host, _)| host.clone())
+                .collect();
+            for host in &called {
+                // `Cancelled` removes the operator's request from the record.
+                self.apply(state, host, RecordEvent::Cancelled);
+            }
+        }
+
+        let dropped = self.drop_requests(state, |_, _| true);
+        dropped > 0
+    }
+
+    /// If the `lost` server was reprovisioned with an unknown provisioning.jwt, cancels the requests for all other
+    /// such servers.
+    ///
+    /// The lost server may have had no valid token, and then the others probably have none either.
+    pub(crate) fn cancel_if_unknown(&self, state: &mut RolloutState, lost: &Identity) {
+        if state.has_unknown_jwt_expiry(lost)
+            && state.records.get(lost).is_some_and(ServerRecord::is_reprovisioning)
+        {
+            let others = self.drop_requests(state, RolloutState::has_unknown_jwt_expiry);
+            self.settings.recorder.probe_did_not_return(lost.as_str(), others);
+        }
+    }
+
+    /// Cancels the unsent requests of the selected servers, and returns their number.
+    fn drop_requests(
+        &self,
+        state: &mut RolloutState,
+        select: impl Fn(&RolloutState, &Identity) -> bool,
+    ) -> usize {
+        let hosts: Vec<_> =
+            state.records.requested().iter().filter(|host| select(state, host)).cloned().collect();
+        for host in &hosts {
+            self.apply(state, host, RecordEvent::Cancelled);
+        }
+        hosts.len()
+    }
+}

@@ -1,0 +1,237 @@
+//! Lets one instance of a cluster scan the fleet for all, so that servers don't have to answer every instance. The
+//! scan loop in `mod.rs` publishes or adopts the result through this file.
+//!
+//! The *responsible* instance, which is the one that renews servers, writes a report to the key `census` of the
+//! cluster's JetStream bucket. The report lists what the records don't say: the servers that are silent, have no
+//! record, answer twice, or answer although they were removed. It only makes sense together with the records that the
+//! scan has changed, so those are written first.
+//!
+//! Another instance scans the fleet itself in these cases:
+//!
+//! - It has just started or reconnected, or its last scan failed. Only its own scan shows that it can hear the
+//!   servers.
+//! - It has become responsible. Running servers may be able to forge a report, so renewal never relies on one.
+//! - A scan is due, and no report follows within half an interval (5 to 60 s). Earlier releases write no report. Nor
+//!   is one written if it would exceed `MAX_REPORT_BYTES` (about 2,500 names), and it is ignored if the clocks differ
+//!   by a minute.
+//!
+//! A server is *only sighted* if it has answered a scan and has no stored record: each instance then keeps a record in
+//! memory alone. A scan's *coverage* is the set of broker networks that it has scanned completely. `records.change()`
+//! takes the write lock on the rollout's state.
+
+use std::collections::{BTreeSet, HashSet};
+use std::time::Duration;
+
+use quartermaster_proto::choria::Identity;
+use tokio::time::{Instant, sleep};
+
+use super::{FleetScanner, MissingServer};
+use crate::cluster::stored::encode;
+use crate::model::network::NetworkName;
+use crate::scan::state::{CensusReport, NetworkReport};
+use crate::servers::networks::ScanCoverage;
+use crate::servers::record::{RecordPhase, ServerRecord};
+use crate::servers::store::persist::SCAN_REPORT_KEY;
+use crate::servers::time::UnixMillis;
+
+/// The manual tells administrators to create the bucket for values of 64 KiB, including their headers.
+const MAX_REPORT_BYTES: usize = 60 * 1024;
+/// Older reports are ignored, because a new watch on the bucket delivers the last report however old it is.
+const MAX_REPORT_AGE: Duration = Duration::from_mins(1);
+/// The shortest and the longest wait for a report after a scan has become due.
+const MIN_GRACE: Duration = Duration::from_secs(5);
+const MAX_GRACE: Duration = Duration::from_mins(1);
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+
+impl FleetScanner {
+    /// Whether another instance is expected to scan the fleet for this one.
+    fn expects_reports(&self) -> bool {
+        self.records.is_shared() && !self.records.is_responsible()
+    }
+
+    /// Publishes the report of the scan that has just ended. Does nothing unless this is a cluster's responsible
+    /// instance.
+    pub(super) async fn publish_scan_report(
+        &self,
+        began: UnixMillis,
+        coverage: &ScanCoverage,
+    ) -> Result<(), String> {
+        let Some(shared) = &self.settings.shared else { return Ok(()) };
+        if self.expects_reports() {
+            return Ok(());
+        }
+
+        let report = encode(&self.report(began, coverage)).map_err(|error| error.to_string())?;
+        if report.len() > MAX_REPORT_BYTES {
+            return Err("too many servers did not answer or have no record".to_owned());
+        }
+
+        // The report only makes sense together with the records that this scan has changed.
+        self.records.write_records().await?;
+        // Overwrites the previous report, whatever it contains.
+        shared.update::<serde::de::IgnoredAny>(SCAN_REPORT_KEY, None, |_| Some(report.clone())).await?;
+        Ok(())
+    }
+
+    fn report(&self, began: UnixMillis, coverage: &ScanCoverage) -> CensusReport {
+        let state = self.records.read();
+        let silent: BTreeSet<_> = state.fleet_scan.silent.all().keys().cloned().collect();
+        let unrecorded: BTreeSet<_> = state
+            .records
+            .all()
+            .iter()
+            .filter(|(host, record)| {
+                record.is_only_sighted() && !silent.contains(*host) && state.is_covered(record, coverage)
+            })
+            .map(|(host, _)| host.clone())
+            .collect();
+
+        let network_report = |name: &NetworkName| {
+            // The network `default` lists no names, because it has all that no other network lists.
+            let is_there = |host: &&Identity| {
+                !name.is_default()
+                    && state.records.get(host).is_some_and(|record| state.networks.of(record) == Some(name))
+            };
+            NetworkReport {
+                name: name.clone(),
+                unrecorded: unrecorded.iter().filter(is_there).cloned().collect(),
+                // Names that have answered here, although their records name another network.
+                foreign: state.networks.foreign_names.get(name).cloned().unwrap_or_default(),
+            }
+        };
+        let networks = coverage.networks.iter().filter(|_| self.records.has_several_networks());
+
+        CensusReport {
+            networks: networks.map(network_report).collect(),
+            began,
+            ended: self.records.now_ms(),
+            silent,
+            unrecorded,
+            // Names to which several machines answer, and names under which a removed or replaced machine answers.
+            cloned: state.fleet_scan.cloned.clone(),
+            ousted: state.fleet_scan.ousted.clone(),
+            reads_separate_facts: true,
+        }
+    }
+
+    /// Gives the responsible instance time to run and report a scan that is due.
+    pub(super) async fn wait_report_grace_period(&self) {
+        let end = Instant::now() + (self.records.scan_interval() / 2).clamp(MIN_GRACE, MAX_GRACE);
+
+        while self.expects_reports() && Instant::now() < end {
+            sleep(CHECK_EVERY).await;
+        }
+    }
+
+    /// Waits for the report of a scan that started after our last one.
+    ///
+    /// Returns `None` if this instance has become responsible while it relies on a report. It then has to scan the
+    /// fleet itself, because running servers may be able to forge a report in the bucket.
+    pub(super) async fn next_report(&self) -> Option<CensusReport> {
+        if !self.records.is_shared() {
+            return std::future::pending().await;
+        }
+
+        loop {
+            sleep(CHECK_EVERY).await;
+            let expects_reports = self.expects_reports();
+            let fleet_scan = &mut self.records.change().fleet_scan;
+            // `is_reported`: the latest scan that we have applied is another instance's.
+            if fleet_scan.is_reported() && !expects_reports {
+                return None;
+            }
+
+            let Some(report) = fleet_scan.report.take() else { continue };
+            let now = self.records.now_ms();
+            let is_fresh = (now - MAX_REPORT_AGE..now + MAX_REPORT_AGE).contains(&report.ended);
+            let is_later = fleet_scan.began < report.began && report.began <= report.ended;
+            if expects_reports && is_fresh && is_later {
+                return Some(report);
+            }
+        }
+    }
+
+    /// Applies another instance's report as if it were the result of our own scan.
+    ///
+    /// The report doesn't list every server that has answered, so the set is rebuilt: the `unrecorded` servers, and
+    /// those in the scanned networks whose stored record is `Serving` and that are not `silent`. As in our own scan,
+    /// `found_running` then handles that set, and `note_silence` the rest. No server is pinged or marked as absent.
+    pub(super) fn adopt_report(&self, report: CensusReport) {
+        let CensusReport { began, silent, unrecorded, cloned, mut ousted, mut networks, .. } = report;
+
+        // A report without networks is about `default` alone.
+        let is_about_default = networks.is_empty();
+        // The other instance may already be configured with networks that this one doesn't know.
+        networks.retain(|network| self.records.connections().any(|(name, _)| *name == network.name));
+        let scanned = networks
+            .iter()
+            .map(|network| &network.name)
+            .chain(is_about_default.then(NetworkName::of_default));
+        let coverage = self.records.coverage(scanned.cloned().collect());
+
+        // The other instance may not have had the record that maps a renamed server to its recorded name.
+        let recorded = |name| self.records.read().records.recorded_name(&name).clone();
+        let mut running: HashSet<_> = unrecorded.iter().cloned().map(recorded).collect();
+        {
+            let state = self.records.read();
+            for (host, record) in state.records.all() {
+                let is_serving = record.is_stored() && record.phase() == RecordPhase::Serving;
+                if is_serving && !silent.contains(host) && state.is_covered(record, &coverage) {
+                    running.insert(host.clone());
+                }
+            }
+        }
+
+        // A reply would change a record in any other phase, such as `Absent`. Stored records are only changed by the
+        // instance that has heard the servers itself.
+        for host in &running {
+            let state = &mut *self.records.change();
+            if matches!(state.records.phase(host), None | Some(RecordPhase::Serving)) {
+                // `None`: a report doesn't have the tokens that signed the replies.
+                self.found_running(state, host, None, began);
+            }
+        }
+        self.adopt_networks(networks, &unrecorded);
+        // These have been silent for long enough to count as absent.
+        let missing = self.note_silence(&running, began, &coverage);
+
+        let state = &mut *self.records.change();
+        // A record that only exists in memory is never removed through the bucket, so drop it when the report no
+        // longer mentions its server.
+        for MissingServer { host, .. } in missing {
+            let is_unstored = state.records.get(&host).is_some_and(ServerRecord::is_only_sighted);
+            if is_unstored && !silent.contains(&host) {
+                self.records.adopt(state, &host, None);
+            }
+        }
+
+        self.records.note_scanned_clones(state, cloned, &coverage);
+        // Keep the names in networks that the report doesn't cover.
+        ousted.extend(state.uncovered(&state.fleet_scan.ousted, &coverage));
+        state.fleet_scan.ousted = ousted;
+        state.fleet_scan.began = began;
+        // `true`: this scan was only reported to us.
+        state.note_fleet_scan(true);
+    }
+
+    /// Adopts from a report the networks of servers without a stored record, and the names that replied in the wrong
+    /// network.
+    fn adopt_networks(&self, networks: Vec<NetworkReport>, unrecorded: &BTreeSet<Identity>) {
+        if !self.records.has_several_networks() {
+            return;
+        }
+
+        let state = &mut *self.records.change();
+        for host in unrecorded {
+            let report = networks.iter().find(|network| network.unrecorded.contains(host));
+            if state.records.get(host).is_some_and(ServerRecord::is_only_sighted) {
+                let network = report.map_or(NetworkName::of_default(), |network| &network.name);
+                self.records.assign_network(state, host, network);
+            }
+        }
+        state
+            .networks
+            .foreign_names
+            .extend(networks.into_iter().map(|network| (network.name, network.foreign)));
+    }
+}

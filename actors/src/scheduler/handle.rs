@@ -1,0 +1,279 @@
+//! The handle through which other parts of the daemon reach the [`FleetKeeper`], the actor that schedules
+//! provisioning. Discovery reports servers through it, and the daemon's `operate` module sends operators' queries
+//! and commands.
+//!
+//! Each method sends a closure that runs inside the actor. The handle is cloneable, and stays valid when the actor
+//! restarts. Commands for many servers are split into batches, so that they don't block the actor.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use actix::{Context, Handler, Message, MessageResult};
+use quartermaster_common::supervise::{AskError, SendRefused, Slot};
+use quartermaster_proto::choria::identity::Identity;
+use tokio::sync::watch;
+
+use super::{BindingView, FleetKeeper, FleetSnapshot, ForgetOutcome, RetriedHosts, RosterEntry, now};
+use crate::discovery::{SeenHost, SeenPort};
+use crate::journal::AttemptRecord;
+use crate::model::HostState;
+use crate::scheduler::view::{FleetOverview, HostPage, HostQuery, HostView};
+
+/// Timeout for a query to the keeper.
+const ASK_DEADLINE: Duration = Duration::from_secs(2);
+/// Number of servers to retry per message, so that the keeper can handle other messages in between.
+const RETRY_BATCH: usize = 1000;
+
+/// A handle of the keeper. Stays valid when the keeper restarts.
+#[derive(Debug, Clone)]
+pub struct FleetHandle {
+    /// Holds the address of the current keeper. Unrelated to the slots of a canary rollout.
+    slot: Slot<FleetKeeper>,
+    /// The counters that the keeper publishes. Unrelated to the encrypted snapshots of servers.
+    snapshot: watch::Receiver<FleetSnapshot>,
+}
+
+impl FleetHandle {
+    pub const fn new(slot: Slot<FleetKeeper>, snapshot: watch::Receiver<FleetSnapshot>) -> Self {
+        Self { slot, snapshot }
+    }
+
+    /// Ends all attempts at their next safe point.
+    pub fn end_cycles(&self) -> Result<(), SendRefused> {
+        self.send(|keeper, _| keeper.end_cycles())
+    }
+
+    /// The fleet's current counters. Does not wait for the keeper.
+    pub fn snapshot(&self) -> FleetSnapshot {
+        *self.snapshot.borrow()
+    }
+
+    /// Returns a receiver for changes of the counters.
+    pub fn subscribe(&self) -> watch::Receiver<FleetSnapshot> {
+        self.snapshot.clone()
+    }
+
+    /// Queues `call` for the keeper without waiting. Fails if the keeper can't take the message.
+    fn send(
+        &self,
+        call: impl FnOnce(&mut FleetKeeper, &mut Context<FleetKeeper>) + Send + 'static,
+    ) -> Result<(), SendRefused> {
+        self.slot.try_send(CallKeeper(Box::new(call)))
+    }
+
+    /// Runs `call` in the keeper, and waits up to `ASK_DEADLINE` for its result.
+    async fn call<R: Send + 'static>(
+        &self,
+        call: impl FnOnce(&mut FleetKeeper, &mut Context<FleetKeeper>) -> R + Send + 'static,
+    ) -> Result<R, AskError> {
+        self.slot.ask(CallKeeper(Box::new(call)), ASK_DEADLINE).await
+    }
+
+    /// Returns the running attempt of a server. Finished attempts are in the journal.
+    pub async fn running(&self, identity: Identity) -> Result<Option<AttemptRecord>, AskError> {
+        self.call(move |keeper, _| keeper.running_attempt(&identity)).await
+    }
+
+    /// Retries a server now, whatever it is waiting for. Returns false if the server is unknown.
+    pub async fn retry(&self, identity: Identity) -> Result<bool, AskError> {
+        self.call(move |keeper, ctx| keeper.retry(&identity, ctx)).await
+    }
+
+    /// Repeats the admission check for this name if its machine is pending. Returns the host key that the machine
+    /// presented.
+    pub async fn retry_pending(&self, identity: Identity) -> Result<Option<BindingView>, AskError> {
+        self.call(move |keeper, ctx| keeper.retry_pending(&identity, ctx)).await
+    }
+
+    /// Retries all servers that fail with this cause, except those that need an operator's decision.
+    pub async fn retry_cause(&self, cause: &str) -> Result<RetriedHosts, AskError> {
+        // Each batch only takes servers that failed before this time, so that a server that fails again during the
+        // command is not retried and counted twice.
+        let before = now();
+        in_batches(|| {
+            let cause = cause.to_owned();
+            self.call(move |keeper, ctx| keeper.retry_cause(&cause, before, RETRY_BATCH, ctx))
+        })
+        .await
+    }
+
+    /// Removes a server and its history, unless its attempt is between `configure` and the restart. The server
+    /// would be left configured but never restarted if it were removed then.
+    pub async fn forget(&self, identity: Identity) -> Result<ForgetOutcome, AskError> {
+        self.call(move |keeper, ctx| {
+            // In a cluster, this instance may only remember the server, to take it over from the instance that lists
+            // it. `forget_hidden` drops that memory, which would otherwise bring the server back.
+            let outcome = keeper.forget(&identity, ctx);
+            keeper.forget_hidden(&|host| *host == identity, ctx);
+            outcome
+        })
+        .await
+    }
+
+    /// The servers that can't be forgotten now, because their attempt is between `configure` and the restart.
+    pub async fn committed(&self) -> Result<BTreeSet<Identity>, AskError> {
+        self.call(|keeper, _| {
+            let roster = keeper.roster();
+            let in_cycle = keeper.running.keys().filter_map(|cycle| roster.host_of(*cycle));
+            // `must_continue`: the server may be configured already.
+            in_cycle
+                .filter(|host| roster.get(host).is_some_and(RosterEntry::must_continue))
+                .cloned()
+                .collect()
+        })
+        .await
+    }
+
+    /// Returns one page of servers, ordered by name.
+    pub async fn hosts(&self, query: HostQuery) -> Result<HostPage, AskError> {
+        self.call(move |keeper, _| keeper.hosts(&query)).await
+    }
+
+    /// Like [`Self::hosts`], but for these servers, which may have left the roster long ago.
+    pub async fn hosts_among(
+        &self,
+        names: BTreeSet<Identity>,
+        query: HostQuery,
+    ) -> Result<HostPage, AskError> {
+        self.call(move |keeper, _| keeper.hosts_among(&names, &query)).await
+    }
+
+    /// Returns one server, or `None` if it is unknown.
+    pub async fn host(&self, identity: Identity) -> Result<Option<HostView>, AskError> {
+        self.call(move |keeper, _| keeper.host(&identity)).await
+    }
+
+    /// Returns the known names that equal one of these if case is ignored, also those of servers that have left.
+    pub async fn spellings(&self, names: Vec<String>) -> Result<BTreeSet<Identity>, AskError> {
+        self.call(move |keeper, _| keeper.spellings(&names)).await
+    }
+
+    /// Returns what may need attention: the server that has waited longest, the slowest step, and the
+    /// failures by cause.
+    pub async fn overview(&self) -> Result<FleetOverview, AskError> {
+        self.call(|keeper, _| keeper.overview()).await
+    }
+
+    /// Forgets the servers that match, except those between `configure` and the restart. Returns the number of
+    /// forgotten servers, and the names of the exceptions.
+    pub async fn forget_all(&self, mut query: HostQuery) -> Result<(usize, Vec<Identity>), AskError> {
+        // In a cluster, this instance also remembers waiting servers that another instance lists, and would take
+        // them over once the other instance has forgotten them. Only the other instance knows their state and
+        // cause, so they are selected by name alone. A query for serving or absent servers selects none of them.
+        if !matches!(query.state, Some(HostState::Serving | HostState::Absent)) {
+            let named = query.clone();
+            let select = move |host: &Identity| named.matches_name(host);
+            self.call(move |keeper, ctx| keeper.forget_hidden(&select, ctx)).await?;
+        }
+
+        let mut forgotten = 0;
+        let mut left_out = Vec::new();
+        query.most = RETRY_BATCH;
+        loop {
+            let asked = query.clone();
+            let forget = move |keeper: &mut FleetKeeper, ctx: &mut Context<FleetKeeper>| {
+                let HostPage { hosts, next, .. } = keeper.hosts(&asked);
+                // A machine that was shut down may have used the name of a running server, so `forget_shut_down` only
+                // deletes the record if that is `absent`.
+                let forget_one = if asked.selects_shutdowns() {
+                    FleetKeeper::forget_shut_down
+                } else {
+                    FleetKeeper::forget
+                };
+                let outcomes =
+                    hosts.into_iter().map(|host| (forget_one(keeper, &host.identity, ctx), host.identity));
+                (outcomes.collect::<Vec<_>>(), next)
+            };
+
+            let (outcomes, next) = self.call(forget).await?;
+            for (outcome, host) in outcomes {
+                match outcome {
+                    ForgetOutcome::Forgotten => forgotten += 1,
+                    ForgetOutcome::Committed => left_out.push(host),
+                    ForgetOutcome::Unknown => {}
+                }
+            }
+
+            let Some(next) = next else { return Ok((forgotten, left_out)) };
+            query.after = Some(next.to_string());
+        }
+    }
+}
+
+impl SeenPort for FleetHandle {
+    fn noticed(&self, seen: SeenHost) -> Result<(), SendRefused> {
+        self.send(move |keeper, ctx| keeper.notice(seen, ctx))
+    }
+}
+
+/// Retries servers until a batch isn't full. If the keeper stops responding after the first batch, returns
+/// what it has already done.
+async fn in_batches<F>(ask: impl Fn() -> F + Send) -> Result<RetriedHosts, AskError>
+where
+    F: Future<Output = Result<RetriedHosts, AskError>> + Send,
+{
+    let mut all = RetriedHosts::default();
+    loop {
+        match ask().await {
+            Ok(batch) => {
+                // Each batch counts all `undecided` servers again, which need an operator's decision and are not
+                // retried. So that number is replaced instead of added.
+                all = RetriedHosts { hosts: all.hosts + batch.hosts, ..batch };
+                if batch.hosts < RETRY_BATCH {
+                    return Ok(all);
+                }
+            }
+            Err(error) if all.hosts > 0 => {
+                tracing::warn!(
+                    "the retry request is incomplete; only {} servers are being retried: {error}",
+                    all.hosts
+                );
+                return Ok(RetriedHosts { unfinished: true, ..all });
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+type Call<R> = dyn FnOnce(&mut FleetKeeper, &mut Context<FleetKeeper>) -> R + Send;
+
+/// Calls a method of the keeper: all queries, operator commands and notifications.
+struct CallKeeper<R>(Box<Call<R>>);
+
+impl<R: 'static> Message for CallKeeper<R> {
+    type Result = R;
+}
+
+impl<R: Send + 'static> Handler<CallKeeper<R>> for FleetKeeper {
+    type Result = MessageResult<CallKeeper<R>>;
+
+    fn handle(&mut self, CallKeeper(call): CallKeeper<R>, ctx: &mut Self::Context) -> Self::Result {
+        MessageResult(call(self, ctx))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use super::*;
+
+    async fn retried(answers: &[Option<usize>]) -> Option<(usize, bool)> {
+        let left = Mutex::new(answers.iter());
+        let ask = || {
+            let hosts = left.lock().unwrap().next().copied().flatten();
+            std::future::ready(match hosts {
+                Some(hosts) => Ok(RetriedHosts { hosts, ..RetriedHosts::default() }),
+                None => Err(AskError::TimedOut { slot: "fleet", after: ASK_DEADLINE }),
+            })
+        };
+        in_batches(ask).await.ok().map(|all| (all.hosts, all.unfinished))
+    }
+
+    #[tokio::test]
+    async fn a_timeout_does_not_hide_the_batches_before_it() {
+        assert_eq!(retried(&[Some(RETRY_BATCH), Some(3)]).await, Some((RETRY_BATCH + 3, false)));
+        assert_eq!(retried(&[Some(RETRY_BATCH), None]).await, Some((RETRY_BATCH, true)));
+        assert_eq!(retried(&[None]).await, None);
+    }
+}

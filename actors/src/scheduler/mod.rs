@@ -1,0 +1,465 @@
+//! The `FleetKeeper` actor (the *keeper*), which schedules provisioning attempts. It receives servers from
+//! `discovery`, starts one [`HostProvisioner`] per attempt, and answers operators' queries through a `FleetHandle`.
+//!
+//! The [`Roster`] lists the servers in provisioning mode and makes the scheduling decisions, without I/O. The
+//! [`FleetKeeper`] carries them out, and saves the roster in the journal. If instances elect a leader, only the
+//! leader starts attempts. The roster lives outside the actor, so that it survives a panic. A keeper that was stuck
+//! may still run after it has been replaced, so only the latest keeper may start attempts.
+//!
+//! From its `configure` on, a server's state is in its stored record (`crate::servers`). `recorded.rs` joins the
+//! roster and the records for operators.
+
+mod cycles;
+mod handle;
+mod listing;
+mod problems;
+mod queries;
+mod reconcile;
+mod recorded;
+mod roster;
+mod shutdowns;
+mod sightings;
+#[cfg(test)]
+mod tests;
+mod view;
+
+pub use self::roster::{RetryPolicy, RosterSettings};
+pub use self::view::{FailureGroup, FleetOverview, HostPage, HostQuery, HostView};
+pub use handle::FleetHandle;
+pub(crate) use roster::{AfterCycle, CycleTurn, Departure, RosterEntry, RosterEvent, SightingOutcome};
+pub use roster::{Roster, ServerState, Sighting, Standing};
+pub use view::{
+    Advice, BindingView, CANNOT_CONFIRM, FailureView, ForgetOutcome, OldestWaiting, Problem, RetriedHosts,
+    SlowestStep,
+};
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use actix::{Actor, ActorFutureExt, Addr, AsyncContext, Context, SpawnHandle, WrapFuture};
+use parking_lot::{Mutex, MutexGuard};
+use quartermaster_common::supervise::ExitNotice;
+use quartermaster_proto::choria::identity::Identity;
+use tokio::sync::{Notify, watch};
+
+use self::cycles::HostThread;
+use self::recorded::Recount;
+use self::roster::OpenReprovisions;
+use crate::host::{CycleContext, CycleProgress, HostProvisioner, StopCycle};
+use crate::journal::{Clocks, RestoredState};
+use crate::model::{Counts, CycleOutcome};
+use crate::servers::Rollout;
+
+/// Mailbox capacity. Senders count the sightings that don't fit; the next discovery finds those servers
+/// again.
+const MAILBOX: usize = 65_536;
+/// Default interval for checking that the attempts' actors respond.
+pub const HOST_PING_EVERY: Duration = Duration::from_secs(10);
+/// Maximum number of roster entries handled per timer event.
+const TIMEOUT_BATCH: usize = 1000;
+/// How long a standby keeps the servers that it has restored from its journal. This is longer than an
+/// election takes with the settings of a Choria broker.
+const STANDBY_MEMORY: Duration = Duration::from_secs(90);
+
+/// Parameters of a [`FleetKeeper`].
+#[derive(Clone)]
+pub struct FleetSettings {
+    /// What all attempts use. The keeper uses the same journal, recorder, run state and clock.
+    pub cycles: CycleContext,
+    /// Number of threads for the attempts' actors. With 0, they run on the keeper's own thread, as tests with
+    /// paused time require.
+    pub threads: usize,
+    /// Interval for checking that the attempts' actors respond.
+    pub host_ping_every: Duration,
+    /// The roster, stored outside the actor so that it survives a panic.
+    pub roster: SharedRoster,
+    /// Where the counters are published.
+    pub publish: Arc<watch::Sender<FleetSnapshot>>,
+}
+
+/// The fleet's counters, as last published.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct FleetSnapshot {
+    /// Number of servers per state.
+    pub counts: Counts,
+    /// Number of servers per state according to the records alone, if other instances share the records. Unlike
+    /// `counts`, this leaves out what only this instance's roster knows.
+    pub shared: Counts,
+    /// Attempts since the start of the process that configured and restarted their server.
+    pub provisioned: u64,
+    /// Failed attempts.
+    pub failed: u64,
+    /// Sightings dropped because the queue was full.
+    pub turned_away: u64,
+    /// True if any server was seen after its restart. If false, an unconfirmed server may well be running, because
+    /// this instance may be unable to see running servers.
+    pub sees_restarts: bool,
+}
+
+/// The roster, stored outside the actor. Only the current keeper locks it, and only briefly.
+#[derive(Debug, Clone)]
+pub struct SharedRoster(Arc<Mutex<Roster>>);
+
+impl roster::RosterSettings {
+    /// Creates a roster from the contents of the journal, and completes the records from the rows of earlier
+    /// releases.
+    pub fn restore(self, found: RestoredState, records: &Rollout, wall_ms: i64) -> SharedRoster {
+        let mut roster = Roster::new(self);
+        let clocks = Clocks { now: now(), wall_ms };
+        roster.count_cycles_from(found.next_cycle);
+
+        for host in found.hosts {
+            // Earlier releases stored in this row, and not in the record, whether the server is in service.
+            records.complete(&host.host, host.server.state);
+            roster.restore(host, clocks);
+        }
+        // Provider steps change other systems, such as DNS. They have to be undone even if nothing else is
+        // known of their server.
+        for (host, ledger) in found.only_steps {
+            roster.restore_only_steps(host, ledger, clocks.now);
+        }
+
+        SharedRoster::new(roster)
+    }
+}
+
+impl SharedRoster {
+    /// Wraps a roster, so that successive keepers can use it.
+    pub fn new(roster: Roster) -> Self {
+        Self(Arc::new(Mutex::new(roster)))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Roster> {
+        // After a panic, the roster is still usable. At worst, a server is in a state that ends with a
+        // timeout.
+        self.0.lock()
+    }
+}
+
+struct RunningCycle {
+    addr: Addr<HostProvisioner>,
+    /// The number of the attempt's [`HostThread`], or 0 if the attempt runs on the keeper's thread.
+    thread: u64,
+    /// The number of pings since the actor's last answer.
+    unanswered: u32,
+    /// Shared with the attempt's actor, which notes its steps and failures there.
+    progress: CycleProgress,
+    span: tracing::Span,
+}
+
+/// The actor that starts attempts as the roster decides, records their results and answers queries.
+pub struct FleetKeeper {
+    settings: FleetSettings,
+    /// Which of the roster's successive keepers this is. Only the latest may start attempts.
+    number: u64,
+    /// The running attempts, by their unique number (`CycleTurn::cycle`).
+    running: HashMap<u64, RunningCycle>,
+    threads: Vec<HostThread>,
+    /// Counts the attempts that were started, to assign them to `threads` in turn.
+    next_thread: usize,
+    /// The number of the newest thread. A blocked thread is replaced by one with a new number.
+    threads_started: u64,
+    /// The timer for the roster's earliest timeout, and when it fires.
+    timer: Option<(Instant, SpawnHandle)>,
+    /// Whether this instance was the leader when the keeper last looked. Always true without an election.
+    was_leading: bool,
+    /// Whether the journal has room for the entries of new attempts.
+    room: watch::Receiver<bool>,
+    /// The last count of all servers, including those that only have a record.
+    recount: Recount,
+    /// Signals that the roster has changed since the last count.
+    needs_recount: Arc<Notify>,
+    /// Tells the supervisor that the keeper has ended, when it is dropped.
+    _notice: ExitNotice,
+}
+
+impl FleetKeeper {
+    pub fn new(settings: FleetSettings, notice: ExitNotice) -> Self {
+        let was_leading = settings.cycles.run_state.borrow().leading;
+        let room = settings.cycles.journal.room();
+        Self {
+            settings,
+            number: 0,
+            running: HashMap::new(),
+            threads: Vec::new(),
+            next_thread: 0,
+            threads_started: 0,
+            timer: None,
+            was_leading,
+            room,
+            recount: Recount::default(),
+            needs_recount: Arc::default(),
+            _notice: notice,
+        }
+    }
+
+    fn roster(&self) -> MutexGuard<'_, Roster> {
+        self.settings.roster.lock()
+    }
+
+    fn rollout(&self) -> &Rollout {
+        &self.settings.cycles.rollout
+    }
+
+    /// Takes the next server whose attempt may start from the queue.
+    fn take_next_turn(&self, now: Instant) -> Option<CycleTurn> {
+        let state = self.settings.cycles.run_state.borrow();
+        let mut roster = self.roster();
+
+        // A keeper that was stuck may still handle a message after it has been replaced.
+        if roster.keeper() != self.number {
+            return None;
+        }
+        // This instance is the leader, if there is an election, and is neither paused by an operator nor stopping.
+        if state.admits() {
+            return roster.admit(now);
+        }
+
+        // A pause must not leave a server between `configure` and its restart, so such attempts still start.
+        // `finishes` ignores a pause, but is false on a standby and while the instance stops or drains.
+        if state.finishes()
+            && let Some(turn) = roster.admit_unfinished(now)
+        {
+            return Some(turn);
+        }
+        // Servers that have returned to provisioning mode at our request are out of service, so they are provisioned
+        // during a pause too. `has_called` says that there are such servers, and `starts_helpers` that the rules or the
+        // helper may run for them.
+        if state.has_called && state.starts_helpers() {
+            return roster.admit_returned(now);
+        }
+        None
+    }
+
+    /// Starts all attempts that may start, publishes the counters and sets the timer. Must be called after every
+    /// change of the roster.
+    fn roster_changed(&mut self, ctx: &mut Context<Self>) {
+        let now = now();
+        while *self.room.borrow() {
+            let Some(turn) = self.take_next_turn(now) else { break };
+            self.start_cycle(turn, ctx);
+        }
+
+        self.record_events();
+        self.record_finished_steps();
+        self.publish();
+        self.needs_recount.notify_one();
+        self.set_timer(ctx);
+    }
+
+    /// Reports state changes that happened outside of an attempt to the journal and the log.
+    fn record_events(&self) {
+        let (events, removed) = {
+            let mut roster = self.roster();
+            let mut removed = roster.take_removed();
+            // A server may have been added again since its removal.
+            removed.retain(|host| roster.get(host).is_none());
+            (roster.take_events(), removed)
+        };
+
+        // Both events mean that the roster has removed the server: it needs nothing more (`Released`), or it has
+        // disappeared (`AgedOut`).
+        for event in events {
+            let (RosterEvent::Released(host) | RosterEvent::AgedOut(host)) = &event;
+            self.save_server(host);
+            if matches!(event, RosterEvent::AgedOut(_)) {
+                self.settings.cycles.recorder.host_aged_out(host.as_str());
+            }
+        }
+
+        // `release` only has an effect without a fleet connection or shared records. We then learn nothing more about
+        // these servers, so it deletes their records, except those whose credentials have an expiry date.
+        for host in removed {
+            self.rollout().records.release(&host);
+        }
+    }
+
+    fn publish(&self) {
+        // The last full count, adjusted by what has changed in the roster since.
+        let counts = self.recount.adjusted_by_roster(self.roster().counts());
+        let sees_restarts = self.recount.sees_restarts;
+
+        let changed = self.settings.publish.send_if_modified(|snapshot| {
+            let changed = snapshot.counts != counts || snapshot.sees_restarts != sees_restarts;
+            snapshot.counts = counts;
+            snapshot.sees_restarts = sees_restarts;
+            snapshot.shared = self.recount.shared;
+            changed
+        });
+
+        if changed {
+            self.settings.cycles.recorder.fleet_counted(counts);
+        }
+    }
+
+    fn set_timer(&mut self, ctx: &mut Context<Self>) {
+        let due = self.roster().next_due();
+        if self.timer.as_ref().map(|(when, _)| *when) == due {
+            return;
+        }
+
+        if let Some((_, timer)) = self.timer.take() {
+            ctx.cancel_future(timer);
+        }
+
+        if let Some(when) = due {
+            let wait = when.saturating_duration_since(now());
+            let timer = ctx.run_later(wait, |me, ctx| {
+                me.timer = None;
+                me.roster().handle_timeouts(now(), TIMEOUT_BATCH);
+                me.roster_changed(ctx);
+            });
+            self.timer = Some((when, timer));
+        }
+    }
+
+    fn clocks(&self) -> Clocks {
+        Clocks { now: now(), wall_ms: (self.settings.cycles.wall_ms)() }
+    }
+
+    /// Writes the current state of a server to the journal.
+    fn save_server(&self, identity: &Identity) {
+        // First record which provider steps are finished. Otherwise the journal could contain steps without
+        // their server.
+        self.record_finished_steps();
+        // `None` deletes the server's row.
+        let server = self.roster().saved(identity, self.clocks());
+        self.settings.cycles.journal.change(|journal| journal.save(identity.clone(), server));
+    }
+
+    /// Starts waiting attempts when this instance may work again or the journal has room again. Empties the queue
+    /// when this instance loses leadership.
+    fn watch(&self, ctx: &mut Context<Self>) {
+        let mut run_state = self.settings.cycles.run_state.clone();
+        let mut room = self.room.clone();
+        let changed = async move {
+            let changed = tokio::select! {
+                changed = run_state.changed() => changed,
+                changed = room.changed() => changed,
+            };
+            changed.is_ok()
+        };
+
+        ctx.spawn(changed.into_actor(self).map(|alive, me, ctx| {
+            if !alive {
+                return;
+            }
+
+            me.room.mark_unchanged();
+            let leading = me.settings.cycles.run_state.borrow_and_update().leading;
+            if me.was_leading && !leading {
+                me.forget_idle();
+            }
+            me.was_leading = leading;
+
+            me.roster_changed(ctx);
+            me.watch(ctx);
+        }));
+    }
+
+    /// Ends all attempts at their next safe point. Those between `configure` and the restart run to their end.
+    fn end_cycles(&self) {
+        for running in self.running.values() {
+            running.addr.do_send(StopCycle);
+        }
+    }
+
+    /// Becomes the roster's keeper, and records the attempts of an earlier keeper as interrupted.
+    fn take_over_roster(&mut self) {
+        let records = Arc::clone(&self.rollout().records);
+        // Lets the roster ask the records which servers were sent a reprovision request and are not back in service.
+        self.roster().reprovisions = OpenReprovisions::new(move |host| records.time_since_reprovision(host));
+
+        let lost = {
+            let mut roster = self.settings.roster.lock();
+            // `recover` requeues the servers whose attempts were running, and increases the keeper number, so that an
+            // earlier keeper can start no more attempts.
+            let lost = roster.recover(now());
+            self.number = roster.keeper();
+            lost
+        };
+        if !lost.is_empty() {
+            tracing::warn!(
+                hosts = lost.len(),
+                "provisioning was interrupted by an internal error, and is being restarted"
+            );
+        }
+
+        let clocks = self.clocks();
+        for (cycle, identity) in lost {
+            self.report_to_rollout(&identity, &CycleOutcome::Interrupted);
+            let server = self.roster().saved(&identity, clocks);
+            let journal = &self.settings.cycles.journal;
+            journal.change(|journal| journal.lose_cycle(identity, cycle, server, clocks.wall_ms));
+        }
+    }
+}
+
+impl Actor for FleetKeeper {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Self::Context) {
+        ctx.set_mailbox_capacity(MAILBOX);
+        self.threads = (1..).take(self.settings.threads).map(HostThread::start).collect();
+        self.threads_started = self.threads.last().map_or(0, |thread| thread.number);
+        self.take_over_roster();
+
+        ctx.run_later(self.settings.host_ping_every, Self::ping_hosts);
+        // Reconciles the roster with the records and updates `recount`, now and whenever either changes.
+        self.follow_records(ctx);
+
+        // The servers that a standby has restored from its journal are only useful if it becomes the leader soon.
+        ctx.run_later(STANDBY_MEMORY, |me, ctx| {
+            if !me.was_leading {
+                me.forget_idle();
+                me.roster_changed(ctx);
+            }
+        });
+
+        self.watch(ctx);
+        self.roster_changed(ctx);
+    }
+}
+
+impl Drop for FleetKeeper {
+    fn drop(&mut self) {
+        self.end_cycles();
+
+        // An attempt that has configured its server must still restart it, so its thread outlives the keeper.
+        let every = self.settings.host_ping_every;
+        for thread in self.threads.drain(..) {
+            let cycles = self.running.values().filter(|running| running.thread == thread.number);
+            thread.stop_after(cycles.map(|running| running.addr.clone()).collect(), every);
+        }
+    }
+}
+
+/// Makes the actors of up to `most` attempts end abnormally. Returns their number.
+#[cfg(feature = "testing")]
+#[derive(Debug, actix::Message)]
+#[rtype(result = "usize")]
+pub struct ForceHosts {
+    pub ending: quartermaster_common::supervise::Ending,
+    pub most: usize,
+}
+
+#[cfg(feature = "testing")]
+impl actix::Handler<ForceHosts> for FleetKeeper {
+    type Result = usize;
+
+    fn handle(&mut self, force: ForceHosts, _: &mut Self::Context) -> usize {
+        let forced: Vec<_> = self.running.values().take(force.most).collect();
+        for running in &forced {
+            running.addr.do_send(quartermaster_common::supervise::Force(force.ending));
+        }
+        forced.len()
+    }
+}
+
+quartermaster_common::supervised!(FleetKeeper);
+
+/// The time on tokio's clock, which tests can pause.
+fn now() -> Instant {
+    tokio::time::Instant::now().into_std()
+}

@@ -1,0 +1,333 @@
+//! The part of the roster that decides what the end of a provisioning attempt means for its server: the server has
+//! left provisioning mode, is retried, is given up, or is removed. The `FleetKeeper` calls it from
+//! `scheduler/cycles.rs`.
+//!
+//! Once `configure` may have reached a server, the next attempt must continue the interrupted one instead of
+//! starting over. The entry's `commitment` says where to continue, or that the next attempt only undoes provider
+//! steps. The actor of an ended attempt may still be running, so its write access to the commitment is revoked.
+//!
+//! A server that leaves provisioning mode stays in the roster for a while. `depart` notes how it left: we have sent it
+//! a command (`Told`), or it has replied that it is no longer in provisioning mode (`Reported`). `serve` does the same
+//! for a server that is known to be in service, and also discards its commitment and provider steps.
+//!
+//! `began` is always the start of the attempt, and `settings.interval` is the discovery interval. The last argument of
+//! `set` and `schedule` is the time at which the roster looks at the server again.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quartermaster_proto::choria::identity::Identity;
+use quartermaster_proto::helper::HelperReply;
+
+use super::queue::Priority;
+use super::timeouts::{REPROVISION_RETRY_CAP, with_jitter};
+use super::{ContactPhase, Departure, RESTART_GRACE, Roster, ServerState};
+use crate::host::Resume;
+use crate::journal::{AttemptFailure, HelperRecord, LastCommand};
+use crate::model::reason::FailureReason;
+use crate::model::{CycleError, CycleOutcome, RetryRule};
+
+/// What the end of an attempt means for its server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AfterCycle {
+    /// Nothing more to do for now.
+    Done {
+        /// The server was already seen in service before the attempt ended.
+        serves: bool,
+    },
+    /// The server never answered and was removed. If it exists, the next discovery finds it again.
+    Gone,
+    /// The machine was not admitted, and was removed because too many pending machines are listed.
+    Unlisted,
+    /// The attempt failed, or the rules or the helper deferred the server.
+    Retry {
+        /// Delay before the next attempt. `None` if the server is given up.
+        retry_in: Option<Duration>,
+    },
+    /// The server gets another attempt, and the attempt number does not increase. For example, the instance was
+    /// paused.
+    Requeued,
+    /// Another instance is working on the server, so it was removed from this roster.
+    Elsewhere,
+    /// The attempt no longer belongs to this roster, for example because its actor was replaced.
+    Unknown,
+}
+
+impl Roster {
+    /// Records what the server's next attempt needs to know. Must be called before [`Self::finish`].
+    ///
+    /// `unfinished` says that the next attempt has work to finish. `decision` is the helper's response, which is
+    /// kept while another provisioner holds the server's lock. If an attempt's actor ends without a result, this
+    /// method is not called, and the commitment is kept.
+    pub(crate) fn note_end(&mut self, cycle: u64, unfinished: bool, decision: Option<Arc<HelperReply>>) {
+        if let Some(identity) = self.cycles.get(&cycle)
+            && let Some(entry) = self.hosts.get_mut(identity)
+        {
+            entry.decision = decision;
+            if !unfinished {
+                entry.commitment.set(None);
+            }
+        }
+    }
+
+    /// Handles the end of an attempt. `random`, from 0 to 1, gives the delays their jitter.
+    pub fn finish(&mut self, cycle: u64, outcome: CycleOutcome, now: Instant, random: f64) -> AfterCycle {
+        self.finish_with(cycle, outcome, None, now, random)
+    }
+
+    /// Like `finish`, with the run of the helper, which is stored with a failure or a deferral.
+    pub(crate) fn finish_with(
+        &mut self,
+        cycle: u64,
+        outcome: CycleOutcome,
+        helper: Option<HelperRecord>,
+        now: Instant,
+        random: f64,
+    ) -> AfterCycle {
+        let Some(identity) = self.cycles.remove(&cycle) else { return AfterCycle::Unknown };
+        let Some(entry) = self.hosts.get_mut(&identity) else { return AfterCycle::Unknown };
+        // If the attempt's actor still runs, it must no longer change what the next attempt does.
+        entry.commitment.revoke();
+
+        // `serves` says that the server was seen in service during the attempt. `phase` is `Talking` if the server
+        // has answered the attempt.
+        let ServerState::Provisioning { cycle: current, since: began, phase, serves } = entry.state else {
+            return AfterCycle::Unknown;
+        };
+        if current != cycle {
+            return AfterCycle::Unknown;
+        }
+
+        // `committed`: `configure` may have been sent. `update_steps` drops or keeps the log of provider steps, and
+        // may make the next attempt undo them.
+        let committed = entry.must_continue();
+        self.update_steps(&identity, &outcome, serves);
+
+        let Some(entry) = self.hosts.get_mut(&identity) else { return AfterCycle::Unknown };
+        let is_reprovisioning = self.reprovisions.has(&identity);
+        // The server has restarted by itself, but the attempt is not over until the steps after `configure` are
+        // done.
+        let has_outstanding_steps = serves && entry.may_have_outstanding_steps();
+        let serves = serves && !has_outstanding_steps;
+
+        match outcome {
+            // Queue an attempt that only finishes those steps. If that was this attempt's task already
+            // (`has_steps_due`), the failure gets the usual backoff below.
+            CycleOutcome::Failed(_) if has_outstanding_steps && !entry.has_steps_due() => {
+                self.finish_steps_in_service(&identity, now);
+                AfterCycle::Requeued
+            }
+            // Only a startup event says that the server is serving, and such events are easy to forge. Keep
+            // the provider steps until the next discovery: if the server answers it, undo them.
+            CycleOutcome::Failed(_) if serves && entry.has_steps_to_undo() => {
+                entry.commitment.set(Some(Resume::Undo));
+                self.depart(&identity, Departure::Told(LastCommand::Restart), began, now);
+                self.schedule(&identity, now + 2 * self.settings.interval);
+                AfterCycle::Done { serves }
+            }
+            // The server started with its new configuration while the attempt was still waiting for a reply.
+            CycleOutcome::Provisioned | CycleOutcome::Failed(_) if serves => {
+                self.serve(&identity, Departure::Told(LastCommand::Restart), began, now);
+                AfterCycle::Done { serves }
+            }
+            // The attempt has found the server in service already.
+            CycleOutcome::AlreadyServing => {
+                self.serve(&identity, Departure::Reported, began, now);
+                AfterCycle::Done { serves }
+            }
+            CycleOutcome::Provisioned | CycleOutcome::Updating | CycleOutcome::ShutDown { .. } => {
+                let command = match outcome {
+                    CycleOutcome::Updating => LastCommand::Update,
+                    CycleOutcome::ShutDown { .. } => LastCommand::ShutDown,
+                    _ => LastCommand::Restart,
+                };
+                self.depart(&identity, Departure::Told(command), began, now);
+                AfterCycle::Done { serves }
+            }
+            // `Undone`: the attempt only undid the provider steps of an earlier one, so the server can start over.
+            CycleOutcome::Interrupted | CycleOutcome::Undone => {
+                self.enqueue(&identity, now, Priority::Retry);
+                AfterCycle::Requeued
+            }
+            // Another instance is working on the server. This instance's provider steps wait until the other is
+            // done.
+            CycleOutcome::Elsewhere if entry.has_steps_due() => {
+                self.set_retrying(&identity, began, with_jitter(self.settings.interval, random), now);
+                // Hides the server here, because the other instance lists it.
+                self.retried_elsewhere(&identity);
+                AfterCycle::Requeued
+            }
+            CycleOutcome::Elsewhere => {
+                self.remove(&identity);
+                AfterCycle::Elsewhere
+            }
+            CycleOutcome::Deferred { message } => {
+                let deferral = AttemptFailure::new(AttemptFailure::DEFERRED, None, message, now);
+                entry.note_failure(AttemptFailure { helper, ..deferral });
+
+                // A server that is being reprovisioned is out of service, so it doesn't wait a whole discovery
+                // interval.
+                let wait = if is_reprovisioning { REPROVISION_RETRY_CAP / 2 } else { self.settings.interval };
+                let retry_in = with_jitter(wait, random);
+                let until = now + retry_in;
+                let state = ServerState::Retrying { since: now, until, began, deferred: true };
+                self.set(&identity, state, Some(until));
+                AfterCycle::Retry { retry_in: Some(retry_in) }
+            }
+            // The machine was not admitted, and waits for an operator to accept it.
+            CycleOutcome::Pending(machine) => self.keep_pending(&identity, machine, helper, now, random),
+            // Choria lets one provisioner lock a server, for two minutes. `settings.busy` is that time.
+            CycleOutcome::Busy => {
+                let error = "another provisioner holds the server's lock".to_owned();
+                let failure = AttemptFailure::new("busy", Some(FailureReason::Busy), error, now);
+                entry.note_failure(AttemptFailure { helper, ..failure });
+
+                // Wait longer than the lock lasts, so that the next attempt isn't refused too.
+                let retry_in = self.settings.busy + with_jitter(self.settings.busy / 8, random);
+                self.set_retrying(&identity, began, retry_in, now);
+                AfterCycle::Retry { retry_in: Some(retry_in) }
+            }
+            CycleOutcome::Failed(error) => {
+                let failure = AttemptFailure { helper, ..AttemptFailure::of(&error, now) };
+                let retry_in = match error.retry() {
+                    // A retry would fail in the same way, so the server waits for an operator. A server that is being
+                    // reprovisioned is out of service and repeats its steps anyway, so it is retried below, unless its
+                    // next attempt would only undo provider steps (`must_undo`).
+                    RetryRule::Operator if !is_reprovisioning || entry.must_undo() => {
+                        entry.fail(failure);
+                        self.give_up(&identity, now);
+                        None
+                    }
+                    // The attempt itself was lost, perhaps between `configure` and the restart.
+                    RetryRule::CycleLost if committed => {
+                        Some(self.lost_restart(&identity, began, failure.helper, now))
+                    }
+                    // The server has not answered, and may not exist. `NotItsFault` never removes a server, because
+                    // such a failure says nothing about the server.
+                    RetryRule::Backoff
+                        if phase != ContactPhase::Talking && self.is_probably_forged(&identity) =>
+                    {
+                        self.remove(&identity);
+                        return AfterCycle::Gone;
+                    }
+                    RetryRule::Backoff
+                    | RetryRule::NotItsFault
+                    | RetryRule::CycleLost
+                    | RetryRule::Operator => self.fail(&identity, began, failure, random),
+                };
+                AfterCycle::Retry { retry_in }
+            }
+        }
+    }
+
+    /// A server that did not answer its attempt was probably forged if only a startup event is known of it, or if
+    /// very many servers are failing. If it does exist, the next discovery finds it again.
+    fn is_probably_forged(&self, identity: &Identity) -> bool {
+        let is_crowded = self.counts.retrying + self.counts.failed >= self.settings.queue;
+        self.hosts
+            .get(identity)
+            .is_some_and(|entry| (is_crowded || !entry.answered) && entry.has_no_unfinished_work())
+    }
+
+    /// Requeues all servers with a running attempt, and returns those attempts and servers. The keeper calls this
+    /// when it has restarted and lost track of them.
+    ///
+    /// A server that may already be configured first gets time to restart. If the attempt's actor is still running,
+    /// that actor completes the restart.
+    pub fn recover(&mut self, now: Instant) -> Vec<(u64, Identity)> {
+        // Identifies the new keeper. An earlier one that still runs can then start no more attempts.
+        self.keeper_generation += 1;
+        let lost: Vec<_> = self.cycles.drain().collect();
+
+        for (_, identity) in &lost {
+            let Some(entry) = self.hosts.get_mut(identity) else { continue };
+            entry.commitment.revoke();
+            let ServerState::Provisioning { since, .. } = entry.state else { continue };
+
+            let committed = entry.must_continue();
+            // `false`: the server is not known to be in service.
+            self.update_steps(identity, &CycleOutcome::Interrupted, false);
+            if committed {
+                self.lost_restart(identity, since, None, now);
+            } else {
+                if let Some(entry) = self.hosts.get_mut(identity) {
+                    entry.history.lost += 1;
+                }
+                self.enqueue(identity, now, Priority::Retry);
+            }
+        }
+        lost
+    }
+
+    /// Handles the loss of the actor of a server that may be configured.
+    ///
+    /// It is unknown whether the server was told to restart, so it gets time to come up before the next attempt.
+    /// This avoids configuring it twice.
+    fn lost_restart(
+        &mut self,
+        identity: &Identity,
+        began: Instant,
+        helper: Option<HelperRecord>,
+        now: Instant,
+    ) -> Duration {
+        if let Some(entry) = self.hosts.get_mut(identity) {
+            entry.fail(AttemptFailure { helper, ..AttemptFailure::of(&CycleError::RestartLost, now) });
+        }
+
+        // `RESTART_GRACE` is how long a restarting server usually still answers discovery.
+        let wait = 2 * RESTART_GRACE;
+        self.set_retrying(identity, began, wait, now);
+        wait
+    }
+
+    /// Records a failed attempt. Returns the delay before the next one, or `None` if the server is given up.
+    pub(super) fn fail(
+        &mut self,
+        identity: &Identity,
+        began: Instant,
+        failure: AttemptFailure<Instant>,
+        random: f64,
+    ) -> Option<Duration> {
+        let now = failure.at;
+        // A server that is being reprovisioned is out of service, so it is retried sooner and never given up. The
+        // exception is one that is in provisioning mode again after its restart (`CameBack`), because short delays
+        // would put it into a restart loop.
+        let is_urgent = self.reprovisions.has(identity) && failure.reason() != FailureReason::CameBack;
+        let entry = self.hosts.get_mut(identity)?;
+        entry.fail(failure);
+
+        let failing_for = now.duration_since(entry.history.failing_since.unwrap_or(now));
+        let policy = if is_urgent { self.settings.retry.for_reprovisioning() } else { self.settings.retry };
+        let retry_in = policy.delay(entry.history.failures, failing_for, random);
+        if let Some(delay) = retry_in {
+            self.set_retrying(identity, began, delay, now);
+        } else {
+            self.give_up(identity, now);
+        }
+        retry_in
+    }
+
+    /// Stops retrying a server, until an operator retries it, or it sends a new startup event. Removes it
+    /// when it has not been seen for [`Self::gone_after`].
+    pub(super) fn give_up(&mut self, identity: &Identity, since: Instant) {
+        let Some(entry) = self.hosts.get(identity) else { return };
+        let when = entry.history.last_seen + self.gone_after();
+        self.set(identity, ServerState::Failed { since }, Some(when));
+    }
+
+    /// How long a failed server stays in the roster without being seen.
+    pub(super) fn gone_after(&self) -> Duration {
+        self.settings.retry.cap.max(2 * self.settings.interval)
+    }
+
+    pub(super) fn set_retrying(
+        &mut self,
+        identity: &Identity,
+        began: Instant,
+        delay: Duration,
+        now: Instant,
+    ) {
+        let until = now + delay;
+        self.set(identity, ServerState::Retrying { since: now, until, began, deferred: false }, Some(until));
+    }
+}

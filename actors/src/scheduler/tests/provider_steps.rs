@@ -1,0 +1,399 @@
+//! Tests of provider steps in the roster: an interruption after each journal entry, and each way an attempt can
+//! end. Times are in seconds; the restart is at 1,000.
+
+use std::time::{Duration, Instant};
+
+use quartermaster_common::supervise::ExitCause;
+use quartermaster_kit::provider::{Invocation, Members};
+use quartermaster_proto::choria::identity::Identity;
+use quartermaster_providers::steps::{Ledger, LedgerRecord};
+use zeroize::Zeroizing;
+
+use super::{MINUTE, configure, settings};
+use crate::host::Resume;
+use crate::journal::{
+    Clocks, CycleStarted, HistoryLimits, Intent, Journal, RestoredServer, SavedServer, SavedState,
+    ServerHistory,
+};
+use crate::model::{AttemptResult, CallFailure, CycleError, CycleOutcome, HostState, Step};
+use crate::scheduler::{
+    AfterCycle, ForgetOutcome, RetryPolicy, Roster, RosterSettings, Sighting, SightingOutcome, Standing,
+};
+
+const RESTART_MS: i64 = 1_000_000;
+
+fn id() -> Identity {
+    Identity::parse("web1").unwrap()
+}
+
+fn roster() -> Roster {
+    roster_that_gives_up(None)
+}
+
+fn roster_that_gives_up(after: Option<Duration>) -> Roster {
+    let retry = RetryPolicy { first: MINUTE, cap: 15 * MINUTE, give_up_after: after };
+    Roster::new(RosterSettings { retry, ..settings() })
+}
+
+fn began() -> LedgerRecord {
+    LedgerRecord::Began { run: "r".into(), scope: Some(Members::new()) }
+}
+
+fn sent(step: &str) -> LedgerRecord {
+    let (provider, action, key) = ("p".into(), "make".into(), format!("r/{step}"));
+    LedgerRecord::Sent {
+        step: step.into(),
+        provider,
+        action,
+        key,
+        attempt: 1,
+        at_ms: 0,
+        attrs: Some(Members::new()),
+    }
+}
+
+fn done(step: &str) -> LedgerRecord {
+    let undo = vec![Invocation { action: "drop".into(), attrs: Members::new() }];
+    LedgerRecord::Ok { step: step.into(), ms: 1, outputs: Some(Members::new()), undo: Some(undo) }
+}
+
+fn saved() -> SavedServer {
+    let history = ServerHistory { last_seen: 995_000, ..ServerHistory::new(900_000) };
+    SavedServer { state: SavedState::Waiting, history, unfinished: None }
+}
+
+/// The events of an attempt that runs a step, configures the server, and fails in the second step.
+enum Happens {
+    Cycle(fn(&mut Journal)),
+    Step(LedgerRecord),
+}
+
+fn story() -> Vec<Happens> {
+    fn start(journal: &mut Journal) {
+        let started = CycleStarted { cycle: 1, attempt: 1, at_ms: 990_000, server: saved() };
+        journal.start_cycle(id(), started);
+    }
+    fn intend(journal: &mut Journal) {
+        let intent = Intent { step: "configure".into(), at_ms: 995_000, steps: vec![], helper: None };
+        journal.intend(1, intent, Some(vec![1]));
+    }
+    let failed =
+        LedgerRecord::Failed { step: "b".into(), error: "no".into(), clean: true, undo: Some(vec![]) };
+    vec![
+        Happens::Cycle(start),
+        Happens::Step(began()),
+        Happens::Step(sent("a")),
+        Happens::Step(done("a")),
+        Happens::Cycle(intend),
+        Happens::Cycle(|journal| journal.confirm(1, "configure")),
+        Happens::Step(sent("b")),
+        Happens::Step(failed),
+        Happens::Step(LedgerRecord::Undoing { why: "step b failed".into() }),
+        Happens::Step(LedgerRecord::UndoSent { step: "a".into(), index: 0, attempt: 1 }),
+        Happens::Step(LedgerRecord::Undone { step: "a".into(), index: 0 }),
+    ]
+}
+
+/// What the next attempt has to finish if the instance stops after this many journal entries.
+fn cut_after(entries: usize) -> Option<Resume> {
+    let mut journal = Journal::new(HistoryLimits::STANDARD);
+    let mut records = Vec::new();
+    for happens in story().into_iter().take(entries) {
+        match happens {
+            Happens::Cycle(change) => change(&mut journal),
+            Happens::Step(record) => records.push(record),
+        }
+    }
+    let mut interrupted = journal.interrupt_cycles(RESTART_MS);
+    let server = journal.servers().next().map(|(_, server)| server.clone());
+    let mut roster = roster();
+    let now = Instant::now() + Duration::from_secs(5_000);
+    roster.restore(
+        RestoredServer {
+            host: id(),
+            server: server?,
+            interrupted: interrupted.remove(&id()),
+            material: Some(Zeroizing::new("{}".to_owned())),
+            steps: (!records.is_empty()).then(|| Ledger::of(&records)),
+        },
+        Clocks { now, wall_ms: RESTART_MS },
+    );
+    roster.admit(now).unwrap().commitment.resume()
+}
+
+#[test]
+fn cut_off_after_every_entry_a_cycle_goes_on_or_is_taken_back() {
+    let expected = [
+        ("a cycle", None),
+        ("its steps began", None),
+        ("a step was sent", Some(Resume::Undo)),
+        ("a step was done", Some(Resume::Undo)),
+        ("configure is about to be sent", Some(configure())),
+        ("it is configured", Some(Resume::Restart { sent: false })),
+        ("a step after that was sent", Some(Resume::Restart { sent: false })),
+        ("it failed", Some(Resume::Restart { sent: false })),
+        ("everything is taken back", Some(Resume::Undo)),
+        ("an undo was sent", Some(Resume::Undo)),
+        ("everything was taken back, and the cycle has not ended", Some(Resume::Undo)),
+    ];
+    for (entries, (what, resume)) in (1..).zip(expected) {
+        assert_eq!(cut_after(entries), resume, "{what}");
+    }
+}
+
+/// A server in an attempt with one executed provider step.
+fn in_cycle() -> (Roster, Instant, u64) {
+    in_cycle_of(roster())
+}
+
+fn in_cycle_of(mut roster: Roster) -> (Roster, Instant, u64) {
+    let now = Instant::now() + Duration::from_secs(5_000);
+    roster.notice(&id(), Sighting::Answered, Standing::default(), now, 0.5);
+    let cycle = roster.admit(now).unwrap().cycle;
+    let log = roster.step_log(&id());
+    log.give_to(cycle);
+    for record in [began(), sent("a"), done("a")] {
+        assert!(log.write(cycle, &record));
+    }
+    (roster, now, cycle)
+}
+
+fn failed(step: Step) -> CycleOutcome {
+    CycleOutcome::Failed(CycleError::Call {
+        step,
+        tries: 1,
+        reason: "x".into(),
+        kind: CallFailure::NoReply,
+        refusal: None,
+    })
+}
+
+fn unknown_step() -> CycleOutcome {
+    CycleOutcome::Failed(CycleError::ProviderStepUnknown { step: "b".into(), error: "x".into() })
+}
+
+#[test]
+fn whatever_ends_a_cycle_before_its_host_is_provisioned_is_taken_back_first() {
+    let deferred = CycleOutcome::Deferred { message: String::new() };
+    let lost = CycleOutcome::Failed(CycleError::ActorEnded(ExitCause::Panicked));
+    for outcome in [failed(Step::Configure), CycleOutcome::Interrupted, deferred, lost] {
+        let (mut roster, now, cycle) = in_cycle();
+        roster.finish(cycle, outcome.clone(), now, 0.5);
+        assert!(roster.take_finished_steps().is_empty(), "{outcome:?}");
+        let later = now + 2 * MINUTE;
+        roster.notice(&id(), Sighting::Answered, Standing::default(), later, 0.5);
+        roster.handle_timeouts(later, 10);
+        let admission = roster.admit(later).unwrap();
+        assert_eq!(admission.commitment.resume(), Some(Resume::Undo), "{outcome:?}");
+        let log = roster.step_log(&id());
+        log.give_to(admission.cycle);
+        assert!(!log.write(cycle, &sent("b")), "the old cycle may write no more");
+        for record in
+            [LedgerRecord::Undoing { why: "x".into() }, LedgerRecord::Undone { step: "a".into(), index: 0 }]
+        {
+            assert!(log.write(admission.cycle, &record));
+        }
+        assert_eq!(roster.finish(admission.cycle, CycleOutcome::Undone, later, 0.5), AfterCycle::Requeued);
+        assert_eq!(roster.take_finished_steps(), [id()]);
+        assert_eq!(roster.admit(later).unwrap().commitment.resume(), None, "it begins anew");
+    }
+}
+
+#[test]
+fn a_provisioned_host_keeps_its_steps_until_it_is_seen_as_a_server_or_comes_back() {
+    let (mut roster, now, cycle) = in_cycle();
+    roster.finish(cycle, CycleOutcome::Provisioned, now, 0.5);
+    assert!(roster.take_finished_steps().is_empty());
+    assert!(roster.confirm(&id(), now).is_some());
+    assert_eq!(roster.take_finished_steps(), [id()]);
+
+    let (mut roster, now, cycle) = in_cycle();
+    roster.finish(cycle, CycleOutcome::Provisioned, now, 0.5);
+    roster.handle_timeouts(now + 2 * MINUTE, 10);
+    assert_eq!(roster.take_finished_steps(), [id()], "not seen for long enough");
+
+    let (mut roster, now, cycle) = in_cycle();
+    roster.finish(cycle, CycleOutcome::Provisioned, now, 0.5);
+    roster.notice(
+        &id(),
+        Sighting::Started { event: 8, stamp: 0, now: 0 },
+        Standing::default(),
+        now + MINUTE / 20,
+        0.5,
+    );
+    let back = roster.notice(&id(), Sighting::Answered, Standing::default(), now + MINUTE / 2, 0.5);
+    assert!(matches!(back, SightingOutcome::CameBack { .. }));
+    let later = now + 3 * MINUTE;
+    roster.notice(&id(), Sighting::Answered, Standing::default(), later, 0.5);
+    roster.handle_timeouts(later, 10);
+    assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Undo));
+}
+
+#[test]
+fn after_a_failed_cycle_an_event_alone_does_not_end_what_is_to_be_taken_back() {
+    let failed_while_it_seemed_to_serve = |lost| {
+        let (mut roster, now, cycle) = in_cycle();
+        assert!(roster.commit(cycle, Resume::Restart { sent: lost }));
+        assert!(roster.confirm(&id(), now).is_none());
+        roster.note_end(cycle, lost, None);
+        roster.finish(cycle, failed(Step::After), now, 0.5);
+        assert!(roster.take_finished_steps().is_empty());
+        assert_eq!(roster.get(&id()).unwrap().state.result(), Some(AttemptResult::Provisioned));
+        (roster, now)
+    };
+    for lost in [false, true] {
+        let (mut roster, now) = failed_while_it_seemed_to_serve(lost);
+        let later = now + MINUTE;
+        let standing = Standing { served_for: Some(MINUTE), sees_restarts: true };
+        assert_eq!(roster.notice(&id(), Sighting::Answered, standing, later, 0.5), SightingOutcome::Queued);
+        assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Undo), "it does not serve");
+
+        let (mut roster, now) = failed_while_it_seemed_to_serve(lost);
+        roster.handle_timeouts(now + 2 * MINUTE, 10);
+        assert_eq!(roster.take_finished_steps(), [id()], "it was not seen again");
+        assert_eq!(roster.get(&id()).unwrap().state.result(), Some(AttemptResult::Provisioned));
+        assert!(roster.take_events().is_empty(), "it stays listed");
+    }
+}
+
+#[test]
+fn a_cycle_that_is_gone_on_with_keeps_its_steps() {
+    let (mut roster, now, cycle) = in_cycle();
+    assert!(roster.commit(cycle, Resume::Restart { sent: true }));
+    roster.note_end(cycle, true, None);
+    roster.finish(cycle, failed(Step::Restart), now, 0.5);
+    let later = now + Duration::from_secs(119);
+    roster.handle_timeouts(later, 10);
+    assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Restart { sent: true }));
+    assert!(roster.take_finished_steps().is_empty());
+}
+
+#[test]
+fn a_host_that_has_gone_stays_until_its_steps_are_taken_back() {
+    let (mut roster, now, cycle) = in_cycle();
+    roster.finish(cycle, failed(Step::Configure), now, 0.5);
+    let later = now + 20 * MINUTE;
+    roster.handle_timeouts(later, 10);
+    assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Undo));
+}
+
+#[test]
+fn what_nobody_knows_waits_for_an_operator_who_decides_or_drops_it() {
+    let unknown = || {
+        let (mut roster, now, cycle) = in_cycle();
+        assert!(roster.step_log(&id()).write(cycle, &sent("b")));
+        let after_attempt = roster.finish(cycle, unknown_step(), now, 0.5);
+        assert_eq!(after_attempt, AfterCycle::Retry { retry_in: None });
+        (roster, now)
+    };
+    let (mut roster, now) = unknown();
+    let much_later = now + 600 * MINUTE;
+    roster.handle_timeouts(much_later, 10);
+    assert!(roster.get(&id()).is_some(), "it does not age out");
+    assert!(roster.admit(much_later).is_none());
+    assert!(roster.mark_steps_checked(&id()) && roster.retry(&id(), much_later));
+    assert!(roster.step_log(&id()).look(|ledger| {
+        !ledger.left().iter().any(quartermaster_providers::steps::UnresolvedStep::asks_operator)
+    }));
+    assert_eq!(roster.admit(much_later).unwrap().commitment.resume(), Some(Resume::Undo));
+
+    let (mut roster, _) = unknown();
+    assert_eq!(roster.forget(&id()).0, ForgetOutcome::Forgotten);
+    let behind = roster.take_abandoned_steps();
+    assert_eq!(behind[0].left.iter().map(|left| left.step.as_str()).collect::<Vec<_>>(), ["b", "a"]);
+    assert_eq!(roster.take_finished_steps(), [id()]);
+}
+
+#[test]
+fn another_instances_success_leaves_what_was_done_here_and_names_it() {
+    let (mut roster, now, cycle) = in_cycle();
+    roster.finish(cycle, failed(Step::Configure), now, 0.5);
+    roster.provisioned_elsewhere(&id());
+    assert_eq!(roster.take_abandoned_steps().len(), 1);
+    assert_eq!(roster.take_finished_steps(), [id()]);
+}
+
+#[test]
+fn a_lost_lead_keeps_what_is_to_be_taken_back() {
+    let (mut roster, now, cycle) = in_cycle();
+    roster.finish(cycle, failed(Step::Configure), now, 0.5);
+    assert!(roster.forget_idle(now).is_empty());
+    let later = now + 5 * MINUTE;
+    roster.handle_timeouts(later, 10);
+    assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Undo));
+}
+
+#[test]
+fn a_host_of_which_nothing_else_is_remembered_is_taken_back_too() {
+    let mut roster = roster();
+    let now = Instant::now();
+    roster.restore_only_steps(id(), Ledger::of(&[began(), sent("a"), done("a")]), now);
+    assert_eq!(roster.admit(now).unwrap().commitment.resume(), Some(Resume::Undo));
+    let mut empty = self::roster();
+    empty.restore_only_steps(id(), Ledger::of(&[began()]), now);
+    assert_eq!((empty.take_finished_steps(), empty.admit(now).is_none()), (vec![id()], true));
+}
+
+#[test]
+fn those_of_whom_something_is_left_are_counted_until_it_is_over() {
+    let counted = |roster: &Roster| (roster.counts().pending_undo, roster.counts().undecided);
+    let not_undone = |asks_operator| {
+        CycleOutcome::Failed(CycleError::NotUndone { first: None, left: "a".into(), asks_operator })
+    };
+    for (outcome, expected) in [(not_undone(false), (1, 0)), (not_undone(true), (1, 1))] {
+        let cause = outcome.label();
+        let mut roster = roster();
+        let now = Instant::now() + Duration::from_secs(5_000);
+        let mut ledger = Ledger::default();
+        for record in [began(), sent("a")] {
+            ledger.apply(&record);
+        }
+        roster.restore_only_steps(id(), ledger, now);
+        assert_eq!(counted(&roster), (0, 0), "it is about to be taken back");
+        let cycle = roster.admit_unfinished(now).unwrap().cycle;
+        roster.finish(cycle, outcome, now, 0.5);
+        assert_eq!(counted(&roster), expected, "{cause}");
+        // These servers need an operator's decision one by one.
+        let (hosts, undecided) = roster.failing_for(cause, now, 9);
+        assert_eq!((hosts.len(), undecided), (1 - expected.1, expected.1), "{cause}");
+        roster.forget(&id());
+        assert_eq!(counted(&roster), (0, 0), "{cause}");
+    }
+}
+
+/// A server that is given up after the reply to `configure` was lost.
+fn given_up_unanswered() -> (Roster, Instant) {
+    let (mut roster, now, cycle) = in_cycle_of(roster_that_gives_up(Some(Duration::ZERO)));
+    assert!(roster.commit(cycle, configure()));
+    roster.finish(cycle, failed(Step::Configure), now, 0.5);
+    assert_eq!(roster.get(&id()).unwrap().state.name(), Some(HostState::Failed));
+    assert_eq!(
+        (roster.counts().pending_undo, roster.take_finished_steps()),
+        (0, vec![]),
+        "it may be configured"
+    );
+    (roster, now)
+}
+
+#[test]
+fn given_up_while_the_reply_to_its_configuration_was_lost_a_host_keeps_its_steps() {
+    let (mut roster, now) = given_up_unanswered();
+    roster.retry(&id(), now);
+    assert!(matches!(roster.admit_unfinished(now).unwrap().commitment.resume(), Some(Resume::Configure(_))));
+    assert!(roster.take_finished_steps().is_empty());
+
+    let (mut roster, now) = given_up_unanswered();
+    roster.confirm(&id(), now);
+    let remaining = roster.admit_unfinished(now).unwrap().commitment.resume();
+    assert_eq!(
+        remaining,
+        Some(Resume::Restart { sent: false }),
+        "it serves, and still needs the later steps"
+    );
+
+    let (mut roster, now) = given_up_unanswered();
+    let later = now + 20 * MINUTE;
+    roster.handle_timeouts(later, 10);
+    assert!(roster.admit_unfinished(later).is_none(), "it has gone, but may start with its configuration");
+    assert!(roster.take_finished_steps().is_empty());
+}

@@ -1,0 +1,545 @@
+//! The state machine of a server's record: [`ServerRecord::after`] returns the record that follows from a
+//! [`RecordEvent`].
+//!
+//! `Records::apply` calls it for provisioning attempts and for the rollout's loops, and stores the result. The
+//! function is pure, and every event raises the record's version. It also decides when a server begins and ceases to
+//! count against the failure limit of renewal.
+//!
+//! # Versions
+//!
+//! Of two copies of a record, the higher version wins. An event that begins a change or makes a request raises the
+//! version to the current time in milliseconds (`max(now.0)`), and most others only add one. So an instance that was
+//! frozen during an old change can't overwrite a newer one.
+//!
+//! # Fields of the record
+//!
+//! - `change` is the latest provisioning or renewal. Its `way_back` is set while the server may be rolled back, and
+//!   `put_back` is set after a rollback.
+//! - `request` is an operator's open request to reprovision the server, and `refusal` the server's refusal of our last
+//!   reprovision request. `answer` is its answer to the latest authorization check.
+//! - `token` is the digest of the token with which the server must answer to confirm the change, and `serves_as` is the
+//!   name that its configuration gives it.
+//! - `failure` says why the server is out of service, and ends with the phase. `failed_at` makes the server count
+//!   against the failure limit, and stays until the server works again.
+//! - `sealed` is the record's encrypted part, which only stays in memory if we can't decrypt it. `sealed_debt` is set
+//!   if that part has an outstanding provider step.
+//! - `lost` repeats the phase for earlier releases. `served_before` remembers that a server has been in service.
+//!
+//! # Out of service
+//!
+//! The field `away` says why we have taken the server out of service. A renewal passes these values:
+//!
+//! 1. `ReprovisionSent`, with the record from `before` the request.
+//! 2. `InCycle` while an attempt configures the server, with the record from `before` that attempt. `in_cycle` builds
+//!    this value, and `before_attempt` returns that record, or else the present one.
+//! 3. `Reconfigured`, until the server is in service. Its `call` is the record as of the request.
+//! 4. `No`.
+//!
+//! `Unchanged` restores `before`. That record is normally only in this process's memory, but is stored, and read back
+//! as `call`, if another process may need it for a rollback. `as_stored` reduces `away` to what is stored.
+//! `in_next_phase` only keeps `ReprovisionSent`, without its `before`. `with_derived_out_of_service` then derives
+//! `Reconfigured` or `Updating` (an upgrade of Choria) from the new phase and the change.
+
+use quartermaster_proto::choria::question::CallAnswer;
+
+use super::{
+    CanarySlot, LossInsight, PlannedChange, RecordPhase, ReprovisionRequest, ServerChange, ServerRecord,
+};
+use crate::model::network::Placement;
+use crate::renewal::authorization_schedule::ServerAnswer;
+use crate::renewal::diffs::ReplyDiff;
+use crate::renewal::rollback::Rollback;
+use crate::servers::credential::ServerCredential;
+use crate::servers::failure::RecordFailure;
+use crate::servers::once::OnceSteps;
+use crate::servers::out_of_service::OutOfService;
+use crate::servers::time::UnixMillis;
+use crate::snapshot::SealedSnapshot;
+
+/// Something that has happened to a server.
+#[derive(Debug, Clone)]
+pub(crate) enum RecordEvent {
+    /// `reprovision` is about to be sent.
+    Reprovisioning(ServerChange),
+    /// An emergency renewal does not send the configuration with this diff now, so the server waits in provisioning
+    /// mode.
+    Withheld(ReplyDiff),
+    /// `configure` is about to be sent.
+    Configuring(ServerChange, Box<PlannedChange>, Option<CanarySlot>),
+    /// The reprovision request or the provisioning attempt has changed nothing, so the earlier record is restored.
+    Unchanged,
+    /// The server was told to upgrade Choria instead of being configured.
+    Updating,
+    /// The server was configured, or may have been.
+    Configured,
+    /// The server may have been configured, but has not answered `configure`, and so is not told to restart.
+    ConfigureUnanswered,
+    /// The server was not seen in time, and this instance can't ping it. So it becomes `Unverified`, and not `Lost`.
+    Unseen,
+    /// The server is stuck in provisioning mode after a reprovision request, for this reason.
+    Returned(RecordFailure),
+    /// The server has answered as a running server.
+    Answered,
+    /// The server has presented a token that it got elsewhere.
+    Discovered(ServerCredential),
+    /// The server did not come back after a change of ours, for this reason.
+    Lost(RecordFailure),
+    /// The server has not responded for a long time.
+    Silent,
+    /// Like `Silent`, but only since the server's credentials have expired. The broker has most likely refused it, so
+    /// it counts as lost instead of switched off.
+    Expired,
+    /// The rules or the helper have shut the server down after a reprovision request.
+    Retired,
+    /// An operator has requested that the server be reprovisioned.
+    Requested(ReprovisionRequest),
+    /// The operator's request was canceled. All instances may record this, so the resulting version must lose against
+    /// any change that one of them has begun.
+    Cancelled,
+    /// The reprovision request had no effect, for this reason.
+    Refused(String),
+    /// The snapshot was rewritten: with another key, without its configuration, or with its facts in another place.
+    Resealed(SealedSnapshot),
+    /// The server has presented the token that its record describes.
+    Verified,
+    /// The server must not be rolled back, for example because it is about to be shut down.
+    RollbackRuledOut,
+    /// More is known about why the server did not come back.
+    LossExplained(LossInsight),
+    /// An authorization check has a result.
+    AuthorizationChecked(ServerAnswer),
+    /// The first authorization check after a renewal could not be sent, or got no answer.
+    CheckTimedOut,
+    /// A step with `once` has become outstanding, or was done or undone.
+    Steps(Box<OnceSteps>),
+    /// A fleet scan has shown the server's network.
+    Located(Placement),
+    /// The server's network has become unreachable during a change, or with `false`, reachable again.
+    Suspended(bool),
+}
+
+impl ServerRecord {
+    /// The phase and record after an attempt that changed nothing. `None` if the record is to be deleted.
+    ///
+    /// `has_steps` means that the record tracks provider steps with `once`, and so is kept even if the server had no
+    /// record before. `base` is the record for a new phase; see `after`.
+    fn unchanged(&self, has_steps: bool, base: Self, now: UnixMillis) -> Option<(RecordPhase, Self)> {
+        let version = base.version;
+        Some(match self.away.before() {
+            // The server had no record before this change.
+            Some(before) if before.phase.is_none() && !has_steps => return None,
+            Some(before) if before.phase.is_none() => {
+                (RecordPhase::Unverified, Self { version, since: now, ..Self::default() })
+            }
+            // The slot of an upgrade ended with this attempt.
+            Some(before) => (before.phase(), Self { version, slot: None, ..before.clone() }),
+            // `before` is not stored, so it is missing if another process sent the reprovision request. The
+            // server is still in service.
+            None => (RecordPhase::Serving, Self { away: OutOfService::No, change: None, ..base }),
+        })
+    }
+
+    /// The record after an event. `None` if the record is to be deleted, because nothing is left to know of the
+    /// server.
+    pub(crate) fn after(&self, event: RecordEvent, now: UnixMillis) -> Option<Self> {
+        let version = self.version.saturating_add(1);
+        // The base for an event that begins a phase: this record without what belonged to the previous phase.
+        let base = Self {
+            version,
+            since: now,
+            slot: None,
+            failure: None,
+            failure_kind: None,
+            away: self.away.in_next_phase(),
+            ..self.clone()
+        };
+
+        // What steps have done stays, even if the record goes back to an earlier one.
+        let mut once = self.once.clone();
+        let failed_at = self.failed_at_after(&event, now);
+
+        let (phase, record) = match event {
+            RecordEvent::Steps(steps) => {
+                once = Some(steps);
+                (self.phase(), Self { version, ..self.clone() })
+            }
+            RecordEvent::Reprovisioning(change) => {
+                (RecordPhase::Expected, self.reprovisioning(change, base, now))
+            }
+            RecordEvent::Configuring(change, planned, slot) if planned.put_back.is_some() => {
+                (RecordPhase::Configuring, self.rolling_back(change, *planned, Self { slot, ..base }, now))
+            }
+            RecordEvent::Configuring(change, planned, slot) => {
+                (RecordPhase::Configuring, self.configuring(change, *planned, Self { slot, ..base }, now))
+            }
+            RecordEvent::Unchanged => self.unchanged(once.is_some(), base, now)?,
+            RecordEvent::Updating => (RecordPhase::Expected, self.updating(base)),
+            RecordEvent::Configured => {
+                (RecordPhase::Restarting, Self { slot: self.slot, change: self.change_with(None), ..base })
+            }
+            // The server was not restarted, so a rollback target stays stored, and a loss is not blamed on the
+            // configuration.
+            RecordEvent::ConfigureUnanswered => {
+                let change = self.change_with(Some(LossInsight::NotRestarted));
+                (
+                    RecordPhase::Restarting,
+                    Self { slot: self.slot, change, away: self.away.as_stored(), ..base },
+                )
+            }
+            RecordEvent::Unseen => {
+                // In `Expected`, the server was only told to upgrade, which says nothing about the revision.
+                let change = if self.phase() == RecordPhase::Expected { None } else { self.change.clone() };
+                (RecordPhase::Unverified, Self { change, ..base })
+            }
+            RecordEvent::Returned(why) => (RecordPhase::Returned, self.returned(base).failed(why)),
+            RecordEvent::Answered => {
+                (RecordPhase::Serving, Self { away: OutOfService::No, token: None, seen: now, ..base })
+            }
+            RecordEvent::Discovered(credential) => {
+                (RecordPhase::Serving, self.discovered(credential, version, now))
+            }
+            RecordEvent::Lost(why) => {
+                (RecordPhase::Lost, Self { away: self.away.as_stored(), ..base }.failed(why))
+            }
+            RecordEvent::Silent => (RecordPhase::Absent, base),
+            RecordEvent::Expired => {
+                // No change of ours is the cause, so the loss must not count against a revision.
+                let failure = RecordFailure::other("no answer since its credentials expired");
+                (RecordPhase::Lost, Self { change: None, ..base }.failed(failure))
+            }
+            RecordEvent::Retired => {
+                let change = self.change.clone().map(|change| self.meeting_request(change));
+                let record = Self {
+                    change,
+                    away: OutOfService::No,
+                    snapshot: None,
+                    request: None,
+                    put_back: None,
+                    ..base
+                };
+                (RecordPhase::Absent, record.failed(RecordFailure::retired()))
+            }
+            RecordEvent::Requested(request) => {
+                // `times` counts the rollbacks in a row, so a request grants new retries.
+                let put_back = self.put_back.clone().map(|put_back| Rollback { times: 0, ..put_back });
+                let version = version.max(now.0);
+                (self.phase(), Self { version, request: Some(request), put_back, ..self.clone() })
+            }
+            RecordEvent::Cancelled => (self.phase(), Self { version, ..self.without_request() }),
+            RecordEvent::Refused(why) => (self.phase(), Self { version, refusal: Some(why), ..self.clone() }),
+            RecordEvent::Resealed(new) => {
+                (self.phase(), Self { version, snapshot: Some(new), ..self.clone() })
+            }
+            RecordEvent::Verified => {
+                (self.phase(), Self { version, verified: now.seconds(), ..self.clone() })
+            }
+            RecordEvent::AuthorizationChecked(answer) => {
+                (self.phase(), Self { version, answer: Some(answer), ..self.after_check() })
+            }
+            RecordEvent::CheckTimedOut => (self.phase(), Self { version, ..self.after_check() }),
+            RecordEvent::Withheld(diff) => {
+                let withheld = |call| ServerChange { diff: Some(diff), is_withheld: true, ..call };
+                (self.phase(), Self { version, change: self.change.clone().map(withheld), ..self.clone() })
+            }
+            RecordEvent::Located(placement) => (self.phase(), Self { version, placement, ..self.clone() }),
+            RecordEvent::Suspended(is_suspended) => (self.phase(), self.suspended(is_suspended, version)),
+            RecordEvent::RollbackRuledOut => {
+                (self.phase(), Self { version, ..self.without_rollback_target() })
+            }
+            RecordEvent::LossExplained(insight) => {
+                (self.phase(), Self { version, change: self.change_with(Some(insight)), ..self.clone() })
+            }
+        };
+
+        self.followed_by(Self { phase: Some(phase), once, failed_at, ..record })
+    }
+
+    /// The value of `failed_at` after this event. All that counts against the failure limit is decided here.
+    ///
+    /// `earlier` leaves the value as it is, `failed` counts a failure if the latest change is a renewal, and `None`
+    /// clears the failure.
+    fn failed_at_after(&self, event: &RecordEvent, now: UnixMillis) -> Option<UnixMillis> {
+        let earlier = self.failed_at();
+        // `is_handed_over`: `--force` has let through a configuration that takes the server out of our reach, so its
+        // silence is no failure.
+        let renewal = self.change.as_ref().filter(|change| change.is_renewal && !self.is_handed_over());
+        // One renewal fails only once, so a failure that `resume` has cleared doesn't return.
+        let failed = match renewal {
+            Some(renewal) => earlier.filter(|at| *at >= renewal.started).or(Some(now)),
+            None => earlier,
+        };
+
+        match event {
+            // We have sent the server to wait in provisioning mode, where it may also be switched off, or we knew that
+            // it would be shut down.
+            RecordEvent::Returned(_) if self.is_meant_to_wait() => earlier,
+            RecordEvent::Lost(_) if self.is_withheld() => earlier,
+            RecordEvent::Retired if self.is_foreseen() => earlier,
+            RecordEvent::Lost(_) | RecordEvent::Returned(_) | RecordEvent::Retired => failed,
+            RecordEvent::AuthorizationChecked(answer) => match answer.says {
+                // Only the first authorization check after a renewal can fail that renewal.
+                CallAnswer::Refuses if self.awaits_check() => failed,
+                CallAnswer::Allows => None,
+                // An inconclusive answer to that first check lets the renewal succeed, as its timeout does.
+                _ if self.awaits_check() => None,
+                _ => earlier,
+            },
+            RecordEvent::Answered => {
+                let needs_check = self.change.as_ref().is_some_and(|change| change.needs_check);
+                // An answer normally clears the failure. It doesn't if the renewal still needs its authorization check,
+                // or if the server was only absent: a server that refuses requests is not repaired by being switched
+                // off and on.
+                let was_switched_off = self.phase() == RecordPhase::Absent && !self.is_retired();
+                earlier.filter(|_| needs_check || was_switched_off)
+            }
+            RecordEvent::CheckTimedOut | RecordEvent::Discovered(_) => None,
+            _ => earlier,
+        }
+    }
+
+    /// This record, no longer waiting for the first authorization check after its renewal.
+    fn after_check(&self) -> Self {
+        let mut record = self.clone();
+        if self.awaits_check()
+            && let Some(change) = &mut record.change
+        {
+            change.needs_check = false;
+        }
+        record
+    }
+
+    /// Completes the next record with what follows from its phase.
+    fn followed_by(&self, mut next: Self) -> Option<Self> {
+        let has_done_steps = next.once.as_ref().is_some_and(|once| !once.done().is_empty());
+        // A server that was never configured needs no record, unless a step with `once` was done for it.
+        if next.is_only_for_steps() && !has_done_steps {
+            return None;
+        }
+
+        // The server took an authorization check for a real request. Keeping that answer suspends all checks until an
+        // operator has seen it.
+        if self.was_reprovisioned_by_check() {
+            next.answer = self.answer;
+        }
+        // The outstanding steps that we know of replace those that we can't decrypt.
+        if next.has_outstanding_steps() {
+            next.sealed_debt = None;
+        }
+
+        let is_in_service = matches!(next.phase(), RecordPhase::Serving | RecordPhase::Absent);
+        next.served_before = self.has_served() && !is_in_service;
+        next.lost = next.phase() == RecordPhase::Lost;
+        if next.has_served()
+            && !next.is_in_attempt()
+            && let Some(once) = &mut next.once
+        {
+            // Wipes the steps' outputs, unless a step is still outstanding.
+            once.note_service();
+        }
+        Some(next.with_derived_out_of_service())
+    }
+
+    /// The slot is given up, so that servers for other networks can use it.
+    fn suspended(&self, is_suspended: bool, version: i64) -> Self {
+        let change = self.change.clone().map(|change| ServerChange { is_suspended, ..change });
+        Self { version, change, slot: None, ..self.clone() }
+    }
+
+    /// The latest change, with this explanation for the case that the server does not come back.
+    fn change_with(&self, insight: Option<LossInsight>) -> Option<ServerChange> {
+        self.change.clone().map(|change| ServerChange { insight, ..change })
+    }
+
+    /// The record for [`RecordEvent::Reprovisioning`]. `next` is the base for a new phase.
+    fn reprovisioning(&self, change: ServerChange, next: Self, now: UnixMillis) -> Self {
+        // The result of the first provisioning is kept, because it still counts for the canary limit of its revision.
+        let admitted = match &self.change {
+            Some(first) if !first.is_renewal && !self.phase().is_stuck_out_of_service() => {
+                Some(Box::new((first.clone(), self.since)))
+            }
+            _ => self.admitted.clone(),
+        };
+
+        Self {
+            version: next.version.max(now.0),
+            change: Some(change),
+            admitted,
+            away: OutOfService::ReprovisionSent { before: Some(Box::new(self.before_attempt().clone())) },
+            seen: now,
+            ..next
+        }
+    }
+
+    /// The record for [`RecordEvent::Configuring`], unless that is a rollback. `next` is the base for a new phase.
+    fn configuring(&self, change: ServerChange, planned: PlannedChange, next: Self, now: UnixMillis) -> Self {
+        let PlannedChange { mut credential, token, serves_as, placement, snapshot, earlier_facts, .. } =
+            planned;
+        let before = self.before_attempt();
+
+        credential.issued = now.seconds();
+
+        // `not_extended` stops automatic renewals that gain no time. Only the same expiry shows that: an earlier one
+        // means a shorter validity, and an operator may reprovision a server for other reasons than its expiry.
+        let old_expiry = before.credential.expires;
+        let has_same_end =
+            before.is_reprovisioning() && old_expiry.is_some() && credential.expires == old_expiry;
+        // The renewal was automatic, or an operator has requested it while the flag was already set.
+        let was_to_extend = before.request.is_none() || before.credential.not_extended;
+        // A certificate that expires with its CA is no fault of the helper, and a new CA fixes that.
+        let is_cut_short = credential.ca_expires.is_some_and(|ca| credential.ends_with(ca));
+        credential.not_extended = has_same_end && was_to_extend && !is_cut_short;
+
+        let away = before.in_cycle(snapshot.as_ref(), earlier_facts);
+
+        Self {
+            version: next.version.max(now.0),
+            change: Some(self.meeting_request(change)),
+            credential,
+            token,
+            serves_as,
+            placement,
+            snapshot,
+            request: None,
+            refusal: None,
+            answer: None,
+            sealed: self.sealed.clone().filter(|_| self.has_unreadable_steps()),
+            put_back: None,
+            seen: now,
+            away,
+            ..next
+        }
+    }
+
+    /// The record for a rollback. The new credentials continue the lifetime of the old ones, and an operator's request
+    /// stays open, because the rollback has not fulfilled it.
+    fn rolling_back(
+        &self,
+        change: ServerChange,
+        planned: PlannedChange,
+        next: Self,
+        now: UnixMillis,
+    ) -> Self {
+        let PlannedChange {
+            credential, token, serves_as, placement, snapshot, earlier_facts, put_back, ..
+        } = planned;
+        let before = self.before_attempt();
+
+        let away = before.in_cycle(snapshot.as_ref(), earlier_facts);
+
+        let old = before.credential;
+        let credential = ServerCredential {
+            issued: now.seconds(),
+            first_issued: Some(old.began()),
+            ca_expires: old.ca_expires,
+            not_extended: old.not_extended,
+            returns_by_itself: credential.returns_by_itself.or(old.returns_by_itself),
+            ..credential
+        };
+
+        Self {
+            version: next.version.max(now.0),
+            change: Some(change),
+            credential,
+            token,
+            serves_as,
+            placement,
+            snapshot,
+            request: self.request.or(before.request),
+            refusal: None,
+            answer: None,
+            sealed: self.sealed.clone().filter(|_| self.has_unreadable_steps()),
+            put_back,
+            seen: now,
+            away,
+            ..next
+        }
+    }
+
+    /// The record for [`RecordEvent::Returned`]. `next` is the base for a new phase.
+    fn returned(&self, next: Self) -> Self {
+        let is_withheld = self.is_meant_to_wait();
+        let change = self.change.clone().map(|change| ServerChange { is_withheld, ..change });
+        Self { seen: next.since, change, ..next }
+    }
+
+    /// The record for `RecordEvent::Updating`. `next` is the base for a new phase.
+    ///
+    /// `Configuring` has already recorded the planned credentials and snapshot. A server that upgrades Choria is not
+    /// sent these, so those from before this attempt are restored.
+    fn updating(&self, next: Self) -> Self {
+        // `call` is the change of an open reprovision request, if any, and `way_back` is its rollback target.
+        let Self { credential, away, snapshot, request, put_back, placement, change: call, .. } =
+            self.away.before().cloned().unwrap_or_default();
+        let way_back = call.and_then(|call| call.way_back);
+        let change = self.change.clone().map(|change| ServerChange { way_back, ..change });
+
+        Self {
+            credential,
+            placement: if placement == Placement::default() { self.placement.clone() } else { placement },
+            away: away.in_next_phase(),
+            snapshot,
+            request,
+            put_back,
+            change,
+            slot: self.slot,
+            token: None,
+            ..next
+        }
+    }
+
+    /// The server was provisioned elsewhere, so its record starts afresh. Only a request made since then is kept.
+    fn discovered(&self, credential: ServerCredential, version: i64, now: UnixMillis) -> Self {
+        let version = version.max(credential.issued.millis().0);
+        let request = self.request.filter(|request| credential.issued <= request.at.seconds());
+        Self {
+            version,
+            since: now,
+            seen: now,
+            verified: now.seconds(),
+            credential,
+            request,
+            placement: Placement { undeclared_brokers: None, ..self.placement.clone() },
+            ..Self::default()
+        }
+    }
+
+    /// Notes in `change` which operator's request it fulfills: the open one, or else that of the previous change.
+    fn meeting_request(&self, change: ServerChange) -> ServerChange {
+        let earlier = self.change.as_ref().and_then(|change| change.request);
+        let was_forced = self.change.as_ref().is_some_and(|change| change.is_forced);
+        let is_forced = self.request.map_or(was_forced, |request| request.is_forced);
+        ServerChange { request: self.request.map(|request| request.at).or(earlier), is_forced, ..change }
+    }
+
+    fn failed(self, failure: RecordFailure) -> Self {
+        Self { failure: Some(failure.text), failure_kind: Some(failure.kind), ..self }
+    }
+
+    /// This record without the operator's request. The earlier record inside it loses the request too, or `Unchanged`
+    /// would bring it back.
+    fn without_request(&self) -> Self {
+        let mut record = Self { request: None, ..self.clone() };
+        if let Some(before) = record.away.before_mut() {
+            before.request = None;
+        }
+        record
+    }
+
+    /// This record, and the earlier one inside it, without the previous configuration as a rollback target.
+    fn without_rollback_target(&self) -> Self {
+        let closed = |before: &Self| Box::new(before.without_rollback_target());
+        let away = match &self.away {
+            OutOfService::ReprovisionSent { before } => {
+                OutOfService::ReprovisionSent { before: before.as_deref().map(closed) }
+            }
+            OutOfService::InCycle { before, .. } => {
+                OutOfService::InCycle { before: closed(before), stores_before: false }
+            }
+            OutOfService::Reconfigured { .. } => OutOfService::Reconfigured { call: None },
+            other => other.clone(),
+        };
+
+        let change = self.change.clone().map(|change| ServerChange { way_back: None, ..change });
+        Self { away, change, ..self.clone() }
+    }
+}

@@ -1,0 +1,569 @@
+//! Reports on the canary rollout and on credential expiry, for operator commands and for the metrics. Reports never
+//! change a server's record.
+//!
+//! [`Rollout::view`] has the figures, and `summarize` explains those about credentials. Messages have three levels:
+//! *obstacles* stop provisioning, *warnings* include the obstacles and need a fix, and *advice* can wait.
+//!
+//! The reports use these names from the rollout's settings and state:
+//!
+//! - `digest` identifies the rules or the helper, and our configuration. A *revision* is that digest, followed by the
+//!   helper's own `revision` if it returns one.
+//! - `staging` holds the settings of the canary rollout. `has_brake` says that its limit is enforced, instead of only
+//!   causing warnings, and a `brake` is the canary limit of one revision.
+//! - The *signer* is `jwt_signing_token`, with which we issue server tokens. They expire with it, at `signer_expires`.
+//! - `logins` are this instance's own tokens and certificates, and the CA with which it issues certificates, each under
+//!   its configuration key. In contrast, `schedule.ca` is the CA that the helper has returned last.
+//! - `pki_problem` says why HashiCorp Vault can't sign certificates now.
+//! - `awaited_records` are the records of servers that we have changed and that are not back in service.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quartermaster_kit::time::rounded;
+use quartermaster_proto::choria::Identity;
+use tokio::time::Instant;
+
+use super::time::{DAY, UnixSeconds, summary_lifetime};
+use super::{Rollout, counted, seconds};
+use crate::canary::limit::CanaryPause;
+use crate::model::{
+    CredentialsView, EXPIRY_DAYS, OwnCredential, RENEW_CREDENTIALS_FIX, RolloutView, VAULT_CA, expiry_fix,
+};
+use crate::servers::record::{RecordPhase, ServerRecord};
+use crate::servers::state::RolloutState;
+use crate::servers::store::Records;
+use crate::vault::CA_CERTIFICATE;
+
+const REPORT_EVERY: Duration = Duration::from_secs(2);
+/// Number of weeks for which expiries are counted.
+const WEEKS: usize = 53;
+/// Number of servers that [`RolloutView::not_serving`] names.
+const MAX_NOT_SERVING: usize = 50;
+/// How long before its expiry a credential of our own is warned about, in seconds.
+const WARN_BEFORE: i64 = 30 * 86_400;
+
+/// A credential on which this instance depends: one of its own tokens or certificates, or a CA.
+struct CredentialLifetime {
+    /// The credential's name in messages.
+    what: String,
+    /// Seconds until it expires; negative afterwards.
+    left: i64,
+    /// The fix that messages suggest.
+    remedy: &'static str,
+}
+
+/// The last summary of the servers' credentials.
+pub(super) struct CachedCredentials {
+    /// The generation of the records from which the summary was computed. It grows whenever a record changes.
+    generation: u64,
+    /// Until this time, the summary is reused even if records change.
+    fresh_until: Instant,
+    summary: CredentialsView,
+    /// The renewals per hour that the servers need.
+    needed_renewals: f64,
+}
+
+/// Formats a number of seconds without its sign.
+fn span(seconds: i64) -> String {
+    rounded(Duration::from_secs(seconds.unsigned_abs()))
+}
+
+impl Rollout {
+    /// The current figures of the canary rollout and of renewal.
+    pub fn view(&self) -> RolloutView {
+        let digest = self.digest();
+        let staging = &self.settings.staging;
+        let now = self.records.now_ms();
+        let state = &*self.records.read();
+        let revision = state.records.canary_limits().latest(&digest);
+        let (credentials, _) = self.cached_summary(state);
+
+        // During an automatic pause: the lost servers of the revision that has caused it.
+        let not_serving = match state.canary_pause(&digest, now) {
+            Some(applied) => {
+                applied.brake.lost().take(MAX_NOT_SERVING).map(|(host, _)| host.to_string()).collect()
+            }
+            None => Vec::new(),
+        };
+        // How many servers may be unconfirmed at once.
+        let limit = match state.records.canary_limits().get(&revision) {
+            Some(brake) => brake.limit(now, staging),
+            None => staging.initial_limit(),
+        };
+
+        // Each unconfirmed new server holds a slot, which in a cluster comes from a shared governor. Renewals
+        // take no slots, but their servers are unconfirmed too.
+        let under_way = state.records.awaited_records().filter(|(_, record)| record.phase().is_under_way());
+        let renewing =
+            under_way.filter(|(_, record)| record.slot.is_none() && record.is_in_renewal()).count();
+
+        RolloutView {
+            limit: staging.has_brake().then_some(limit),
+            // The governor's last count also includes slots that no record here names yet.
+            unconfirmed: state.records.slots().len().max(state.governor.used) + renewing,
+            not_serving,
+            // Servers with an operator's open request to reprovision them.
+            requested: state.records.requested().len(),
+            renewal_held: self.renewal_hold(state, &digest, &credentials),
+            is_partial: self.settings.is_partial,
+            has_admission: self.records.has_admission_section(),
+            // Reprovisioned servers that wait in provisioning mode, because admission has not accepted their machines.
+            pending_after_call: state
+                .records
+                .awaited_records()
+                .filter(|(_, record)| record.is_pending_admission())
+                .count(),
+            revision,
+            credentials,
+        }
+    }
+
+    /// Why renewal is slowed down or stopped.
+    fn renewal_hold(
+        &self,
+        state: &RolloutState,
+        digest: &str,
+        credentials: &CredentialsView,
+    ) -> Option<String> {
+        // The failure limit has stopped renewal, and automatic renewal is enabled or requests are open.
+        if let Some(stop) = state.reported_stop() {
+            return Some(stop.to_string());
+        }
+
+        let has_work =
+            (self.settings.renewal.enabled && credentials.known > 0) || !state.records.requested().is_empty();
+        if !has_work {
+            return None;
+        }
+        if let Some(error) = state.signer_error() {
+            return Some(format!("renewal is suspended, because server tokens cannot be issued: {error}"));
+        }
+
+        // A *hold* is a reason for which only emergency renewals start. `false` asks for the state as if the
+        // instance were not paused.
+        let holds = state.fleet_state(digest, false, self.records.now_ms()).pace.holds;
+        holds.first().map(ToString::to_string)
+    }
+
+    /// The summary of credentials and the renewals per hour that they need. Both are cached, because computing them
+    /// visits every record.
+    ///
+    /// It is always reused until `fresh_until`, for 50 ms per thousand servers. After that, it is reused while no
+    /// record has changed, until the next round of `report` discards it.
+    fn cached_summary(&self, state: &RolloutState) -> (CredentialsView, f64) {
+        let mut last = self.credentials.lock();
+        let generation = state.records.generation();
+        if let Some(cached) = &*last
+            && (cached.generation == generation || Instant::now() < cached.fresh_until)
+        {
+            return (cached.summary.clone(), cached.needed_renewals);
+        }
+
+        let summary = self.summarize(state);
+        let needed_renewals = state.needed_renewals();
+        let fresh_until = Instant::now() + summary_lifetime(state.records.all().len());
+        *last =
+            Some(CachedCredentials { generation, fresh_until, summary: summary.clone(), needed_renewals });
+        (summary, needed_renewals)
+    }
+
+    /// Counts the servers by the state of their credentials, except those in networks that we don't monitor.
+    ///
+    /// `known` counts the records with an expiry date, and `stranded` the servers that are out of service.
+    /// `expiry_unknown` is about a server's token or certificate, whereas `token_unknown` is about its
+    /// provisioning.jwt.
+    fn summarize(&self, state: &RolloutState) -> CredentialsView {
+        let now = self.records.now();
+        let schedule = state.records.schedule();
+        let mut view = CredentialsView {
+            expiring: vec![0; EXPIRY_DAYS.len()],
+            by_week: vec![0; WEEKS],
+            signer_expires: schedule.signer_expires.map(|expires| expires.0),
+            ca_expires: schedule.ca.map(|ca| ca.expires.0),
+            logins: state.logins().to_vec(),
+            ..CredentialsView::default()
+        };
+
+        for (host, record) in state.records.all().iter().filter(|(_, record)| !record.is_unmonitored()) {
+            let credential = &record.credential;
+            // The server is in service with credentials whose dates we have never seen, or that it may have replaced.
+            if self.records.has_unknown_expiry(state, record) {
+                view.expiry_unknown += 1;
+            }
+            if credential.expires.is_some() {
+                view.known += 1;
+            }
+            // The record predates a restore from a backup, so its dates count for none of the figures below.
+            if state.may_be_outdated(record) {
+                continue;
+            }
+
+            // The server is out of service since we changed it, or its credentials have expired and it is not absent.
+            if record.is_stuck_out_of_service(now) {
+                view.stranded += 1;
+                continue;
+            }
+            if record.phase() == RecordPhase::Absent {
+                continue;
+            }
+            let Some(expires) = credential.expires else { continue };
+
+            // We don't know when the server's provisioning.jwt expires, which it needs to be provisioned again.
+            if credential.provisioning_expires.is_none() {
+                view.token_unknown += 1;
+            }
+            // `renewal.between` is over, and so is the first maintenance window that the server could have used.
+            if schedule.is_overdue(host, credential, now) {
+                view.overdue += 1;
+            }
+            count_expiry(&mut view, expires, now);
+        }
+        view
+    }
+
+    /// The servers whose credentials expire within this time, those that are out of service, and those whose
+    /// credentials expired while they were absent and that won't enter provisioning mode by themselves.
+    pub fn expiring(&self, within: Duration) -> BTreeSet<Identity> {
+        let now = self.records.now();
+        let until = now + within;
+
+        self.select(|state, record| {
+            // Unlike the record's method of this name, this ignores records that predate a restore from a backup.
+            Records::is_stuck_out_of_service(state, record, now)
+                || state.is_locked_out(record, now)
+                || (record.credential.has_expired(until) && record.phase() != RecordPhase::Absent)
+        })
+    }
+
+    /// The running servers that are not renewed, because their expiry or that of their provisioning.jwt is
+    /// unknown.
+    pub fn with_unknown_expiry(&self) -> BTreeSet<Identity> {
+        let has_unknown_jwt = |record: &ServerRecord| {
+            // We have seen the server's token, but another provisioner has configured the server.
+            let is_discovered = record.credential.expires.is_some() && record.change.is_none();
+            (is_discovered || self.settings.renewal.enabled)
+                && record.credential.provisioning_expires.is_none()
+                && record.phase() == RecordPhase::Serving
+        };
+        self.select(|state, record| self.records.has_unknown_expiry(state, record) || has_unknown_jwt(record))
+    }
+
+    fn select(&self, matches: impl Fn(&RolloutState, &ServerRecord) -> bool) -> BTreeSet<Identity> {
+        let state = self.records.read();
+        let selected = state.records.all().iter().filter(|(_, record)| matches(&state, record));
+        selected.map(|(host, _)| host.clone()).collect()
+    }
+
+    /// Number of servers that this instance has sent a reprovision request, and that have not entered provisioning
+    /// mode yet.
+    pub fn called(&self) -> usize {
+        let state = self.records.read();
+        let is_reprovisioning = |record: &ServerRecord| {
+            record.phase() == RecordPhase::Expected
+                && record.is_reprovisioning()
+                && self.records.is_own(record)
+        };
+        state.records.awaited_records().filter(|(_, record)| is_reprovisioning(record)).count()
+    }
+
+    /// Why nothing can be provisioned.
+    pub fn obstacles(&self) -> Vec<String> {
+        let login_problem = self.records.fleet_problem();
+        let state = self.records.read();
+        let mut obstacles = Vec::new();
+
+        // Unless the canary rollout is enforced, provisioning waits neither for JetStream nor for confirmations,
+        // which need the fleet connection.
+        if self.settings.staging.has_brake() {
+            if let Some(error) = login_problem {
+                obstacles.push(format!(
+                    "no server can be confirmed or renewed, because the fleet connection is down: {error}"
+                ));
+            }
+            if let Some(error) = state.bucket.error() {
+                obstacles.push(format!("no server is configured until JetStream can be used: {error}"));
+            }
+        }
+        // An unreadable record may belong to a server whose failure has paused provisioning.
+        if let Some(name) = state.bucket.unreadable.first() {
+            let records = counted(state.bucket.unreadable.len(), "record", "records");
+            obstacles.push(format!(
+                "the record of {name} in JetStream cannot be read ({records} in total): upgrade this instance, or \
+                 run `quartermaster forget {name} --reason unreadable`"
+            ));
+        }
+
+        let issues_tokens = self.settings.token_validity.is_some();
+        if issues_tokens && let Some(error) = state.signer_error() {
+            obstacles.push(format!("server tokens cannot be issued: {error}"));
+        }
+        obstacles
+    }
+
+    /// Whether the signing token or the CA that signs the credentials of servers has expired.
+    fn has_expired_signer(&self) -> bool {
+        let now = self.records.now();
+        let state = self.records.read();
+        // `token_validity` is `None` if this instance issues no tokens.
+        let token = self.settings.token_validity.and(state.records.schedule().signer_expires);
+        let ca =
+            state.logins().iter().find(|login| login.key == CA_CERTIFICATE).map(|ca| UnixSeconds(ca.expires));
+
+        token.into_iter().chain(ca).any(|expires| expires <= now)
+    }
+
+    /// Problems that an operator should fix.
+    pub fn warnings(&self) -> Vec<String> {
+        let view = self.view();
+        let digest = self.digest();
+        let mut warnings = self.obstacles();
+
+        let state = self.records.read();
+        warnings.extend(self.settings.instance.pki_problem());
+        warnings.extend(view.renewal_held);
+        // Problems with storing or reading the facts of servers.
+        warnings.extend(self.records.facts_warnings());
+        if view.has_admission && !self.records.is_shared() && !self.settings.journal.is_durable() {
+            warnings.push(
+                "host key bindings are only in memory, so after a restart any machine could claim any name: check \
+                 `state_dir`"
+                    .to_owned(),
+            );
+        }
+
+        let only_warns = self.settings.staging.enabled && !self.settings.staging.has_brake();
+        if only_warns
+            && let Some(CanaryPause { pause_cause, .. }) = state.canary_pause(&digest, self.records.now_ms())
+        {
+            warnings.push(format!(
+                "{pause_cause}. If the configuration had a `staging` section, this would pause \
+                provisioning"
+            ));
+        }
+
+        warnings.extend(self.fleet_scan.incomplete_scan_warnings());
+        // A failed fleet scan may merely be a consequence of the problems above. With several networks, each is
+        // reported separately.
+        if warnings.is_empty()
+            && !self.records.has_several_networks()
+            && let Some(error) = &state.fleet_scan.error
+        {
+            warnings.push(format!("the fleet scan failed: {error}"));
+        }
+        if let Some(name) = state.fleet_scan.cloned.first() {
+            let names = counted(state.fleet_scan.cloned.len(), "name", "names");
+            warnings.push(format!(
+                "several running machines answer to the same name, such as {name} ({names} in total): switch the \
+                 clones off"
+            ));
+        }
+
+        if let Some(name) = state.records.authorization_checks.reprovisioned_by_check() {
+            warnings.push(format!(
+                "authorization checks are suspended, because {name} treated one as a real reprovision request: set \
+                 `renewal.ask_servers: false`, or upgrade Choria on that server and run \
+                 `quartermaster forget {name} --reason upgraded`"
+            ));
+        }
+        // An outstanding step only matters while the configuration has steps with `once`.
+        warnings.extend(unreadable_steps_warning(&state).filter(|_| self.records.has_once_steps()));
+        warnings.extend(self.credential_warnings(&state, &view.credentials));
+        let (_, needed_renewals) = self.cached_summary(&state);
+        warnings.extend(state.capacity_warning(needed_renewals));
+        warnings
+    }
+
+    /// Warns of servers that are not renewed, and of expired credentials on which this instance depends.
+    fn credential_warnings(&self, state: &RolloutState, credentials: &CredentialsView) -> Vec<String> {
+        let CredentialsView { expiry_unknown, token_unknown, .. } = *credentials;
+        let mut warnings = Vec::new();
+
+        if expiry_unknown > 0 {
+            let servers = counted(expiry_unknown, "running server", "running servers");
+            let they_are = if expiry_unknown == 1 { "it is" } else { "they are" };
+            // A server whose record may be outdated is still renewed by the dates in that record.
+            let is_outdated = |record: &ServerRecord| {
+                record.phase() == RecordPhase::Serving && state.may_be_outdated(record)
+            };
+            let consequence = if state.records.all().values().map(Box::as_ref).any(is_outdated) {
+                "because this instance's state was restored from a backup, or its disk was full".to_owned()
+            } else {
+                format!("so {they_are} not renewed")
+            };
+            warnings.push(format!(
+                "credential expiry is unknown for {servers}, {consequence}: run \
+                 `quartermaster reprovision --expiry-unknown --reason REASON`"
+            ));
+        }
+        if token_unknown > 0 && self.settings.renewal.enabled {
+            let servers_are = counted(token_unknown, "server is", "servers are");
+            let them = if token_unknown == 1 { "it" } else { "them" };
+            warnings.push(format!(
+                "{servers_are} not renewed, because another provisioner configured {them}: run \
+                 `quartermaster reprovision --expiry-unknown --reason REASON`"
+            ));
+        }
+        if state.records.is_full() {
+            warnings.push(
+                "the limit on server records is reached, so new servers are not renewed: delete old records \
+                    with `forget`"
+                    .to_owned(),
+            );
+        }
+
+        if state.records.schedule().signer_expires.is_some_and(|expires| expires <= self.records.now()) {
+            warnings.push(format!(
+                "`jwt_signing_token` has expired, and so have all tokens that it signed: {RENEW_CREDENTIALS_FIX}"
+            ));
+        }
+        for CredentialLifetime { what, left, remedy } in self.lifetimes(state) {
+            if left <= 0 {
+                warnings.push(format!("{what} expired {} ago: {remedy}", span(left)));
+            }
+        }
+        warnings
+    }
+
+    /// What an operator should know or do soon, although nothing is wrong now.
+    pub fn advice(&self) -> Vec<String> {
+        let ousted = self.records.ousted_names();
+        let state = self.records.read();
+        let mut advice = Vec::new();
+
+        // Other instances provision servers too, and don't share their records with this one.
+        if self.settings.is_partial {
+            advice.push(
+                "this instance only knows the servers that it provisioned itself; add the section `fleet`, \
+                so that instances share their server records"
+                    .to_owned(),
+            );
+        }
+        if let Some(name) = ousted.first() {
+            let names = counted(ousted.len(), "name", "names");
+            advice.push(format!(
+                "a machine that was removed or replaced still answers as {name} ({names} in total). Its \
+                 credentials are not renewed, but Choria cannot revoke them: see docs/admission.md#decommission-a-server"
+            ));
+        }
+
+        let schedule = state.records.schedule();
+        if let Some(expires) = schedule.signer_expires
+            && let Some(validity) = schedule.token_validity
+        {
+            let left = seconds(expires.since(self.records.now()));
+            if (1..seconds(validity)).contains(&left) {
+                advice.push(format!(
+                    "`jwt_signing_token` expires in {}, and all new server tokens expire with it: {RENEW_CREDENTIALS_FIX}, or shorten \
+                     `server_jwt_validity`",
+                    span(left)
+                ));
+            }
+        }
+
+        for CredentialLifetime { what, left, remedy } in self.lifetimes(&state) {
+            if (1..WARN_BEFORE).contains(&left) {
+                advice.push(format!("{what} expires in {}: {remedy}", span(left)));
+            }
+        }
+        advice
+    }
+
+    /// The remaining lifetimes of this instance's own credentials, and of the CA that the helper returns.
+    fn lifetimes(&self, state: &RolloutState) -> Vec<CredentialLifetime> {
+        let UnixSeconds(now) = self.records.now();
+        let mut lifetimes = Vec::new();
+
+        for OwnCredential { key, expires } in state.logins() {
+            let what = if key == VAULT_CA { "the CA in Vault".to_owned() } else { format!("`{key}`") };
+            lifetimes.push(CredentialLifetime {
+                what,
+                left: expires.saturating_sub(now),
+                remedy: expiry_fix(key),
+            });
+        }
+
+        if let Some(ca) = state.records.schedule().ca {
+            lifetimes.push(CredentialLifetime {
+                what: "the CA that the helper returns".to_owned(),
+                left: ca.expires.0.saturating_sub(now),
+                remedy: "replace it",
+            });
+        }
+        lifetimes
+    }
+
+    /// The loop that keeps the metrics up to date. It also lets helpers run during a pause while servers that are
+    /// being reprovisioned need them.
+    pub(crate) async fn report(&self) {
+        let control = &self.settings.control;
+        let mut run_state = control.subscribe();
+
+        loop {
+            // An error is kept in the state, where `obstacles` finds it.
+            drop(self.renewal.refresh_signer_expiry().await);
+            self.renewal.refresh_own_credentials();
+            self.renewal.refresh_journal_state();
+            // The counts depend on the time too, so the summary is recomputed even if no record has changed.
+            self.credentials.lock().take_if(|cached| Instant::now() >= cached.fresh_until);
+            {
+                // The lock prevents a reprovision request from being recorded between this check and
+                // `set_reprovision_in_progress`. `before_attempt` includes servers that are being configured by now.
+                let state = self.records.read();
+                let mut awaited = state.records.awaited_records();
+                control.set_reprovision_in_progress(
+                    awaited.any(|(_, record)| record.before_attempt().is_reprovisioning()),
+                );
+            }
+
+            // `can_provision` is false while a broker connection is down, or a cluster's claims can't be used.
+            let is_blocked = !self.obstacles().is_empty()
+                || self.has_expired_signer()
+                || self.settings.instance.pki_problem().is_some()
+                || !self.settings.instance.can_provision();
+            self.settings.recorder.rollout_counted(
+                &self.view(),
+                control.state().paused.as_deref(),
+                is_blocked,
+                self.records.now().0,
+            );
+            self.settings.recorder.outlook_counted(&self.outlook.summary());
+            self.settings.recorder.unmonitored_counted(self.records.count_unmonitored());
+
+            let _ = tokio::time::timeout(REPORT_EVERY, run_state.changed()).await;
+        }
+    }
+}
+
+/// Adds one server's expiry to `next_expiry` (the earliest), `expiring` (within 1, 7 and 30 days, cumulative) and
+/// `by_week` (one count for each week from now).
+fn count_expiry(view: &mut CredentialsView, expires: UnixSeconds, now: UnixSeconds) {
+    view.next_expiry = Some(view.next_expiry.unwrap_or(expires.0).min(expires.0));
+
+    let left = seconds(expires.since(now));
+    for (count, days) in view.expiring.iter_mut().zip(EXPIRY_DAYS) {
+        if left <= days * seconds(DAY) {
+            *count += 1;
+        }
+    }
+
+    if let Ok(week) = usize::try_from(left / seconds(7 * DAY))
+        && let Some(count) = view.by_week.get_mut(week)
+    {
+        *count += 1;
+    }
+}
+
+/// The warning about servers with an outstanding `once` step whose data this instance can't decrypt.
+fn unreadable_steps_warning(state: &RolloutState) -> Option<String> {
+    let is_unreadable =
+        |host: &&Identity| state.records.get(host).is_some_and(ServerRecord::has_unreadable_steps);
+    let mut hosts = state.records.with_outstanding_steps().iter().filter(is_unreadable);
+    let name = hosts.next()?;
+
+    let servers = counted(hosts.count() + 1, "server", "servers");
+    Some(format!(
+        "{name} has an outstanding step whose data is encrypted with a different key ({servers} in total): give \
+         all instances the `facts_key_file` with that key, or perform the step manually and run \
+         `quartermaster forget {name} --reason done`"
+    ))
+}

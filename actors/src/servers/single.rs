@@ -1,0 +1,118 @@
+//! A ready-made [`Rollout`] for the tests of other modules: a single instance that can't reach running servers.
+//!
+//! The setting `servers`, which stands for the fleet connection, is `None` here. The setting `fleet` is unrelated to
+//! that connection: it receives news of servers that were seen, and here it ignores them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use quartermaster_common::supervise::SendRefused;
+
+use super::{DuplicatePolicy, InstancePort, Rollout};
+use crate::control::{ControlHandle, RunState};
+use crate::discovery::{SeenHost, SeenPort};
+use crate::journal::JournalHandle;
+use crate::metrics::Recorder;
+use crate::model::OwnCredential;
+use crate::servers::settings::{RenewalSettings, StagingSettings};
+use crate::servers::wiring::RolloutSettings;
+
+/// An instance that is always able to provision. It holds the digest of its helper and configuration.
+pub(crate) struct SingleInstance(pub String);
+
+// The instance has no signing token that expires, and no credentials of its own for the broker (`logins`). It is always
+// the one that renews servers.
+impl InstancePort for SingleInstance {
+    fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, String>> {
+        Box::pin(async { Ok(None) })
+    }
+
+    fn logins(&self) -> Vec<OwnCredential> {
+        Vec::new()
+    }
+
+    fn digest(&self) -> String {
+        self.0.clone()
+    }
+
+    fn renews(&self) -> bool {
+        true
+    }
+
+    fn can_provision(&self) -> bool {
+        true
+    }
+}
+
+impl SeenPort for SingleInstance {
+    fn noticed(&self, _: SeenHost) -> Result<(), SendRefused> {
+        Ok(())
+    }
+}
+
+impl RolloutSettings {
+    /// The defaults of a single instance without the fleet connection, whose clock stands still.
+    pub fn for_tests(control: ControlHandle, journal: JournalHandle, recorder: Recorder) -> Self {
+        Self {
+            staging: StagingSettings::default(),
+            renewal: RenewalSettings::default(),
+            identity: "prov1".to_owned(),
+            duplicates: DuplicatePolicy::Allow,
+            issues_credentials: true,
+            is_partial: false,
+            token_validity: None,
+            instance: Arc::new(SingleInstance("4f2a".to_owned())),
+            servers: None,
+            networks: BTreeMap::new(),
+            directory: Arc::default(),
+            shared: None,
+            admissions: None,
+            fleet: Arc::new(SingleInstance("4f2a".to_owned())),
+            control,
+            journal,
+            recorder,
+            clock: Arc::new(|| quartermaster_kit::time::WallClock::from_seconds(0)),
+            once_steps: BTreeSet::new(),
+            authorization_checker: None,
+            fact_reader: None,
+            rehearser: None,
+            earlier_digests: Box::new(Vec::new),
+        }
+    }
+
+    /// Replaces the digest of the instance's configuration, which identifies its revision.
+    #[must_use]
+    pub fn with_digest(self, digest: &str) -> Self {
+        Self { instance: Arc::new(SingleInstance(digest.to_owned())), ..self }
+    }
+}
+
+impl Rollout {
+    /// The rollout of a single instance that has no fleet connection and doesn't enforce the canary rollout. Its
+    /// clock starts at 0 and follows tokio's.
+    pub fn for_tests(journal: &JournalHandle, recorder: &Recorder) -> Arc<Self> {
+        let state = Arc::new(tokio::sync::watch::Sender::new(RunState::working()));
+        let control = ControlHandle::new(state, recorder.clone(), journal.clone());
+
+        let began = tokio::time::Instant::now();
+        let now = move || {
+            quartermaster_kit::time::WallClock::from_nanos(
+                (super::UnixMillis(0) + began.elapsed()).0 * 1_000_000,
+            )
+        };
+
+        let settings = RolloutSettings {
+            // The canary rollout then neither delays nor pauses provisioning.
+            staging: StagingSettings { only_warns: true, ..StagingSettings::default() },
+            clock: Arc::new(now),
+            ..RolloutSettings::for_tests(control, journal.clone(), recorder.clone())
+        };
+        settings.open()
+    }
+
+    /// Runs only the loop that confirms restarted servers. It never returns.
+    pub async fn follow_servers(self: Arc<Self>) {
+        self.fleet_scan.confirm_servers().await;
+    }
+}

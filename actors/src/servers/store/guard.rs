@@ -1,0 +1,136 @@
+//! The lock around the rollout's state, and the notifications that wake its loops.
+//!
+//! All code reaches the state through [`Records::read`] or [`Records::change`]. While the state is changed, it notes
+//! which loops are affected, and the guard that `change` returns wakes them when it is dropped. So no caller can
+//! forget to notify a loop. Both guards hold the same mutex, which is not reentrant and must not be held across an
+//! `await`.
+
+use std::ops::{Deref, DerefMut};
+
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{Notify, watch};
+
+use super::Records;
+use crate::servers::state::{RolloutState, Waiter};
+
+/// The state, and one notification for each [`Waiter`].
+pub(super) struct SharedState {
+    state: Mutex<RolloutState>,
+    canary: Notify,
+    confirmation: Notify,
+    renewal: Notify,
+    authorization: Notify,
+    sharing: Notify,
+    readers: watch::Sender<()>,
+}
+
+impl SharedState {
+    pub(crate) fn new(state: RolloutState) -> Self {
+        Self {
+            state: Mutex::new(state),
+            canary: Notify::new(),
+            confirmation: Notify::new(),
+            renewal: Notify::new(),
+            authorization: Notify::new(),
+            sharing: Notify::new(),
+            readers: watch::Sender::new(()),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, RolloutState> {
+        // This mutex is not poisoned by a panic, so the loops continue with the state as it was left. At worst, a
+        // canary slot stays taken until its timeout.
+        self.state.lock()
+    }
+
+    /// Wakes the loop that writes changed records to a cluster's bucket.
+    pub(super) const fn sharing(&self) -> &Notify {
+        &self.sharing
+    }
+}
+
+/// Read access to the locked state.
+pub(crate) struct StateReader<'a>(MutexGuard<'a, RolloutState>);
+
+impl Deref for StateReader<'_> {
+    type Target = RolloutState;
+
+    fn deref(&self) -> &RolloutState {
+        &self.0
+    }
+}
+
+/// Write access to the locked state. Dropping it wakes the loops that the changes affect.
+pub(crate) struct StateWriter<'a> {
+    state: MutexGuard<'a, RolloutState>,
+    shared: &'a SharedState,
+}
+
+impl Deref for StateWriter<'_> {
+    type Target = RolloutState;
+
+    fn deref(&self) -> &RolloutState {
+        &self.state
+    }
+}
+
+impl DerefMut for StateWriter<'_> {
+    fn deref_mut(&mut self) -> &mut RolloutState {
+        &mut self.state
+    }
+}
+
+impl Drop for StateWriter<'_> {
+    fn drop(&mut self) {
+        for waiter in self.state.take_waiters() {
+            match waiter {
+                Waiter::Canary => self.shared.canary.notify_one(),
+                Waiter::Confirmation => self.shared.confirmation.notify_one(),
+                Waiter::Renewal => self.shared.renewal.notify_one(),
+                Waiter::Authorization => self.shared.authorization.notify_one(),
+                Waiter::Sharing => self.shared.sharing.notify_one(),
+                Waiter::Readers => self.shared.readers.send_replace(()),
+            }
+        }
+    }
+}
+
+impl Records {
+    /// Takes the lock, for reading. Readers exclude each other too.
+    pub(crate) fn read(&self) -> StateReader<'_> {
+        StateReader(self.shared.lock())
+    }
+
+    /// Takes the lock, for changing the state.
+    pub(crate) fn change(&self) -> StateWriter<'_> {
+        StateWriter { state: self.shared.lock(), shared: &self.shared }
+    }
+
+    /// Waits until the loop that grants canary slots has work.
+    ///
+    /// Like the next three methods, this supports one waiter, and returns at once if there was a change since it last
+    /// returned.
+    pub(crate) async fn slots_changed(&self) {
+        self.shared.canary.notified().await;
+    }
+
+    /// Waits until the loop that pings unconfirmed servers has work.
+    pub(crate) async fn awaited_changed(&self) {
+        self.shared.confirmation.notified().await;
+    }
+
+    /// Waits until the renewal loop has work.
+    pub(crate) async fn schedule_changed(&self) {
+        self.shared.renewal.notified().await;
+    }
+
+    /// Waits until the loop that sends authorization checks has work.
+    pub(crate) async fn authorization_check_due(&self) {
+        self.shared.authorization.notified().await;
+    }
+
+    /// Subscribes to all later changes of records. Any number of tasks may do so.
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+        self.shared.readers.subscribe()
+    }
+}

@@ -1,0 +1,323 @@
+//! Read-only queries on the records, the state that we store for each server. Nothing in this file changes one.
+//!
+//! The main user is the fleet actor, which itself only knows servers in provisioning mode. From here it gets what
+//! operators see of each server: its state, a note that explains the state, and the dates of its credentials.
+//! Provisioning attempts also ask about a server's history here.
+//!
+//! A server is `Lost` if it wasn't seen in time after a change. It is `Returned` if a reprovision request has brought
+//! it into provisioning mode, but its provisioning fails or is deferred.
+//!
+//! `read()` takes the lock on the rollout's state. `settings.servers` is the fleet connection, and `settings.shared` is
+//! a cluster's bucket.
+//!
+//! A record's `change` is the server's latest provisioning or renewal, and `is_own` says that this instance started it.
+//! `is_reprovisioning` holds from a reprovision request until the server is configured, and `is_in_renewal` until it is
+//! back in service. If its configuration renames a server, the record keeps the original name, and `serves_as` has the
+//! new one. `may_be_outdated` means that the record was restored from a backup, and the server may have changed since.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quartermaster_proto::choria::Identity;
+
+use super::Records;
+use crate::model::{CredentialView, HostState};
+use crate::servers::failure::{NOT_SEEN, RecordFailureKind};
+use crate::servers::out_of_service::OutOfService;
+use crate::servers::record::{LossInsight, RecordPhase, ServerRecord};
+use crate::servers::state::RolloutState;
+use crate::servers::time::UnixSeconds;
+
+/// What the record of a server says. Times are Unix milliseconds.
+#[derive(Debug, Clone)]
+pub(crate) struct RecordView {
+    pub state: HostState,
+    /// When the record's phase began.
+    pub since: i64,
+    /// When the server last answered.
+    pub seen: i64,
+    pub note: Option<String>,
+    /// A `once` step that is still outstanding, although the server is in service.
+    pub outstanding_step: Option<String>,
+    pub credential: Option<CredentialView>,
+}
+
+/// The states of all recorded servers at one moment.
+pub(crate) struct RecordedStates<'a>(&'a BTreeMap<Identity, Box<ServerRecord>>);
+
+impl RecordedStates<'_> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Identity, HostState)> {
+        self.0.iter().map(|(host, record)| (host, record.phase().state()))
+    }
+
+    pub(crate) fn get(&self, host: &Identity) -> Option<HostState> {
+        self.0.get(host).map(|record| record.phase().state())
+    }
+
+    /// Whether the server belongs to a broker network to which we have no connection.
+    pub(crate) fn is_unmonitored(&self, host: &Identity) -> bool {
+        self.0.get(host).map(Box::as_ref).is_some_and(ServerRecord::is_unmonitored)
+    }
+}
+
+impl Records {
+    /// Whether the records have another source than this instance's own attempts: the fleet connection, or the other
+    /// instances of a cluster.
+    pub(crate) fn knows_fleet(&self) -> bool {
+        self.settings.servers.is_some() || self.settings.shared.is_some()
+    }
+
+    /// Whether this instance has a fleet connection, with which it reaches running servers.
+    pub(crate) fn sees_servers(&self) -> bool {
+        self.settings.servers.is_some()
+    }
+
+    /// Whether the records are in a cluster's bucket.
+    pub(crate) fn is_shared(&self) -> bool {
+        self.settings.shared.is_some()
+    }
+
+    /// Whether other instances provision the same fleet.
+    pub(crate) fn has_peers(&self) -> bool {
+        // `is_partial`: there are other instances, but they share no records with us.
+        self.is_shared() || self.settings.is_partial
+    }
+
+    /// When the server was last seen, in Unix milliseconds, if another instance has configured it.
+    ///
+    /// The caller compares that with its own last sighting, to tell whether the server still waits to be provisioned.
+    /// `None` for a server that was sent a reprovision request, because that server needs a new attempt.
+    pub(crate) fn configured_elsewhere(&self, host: &Identity) -> Option<i64> {
+        let state = self.read();
+        let record =
+            state.records.get(host).filter(|record| !self.is_own(record) && !record.is_reprovisioning())?;
+        // Until the server restarts, it still answers in provisioning mode, so it doesn't count as gone yet.
+        (record.phase() != RecordPhase::Configuring).then_some(record.seen.0)
+    }
+
+    /// Whether neither the shared records nor the fleet scan know this server. If it was ever configured, an operator
+    /// has forgotten it since.
+    pub(crate) fn is_forgotten(&self, host: &Identity) -> bool {
+        let state = self.read();
+        // A missing record only means something once the bucket has been read and a fleet scan has run, and while the
+        // table has room for more records.
+        let knows_all = state.bucket.is_read() && state.fleet_scan.was_taken() && !state.records.is_full();
+        knows_all && state.records.get(host).is_none()
+    }
+
+    /// Whether servers can be seen after their restart: through the fleet connection, or because a startup event has
+    /// confirmed one before.
+    pub(crate) fn sees_restarts(&self) -> bool {
+        self.sees_servers() || self.read().fleet_scan.has_seen_restart
+    }
+
+    /// Whether this instance has made the server's latest change, or none is known.
+    pub(crate) fn is_changed_here(&self, host: &Identity) -> bool {
+        self.read().records.get(host).is_none_or(|record| record.change.is_none() || self.is_own(record))
+    }
+
+    pub(crate) fn state(&self, host: &Identity) -> Option<HostState> {
+        self.read().records.phase(host).map(RecordPhase::state)
+    }
+
+    /// The time since the server was seen to come up, unless it was changed or lost after that.
+    pub(crate) fn served_for(&self, host: &Identity) -> Option<Duration> {
+        let state = self.read();
+        let record = state.records.get(host)?;
+        if !matches!(record.phase(), RecordPhase::Serving | RecordPhase::Absent) {
+            return None;
+        }
+
+        Some(self.now_ms().since(record.since))
+    }
+
+    /// Whether we have reprovisioned the server, and it has not been in service since.
+    pub(crate) fn is_in_renewal(&self, host: &Identity) -> bool {
+        self.read().records.get(host).is_some_and(ServerRecord::is_in_renewal)
+    }
+
+    /// The time since a server in renewal was sent its reprovision request. `None` for other servers, and if it was
+    /// lost after its restart.
+    ///
+    /// The roster retries a server sooner, and never gives up on it, while this is `Some`.
+    pub(crate) fn time_since_reprovision(&self, host: &Identity) -> Option<Duration> {
+        let state = self.read();
+        let record = state.records.get(host).filter(|record| record.is_in_renewal())?;
+        // `before_attempt` is the record without the effects of a running attempt. A lost server was not restarted if
+        // it has not been configured since the request, or if it is known that it was never told to restart
+        // (`NotRestarted`).
+        let last = record.before_attempt();
+        let was_restarted = !last.is_reprovisioning() && last.insight() != Some(LossInsight::NotRestarted);
+        if was_restarted && last.phase() == RecordPhase::Lost {
+            return None;
+        }
+
+        let called_at = record.change.as_ref().map_or(record.since, |change| change.started);
+        Some(self.now_ms().since(called_at))
+    }
+
+    /// Whether a machine has ever been in service under this name.
+    pub(crate) fn has_served(&self, host: &Identity) -> bool {
+        let records = &self.read().records;
+        [records.recorded_name(host), host]
+            .into_iter()
+            .filter_map(|name| records.get(name))
+            .any(ServerRecord::has_served)
+    }
+
+    /// Gives `read` the states of all servers. The lock is held meanwhile, so `read` must not use `Records`.
+    pub(crate) fn read_states(&self, read: impl FnOnce(RecordedStates<'_>)) {
+        read(RecordedStates(self.read().records.all()));
+    }
+
+    /// Whether the server is running with credentials whose dates we have never seen, or that it may have replaced.
+    pub(crate) fn has_unknown_expiry(&self, state: &RolloutState, record: &ServerRecord) -> bool {
+        self.settings.issues_credentials
+            && self.sees_servers()
+            && (record.credential.issued.is_unset() || state.may_be_outdated(record))
+            && record.phase() == RecordPhase::Serving
+    }
+
+    /// Whether the server is out of service after a change of ours, or its credentials are known to have expired.
+    pub(crate) fn is_stuck_out_of_service(
+        state: &RolloutState,
+        record: &ServerRecord,
+        now: UnixSeconds,
+    ) -> bool {
+        record.is_stuck_out_of_service(now) && !state.may_be_outdated(record)
+    }
+
+    /// What operators see of a server's record.
+    pub(crate) fn record(&self, host: &Identity) -> Option<RecordView> {
+        let state = self.read();
+        let now = self.now_ms();
+        let record = state.records.get(host)?;
+
+        let schedule = state.records.schedule();
+        let expires = record.credential.expires.filter(|_| !state.may_be_outdated(record));
+        let credential = expires.map(|expires| {
+            // Renewals may have to wait for `renewal.window`.
+            let in_window =
+                |due| schedule.wait_for_window(&record.credential, due, now.seconds()).unwrap_or(due);
+            CredentialView {
+                issued: record.credential.issued.0,
+                expires: expires.0,
+                renews: schedule
+                    .renews(host, &record.credential)
+                    .filter(|_| !record.is_unmonitored())
+                    .map(|due| in_window(due).0),
+                stranded: record.is_stuck_out_of_service(now.seconds()),
+                problem: state.assess(host, record, now).problem().map(|problem| problem.to_string()),
+            }
+        });
+
+        Some(RecordView {
+            state: record.phase().state(),
+            since: record.since.0,
+            seen: record.seen.0,
+            outstanding_step: self.outstanding_step(&state, host).cloned(),
+            note: self.state_note(&state, host, record),
+            credential,
+        })
+    }
+
+    /// The names that `select` accepts, among the recorded names and those under which renamed servers run.
+    pub(crate) fn names(&self, select: impl Fn(&Identity) -> bool) -> Vec<Identity> {
+        let state = self.read();
+        let records = state.records.all().iter();
+        let names = records.flat_map(|(host, record)| std::iter::once(host).chain(&record.serves_as));
+        names.filter(|name| select(name)).cloned().collect()
+    }
+
+    /// Extends a machine's note if it has the host key of a reprovisioned server that did not come back under its own
+    /// name.
+    pub(crate) fn with_missing_server(&self, host: &Identity, note: Option<String>) -> Option<String> {
+        let missing = self.read().note_on_new_name(host);
+        match (note, missing) {
+            (Some(note), Some(missing)) => Some(format!("{note}; {missing}")),
+            (note, missing) => note.or(missing),
+        }
+    }
+
+    /// Explains a state that follows from the server's network.
+    fn network_note(&self, record: &ServerRecord) -> Option<String> {
+        let placement = &record.placement;
+        // The server was sent brokers that belong to no declared network, and has not answered since.
+        if let Some(brokers) = &placement.undeclared_brokers
+            && record.failure_kind == Some(RecordFailureKind::NoAnswer)
+        {
+            return Some(format!("{NOT_SEEN}; no network in `fleet.networks` has its broker {brokers}"));
+        }
+
+        let network = placement.network.as_ref()?;
+        // The server has been configured for a network to which we have no connection.
+        if record.is_out_of_sight() {
+            return Some(format!("the server's network `{network}` is not monitored"));
+        }
+        let is_waiting = record.phase().is_under_way() && self.is_network_unreachable(record);
+        is_waiting.then(|| {
+            format!(
+                "the server cannot be confirmed as in service while its network `{network}` is \
+            unreachable"
+            )
+        })
+    }
+
+    /// Explains the server's state to operators.
+    fn state_note(&self, state: &RolloutState, host: &Identity, record: &ServerRecord) -> Option<String> {
+        // The server was reprovisioned, and a machine with its host key has appeared under another name.
+        if let Some(note) = state.note_on_old_name(host) {
+            return Some(note);
+        }
+        if let Some(note) = self.network_note(record) {
+            return Some(note);
+        }
+        if record.phase() == RecordPhase::Serving && state.fleet_scan.silent.contains(host) {
+            return Some("the server did not answer the last fleet scan or ping".to_owned());
+        }
+
+        let note = match (record.phase(), record.failure_kind) {
+            // The server was never configured. Its record only remembers `once` steps that could not be undone.
+            _ if record.is_only_for_steps() => {
+                Some("provisioning was interrupted after some provider steps had run")
+            }
+            // The rules or the helper have shut the server down after a reprovision request.
+            (_, Some(RecordFailureKind::Retired)) => record.failure.as_deref(),
+            (RecordPhase::Absent, _) => Some("the server has not responded for a long time"),
+            (RecordPhase::Expected, _) if record.is_reprovisioning() => Some(
+                "sent back to provisioning mode by a \
+                reprovision request",
+            ),
+            (RecordPhase::Expected, _) => {
+                Some("upgrading Choria; the server will return with the new version")
+            }
+            (RecordPhase::Restarting, _) => Some("configured and restarting"),
+            // `NoAnswer`: not seen after its configuration. `NoReturn`: it never arrived in provisioning mode. `away`
+            // says why it was expected there, and `Updating` is a Choria upgrade.
+            (RecordPhase::Lost, Some(RecordFailureKind::NoAnswer)) => Some(NOT_SEEN),
+            (RecordPhase::Lost, Some(RecordFailureKind::NoReturn))
+                if record.away != OutOfService::Updating =>
+            {
+                Some("not seen since the reprovision request: check the server's provisioning.jwt")
+            }
+            (RecordPhase::Lost, Some(RecordFailureKind::NoReturn)) => {
+                Some("not seen since its Choria upgrade started")
+            }
+            (RecordPhase::Lost | RecordPhase::Returned, _) => record.failure.as_deref(),
+            _ if record.is_rolled_back() => return record.rollback_message(),
+            _ if self.has_unknown_expiry(state, record) => {
+                Some("the server is running, but the expiry of its credentials is unknown")
+            }
+            // A rescued server was locked out, and its rescue script has returned it to provisioning mode.
+            _ => record.rescue().map(|rescue| rescue.cause.note()),
+        };
+
+        match (note, &record.serves_as) {
+            (Some(note), _) => Some(note.to_owned()),
+            (None, Some(name)) if record.phase() == RecordPhase::Serving => {
+                Some(format!("in service under the identity {name}"))
+            }
+            (None, _) => None,
+        }
+    }
+}

@@ -1,0 +1,284 @@
+//! Loads the servers' records at startup and persists each change, along with the operators' *orders* to pause or
+//! resume. `Records::open` and `Records::replace` call this.
+//!
+//! A single instance keeps everything in its journal, its database on disk. In a cluster, records are only marked as
+//! unwritten here, and `bucket.rs` writes them to JetStream. The journal then only keeps the snapshots of the servers
+//! that this instance has configured, which it needs to decrypt their facts. Data from earlier releases is converted
+//! when it is read.
+//!
+//! `change()` takes the lock on the rollout's state, and `is_shared()` means that the records are in a cluster's
+//! bucket. A *snapshot* is the encrypted copy of a server's last provisioning. `sealed` encrypts the private part of a
+//! record, and `opened` decrypts it.
+
+use std::time::Duration;
+
+use quartermaster_proto::choria::Identity;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use super::Records;
+use crate::journal::{LastCommand, SavedState};
+use crate::model::PausedBy;
+use crate::scan::silence::{SILENT, SilentServers};
+use crate::servers::credential::ServerCredential;
+use crate::servers::orders::OperatorOrders;
+use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
+use crate::servers::replication::RECORD;
+use crate::servers::state::RolloutState;
+use crate::servers::time::UnixMillis;
+use crate::snapshot::SealedSnapshot;
+
+/// The key prefix under which earlier releases stored reprovision requests. A server's name follows.
+pub(crate) const REQUESTED: &str = "requested.";
+/// The key of the operators' orders to pause or resume.
+pub(crate) const ORDERS: &str = "orders";
+/// The key of the latest fleet scan's report. It only exists in the bucket.
+pub(crate) const SCAN_REPORT_KEY: &str = "census";
+/// The key under which earlier releases stored the automatic pause of the canary rollout.
+pub(crate) const LEGACY_PAUSE_KEY: &str = "staging";
+/// The timeout for writing orders to the bucket. It is shorter than that of the command line.
+const SHARE_WITHIN: Duration = Duration::from_secs(4);
+
+/// The fields that are still needed from the value of `LEGACY_PAUSE_KEY`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct LegacyPause {
+    pub paused: Option<String>,
+    pub resumes: u64,
+}
+
+impl Records {
+    /// Loads orders and records at the start.
+    pub(crate) fn read_journal(&self) {
+        let journal = &self.settings.journal;
+        let state = &mut *self.change();
+
+        let stored: OperatorOrders =
+            journal.values(ORDERS).pop().map(|(_, orders)| orders).unwrap_or_default();
+        state.change_orders(|orders| {
+            *orders = stored;
+            // Records from before this time may be outdated, and their servers have to be verified again.
+            orders.restored = orders.restored.max(self.restored_at());
+        });
+        // An automatic pause that an earlier release has stored continues after the upgrade.
+        state.inherit_pause(
+            journal.values::<LegacyPause>(LEGACY_PAUSE_KEY).pop().and_then(|(_, stages)| stages.paused),
+        );
+        // The servers that did not answer their last ping or fleet scan.
+        state.fleet_scan.silent = SilentServers::restored(self.by_host(SILENT).collect(), journal.clone());
+
+        for (host, mut record) in self.by_host::<ServerRecord>(RECORD) {
+            if let Some(snapshot) = journal.snapshot(&host) {
+                record.snapshot = Some(snapshot);
+            }
+            // `upgraded` derives the phase that records of earlier releases lack. It takes a server as restarting if
+            // its change began after the given time, which `i64::MAX` rules out.
+            let record = self.opened(&host, record).upgraded(UnixMillis(i64::MAX), self.settled_phase());
+            let record = self.with_current_network(&host, record);
+
+            // A server that was confirmed after a change shows that this instance can see servers come up.
+            let was_confirmed = record.phase() == RecordPhase::Serving && record.change.is_some();
+            state.fleet_scan.has_seen_restart |= was_confirmed;
+            state.set_record(&host, Some(record));
+            // The instance may have run alone before, so the bucket may lack this record.
+            if self.is_shared() {
+                state.mark_unwritten(&host);
+            }
+        }
+
+        // Moves the reprovision requests under `REQUESTED` into the records. That needs all records, so in a cluster it
+        // happens once the bucket has been read.
+        if !self.is_shared() {
+            self.convert_requests(state);
+        }
+    }
+
+    /// When the journal was last found to be from a backup (`restored_at`), or to lack writes (`outdated_at`). Zero
+    /// without a fleet connection, where that makes no difference.
+    ///
+    /// In both cases, servers may have changed since their records were written.
+    fn restored_at(&self) -> UnixMillis {
+        let journal = &self.settings.journal;
+        // In a cluster, records are in the bucket, so the writes that a full disk has lost don't affect them.
+        let outdated = journal.outdated_at().filter(|_| !self.is_shared());
+        let latest = journal.restored_at().max(outdated).filter(|_| self.sees_servers());
+        UnixMillis(latest.unwrap_or_default())
+    }
+
+    /// Completes the token that a running server has shown with what a token doesn't say, if we issued it while the
+    /// journal could not be written. The server has the same provisioning.jwt as before, and without the expiry of that
+    /// file it would no longer be renewed.
+    pub(crate) fn with_lost_details(
+        &self,
+        known: Option<&ServerRecord>,
+        shown: ServerCredential,
+    ) -> ServerCredential {
+        let reopened = self.settings.journal.outdated_at().map(|at| UnixMillis(at).seconds());
+        let was_lost = |old: &ServerCredential| old.issued < shown.issued && Some(shown.issued) <= reopened;
+
+        match known.map(|known| known.credential).filter(was_lost) {
+            Some(old) => ServerCredential { provisioning_expires: old.provisioning_expires, ..shown },
+            None => shown,
+        }
+    }
+
+    /// Completes a record from the server's saved roster entry (`row`), where earlier releases stored whether it is in
+    /// service.
+    ///
+    /// That is not needed with a fleet connection or shared records (`knows_fleet`), which know more than the row.
+    pub(crate) fn complete(&self, host: &Identity, row: SavedState) {
+        if self.knows_fleet() {
+            return;
+        }
+
+        let state = &mut *self.change();
+        let phase = state.records.phase(host);
+        let (event, at) = match (row, phase) {
+            (SavedState::Serving { since_ms, by_event }, None | Some(RecordPhase::Unverified)) => {
+                // `by_event`: a startup event has confirmed the server, so this instance can see servers come up.
+                state.fleet_scan.has_seen_restart |= by_event;
+                (RecordEvent::Answered, since_ms)
+            }
+            (SavedState::Restarting { command: LastCommand::Restart, since_ms, .. }, None) => {
+                (RecordEvent::Configured, since_ms)
+            }
+            _ => return,
+        };
+
+        let record = state.records.get(host).unwrap_or(&ServerRecord::default()).after(event, UnixMillis(at));
+        let old = state.set_record(host, record);
+        self.store(state, host, old.as_ref());
+    }
+
+    /// The journal's values whose keys consist of this prefix and a server's name.
+    pub(crate) fn by_host<T: DeserializeOwned>(&self, prefix: &str) -> impl Iterator<Item = (Identity, T)> {
+        let values = self.settings.journal.each_value(prefix);
+        values.filter_map(|(name, value)| Some((Identity::parse(&name).ok()?, value)))
+    }
+
+    /// The phase of a server whose change had no known failure. Only a fleet connection can verify that it is in
+    /// service.
+    pub(crate) fn settled_phase(&self) -> RecordPhase {
+        if self.settings.servers.is_some() { RecordPhase::Serving } else { RecordPhase::Unverified }
+    }
+
+    /// Decrypts a record from the bucket, and fills in the fields that an instance of an earlier release doesn't
+    /// write.
+    pub(crate) fn upgraded(&self, host: &Identity, record: ServerRecord) -> ServerRecord {
+        // Records of earlier releases have no phase. One whose change began after this may still be restarting.
+        let recent = self.now_ms() - self.settings.staging.confirm_within;
+        self.opened(host, record).upgraded(recent, self.settled_phase())
+    }
+
+    /// Queues the write of a server's record, or of its removal. `old` is the previous record.
+    pub(crate) fn store(&self, state: &mut RolloutState, host: &Identity, old: Option<&ServerRecord>) {
+        // If we only know that a server is running, its record stays in memory.
+        let record = state.records.get(host).filter(|record| record.is_stored());
+        let was_stored = old.is_some_and(ServerRecord::is_stored);
+        if record.is_none() && !was_stored {
+            return;
+        }
+
+        if self.is_shared() {
+            if record.is_none()
+                && let Some(old) = old
+            {
+                // The version tells the removed record from one that another instance writes meanwhile.
+                state.bucket.note_removal(host, old.version);
+            }
+            state.mark_unwritten(host);
+        } else if let Some(record) = record {
+            self.put_in_journal(host, record.clone());
+        } else {
+            self.settings.journal.delete_snapshot(host);
+            self.delete_from_journal(host);
+        }
+    }
+
+    fn put_in_journal(&self, host: &Identity, mut record: ServerRecord) {
+        let journal = &self.settings.journal;
+        match record.snapshot.take() {
+            Some(snapshot) => journal.put_snapshot(host, &snapshot),
+            None => journal.delete_snapshot(host),
+        }
+        journal.put(format!("{RECORD}{host}"), &self.sealed(host, record));
+    }
+
+    /// Deletes a record, but not its snapshot.
+    pub(super) fn delete_from_journal(&self, host: &Identity) {
+        self.settings.journal.delete(&format!("{RECORD}{host}"));
+    }
+
+    /// In a cluster, keeps the journal's copy of a snapshot equal to that in the server's record, once this instance
+    /// has provisioned the server. Queues its facts for `snapshot/store/shared_facts.rs`.
+    pub(super) fn share_snapshot(
+        &self,
+        host: &Identity,
+        old: Option<&ServerRecord>,
+        new: Option<&ServerRecord>,
+    ) {
+        let journal = &self.settings.journal;
+        let [old_snapshot, snapshot] = [old, new].map(|record| record?.snapshot.as_ref());
+        // The journal keeps the snapshot if this instance is configuring the server, or has done so before.
+        let is_ours = new.is_some_and(ServerRecord::is_in_attempt) || journal.has_snapshot(host);
+
+        match snapshot.zip(self.keys()) {
+            Some((snapshot, keys)) if is_ours => journal.put_shared_snapshot(host, snapshot, keys),
+            None if is_ours || old_snapshot.is_some() => journal.delete_snapshot(host),
+            _ => {}
+        }
+        // The bucket stores facts under a separate key, which has to follow the snapshot.
+        if old_snapshot != snapshot && (is_ours || old_snapshot.is_some()) {
+            self.shared_facts.enqueue(host);
+        }
+    }
+
+    /// Deletes the snapshots of records that the cluster removed while this instance was down or disconnected.
+    pub(super) fn drop_unrecorded_snapshots(&self, state: &RolloutState) {
+        let journal = &self.settings.journal;
+        for host in journal.snapshot_hosts() {
+            if state.records.get(&host).is_none() {
+                journal.delete_snapshot(&host);
+            }
+        }
+    }
+
+    /// Gives the journal the key that decrypts this snapshot, so that it can read the snapshot's facts. Returns false
+    /// if that key is not available.
+    pub(crate) fn prepare_journal(&self, host: &Identity, snapshot: &SealedSnapshot) -> bool {
+        self.keys().is_some_and(|keys| self.settings.journal.ensure_key_is_stored(host, snapshot, keys))
+    }
+
+    /// Orders all instances to pause, or with `None` to resume.
+    pub(crate) async fn pause_all(&self, pause: Option<PausedBy>) -> Result<(), String> {
+        let is_ordered = self.order_pause(pause);
+        if is_ordered { self.store_orders().await } else { Ok(()) }
+    }
+
+    /// Changes the order in memory only. Returns false if there are no other instances to tell.
+    pub(crate) fn order_pause(&self, pause: Option<PausedBy>) -> bool {
+        if !self.is_shared() {
+            return false;
+        }
+
+        // The new order has to win even if the clock of the last one was ahead of ours.
+        let state = &mut *self.change();
+        let changed = self.now_ms().max(state.orders().pause_changed + Duration::from_millis(1));
+        state.change_orders(|orders| {
+            orders.pause_changed = changed;
+            orders.pause = pause;
+        });
+        // The caller pauses or resumes this instance itself, so the order counts as followed here.
+        state.note_followed_pause(changed);
+        true
+    }
+
+    /// Writes the orders to the journal and, in a cluster, to the bucket.
+    pub(crate) async fn store_orders(&self) -> Result<(), String> {
+        let orders = self.read().orders().clone();
+        self.settings.journal.put(ORDERS.to_owned(), &orders);
+
+        let written = tokio::time::timeout(SHARE_WITHIN, self.write_orders()).await;
+        written.unwrap_or_else(|_| Err("JetStream does not answer".to_owned()))
+    }
+}

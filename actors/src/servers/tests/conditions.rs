@@ -1,0 +1,188 @@
+//! Tests the six conditions for a server's renewal, case by case.
+
+use quartermaster_proto::choria::question::CallAnswer;
+
+use super::*;
+use crate::model::conditions::{CONDITION_REASONS, ConditionKind as Kind, ConditionStatus, PreflightChecks};
+use crate::model::{OwnCredential, PartChange, Rehearsal};
+use crate::renewal::assessment::{Condition, Observations, conditions};
+use crate::renewal::authorization_schedule::ServerAnswer;
+use crate::renewal::decision::RenewalSubject;
+use crate::renewal::rollback::Rollback;
+use crate::renewal::schedule::RenewalSchedule;
+
+const NOW: i64 = START + 10 * DAY;
+const DUE: i64 = START + 200 * DAY;
+const OUR_LOGIN: u64 = 1;
+const OTHER_LOGIN: u64 = 2;
+const REHEARSED: [Kind; 5] = [Kind::Obeys, Kind::Returns, Kind::Decided, Kind::Signed, Kind::Steps];
+
+/// A server for which all conditions are true.
+struct Case {
+    record: ServerRecord,
+    schedule: RenewalSchedule,
+    /// `None` if the server has had no preflight check.
+    checks: Option<PreflightChecks>,
+    changes: Vec<PartChange>,
+    is_superseded: bool,
+    checks_as: Option<u64>,
+    logins: Vec<OwnCredential>,
+}
+
+impl Case {
+    fn new() -> Self {
+        let settings = RenewalSettings { enabled: true, ..RenewalSettings::default() };
+        let discovered = RecordEvent::Discovered(credential(START));
+        let checks = PreflightChecks {
+            observed: REHEARSED.to_vec(),
+            is_allowed: true,
+            supports_authorization_check: true,
+            ..PreflightChecks::default()
+        };
+
+        let mut case = Self {
+            record: ServerRecord::default().after(discovered, at(START).millis()).unwrap(),
+            schedule: RenewalSchedule::new(settings, Some(Duration::from_hours(365 * 24)), 2 * MINUTE),
+            checks: Some(checks),
+            changes: Vec::new(),
+            is_superseded: false,
+            checks_as: Some(OUR_LOGIN),
+            logins: Vec::new(),
+        };
+        case.answer(CallAnswer::Allows, 1, OUR_LOGIN);
+        case
+    }
+
+    fn answer(&mut self, says: CallAnswer, days_ago: i64, login: u64) {
+        self.record.answer = Some(ServerAnswer { says, at: at(NOW - days_ago * DAY), login });
+    }
+
+    fn checks(&mut self) -> &mut PreflightChecks {
+        self.checks.as_mut().unwrap()
+    }
+
+    /// The conditions that are not true, each with its reason.
+    fn gaps(&self) -> Vec<(Kind, ConditionStatus, &'static str)> {
+        let rehearsal =
+            self.checks.clone().map(|checks| Rehearsal::of_checks(checks, self.changes.clone(), "web1"));
+        let known = Observations {
+            server: RenewalSubject {
+                record: &self.record,
+                rehearsal: rehearsal.as_ref(),
+                request: None,
+                renews: Some(at(DUE)),
+                may_be_outdated: false,
+                is_silent: false,
+                is_ambiguous: false,
+                backoff_until: None,
+                network_obstacle: None,
+            },
+            checked_at: Some(at(NOW)),
+            is_superseded: self.is_superseded,
+            is_change_stopped: false,
+            checks_as: self.checks_as,
+            logins: &self.logins,
+            schedule: &self.schedule,
+        };
+
+        let all = conditions(&known, at(NOW));
+        for reason in all.iter().map(Condition::reason) {
+            let is_cause =
+                CONDITION_REASONS.contains(&reason) || RehearsalReason::from_name(reason).is_some();
+            assert!(is_cause, "`hosts --cause` would refuse {reason}");
+        }
+        let gaps = all.iter().filter(|condition| condition.status() != ConditionStatus::True);
+        gaps.map(|condition| (condition.kind, condition.status(), condition.reason())).collect()
+    }
+}
+
+fn gaps_after(change: impl FnOnce(&mut Case)) -> Vec<(Kind, ConditionStatus, &'static str)> {
+    let mut case = Case::new();
+    change(&mut case);
+    case.gaps()
+}
+
+#[test]
+fn each_condition_needs_its_own_evidence() {
+    assert!(Case::new().gaps().is_empty());
+
+    for kind in REHEARSED {
+        let gaps = gaps_after(|case| case.checks().observed.retain(|observed| *observed != kind));
+        assert_eq!(gaps, [(kind, ConditionStatus::Unknown, "not_observed")]);
+    }
+
+    let not_rehearsed = REHEARSED.map(|kind| (kind, ConditionStatus::Unknown, "not_rehearsed"));
+    assert_eq!(gaps_after(|case| case.checks = None), not_rehearsed);
+    assert_eq!(gaps_after(|case| case.is_superseded = true), not_rehearsed);
+}
+
+#[test]
+fn every_preflight_problem_affects_a_condition() {
+    for reason in RehearsalReason::ALL {
+        // Only the record has these.
+        if matches!(reason, ROLLED_BACK | RehearsalReason::CallRefused) {
+            continue;
+        }
+
+        let gaps = gaps_after(|case| case.checks().problems.push((reason, "the cause".to_owned())));
+        let reasons: Vec<_> = gaps.iter().map(|(_, _, reason)| *reason).collect();
+        assert_eq!(reasons, [reason.name()]);
+    }
+}
+
+#[test]
+fn obstacle_counts_however_far_away() {
+    let check = |change: fn(&mut Case), kind, reason| {
+        assert_eq!(gaps_after(change), [(kind, ConditionStatus::False, reason)]);
+    };
+
+    check(
+        |case| case.record.credential.provisioning_expires = Some(at(DUE)),
+        Kind::Returns,
+        "provisioning_jwt",
+    );
+    check(|case| case.changes = vec![PartChange::shutdown()], Kind::Decided, "shuts_down");
+    check(|case| case.schedule.signer_expires = Some(at(START + YEAR)), Kind::Signed, "gains_no_time");
+    check(|case| case.record.credential.not_extended = true, Kind::Signed, "gains_no_time");
+    check(
+        |case| case.logins.push(OwnCredential { key: "fleet".to_owned(), expires: DUE - 1 }),
+        Kind::Signed,
+        "login_ends",
+    );
+    check(|case| case.record.refusal = Some("denied".to_owned()), Kind::LastAttempt, "call_refused");
+    check(
+        |case| {
+            let at = at(START).millis();
+            case.record.put_back =
+                Some(Rollback { cause: String::new(), at, times: 1, ..Rollback::default() });
+        },
+        Kind::LastAttempt,
+        "put_back",
+    );
+}
+
+#[test]
+fn answer_outweighs_the_policy_that_was_sent() {
+    use CallAnswer::{Allows, Refuses, Unclear};
+    use ConditionStatus::{False, Unknown};
+
+    for (checks_as, says, days_ago, login, expected) in [
+        (Some(OUR_LOGIN), Allows, 2, OUR_LOGIN, None),
+        (Some(OUR_LOGIN), Allows, 4, OUR_LOGIN, Some((Unknown, "not_asked"))),
+        (Some(OUR_LOGIN), Refuses, 9, OUR_LOGIN, Some((False, "would_refuse"))),
+        (Some(OUR_LOGIN), Unclear, 1, OUR_LOGIN, Some((Unknown, "no_answer"))),
+        (Some(OUR_LOGIN), Allows, 2, OTHER_LOGIN, None),
+        (Some(OUR_LOGIN), Allows, 4, OTHER_LOGIN, Some((Unknown, "not_asked"))),
+        (Some(OUR_LOGIN), Refuses, 1, OTHER_LOGIN, Some((Unknown, "not_asked"))),
+        (None, Allows, 9, OUR_LOGIN, None),
+        (None, Refuses, 1, OUR_LOGIN, Some((Unknown, "did_not_agree"))),
+        (None, Unclear, 1, OUR_LOGIN, Some((Unknown, "did_not_agree"))),
+    ] {
+        let gaps = gaps_after(|case| {
+            case.checks_as = checks_as;
+            case.answer(says, days_ago, login);
+        });
+        let expected = expected.map(|(status, reason)| (Kind::Obeys, status, reason));
+        assert_eq!(gaps, expected.as_slice(), "{checks_as:?} {says:?} {days_ago} {login}");
+    }
+}

@@ -1,0 +1,105 @@
+//! Tests shared records when a new watch of the bucket delivers low sequence numbers, because its broker lags or the
+//! bucket was recreated.
+
+use super::*;
+use crate::cluster::mirror::BucketCopy as _;
+use crate::servers::replication::{RECORD, RecordStamp};
+
+fn record() -> Vec<u8> {
+    let mut record = ServerRecord::default();
+    record.version = 1;
+    crate::cluster::stored::encode(&record).unwrap()
+}
+
+fn deliver(site: &SimulatedRollout, number: usize, sequence: u64, value: &[u8]) {
+    site.rollout().records.delivered(&format!("{RECORD}{}", host(number)), sequence, value);
+}
+
+fn is_listed(site: &SimulatedRollout, number: usize) -> bool {
+    site.rollout().records.read().records.get(&host(number)).is_some()
+}
+
+/// Server 1 was forgotten, and server 2 has come back after that.
+fn reconnected() -> SimulatedRollout {
+    let site = SimulatedRollout::start(|_| {});
+    deliver(&site, 1, 5, &record());
+    deliver(&site, 1, 6, b"");
+    deliver(&site, 2, 7, b"");
+    deliver(&site, 2, 8, &record());
+    site.rollout().records.watch_restarted();
+    site
+}
+
+#[actix::test]
+async fn forgotten_server_stays_forgotten() {
+    let site = reconnected();
+
+    deliver(&site, 1, 5, &record());
+    assert!(!is_listed(&site, 1));
+
+    site.rollout().records.note_reread(&host(1), 5, 0, b"");
+    assert!(!is_listed(&site, 1));
+}
+
+#[actix::test]
+async fn old_removal_is_ignored() {
+    let site = reconnected();
+
+    deliver(&site, 2, 7, b"");
+    assert!(is_listed(&site, 2));
+
+    site.rollout().records.note_reread(&host(2), 7, 8, &record());
+    assert!(is_listed(&site, 2));
+}
+
+#[actix::test]
+async fn new_bucket_is_followed() {
+    let site = reconnected();
+
+    deliver(&site, 3, 1, &record());
+    site.rollout().records.note_reread(&host(3), 1, 1, &record());
+    assert!(is_listed(&site, 3));
+
+    deliver(&site, 4, 2, &record());
+    assert!(is_listed(&site, 4));
+}
+
+#[actix::test]
+async fn write_back_respects_removal() {
+    let site = reconnected();
+    let records = &site.rollout().records;
+
+    records.compare(&[].into());
+    records.note_reread(&host(2), 0, 9, b"");
+
+    assert!(!is_listed(&site, 2));
+    assert!(records.read().records.unwritten().is_empty());
+}
+
+#[actix::test]
+async fn lost_record_is_written_back() {
+    let site = reconnected();
+    let records = &site.rollout().records;
+
+    records.compare(&[].into());
+    records.note_reread(&host(2), 0, 0, b"");
+
+    assert!(records.read().records.unwritten().contains(&host(2)));
+}
+
+#[actix::test]
+async fn record_that_overtakes_our_removal_is_read_again() {
+    let site = SimulatedRollout::start(|_| {});
+    let records = &site.rollout().records;
+
+    records.change().mark_unwritten(&host(1));
+    deliver(&site, 1, 7, &record());
+    assert!(!is_listed(&site, 1));
+
+    records.change().note_own_write(&host(1), RecordStamp { sequence: 6, version: 0 });
+    records.change().mark_written(&host(1));
+    assert_eq!(records.read().bucket.doubted().get(&host(1)), Some(&7));
+
+    records.note_reread(&host(1), 7, 7, &record());
+    assert!(is_listed(&site, 1));
+}

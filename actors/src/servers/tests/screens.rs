@@ -1,0 +1,207 @@
+//! Tests that all commands agree about each obstacle to renewal, using real records and preflight results.
+
+use quartermaster_proto::choria::question::CallAnswer;
+
+use super::*;
+use crate::model::conditions::ConditionStatus;
+use crate::model::{OwnCredential, PartChange};
+use crate::renewal::authorization_schedule::ServerAnswer;
+use crate::renewal::rollback::Rollback;
+use crate::servers::failure::RecordFailure;
+use crate::servers::record::ServerChange;
+
+/// What the screens say about one server.
+#[derive(Debug, PartialEq)]
+struct Screens {
+    /// `hosts` shows it as blocked.
+    is_blocked: bool,
+    /// The reason of its first false condition in `host`, which `hosts --cause` must select too.
+    condition: Option<String>,
+    /// The reason in `diff`.
+    diff: Option<RehearsalReason>,
+    /// The health summary has a problem that covers it.
+    is_reported: bool,
+    /// `reprovision`: `planned`, `held`, `refused` or `in progress`.
+    request: &'static str,
+    /// `rotate` says why it is not reprovisioned.
+    is_named_by_rotate: bool,
+}
+
+impl SimulatedRollout {
+    fn happens(&self, name: &Identity, event: RecordEvent) {
+        self.rollout().records.apply(&mut self.rollout().records.change(), name, event);
+    }
+
+    async fn screens(&self, name: &Identity) -> Screens {
+        let rollout = self.rollout();
+        let hosts = BTreeSet::from([name.clone()]);
+        rollout.outlook.rehearse(std::slice::from_ref(name)).await;
+
+        let problem = rollout.records.record(name).unwrap().credential.unwrap().problem;
+        let conditions = rollout.outlook.conditions(name);
+        let condition = conditions.iter().find(|condition| condition.status == ConditionStatus::False);
+        if let Some(condition) = condition {
+            assert!(rollout.outlook.with_condition(&condition.reason).contains(name));
+            assert_eq!(problem.as_ref(), Some(&condition.detail), "`hosts` and `host` say the same");
+        }
+
+        *rollout.credentials.lock() = None;
+        let (summary, credentials) = (rollout.outlook.summary(), rollout.view().credentials);
+        let gaps = summary.gaps.iter().flatten().filter(|gap| gap.condition.status == ConditionStatus::False);
+        let counts = [summary.would_fail, summary.blocked, summary.would_shut_down, summary.locked_out];
+        let problems = counts.iter().sum::<usize>() + gaps.count() + credentials.token_unknown;
+
+        let mut keys = std::iter::successors(rollout.next_host_keys(None), |(last, _)| {
+            rollout.next_host_keys(Some(last))
+        });
+        let is_named_by_rotate = keys.find(|(host, _)| host == name).unwrap().1.obstacle.is_some();
+
+        let plan = rollout.request_calls(&hosts, CallOptions::default()).await;
+        let request = match (plan.plan.hosts, plan.held, plan.refused) {
+            (1, 0, 0) => "planned",
+            (0, 1, 0) => "held",
+            (0, 0, 1) => "refused",
+            _ => "in progress",
+        };
+        if request == "held" {
+            assert_eq!(
+                rollout.progress(plan.request.unwrap()).stuck.len(),
+                1,
+                "`--wait` doesn't wait for it"
+            );
+        }
+
+        Screens {
+            is_blocked: problem.is_some(),
+            condition: condition.map(|condition| condition.reason.clone()),
+            diff: rollout.outlook.of(name).and_then(|found| found.reason),
+            is_reported: problems > 0 || credentials.stranded > 0 || summary.is_stopped,
+            request,
+            is_named_by_rotate,
+        }
+    }
+}
+
+fn blocked(condition: &str, diff: Option<RehearsalReason>, request: &'static str, rotate: bool) -> Screens {
+    let condition = (!condition.is_empty()).then(|| condition.to_owned());
+    Screens { is_blocked: true, condition, diff, is_reported: true, request, is_named_by_rotate: rotate }
+}
+
+fn check(expected: &Screens, prepare: impl FnOnce(&SimulatedRollout, &Identity)) {
+    simulate(async {
+        let site = SimulatedRollout::renewing(1);
+        prepare(&site, &host(0));
+        assert_eq!(site.screens(&host(0)).await, *expected);
+    });
+}
+
+fn with_credential(change: impl FnOnce(&mut ServerCredential)) -> impl FnOnce(&SimulatedRollout, &Identity) {
+    let mut credential = credential(START);
+    change(&mut credential);
+    move |site, name| site.knows(name, credential)
+}
+
+#[test]
+fn healthy_server_has_no_obstacle() {
+    let healthy = Screens { is_blocked: false, is_reported: false, ..blocked("", None, "planned", false) };
+    check(&healthy, |_, _| ());
+}
+
+#[test]
+fn obstacles_of_the_preflight_check() {
+    use RehearsalReason::{Cloned, WouldDefer};
+
+    check(&blocked("would_defer", Some(WouldDefer), "held", true), |site, name| {
+        site.world().findings.insert(name.clone(), WouldDefer);
+    });
+    check(&blocked("shuts_down", None, "refused", true), |site, _| {
+        site.world().changes = vec![PartChange::shutdown()];
+    });
+    check(&blocked("cloned", Some(Cloned), "held", true), |site, name| {
+        let records = &site.rollout().records;
+        records.note_clones(&mut records.change(), [name.clone()].into());
+    });
+}
+
+#[test]
+fn obstacles_of_dates() {
+    let jwt = Some(RehearsalReason::ProvisioningJwt);
+    let jwt_ends = |end: Option<i64>| with_credential(move |old| old.provisioning_expires = end.map(at));
+
+    check(&blocked("provisioning_jwt", jwt, "refused", true), jwt_ends(Some(START + 60)));
+    check(&blocked("provisioning_jwt", jwt, "planned", false), jwt_ends(Some(START + DAY)));
+    check(&blocked("", None, "planned", false), jwt_ends(None));
+    check(
+        &blocked("gains_no_time", None, "refused", true),
+        with_credential(|old| old.ca_expires = old.expires),
+    );
+    check(&blocked("gains_no_time", None, "planned", false), with_credential(|old| old.not_extended = true));
+    check(&blocked("login_ends", None, "planned", false), |site, _| {
+        let login = OwnCredential { key: "fleet".to_owned(), expires: START + DAY };
+        site.rollout().records.change().note_own_credentials(vec![login], None, at(START));
+    });
+
+    simulate(async {
+        let site = SimulatedRollout::start(|settings| {
+            settings.renewal.enabled = true;
+            settings.token_validity = Some(Duration::from_hours(365 * 24));
+        });
+        site.knows(&host(0), credential(START));
+        site.rollout().records.change().note_signer(Ok(Some(at(START + YEAR))));
+        assert_eq!(site.screens(&host(0)).await, blocked("gains_no_time", None, "refused", true));
+    });
+}
+
+#[test]
+fn obstacles_of_the_last_attempt() {
+    use RehearsalReason::{CallRefused, WouldRefuse};
+    let renewal =
+        || ServerChange { is_renewal: true, revision: "4f2a".to_owned(), ..ServerChange::default() };
+
+    check(&blocked("would_refuse", Some(WouldRefuse), "planned", false), |site, name| {
+        site.rollout().records.change().records.check_as(1);
+        site.happens(
+            name,
+            RecordEvent::AuthorizationChecked(ServerAnswer {
+                says: CallAnswer::Refuses,
+                at: at(START),
+                login: 1,
+            }),
+        );
+    });
+    check(&blocked("call_refused", Some(CallRefused), "planned", false), |site, name| {
+        site.happens(name, RecordEvent::Refused("denied".to_owned()));
+    });
+    check(&blocked("failed", None, "planned", false), |site, name| {
+        site.rollout()
+            .records
+            .change()
+            .records
+            .note_failed_reprovision(name, "a removed machine has its name");
+    });
+    check(&blocked("put_back", Some(ROLLED_BACK), "planned", true), |site, name| {
+        let put_back = Rollback { times: 1, ..Rollback::default() };
+        let planned =
+            PlannedChange { put_back: Some(put_back), credential: credential(START), ..Default::default() };
+        site.happens(name, RecordEvent::Configuring(renewal(), Box::new(planned), None));
+        site.happens(name, RecordEvent::Answered);
+    });
+    check(&blocked("", None, "in progress", true), |site, name| {
+        site.happens(name, RecordEvent::Reprovisioning(renewal()));
+        site.happens(name, RecordEvent::Returned(RecordFailure::other("deferred")));
+    });
+    check(&blocked("", None, "planned", false), |site, name| {
+        site.knows(name, credential(START - 2 * YEAR));
+        site.happens(name, RecordEvent::Silent);
+    });
+}
+
+#[test]
+fn known_bad_change_during_a_stop() {
+    simulate(async {
+        let site = SimulatedRollout::stopped(6).await;
+        let spared = site.world().serving.keys().next().unwrap().clone();
+
+        assert_eq!(site.screens(&spared).await, blocked("change_is_held", None, "held", true));
+    });
+}

@@ -1,0 +1,340 @@
+//! Runs a request of the web UI or the HTTP API on all instances of a cluster and merges their responses, so that
+//! any instance shows the whole fleet. Commands don't need this, because they send their requests to all instances
+//! themselves.
+//!
+//! Each server is counted once. A server in provisioning mode is listed by the instance that works on it. A
+//! provisioned server has a record (its stored state), which several instances may share.
+//!
+//! A change runs on this instance first, and any error other than an unknown server ends it there. Otherwise the
+//! change succeeds if it succeeds on any instance.
+
+use std::sync::Arc;
+
+use futures::future::join_all;
+use quartermaster_actors::journal::ServerDetails;
+use quartermaster_actors::model::Counts;
+use quartermaster_actors::scheduler::{FleetOverview, HostPage, HostQuery, HostView};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::verb::{bad, encoded, typed};
+use super::{
+    ChangeReport, FleetVerdict, HostReport, HostsReport, InstanceReports, OperateError, Operator, Peers,
+    RequestFields, StatusReply, Verb, VerbFuture, Via,
+};
+
+/// Hosts per request, few enough for the default message size limit of brokers.
+pub(crate) const HOSTS_PER_MESSAGE: usize = 500;
+
+/// One request of the web listener.
+struct ClusterRequest {
+    operator: Arc<Operator>,
+    peers: Arc<Peers>,
+    verb: &'static Verb,
+    fields: RequestFields,
+}
+
+/// Runs an operation for the web listener. Operations that concern servers also run on the other instances of the
+/// cluster.
+pub(crate) fn run_for_cluster(
+    operator: &Arc<Operator>,
+    verb: &'static Verb,
+    mut fields: RequestFields,
+) -> VerbFuture {
+    let operator = Arc::clone(operator);
+    Box::pin(async move {
+        verb.check(&mut fields)?;
+        operator.resolve_names(verb, &mut fields).await?;
+
+        let Some(peers) = operator.peers.clone() else { return verb.run(&operator, fields, Via::Web).await };
+        let request = ClusterRequest { operator, peers, verb, fields };
+        match verb.name {
+            "status" => encoded(&request.status().await?),
+            "overview" => encoded(&request.overview().await?),
+            "hosts" => encoded(&request.hosts().await?),
+            "host" => encoded(&request.host().await?),
+            "retry" | "forget" | "accept" | "remove" => encoded(&request.change().await?),
+            "reprovision" => encoded(&request.reprovision().await?),
+            _ => verb.run(&request.operator, request.fields, Via::Web).await,
+        }
+    })
+}
+
+impl ClusterRequest {
+    /// The response of this instance.
+    async fn own<T: DeserializeOwned>(&self) -> Result<T, OperateError> {
+        let response = self.verb.run(&self.operator, self.fields.clone(), Via::Web).await?;
+        serde_json::from_slice(&response).or_else(|error| bad("", error.to_string()))
+    }
+
+    /// Decodes the reply of another instance. An error counts as a missing reply, unless it says that the server is
+    /// unknown or `committed` (between its configuration and its restart).
+    fn read<T: DeserializeOwned>(&self, reply: &Value) -> Option<T> {
+        if let Ok(response) = T::deserialize(reply) {
+            return Some(response);
+        }
+
+        let is_about_server = matches!(error_code(reply), Some("unknown_host" | "committed"));
+        if !is_about_server && let Some(instance) = reply.get("instance").and_then(Value::as_str) {
+            self.peers.missed(instance.to_owned());
+        }
+        None
+    }
+
+    /// The responses of the other instances to a query.
+    async fn others<T: DeserializeOwned>(&self, verb: &'static str) -> Vec<T> {
+        let replies = self.peers.ask_all(verb, &self.fields, false).await;
+        replies.iter().filter_map(|reply| self.read(reply)).collect()
+    }
+
+    async fn status(&self) -> Result<StatusReply, OperateError> {
+        // Instances that share the work are listed in `claims`. A new one must be found before we ask.
+        let claims = (self.operator.cluster)().claims;
+        self.peers.look_for(claims.map(|claims| claims.members).unwrap_or_default());
+
+        let others: Vec<StatusReply> = self.others("status").await;
+        // An instance that was too busy to describe its servers is reported like one that did not respond.
+        for busy in others.iter().filter(|other| other.overview.is_none()) {
+            self.peers.missed(busy.status.instance.clone());
+        }
+
+        let mut reply: StatusReply = self.own().await?;
+        let overview = joined_overview(&reply, &others);
+        reply.status.fleet.own = Some(reply.status.fleet.counts);
+        reply.status.fleet.counts = overview.counts;
+        if reply.overview.is_some() {
+            reply.overview = Some(overview);
+        }
+        reply.others = others.into_iter().map(|other| other.status).collect();
+        Ok(reply.with_health_summary(self.peers.reaches_all()))
+    }
+
+    async fn overview(&self) -> Result<FleetOverview, OperateError> {
+        let others: Vec<StatusReply> = self.others("status").await;
+        let overview = Some(self.own().await?);
+        let own = StatusReply { status: self.operator.status(), overview, others: Vec::new(), verdict: None };
+        Ok(joined_overview(&own, &others))
+    }
+
+    async fn hosts(&self) -> Result<HostsReport, OperateError> {
+        let mut own: HostsReport = self.own().await?;
+        let query: HostQuery = typed(self.fields.clone())?;
+
+        let names = self.peers.names().await;
+        let pages = join_all(names.into_iter().map(|name| self.page_of(name, &query))).await;
+
+        own.page.join(pages.into_iter().flatten().collect(), &query);
+        own.removed = self.operator.removed_among(&own.page.hosts);
+        Ok(own)
+    }
+
+    /// The page of another instance, in as many messages as it takes.
+    async fn page_of(&self, name: String, query: &HostQuery) -> Option<HostPage> {
+        let mut fields = self.fields.clone();
+        let mut hosts = Vec::new();
+
+        loop {
+            let left = query.page_size().saturating_sub(hosts.len());
+            fields.insert("most".to_owned(), left.min(HOSTS_PER_MESSAGE).into());
+            let reply = self.peers.ask(name.clone(), "hosts", fields.clone(), false).await?;
+            let HostsReport { mut page, .. } = self.read(&reply)?;
+
+            let is_last = page.hosts.len() < HOSTS_PER_MESSAGE || left <= HOSTS_PER_MESSAGE;
+            hosts.append(&mut page.hosts);
+            if is_last || page.next.is_none() {
+                return Some(HostPage { hosts, ..page });
+            }
+            fields.insert("after".to_owned(), json!(page.next));
+        }
+    }
+
+    /// The state from the instance that knows most about the server, with the history from all of them.
+    async fn host(&self) -> Result<HostReport, OperateError> {
+        let own = self.own::<HostReport>().await;
+        if own.as_ref().is_err_and(is_final) {
+            return own;
+        }
+        let mut reports: Vec<HostReport> = own.iter().cloned().chain(self.others("host").await).collect();
+
+        let mut history: Vec<_> =
+            reports.iter_mut().flat_map(|report| std::mem::take(&mut report.history)).collect();
+        history.sort_by_key(|attempt| attempt.record.began_ms);
+        let details = reports.iter_mut().filter_map(|report| report.details.take()).reduce(latest_details);
+        let clock_skew = reports.iter_mut().find_map(|report| report.clock_skew.take());
+
+        // The lowest rank is that of the instance that works on the server, or has done so.
+        let best = reports
+            .into_iter()
+            .min_by_key(|report| (report.now.is_none(), report.now.as_ref().map(HostView::rank)));
+        match best {
+            Some(best) => Ok(HostReport { history, details, clock_skew, ..best }),
+            None => own,
+        }
+    }
+
+    /// Only one instance reprovisions servers. If that is another instance, the response is its report, or else has
+    /// its error as a warning.
+    async fn reprovision(&self) -> Result<ChangeReport, OperateError> {
+        let mut own: ChangeReport = self.own().await?;
+        let cancels = self.fields.get("cancel") == Some(&Value::Bool(true));
+        if own.reprovision.is_some() || cancels {
+            return Ok(own);
+        }
+
+        for reply in self.peers.ask_all(self.verb.name, &self.fields, true).await {
+            let text = |pointer: &str| reply.pointer(pointer).and_then(Value::as_str);
+            if let Some((instance, message)) = text("/instance").zip(text("/error/message")) {
+                own.warning = Some(format!("{instance}: {message}"));
+            } else if let Some(other) = self.read::<ChangeReport>(&reply)
+                && other.reprovision.is_some()
+            {
+                return Ok(other);
+            }
+        }
+
+        own.warning = own.warning.or_else(|| self.peers.warning());
+        Ok(own)
+    }
+
+    /// Makes a change on every instance that knows the servers. Each instance writes its own audit record.
+    async fn change(&self) -> Result<ChangeReport, OperateError> {
+        let mut result = self.own::<ChangeReport>().await;
+        if result.as_ref().is_err_and(is_final) {
+            return result;
+        }
+
+        for reply in self.peers.ask_all(self.verb.name, &self.fields, true).await {
+            // A success anywhere wins. Otherwise "try again in a moment" from the instance that has the
+            // server says more than our "unknown".
+            result = match (result, self.read::<ChangeReport>(&reply)) {
+                (Err(OperateError::UnknownHost { name }), None)
+                    if error_code(&reply) == Some("committed") =>
+                {
+                    Err(OperateError::Committed { name })
+                }
+                (unchanged, None) => unchanged,
+                (Err(_), Some(other)) => Ok(other),
+                (Ok(report), Some(other)) => Ok(joined_change(report, other)),
+            };
+        }
+
+        let mut report = result?;
+        report.warning = report.warning.or_else(|| self.peers.warning());
+        Ok(report)
+    }
+}
+
+/// Whether an error of this instance ends the request. A server that it doesn't know may be known to another
+/// one.
+fn is_final(error: &OperateError) -> bool {
+    !matches!(error, OperateError::UnknownHost { .. })
+}
+
+/// Merges two instances' details of a server: the later version and facts, and the configuration that was sent
+/// last.
+fn latest_details(one: ServerDetails, other: ServerDetails) -> ServerDetails {
+    let (earlier, later) = if one.at <= other.at { (one, other) } else { (other, one) };
+
+    if earlier.sent_at > later.sent_at {
+        ServerDetails { sent: earlier.sent, sent_at: earlier.sent_at, ..later }
+    } else {
+        later
+    }
+}
+
+/// Adds what another instance has changed.
+fn joined_change(mut report: ChangeReport, other: ChangeReport) -> ChangeReport {
+    if let Some(retried) = &mut report.retried
+        && let Some(more) = other.retried
+    {
+        retried.hosts = retried.hosts.saturating_add(more.hosts);
+        retried.undecided = retried.undecided.saturating_add(more.undecided);
+        retried.unfinished |= more.unfinished;
+    }
+
+    let selections = [
+        report.would_forget.as_mut().zip(other.would_forget),
+        report.would_remove.as_mut().zip(other.would_remove),
+        report.removed.as_mut().zip(other.removed),
+    ];
+    for (selected, more) in selections.into_iter().flatten() {
+        selected.join(more);
+    }
+    if let Some(more) = other.left_out {
+        report.left_out.get_or_insert_default().join(more);
+    }
+
+    // Instances that share their records forget the same servers.
+    report.forgotten = report.forgotten.max(other.forgotten);
+    report.changed |= other.changed;
+    if other.unsaved && !report.unsaved {
+        report.unsaved = true;
+        report.warning = other.warning.map(|warning| format!("{}: {warning}", other.instance));
+    }
+    report
+}
+
+fn error_code(reply: &Value) -> Option<&str> {
+    reply.pointer("/error/code")?.as_str()
+}
+
+/// Merges the overviews of these instances, and counts each server once. Shared records are counted as `first` has
+/// them. The examples don't depend on which instance is `first`.
+pub(crate) fn joined_overview(first: &StatusReply, others: &[StatusReply]) -> FleetOverview {
+    let mut all: Vec<_> = others.iter().chain([first]).collect();
+    all.sort_by_key(|reply| &reply.status.instance);
+    let mut parts: Vec<_> = all.iter().map(|reply| reply.overview_or_counts()).collect();
+    FleetOverview::settle_duplicates(&mut parts);
+
+    let repeated = |reply: &StatusReply| {
+        if std::ptr::eq(reply, first) { Counts::default() } else { reply.status.fleet.shared }
+    };
+    let counts: Vec<_> = parts.iter().zip(all).map(|(part, reply)| (part.counts, repeated(reply))).collect();
+
+    let mut overview = FleetOverview::default();
+    overview.counts.join(&counts);
+    for part in parts {
+        overview.join(part);
+    }
+    overview
+}
+
+impl StatusReply {
+    fn overview_or_counts(&self) -> FleetOverview {
+        let counts = self.status.fleet.counts;
+        self.overview.clone().unwrap_or_else(|| FleetOverview { counts, ..FleetOverview::default() })
+    }
+
+    /// Adds the health summary of this instance and `others`. A missing response is only a problem if all instances
+    /// were asked.
+    pub(super) fn with_health_summary(self, asked_all: bool) -> Self {
+        let silent = if self.overview.is_none() { vec![self.status.instance.clone()] } else { Vec::new() };
+        let verdict = FleetVerdict::new(InstanceReports {
+            instances: self.others.iter().chain([&self.status]).collect(),
+            overview: &joined_overview(&self, &[]),
+            silent,
+            asked_all,
+        });
+        Self { verdict: Some(verdict), ..self }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn details_have_the_latest_of_both_parts() {
+        let details = |at: i64, sent_at: i64| ServerDetails {
+            at,
+            version: format!("reported at {at}"),
+            sent_at: Some(sent_at),
+            sent: [("loglevel".to_owned(), format!("sent at {sent_at}"))].into(),
+            ..ServerDetails::default()
+        };
+
+        assert_eq!(latest_details(details(21, 10), details(20, 22)), details(21, 22));
+        assert_eq!(latest_details(details(20, 22), details(21, 10)), details(21, 22));
+        assert_eq!(latest_details(details(9, 10), details(20, 22)), details(20, 22));
+    }
+}

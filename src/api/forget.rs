@@ -1,0 +1,243 @@
+//! The operation `forget`, which deletes servers and their history from an instance, and its dry run. The table in
+//! `verbs.rs` offers it to operators.
+//!
+//! Without the section `admission`, it also frees the servers' names for other machines. Unlike `remove`, `forget`
+//! doesn't block the machines from enrolling again. A *committed* server is never
+//! forgotten: `configure` may have been sent to it, so it must still be told to restart.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures::future::try_join_all;
+use quartermaster_actors::admission::OrderError;
+use quartermaster_actors::model::{HostState, RehearsalReason};
+use quartermaster_actors::scheduler::{ForgetOutcome, HostPage, HostQuery};
+use quartermaster_proto::choria::Identity;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::change::{ChangeEffect, Reason};
+use super::verb::bad;
+use super::verbs::{check_cause, identity};
+use super::{OperateError, Operator};
+
+/// Maximum number of names in a preview; few enough for the default message size limit of brokers.
+const MAX_NAMED: usize = 2000;
+/// Number of servers that are requested from the fleet at a time.
+pub(super) const FLEET_PAGE: usize = 1000;
+/// Number of names that are freed concurrently.
+const FREE_BATCH: usize = 64;
+
+/// At least one of `name`, `state` and `cause`. All that are given have to match.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ForgetRequest {
+    /// Name of the server. `*` is a wildcard.
+    #[schema(max_length = 255)]
+    name: Option<String>,
+    /// Only servers in this state, such as `absent`.
+    state: Option<HostState>,
+    /// Only servers that fail with this cause or reason, or whose preflight check reports this reason.
+    #[schema(max_length = 255)]
+    cause: Option<String>,
+    /// Match a `name` without `*` case-sensitively. By default, case is ignored if `state` or `cause` is set.
+    #[serde(default)]
+    match_case: bool,
+    /// Only show which servers would be forgotten.
+    #[serde(default)]
+    dry_run: bool,
+}
+
+/// The hosts that `forget` or `remove` has selected.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ForgetPreview {
+    /// Number of hosts. In a cluster, it is a lower bound if `names` is not complete.
+    pub hosts: usize,
+    /// Their names, in order; at most 2,000 from each instance.
+    #[schema(value_type = Vec<String>)]
+    pub names: BTreeSet<String>,
+}
+
+impl ForgetPreview {
+    pub(super) fn add(&mut self, host: &Identity) {
+        self.hosts += 1;
+        if self.names.len() < MAX_NAMED {
+            self.names.insert(host.to_string());
+        }
+    }
+
+    /// Adds the hosts of another instance, which may know the same ones.
+    pub(crate) fn join(&mut self, other: Self) {
+        self.names.extend(other.names);
+        self.hosts = self.hosts.max(other.hosts).max(self.names.len());
+    }
+}
+
+impl From<ForgetPreview> for ChangeEffect {
+    fn from(preview: ForgetPreview) -> Self {
+        Self { would_forget: Some(preview), ..Self::default() }
+    }
+}
+
+pub(super) async fn forget(
+    operator: Arc<Operator>,
+    request: ForgetRequest,
+    _: Reason,
+) -> Result<ChangeEffect, OperateError> {
+    let ForgetRequest { name, state, cause, match_case, dry_run } = request;
+    let has_filter = state.is_some() || cause.is_some();
+    if name.is_none() && !has_filter {
+        return bad("/name", "this field is missing: specify a server name, a `state` or a `cause`");
+    }
+    check_cause(cause.as_deref(), &[])?;
+
+    let exact_name = name.as_deref().filter(|name| !name.contains('*'));
+    if let Some(name) = exact_name
+        && !has_filter
+    {
+        let host = identity(name)?;
+        return if dry_run { preview_one(&operator, host).await } else { forget_one(&operator, host).await };
+    }
+
+    let named = HostQuery {
+        pattern: name.clone(),
+        exact_name: exact_name.filter(|_| match_case).map(identity).transpose()?,
+        ..HostQuery::default()
+    };
+    let is_unknown = exact_name.is_some() && operator.fleet.hosts(named.clone()).await?.total == 0;
+
+    // The query also runs for an unknown name. In a cluster, an instance remembers the servers that it leaves to
+    // another instance without listing them, and would otherwise take them over later. A running server is only
+    // selected by the most serious reason from its preflight check, under which `diff` lists it.
+    let reason = cause.as_deref().and_then(RehearsalReason::from_name);
+    let listed = reason.map(|reason| operator.rollout.servers_listed_under(reason)).unwrap_or_default();
+    let query = HostQuery { state, cause, rehearsed_with_cause: Arc::new(listed), ..named };
+    let effect =
+        if dry_run { preview_all(&operator, query).await? } else { forget_all(&operator, query).await? };
+
+    match name {
+        Some(name) if is_unknown => Err(OperateError::UnknownHost { name }),
+        _ => Ok(effect),
+    }
+}
+
+async fn forget_one(operator: &Operator, host: Identity) -> Result<ChangeEffect, OperateError> {
+    let name = host.to_string();
+    let protected = protected_names(operator, &host);
+    let is_pending =
+        operator.fleet.host(host.clone()).await?.is_some_and(|host| host.state == HostState::Pending);
+    let outcome = operator.fleet.forget(host.clone()).await?;
+    if outcome == ForgetOutcome::Committed {
+        return Err(OperateError::Committed { name });
+    }
+
+    // The first call only drops a machine that is pending under the name, if there is one.
+    if !protected.is_empty()
+        && is_pending
+        && operator.fleet.forget(host.clone()).await? == ForgetOutcome::Committed
+    {
+        return Err(OperateError::Committed { name });
+    }
+
+    let is_freed = free_names(operator, &host, protected).await?;
+    if outcome == ForgetOutcome::Unknown && !is_freed {
+        return Err(OperateError::UnknownHost { name });
+    }
+    Ok(ChangeEffect::from(true).unsaved_if(operator.would_lose_records().await))
+}
+
+/// The names of this server that forgetting it frees.
+fn protected_names(operator: &Operator, host: &Identity) -> Vec<Identity> {
+    let Some(admissions) = operator.rollout.admissions() else { return Vec::new() };
+    let names = std::iter::once(host.clone()).chain(operator.rollout.alias(host));
+    names.filter(|name| admissions.can_free(name)).collect()
+}
+
+/// Frees these names of a server, unless it still has a record. Returns whether any was freed.
+async fn free_names(
+    operator: &Operator,
+    host: &Identity,
+    names: Vec<Identity>,
+) -> Result<bool, OperateError> {
+    let has_record = operator.rollout.state(host).is_some() || operator.rollout.alias(host).is_some();
+    let Some(admissions) = operator.rollout.admissions().filter(|_| !has_record) else { return Ok(false) };
+
+    let mut is_freed = false;
+    for name in names {
+        is_freed |= admissions.free(&name).await.map_err(OrderError::from)?;
+    }
+    Ok(is_freed)
+}
+
+async fn preview_one(operator: &Operator, host: Identity) -> Result<ChangeEffect, OperateError> {
+    let name = host.to_string();
+    if operator.fleet.committed().await?.contains(&host) {
+        return Err(OperateError::Committed { name });
+    }
+
+    let has_history = !operator.journal.history(&host).is_empty();
+    if !has_history
+        && protected_names(operator, &host).is_empty()
+        && operator.fleet.host(host).await?.is_none()
+    {
+        return Err(OperateError::UnknownHost { name });
+    }
+    Ok(ForgetPreview { hosts: 1, names: [name].into() }.into())
+}
+
+async fn forget_all(operator: &Operator, query: HostQuery) -> Result<ChangeEffect, OperateError> {
+    let protected = protected_among(operator, query.clone()).await?;
+    let (forgotten, committed) = operator.fleet.forget_all(query).await?;
+    for batch in protected.chunks(FREE_BATCH) {
+        try_join_all(batch.iter().map(|(host, names)| free_names(operator, host, names.clone()))).await?;
+    }
+
+    let mut effect = ChangeEffect { forgotten: Some(forgotten), ..(forgotten > 0).into() };
+    for host in &committed {
+        effect.left_out.get_or_insert_default().add(host);
+    }
+    Ok(effect.unsaved_if(forgotten > 0 && operator.would_lose_records().await))
+}
+
+/// The selected servers that have protected names, with those names. A pending machine or a duplicate is left
+/// out, because anybody
+/// can claim a name, and a command that clears such machines must not free it.
+async fn protected_among(
+    operator: &Operator,
+    mut query: HostQuery,
+) -> Result<Vec<(Identity, Vec<Identity>)>, OperateError> {
+    let mut protected = Vec::new();
+    query.most = FLEET_PAGE;
+    while operator.rollout.admissions().is_some() {
+        let HostPage { hosts, next, .. } = operator.fleet.hosts(query.clone()).await?;
+        for host in hosts
+            .into_iter()
+            .filter(|host| host.state != HostState::Pending && host.state != HostState::Retrying)
+        {
+            let names = protected_names(operator, &host.identity);
+            protected.extend((!names.is_empty()).then_some((host.identity, names)));
+        }
+
+        let Some(next) = next else { break };
+        query.after = Some(next.to_string());
+    }
+    Ok(protected)
+}
+
+async fn preview_all(operator: &Operator, mut query: HostQuery) -> Result<ChangeEffect, OperateError> {
+    let committed = operator.fleet.committed().await?;
+    let mut effect = ChangeEffect::from(ForgetPreview::default());
+
+    query.most = FLEET_PAGE;
+    loop {
+        let HostPage { hosts, next, .. } = operator.fleet.hosts(query.clone()).await?;
+        for host in hosts {
+            let is_committed = committed.contains(&host.identity);
+            let list = if is_committed { &mut effect.left_out } else { &mut effect.would_forget };
+            list.get_or_insert_default().add(&host.identity);
+        }
+
+        let Some(next) = next else { return Ok(effect) };
+        query.after = Some(next.to_string());
+    }
+}

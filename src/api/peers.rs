@@ -1,0 +1,351 @@
+//! Finds the other instances of a cluster, and sends requests to their control service over NATS.
+//!
+//! `cluster_requests.rs` needs this to show the whole fleet in the web UI and the HTTP API. Instances are found by
+//! a broadcast ping, which is only sent while there are requests. This instance answers its own ping too, so it can
+//! tell a broker that doesn't deliver messages from a cluster without other members. Missing replies are
+//! remembered, so that an incomplete view is reported as such.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::{Request, RequestErrorKind};
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::future::join_all;
+use quartermaster_actors::broker::{BrokerClient, LinkHandle, client_of};
+use quartermaster_common::threads::spawn;
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Finding, FindingKind, RequestFields};
+
+/// Timeout for the reply to a query.
+const QUERY_LIMIT: Duration = Duration::from_secs(1);
+/// Timeout for the reply to a change.
+const CHANGE_LIMIT: Duration = Duration::from_secs(10);
+/// While there are requests, the instances are pinged this often.
+const PING_EVERY: Duration = Duration::from_secs(2);
+/// A list of instances that is older than this is not used.
+const PEER_LIST_MAX_AGE: Duration = Duration::from_secs(10);
+/// How long to wait for the others after this instance has answered its own ping.
+const STRAGGLERS: Duration = Duration::from_millis(150);
+/// How long an instance that has stopped answering is reported.
+const MISSED_FOR: Duration = Duration::from_mins(1);
+const MAX_PEERS: usize = 64;
+/// The beginning of the warnings about incomplete answers. Only the instance that works on a waiting server
+/// lists it.
+const INCOMPLETE: &str = "servers in provisioning mode may be missing from this view, because";
+
+/// What the pings and requests so far have shown.
+#[derive(Default)]
+struct KnownPeers {
+    /// When the last ping was sent.
+    pinged: Option<Instant>,
+    /// When this instance last answered its own ping, which shows that the broker permits its requests.
+    heard_self: Option<Instant>,
+    /// When this instance first answered its own ping after the list of instances had expired.
+    first_heard: Option<Instant>,
+    /// Since when this instance's pings have been neither answered nor refused.
+    unanswered: Option<Instant>,
+    /// When the broker last refused a request.
+    refused: Option<Instant>,
+    heard_other_site: Option<Instant>,
+    /// The members of the cluster that a ping has looked for.
+    members: Vec<String>,
+    /// The other instances, each with the time since when it has not responded, or `None` if it responds.
+    names: BTreeMap<String, Option<Instant>>,
+}
+
+impl KnownPeers {
+    fn answering(&self) -> Vec<String> {
+        self.names.iter().filter(|(_, since)| since.is_none()).map(|(name, _)| name.clone()).collect()
+    }
+
+    fn silent(&self) -> Vec<String> {
+        self.names.iter().filter(|(_, since)| since.is_some()).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Notes a reply to a ping. `own` is what this instance replies.
+    fn note_pong(&mut self, pong: Pong, own: &Pong) {
+        let has_room = self.names.len() < MAX_PEERS || self.names.contains_key(&pong.instance);
+
+        if pong.site != own.site {
+            self.heard_other_site = Some(Instant::now());
+        } else if pong.instance == own.instance {
+            self.heard_self = Some(Instant::now());
+            self.first_heard = self.first_heard.or(self.heard_self);
+            self.unanswered = None;
+        } else if has_room && fits_in_subject(&pong.instance) {
+            self.names.insert(pong.instance, None);
+        }
+    }
+}
+
+fn is_recent(time: Option<Instant>) -> bool {
+    time.is_some_and(|time| time.elapsed() < PEER_LIST_MAX_AGE)
+}
+
+/// The client for the other instances of a cluster.
+pub struct Peers {
+    link: LinkHandle,
+    prefix: String,
+    own: Pong,
+    known: watch::Sender<KnownPeers>,
+}
+
+/// The reply to a ping.
+#[derive(Deserialize)]
+struct Pong {
+    instance: String,
+    site: String,
+    #[serde(default)]
+    version: String,
+}
+
+impl Peers {
+    /// Instances with another `site` in their configuration may use the same `prefix` of subjects. They are
+    /// left out.
+    pub fn new(link: LinkHandle, prefix: String, instance: String, site: String) -> Self {
+        Self {
+            link,
+            prefix,
+            own: Pong { instance, site, version: env!("CARGO_PKG_VERSION").to_owned() },
+            known: watch::Sender::default(),
+        }
+    }
+
+    /// Why the latest answers were incomplete.
+    pub fn warning(&self) -> Option<String> {
+        self.gap().map(|gap| gap.text).or_else(|| self.refusal())
+    }
+
+    /// A warning if the broker has recently refused a request. A deployment need not permit requests between
+    /// instances, so this is only advice.
+    pub(super) fn refusal(&self) -> Option<String> {
+        let prefix = &self.prefix;
+        is_recent(self.known.borrow().refused).then(|| {
+            format!(
+                "{INCOMPLETE} this instance cannot query the other instances: allow its broker user to \
+                publish on `{prefix}.>`"
+            )
+        })
+    }
+
+    /// Reports a broker that doesn't deliver, or else the instances that don't answer.
+    pub(super) fn gap(&self) -> Option<Finding> {
+        let known = self.known.borrow();
+        if !is_recent(known.pinged) || !self.link.is_connected() {
+            return None;
+        }
+
+        if known.unanswered.is_some_and(|since| since.elapsed() >= QUERY_LIMIT) {
+            let finding = Finding::bad(FindingKind::BrokerSilent, "the broker is not delivering messages")
+                .text(format!("{INCOMPLETE} the broker did not respond"));
+            return Some(finding.remedy("check the broker and the network: quartermaster check --connect"));
+        }
+
+        let silent = known.silent();
+        (!silent.is_empty()).then(|| Finding::silent(&silent))
+    }
+
+    /// Whether every running instance of the cluster would have been found and asked.
+    pub(super) fn reaches_all(&self) -> bool {
+        let known = self.known.borrow();
+        let has_settled = known.first_heard.is_some_and(|first| first.elapsed() >= STRAGGLERS);
+        // An instance with another `site` is never asked, although it may be a member of this cluster.
+        let is_limited = is_recent(known.refused) || is_recent(known.heard_other_site);
+        has_settled && is_recent(known.heard_self) && !is_limited
+    }
+
+    /// Makes the next request wait for a ping if one of these members of the cluster is new.
+    pub(super) fn look_for(&self, members: Vec<String>) {
+        self.known.send_modify(|known| {
+            if members.iter().any(|member| !known.members.contains(member)) {
+                known.pinged = None;
+            }
+            known.members = members;
+        });
+    }
+
+    fn note_refusal(&self) {
+        self.known.send_modify(|known| {
+            known.refused = Some(Instant::now());
+            known.unanswered = None;
+        });
+    }
+
+    /// The instances that answer.
+    pub async fn names(self: &Arc<Self>) -> Vec<String> {
+        let Some(client) = client_of(&self.link) else { return Vec::new() };
+
+        // Deciding and recording the ping are one step, so that concurrent requests send only one.
+        let mut is_due = false;
+        let mut is_outdated = false;
+        self.known.send_modify(|known| {
+            is_outdated = !is_recent(known.pinged);
+            is_due = known.pinged.is_none_or(|pinged| pinged.elapsed() > PING_EVERY);
+
+            if is_outdated {
+                known.first_heard = None;
+                known.unanswered = None;
+            }
+            if is_due {
+                known.pinged = Some(Instant::now());
+                known.unanswered = known.unanswered.or(known.pinged);
+            }
+            known.names.retain(|_, since| since.is_none_or(|since| since.elapsed() < MISSED_FOR));
+        });
+
+        if is_due {
+            let peers = Arc::clone(self);
+            spawn(async move { timeout(PING_EVERY, peers.ping(client.as_ref())).await });
+        }
+        if is_outdated {
+            self.wait_for_pongs().await;
+        }
+
+        self.known.borrow().answering()
+    }
+
+    /// Whether an instance of this deployment answers a ping with an earlier major and minor version than `release`.
+    pub(crate) async fn has_release_before(&self, release: (u64, u64)) -> bool {
+        let is_earlier = |pong: Pong| {
+            let mut numbers = pong.version.split('.').map_while(|number| number.parse::<u64>().ok());
+            pong.site == self.own.site
+                && numbers.next().zip(numbers.next()).is_some_and(|found| found < release)
+        };
+        let search = async {
+            let client = client_of(&self.link)?;
+            let inbox = inbox();
+            let mut replies = client.subscribe(inbox.clone()).await.ok()?;
+            client.publish_with_reply(format!("{}.ping", self.prefix), inbox, Bytes::new()).await.ok()?;
+
+            while !serde_json::from_slice(&replies.next().await?.payload).is_ok_and(is_earlier) {}
+            Some(())
+        };
+        timeout(QUERY_LIMIT, search).await.is_ok_and(|found| found.is_some())
+    }
+
+    /// Waits until the ping is answered or refused, and a little longer for slower instances.
+    async fn wait_for_pongs(&self) {
+        let mut known = self.known.subscribe();
+        let heard = async { known.wait_for(|known| known.unanswered.is_none()).await.is_ok() };
+        if timeout(QUERY_LIMIT, heard).await.is_ok() {
+            sleep(STRAGGLERS).await;
+        }
+    }
+
+    /// Sends a ping and notes all instances that answer, until the future is dropped. [`Self::warning`] shows a
+    /// failure.
+    async fn ping(&self, client: &dyn BrokerClient) {
+        let subject = format!("{}.ping", self.prefix);
+        let inbox = inbox();
+
+        // The broker can refuse the ping, the subscription to it, and the reply.
+        if self.link.condition().refused.contains(&subject) {
+            return self.note_refusal();
+        }
+        tokio::select! {
+            () = self.link.refusal_of(vec![subject.clone(), inbox.clone()]) => self.note_refusal(),
+            _ = self.collect_pongs(client, subject, inbox) => {}
+        }
+    }
+
+    async fn collect_pongs(&self, client: &dyn BrokerClient, subject: String, inbox: String) -> Option<()> {
+        let mut replies = client.subscribe(inbox.clone()).await.ok()?;
+        client.publish_with_reply(subject, inbox, Bytes::new()).await.ok()?;
+
+        while let Some(reply) = replies.next().await {
+            match serde_json::from_slice::<Pong>(&reply.payload) {
+                Ok(pong) => self.known.send_modify(|known| known.note_pong(pong, &self.own)),
+                // An error also shows that the broker delivers.
+                Err(_) => self.known.send_modify(|known| known.unanswered = None),
+            }
+        }
+        None
+    }
+
+    /// The replies of all instances that answer, also their errors.
+    pub async fn ask_all(
+        self: &Arc<Self>,
+        verb: &'static str,
+        fields: &RequestFields,
+        is_change: bool,
+    ) -> Vec<Value> {
+        let names = self.names().await;
+        let replies = join_all(names.into_iter().map(|name| self.ask(name, verb, fields.clone(), is_change)));
+        replies.await.into_iter().flatten().collect()
+    }
+
+    /// The reply of one instance. An instance that doesn't respond is not asked again until it answers a ping.
+    pub async fn ask(
+        self: &Arc<Self>,
+        name: String,
+        verb: &'static str,
+        fields: RequestFields,
+        is_change: bool,
+    ) -> Option<Value> {
+        let client = client_of(&self.link)?;
+        let limit = if is_change { CHANGE_LIMIT } else { QUERY_LIMIT };
+        let request =
+            Request::new().inbox(inbox()).timeout(None).payload(Value::from(fields).to_string().into());
+
+        // The request has a task of its own, so that silence is noted even if the caller gives up earlier.
+        let peers = Arc::clone(self);
+        let task = spawn(async move { peers.send(client.as_ref(), name, verb, request, limit).await });
+        task.await.ok().flatten()
+    }
+
+    /// Sends a request to one instance, and notes a refusal, its silence, or that it is gone.
+    async fn send(
+        &self,
+        client: &dyn BrokerClient,
+        name: String,
+        verb: &str,
+        request: Request,
+        limit: Duration,
+    ) -> Option<Value> {
+        let subject = format!("{}.{verb}.{name}", self.prefix);
+        let reply = tokio::select! {
+            () = self.link.refusal_of(vec![subject.clone()]) => {
+                self.note_refusal();
+                return None;
+            }
+            reply = timeout(limit, client.request(subject, request)) => reply,
+        };
+
+        match reply {
+            Ok(Ok(reply)) => serde_json::from_slice(&reply.payload).ok(),
+            Ok(Err(error)) if error.kind() == RequestErrorKind::NoResponders => {
+                self.known.send_modify(|known| {
+                    known.names.remove(&name);
+                });
+                None
+            }
+            _ => {
+                self.missed(name);
+                None
+            }
+        }
+    }
+
+    /// Notes an instance whose answer is missing or can't be used.
+    pub fn missed(&self, name: String) {
+        self.known.send_modify(|known| {
+            known.names.entry(name).and_modify(|since| *since = since.or_else(|| Some(Instant::now())));
+        });
+    }
+}
+
+/// Whether a name can be the end of a subject.
+fn fits_in_subject(name: &str) -> bool {
+    name.len() <= 255 && name.bytes().all(|byte| byte.is_ascii_graphic() && !b"*>".contains(&byte))
+}
+
+/// A new subject for replies. The control service only replies to subjects of this form.
+fn inbox() -> String {
+    format!("_INBOX.{}", uuid::Uuid::new_v4().simple())
+}

@@ -1,0 +1,327 @@
+//! The operations on running servers: `reprovision`, `progress` and `reject`. They need the fleet connection (the
+//! section `fleet`), and the table in `verbs.rs` offers them to operators.
+//!
+//! `reprovision` never restarts a server itself. It selects the servers and stores the request, and the renewal
+//! loop in `rollout` reprovisions them later. Preflight checks run first, to find the servers that would fail and
+//! those that are outdated; `rollout.outlook` keeps their results. In a cluster, only one instance accepts the
+//! request.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use quartermaster_actors::model::FailureReason;
+use quartermaster_actors::renewal::{CallOptions, CallPlan, CallProgress, LeftOut};
+use quartermaster_common::threads::spawn;
+use quartermaster_proto::choria::Identity;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::change::{ChangeEffect, Reason};
+use super::diff::{PREFLIGHT_BUDGET, Selection, preflight_unfinished_error};
+use super::verb::bad;
+use super::verbs::{HostName, expiring, identity};
+use super::{OperateError, Operator, servers};
+
+/// How many unknown names a warning lists.
+const MAX_NAMED: usize = 5;
+/// The highest value of `max_failures`.
+const MAX_FAILURE_LIMIT: usize = 1_000_000;
+/// The name of the request's field that says how old the preflight check results from `diff` may be.
+pub(crate) const SINCE_MS: &str = "since_ms";
+/// The name of the request's field with which `rotate` says that no operator has chosen the names.
+pub(crate) const KEEP_RUNNING: &str = "keep_running";
+/// Maximum age of those results if the request has no `since_ms`, in milliseconds.
+const MAX_RESULT_AGE_MS: i64 = 60_000;
+/// Added to the maximum age for each server, so that the results of a slow `diff` are still recent when it ends.
+const SLOW_PREFLIGHT_MS: i64 = 125;
+
+/// One of `names`, `outdated`, `all`, `expires_within`, `expiry_unknown` and `cancel`.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct ReprovisionRequest {
+    /// Names of the servers. `*` is a wildcard.
+    names: Vec<String>,
+    /// With `names`: don't let the rules or the helper shut these servers down, which an exact name otherwise allows.
+    keep_running: bool,
+    /// All servers with configuration drift, as shown by `diff`, and those for which the rules produce no
+    /// configuration.
+    outdated: bool,
+    /// With `outdated`: `since_ms` of the first page of a `diff`, whose results are then used. Default: a minute ago.
+    since_ms: Option<i64>,
+    /// All servers, including those that are offline.
+    all: bool,
+    /// All servers whose token or certificate expires within this time, such as `7d`.
+    #[schema(max_length = 40)]
+    expires_within: Option<String>,
+    /// All running servers whose expiry date or provisioning.jwt is unknown, such as those of another provisioner.
+    expiry_unknown: bool,
+    /// Reprovision servers even if their preflight check fails, for example because their stored facts are stale.
+    force: bool,
+    /// Use this failure limit for these servers instead of `renewal.max_failures`. Servers in progress count toward
+    /// the limit, so a higher one is faster, and a mistake can take that many servers out of service.
+    #[schema(minimum = 1, maximum = 1_000_000)]
+    max_failures: Option<usize>,
+    /// Only show what would change, how long it would take, and which servers would be skipped.
+    dry_run: bool,
+    /// Cancel earlier requests for all servers that are still queued.
+    cancel: bool,
+}
+
+pub(super) async fn reprovision(
+    operator: Arc<Operator>,
+    request: ReprovisionRequest,
+    _: Reason,
+) -> Result<ChangeEffect, OperateError> {
+    let ReprovisionRequest { outdated, all, expiry_unknown, cancel, dry_run, force, max_failures, .. } =
+        request;
+    let choices =
+        [!request.names.is_empty(), outdated, all, request.expires_within.is_some(), expiry_unknown, cancel];
+    if choices.into_iter().filter(|is_chosen| *is_chosen).count() != 1 {
+        return bad(
+            "/names",
+            "specify exactly one of `names`, `outdated`, `all`, `expires_within`, \
+             `expiry_unknown` and `cancel`",
+        );
+    }
+
+    if max_failures.is_some_and(|limit| !(1..=MAX_FAILURE_LIMIT).contains(&limit)) {
+        return bad("/max_failures", "the failure limit must be a number from 1 to 1000000");
+    }
+
+    let rollout = &operator.rollout;
+    if cancel {
+        let changed = if dry_run { false } else { rollout.cancel_requests() };
+        let stored = rollout.store_requests().await;
+        let warning = stored.err().as_deref().map(failover_warning);
+        return Ok(ChangeEffect { warning, ..changed.into() }
+            .unsaved_if(changed && operator.would_lose_records().await));
+    }
+
+    // Every instance rejects an invalid request, even if another instance would carry it out.
+    Selection::among(&BTreeSet::new(), &request.names)?;
+    if let Some(time) = &request.expires_within {
+        expiring(&operator, time)?;
+    }
+
+    // Any instance of a cluster may provision a server that comes back.
+    if !dry_run {
+        operator.rollout.reload_providers();
+    }
+
+    // Only one instance of a cluster reprovisions servers. The others have nothing to do.
+    let takes_requests = rollout.takes_requests().await.map_err(OperateError::not_now)?;
+    if !takes_requests {
+        return Ok(false.into());
+    }
+
+    // Servers that we have not provisioned are only known after a fleet scan.
+    let lacks_fleet_scan = expiry_unknown && !rollout.outlook.summary().has_census;
+
+    let exact_names = request.names.iter().filter(|name| !request.keep_running && !name.contains('*'));
+    let exact_names = exact_names.map(|name| identity(name)).collect::<Result<Vec<_>, _>>()?;
+    let Selection { hosts, missing } = select(&operator, request).await?;
+    let named = rollout.with_recorded_names(&exact_names);
+    // Selecting the outdated servers has already run the preflight check for all of them.
+    let without_preflight =
+        if outdated { 0 } else { rollout.outlook.catch_up(&hosts, PREFLIGHT_BUDGET).await };
+    let unknown = if outdated { count_unknown(&operator, hosts.len())? } else { 0 };
+
+    let options = CallOptions { dry_run, named, is_forced: force, max_failures };
+    let mut request_plan = rollout.request_calls(&hosts, options).await;
+    request_plan.missing = missing;
+    if outdated {
+        leave_out_uncompared(&operator, &mut request_plan);
+    }
+
+    let warning = reprovision_warning(&request_plan, unknown, without_preflight, lacks_fleet_scan);
+    // `held` counts the servers that are blocked for now, because reprovisioning would fail. Their request is
+    // stored too.
+    let changed = request_plan.plan.hosts + request_plan.held > 0 && !dry_run;
+    let effect = ChangeEffect { warning, reprovision: Some(request_plan), ..changed.into() };
+    Ok(effect.unsaved_if(changed && operator.would_lose_records().await))
+}
+
+/// Lists the servers whose inventory lookup or helper has failed as skipped. They are not known to be outdated, so
+/// they are not reprovisioned, but neither are they known to be up to date.
+fn leave_out_uncompared(operator: &Operator, request_plan: &mut CallPlan) {
+    for (reason, why) in super::diff::UNCOMPARED {
+        let hosts = operator.rollout.servers_with_reason(reason);
+        if hosts.is_empty() {
+            continue;
+        }
+
+        request_plan.refused += hosts.len();
+        request_plan.plan.left_out.push(LeftOut {
+            reason: format!("{why}, so the configuration could not be compared; see `quartermaster diff`"),
+            hosts: hosts.len(),
+            examples: hosts.iter().take(MAX_NAMED).map(Identity::to_string).collect(),
+        });
+    }
+}
+
+/// The servers that `diff` has found to be out of date, and those for which the rules give no configuration.
+async fn select_outdated(
+    operator: &Operator,
+    since_ms: Option<i64>,
+) -> Result<BTreeSet<Identity>, OperateError> {
+    super::diff::require_applied(operator).await?;
+
+    let rollout = &operator.rollout;
+    let servers = rollout.outlook.servers();
+    let max_age_ms = MAX_RESULT_AGE_MS + SLOW_PREFLIGHT_MS * i64::try_from(servers.len()).unwrap_or_default();
+    let since_ms = since_ms.unwrap_or_else(|| quartermaster_common::clock::unix_ms() - max_age_ms);
+
+    let left = operator.rollout.rehearse_since(&servers, since_ms, PREFLIGHT_BUDGET).await;
+    if left > 0 {
+        return Err(preflight_unfinished_error(left));
+    }
+
+    Ok(&rollout.outlook.outdated() | &rollout.outlook.uncompared())
+}
+
+/// Says which servers the plan leaves out or hasn't checked, and whether the request may be lost.
+fn reprovision_warning(
+    request_plan: &CallPlan,
+    unknown: usize,
+    without_preflight: usize,
+    lacks_fleet_scan: bool,
+) -> Option<String> {
+    let mut warnings = Vec::new();
+    if lacks_fleet_scan {
+        let warning = "the first fleet scan has not finished, so some servers may be missed: run this \
+                       command again later";
+        warnings.push(warning.to_owned());
+    }
+    if !request_plan.missing.is_empty() {
+        warnings.push(unknown_names_warning(&request_plan.missing));
+    }
+    if let Some(why) = &request_plan.unshared {
+        warnings.push(failover_warning(why));
+    }
+    if unknown > 0 {
+        warnings.push(format!(
+            "skipped {} whose configuration could not be compared; see `quartermaster diff`",
+            servers(unknown)
+        ));
+    }
+    if without_preflight > 0 {
+        warnings.push(format!(
+            "the preflight check for {without_preflight} of the servers will only run just before reprovisioning; to \
+             run it now, use `quartermaster diff`"
+        ));
+    }
+
+    (!warnings.is_empty()).then(|| warnings.join("; "))
+}
+
+/// The number of servers whose configuration could not be compared. Fails if that is true of all servers, because
+/// reprovisioning none would suggest that all are up to date.
+fn count_unknown(operator: &Operator, selected: usize) -> Result<usize, OperateError> {
+    let summary = operator.rollout.outlook.summary();
+    if summary.unknown > 0 && summary.same + selected == 0 {
+        let state = "unable to determine which servers are outdated, because no server could be compared: see \
+                     `quartermaster diff`, or use --all";
+        return Err(OperateError::not_now(state));
+    }
+    Ok(summary.unknown)
+}
+
+fn failover_warning(why: &str) -> String {
+    format!("this request may be lost in a failover: {why}")
+}
+
+async fn select(operator: &Operator, request: ReprovisionRequest) -> Result<Selection, OperateError> {
+    let rollout = &operator.rollout;
+    match request {
+        ReprovisionRequest { outdated: true, since_ms, .. } => {
+            Ok(select_outdated(operator, since_ms).await?.into())
+        }
+        ReprovisionRequest { all: true, .. } => Ok(rollout.outlook.servers().into()),
+        ReprovisionRequest { expiry_unknown: true, .. } => Ok(rollout.with_unknown_expiry().into()),
+        ReprovisionRequest { expires_within: Some(time), .. } => Ok(expiring(operator, &time)?.into()),
+        ReprovisionRequest { names, .. } => {
+            let (patterns, names): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name.contains('*'));
+            let mut selection = Selection::among(&rollout.outlook.servers(), &patterns)?;
+
+            // Unlike a pattern, an exact name can select a server that has no record yet, because the name is
+            // pinged.
+            let names = names.iter().map(|name| identity(name)).collect::<Result<Vec<_>, _>>()?;
+            for (name, recorded) in names.iter().zip(rollout.recorded_names(&names).await) {
+                if let Some(host) = recorded {
+                    selection.hosts.insert(host);
+                } else {
+                    selection.missing.push(name.to_string());
+                }
+            }
+            Ok(selection)
+        }
+    }
+}
+
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ProgressRequest {
+    /// ID of the request, from the response to `reprovision`.
+    request: i64,
+}
+
+/// Progress of one reprovision request.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ProgressReport {
+    /// Identity of the instance.
+    pub instance: String,
+    /// Null if another instance reprovisions the hosts.
+    pub progress: Option<CallProgress>,
+}
+
+pub(super) async fn progress(
+    operator: Arc<Operator>,
+    ProgressRequest { request }: ProgressRequest,
+) -> Result<ProgressReport, OperateError> {
+    let rollout = &operator.rollout;
+    rollout.wait_for_records().await.map_err(OperateError::not_now)?;
+
+    let progress = rollout.is_responsible().then(|| rollout.progress(request));
+    Ok(ProgressReport { instance: operator.instance.clone(), progress })
+}
+
+/// Shuts down a *duplicate*: a machine in provisioning mode that has the name of a running server.
+pub(super) async fn reject(
+    operator: Arc<Operator>,
+    HostName { name }: HostName,
+    _: Reason,
+) -> Result<ChangeEffect, OperateError> {
+    let host = identity(&name)?;
+    let rejected = operator.rollout.reject(&host).await;
+    let rejected = rejected.map_err(|error| OperateError::not_now(error.to_string()))?;
+    // If `rollout.reject` has found no duplicate, that is only an error if the fleet actor doesn't know the name
+    // either.
+    if !rejected && operator.fleet.host(host.clone()).await?.is_none() {
+        return Err(OperateError::UnknownHost { name });
+    }
+
+    spawn(clear_duplicate(operator, host));
+    Ok(rejected.into())
+}
+
+/// Retries a server as soon as its duplicate is gone. Only a new attempt clears the failure, and the scheduled one
+/// may be many minutes away.
+async fn clear_duplicate(operator: Arc<Operator>, host: Identity) {
+    let Ok(Some(view)) = operator.fleet.host(host.clone()).await else { return };
+    let is_duplicate = view.failure.is_some_and(|failure| failure.cause == FailureReason::Duplicate.name());
+
+    if is_duplicate && operator.rollout.wait_until_duplicate_is_gone(&host).await {
+        // If the fleet's actor doesn't respond, the scheduled attempt still ends the failure.
+        let _ = operator.fleet.retry(host).await;
+    }
+}
+
+fn unknown_names_warning(names: &[String]) -> String {
+    let quoted: Vec<_> = names.iter().take(MAX_NAMED).map(|name| format!("`{name}`")).collect();
+    let more = if names.len() > MAX_NAMED { ", …" } else { "" };
+    format!(
+        "no known server matches {}{more}. Use the full names of running servers, as `quartermaster \
+         hosts` shows them",
+        quoted.join(", ")
+    )
+}

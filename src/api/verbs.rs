@@ -1,0 +1,540 @@
+//! The table of all operations ([`VERBS`]), and the functions of the basic ones, such as `status`, `hosts` and
+//! `retry`.
+//!
+//! To add an operation, write a row and a function. The NATS endpoint, the command, the HTTP routes, their
+//! documentation and the button in the web UI are generated from the row, so they always agree.
+//!
+//! The functions reach the instance through `Operator`. Its `fleet` has the servers in provisioning mode, and its
+//! `rollout` has those that were provisioned.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use quartermaster_actors::journal::{AttemptRecord, ExplainedAttempt, ServerDetails};
+use quartermaster_actors::model::{
+    AttemptResult, CONDITION_REASONS, ClockSkew, FailureReason, HostState, Rehearsal, RehearsalReason,
+    RenewalCondition,
+};
+use quartermaster_actors::scheduler::{FleetOverview, HostPage, HostQuery, HostView};
+use quartermaster_common::suggest::near;
+use quartermaster_proto::choria::Identity;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::ToSchema;
+
+use super::change::{ChangeEffect, Reason};
+use super::diff::{PREFLIGHT_BUDGET, Selection};
+use super::forget::forget;
+use super::pause::{flip, pause, resume};
+use super::report::run_state_view;
+use super::running::{progress, reject, reprovision};
+use super::verb::{Button, ButtonPlace, Verb, bad};
+use super::{FleetVerdict, OperateError, Operator, StatusReport};
+
+/// How long `status` waits for the fleet actor, which may be busy.
+const OVERVIEW_LIMIT: Duration = Duration::from_millis(500);
+/// The fleet actor compares each name or pattern with every server, and does nothing else meanwhile.
+// limit: a request for `hosts`: {} names and patterns
+pub(super) const MAX_NAMES: usize = 100;
+
+// A row has the verb's name, its description, its HTTP routes and its function. Unless `is_command` or
+// `is_endpoint` is turned off, it is also on the command line and on NATS. Of the options in `one_of`, a
+// command needs exactly one.
+pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
+    let mut verbs = vec![
+        Verb { is_command: false, ..Verb::query("ping", "Show name and version of the instance", &[], ping) },
+        Verb::query(
+            "status",
+            "Show the health of the fleet, its problems and their fixes",
+            &["/status"],
+            status,
+        ),
+        Verb {
+            is_command: false,
+            is_endpoint: false,
+            ..Verb::query(
+                "overview",
+                "Show the longest waiting server, the slowest step, and failures by cause",
+                &["/overview"],
+                overview,
+            )
+        },
+        Verb::query("hosts", "List servers, ordered by name", &["/hosts"], hosts),
+        Verb::query("host", "Show the state and history of one server", &["/hosts/{name}"], host),
+        Verb::query("config", "Show the active configuration, without secrets", &[], config),
+        Verb::change(
+            "pause",
+            "Pause provisioning and renewal until `resume`",
+            &["/pause"],
+            Some(Button { place: ButtonPlace::Running, label: "Pause", class: "danger", needs_reason: true }),
+            pause,
+        ),
+        Verb::change(
+            "resume",
+            "End a manual pause or, if there is none, an automatic one",
+            &["/resume"],
+            Some(Button {
+                place: ButtonPlace::Paused,
+                label: "Resume",
+                class: "primary",
+                needs_reason: false,
+            }),
+            resume,
+        ),
+        Verb::change("flip", "Pause running instances, resume paused ones", &[], None, flip),
+        Verb {
+            one_of: &["instance", "all"],
+            ..Verb::change("drain", "Finish the servers in progress, then exit with code 0", &[], None, drain)
+        },
+        Verb::change(
+            "discover",
+            "Discover servers in provisioning mode now",
+            &["/discover"],
+            Some(Button {
+                place: ButtonPlace::Running,
+                label: "Discover servers now",
+                class: "",
+                needs_reason: false,
+            }),
+            discover,
+        ),
+        Verb {
+            one_of: &["name", "cause"],
+            ..Verb::change(
+                "retry",
+                "Retry one server now, or all that fail with the same cause",
+                &["/hosts/{name}/retry", "/failures/{cause}/retry"],
+                Some(Button {
+                    place: ButtonPlace::NotServing { done: "The server is being retried." },
+                    label: "Retry now",
+                    class: "primary",
+                    needs_reason: false,
+                }),
+                retry,
+            )
+        },
+        Verb {
+            one_of: &["names", "outdated", "all", "expires_within", "expiry_unknown", "cancel"],
+            ..Verb::change(
+                "reprovision",
+                "Provision running servers again, within the failure limit",
+                &["/reprovision"],
+                Some(Button {
+                    place: ButtonPlace::InService { done: "The server will be reprovisioned." },
+                    label: "Reprovision…",
+                    class: "primary",
+                    needs_reason: false,
+                }),
+                reprovision,
+            )
+        },
+        Verb {
+            is_command: false,
+            ..Verb::query("progress", "Show the progress of a reprovision request", &["/progress"], progress)
+        },
+        Verb::change(
+            "reject",
+            "Shut down a new machine that uses a running server's name",
+            &["/hosts/{name}/reject"],
+            None,
+            reject,
+        ),
+        Verb::change(
+            "forget",
+            "Delete the records and history of one or more servers",
+            &["/hosts/{name}/forget"],
+            Some(Button {
+                place: ButtonPlace::Host {
+                    done: "The server and its history were removed. If the server is still in provisioning \
+                        mode, the next discovery adds it again.",
+                },
+                label: "Forget",
+                class: "danger",
+                needs_reason: true,
+            }),
+            forget,
+        ),
+    ];
+
+    verbs.extend(super::admission::verbs());
+    verbs.extend(super::removal::verbs());
+    verbs.extend(super::diff::verbs());
+    verbs.extend(super::keys::verbs());
+    verbs
+});
+
+pub(crate) fn find_verb(name: &str) -> Option<&'static Verb> {
+    VERBS.iter().find(|verb| verb.name == name)
+}
+
+/// A request without fields.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NoFields {}
+
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct HostName {
+    /// Name of the server.
+    pub name: String,
+}
+
+/// Either `name` or `cause`.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct RetryRequest {
+    /// Name of the server.
+    name: Option<String>,
+    /// All servers that are retrying or failed with this cause or reason, except those that need an operator's decision.
+    cause: Option<String>,
+}
+
+/// Name and version of an instance.
+#[derive(Debug, Serialize, ToSchema)]
+struct PingReply {
+    /// Identity of the instance.
+    instance: String,
+    /// Deployment name (`site`) of the instance. May be empty.
+    site: String,
+    /// Version of Quartermaster.
+    version: &'static str,
+    /// `leading`, `sharing` (works together with other instances), `standby`, `paused` or `draining`.
+    role: String,
+}
+
+/// Status of an instance and its fleet.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct StatusReply {
+    /// Status of the instance.
+    #[serde(flatten)]
+    pub status: StatusReport,
+    /// Longest waiting host, slowest step, and failures by cause. Null if the internal component that tracks hosts
+    /// does not respond.
+    pub overview: Option<FleetOverview>,
+    /// Status of the other instances that have answered. Only in the HTTP API of a cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub others: Vec<StatusReport>,
+    /// The health summary of this instance and `others`.
+    #[serde(default)]
+    pub verdict: Option<FleetVerdict>,
+}
+
+/// Configuration of an instance.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ConfigReply {
+    /// Identity of the instance.
+    pub instance: String,
+    /// All configuration keys with their active values. For secrets, only whether they are set.
+    #[schema(value_type = Object)]
+    pub config: Value,
+}
+
+/// One page of the hosts of an instance.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub(crate) struct HostsReport {
+    /// Identity of the instance.
+    pub instance: String,
+    /// Hosts on this page.
+    #[serde(flatten)]
+    pub page: HostPage,
+    /// Names of the pending hosts whose machine was removed, or may have been. Missing if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed: Vec<String>,
+    /// The names known to this instance that differ from one in `names` at most in case, whatever the other filters
+    /// select. Missing if `names` has only patterns.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spellings: Option<Vec<String>>,
+    /// True if rules produce the configuration. The cause and the step `helper` then refer to the rules.
+    #[serde(default)]
+    pub has_rules: bool,
+}
+
+/// State and history of a host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub(crate) struct HostReport {
+    /// Identity of the instance.
+    pub instance: String,
+    /// Name of the server.
+    pub host: String,
+    /// Current state. Null if the host has left and only its history is known.
+    pub now: Option<HostView>,
+    /// Attempt in progress. Null if there is none.
+    pub running: Option<ExplainedAttempt>,
+    /// Finished attempts, oldest first. Old attempts are deleted.
+    pub history: Vec<ExplainedAttempt>,
+    /// The server's version and facts, and the configuration it received. Null if they are not known.
+    #[serde(default)]
+    pub details: Option<ServerDetails>,
+    /// Result of the last preflight check. Null unless the server has been provisioned.
+    #[serde(default)]
+    pub rehearsal: Option<Rehearsal>,
+    /// The server can be renewed if all of these are true. Empty unless the server has been provisioned and the
+    /// instance has a fleet connection.
+    #[serde(default)]
+    pub conditions: Vec<RenewalCondition>,
+    /// Fingerprint of the SSH host key that was verified at the last provisioning. Null if none was verified.
+    #[serde(default)]
+    pub proven_key: Option<String>,
+    /// Which failed renewals can be rolled back, and what limits the rollback. Null without `renewal.put_back`.
+    #[serde(default)]
+    pub protection: Option<String>,
+    /// Null unless the server started with clock skew within the last day, and has not responded since.
+    #[serde(default)]
+    pub clock_skew: Option<ClockSkew>,
+    /// True if the machine that is pending under this name was removed, or may have been.
+    #[serde(default)]
+    pub removed: bool,
+    /// True if rules produce the configuration. The cause and the step `helper` then refer to the rules.
+    #[serde(default)]
+    pub has_rules: bool,
+}
+
+impl HostReport {
+    /// Whether this attempt was needed because the server returned to provisioning mode after a successful one.
+    pub(crate) fn came_back_before(&self, attempt: &AttemptRecord) -> bool {
+        let before =
+            self.history.iter().map(|other| &other.record).rfind(|other| other.began_ms < attempt.began_ms);
+        attempt.attempt > 1 && before.is_some_and(|before| before.ending == AttemptResult::Provisioned)
+    }
+}
+
+/// Rejects a cause that is not that of a failure or a preflight check, and not in `others`. An empty cause selects
+/// all servers.
+pub(super) fn check_cause(cause: Option<&str>, others: &[&'static str]) -> Result<(), OperateError> {
+    let Some(cause) = cause else { return Ok(()) };
+    let of_preflight = || RehearsalReason::ALL.iter().map(|reason| reason.name());
+    let causes = || FailureReason::selectors().chain(of_preflight()).chain(others.iter().copied());
+    let is_known = causes().any(|known| known == cause);
+    if is_known || cause.is_empty() {
+        return Ok(());
+    }
+
+    if let Some(refusal) = super::removed_names::refusal("cause", cause) {
+        return bad("/cause", refusal);
+    }
+
+    let advice = match near(cause, causes()) {
+        Some(near) => format!("did you mean `{near}`?"),
+        None => "`quartermaster status` shows the causes".to_owned(),
+    };
+    bad("/cause", format!("there is no such cause; {advice}"))
+}
+
+/// If the `cause` of a query is the reason of a condition for renewal, adds the running servers that have it.
+fn with_conditions(operator: &Operator, query: HostQuery) -> HostQuery {
+    let is_of_condition =
+        |cause: &&str| CONDITION_REASONS.contains(cause) || RehearsalReason::from_name(cause).is_some();
+    let Some(reason) = query.cause.as_deref().filter(is_of_condition) else { return query };
+
+    let rehearsed_with_cause = Arc::new(operator.rollout.servers_with_condition(reason));
+    HostQuery { rehearsed_with_cause, ..query }
+}
+
+/// Rejects names and patterns that no server can match, as `diff` does.
+fn check_names(names: &[String]) -> Result<(), OperateError> {
+    if names.len() > MAX_NAMES {
+        return bad(
+            "/names",
+            format!("the list has more than {MAX_NAMES} names: use a pattern such as `web*`"),
+        );
+    }
+    Selection::among(&BTreeSet::new(), names).map(drop)
+}
+
+async fn ping(operator: Arc<Operator>, _: NoFields) -> Result<PingReply, OperateError> {
+    Ok(PingReply {
+        instance: operator.instance.clone(),
+        site: operator.site.clone(),
+        version: env!("CARGO_PKG_VERSION"),
+        role: operator.ready().role,
+    })
+}
+
+async fn status(operator: Arc<Operator>, _: NoFields) -> Result<StatusReply, OperateError> {
+    // With an empty set, `catch_up` runs no preflight check. It only marks the results that a changed file has made
+    // stale.
+    let none = std::collections::BTreeSet::new();
+    let (overview, deferral, _) = tokio::join!(
+        tokio::time::timeout(OVERVIEW_LIMIT, operator.fleet.overview()),
+        tokio::time::timeout(OVERVIEW_LIMIT, operator.deferral()),
+        operator.rollout.outlook.catch_up(&none, OVERVIEW_LIMIT),
+    );
+
+    let mut overview = overview.ok().and_then(Result::ok);
+    if let Some(overview) = &mut overview {
+        for group in &mut overview.failures {
+            drop_helper_output(&mut group.example);
+        }
+    }
+
+    let status = StatusReport { deferral: deferral.ok().flatten(), ..operator.status() };
+    // `false`: the other instances have not been asked.
+    Ok(StatusReply { status, overview, others: Vec::new(), verdict: None }.with_health_summary(false))
+}
+
+async fn overview(operator: Arc<Operator>, _: NoFields) -> Result<FleetOverview, OperateError> {
+    Ok(operator.fleet.overview().await?)
+}
+
+async fn config(operator: Arc<Operator>, _: NoFields) -> Result<ConfigReply, OperateError> {
+    Ok(ConfigReply { instance: operator.instance.clone(), config: operator.config.clone() })
+}
+
+async fn hosts(operator: Arc<Operator>, query: HostQuery) -> Result<HostsReport, OperateError> {
+    check_names(&query.names)?;
+    check_cause(query.cause.as_deref(), &CONDITION_REASONS)?;
+
+    let mut among = query.expires_within.as_ref().map(|time| expiring(&operator, time)).transpose()?;
+    if query.outdated {
+        // A server is outdated if its preflight check produces another configuration than it has. The checks get
+        // half of the usual time, because the requester may be another instance, which only waits for one second.
+        let mut hosts = super::diff::outdated(&operator, PREFLIGHT_BUDGET / 2).await?;
+        if let Some(expiring) = &among {
+            hosts.retain(|host| expiring.contains(host));
+        }
+        among = Some(hosts);
+    }
+
+    let spellings = operator.spellings(&query.names).await?;
+    let query = with_conditions(&operator, query);
+    let mut page = match among {
+        Some(among) => operator.fleet.hosts_among(among, query).await?,
+        None => operator.fleet.hosts(query).await?,
+    };
+    for host in &mut page.hosts {
+        drop_helper_output(host);
+    }
+
+    let removed = operator.removed_among(&page.hosts);
+    Ok(HostsReport {
+        instance: operator.instance.clone(),
+        page,
+        removed,
+        spellings,
+        has_rules: operator.rollout.has_rules(),
+    })
+}
+
+/// The servers whose credentials expire within `time`, such as `7d`.
+pub(super) fn expiring(operator: &Operator, time: &str) -> Result<BTreeSet<Identity>, OperateError> {
+    let within = quartermaster_common::duration::parse_duration(time)
+        .or_else(|error| bad("/expires_within", error.to_string()))?;
+    Ok(operator.rollout.expiring(within))
+}
+
+/// Removes the helper's output from a failure, because it could make a list of hosts too large for the broker.
+/// `host` returns the output for a single server.
+fn drop_helper_output(host: &mut HostView) {
+    if let Some(failure) = &mut host.failure {
+        failure.helper = None;
+    }
+}
+
+async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<HostReport, OperateError> {
+    let identity = identity(&name)?;
+    let fleet = &operator.fleet;
+    let now = operator.fleet.host(identity.clone()).await?;
+    let running = if now.is_some() { fleet.running(identity.clone()).await? } else { None };
+    let history = operator.journal.explained_history(&identity);
+    if now.is_none() && history.is_empty() {
+        return Err(OperateError::UnknownHost { name });
+    }
+
+    let details = operator.journal.details(&identity);
+    let rehearsal = operator.rollout.outlook.of(&identity);
+    let (proven_key, protection) = operator.rollout.protection_of(&identity);
+    Ok(HostReport {
+        instance: operator.instance.clone(),
+        host: name,
+        removed: now.as_ref().is_some_and(|host| operator.may_be_removed(host)),
+        now,
+        running: running.map(Into::into),
+        history,
+        details,
+        rehearsal,
+        conditions: operator.rollout.conditions_of(&identity),
+        proven_key,
+        protection,
+        clock_skew: operator.rollout.clock_skew_of(&identity),
+        has_rules: operator.rollout.has_rules(),
+    })
+}
+
+/// Parses the field `name` of a request.
+pub(super) fn identity(name: &str) -> Result<Identity, OperateError> {
+    Identity::parse(name).or_else(|error| bad("/name", error.to_string()))
+}
+
+async fn drain(operator: Arc<Operator>, _: NoFields, _: Reason) -> Result<bool, OperateError> {
+    let was_draining = operator.control.state().draining;
+    operator.control.drain();
+    // Canceling this token starts the shutdown.
+    operator.drain.cancel();
+    Ok(!was_draining)
+}
+
+async fn discover(operator: Arc<Operator>, _: NoFields, _: Reason) -> Result<bool, OperateError> {
+    let state = operator.control.state();
+    // On standby, during a drain or after an operator's pause, the discovered servers would not be provisioned.
+    if !state.admits() {
+        return Err(OperateError::NotNow { state: run_state_view(&state).says });
+    }
+
+    (operator.start_discovery)()?;
+    Ok(true)
+}
+
+async fn retry(
+    operator: Arc<Operator>,
+    request: RetryRequest,
+    _: Reason,
+) -> Result<ChangeEffect, OperateError> {
+    match (request.name, request.cause) {
+        (Some(name), None) => retry_host(&operator, name).await,
+        (None, Some(cause)) if !cause.is_empty() => {
+            check_cause(Some(&cause), &[])?;
+            operator.rollout.reload_providers();
+            let retried = operator.fleet.retry_cause(&cause).await?;
+
+            let is_of_running = retried.hosts == 0 && RehearsalReason::from_name(&cause).is_some();
+            let warning = is_of_running.then(|| {
+                format!(
+                    "`{cause}` is a preflight check result of running servers, but `retry` only applies to \
+                     servers in provisioning mode. To repeat the preflight checks, run `quartermaster diff`"
+                )
+            });
+            Ok(ChangeEffect { warning, retried: Some(retried), ..(retried.hosts > 0).into() })
+        }
+        (None, Some(_)) => bad("/cause", "the value is empty"),
+        (None, None) => bad(
+            "/name",
+            "this field is missing: specify a server name, or a `cause` to retry all servers that \
+                fail with it",
+        ),
+        (Some(_), Some(_)) => bad("/cause", "specify either `name` or `cause`"),
+    }
+}
+
+async fn retry_host(operator: &Operator, name: String) -> Result<ChangeEffect, OperateError> {
+    let fleet = &operator.fleet;
+    let host = identity(&name)?;
+    let is_in_service =
+        operator.fleet.host(host.clone()).await?.is_some_and(|view| view.state == HostState::Serving);
+
+    // A server in service that the fleet actor still tracks is retried anyway, because it may have returned to
+    // provisioning mode unnoticed.
+    operator.rollout.reload_providers();
+    let is_retried = fleet.retry(host).await?;
+    if !is_retried && !is_in_service {
+        return Err(OperateError::UnknownHost { name });
+    }
+
+    let warning = is_in_service.then(|| {
+        format!(
+            "{name} was last seen in service, but `retry` only applies to servers in provisioning mode. \
+             To provision it again, run `quartermaster reprovision {name} --reason REASON`"
+        )
+    });
+    Ok(ChangeEffect { warning, ..is_retried.into() })
+}

@@ -1,0 +1,210 @@
+//! What a site lacks so that its servers are confirmed, renewed and compared, with the lines to add. Nothing here
+//! keeps an instance from starting. docs/switching.md goes through the same in order.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quartermaster_actors::host::unknown_roots;
+use quartermaster_actors::rules::Rules;
+use quartermaster_actors::vault::Security;
+use quartermaster_common::config::Faults;
+use quartermaster_kit::time::rounded;
+use quartermaster_proto::helper::{locked_out_admins, policy_findings};
+use quartermaster_providers::steps::{StepConfig, failing_at_renewal};
+
+use crate::config::settings::Config;
+use crate::daemon::operators::admin_callers;
+use crate::daemon::settings;
+use crate::daemon::steps::known_steps;
+
+/// The `renewal.put_back_within` that `init` writes.
+const USUAL_DEADLINE: Duration = Duration::from_secs(90);
+
+/// Warns of settings that don't protect servers as the site may expect.
+pub(super) fn warn(config: &Config, rules: Option<&Rules>, faults: &mut Faults) {
+    protection(config, faults);
+    if let Some(rules) = rules {
+        replies(config, rules, faults);
+    }
+    way_back(config, faults);
+    deadline(config, faults);
+    shared_steps(config, faults);
+    if config.renewal.enabled {
+        steps_at_renewal(config, faults);
+    }
+}
+
+/// One line for each feature that a site with a helper could still turn on.
+pub(super) fn next_steps(config: &Config, faults: &Faults) -> Vec<String> {
+    if config.rules.is_some() {
+        return Vec::new();
+    }
+
+    let mut lines = Vec::new();
+    if config.fleet.is_none() {
+        lines.push(format!(
+            "to confirm that servers come back after provisioning, add `{}`",
+            fleet_line(config)
+        ));
+    }
+
+    let features = config.cycle.features;
+    if (features.pki || features.ed25519) && !faults.is_set("renewal.enabled") {
+        let jwt = if features.jwt { "" } else { "`jwt: true` under `features`, `jwt_verify_cert: FILE`, " };
+        let fleet = if config.fleet.is_some() { "" } else { "`fleet`, " };
+        lines.push(format!(
+            "to renew server credentials, add {fleet}{jwt}`renewal: {{enabled: true}}`, and make the helper return \
+             the policy that `helper test` prints"
+        ));
+    }
+
+    if !faults.is_set("helper_dry_run") {
+        let line = "to detect configuration drift with `diff`, add `helper_dry_run: true`, provided that the helper \
+                    has no side effects when its input contains `\"dry_run\": true`";
+        lines.push(line.to_owned());
+    }
+    lines
+}
+
+fn fleet_line(config: &Config) -> String {
+    let login = match config.security {
+        Security::Choria { .. } => {
+            "token_file: /etc/quartermaster/fleet.jwt, seed_file: /etc/quartermaster/fleet.seed, "
+        }
+        Security::File { .. } | Security::Insecure => "",
+    };
+    format!("fleet: {{{login}collectives: [{}]}}", config.default_collective())
+}
+
+/// Warns if staging, which pauses provisioning when servers don't come up, has no login to ping them.
+fn protection(config: &Config, faults: &mut Faults) {
+    if config.staging.enabled && config.fleet.is_none() {
+        let what = "this section is not set, so Quartermaster cannot confirm that servers restart, detect duplicate \
+                    identities, or pause provisioning when servers do not come back";
+        faults.warning("fleet", what, "add a `fleet` section, see docs/switching.md");
+    }
+}
+
+/// Warns of policies that don't do what they seem to, and of replies after which a server can't be renewed.
+fn replies(config: &Config, rules: &Rules, faults: &mut Faults) {
+    let network = settings::network(config);
+    let admins = admin_callers(config);
+    let mut reported = BTreeSet::new();
+
+    for (rule, reply) in rules.known_replies() {
+        if let Some(problem) = network.outside_collectives(&reply) {
+            faults.warning(
+                "rules",
+                format!("{rule}: {problem}"),
+                "add `${fleet.collective}` to `collectives`",
+            );
+        } else if let Some(obstacle) = network.renewal_obstacle(&reply).filter(|_| config.renewal.enabled) {
+            let help = "correct the rule; until then, running servers that match it are not reprovisioned";
+            faults.warning("rules", format!("{rule}: {obstacle}"), help);
+        }
+        if let Some(warning) =
+            network.destination_warning(&reply).filter(|warning| reported.insert(warning.clone()))
+        {
+            faults.warning("rules", format!("{rule}: {warning}"), "see docs/networks.md");
+        }
+
+        // A mistake in a policy is the likely reason why it admits no admin.
+        let mut findings = policy_findings(&reply);
+        if findings.is_empty() {
+            findings.extend(locked_out_admins(&reply, &admins));
+        }
+        for finding in findings.into_iter().filter(|finding| reported.insert(finding.clone())) {
+            faults.warning("rules", format!("{rule}: {finding}"), "see docs/policies.md");
+        }
+    }
+}
+
+/// Warns of what would keep a server from being put back.
+fn way_back(config: &Config, faults: &mut Faults) {
+    let renewal = &config.renewal;
+    let signs = config.cycle.features.ed25519 || config.vault.certificates.is_some();
+    let can_put_back = config.fleet.is_some() && signs;
+
+    if renewal.put_back && faults.is_set("renewal.put_back") && !can_put_back {
+        let what =
+            "rollback has no effect unless Quartermaster can reprovision servers and sign their credentials";
+        faults.warning("renewal.put_back", what, "add `fleet`, and `certificates` or `features.ed25519`");
+    }
+    if renewal.window.is_some() && !config.renewal.enabled && faults.is_set("renewal.enabled") {
+        faults.warning(
+            "renewal.window",
+            "the window has no effect, because automatic renewal is disabled and manual requests ignore the window",
+            "set `renewal.enabled: true`",
+        );
+    }
+}
+
+/// Without a deadline, warns of each step that can keep a called server out of service for long.
+fn deadline(config: &Config, faults: &mut Faults) {
+    let renewal = &config.renewal;
+    if renewal.put_back_within.is_some() && !renewal.put_back {
+        faults.warning(
+            "renewal.put_back_within",
+            "this deadline has no effect, because rollback is not enabled",
+            "set `renewal.put_back: true`",
+        );
+    }
+
+    // With `never`, the site has decided to wait.
+    let has_decided = renewal.put_back && faults.is_set("renewal.put_back_within");
+    if has_decided || !renewal.enabled {
+        return;
+    }
+
+    for step in config.steps.all() {
+        let how_long = match longest_time(config, step) {
+            Some(time) if time <= USUAL_DEADLINE => continue,
+            Some(time) => format!("for {}", rounded(time)),
+            None => "indefinitely".to_owned(),
+        };
+        let what =
+            format!("during renewal, the step {:?} can keep a server out of service {how_long}", step.name);
+        let help = "lower the step's `timeout`, or set `put_back_within: 90s` under `renewal`, with rollback enabled";
+        faults.warning(&step.path, what, help);
+    }
+}
+
+/// How long all attempts of a step may take. `None` if they have no timeout.
+fn longest_time(config: &Config, step: &StepConfig) -> Option<Duration> {
+    let of_provider = || {
+        let provider = config.providers.get(&step.provider)?;
+        let action = provider.probed.as_ref().and_then(|schema| schema.actions.get(&step.action));
+        action.and_then(|action| action.timeout).or(provider.timeouts.execute)
+    };
+
+    let timeout = if step.timeout.is_zero() { of_provider()? } else { step.timeout };
+    (!timeout.is_zero()).then(|| timeout.saturating_mul(step.tries))
+}
+
+fn shared_steps(config: &Config, faults: &mut Faults) {
+    if config.staging.shared && config.facts_secrets.is_empty() && config.steps.all().any(|step| step.once) {
+        let what = "this key is not set, so instances don't share which `once` steps have run: another instance may \
+                    repeat a completed step, and can't run an outstanding step";
+        faults.warning(
+            "facts_key_file",
+            what,
+            "give all instances the same key file, see docs/diff.md#stored-facts",
+        );
+    }
+}
+
+/// Warns of steps that would fail at a renewal.
+fn steps_at_renewal(config: &Config, faults: &mut Faults) {
+    // A step with an error fails for new servers too.
+    if !faults.may_start() {
+        return;
+    }
+    for failing in failing_at_renewal(&known_steps(config), unknown_roots(*config.cycle.features)) {
+        let Some(step) = config.steps.all().find(|step| step.name == failing.name) else { continue };
+        let when =
+            if failing.is_certain { "each renewal" } else { "any renewal where its condition is true" };
+        let what =
+            format!("this step fails at {when}, because renewal skips `once` steps: {}", failing.problem);
+        faults.warning(&step.path, what, "add `once: true` to this step too, or wrap the reference in `try`");
+    }
+}

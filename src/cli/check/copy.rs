@@ -1,0 +1,57 @@
+//! Chooses which configuration `check` looks at when it runs in the folder of `init`.
+//!
+//! `site install` copies the provisioner's files from that folder to the place where the service uses them,
+//! so a machine can have two versions of them. The notes here tell the operator which one is meant.
+
+use std::path::Path;
+
+use quartermaster_common::cli::out::say;
+
+use crate::config::{INITIALISED_FILE, PACKAGED_FILE};
+use crate::site::install::destination;
+
+/// Whether `check` is to check this configuration of `init`, and not the service's. Says which, if there are
+/// two.
+pub(super) fn is_checked_here(file: &Path) -> bool {
+    let packaged = Path::new(PACKAGED_FILE);
+    // The paths in its choria.cfg tell which folder the files are made for. `None` if it is their own.
+    let made_for = file.parent().and_then(destination);
+    let is_made_for_service = made_for.as_deref() == packaged.parent();
+
+    if !is_made_for_service {
+        note_destination(file);
+
+        // An error is no proof of absence: perhaps only the service can look into its folder.
+        let may_have_service = !matches!(packaged.try_exists(), Ok(false));
+        if may_have_service {
+            say(&format!(
+                "note: checking {INITIALISED_FILE}; to check the service's {PACKAGED_FILE}, run this command \
+                 in another directory\n"
+            ));
+        }
+        return true;
+    }
+
+    say(&format!(
+        "note: checking {PACKAGED_FILE}, which the service uses; `quartermaster site install` copies provisioner/ there\n"
+    ));
+    // An instance has run in this folder, and what it has learnt about servers is still in this database.
+    if file.with_file_name("state/journal.redb").exists() {
+        say(
+            "note: the service does not have the server records and host key bindings in provisioner/state; \
+             `quartermaster site install` moves them to the service\n",
+        );
+    }
+    false
+}
+
+/// Says so if this configuration of `init` is made for another folder.
+pub(crate) fn note_destination(file: &Path) {
+    if let Some(home) = file.parent().and_then(destination) {
+        say(&format!(
+            "note: using {INITIALISED_FILE}, which was generated for {}; the files there may differ. If this \
+             directory has moved, run `quartermaster site apply`\n",
+            home.display()
+        ));
+    }
+}

@@ -1,0 +1,457 @@
+//! Sends requests over NATS to instances, and collects their replies.
+//!
+//! The number of instances is not known in advance. So a request to all of them is sent together with a ping,
+//! and ends when everybody who answered the ping has replied and nothing more arrives. With the login of an
+//! admin or reader, requests and replies are encrypted with that operator's key.
+//!
+//! Only one instance calls servers back, so only its reply to `reprovision` has a plan.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::{Message, StatusCode};
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use quartermaster_actors::broker::BrokerClient;
+use quartermaster_common::exit::Exit;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::args::AccessArgs;
+use crate::api::{
+    AmbiguousName, HOSTS_PER_MESSAGE, RequestFields, Spellings, named_servers, selects_all_spellings,
+};
+use crate::config::settings::Config;
+use crate::daemon::network::NetworkAccess;
+use crate::daemon::operators::{OperatorKey, REPLIES};
+use crate::daemon::responder::{ErrorBody, ErrorReply};
+use crate::daemon::{ControlClient, Route};
+
+/// Without a new reply for this long, and with a reply from every known instance, the request is complete. A
+/// long timeout extends it, for instances that are too slow to become known in this time.
+const QUIET: Duration = Duration::from_millis(300);
+/// The quiet time is at least the timeout divided by this.
+const QUIET_DIVISOR: u32 = 20;
+/// How many servers of each instance `hosts` lists without `--limit`.
+const DEFAULT_HOSTS: u64 = 100;
+/// Maximum number of replies, far above any real number of instances.
+const MAX_REPLIES: usize = 1000;
+/// The error code of a reply that this program can't read.
+const UNREADABLE: &str = "unreadable_reply";
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct InstanceReply {
+    pub instance: String,
+    /// The response, or the error reported by the instance.
+    pub body: Result<Value, ErrorBody>,
+}
+
+impl InstanceReply {
+    /// The error for a reply that this program can't read.
+    pub(crate) fn unreadable(instance: &str, why: impl std::fmt::Display) -> Self {
+        let message = format!(
+            "the instance's reply cannot be parsed: {why}; use the same version of `quartermaster` \
+             as the instance"
+        );
+        let error = ErrorBody { code: UNREADABLE.to_owned(), status: 502, message, at: None };
+        Self { instance: instance.to_owned(), body: Err(error) }
+    }
+
+    pub(crate) fn is_unreadable(&self) -> bool {
+        self.body.as_ref().is_err_and(|error| error.code == UNREADABLE)
+    }
+
+    /// True if the instance has left a `reprovision` to the one that calls servers back.
+    fn is_without_plan(&self) -> bool {
+        self.body.as_ref().is_ok_and(|body| !body.get("reprovision").is_some_and(Value::is_object))
+    }
+
+    /// True if the instance doesn't know the requested host.
+    pub(crate) fn is_unknown_host(&self) -> bool {
+        self.body.as_ref().is_err_and(|error| error.code == "unknown_host")
+    }
+}
+
+/// The replies of all instances, sorted by instance.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct InstanceReplies {
+    pub replies: Vec<InstanceReply>,
+    /// Instances that responded to the ping but not to the request.
+    pub silent: Vec<String>,
+    /// False if the request went to one instance.
+    pub asked_all: bool,
+}
+
+impl InstanceReplies {
+    /// True if all known instances replied without an error, and none would lose the change at a restart.
+    pub(crate) fn is_success(&self) -> bool {
+        let is_lasting = |body: &Value| body.get("unsaved") != Some(&Value::Bool(true));
+        self.silent.is_empty() && self.replies.iter().all(|reply| reply.body.as_ref().is_ok_and(is_lasting))
+    }
+
+    pub(crate) fn exit(&self) -> Exit {
+        if self.is_success() { Exit::Success } else { Exit::Failure }
+    }
+
+    /// Adds an error if every instance has left a `reprovision` to another one, as they do during a failover.
+    pub(super) fn require_reprovision_plan(&mut self) {
+        let is_left_to_others = self.replies.iter().all(InstanceReply::is_without_plan);
+        if !is_left_to_others || !self.is_success() {
+            return;
+        }
+        let Some(first) = self.replies.first() else { return };
+
+        let message = "the request was not accepted, because the instance that reprovisions servers did not \
+            respond. Run the command again without --instance; if that instance has failed, another one takes \
+            over in about a minute";
+        let error =
+            ErrorBody { code: "not_now".to_owned(), status: 409, message: message.to_owned(), at: None };
+        self.replies.push(InstanceReply { instance: first.instance.clone(), body: Err(error) });
+    }
+
+    /// The responses of all instances that did not report an error.
+    pub(crate) fn bodies(&self) -> impl Iterator<Item = &Value> {
+        self.replies.iter().filter_map(|reply| reply.body.as_ref().ok())
+    }
+}
+
+/// Why a request got no reply.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum AskFault {
+    /// No instance is listening, or none replied in time.
+    #[error("no instance responded: {0}")]
+    Nobody(&'static str),
+    /// The connection to the broker failed.
+    #[error("could not send the request to the broker: {0}")]
+    Broker(String),
+}
+
+impl From<async_nats::Error> for AskFault {
+    fn from(error: async_nats::Error) -> Self {
+        Self::Broker(quartermaster_common::text::chain(error.as_ref()))
+    }
+}
+
+/// A connection to running instances.
+pub(crate) struct Instances<'a> {
+    pub access: &'a AccessArgs,
+    /// The configuration whose login is used, if it is that of an instance.
+    pub config: Option<Arc<Config>>,
+    /// The prefix of the subjects of requests.
+    prefix: String,
+    /// Set for an admin or reader with a login of their own.
+    key: Option<OperatorKey>,
+    pub client: ControlClient,
+}
+
+impl<'a> Instances<'a> {
+    /// Connects. Requires a running actix system. The error is a message for users.
+    pub(crate) async fn connect(
+        access: &'a AccessArgs,
+        route: &Route,
+        prefix: String,
+    ) -> Result<Self, String> {
+        Self::connect_over(&NetworkAccess::real(), access, route, prefix).await
+    }
+
+    pub(crate) async fn connect_over(
+        network: &NetworkAccess,
+        access: &'a AccessArgs,
+        route: &Route,
+        prefix: String,
+    ) -> Result<Self, String> {
+        let (config, key) = match route {
+            Route::Instance(config) => match &config.control.operator_key {
+                // An operator's file has only a login, and none of an instance's settings.
+                Some(file) => (None, Some(OperatorKey::read(file)?)),
+                None => (Some(Arc::clone(config)), None),
+            },
+            Route::Server(_) => (None, None),
+        };
+
+        let client = ControlClient::open(route, network, access.timeout).await?;
+        Ok(Self { access, config, prefix, key, client })
+    }
+
+    /// Sends one message, and returns the subscription to its replies.
+    async fn send(
+        &self,
+        client: &dyn BrokerClient,
+        instance: Option<&str>,
+        verb: &str,
+        fields: RequestFields,
+    ) -> Result<BoxStream<'static, Message>, AskFault> {
+        let subject = match instance {
+            Some(instance) => format!("{}.{verb}.{instance}", self.prefix),
+            None => format!("{}.{verb}", self.prefix),
+        };
+
+        let (inbox, body) = match &self.key {
+            Some(key) => {
+                let inbox = format!("{REPLIES}.{}", uuid::Uuid::new_v4().simple());
+                let sealed = key.seal_request(&inbox, verb, instance, fields);
+                let body = sealed
+                    .ok_or_else(|| AskFault::Broker("the request could not be encrypted".to_owned()))?;
+                (inbox, body)
+            }
+            None => (client.new_inbox(), Value::from(fields).to_string().into_bytes()),
+        };
+
+        let replies = client.subscribe(inbox.clone()).await?;
+        client.publish_with_reply(subject, inbox, body.into()).await?;
+        Ok(replies)
+    }
+
+    /// Decrypts and parses a reply. `None` if the operator's key doesn't open it: anybody could have sent
+    /// that.
+    fn open(&self, message: &Message) -> Option<Result<InstanceReply, String>> {
+        if let Some(key) = &self.key {
+            let (body, is_error) = key.open_reply(&message.subject, &message.payload)?;
+            return Some(read(&body, is_error));
+        }
+
+        let is_error =
+            message.headers.as_ref().is_some_and(|headers| headers.get("Nats-Service-Error").is_some());
+        Some(read(&message.payload, is_error))
+    }
+
+    /// Sends a request to the instances that the options select. If one of them knows a host, the others'
+    /// `unknown_host` errors are removed.
+    pub(crate) async fn ask(
+        &self,
+        verb: &'static str,
+        fields: RequestFields,
+    ) -> Result<InstanceReplies, AskFault> {
+        let mut replies =
+            self.request(self.access.instance.as_deref(), verb, fields, self.access.timeout).await?;
+
+        let has_response = replies.bodies().next().is_some();
+        if has_response {
+            replies.replies.retain(|reply| !reply.is_unknown_host());
+        }
+        Ok(replies)
+    }
+
+    /// Replaces the servers' names in a request by the spellings that the instances know.
+    pub(crate) async fn resolve_names(
+        &self,
+        verb: &str,
+        fields: &mut RequestFields,
+    ) -> Result<(), AmbiguousName> {
+        let mut spellings = Spellings::default();
+        let instance = self.access.instance.as_deref();
+        let needs_all = selects_all_spellings(verb, fields);
+
+        for request in Spellings::requests(&named_servers(verb, fields)) {
+            let names = named_servers(verb, &request);
+            let has_all = |reply: &InstanceReply| {
+                match &reply.body {
+                    Ok(response) => spellings.add_response(response),
+                    Err(_) => spellings.is_incomplete = true,
+                }
+                !needs_all && spellings.has_all(&names)
+            };
+
+            let replies = self.request_until(instance, "hosts", request, self.access.timeout, has_all).await;
+            // The names stay as they are, and the request itself reports why no instance can be reached.
+            let Ok(replies) = replies else { return Ok(()) };
+            spellings.is_incomplete |= !replies.silent.is_empty() && !spellings.has_all(&names);
+        }
+        spellings.apply(verb, fields)
+    }
+
+    /// Asks one instance, which may need `extra` time. The error is a message for users.
+    pub(crate) async fn ask_one<T: DeserializeOwned>(
+        &self,
+        instance: &str,
+        verb: &str,
+        fields: &RequestFields,
+        extra: Duration,
+    ) -> Result<T, String> {
+        let failed =
+            |why: String| quartermaster_common::telemetry::plain_text(&format!("{instance}: {why}"), false);
+        let replies = self.request(Some(instance), verb, fields.clone(), self.access.timeout + extra).await;
+        let reply = replies.map_err(|fault| failed(fault.to_string()))?.replies.pop();
+
+        let body = reply.ok_or_else(|| failed("the instance did not respond".to_owned()))?.body;
+        let body = body.map_err(|error| failed(error.message))?;
+        serde_json::from_value(body)
+            .map_err(|error| failed(format!("the instance's reply cannot be parsed: {error}")))
+    }
+
+    /// Sends a request to one instance, or to all, and collects the replies. A request to all instances is
+    /// accompanied by a ping, which shows which instances exist. So slow instances are waited for, and those
+    /// that don't reply are reported.
+    pub(super) async fn request(
+        &self,
+        instance: Option<&str>,
+        verb: &str,
+        fields: RequestFields,
+        timeout: Duration,
+    ) -> Result<InstanceReplies, AskFault> {
+        self.request_until(instance, verb, fields, timeout, |_| false).await
+    }
+
+    /// Like [`Self::request`], but passes each reply to `is_enough`, and ends as soon as that returns true.
+    async fn request_until(
+        &self,
+        instance: Option<&str>,
+        verb: &str,
+        fields: RequestFields,
+        timeout: Duration,
+        mut is_enough: impl FnMut(&InstanceReply) -> bool,
+    ) -> Result<InstanceReplies, AskFault> {
+        let disconnected = || AskFault::Broker("the connection was lost".to_owned());
+        let client = self.client.client().ok_or_else(disconnected)?;
+        let needs_plan = needs_plan(verb, &fields);
+
+        let mut messages = self.send(client.as_ref(), instance, verb, fields).await?;
+        let mut pings = futures::stream::empty().boxed();
+        if instance.is_none() && verb != "ping" {
+            pings = self.send(client.as_ref(), None, "ping", RequestFields::new()).await?;
+        }
+        client.flush().await?;
+
+        let deadline = Instant::now() + timeout;
+        let quiet = QUIET.max(self.access.timeout / QUIET_DIVISOR);
+        let mut last_heard = Instant::now();
+        let mut replies: Vec<InstanceReply> = Vec::new();
+        let mut present: BTreeSet<String> = BTreeSet::new();
+        let mut why_nobody = "the request timed out";
+
+        loop {
+            let all_known_replied = present.iter().all(|name| has_replied(&replies, name));
+            // The instance that makes the plan may be too slow even for the ping.
+            let awaits_plan = needs_plan && replies.iter().all(InstanceReply::is_without_plan);
+            let is_complete = !replies.is_empty() && all_known_replied && !awaits_plan;
+            let until = if is_complete { deadline.min(last_heard + quiet) } else { deadline };
+
+            tokio::select! {
+                () = tokio::time::sleep_until(until) => break,
+                Some(message) = messages.next() => {
+                    if message.status == Some(StatusCode::NO_RESPONDERS) {
+                        return Err(AskFault::Nobody("no instance is running with this subject prefix or instance name"));
+                    }
+                    let Some(reply) = self.open(&message) else {
+                        why_nobody = "your control.key was not accepted, because your access was removed or \
+                            operators.json on the instances is outdated";
+                        continue;
+                    };
+                    replies.push(reply.unwrap_or_else(|why| {
+                        InstanceReply::unreadable(instance.unwrap_or("unknown instance"), why)
+                    }));
+                    if replies.last().is_some_and(&mut is_enough) {
+                        break;
+                    }
+                }
+                Some(message) = pings.next() => {
+                    if let Some(Ok(reply)) = self.open(&message) {
+                        present.insert(reply.instance);
+                    }
+                }
+                else => return Err(disconnected()),
+            }
+            last_heard = Instant::now();
+
+            // A request to one instance has one reply.
+            if (instance.is_some() && !replies.is_empty()) || replies.len() >= MAX_REPLIES {
+                break;
+            }
+        }
+
+        replies.sort_by(|a, b| a.instance.cmp(&b.instance));
+        let silent: Vec<_> = present.into_iter().filter(|name| !has_replied(&replies, name)).collect();
+        if replies.is_empty() && silent.is_empty() {
+            return Err(AskFault::Nobody(why_nobody));
+        }
+        Ok(InstanceReplies { replies, silent, asked_all: instance.is_none() })
+    }
+
+    /// Lists the hosts of every instance, page by page.
+    pub(crate) async fn hosts(&self, mut fields: RequestFields) -> Result<InstanceReplies, AskFault> {
+        let wanted = match fields.get("most").and_then(Value::as_u64).unwrap_or(DEFAULT_HOSTS) {
+            0 => usize::MAX,
+            limit => usize::try_from(limit).unwrap_or(usize::MAX),
+        };
+        fields.insert("most".to_owned(), wanted.min(HOSTS_PER_MESSAGE).into());
+        let mut replies = self.ask("hosts", fields.clone()).await?;
+
+        // If a later page fails, the hosts so far are kept, and the failure is reported beside them.
+        let mut errors = Vec::new();
+        for reply in &mut replies.replies {
+            let Ok(body) = &mut reply.body else { continue };
+
+            while let Some(request) = next_page_request(&fields, body, wanted) {
+                let answer = self.request(Some(&reply.instance), "hosts", request, self.access.timeout).await;
+                match answer.ok().and_then(|answer| answer.replies.into_iter().next()) {
+                    Some(InstanceReply { body: Ok(page), .. }) => append_page(body, page),
+                    Some(error) => {
+                        errors.push(error);
+                        break;
+                    }
+                    None => {
+                        replies.silent.push(reply.instance.clone());
+                        break;
+                    }
+                }
+            }
+        }
+
+        replies.replies.extend(errors);
+        Ok(replies)
+    }
+}
+
+/// Whether one of the instances must answer this request with a plan for calling servers back.
+pub(super) fn needs_plan(verb: &str, fields: &RequestFields) -> bool {
+    verb == "reprovision" && fields.get("cancel") != Some(&Value::Bool(true))
+}
+
+/// The request for the hosts that follow those in `body`. `None` if there are no more, or it has enough.
+fn next_page_request(fields: &RequestFields, body: &Value, wanted: usize) -> Option<RequestFields> {
+    let remaining = wanted.saturating_sub(listed(body).len());
+    let cursor = body.get("next")?;
+    if cursor.is_null() || remaining == 0 {
+        return None;
+    }
+
+    let mut request = fields.clone();
+    request.insert("after".to_owned(), cursor.clone());
+    request.insert("most".to_owned(), remaining.min(HOSTS_PER_MESSAGE).into());
+    Some(request)
+}
+
+/// Adds the hosts of `page` to `body`. All other members, such as the cursor, become those of `page`.
+fn append_page(body: &mut Value, mut page: Value) {
+    let hosts = [listed(body), listed(&page)].concat();
+    if let Some(members) = page.as_object_mut() {
+        members.insert("hosts".to_owned(), hosts.into());
+    }
+    *body = page;
+}
+
+/// The hosts in a response to `hosts`.
+fn listed(page: &Value) -> &[Value] {
+    page.get("hosts").and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
+}
+
+pub(super) fn has_replied(replies: &[InstanceReply], instance: &str) -> bool {
+    replies.iter().any(|reply| reply.instance == instance)
+}
+
+/// Parses a reply. The error says why it is not a reply of an instance.
+fn read(payload: &[u8], is_error: bool) -> Result<InstanceReply, String> {
+    let body: Value = serde_json::from_slice(payload).map_err(|error| format!("invalid JSON: {error}"))?;
+    let instance =
+        body.get("instance").and_then(Value::as_str).ok_or("the field `instance` is missing")?.to_owned();
+
+    if !is_error {
+        return Ok(InstanceReply { instance, body: Ok(body) });
+    }
+    Ok(match serde_json::from_value::<ErrorReply>(body) {
+        Ok(reply) => InstanceReply { instance, body: Err(reply.error) },
+        Err(error) => InstanceReply::unreadable(&instance, error),
+    })
+}

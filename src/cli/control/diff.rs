@@ -1,0 +1,363 @@
+//! `quartermaster diff`: shows what would change if the servers were provisioned again.
+//!
+//! It collects the rehearsals of all servers from the instances, page by page, and groups equal results.
+//!
+//! Other rules or another helper are tried in this process, with the encrypted facts from the instance. Rules
+//! can copy secrets into what is shown, so only somebody who has the site's keys may run them.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::path::PathBuf;
+
+use quartermaster_actors::model::{Rehearsal, RehearsalGroup, RehearsalResult, policy_warnings};
+use quartermaster_actors::preflight::{RehearsalCase, RehearsalPort as _};
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::exit::Exit;
+use quartermaster_common::fold::fold_for_stdout;
+use quartermaster_common::telemetry::plain_text;
+use quartermaster_proto::choria::Identity;
+use serde_json::json;
+
+use super::ask::Instances;
+use super::candidate::Candidate;
+use super::{AccessArgs, show};
+use crate::api::{
+    DiffPage, Finding, FindingKind, FindingLevel, RequestFields, SINCE_MS, SLOW_PAGE_WITHIN, SnapshotsPage,
+    servers,
+};
+use crate::config::initialised_file;
+use crate::daemon::rehearsal::candidate_rehearser;
+use crate::machine::SystemContext;
+use crate::site::install::not_installed;
+
+/// Number of servers that the text names in each group.
+const NAMED: usize = 3;
+/// The width of the column with the result and the number of servers.
+const INDENT: usize = 17;
+/// How many servers are rehearsed at once with a candidate.
+const BATCH_SIZE: usize = 1024;
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct DiffArgs {
+    /// Preview these rules instead of the active ones
+    #[arg(long, value_name = "FILE", conflicts_with = "server")]
+    rules: Option<PathBuf>,
+    /// Preview this lookup table instead of the one in `lookup.file`
+    #[arg(long, value_name = "FILE", conflicts_with = "server")]
+    table: Option<PathBuf>,
+    /// Preview this helper command instead of the active one, in the same wrapper; needs `helper_dry_run`
+    #[arg(long, value_name = "COMMAND", conflicts_with_all = ["server", "rules", "table"])]
+    helper: Option<String>,
+    /// Exit with 1 if a server is outdated or would fail, none can be compared, or changed files are not loaded
+    #[arg(long)]
+    exit_code: bool,
+}
+
+#[derive(Default)]
+struct FleetDiff {
+    /// The rehearsal of each server, by its name.
+    found: BTreeMap<String, Rehearsal>,
+    /// The instances that are asked.
+    instances: Vec<String>,
+    /// The requested names that match no server of any of them.
+    missing: Vec<String>,
+    warnings: Vec<String>,
+    /// Why the files of any instance say something else than it does.
+    unapplied: Vec<String>,
+    /// When the comparison began, if all instances can use its results.
+    since_ms: Option<i64>,
+}
+
+/// Runs the command. The error is a message for users.
+pub(super) async fn run(
+    args: &DiffArgs,
+    fields: &RequestFields,
+    instances: &Instances<'_>,
+    system: &SystemContext<'_>,
+    out: &mut Out,
+) -> Result<Exit, String> {
+    let candidate = candidate(args, instances, system)?;
+    let has_candidate = candidate.is_some();
+    let compared = FleetDiff::compare(candidate.as_ref(), fields, instances).await;
+    if let Some(candidate) = candidate {
+        candidate.close().await;
+    }
+    let mut diff = compared?;
+
+    let groups = RehearsalGroup::collect(diff.found.iter().map(|(name, found)| (&**name, found)), usize::MAX);
+    diff.warnings.extend(policy_warnings(diff.found.iter().map(|(name, found)| (&**name, found))));
+    let has_findings = diff.found.values().any(|found| found.would_fail() || found.is_outdated());
+    let is_all_unknown =
+        !diff.found.is_empty() && diff.found.values().all(|found| found.result == RehearsalResult::Unknown);
+    if is_all_unknown {
+        diff.warnings.push("no server could be compared".to_owned());
+    }
+
+    // A candidate is compared on purpose before it is put in place.
+    let unapplied = if has_candidate { Vec::new() } else { diff.take_unapplied(instances, system) };
+    let is_unapplied = !unapplied.is_empty();
+    for why in unapplied {
+        diff.warnings.retain(|warning| *warning != why);
+        diff.warnings.push(why);
+    }
+
+    let fails_check = args.exit_code && (has_findings || is_all_unknown || is_unapplied);
+    let is_ok = diff.missing.is_empty();
+
+    if instances.access.json {
+        let FleetDiff { instances, missing, warnings, .. } = diff;
+        let output = json!({
+            "ok": is_ok,
+            "instances": instances,
+            "groups": groups,
+            "missing": missing,
+            "warnings": warnings,
+        });
+        out.escaped(&format!("{output}\n"));
+    } else {
+        out.text(&fold_for_stdout(&text(&groups, is_unapplied)));
+        diff.print_remarks();
+    }
+
+    Ok(if is_ok && !fails_check { Exit::Success } else { Exit::Failure })
+}
+
+/// Compares all servers for `reprovision --outdated`, and tells that request to use the results. Whatever keeps the
+/// instances from comparing is left to them to report.
+pub(super) async fn prepare_reprovision(
+    fields: &mut RequestFields,
+    instances: &Instances<'_>,
+    system: &SystemContext<'_>,
+) -> Result<(), String> {
+    let everything = RequestFields::new();
+    let Ok(mut diff) = FleetDiff::begin(&everything, instances).await else { return Ok(()) };
+    if let Some(why) = diff.take_unapplied(instances, system).first() {
+        return Err(format!("unable to determine which servers are outdated: {why}"));
+    }
+
+    for instance in diff.instances.clone() {
+        diff.fetch(&instance, &everything, instances).await?;
+    }
+    fields.extend(diff.since_ms.map(|since| (SINCE_MS.to_owned(), since.into())));
+    Ok(())
+}
+
+/// What is to be said if this command runs in the folder of a site whose files are newer than the installed ones.
+pub(super) fn uninstalled(access: &AccessArgs, system: &SystemContext<'_>) -> Option<Finding> {
+    if access.config.is_some() || access.server.is_some() {
+        return None;
+    }
+
+    let file = initialised_file(system)?;
+    let name = not_installed(file.parent()?)?;
+    let summary = format!("provisioner/{name} has changed, but is not installed yet");
+    Some(
+        Finding::new(FindingLevel::Unproven, FindingKind::Outdated, summary)
+            .remedy("quartermaster site install"),
+    )
+}
+
+/// Loads what `--rules`, `--table` or `--helper` name. `None` without these options.
+fn candidate(
+    args: &DiffArgs,
+    instances: &Instances<'_>,
+    system: &SystemContext<'_>,
+) -> Result<Option<Candidate>, String> {
+    let config = instances.config.clone();
+    match (&args.helper, args.rules.as_deref(), args.table.as_deref()) {
+        (Some(command), ..) => Candidate::helper(config, command, system).map(Some),
+        (None, None, None) => Ok(None),
+        (None, rules, table) => Candidate::rules(config, rules, table, system).map(Some),
+    }
+}
+
+impl FleetDiff {
+    async fn compare(
+        candidate: Option<&Candidate>,
+        fields: &RequestFields,
+        instances: &Instances<'_>,
+    ) -> Result<Self, String> {
+        let mut diff = Self::begin(fields, instances).await?;
+        for instance in diff.instances.clone() {
+            match candidate {
+                Some(candidate) => diff.try_candidate(candidate, &instance, fields, instances).await?,
+                None => diff.fetch(&instance, fields, instances).await?,
+            }
+        }
+
+        let hint = candidate.and_then(|candidate| candidate.provider_hint(diff.found.values()));
+        diff.warnings.extend(hint.map(str::to_owned));
+        Ok(diff)
+    }
+
+    /// Finds out whom to ask. If the instances (the running daemons) share what they know about servers, one
+    /// is enough, preferably the one that would provision them again (`is_responsible`). If each knows only
+    /// its own servers (`is_partial`), all must answer.
+    async fn begin(fields: &RequestFields, instances: &Instances<'_>) -> Result<Self, String> {
+        let mut fields = fields.clone();
+        // An empty page is enough to learn that.
+        fields.insert("most".to_owned(), 0.into());
+        let replies = instances.ask("diff", fields).await.map_err(|fault| fault.to_string())?;
+
+        let mut pages: Vec<DiffPage> = show::readable(&replies).collect();
+        let needs_all = pages.iter().any(|page| page.is_partial);
+        if pages.is_empty() || (needs_all && !replies.is_success()) {
+            return Err(format!("the servers cannot be compared:\n{}", show::problems(&replies).join("\n")));
+        }
+
+        let unapplied = pages.iter().flat_map(|page| page.unapplied.clone()).collect();
+        pages.sort_by_key(|page| !page.is_responsible);
+        let since_ms = pages.first().and_then(|page| page.since_ms);
+        if !needs_all {
+            pages.truncate(1);
+        }
+
+        // A name is only missing if no instance knows it.
+        let mut missing = pages.first().map(|page| page.missing.clone()).unwrap_or_default();
+        missing.retain(|name| pages.iter().all(|page| page.missing.contains(name)));
+        Ok(Self {
+            missing,
+            unapplied,
+            since_ms,
+            instances: pages.iter().map(|page| page.instance.clone()).collect(),
+            warnings: pages.into_iter().flat_map(|page| page.warnings).collect(),
+            ..Self::default()
+        })
+    }
+
+    /// Why the servers may differ from what the files say, although they have what the instances give.
+    fn take_unapplied(&mut self, instances: &Instances<'_>, system: &SystemContext<'_>) -> Vec<String> {
+        let mut unapplied = std::mem::take(&mut self.unapplied);
+        let local = uninstalled(instances.access, system);
+        unapplied.extend(local.map(|finding| format!("{}: run `{}`", finding.text, finding.remedy)));
+        unapplied
+    }
+
+    /// Adds the rehearsals that this instance makes with the rules or the helper in use.
+    async fn fetch(
+        &mut self,
+        instance: &str,
+        fields: &RequestFields,
+        instances: &Instances<'_>,
+    ) -> Result<(), String> {
+        let mut fields = fields.clone();
+        loop {
+            let page: DiffPage = instances.ask_one(instance, "diff", &fields, SLOW_PAGE_WITHIN).await?;
+            for group in page.groups {
+                self.found.extend(group.names.into_iter().map(|name| (name, group.rehearsal.clone())));
+            }
+            for warning in page.warnings {
+                if !self.warnings.contains(&warning) {
+                    self.warnings.push(warning);
+                }
+            }
+
+            let Some(next) = page.next else { return Ok(()) };
+            fields.insert("after".to_owned(), next.into());
+        }
+    }
+
+    /// Fetches the encrypted facts of this instance's servers, and rehearses them here.
+    async fn try_candidate(
+        &mut self,
+        candidate: &Candidate,
+        instance: &str,
+        fields: &RequestFields,
+        instances: &Instances<'_>,
+    ) -> Result<(), String> {
+        let mut fields = fields.clone();
+        let mut cases = Vec::new();
+        // Rules can also read a name's binding: the key and the labels of the machine that owns the name.
+        let mut bindings = BTreeMap::new();
+        let state_dir = loop {
+            let page: SnapshotsPage =
+                instances.ask_one(instance, "snapshots", &fields, std::time::Duration::ZERO).await?;
+            for host in page.hosts {
+                bindings.insert(host.name.clone(), host.binding);
+                cases.push(RehearsalCase { host: host.name, snapshot: host.snapshot });
+            }
+
+            let Some(next) = page.next else { break page.state_dir };
+            fields.insert("after".to_owned(), next.into());
+        };
+
+        let binding_of = Box::new(move |name: &Identity| bindings.get(name).cloned().unwrap_or_default());
+        let rehearser =
+            candidate_rehearser(&candidate.config, candidate.decider(), binding_of, state_dir.as_deref());
+
+        // One snapshot, the encrypted facts of one server, is enough to tell whether this user has the key.
+        let first = cases.iter().find_map(|case| Some((&case.host, case.snapshot.as_ref()?)));
+        if first.is_some_and(|(host, sealed)| rehearser.keys().open(host, sealed).is_none()) {
+            return Err(format!(
+                "the server facts from {instance} cannot be decrypted: run this command as a user who can read \
+                 that instance's `state_dir`, or use the same `facts_key_file` as the instance"
+            ));
+        }
+
+        for batch in cases.chunks(BATCH_SIZE) {
+            let names = batch.iter().map(|case| case.host.to_string());
+            let rehearsals = rehearser.rehearse(batch).await;
+            self.found.extend(names.zip(rehearsals));
+        }
+        Ok(())
+    }
+
+    fn print_remarks(&self) {
+        for warning in &self.warnings {
+            say(&format!("warning: {warning}\n"));
+        }
+        for name in &self.missing {
+            say(&format!(
+                "error: no provisioned server matches `{name}`; `quartermaster hosts` shows names and states\n"
+            ));
+        }
+        if self.found.is_empty() && self.missing.is_empty() {
+            say("no server has been provisioned yet\n");
+        }
+    }
+}
+
+/// A paragraph for each group: what was found, who it is, and what to do. `is_unapplied`: changed files are not in use.
+pub(super) fn text(groups: &[RehearsalGroup], is_unapplied: bool) -> String {
+    let mut out = String::new();
+    for group in groups {
+        let mut lines = group.rehearsal.lines();
+        if lines.is_empty() {
+            let same = if is_unapplied {
+                "no change, but the latest configuration files are not loaded yet"
+            } else {
+                "up to date"
+            };
+            lines.push(same.to_owned());
+        } else {
+            let more = if group.hosts > NAMED { ", …" } else { "" };
+            lines.push(group.names.iter().take(NAMED).cloned().collect::<Vec<_>>().join(", ") + more);
+        }
+        if group.rehearsal.would_fail() {
+            lines.push(format!("{}: {}", show::fix_label(), group.remedy));
+        }
+
+        let mark = match group.rehearsal.result {
+            RehearsalResult::Same => '=',
+            RehearsalResult::Differs => '~',
+            RehearsalResult::WouldFail => '✗',
+            RehearsalResult::Unknown => '?',
+        };
+
+        // Only the first line of a group has something in the left column.
+        let mut head = format!("{mark} {}", servers(group.hosts));
+        for line in lines {
+            // The line is folded without its head, so that it continues in its own column.
+            let margin = " ".repeat(INDENT);
+            let folded = fold_for_stdout(&format!("{margin}{}", plain_text(&line, false)));
+            let _ = match folded.strip_prefix(&margin) {
+                Some(text) => writeln!(out, "{head:INDENT$}{text}"),
+                // Its first word is too long for that column.
+                None if head.is_empty() => writeln!(out, "{folded}"),
+                None => writeln!(out, "{head}\n{folded}"),
+            };
+            head.clear();
+        }
+    }
+    out
+}

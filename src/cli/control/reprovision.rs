@@ -1,0 +1,188 @@
+//! `quartermaster reprovision`: shows the plan, and with `--wait` follows the request to its end.
+//!
+//! One instance calls the servers back. It answers the request with a plan, and this command polls it for
+//! progress.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use indicatif::{ProgressBar, ProgressStyle};
+use quartermaster_actors::renewal::{CallPlan, CallProgress, LeftOut};
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::exit::Exit;
+use quartermaster_common::fold::fold_for_stdout;
+use quartermaster_common::telemetry::plain_text;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::ask::{InstanceReplies, Instances};
+use super::{diff, show};
+use crate::api::{ChangeReport, ProgressReport, RequestFields, servers};
+
+const POLL: Duration = Duration::from_secs(1);
+/// How long `--wait` goes on while no instance can make calls. That is enough for a failover.
+const BLOCKED_FOR: Duration = Duration::from_mins(3);
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct ReprovisionArgs {
+    /// Wait until the servers are back in service, and exit with 1 if any is not. Ctrl-C does not cancel the request
+    #[arg(long, conflicts_with_all = ["dry_run", "cancel"])]
+    wait: bool,
+}
+
+/// Prints the replies to the request, and waits if that is wanted.
+pub(super) async fn follow(
+    args: &ReprovisionArgs,
+    replies: &InstanceReplies,
+    instances: &Instances<'_>,
+    out: &mut Out,
+) -> Exit {
+    let access = instances.access;
+    let calls =
+        show::readable::<ChangeReport>(replies).find_map(|report| report.reprovision).unwrap_or_default();
+    if !access.json {
+        super::print(access, "reprovision", replies, out);
+    }
+
+    // The plan leaves some selected servers out. The `held` ones are blocked for now, but the request
+    // stays in force. The `refused` ones get no new configuration, now or later.
+    let total = calls.plan.hosts + calls.held;
+    let mut is_complete = calls.held + calls.refused == 0 || calls.plan.dry_run;
+    let mut progress = None;
+    if args.wait {
+        match wait(&calls, total, instances).await {
+            Ok(end) => progress = Some(end),
+            Err(why) => say(&format!("error: {why}\n")),
+        }
+
+        // A `retired` server was shut down on purpose when it came back, which completes its request too.
+        let selected = calls.plan.hosts + count(&calls.plan.left_out);
+        is_complete = progress.as_ref().is_some_and(|end| end.done + end.retired == selected);
+    }
+
+    let is_good = replies.is_success() && calls.missing.is_empty() && is_complete;
+    let exit = if is_good { Exit::Success } else { Exit::Failure };
+
+    if access.json {
+        let mut output = show::json_members(replies);
+        if let Value::Object(members) = &mut output {
+            members.insert("ok".to_owned(), is_good.into());
+            members.insert("progress".to_owned(), json!(progress));
+        }
+        out.escaped(&format!("{output}\n"));
+    } else if let Some(end) = progress
+        && (total > 0 || end.is_stopped)
+    {
+        out.text(&fold_for_stdout(&ending(&end, total)));
+    }
+    exit
+}
+
+/// The number of servers in these groups.
+fn count(groups: &[LeftOut]) -> usize {
+    groups.iter().map(|group| group.hosts).sum()
+}
+
+/// Polls until the request is done, or until the rest of it depends on an operator or on a server that is
+/// off.
+async fn wait(
+    calls: &CallPlan,
+    total: usize,
+    instances: &Instances<'_>,
+) -> Result<CallProgress, &'static str> {
+    let request =
+        calls.request.ok_or("there is nothing to wait for, because no instance returned a request ID")?;
+    let fields = RequestFields::from_iter([("request".to_owned(), request.into())]);
+
+    // It is only drawn on a terminal, and cleared when it is dropped.
+    let style = ProgressStyle::with_template("{bar:30} {pos}/{len} {msg}  {elapsed}");
+    let bar =
+        ProgressBar::new(total as u64).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
+
+    let mut last_unblocked = Instant::now();
+    while last_unblocked.elapsed() < BLOCKED_FOR {
+        let replies = instances.ask("progress", fields.clone()).await.unwrap_or_default();
+        let progress = show::readable::<ProgressReport>(&replies).find_map(|report| report.progress);
+
+        if let Some(progress) = progress {
+            // `waiting` servers have not been called yet, and those `away` were called and don't serve yet.
+            // `is_stopped` lasts until an operator acts, while `is_blocked` (as without a connection) may
+            // pass.
+            let has_no_more_calls = progress.waiting == 0 || progress.is_stopped;
+            if progress.away == 0 && has_no_more_calls {
+                return Ok(progress);
+            }
+
+            if !progress.is_blocked {
+                last_unblocked = Instant::now();
+            }
+            bar.set_position((progress.done + progress.retired) as u64);
+            bar.set_message(format!("done, {} restarting, {} waiting", progress.away, progress.waiting));
+        } else {
+            bar.set_message("done; no instance is responding");
+        }
+
+        sleep(POLL).await;
+    }
+
+    Err("stopped waiting, because no instance has been able to reprovision servers for three minutes. The \
+         request stays queued; see `quartermaster status`")
+}
+
+/// The summary after `--wait`: what has become of the `total` servers.
+fn ending(end: &CallProgress, total: usize) -> String {
+    let mut text = format!("{} of {} reprovisioned and back in service", end.done, servers(total));
+    let counted = end.done + end.retired + end.waiting + count(&end.stuck);
+
+    for (hosts, what) in [
+        (end.retired, "shut down by the rules or the helper"),
+        (
+            end.waiting,
+            "not reprovisioned yet, because provisioning is paused or renewal is stopped; see \
+            `quartermaster status`",
+        ),
+        (total.saturating_sub(counted), "canceled, forgotten or included in a newer request"),
+    ] {
+        if hosts > 0 {
+            let _ = write!(text, "\n  {} {what}", servers(hosts));
+        }
+    }
+    list(&mut text, &end.stuck, "not completed");
+    text + "\n"
+}
+
+fn list(text: &mut String, groups: &[LeftOut], what: &str) {
+    for LeftOut { reason, hosts, examples } in groups {
+        let _ = write!(text, "\n  {} {what}, such as {}: {reason}", servers(*hosts), examples.join(", "));
+    }
+}
+
+/// The plan as text, to follow the name of the instance. `state` is empty, or says why the instance is not
+/// working at the moment.
+pub(super) fn plan(calls: &CallPlan, state: &str) -> String {
+    let plan = &calls.plan;
+    let verb = if plan.dry_run { "would reprovision" } else { "reprovisioning" };
+    let time = show::span(plan.seconds.saturating_mul(1000));
+    let mut text = match plan.hosts {
+        0 => format!("no servers to reprovision{state}"),
+        hosts => format!("{verb} {}, which takes about {time}{state}", servers(hosts)),
+    };
+
+    if plan.unknown > 0 {
+        let _ = write!(
+            text,
+            "\n  the provisioning.jwt of {} is unknown. Quartermaster reprovisions one of these first, and \
+             continues with the others once it has come back",
+            servers(plan.unknown)
+        );
+    }
+    list(&mut text, &plan.left_out, "skipped");
+    for warning in &calls.policy_warnings {
+        let _ = write!(text, "\n  warning: {}", plain_text(warning, false));
+    }
+
+    // A rehearsal predicts what the servers will get. Outside of a dry run, only the bad news is shown.
+    let mut shown = calls.rehearsal.clone();
+    shown.retain(|group| plan.dry_run || group.rehearsal.would_fail() || group.rehearsal.shuts_down());
+    format!("{text}\n{}", diff::text(&shown, false))
+}

@@ -1,0 +1,244 @@
+//! Formats the replies of instances as text or JSON.
+//!
+//! Replies arrive as JSON, and the verb tells their type. Verbs with a long output have their own modules;
+//! those that change something share one short format, which is here.
+
+use std::time::Duration;
+
+use quartermaster_common::cli::screen::Terminal;
+use quartermaster_common::fold::fold_for_stdout;
+use quartermaster_common::telemetry::plain_text;
+use quartermaster_kit::time::rounded;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::ask::{InstanceReplies, InstanceReply};
+use super::{admission, hosts, reprovision, status};
+use crate::api::{
+    ChangeReport, ConfigReply, FleetVerdict, ForgetPreview, HostReport, HostsReport, InvitationsReport,
+    RemovedReport, StatusReply, retry_summary, servers,
+};
+
+/// All replies as one JSON object, for scripts.
+pub(crate) fn json(replies: &InstanceReplies) -> String {
+    json_members(replies).to_string()
+}
+
+/// The object of `--json` without its exit code, for commands that add members to it.
+pub(super) fn json_members(replies: &InstanceReplies) -> Value {
+    let errors = replies.replies.iter().filter_map(|reply| {
+        let error = reply.body.as_ref().err()?;
+        Some(json!({"instance": reply.instance, "error": error}))
+    });
+    let errors: Vec<_> = errors.collect();
+    let answers: Vec<_> = replies.bodies().collect();
+
+    json!({"ok": replies.is_success(), "answers": answers, "errors": errors, "silent": replies.silent})
+}
+
+/// The same object for a request that got no reply.
+pub(super) fn json_failure(verb: &str, why: &str) -> String {
+    let mut output = json!({"ok": false, "error": why, "answers": [], "errors": [], "silent": []});
+    if verb == "status"
+        && let Some(members) = output.as_object_mut()
+    {
+        members.insert("verdict".to_owned(), json!(FleetVerdict::unanswered(why)));
+    }
+    output.to_string()
+}
+
+/// Errors, missing replies and truncated lists, one line per instance.
+pub(crate) fn problems(replies: &InstanceReplies) -> Vec<String> {
+    let mut lines = Vec::new();
+    for reply in &replies.replies {
+        let instance = plain_text(&reply.instance, false);
+        match &reply.body {
+            Err(error) => lines.push(format!("error: {instance}: {}", plain_text(&error.message, false))),
+            Ok(body) => lines.extend(left_out(body).map(|left| format!("{instance}: {left}"))),
+        }
+    }
+
+    for name in &replies.silent {
+        lines.push(format!("error: {}: the instance did not respond in time", plain_text(name, false)));
+    }
+    lines
+}
+
+/// Adds an error for each response to this verb that can't be read. The response stays, so that `--json`
+/// still shows it.
+pub(crate) fn report_unreadable(verb: &str, replies: &mut InstanceReplies) {
+    let parse_error = |body: &Value| match verb {
+        "status" => read::<StatusReply>(body).err(),
+        "hosts" => read::<HostsReport>(body).err(),
+        "host" => read::<HostReport>(body).err(),
+        "config" => read::<ConfigReply>(body).err(),
+        "invitations" => read::<InvitationsReport>(body).err(),
+        "removed" => read::<RemovedReport>(body).err(),
+        _ => read::<ChangeReport>(body).err(),
+    };
+
+    let mut errors = Vec::new();
+    for reply in &replies.replies {
+        if let Ok(body) = &reply.body
+            && let Some(error) = parse_error(body)
+        {
+            errors.push(InstanceReply::unreadable(&reply.instance, error));
+        }
+    }
+    replies.replies.extend(errors);
+}
+
+/// The replies to this verb as text for standard output.
+pub(crate) fn text(verb: &str, replies: &InstanceReplies) -> String {
+    let text = unfolded_text(verb, replies);
+    // These print JSON, which a line break inside a string would change.
+    if matches!(verb, "config" | "invite") { text } else { fold_for_stdout(&text) }
+}
+
+fn unfolded_text(verb: &str, replies: &InstanceReplies) -> String {
+    match verb {
+        "status" => status::text(replies),
+        "hosts" => hosts::list(replies),
+        "host" => each(replies, hosts::host),
+        "config" => each(replies, |ConfigReply { instance, config }: &ConfigReply| {
+            format!("{instance}:\n{config:#}\n")
+        }),
+        "forget" => forgotten(replies),
+        // Only the replies to a dry run have this list.
+        "remove" if let Some(preview) = selection(replies, "would remove", |report| report.would_remove) => {
+            preview
+        }
+        "remove" => {
+            each(replies, change) + selection(replies, "removed", other_names).unwrap_or_default().as_str()
+        }
+        "removed" => admission::removed(replies),
+        "invite" => admission::file(replies),
+        "invitations" => admission::invitations(replies),
+        _ => each(replies, change),
+    }
+}
+
+/// Formats each response that can be read. [`report_unreadable`] handles the others.
+pub(super) fn each<T: DeserializeOwned>(replies: &InstanceReplies, format: impl Fn(&T) -> String) -> String {
+    readable(replies).map(|report| format(&report)).collect()
+}
+
+/// The responses that can be read as a `T`, with their control characters escaped.
+pub(super) fn readable<T: DeserializeOwned>(replies: &InstanceReplies) -> impl Iterator<Item = T> {
+    replies.bodies().filter_map(|body| read(body).ok())
+}
+
+fn read<T: DeserializeOwned>(body: &Value) -> Result<T, serde_json::Error> {
+    serde_json::from_value(escaped(body))
+}
+
+/// Escapes control characters in all texts, because other systems supplied them.
+fn escaped(value: &Value) -> Value {
+    match value {
+        Value::String(text) => plain_text(text, false).into(),
+        Value::Array(items) => items.iter().map(escaped).collect(),
+        Value::Object(fields) => fields.iter().map(|(name, value)| (name.clone(), escaped(value))).collect(),
+        other => other.clone(),
+    }
+}
+
+/// Says how many hosts a page leaves out, or that it is empty. `None` for other responses.
+fn left_out(body: &Value) -> Option<String> {
+    let HostsReport { page, .. } = read(body).ok()?;
+    match (page.hosts.len(), page.next) {
+        (0, _) => Some("no servers found".to_owned()),
+        (_, None) => None,
+        (shown, Some(next)) => Some(format!(
+            "showing {shown} of {} servers; for more, use --after {next} or --limit 0",
+            page.total
+        )),
+    }
+}
+
+/// What `forget` has done or would do, and whom it leaves out.
+fn forgotten(replies: &InstanceReplies) -> String {
+    let preview = selection(replies, "would forget", |report| report.would_forget);
+    let done = preview.unwrap_or_else(|| each(replies, change));
+
+    match selection(replies, "skipped", |report| report.left_out) {
+        Some(names) => format!(
+            "{done}{names}a server cannot be forgotten while it is being configured; try again later\n"
+        ),
+        None => done,
+    }
+}
+
+/// The servers that were removed, unless that is only the one that the command names.
+fn other_names(report: ChangeReport) -> Option<ForgetPreview> {
+    report.removed.filter(|removed| removed.names.iter().any(|name| Some(name) != report.host.as_ref()))
+}
+
+/// The servers that the instances have selected, each once.
+fn selection(
+    replies: &InstanceReplies,
+    title: &str,
+    member: fn(ChangeReport) -> Option<ForgetPreview>,
+) -> Option<String> {
+    let mut previews = readable(replies).filter_map(member);
+    let mut all = previews.next()?;
+    for other in previews {
+        all.join(other);
+    }
+
+    let ForgetPreview { hosts, names } = all;
+    let is_cut = names.len() < hosts;
+    // Truncated lists of several instances may overlap, so the exact number is unknown.
+    let bound = if is_cut && replies.replies.len() > 1 { "at least " } else { "" };
+
+    let mut lines = vec![format!("{title} {bound}{}", servers(hosts))];
+    lines.extend(names);
+    if is_cut {
+        lines.push("…".to_owned());
+    }
+    Some(lines.join("\n  ") + "\n")
+}
+
+/// What one instance has done for a command, and its state afterwards.
+fn change(report: &ChangeReport) -> String {
+    let instance = &report.instance;
+    // `says` is the instance's state in words, such as that it is paused.
+    let says = &report.run_state.says;
+    let warning = report
+        .warning
+        .as_ref()
+        .map(|warning| format!("{instance}: warning: {warning}\n"))
+        .unwrap_or_default();
+    // `reprovision` and `retry` only queue work, so they mention the state only if it holds that work up.
+    let waits = if report.run_state.is_working() { String::new() } else { format!("; now {says}") };
+
+    if let Some(calls) = &report.reprovision {
+        return format!("{instance}: {}{warning}", reprovision::plan(calls, &waits));
+    }
+    if let Some(summary) = report.retried.map(retry_summary) {
+        return format!("{instance}: {summary}{waits}\n{warning}");
+    }
+
+    let host = report.host.as_ref().map(|host| format!(" {host}")).unwrap_or_default();
+    let done = match report.forgotten {
+        Some(count) => format!("{} forgotten", servers(count)),
+        None if report.changed => "done".to_owned(),
+        None => "nothing to do".to_owned(),
+    };
+    let in_flight = match report.in_flight {
+        0 => String::new(),
+        1 => "; 1 server in progress".to_owned(),
+        many => format!("; {many} servers in progress"),
+    };
+
+    format!("{instance}: {}{host}: {done}; now {says}{in_flight}\n{warning}", report.verb)
+}
+
+/// The label of a fix. Piped output keeps the label that scripts may search for.
+pub(super) fn fix_label() -> &'static str {
+    if Terminal::of_stdout().is_some() { "fix" } else { "what to do" }
+}
+
+/// A number of milliseconds as a rounded duration, such as `3 h 4 min`.
+pub(super) fn span(ms: u64) -> String {
+    rounded(Duration::from_millis(ms))
+}

@@ -1,0 +1,456 @@
+//! Creates the handles and child specs of all actors of an instance, and connects them.
+//!
+//! Nothing runs yet. A handle reaches its actor through a slot, which has the current address, so handles can
+//! be passed around before the start. The journal is opened before anything starts, so that no cycle is
+//! started twice. The actors are started in the order of `children`, and stopped in the reverse one.
+//!
+//! `fleet` is the actor that runs the cycles, whereas the `fleet_links` use the login of the same name, which
+//! reaches running servers.
+
+use std::sync::Arc;
+
+use quartermaster_actors::broker::{BrokerLink, EventSubscription, LinkHandle, SinkFull};
+use quartermaster_actors::control::{ControlHandle, LeadingUntil, RunState};
+use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, EventArrived, SeenPort};
+use quartermaster_actors::helper::{HelperHandle, HelperParts, HelperRunner};
+use quartermaster_actors::host::{CycleContext, ReplyCheck};
+use quartermaster_actors::journal::{HistoryLimits, JournalHandle, RestoredState, StateDirError};
+use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, Recorder};
+use quartermaster_actors::model::{LinkEvent, PausedBy};
+use quartermaster_actors::preflight::BindingLookup;
+use quartermaster_actors::rules::Rules;
+use quartermaster_actors::scheduler::{FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot};
+use quartermaster_actors::servers::{FleetLogin, Rollout, RolloutSettings, RunningServers};
+use quartermaster_actors::vault::{PkiWatch, VaultEnvironment, VaultHandle, VaultKeeper};
+use quartermaster_common::child::Orphans;
+use quartermaster_common::clock::unix_ms;
+use quartermaster_common::supervise::{ChildSpec, RestartPolicy, Slot, SupervisedChild};
+use quartermaster_proto::choria::event::EventKind;
+use quartermaster_proto::choria::subject;
+use quartermaster_providers::provider::ProviderHandle;
+use tokio::sync::watch;
+
+use super::cluster::{self, ClusterActors};
+use super::fleet_networks::{self, NetworkLinks};
+use super::network::NetworkAccess;
+use super::providers::ProviderFactory;
+use super::rehearsal::{BrokerAccess, SiteDecider, rehearser, site_programs};
+use super::revision::RevisionDigest;
+use super::service::ControlService;
+use super::steps::{site, step_providers};
+use super::{AppError, NetworkTimeouts, RunOptions, rollout, settings};
+use crate::config::settings::Config;
+use crate::config::{ClaimsConnection, ClusterMode, HelperProtocol};
+use crate::redact::redact;
+
+/// The component of ordinary Choria servers in lifecycle events.
+const SERVER: &str = "server";
+/// Threads shared by the host actors.
+const HOST_THREADS: usize = 2;
+/// Requests that may wait for an actor.
+const MAX_ASKS: usize = 1024;
+
+/// Handles and child specs of all actors.
+pub(super) struct AppParts {
+    pub recorder: Recorder,
+    pub control: ControlHandle,
+    pub fleet: FleetHandle,
+    pub journal: JournalHandle,
+    pub rollout: Arc<Rollout>,
+    pub link: LinkHandle,
+    pub fleet_links: Vec<LinkHandle>,
+    pub network_links: Vec<NetworkLinks>,
+    pub metrics: MetricsHandle,
+    pub cluster: ClusterActors,
+    pub service: ControlService,
+    /// Providers to close before this process exits.
+    pub providers: Vec<ProviderHandle>,
+    /// Cleans up processes that helpers and providers leave behind.
+    pub orphans: Orphans,
+    pub rules: Option<Arc<Rules>>,
+    /// Remembers the helper's replies with which a server will probably not come into service.
+    pub replies: Arc<ReplyCheck>,
+    pub slots: ActorSlots,
+    /// Empty once the actors are started.
+    pub children: Vec<Box<dyn SupervisedChild>>,
+}
+
+/// The slot of each actor, which stays valid when the actor is restarted. For tests that observe a running
+/// instance.
+#[derive(Debug, Clone)]
+pub struct ActorSlots {
+    pub metrics: Slot<MetricsKeeper>,
+    pub vault: Slot<VaultKeeper>,
+    pub link: Slot<BrokerLink>,
+    pub helper: Slot<HelperRunner>,
+    pub fleet: Slot<FleetKeeper>,
+    pub discovery: Slot<Discoverer>,
+}
+
+fn read_rules(config: &Config) -> Result<Option<Rules>, AppError> {
+    let (rules, faults) = settings::rules(config);
+    if let Some(fault) = faults.errors().next() {
+        return Err(AppError::Rules(fault.to_string()));
+    }
+    Ok(rules)
+}
+
+/// Creates the handles and child specs of all actors without starting them.
+#[expect(clippy::too_many_lines, reason = "it shows how all parts are connected")]
+pub(super) fn build(
+    config: &Config,
+    options: &RunOptions,
+    rules: Option<Rules>,
+    network: &NetworkAccess,
+    orphans: Orphans,
+) -> Result<AppParts, AppError> {
+    let elected = config.cluster.mode == ClusterMode::Election;
+    let recorder = recorder(config, elected)?;
+    let (journal, restored) = open_journal(config)?;
+
+    // With an election, the instance starts on standby, and only works until its leadership expires.
+    let leading_until = elected.then(LeadingUntil::new);
+    let state = watch::Sender::new(RunState {
+        paused: restored_pause(restored.paused.clone()),
+        leading: !elected,
+        leading_until: leading_until.clone(),
+        ..RunState::working()
+    });
+    let control = ControlHandle::new(Arc::new(state), recorder.clone(), journal.clone());
+
+    let metrics = MetricsHandle::new();
+    let metrics_keeper = MetricsKeeper::owned(&metrics, &recorder);
+    let (vault, vault_keeper) = settings::vault(config).supervised(VaultEnvironment::system());
+    let discovery_slot = Slot::new("discovery", MAX_ASKS);
+    let link = build_link(config, network, options.network, &vault, &recorder, &discovery_slot);
+
+    let mut factory = ProviderFactory::new(&recorder, orphans, options.trace_wire.as_deref())?;
+    let rules = match rules {
+        Some(rules) => Some(Arc::new(rules)),
+        None => read_rules(config)?.map(Arc::new),
+    };
+    let helper = build_helper(config, rules.clone(), &control, &mut factory)?;
+    let helper_runner = helper.child(RestartPolicy::standard().at_once());
+    let step_providers = step_providers(config, &restored, &mut factory)?;
+    let ProviderFactory { orphans, handles: providers, children: provider_runners, .. } = factory;
+
+    let (publish, published) = watch::channel(FleetSnapshot::default());
+    let fleet_slot: Slot<FleetKeeper> = Slot::new("fleet", MAX_ASKS);
+    let fleet = FleetHandle::new(fleet_slot.clone(), published);
+
+    let mut service = ControlService::build(config, network, &link);
+    let mut fleet_link_children = Vec::new();
+    let fleet_events = subscriptions(server_events(), &discovery_slot);
+    let fleet_links = rollout::fleet_links(config, network, fleet_events.clone(), &mut fleet_link_children);
+    let network_links: Vec<_> = fleet_networks::monitored(config)
+        .map(|further| further.connect(network, fleet_events.clone(), &mut fleet_link_children))
+        .collect();
+    service.serve_operators(config, fleet_links.first());
+    // A link that doesn't use JetStream would not notice that its broker has lost its peers.
+    LinkHandle::leave_together(&fleet_links.iter().chain([&link]).collect::<Vec<_>>());
+
+    // Instances that share the work claim each server in a bucket, so that only one provisions it.
+    let claims_link = match config.cluster.connection {
+        ClaimsConnection::Provisioning => &link,
+        ClaimsConnection::Control => &service.link,
+        ClaimsConnection::Fleet => fleet_links.first().unwrap_or(&link),
+    };
+    let elect = |until| cluster::election(config, &link, &control, until, recorder.clone());
+    let cluster = ClusterActors {
+        election: leading_until.map(elect),
+        claims: cluster::claims(config, claims_link, &control, &fleet, recorder.clone()),
+    };
+
+    // It watches the PKI of HashiCorp Vault, if that signs the servers' certificates.
+    let pki = PkiWatch::default();
+    let digest =
+        Arc::new(RevisionDigest::new(config).with_rules(rules.clone()).with_providers(providers.clone()));
+    let instance = rollout::Instance {
+        identity: config.identity.clone(),
+        vault: vault.clone(),
+        digest: Arc::clone(&digest),
+        logins: rollout::logins(config),
+        network_credentials: fleet_networks::monitored(config).map(|further| further.credentials()).collect(),
+        pki: pki.clone(),
+        cluster: cluster.clone(),
+        connections: [link.clone(), claims_link.clone()],
+        peers: super::service::peers(config, &service.link),
+    };
+
+    // What is known about provisioned servers, and which machine may have which name (`admissions`), can be
+    // kept in a bucket for all instances.
+    let store_link = fleet_links.first().unwrap_or(claims_link);
+    let shared = config.staging.shared.then(|| rollout::shared_store(config, store_link));
+    let admissions = rollout::admissions(config, shared.as_ref(), &journal, &recorder);
+
+    let cycle = Arc::new(settings::cycle(config, site(config)?, link.reserved_names()));
+    let bindings = admissions.clone().map(|all| -> BindingLookup { Box::new(move |name| all.binding(name)) });
+    let programs = site_programs(config, &helper, &providers);
+    // It predicts from stored facts what a running server would get if it were provisioned again.
+    let rehearser = rehearser(
+        config,
+        BrokerAccess { network, link: Some(link.clone()) },
+        Arc::clone(&cycle),
+        SiteDecider { rules: rules.clone(), programs },
+        bindings,
+        vault.clone(),
+        config.state_dir.as_deref(),
+    );
+
+    let rehearser = Arc::new(rehearser);
+
+    let running_servers = |links: &[LinkHandle]| -> Arc<dyn RunningServers> {
+        Arc::new(FleetLogin {
+            links: links.to_vec(),
+            provisioning: link.clone(),
+            vault: vault.clone(),
+            token: config.cycle.token.clone(),
+        })
+    };
+    let rollout_settings = RolloutSettings {
+        staging: config.staging,
+        renewal: config.renewal.clone(),
+        identity: config.identity.clone(),
+        duplicates: config.duplicates,
+        issues_credentials: config.cycle.features.ed25519 || config.cycle.features.pki,
+        // Without that bucket, each instance of a cluster only knows the servers that it has provisioned.
+        is_partial: config.cluster.mode != ClusterMode::Off && !config.staging.shared,
+        token_validity: config.cycle.features.ed25519.then_some(config.vault.server_jwt_validity),
+        instance: Arc::new(instance),
+        admissions,
+        shared,
+        servers: config.fleet.is_some().then(|| running_servers(&fleet_links)),
+        networks: network_links
+            .iter()
+            .map(|further| (further.name.clone(), running_servers(&further.links)))
+            .collect(),
+        directory: Arc::new(config.network_directory()),
+        fleet: Arc::new(fleet.clone()),
+        control: control.clone(),
+        journal: journal.clone(),
+        recorder: recorder.clone(),
+        clock: Arc::new(quartermaster_common::clock::now),
+        once_steps: config.steps.all().filter(|step| step.once).map(|step| step.name.clone()).collect(),
+        authorization_checker: rollout::authorization_checker(config),
+        fact_reader: config.fleet.is_some().then(|| Arc::clone(&rehearser).fact_reader()),
+        rehearser: Some(rehearser),
+        earlier_digests: Box::new(move || digest.earlier()),
+    };
+    let rollout = rollout_settings.open();
+
+    let cycles = CycleContext {
+        settings: cycle,
+        link: Arc::new(link.clone()),
+        helper: Arc::new(helper),
+        vault: Arc::new(vault.clone()),
+        journal: journal.clone(),
+        claims: cluster.claim_port(),
+        rollout: Arc::clone(&rollout),
+        steps: Some(Arc::new(step_providers)),
+        run_state: control.subscribe(),
+        recorder: recorder.clone(),
+        wall_ms: unix_ms,
+    };
+    let replies = Arc::clone(&cycles.settings.replies);
+
+    let fleet_settings = FleetSettings {
+        cycles,
+        threads: HOST_THREADS,
+        host_ping_every: options.heartbeats.hosts_every,
+        roster: settings::roster(config).restore(restored, &rollout, unix_ms()),
+        publish: Arc::new(publish),
+    };
+    let fleet_keeper =
+        ChildSpec::new(fleet_slot.clone(), RestartPolicy::standard().at_once(), move |notice| {
+            FleetKeeper::new(fleet_settings.clone(), notice)
+        });
+
+    // Discovered servers go to the fleet or, if instances share the work, through the claims.
+    let seen = cluster.seen_port(&fleet);
+    let discoverer = discoverer(config, discovery_slot.clone(), &link, seen, &control, &recorder, &rollout);
+    let further_links = network_links.iter().flat_map(|further| &further.links);
+    for link in fleet_links.iter().chain(further_links).chain([&link]) {
+        rollout.clear_clock_skew_on_answer(link);
+    }
+
+    let slots = ActorSlots {
+        metrics: metrics.slot().clone(),
+        vault: vault.slot().clone(),
+        link: link.slot().clone(),
+        helper: helper_runner.slot().clone(),
+        fleet: fleet_slot,
+        discovery: discovery_slot,
+    };
+
+    // They are started in this order, and stopped in the reverse one.
+    let mut children: Vec<Box<dyn SupervisedChild>> = vec![
+        Box::new(journal.owned(&recorder, unix_ms)),
+        Box::new(metrics_keeper),
+        Box::new(vault_keeper),
+        Box::new(link.child(RestartPolicy::standard())),
+        Box::new(fleet_keeper),
+        Box::new(discoverer),
+        Box::new(helper_runner),
+        Box::new(rollout.child()),
+    ];
+    let uses_vault_pki =
+        config.vault.certificates.as_ref().is_some_and(|certificates| certificates.vault.is_some());
+    if uses_vault_pki {
+        children.push(Box::new(pki.child(vault)));
+    }
+    children.extend(fleet_link_children);
+    children.extend(provider_runners);
+    children.extend(cluster.children());
+    children.append(&mut service.children);
+
+    Ok(AppParts {
+        recorder,
+        control,
+        fleet,
+        journal,
+        rollout,
+        link,
+        fleet_links,
+        network_links,
+        metrics,
+        cluster,
+        service,
+        providers,
+        orphans,
+        rules,
+        replies,
+        slots,
+        children,
+    })
+}
+
+fn recorder(config: &Config, elected: bool) -> Result<Recorder, MetricsError> {
+    if elected { Recorder::in_election(&config.site, &config.identity) } else { Recorder::new(&config.site) }
+}
+
+/// Opens the journal in `state_dir`, before anything else starts, so that no cycle is started twice. Without
+/// `state_dir`, logs a warning and keeps everything in memory.
+fn open_journal(config: &Config) -> Result<(JournalHandle, RestoredState), StateDirError> {
+    let Some(path) = &config.state_dir else {
+        tracing::warn!(
+            "state_dir is not set: the list of servers, their history and any pause are only in memory, and will \
+             be lost when this instance restarts"
+        );
+        return Ok((JournalHandle::in_memory(), RestoredState::default()));
+    };
+
+    let (journal, mut restored) = JournalHandle::open(path, HistoryLimits::STANDARD, unix_ms())?;
+    journal.pause_if_damaged(
+        config.fleet.is_some() || config.admission.is_some() || config.steps.all().next().is_some(),
+    );
+    restored.paused = journal.paused();
+
+    let interrupted = restored.hosts.iter().filter(|host| host.interrupted.is_some()).count();
+    tracing::info!(
+        path = %path.display(),
+        servers = restored.hosts.len(),
+        in_flight = interrupted,
+        durable = journal.is_durable(),
+        "loaded the journal"
+    );
+    Ok((journal, restored))
+}
+
+/// Restores an operator's pause from before the restart.
+fn restored_pause(stored: Option<PausedBy>) -> Option<Arc<PausedBy>> {
+    let PausedBy { who, why, since, .. } = stored.as_ref()?;
+    tracing::warn!(who, why, since, "provisioning is still paused from before the restart");
+    stored.map(Arc::new)
+}
+
+fn discoverer(
+    config: &Config,
+    slot: Slot<Discoverer>,
+    link: &LinkHandle,
+    seen: Arc<dyn SeenPort>,
+    control: &ControlHandle,
+    recorder: &Recorder,
+    rollout: &Rollout,
+) -> ChildSpec<Discoverer> {
+    let skews = rollout.clock_skew_table();
+    let ttl = settings::link(config).ttl;
+    let settings = DiscoverySettings {
+        interval: config.roster.interval,
+        component: config.lifecycle_component.clone(),
+        link: Arc::new(link.clone()),
+        seen,
+        run_state: control.subscribe(),
+        recorder: recorder.clone(),
+    };
+
+    // `below` makes it start after the fleet, and end with it.
+    ChildSpec::new(slot, RestartPolicy::standard().at_once(), move |notice| {
+        Discoverer::new(settings.clone(), notice).with_clock_check(Arc::clone(&skews), ttl)
+    })
+    .below("fleet")
+}
+
+/// Creates the site's helper: rules, a provider, or else a process for each request.
+fn build_helper(
+    config: &Config,
+    rules: Option<Arc<Rules>>,
+    control: &ControlHandle,
+    factory: &mut ProviderFactory,
+) -> Result<HelperHandle, MetricsError> {
+    let recorder = factory.recorder.clone();
+    let orphans = factory.orphans.clone();
+
+    let mut parts = HelperParts::new(settings::helper(config), control.subscribe(), recorder, orphans);
+    if let Some(rules) = rules {
+        parts = parts.ruled(rules);
+    } else if config.helper_protocol == HelperProtocol::Provider {
+        parts = parts.provided(factory.create("provider", settings::helper_provider(config), redact)?);
+    }
+    Ok(HelperHandle::new(parts))
+}
+
+/// Creates the provisioning connection. Its events go to the actor in `discovery`.
+pub(super) fn build_link(
+    config: &Config,
+    network: &NetworkAccess,
+    timeouts: NetworkTimeouts,
+    vault: &VaultHandle,
+    recorder: &Recorder,
+    discovery: &Slot<Discoverer>,
+) -> LinkHandle {
+    let mut settings = settings::link(config);
+    timeouts.apply_to(&mut settings);
+
+    let mut events = vec![subject::event(EventKind::Startup, &config.lifecycle_component)];
+    events.extend(server_events());
+    // `lifecycle_component`, under which waiting servers announce themselves, may be `server` too.
+    events.dedup();
+    settings.events = subscriptions(events, discovery);
+
+    let credentials = Arc::new(vault.clone());
+    let recorder = recorder.clone();
+    let observer = Arc::new(move |event: LinkEvent| recorder.link_event(&event));
+    let link = LinkHandle::new(settings, network.link_parts(credentials, observer));
+
+    // Not a warning: a healthy link finds its reply subject by trying one that the broker may refuse.
+    link.divert_notices(|notice| tracing::info!(component = "client", "Broker connection: {notice}"));
+    link
+}
+
+/// The subjects of events of running servers. If a startup event was missed, the next alive event reveals the
+/// server.
+fn server_events() -> Vec<String> {
+    vec![subject::event(EventKind::Startup, SERVER), subject::event(EventKind::Alive, SERVER)]
+}
+
+fn subscriptions(subjects: Vec<String>, discovery: &Slot<Discoverer>) -> Vec<EventSubscription> {
+    let subscription = |subject| {
+        let slot = discovery.clone();
+        EventSubscription {
+            subject,
+            stage: "events",
+            sink: Arc::new(move |payload| slot.try_send(EventArrived(payload)).map_err(|_| SinkFull)),
+        }
+    };
+    subjects.into_iter().map(subscription).collect()
+}

@@ -1,0 +1,227 @@
+//! Creates the settings and connections of the monitored entries of `fleet.networks`.
+//!
+//! Each entry starts from the settings of the section `fleet`, and replaces what it sets itself. Its links only carry
+//! Choria requests and events: shared records, claims and operators' commands stay in the network `default`.
+
+use std::sync::Arc;
+
+use quartermaster_actors::broker::{
+    ConnectHints, EventSubscription, Hint, LinkHandle, LinkSettings, Servers,
+};
+use quartermaster_actors::model::{NetworkName, OwnCredential};
+use quartermaster_actors::vault::{
+    DeclaredNetworks, KnownNetwork, LoginFile, Security, TlsMode, VaultEnvironment, VaultFault,
+    VaultSettings, VaultSeverity, examine_fleet, examine_keys, own_certificate,
+};
+use quartermaster_common::clock;
+use quartermaster_common::supervise::{RestartPolicy, SupervisedChild};
+use quartermaster_proto::helper::OwnBrokers;
+
+use super::network::NetworkAccess;
+use super::{service, settings};
+use crate::config::settings::Config;
+use crate::config::{FleetConfig, NetworkConfig};
+
+/// A monitored entry of `fleet.networks`, with the sections from which it inherits.
+pub(crate) struct MonitoredNetwork<'c> {
+    pub name: NetworkName,
+    own: &'c NetworkConfig,
+    fleet: &'c FleetConfig,
+    config: &'c Config,
+}
+
+/// The connections to one such network, one for each collective.
+pub(super) struct NetworkLinks {
+    pub name: NetworkName,
+    /// Its section of the configuration, which names it in logs and findings.
+    pub section: &'static str,
+    pub hints: ConnectHints,
+    pub links: Vec<LinkHandle>,
+}
+
+pub(crate) fn monitored(config: &Config) -> impl Iterator<Item = MonitoredNetwork<'_>> {
+    config.fleet.iter().flat_map(move |fleet| {
+        fleet.monitored_networks().map(move |(name, own)| MonitoredNetwork { name, own, fleet, config })
+    })
+}
+
+pub(super) fn declared(config: &Config) -> DeclaredNetworks {
+    DeclaredNetworks {
+        directory: Arc::new(config.network_directory()),
+        monitored: monitored(config).map(|network| (network.name.clone(), network.known())).collect(),
+    }
+}
+
+/// Names of actors and configuration keys live as long as the process.
+fn permanent(text: String) -> &'static str {
+    text.leak()
+}
+
+impl MonitoredNetwork<'_> {
+    pub(crate) fn collectives(&self) -> &[String] {
+        if self.own.collectives.is_empty() { &self.fleet.collectives } else { &self.own.collectives }
+    }
+
+    /// The name in its own client certificate, with which servers in this network see our requests.
+    pub(crate) fn certname(&self) -> Option<String> {
+        own_certificate(self.own.certificate.as_ref()?)?.common_name
+    }
+
+    fn key(&self, name: &str) -> &'static str {
+        permanent(format!("{}.{name}", self.name.section()))
+    }
+
+    fn vault(&self) -> VaultSettings {
+        let own = self.own;
+        let mut settings = settings::fleet_vault(self.config, self.fleet);
+
+        let replace = |file: &mut _, by: &Option<_>| {
+            if let Some(by) = by {
+                std::path::PathBuf::clone_from(file, by);
+            }
+        };
+        match &mut settings.security {
+            Security::Insecure => {}
+            Security::File { certificate, key, ca } => {
+                replace(certificate, &own.certificate);
+                replace(key, &own.key);
+                replace(ca, &own.ca);
+                settings.certname = self.certname().unwrap_or(settings.certname);
+            }
+            Security::Choria { token_file, seed_file, tls } => {
+                replace(token_file, &own.token_file);
+                replace(seed_file, &own.seed_file);
+                tls.certificate = own.certificate.clone().or(tls.certificate.take());
+                tls.key = own.key.clone().or(tls.key.take());
+                tls.ca = own.ca.clone().or(tls.ca.take());
+                if tls.ca.is_some() {
+                    settings.tls = TlsMode::Verify;
+                }
+            }
+        }
+        settings
+    }
+
+    fn known(&self) -> KnownNetwork {
+        let addresses =
+            self.own.addresses().iter().map(|address| (address.host().to_owned(), address.port()));
+        let token = self.own.token_file.as_ref().or(self.fleet.token_file.as_ref());
+
+        self.vault()
+            .network()
+            .with(true, self.collectives().to_vec(), token)
+            .with_brokers(OwnBrokers { addresses: addresses.collect(), srv_domain: None })
+            .with_callers(self.fleet.callers.clone())
+    }
+
+    fn hints(&self) -> ConnectHints {
+        let hint = |name, help: &str| {
+            let key = self.key(name);
+            Hint { key, help: permanent(format!("`{key}` {help}")) }
+        };
+        let login = if self.fleet.token_file.is_some() {
+            hint("token_file", "must be a valid client token of this network's issuer")
+        } else {
+            hint("certificate", "must be a client certificate that this network's brokers accept")
+        };
+
+        ConnectHints {
+            address: hint("server", "must be reachable: check the address, the broker and the firewall"),
+            tls: hint("ca", "must be the CA of the broker's certificate"),
+            login,
+            ..settings::fleet_hints(self.config, self.fleet)
+        }
+    }
+
+    /// Creates its links, whose actors are added to `children`.
+    pub(super) fn connect(
+        &self,
+        access: &NetworkAccess,
+        mut events: Vec<EventSubscription>,
+        children: &mut Vec<Box<dyn SupervisedChild>>,
+    ) -> NetworkLinks {
+        let name = &self.name;
+        let section = permanent(name.section());
+        let hints = self.hints();
+
+        let vault = VaultSettings { position: permanent(format!("network.{name}.vault")), ..self.vault() };
+        let (vault, keeper) = vault.supervised(VaultEnvironment::system());
+        children.push(Box::new(keeper));
+        let parts = access.link_parts(Arc::new(vault), service::log_changes(section));
+
+        let mut links = Vec::new();
+        for collective in self.collectives() {
+            let settings = LinkSettings {
+                position: permanent(format!("network.{name}.link_{collective}")),
+                servers: Servers::List(self.own.addresses().to_vec()),
+                hints,
+                // Only the first link subscribes, so that each event arrives once.
+                events: std::mem::take(&mut events),
+                ..settings::fleet_link(self.config, self.fleet, collective)
+            };
+
+            let link = LinkHandle::new(settings, parts.clone());
+            children.push(Box::new(link.child(RestartPolicy::standard())));
+            links.push(link);
+        }
+        NetworkLinks { name: name.clone(), section, hints, links }
+    }
+
+    /// The files that this entry sets itself and that can expire.
+    pub(super) fn credentials(&self) -> NetworkCredentials {
+        NetworkCredentials {
+            section: self.name.section(),
+            own: self.own.clone(),
+            files: self.vault().login_files(),
+        }
+    }
+
+    /// Checks the files that this entry sets itself. Those that it inherits are checked with their own sections.
+    pub(crate) fn examine(&self) -> Vec<VaultFault> {
+        let now = clock::now();
+        let mut found = Vec::new();
+
+        if let Some((token, seed)) = self.own.token_file.as_ref().zip(self.own.seed_file.as_ref()) {
+            found.extend(examine_fleet(token, seed, false, now));
+        }
+        if self.own.certificate.is_some() || self.own.ca.is_some() {
+            let vault = self.vault();
+            let mut tls_only = VaultSettings { tls: vault.tls, ..VaultSettings::new(&vault.certname) };
+            match vault.security {
+                Security::File { .. } => tls_only.security = vault.security,
+                Security::Choria { tls, .. } => tls_only.own_tls = Some(tls),
+                Security::Insecure => {}
+            }
+            found.extend(examine_keys(&tls_only, VaultSeverity::Warn, now));
+        }
+
+        let in_own_section = |fault: VaultFault| {
+            let name = Some(last_part(fault.key)).filter(|name| self.own.sets_credential(name))?;
+            let key = self.key(name);
+            Some(VaultFault { key, message: fault.message.replace(fault.key, key), ..fault })
+        };
+        found.into_iter().filter_map(in_own_section).collect()
+    }
+}
+
+/// The keys of an entry are named like the last part of the corresponding keys of choria.cfg.
+fn last_part(key: &str) -> &str {
+    key.rsplit('.').next().unwrap_or(key)
+}
+
+/// Reads when the credentials of one network expire.
+pub(super) struct NetworkCredentials {
+    section: String,
+    own: NetworkConfig,
+    files: Vec<LoginFile>,
+}
+
+impl NetworkCredentials {
+    pub(super) fn read(&self) -> impl Iterator<Item = OwnCredential> {
+        self.files.iter().filter_map(LoginFile::read).filter_map(|OwnCredential { key, expires }| {
+            let name = last_part(&key);
+            let is_own = key.starts_with("plugin.security.") && self.own.sets_credential(name);
+            is_own.then(|| OwnCredential { key: format!("{}.{name}", self.section), expires })
+        })
+    }
+}

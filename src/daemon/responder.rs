@@ -1,0 +1,155 @@
+//! The control service: its endpoints, and the handler of their requests.
+//!
+//! Commands such as `quartermaster status` reach an instance through this NATS service. Each endpoint stands
+//! for a verb, which `crate::api` defines and carries out.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use quartermaster_actors::service::{Endpoint, EndpointKind, EndpointReply, EndpointRequest, RequestHandler};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::api::{
+    OperateError, Operator, RequestFields, TypeSchema, VERBS, Verb, Via, find_verb, read_fields,
+};
+
+/// The name of the NATS service.
+pub(crate) const SERVICE: &str = "quartermaster";
+
+/// Error response. The headers `Nats-Service-Error` and `Nats-Service-Error-Code` contain the error, too.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ErrorReply {
+    /// Identity of the instance.
+    pub instance: String,
+    /// Details of the error.
+    pub error: ErrorBody,
+}
+
+/// Details of an error.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ErrorBody {
+    /// Stable error code for programs: `bad_input`, `unknown_host`, `committed`, `not_now`, `busy`, `unavailable` or
+    /// `too_large`.
+    pub code: String,
+    /// Corresponding HTTP status code.
+    pub status: u16,
+    /// Error message.
+    pub message: String,
+    /// Invalid part of the request, as a JSON pointer. Missing unless the code is `bad_input`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at: Option<String>,
+}
+
+impl From<&OperateError> for ErrorBody {
+    fn from(error: &OperateError) -> Self {
+        Self {
+            code: error.code().to_owned(),
+            status: error.status(),
+            message: quartermaster_common::text::chain(error),
+            at: error.at().map(str::to_owned),
+        }
+    }
+}
+
+/// The endpoints with their metadata: schemas and the subject that only reaches this instance.
+pub(crate) fn endpoints(prefix: &str, instance: &str) -> Vec<Endpoint> {
+    let error_schema = TypeSchema::of::<ErrorReply>().published().to_string();
+    let endpoint = |verb: &Verb| {
+        let kind = match verb.kind {
+            EndpointKind::Command => "command",
+            EndpointKind::Query => "query",
+        };
+        let metadata = [
+            ("description", verb.about.to_owned()),
+            ("format", "application/json".to_owned()),
+            ("kind", kind.to_owned()),
+            ("instance_subject", format!("{prefix}.{}.{instance}", verb.name)),
+            ("request_schema", verb.request.published().to_string()),
+            ("response_schema", verb.response.published().to_string()),
+            ("error_schema", error_schema.clone()),
+        ];
+        let metadata = metadata.map(|(key, value)| (key.to_owned(), value));
+        Endpoint { name: verb.name, kind: verb.kind, metadata: BTreeMap::from(metadata) }
+    };
+
+    VERBS.iter().filter(|verb| verb.is_endpoint).map(endpoint).collect()
+}
+
+/// Handles requests for one instance. It is created before the [`Operator`], through which verbs reach the
+/// running actors; until it has that, it replies that the instance is busy.
+#[derive(Clone)]
+pub(crate) struct ControlResponder {
+    instance: Arc<str>,
+    operator: Arc<OnceLock<Arc<Operator>>>,
+}
+
+impl ControlResponder {
+    pub(crate) fn new(instance: &str) -> Self {
+        Self { instance: instance.into(), operator: Arc::new(OnceLock::new()) }
+    }
+
+    /// Starts to answer requests.
+    pub(crate) fn open(&self, operator: Arc<Operator>) {
+        // Fails if it is already set, which can only be to the same instance's operator.
+        let _ = self.operator.set(operator);
+    }
+
+    /// The request handler for the service.
+    pub(crate) fn handler(&self) -> RequestHandler {
+        let responder = self.clone();
+        Arc::new(move |request| {
+            let responder = responder.clone();
+            Box::pin(async move { responder.respond(request).await })
+        })
+    }
+
+    /// Audits a command of this reader.
+    pub(super) async fn note_refusal(&self, verb: &'static str, fields: &RequestFields, reader: &str) {
+        if let Some(operator) = self.operator.get() {
+            operator.note_refusal(verb, fields, reader, Via::Message).await;
+        }
+    }
+
+    pub(super) async fn respond(&self, request: EndpointRequest) -> EndpointReply {
+        match self.run_verb(&request).await {
+            Ok(body) if body.len() > request.most => self.failed(ErrorBody {
+                code: "too_large".to_owned(),
+                status: 413,
+                message: format!(
+                    "the response has {} bytes, but the broker accepts at most {}: request fewer servers at once",
+                    body.len(),
+                    request.most
+                ),
+                at: None,
+            }),
+            Ok(body) => EndpointReply::Answer(body),
+            Err(error) => self.failed((&error).into()),
+        }
+    }
+
+    async fn run_verb(&self, request: &EndpointRequest) -> Result<Bytes, OperateError> {
+        let operator = self.operator.get().ok_or(OperateError::Busy)?;
+        let fields = read_fields(&request.payload)?;
+        let verb = find_verb(request.endpoint).ok_or(OperateError::Busy)?;
+
+        let via = if request.is_for_all { Via::Broadcast } else { Via::Message };
+        verb.run(operator, fields, via).await
+    }
+
+    /// The reply if too many requests are in progress.
+    pub(crate) fn busy(&self) -> EndpointReply {
+        self.failed((&OperateError::Busy).into())
+    }
+
+    pub(super) fn failed(&self, error: ErrorBody) -> EndpointReply {
+        let status = error.status;
+        let text = format!("{}: {}", error.code, error.message);
+        let body = ErrorReply { instance: self.instance.to_string(), error };
+        EndpointReply::Fault { status, text, body: serde_json::to_vec(&body).unwrap_or_default().into() }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,277 @@
+//! How a running instance ends: after a signal, after an operator's drain, or because of a fatal error.
+//!
+//! A drain waits for all running cycles, a signal gives them a few seconds, and a second signal stops at
+//! once. A drain and the first signal also wait for the servers that this instance has called back, because
+//! it has taken them out of service. Those whose cycle is too slow for a signal, or for a leader's successor, are
+//! put back: they stay locked for two minutes, so no other instance could help. The caller stops the actors
+//! afterwards.
+//!
+//! A cycle can end at a safe point, but not between the requests `configure` and `restart`, which would leave
+//! a server with a configuration that it doesn't run. Only a leader's successor may take over there. The run
+//! state changes before the cycles are told to end, so that no queued server takes the place of one that
+//! gives up.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use quartermaster_actors::cluster::election::ElectionHandle;
+use quartermaster_actors::model::{HostState, Step};
+use quartermaster_actors::scheduler::{FleetSnapshot, HostQuery, HostView};
+use quartermaster_common::cli::out::{same_file, say};
+use quartermaster_common::exit::Exit;
+use quartermaster_common::notify;
+use quartermaster_common::signals::Signals;
+use quartermaster_common::supervise::OverseerHandle;
+use quartermaster_common::telemetry::LogTarget;
+
+use super::STOP_WITHIN;
+use super::build::AppParts;
+use crate::api::Operator;
+
+/// Running cycles have this long to finish before a signal ends them at their next safe point, and before a
+/// leader leaves them to its successor.
+const FINISH_WITHIN: Duration = Duration::from_secs(10);
+/// After that, called servers have this long to get as far as the `configure` that puts them back.
+const PUT_BACK_WITHIN: Duration = Duration::from_secs(15);
+/// A leader waits this long for the reply to `configure` or `restart` before it hands over.
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// Time to write the servers' changed records, which have their state, to the bucket that instances share.
+const SHARE_WITHIN: Duration = Duration::from_secs(2);
+/// Time between two log lines about an operator's drain.
+const DRAIN_LOG_EVERY: Duration = Duration::from_secs(30);
+/// Time between two checks of what a drain waits for.
+const POLL_EVERY: Duration = Duration::from_millis(100);
+
+/// Logs why the process ends. If the log doesn't go to standard error, the message is also printed there, for
+/// whoever started the service.
+pub(super) fn fatal(log: &LogTarget, why: &str) {
+    tracing::error!("{why}");
+
+    let logs_to_stderr = match log {
+        LogTarget::Stderr => true,
+        LogTarget::Stdout => same_file(std::io::stdout(), std::io::stderr()),
+        LogTarget::File(_) | LogTarget::Discard => false,
+    };
+    if !logs_to_stderr {
+        say(&format!("error: {why}\n"));
+    }
+}
+
+/// The signals that stop an instance.
+pub trait SignalSource {
+    /// Waits for the next signal and returns its name.
+    fn next(&mut self) -> impl Future<Output = &'static str>;
+}
+
+impl SignalSource for Signals {
+    fn next(&mut self) -> impl Future<Output = &'static str> {
+        Self::next(self)
+    }
+}
+
+/// How to stop the actors.
+pub(super) enum ShutdownMode {
+    /// In order, after the cycles in flight have finished, or after a fatal error.
+    Orderly(Exit),
+    /// Immediately, after a second signal.
+    Immediate,
+}
+
+/// Waits until something ends the instance, then for the cycles in flight.
+pub(super) struct Shutdown<'a> {
+    pub parts: &'a AppParts,
+    pub overseer: &'a OverseerHandle,
+    pub operator: &'a Operator,
+    pub log: &'a LogTarget,
+}
+
+impl Shutdown<'_> {
+    pub(super) async fn wait(&self, signals: &mut impl SignalSource) -> ShutdownMode {
+        let work = async {
+            tokio::select! {
+                signal = signals.next() => self.stop(signal, signals).await,
+                () = self.operator.drain.cancelled() => self.drain(signals).await,
+                failed = self.failed() => failed,
+            }
+        };
+        let mode = tokio::select! {
+            mode = work => mode,
+            never = self.pass_on_leadership() => match never {},
+        };
+
+        notify::stopping();
+        if matches!(mode, ShutdownMode::Orderly(_)) {
+            self.share_records().await;
+        }
+        mode
+    }
+
+    /// Each record was written before its `configure`, so other instances can do without the latest changes.
+    async fn share_records(&self) {
+        drop(tokio::time::timeout(SHARE_WITHIN, self.parts.rollout.write_records()).await);
+    }
+
+    /// A leader that takes no new servers holds up its whole cluster, so it doesn't wait long for its last
+    /// cycles if another instance can repeat them.
+    async fn pass_on_leadership(&self) -> Infallible {
+        let AppParts { cluster, control, .. } = self.parts;
+        if let Some(election) = &cluster.election {
+            drop(control.subscribe().wait_for(|state| state.draining).await);
+            tokio::time::sleep(FINISH_WITHIN).await;
+            self.share_records().await;
+
+            self.wait_for_successor(election).await;
+            self.put_back_called().await;
+            self.wait_for_successor(election).await;
+            cluster.leave(STOP_WITHIN).await;
+        }
+        std::future::pending().await
+    }
+
+    async fn wait_for_successor(&self, election: &ElectionHandle) {
+        while !election.has_successor() || self.must_keep_leading().await {
+            tokio::time::sleep(POLL_EVERY).await;
+        }
+    }
+
+    /// Gives the running cycles of called servers the time to finish, or else to put them back.
+    async fn put_back_called(&self) {
+        let rollout = &self.parts.rollout;
+        rollout.stop_waiting_for_helper();
+
+        let is_awaited =
+            |host: &HostView| may_soon_be_configured(host) && rollout.has_rollback_target(&host.identity);
+        let all_are_back = async {
+            while self.hosts_in_cycle().await.is_some_and(|hosts| hosts.iter().any(is_awaited)) {
+                tokio::time::sleep(POLL_EVERY).await;
+            }
+        };
+        drop(tokio::time::timeout(PUT_BACK_WITHIN, all_are_back).await);
+    }
+
+    /// `None` if they can't all be listed.
+    async fn hosts_in_cycle(&self) -> Option<Vec<HostView>> {
+        let query =
+            HostQuery { state: Some(HostState::Provisioning), most: usize::MAX, ..HostQuery::default() };
+        let page = self.parts.fleet.hosts(query).await.ok()?;
+        page.next.is_none().then_some(page.hosts)
+    }
+
+    async fn must_keep_leading(&self) -> bool {
+        // The successor would finish nothing during a pause, and nothing is held up.
+        if self.parts.control.state().paused.is_some_and(|pause| !pause.automatic) {
+            return true;
+        }
+
+        self.hosts_in_cycle().await.is_none_or(|hosts| hosts.iter().any(needs_this_instance))
+    }
+
+    /// Completes when the supervisor has ended.
+    async fn failed(&self) -> ShutdownMode {
+        let ended = self.overseer.ended().await;
+        fatal(self.log, &format!("the process cannot continue: {ended}"));
+        ShutdownMode::Orderly(Exit::Failure)
+    }
+
+    /// An operator's drain: finishes all cycles in flight without a time limit. A signal shortens it.
+    async fn drain(&self, signals: &mut impl SignalSource) -> ShutdownMode {
+        tracing::info!(
+            component = "control",
+            "Draining: accepting no new servers, finishing those in progress"
+        );
+        tokio::select! {
+            () = self.wait_and_log_progress() => ShutdownMode::Orderly(Exit::Success),
+            signal = signals.next() => self.stop(signal, signals).await,
+            failed = self.failed() => failed,
+        }
+    }
+
+    async fn wait_and_log_progress(&self) {
+        while tokio::time::timeout(DRAIN_LOG_EVERY, self.wait_until_idle()).await.is_err() {
+            let in_flight = self.parts.fleet.snapshot().counts.provisioning + self.parts.rollout.called();
+            tracing::info!(component = "control", in_flight, "Draining: {in_flight} servers in progress");
+        }
+    }
+
+    /// Waits until no cycle is running, and all servers that were called back have returned.
+    async fn wait_until_idle(&self) {
+        let mut snapshots = self.parts.fleet.subscribe();
+        while snapshots.wait_for(is_idle).await.is_ok() && self.parts.rollout.called() > 0 {
+            tokio::time::sleep(POLL_EVERY).await;
+        }
+    }
+
+    /// Handles the first signal.
+    async fn stop(&self, signal: &'static str, signals: &mut impl SignalSource) -> ShutdownMode {
+        // Not sent when a drain starts, because the service manager's stop timeout runs from this
+        // notification.
+        notify::stopping();
+        self.parts.control.drain();
+        tracing::info!(signal, "stopping: accepting no new servers, finishing those in progress");
+
+        tokio::select! {
+            () = self.finish() => ShutdownMode::Orderly(Exit::Success),
+            signal = signals.next() => {
+                tracing::warn!(signal, "stopping immediately after a second signal");
+                ShutdownMode::Immediate
+            }
+            failed = self.failed() => failed,
+        }
+    }
+
+    /// Waits for the cycles in flight: first for all of them, for a limited time, then for those of called
+    /// servers, and then only for those between `configure` and `restart`.
+    async fn finish(&self) {
+        let AppParts { control, fleet, .. } = self.parts;
+        let mut snapshots = fleet.subscribe();
+        if tokio::time::timeout(FINISH_WITHIN, self.wait_until_idle()).await.is_ok() {
+            return;
+        }
+        self.put_back_called().await;
+
+        tracing::info!(
+            in_flight = fleet.snapshot().counts.provisioning,
+            "stopping provisioning attempts at their next safe point"
+        );
+        // Before the cycles are told to end, so that no queued host takes the place of a cycle that gives up.
+        control.end();
+
+        loop {
+            // Repeated, because the actor that runs the cycles may have been restarted since.
+            if let Err(refused) = fleet.end_cycles() {
+                tracing::debug!("{refused}");
+            }
+            if tokio::time::timeout(FINISH_WITHIN, snapshots.wait_for(is_idle)).await.is_ok() {
+                return;
+            }
+
+            tracing::info!(
+                in_flight = fleet.snapshot().counts.provisioning,
+                "waiting for servers that are configured but not yet restarted; a second signal stops immediately"
+            );
+        }
+    }
+}
+
+/// Provider steps are only in our journal, and a server that answers must not be left half configured.
+fn needs_this_instance(host: &HostView) -> bool {
+    is_in(host, &[Step::Before, Step::After, Step::Undo])
+        || (is_in(host, &[Step::Configure, Step::Restart]) && may_answer(host))
+}
+
+/// A wait for the site ends with the put-back. One for a silent machine would only delay the stop.
+fn may_soon_be_configured(host: &HostView) -> bool {
+    is_in(host, &[Step::Helper, Step::Before, Step::After]) || may_answer(host)
+}
+
+fn is_in(host: &HostView, steps: &[Step]) -> bool {
+    steps.iter().any(|step| host.step.as_deref() == Some(step.name()))
+}
+
+fn may_answer(host: &HostView) -> bool {
+    host.in_step_ms.is_some_and(|ms| Duration::from_millis(ms) < ANSWER_WITHIN)
+}
+
+const fn is_idle(fleet: &FleetSnapshot) -> bool {
+    fleet.counts.provisioning == 0
+}

@@ -1,0 +1,157 @@
+//! Follows a change of the brokers, so that servers still find one and JetStream loses nothing.
+//!
+//! It compares the description that the files follow (`applied`) with the new one. A broker that is renamed
+//! keeps its keys, the operator's edits and its name in the cluster, and its former address stays valid.
+//!
+//! Changes are only staged; the caller writes all of them at the end. `own_brokers` are those whose files the
+//! site has: all, or none if it has joined an existing network.
+
+use std::collections::BTreeMap;
+
+use quartermaster_actors::broker::ServerAddress;
+
+use super::description::{address, written};
+use super::{Description, Site, SiteError};
+
+const BROKER_FILES: [&str; 7] =
+    ["broker.conf", "broker.pem", "broker.key", "broker.seed", "broker.jwt", "ca.pem", "image.public"];
+
+impl Description {
+    /// Whether a server with these addresses finds a broker.
+    fn serves_one_of(&self, list: &[String]) -> bool {
+        list.iter().filter_map(|text| address(text).ok()).any(|known| {
+            // A former host name still leads to the renamed broker, but nothing listens on a former port.
+            let is_former = self.former_brokers.get(&known).is_some_and(|new| new.port() == known.port());
+            is_former || self.brokers.contains(&known)
+        })
+    }
+}
+
+impl Site {
+    /// The address that this broker had before the change. `None` if it is new.
+    pub(super) fn predecessor(&self, broker: &ServerAddress) -> Option<&ServerAddress> {
+        let before = &self.applied.brokers;
+        let was_renamed = |old: &&ServerAddress| self.description.former_brokers.get(old) == Some(broker);
+        before.iter().find(|old| *old == broker).or_else(|| before.iter().find(was_renamed))
+    }
+
+    pub(super) fn removed_brokers(&self) -> Vec<ServerAddress> {
+        let kept: Vec<_> = self.description.brokers.iter().filter_map(|new| self.predecessor(new)).collect();
+        self.applied.own_brokers().iter().filter(|old| !kept.contains(old)).cloned().collect()
+    }
+
+    /// Whether the brokers must begin with empty storage. A cluster would delete the streams of a single
+    /// broker, and would go on counting a member that has left.
+    pub(super) fn resets_storage(&self) -> bool {
+        let becomes_cluster = self.applied.own_brokers().len() == 1 && self.description.brokers.len() > 1;
+        becomes_cluster || !self.removed_brokers().is_empty()
+    }
+
+    /// The name of a broker in its cluster.
+    pub(super) fn member_name(&self, broker: &ServerAddress) -> String {
+        let known = self.history.members.get(&written(broker));
+        known.cloned().unwrap_or_else(|| self.description.short_name(broker))
+    }
+
+    /// Checks the change, and stages the removal and the moves of the brokers' files.
+    pub(super) fn update_brokers(&mut self) -> Result<(), SiteError> {
+        self.keep_servers_connected()?;
+        self.name_members();
+        if self.resets_storage() {
+            // The count is part of the name of JetStream's folder, so the brokers get a new one.
+            self.history.storage_resets += 1;
+        }
+
+        for old in self.removed_brokers() {
+            for file in BROKER_FILES {
+                let name = format!("{}/{file}", self.applied.folder_of(&old));
+                self.files.remove(&name);
+                self.history.generated.remove(&name);
+            }
+        }
+        self.move_broker_files()
+    }
+
+    /// Refuses a change after which a list of brokers that servers may have leads nowhere, unless it is
+    /// forced. Then records the new list.
+    fn keep_servers_connected(&mut self) -> Result<(), SiteError> {
+        let mut lists = std::mem::take(&mut self.history.broker_lists);
+        let is_lost =
+            |list: &Vec<String>| self.applied.serves_one_of(list) && !self.description.serves_one_of(list);
+
+        if !self.is_forced
+            && let Some(list) = lists.iter().find(|list| is_lost(list))
+        {
+            return Err(SiteError::Refused(format!(
+                "nothing was written, because servers that only know {} would find no broker. To change a \
+                 broker's host name, keep its port and use `quartermaster site rename broker OLD NEW`, which \
+                 keeps the old name valid. If every server and machine image has a newer provisioning.jwt and \
+                 `quartermaster diff` shows no outdated server, add --force",
+                list.join(", ")
+            )));
+        }
+
+        lists.retain(|list| !is_lost(list));
+        lists.insert(self.description.brokers.iter().map(written).collect());
+        self.history.broker_lists = lists;
+        Ok(())
+    }
+
+    /// Gives each broker a unique name in its cluster. Existing brokers keep theirs.
+    fn name_members(&mut self) {
+        let mut members = BTreeMap::new();
+        let mut new = Vec::new();
+        for broker in self.description.own_brokers() {
+            match self.predecessor(broker).and_then(|old| self.history.members.get(&written(old))) {
+                Some(name) => {
+                    members.insert(written(broker), name.clone());
+                }
+                None => new.push(broker),
+            }
+        }
+
+        for broker in new {
+            // A renamed broker may still have this name.
+            let mut name = self.description.short_name(broker);
+            while members.values().any(|taken| *taken == name) {
+                name.insert_str(0, "new-");
+            }
+            members.insert(written(broker), name);
+        }
+        self.history.members = members;
+    }
+
+    /// Takes the keys and the edits of each broker along to its new folder.
+    fn move_broker_files(&mut self) -> Result<(), SiteError> {
+        let mut moves = Vec::new();
+        for broker in self.description.own_brokers() {
+            let Some(old) = self.predecessor(broker) else { continue };
+            let from = self.applied.folder_of(old);
+            let to = self.description.folder_of(broker);
+            if from != to {
+                moves.extend(BROKER_FILES.map(|file| (format!("{from}/{file}"), format!("{to}/{file}"))));
+            }
+        }
+
+        // In two steps, because one broker may get the folder of another.
+        let parked = |name: &str| format!(".site/{name}");
+        for (from, to) in &moves {
+            self.move_file(from, &parked(to))?;
+        }
+        for (_, to) in &moves {
+            self.move_file(&parked(to), to)?;
+        }
+        Ok(())
+    }
+
+    /// Stages the move of a file if it exists, together with the record of what was generated for it.
+    fn move_file(&mut self, from: &str, to: &str) -> Result<(), SiteError> {
+        if self.files.has(from) {
+            self.files.rename(from, to)?;
+        }
+        if let Some(generated) = self.history.generated.remove(from) {
+            self.history.generated.insert(to.to_owned(), generated);
+        }
+        Ok(())
+    }
+}

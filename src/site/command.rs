@@ -1,0 +1,248 @@
+//! `quartermaster site`: shows and changes site.yaml, the description of a network that `init` has made.
+//!
+//! A subcommand only edits the description in memory. [`Site::commit`] then checks it and makes the files
+//! match it.
+
+use std::path::PathBuf;
+
+use clap::{Subcommand, ValueEnum};
+use quartermaster_actors::broker::ServerAddress;
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::exit::Exit;
+use quartermaster_common::login::without_login;
+
+use super::description::{address, host, operator};
+use super::install::{InstallArgs, install};
+use super::operators::DescribeInvitations;
+use super::{Description, FolderArgs, Site, SiteError, finish, renew, rotation};
+
+#[derive(Debug, Clone, clap::Args)]
+#[command(
+    after_help = "Every change preserves the keys and your edits, and prints which files to copy and which \
+         services to restart. See docs/site.md."
+)]
+pub struct SiteArgs {
+    #[command(subcommand)]
+    command: SiteCommand,
+    #[command(flatten)]
+    folder: FolderArgs,
+    /// Make the change even if it can lock servers out or lose their records, or install files that have errors
+    #[arg(long, global = true)]
+    force: bool,
+}
+
+#[derive(Debug, Clone, Subcommand)]
+enum SiteCommand {
+    /// Show site.yaml, credential expiry and outdated files
+    Show,
+    /// Update the files after a site.yaml edit or a directory move
+    Apply {
+        /// Also recreate this missing file or directory; recreated credentials get new keys
+        #[arg(long, value_name = "PATH")]
+        missing: Vec<PathBuf>,
+    },
+    /// Change settings in site.yaml, and regenerate the files
+    Set {
+        /// A key of site.yaml and its value; separate list items with commas
+        #[arg(value_name = "KEY=VALUE", required = true)]
+        settings: Vec<String>,
+    },
+    /// Add brokers, instances, admins or readers
+    Add(MemberArgs),
+    /// Remove brokers, former broker names, instances, admins or readers
+    Remove(MemberArgs),
+    /// Rename a broker, instance, admin or reader
+    Rename {
+        /// What to rename
+        kind: MemberKind,
+        /// The current name
+        old: String,
+        /// The new name
+        new: String,
+    },
+    /// Install the provisioner's files and state on this machine
+    Install(InstallArgs),
+}
+
+#[derive(Debug, Clone, clap::Args)]
+struct MemberArgs {
+    /// What to add or remove
+    kind: MemberKind,
+    /// The names; a broker can be given as HOST or HOST:PORT
+    #[arg(value_name = "NAME", required = true, value_delimiter = ',')]
+    names: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum MemberKind {
+    #[value(alias = "brokers")]
+    Broker,
+    #[value(alias = "instances")]
+    Instance,
+    #[value(alias = "admins")]
+    Admin,
+    #[value(alias = "readers")]
+    Reader,
+}
+
+pub(crate) fn run(args: &SiteArgs, invitations: DescribeInvitations, out: &mut Out) -> Exit {
+    let result = match &args.command {
+        SiteCommand::Show => show(&args.folder),
+        SiteCommand::Install(options) => install(options, &args.folder, args.force),
+        SiteCommand::Apply { missing } => change(args, invitations, |site| {
+            site.missing.clone_from(missing);
+            Ok(())
+        }),
+        SiteCommand::Set { settings } => change(args, invitations, |site| {
+            settings.iter().try_for_each(|setting| set(&mut site.description, setting))
+        }),
+        SiteCommand::Add(MemberArgs { kind, names }) => change(args, invitations, |site| {
+            refuse_logins(*kind, names)?;
+            names.iter().try_for_each(|name| replace(&mut site.description, *kind, None, Some(name)))
+        }),
+        SiteCommand::Remove(MemberArgs { kind, names }) => change(args, invitations, |site| {
+            refuse_logins(*kind, names)?;
+            names.iter().try_for_each(|name| replace(&mut site.description, *kind, Some(name), None))
+        }),
+        SiteCommand::Rename { kind, old, new } => change(args, invitations, |site| {
+            // The description alone would show a removal and an addition. Noting the rename lets this person
+            // keep their lines in the access policies of servers.
+            if matches!(kind, MemberKind::Admin | MemberKind::Reader) {
+                site.renames.push((old.to_ascii_lowercase(), new.clone()));
+            }
+            replace(&mut site.description, *kind, Some(old), Some(new))
+        }),
+    };
+    finish(result, out)
+}
+
+/// Opens the site, edits it and commits it. Returns the report for the user.
+fn change(
+    args: &SiteArgs,
+    invitations: DescribeInvitations,
+    edit: impl FnOnce(&mut Site) -> Result<(), String>,
+) -> Result<String, SiteError> {
+    let mut site = Site::open(&args.folder)?;
+    site.is_forced = args.force;
+
+    edit(&mut site).map_err(SiteError::Usage)?;
+    // The commit may replace the login with which the instances are asked.
+    site.note_invitations(invitations)?;
+    Ok(site.commit()?.to_string())
+}
+
+fn show(args: &FolderArgs) -> Result<String, SiteError> {
+    let site = Site::open(&FolderArgs { dry_run: true, ..args.clone() })?;
+
+    let mut parts = vec![site.description.text_with(&site.overrides()?), renew::expiry_table(&site)?];
+    if let Some(line) = rotation::summary(&site)? {
+        parts.push(line + "\n");
+    }
+
+    // In a dry run, this only reports the files that don't match.
+    parts.push(site.commit()?.to_string());
+    Ok(parts.join("\n"))
+}
+
+fn set(description: &mut Description, setting: &str) -> Result<(), String> {
+    let (key, value) = setting
+        .split_once('=')
+        .ok_or_else(|| format!("write KEY=VALUE, such as service=true, not {:?}", without_login(setting)))?;
+    description.set(&key.trim().replace('-', "_"), value).map_err(|error| error.to_string())
+}
+
+/// Names are split at commas, so the error about one of them could quote a part of a password.
+fn refuse_logins(kind: MemberKind, names: &[String]) -> Result<(), String> {
+    if matches!(kind, MemberKind::Broker) && names.iter().any(|name| name.contains('@')) {
+        return Err("write brokers as HOST or HOST:PORT, without user and password".to_owned());
+    }
+    Ok(())
+}
+
+/// Adds a member (only `new`), removes one (only `old`), or renames one (both).
+fn replace(
+    site: &mut Description,
+    kind: MemberKind,
+    old: Option<&str>,
+    new: Option<&str>,
+) -> Result<(), String> {
+    let (list, new) = match kind {
+        MemberKind::Broker => return replace_broker(site, old, new),
+        MemberKind::Instance => (&mut site.instances, new.map(host)),
+        MemberKind::Admin => (&mut site.admins, new.map(operator)),
+        MemberKind::Reader => (&mut site.readers, new.map(operator)),
+    };
+    let new = new.transpose()?;
+
+    let Some(old) = old else {
+        // Adding a member again changes nothing, so an interrupted command can be repeated.
+        if let Some(new) = new
+            && !list.contains(&new)
+        {
+            list.push(new);
+        }
+        return Ok(());
+    };
+
+    let place = list.iter().position(|name| name.eq_ignore_ascii_case(old)).ok_or_else(|| unknown(old))?;
+    list.splice(place..=place, new);
+    Ok(())
+}
+
+/// Like [`replace`]. The old address of a renamed broker is kept as a former one, because servers still use
+/// it.
+fn replace_broker(site: &mut Description, old: Option<&str>, new: Option<&str>) -> Result<(), String> {
+    let old = old.map(|name| find_broker(site, name)).transpose()?;
+    let new = match (new, &old) {
+        // A new name without a port keeps the old port.
+        (Some(name), Some(old)) if host(name).is_ok() => Some(ServerAddress::new(host(name)?, old.port())),
+        (name, _) => name.map(address).transpose()?,
+    };
+
+    match (old, &new) {
+        (Some(old), Some(new)) => {
+            if !site.brokers.contains(&old) {
+                return Err(format!("{} is a former name of a broker; use its current name", old.host()));
+            }
+
+            // `former_brokers` maps each former address to the present one, so those follow the rename too.
+            for address in site.brokers.iter_mut().chain(site.former_brokers.values_mut()) {
+                if *address == old {
+                    address.clone_from(new);
+                }
+            }
+            site.former_brokers.insert(old, new.clone());
+        }
+        (Some(old), None) => {
+            site.brokers.retain(|broker| *broker != old);
+            site.former_brokers.retain(|former, present| *former != old && *present != old);
+        }
+        (None, Some(new)) if !site.brokers.contains(new) => site.brokers.push(new.clone()),
+        (None, _) => {}
+    }
+
+    // An address that is in use again is no longer a former one.
+    if let Some(new) = &new {
+        site.former_brokers.remove(new);
+    }
+    Ok(())
+}
+
+/// Finds a present or former address. The port may be left out if the host has only one broker.
+fn find_broker(site: &Description, name: &str) -> Result<ServerAddress, String> {
+    let mut known = site.brokers.iter().chain(site.former_brokers.keys());
+    let on_host: Vec<_> = known.clone().filter(|broker| broker.host().eq_ignore_ascii_case(name)).collect();
+    if let [only] = on_host.as_slice() {
+        return Ok((*only).clone());
+    }
+
+    let wanted = address(name)?;
+    known.find(|broker| **broker == wanted).cloned().ok_or_else(|| unknown(name))
+}
+
+fn unknown(name: &str) -> String {
+    format!(
+        "{name:?} is not in that list in site.yaml; run `quartermaster site show` to see the brokers, \
+         instances, admins and readers"
+    )
+}

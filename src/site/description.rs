@@ -1,0 +1,507 @@
+//! site.yaml, the description: the brokers, instances and operators of a site, and how they are set up.
+//!
+//! All generated files follow from it and from the keys; it has no secrets itself. Values from the file and
+//! from the command line both go through [`Description::set`], so they get the same checks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use quartermaster_actors::broker::ServerAddress;
+use quartermaster_common::config::yaml::{self, YamlNode, YamlValue};
+use quartermaster_common::duration::{parse_duration, show_duration};
+use quartermaster_common::suggest::{hint, near};
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::choria::network::PEER_PORT_OFFSET;
+use quartermaster_proto::choria::trust::NameCoverage;
+use quartermaster_vault_client::is_confidential;
+use serde_json::{Value, json};
+
+use super::merge::yaml::flow;
+use super::overrides::Override;
+
+pub(crate) const DESCRIPTION: &str = "site.yaml";
+/// As `broker_folder`: the brokers run from the site's own folder.
+pub(super) const HERE: &str = "here";
+pub(super) const FIRST_ADMIN: &str = "admin";
+/// The keys that the file must have. If a forgotten list got its default, operators would lose their logins.
+const REQUIRED: [&str; 4] = ["names", "brokers", "admins", "readers"];
+/// Names that no operator may have: those of the provisioner's own logins, and the one that stands for no
+/// caller in a server's access policy.
+const RESERVED: [&str; 4] = ["quartermaster", "provisioner", "provisioner_signer", "nobody"];
+const MAX_OPERATOR_NAME: usize = 48;
+/// In seconds.
+const DAY: u64 = 24 * 3600;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a key of the file")]
+pub(crate) struct Description {
+    /// The network uses certificates instead of tokens.
+    pub certificates: bool,
+    /// The site has joined an existing network, so it doesn't make the files of the brokers.
+    pub joined: bool,
+    /// The address of the Vault that signs the certificates of servers.
+    pub vault: Option<String>,
+    /// Patterns for the names of the servers that may join.
+    pub names: Vec<String>,
+    /// Each name is bound to one machine, and new machines need an invitation.
+    pub admission: bool,
+    /// provisioning.jwt lets the provisioner replace Choria's program on a server.
+    pub upgrades: bool,
+    /// How long the logins of provisioner, brokers and operators are valid.
+    pub validity: Duration,
+    pub brokers: Vec<ServerAddress>,
+    /// The present address of each renamed broker, by its former one, which servers may still use.
+    pub former_brokers: BTreeMap<ServerAddress, ServerAddress>,
+    /// The domain whose SRV records name the brokers for servers in provisioning mode.
+    pub srv_domain: Option<String>,
+    /// Where brokers have their files, if not in the default place.
+    pub broker_folder: Option<String>,
+    /// Where JetStream has its data, if not in the default place.
+    pub broker_data: Option<String>,
+    /// The machines that run Quartermaster.
+    pub instances: Vec<String>,
+    /// The instances share their records in JetStream.
+    pub cluster: bool,
+    /// The instances run as the packaged service.
+    pub service: bool,
+    /// The instances run as the pods of the Helm chart.
+    pub kubernetes: bool,
+    /// Where instances have their files, if not in the default place.
+    pub provisioner_folder: Option<String>,
+    /// The address of the web UI.
+    pub listen: SocketAddr,
+    pub admins: Vec<String>,
+    pub readers: Vec<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("`{key}`: {why}")]
+pub(crate) struct DescriptionError {
+    pub key: String,
+    pub why: String,
+}
+
+impl Default for Description {
+    fn default() -> Self {
+        Self {
+            certificates: false,
+            joined: false,
+            vault: None,
+            names: Vec::new(),
+            admission: false,
+            upgrades: false,
+            validity: Duration::from_secs(2 * 365 * DAY),
+            brokers: Vec::new(),
+            former_brokers: BTreeMap::new(),
+            srv_domain: None,
+            broker_folder: None,
+            broker_data: None,
+            instances: vec![this_machine()],
+            cluster: false,
+            service: false,
+            kubernetes: false,
+            provisioner_folder: None,
+            listen: (Ipv4Addr::LOCALHOST, 8322).into(),
+            admins: vec![FIRST_ADMIN.to_owned()],
+            readers: Vec::new(),
+        }
+    }
+}
+
+impl Description {
+    pub(crate) const fn uses_tokens(&self) -> bool {
+        !self.certificates
+    }
+
+    /// The comment, key and value of each line. Only the first key of a group has a comment.
+    fn entries(&self) -> [(&'static str, &'static str, Value); 20] {
+        let brokers: Vec<_> = self.brokers.iter().map(written).collect();
+        let former: BTreeMap<_, _> =
+            self.former_brokers.iter().map(|(old, new)| (written(old), written(new))).collect();
+        let validity = match self.validity.as_secs() {
+            seconds if seconds.is_multiple_of(DAY) => format!("{}d", seconds / DAY),
+            _ => show_duration(self.validity),
+        };
+
+        [
+            ("The kind of network, which can't be changed.", "certificates", json!(self.certificates)),
+            ("", "joined", json!(self.joined)),
+            ("", "vault", json!(self.vault)),
+            ("Servers.", "names", json!(self.names)),
+            ("", "admission", json!(self.admission)),
+            ("", "upgrades", json!(self.upgrades)),
+            ("", "srv_domain", json!(self.srv_domain)),
+            ("Brokers.", "brokers", json!(brokers)),
+            ("", "former_brokers", json!(former)),
+            ("", "broker_folder", json!(self.broker_folder)),
+            ("", "broker_data", json!(self.broker_data)),
+            ("Quartermaster.", "instances", json!(self.instances)),
+            ("", "cluster", json!(self.cluster)),
+            ("", "service", json!(self.service)),
+            ("", "kubernetes", json!(self.kubernetes)),
+            ("", "provisioner_folder", json!(self.provisioner_folder)),
+            ("", "listen", json!(self.listen.to_string())),
+            ("Credentials and operators.", "validity", json!(validity)),
+            ("", "admins", json!(self.admins)),
+            ("", "readers", json!(self.readers)),
+        ]
+    }
+
+    /// The text of site.yaml.
+    pub(super) fn text(&self) -> String {
+        // Releases before 0.5.0 refuse this key, so only a site that uses it has it.
+        self.text_with(&[]).replace("\nupgrades: false\n", "\n")
+    }
+
+    /// The same with the values that are in effect, each with a comment that says where it is set.
+    pub(super) fn text_with(&self, overrides: &[Override]) -> String {
+        let mut lines =
+            vec!["# After a change, run `quartermaster site apply`. See docs/site.md.".to_owned()];
+        for (comment, key, value) in self.entries() {
+            if !comment.is_empty() {
+                lines.push(format!("\n# {comment}"));
+            }
+            lines.push(match overrides.iter().find(|found| found.key == key) {
+                Some(Override { value: real, file, .. }) => {
+                    format!("{key}: {}    # set in {file}; {DESCRIPTION} has {}", flow(real), flow(&value))
+                }
+                None => format!("{key}: {}", flow(&value)),
+            });
+        }
+        lines.join("\n") + "\n"
+    }
+
+    /// Reads the text of site.yaml. The error is a message for users, with the line if there is one.
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        Self::default().edited(text)
+    }
+
+    /// The same, but a key that the text lacks keeps its present value. A line may have been lost by accident.
+    pub(super) fn edited(&self, text: &str) -> Result<Self, String> {
+        let document = yaml::parse(text).map_err(|error| format!("line {}: {error}", error.place.line))?;
+        if let Some(second) = document.second {
+            return Err(format!("line {}: a second YAML document starts here; keep only one", second.line));
+        }
+
+        let mut root = document.root;
+        if let Some(root) = &mut root {
+            // YAML would otherwise change values such as `1.10` and `no`, which may be names here.
+            root.keep_as_written(text);
+        }
+        let Some(YamlValue::Map(entries)) = root.map(|root| root.value) else {
+            return Err(
+                "it must consist of `key: value` lines. Correct it, or move it away and run `quartermaster site \
+                 apply` to restore the last applied version".to_owned()
+            );
+        };
+
+        let mut description = self.clone();
+        let mut seen = BTreeSet::new();
+        for (key, node) in &entries {
+            let line = key.place.line;
+            if !seen.insert(key.text.as_str()) {
+                return Err(format!("line {line}: `{}` is listed twice; keep one", key.text));
+            }
+            description
+                .set(&key.text, &as_argument(node))
+                .map_err(|error| format!("line {line}: {error}"))?;
+        }
+
+        match REQUIRED.iter().find(|key| !seen.contains(**key)) {
+            Some(key) => Err(format!("`{key}` is missing; add it as a list")),
+            None => Ok(description),
+        }
+    }
+
+    /// Sets a key to a value as the command line has it: a list has commas, and nothing means the default.
+    pub(crate) fn set(&mut self, key: &str, value: &str) -> Result<(), DescriptionError> {
+        self.set_value(key, value.trim()).map_err(|why| DescriptionError { key: key.to_owned(), why })
+    }
+
+    fn set_value(&mut self, key: &str, value: &str) -> Result<(), String> {
+        match key {
+            "certificates" => self.certificates = boolean(value)?,
+            "joined" => self.joined = boolean(value)?,
+            "vault" => self.vault = optional(value, vault)?,
+            "names" => self.names = list(value, pattern)?,
+            "admission" => self.admission = boolean(value)?,
+            "upgrades" => self.upgrades = boolean(value)?,
+            "srv_domain" => self.srv_domain = optional(value.trim_end_matches('.'), host)?,
+            // A password may contain the separators, so the error for one item could quote a part of it.
+            "brokers" | "former_brokers" if value.contains('@') => return Err(ADDRESS_HELP.to_owned()),
+            "brokers" => self.brokers = list(value, address)?,
+            "former_brokers" => self.former_brokers = list(value, renaming)?.into_iter().collect(),
+            "broker_folder" if value == HERE => self.broker_folder = Some(HERE.to_owned()),
+            "broker_folder" => self.broker_folder = optional(value, folder)?,
+            "broker_data" => self.broker_data = optional(value, folder)?,
+            "instances" => self.instances = list(value, host)?,
+            "cluster" => self.cluster = boolean(value)?,
+            "service" => self.service = boolean(value)?,
+            "kubernetes" => self.kubernetes = boolean(value)?,
+            "provisioner_folder" => self.provisioner_folder = optional(value, folder)?,
+            "listen" => {
+                self.listen =
+                    value.parse().map_err(|_| "expected an IP address and a port, such as 127.0.0.1:8322")?;
+            }
+            "validity" => self.validity = Self::parse_validity(value)?,
+            "admins" => self.admins = list(value, operator)?,
+            "readers" => self.readers = list(value, operator)?,
+            _ => {
+                let similar = hint(near(key, self.entries().map(|(_, key, _)| key)));
+                return Err(format!("there is no such key{similar}"));
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn parse_validity(text: &str) -> Result<Duration, String> {
+        let validity = parse_duration(text).map_err(|error| error.to_string())?;
+        if validity.as_secs() == 0 {
+            Err("the validity must be at least one second".to_owned())
+        } else {
+            Ok(validity)
+        }
+    }
+
+    /// The ways in which this protects the site less than `before`.
+    pub(super) fn weakenings(&self, before: &Self) -> Vec<String> {
+        let mut found = Vec::new();
+        if before.admission && !self.admission {
+            found.push(
+                "admission is turned off, so any machine with provisioning.jwt can enroll under any \
+                 allowed name"
+                    .to_owned(),
+            );
+        }
+        if self.upgrades && !before.upgrades {
+            found.push("the provisioner can replace the `choria` binary on servers".to_owned());
+        }
+
+        let was_allowed = |pattern: &&String| NameCoverage::of(pattern, &before.names) == NameCoverage::All;
+        for pattern in self.names.iter().filter(|pattern| !was_allowed(pattern)) {
+            found.push(format!("servers may also enroll under names that match {pattern}"));
+        }
+
+        for name in self.admins.iter().filter(|name| before.readers.contains(name)) {
+            found.push(format!("the reader {name} becomes an admin"));
+        }
+        if before.listen.ip().is_loopback() && !self.listen.ip().is_loopback() {
+            found.push(format!("other machines can reach the web UI at {}", self.listen));
+        }
+        if self.validity > before.validity {
+            found.push(
+                "new credentials for the provisioner, brokers and operators are valid for longer, and \
+                 can't be revoked"
+                    .to_owned(),
+            );
+        }
+        found
+    }
+
+    /// Checks what concerns several values.
+    pub(crate) fn check(&self) -> Result<(), DescriptionError> {
+        let refuse =
+            |key: &str, why: &str| Err(DescriptionError { key: key.to_owned(), why: why.to_owned() });
+
+        for (key, count) in [
+            ("names", self.names.len()),
+            ("brokers", self.brokers.len()),
+            ("instances", self.instances.len()),
+            ("admins", self.admins.len()),
+        ] {
+            if count == 0 {
+                return refuse(key, "the list is empty; add at least one entry");
+            }
+        }
+
+        if repeated(&self.brokers).is_some() {
+            return refuse("brokers", "one broker is listed twice");
+        }
+        if let Some(name) = repeated(&self.instances) {
+            return refuse("instances", &format!("{name} is listed twice"));
+        }
+        if let Some(name) = repeated(self.admins.iter().chain(&self.readers)) {
+            return refuse("admins", &format!("{name} is listed twice among admins and readers"));
+        }
+
+        if self.kubernetes && self.provisioner_folder.is_some() {
+            return refuse(
+                "provisioner_folder",
+                "leave it empty, because pods have their files in /etc/quartermaster",
+            );
+        }
+
+        let has_peers = self.brokers.len() > 1 && !self.joined;
+        if has_peers && self.brokers.len() == 2 {
+            return refuse(
+                "brokers",
+                "list one broker or three; with two, JetStream stops working when either \
+                 is down",
+            );
+        }
+        let lacks_peer_port = |broker: &ServerAddress| broker.port().checked_add(PEER_PORT_OFFSET).is_none();
+        if has_peers && self.brokers.iter().any(lacks_peer_port) {
+            let why = format!(
+                "the port is too high, because brokers connect to each other on that port plus \
+                 {PEER_PORT_OFFSET}; choose a lower one"
+            );
+            return refuse("brokers", &why);
+        }
+
+        for (old, new) in &self.former_brokers {
+            if self.brokers.contains(old) || !self.brokers.contains(new) {
+                let why = format!(
+                    "`brokers` must list the current address {}, and not the former address {}",
+                    written(new),
+                    written(old)
+                );
+                return refuse("former_brokers", &why);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The first item that equals an earlier one.
+fn repeated<'a, T: Ord + 'a>(items: impl IntoIterator<Item = &'a T>) -> Option<&'a T> {
+    let mut seen = BTreeSet::new();
+    items.into_iter().find(|item| !seen.insert(*item))
+}
+
+pub(super) fn this_machine() -> String {
+    host(&crate::machine::system_context().names.hostname()).unwrap_or_else(|_| "localhost".to_owned())
+}
+
+/// A value in the form of the command line.
+fn as_argument(node: &YamlNode) -> String {
+    match &node.value {
+        YamlValue::Null => String::new(),
+        YamlValue::Bool(flag) => flag.to_string(),
+        YamlValue::Integer(number) => number.to_string(),
+        YamlValue::Float(number) => number.to_string(),
+        YamlValue::Text(text) => text.clone(),
+        YamlValue::List(items) => items.iter().map(as_argument).collect::<Vec<_>>().join(","),
+        YamlValue::Map(entries) => {
+            let pairs = entries.iter().map(|(key, node)| format!("{}={}", key.text, as_argument(node)));
+            pairs.collect::<Vec<_>>().join(",")
+        }
+    }
+}
+
+fn list<T>(value: &str, parse: fn(&str) -> Result<T, String>) -> Result<Vec<T>, String> {
+    value.split(',').map(str::trim).filter(|item| !item.is_empty()).map(parse).collect()
+}
+
+fn optional(value: &str, parse: fn(&str) -> Result<String, String>) -> Result<Option<String>, String> {
+    if matches!(value, "" | "null") { Ok(None) } else { parse(value).map(Some) }
+}
+
+fn boolean(value: &str) -> Result<bool, String> {
+    match value.to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" => Ok(true),
+        "false" | "no" | "off" => Ok(false),
+        _ => Err(format!("write true or false, not {value:?}")),
+    }
+}
+
+/// An address as site.yaml has it: `HOST:PORT`.
+pub(super) fn written(address: &ServerAddress) -> String {
+    address.to_string().trim_start_matches("nats://").to_owned()
+}
+
+const ADDRESS_HELP: &str = "write a host name or an IP address, optionally with a port, and without a user or \
+     password";
+
+/// Parses the address of a broker, which must not contain a login.
+pub(super) fn address(text: &str) -> Result<ServerAddress, String> {
+    if text.contains('@') {
+        return Err(ADDRESS_HELP.to_owned());
+    }
+
+    let address = ServerAddress::parse(text).map_err(|error| error.to_string())?;
+    if address.is_websocket() {
+        return Err("WebSocket addresses are not supported in a site directory; use the broker's NATS port"
+            .to_owned());
+    }
+
+    let name = host(address.host()).map_err(|_| ADDRESS_HELP)?;
+    Ok(ServerAddress::new(name, address.port()))
+}
+
+/// Parses `FORMER=PRESENT`, two addresses of one broker.
+fn renaming(text: &str) -> Result<(ServerAddress, ServerAddress), String> {
+    let (old, new) = text.split_once('=').ok_or(
+        "write each entry as FORMER=CURRENT, with the broker's former \
+         and current address",
+    )?;
+    Ok((address(old)?, address(new)?))
+}
+
+/// Checks a host name or an IP address, and returns it in lower case.
+pub(super) fn host(text: &str) -> Result<String, String> {
+    if text.parse::<IpAddr>().is_err() && Identity::parse(text).is_err() {
+        return Err(format!("{text:?} is not a host name"));
+    }
+    Ok(text.to_ascii_lowercase())
+}
+
+fn pattern(text: &str) -> Result<String, String> {
+    if !Identity::is_pattern(text) {
+        return Err(format!("no server can match {text:?}; write a host name, with * as a wildcard"));
+    }
+    Ok(text.to_owned())
+}
+
+/// Checks the name of an admin or reader. It has no dots, because Choria lets `NAME.privileged.mcollective`
+/// act as any other caller.
+pub(super) fn operator(text: &str) -> Result<String, String> {
+    let is_plain = text.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_".contains(c));
+    let begins_with_letter = text.starts_with(|c: char| c.is_ascii_lowercase());
+    if !is_plain || !begins_with_letter || text.len() > MAX_OPERATOR_NAME {
+        return Err(format!(
+            "{text:?} is not a valid name; start with a letter, and use up to 48 lowercase letters, digits, - and _"
+        ));
+    }
+    if RESERVED.contains(&text) {
+        return Err(format!("the name {text} is reserved; choose another one"));
+    }
+    Ok(text.to_owned())
+}
+
+fn folder(text: &str) -> Result<String, String> {
+    if !text.starts_with('/') {
+        return Err("the path must be absolute (start with /)".to_owned());
+    }
+    if text.contains(char::is_control) {
+        return Err(
+            "the path contains control characters, which Choria's configuration cannot hold".to_owned()
+        );
+    }
+    Ok(format!("/{}", text.trim_matches('/')))
+}
+
+fn vault(text: &str) -> Result<String, String> {
+    if text.contains('@') || !text.parse().is_ok_and(|url| is_confidential(&url)) {
+        return Err(
+            "write https://HOST:PORT, without a user or password; http:// is only allowed for a Vault on \
+             this machine"
+                .to_owned(),
+        );
+    }
+    Ok(text.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn broker_list_hides_password_with_comma() {
+        for (key, value) in [("brokers", "joe:hunter,two@b:1"), ("former_brokers", "joe:hunter=two@a:1=b:1")]
+        {
+            let error = Description::default().set(key, value).unwrap_err().to_string();
+            assert!(error.contains("write a host name") && !error.contains("hunter"), "{error}");
+        }
+    }
+}

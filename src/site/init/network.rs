@@ -1,0 +1,161 @@
+//! Makes the keys and secrets of a new network, or loads those of an existing one.
+//!
+//! A network uses either tokens, which its issuer signs, or certificates from a CA. New files are only staged
+//! here, and `Site::create` writes them.
+
+use std::path::Path;
+
+use quartermaster_common::clock;
+use quartermaster_common::text::causes;
+use quartermaster_proto::choria::authority::Authority;
+use quartermaster_proto::choria::certificate::{CERTIFICATE, armour, blocks};
+use quartermaster_proto::choria::evidence::FACTS_FILES;
+use quartermaster_proto::choria::token::{VerifyKey, verify_provisioning};
+use rcgen::KeyPair;
+use zeroize::Zeroizing;
+
+use super::InitArgs;
+use crate::site::files::{read, read_lossy, unusable};
+use crate::site::keys::{self, ROOT_NAME, ROOT_VALIDITY, certificate_terms, password};
+use crate::site::{Site, SiteError};
+
+/// Fills `site.shared`, the values on which all files of the site have to agree.
+pub(super) fn prepare(args: &InitArgs, site: &mut Site) -> Result<(), SiteError> {
+    if args.issuer.is_some() && args.ca.is_some() {
+        let why = "use either --issuer or --ca, not both. To verify the brokers' certificates in a network with \
+             an issuer, use --broker-ca";
+        return Err(SiteError::Usage(why.to_owned()));
+    }
+    if args.issuer.is_some() && args.broker_ca.is_none() {
+        let why = "--issuer needs --broker-ca, or Quartermaster would send its password to any machine that answers \
+             at a broker's address. Pass the CA certificate that signed the brokers' certificates, or a broker's \
+             own certificate if it is self-signed";
+        return Err(SiteError::Usage(why.to_owned()));
+    }
+    if args.jwt.is_some() && args.issuer.is_none() && args.jwt_cert.is_none() {
+        return Err(SiteError::Usage("--jwt needs --issuer, or --ca and --jwt-cert".to_owned()));
+    }
+
+    if site.description.uses_tokens() {
+        if args.issuer.is_none() {
+            keys::seed("offline/issuer", &mut site.files)?;
+        }
+        site.shared.issuer = site.issuer()?.ed25519_public();
+    }
+    site.shared.trusted = roots(args, site)?;
+
+    site.shared.facts = own_facts(FACTS_FILES);
+    match &args.jwt {
+        Some(file) => use_image(args, file, site)?,
+        None => prepare_image(site)?,
+    }
+
+    site.shared.system_password = password()?;
+    site.shared.password = match &args.password_file {
+        Some(file) => read_password(file)?,
+        None => password()?,
+    };
+
+    // The signer is the CA for the certificates of servers. `Site::create` only makes one that stays in the
+    // site's folder, so one that goes to Vault is made here.
+    if site.description.vault.is_some() {
+        site.make_signer("provisioner/signer")?;
+    }
+    Ok(())
+}
+
+fn read_password(file: &Path) -> Result<Zeroizing<String>, SiteError> {
+    let password = Zeroizing::new(read(file)?.trim().to_owned());
+    if password.is_empty() || password.contains(char::is_control) {
+        return Err(unusable(file, "it must contain only the password, on one line"));
+    }
+    Ok(password)
+}
+
+/// The trusted roots in PEM. A new network gets a new CA.
+fn roots(args: &InitArgs, site: &mut Site) -> Result<Option<String>, SiteError> {
+    // The file may have further roots, and also a private key.
+    if let Some(file) = args.broker_ca.as_ref().or(args.ca.as_ref()) {
+        return only_certificates(&read_lossy(file)?)
+            .map(Some)
+            .ok_or_else(|| unusable(file, "it contains no PEM certificate"));
+    }
+
+    let key = KeyPair::generate()?;
+    let certificate = Authority::root(ROOT_NAME, &key, certificate_terms(ROOT_VALIDITY)?)?;
+    site.files.public("offline/ca.pem", certificate.clone());
+    site.files.secret("offline/ca.key", key.serialize_pem());
+    Ok(only_certificates(&certificate))
+}
+
+/// The certificates in this text without anything else, such as a private key. `None` if there are none.
+fn only_certificates(pem: &str) -> Option<String> {
+    let certificates: String = blocks(pem, CERTIFICATE).iter().map(|der| armour(der)).collect();
+    if certificates.is_empty() { None } else { Some(certificates) }
+}
+
+/// Chooses the key that signs a new provisioning.jwt, and the secret token in it. A network with certificates
+/// has no issuer, so it gets a key for this alone.
+fn prepare_image(site: &mut Site) -> Result<(), SiteError> {
+    let key = match site.shared.issuer {
+        Some(issuer) => issuer,
+        None => keys::seed("offline/image", &mut site.files)?.ed25519_public().unwrap_or_default(),
+    };
+    site.shared.image_key = hex::encode(key);
+    site.shared.token = password()?;
+    Ok(())
+}
+
+/// Reads the certificate or the public key that verifies provisioning.jwt.
+fn read_image_key(file: &Path) -> Result<String, SiteError> {
+    let text = read_lossy(file)?;
+    match only_certificates(&text) {
+        Some(certificates) => Ok(certificates),
+        None if text.contains("PRIVATE KEY") => {
+            Err(unusable(file, "it is a private key; pass the matching certificate to --jwt-cert"))
+        }
+        None => Ok(read(file)?.to_string()),
+    }
+}
+
+/// Takes over what the provisioning.jwt of existing images says.
+fn use_image(args: &InitArgs, file: &Path, site: &mut Site) -> Result<(), SiteError> {
+    site.shared.image_key = match &args.jwt_cert {
+        Some(file) => read_image_key(file)?,
+        None => site.shared.issuer.map(hex::encode).unwrap_or_default(),
+    };
+
+    let jwt = read(file)?;
+    let claims = VerifyKey::from_text(&site.shared.image_key)
+        .and_then(|key| verify_provisioning(jwt.trim(), &key, clock::now()))
+        .map_err(|error| unusable(file, causes(&error)))?;
+
+    // In Choria's claims, `chf` lists the files with facts, and `cht` is the provisioning token. Admission
+    // ties each name to one machine. It needs the facts in evidence.json, by which a server proves that it
+    // has the machine's SSH host key.
+    let reports_evidence = claims.chf.split(':').any(|name| name.ends_with("/evidence.json"));
+    if args.admission && !reports_evidence {
+        return Err(unusable(
+            file,
+            format!(
+                "servers would not report their host key attestation. For --admission, create \
+                 provisioning.jwt with `--facts {FACTS_FILES}`"
+            ),
+        ));
+    }
+
+    if let Some(facts) = own_facts(&claims.chf) {
+        site.shared.facts = Some(facts);
+    }
+    site.shared.token = Zeroizing::new(claims.cht);
+    site.shared.has_foreign_image = true;
+    Ok(())
+}
+
+/// The facts files for a server in service: those of provisioning mode without the invitation. That is the
+/// secret with which new machines join, and any client that may ask for facts could read it.
+fn own_facts(files: &str) -> Option<String> {
+    let names: Vec<_> =
+        files.split(':').filter(|name| !name.is_empty() && !name.ends_with("/invitation.json")).collect();
+    if names.is_empty() { None } else { Some(names.join(":")) }
+}

@@ -1,0 +1,150 @@
+//! Where the files of a site are written, and where they are used.
+//!
+//! Files are written below the site's folder, and often copied to another machine. Their *home* is the
+//! absolute path at which they are used, and so the one that the generated configurations contain.
+//!
+//! If the site has joined an existing network, the brokers are not its own, and share one folder of
+//! additions.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use quartermaster_actors::broker::ServerAddress;
+
+use super::Description;
+use super::description::{FIRST_ADMIN, HERE};
+use crate::daemon::operators::OperatorRole;
+
+pub(super) const SERVICE_FOLDER: &str = "/etc/quartermaster";
+pub(super) const SERVICE_STATE: &str = "/var/lib/quartermaster";
+const BROKER_FOLDER: &str = "/etc/choria/broker";
+pub(super) const BROKER_DATA: &str = "/var/lib/choria/broker";
+
+/// An admin or a reader.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct SiteOperator {
+    pub name: String,
+    pub role: OperatorRole,
+    /// The folder with the operator's login, relative to the site.
+    pub folder: String,
+}
+
+impl SiteOperator {
+    /// The files of the login, without their endings.
+    pub(super) fn stem(&self) -> String {
+        format!("{}/{}", self.folder, self.login())
+    }
+
+    pub(super) const fn login(&self) -> &'static str {
+        match self.role {
+            OperatorRole::Admin => "admin",
+            OperatorRole::Reader => "reader",
+        }
+    }
+}
+
+/// `dir` is always the site's folder.
+impl Description {
+    /// Whether the provisioner runs as the packaged service or from the Helm chart, which have fixed paths.
+    pub(super) const fn is_packaged(&self) -> bool {
+        self.service || self.kubernetes
+    }
+
+    /// Where the provisioner's files are used.
+    pub(crate) fn provisioner_home(&self, dir: &Path) -> String {
+        match &self.provisioner_folder {
+            Some(folder) => folder.clone(),
+            None if self.is_packaged() => SERVICE_FOLDER.to_owned(),
+            None => dir.join("provisioner").display().to_string(),
+        }
+    }
+
+    pub(super) fn state_dir(&self, dir: &Path) -> String {
+        if self.is_packaged() { SERVICE_STATE.to_owned() } else { self.provisioner_home(dir) + "/state" }
+    }
+
+    /// Where the files of this broker are written.
+    pub(super) fn folder_of(&self, broker: &ServerAddress) -> String {
+        if self.brokers.len() == 1 || self.joined {
+            return "broker".to_owned();
+        }
+        format!("broker/{}", self.short_name(broker))
+    }
+
+    /// The broker's host, with the port if that is needed to tell it from the others.
+    pub(super) fn short_name(&self, broker: &ServerAddress) -> String {
+        match self.brokers.iter().filter(|other| other.host() == broker.host()).count() {
+            1 => broker.host().to_owned(),
+            _ => format!("{}-{}", broker.host(), broker.port()),
+        }
+    }
+
+    /// Where the files of this broker are used.
+    pub(crate) fn broker_home(&self, dir: &Path, broker: &ServerAddress) -> String {
+        match self.broker_folder.as_deref() {
+            // Only a single broker beside a provisioner that is started by hand runs from the site's folder.
+            None if self.is_packaged() || self.joined || self.brokers.len() > 1 => BROKER_FOLDER.to_owned(),
+            None | Some(HERE) => dir.join(self.folder_of(broker)).display().to_string(),
+            Some(folder) => folder.to_owned(),
+        }
+    }
+
+    /// Where JetStream keeps its data. Each of the `resets` to empty storage takes a new, numbered folder, so
+    /// the old data stays on disk.
+    pub(super) fn broker_store(&self, dir: &Path, broker: &ServerAddress, resets: u32) -> String {
+        let home = self.broker_home(dir, broker);
+        let folder = match &self.broker_data {
+            Some(folder) => folder.clone(),
+            // Data doesn't belong in /etc.
+            None if home.starts_with("/etc/") => BROKER_DATA.to_owned(),
+            None => format!("{home}/streams"),
+        };
+        if resets == 0 { folder } else { format!("{folder}-{}", resets.saturating_add(1)) }
+    }
+
+    /// Whether two brokers on one host would use the same folder for their data.
+    pub(super) fn has_colliding_brokers(&self, dir: &Path) -> bool {
+        let brokers = self.own_brokers();
+        let stores: BTreeSet<_> =
+            brokers.iter().map(|broker| (broker.host(), self.broker_store(dir, broker, 0))).collect();
+        stores.len() < brokers.len()
+    }
+
+    /// The brokers whose files the site has.
+    pub(super) fn own_brokers(&self) -> &[ServerAddress] {
+        if self.joined { &[] } else { &self.brokers }
+    }
+
+    /// The host of a broker, followed by those that it had before it was renamed, which servers may still
+    /// use.
+    pub(super) fn hosts_of(&self, broker: &ServerAddress) -> Vec<String> {
+        let mut hosts = vec![broker.host().to_owned()];
+        for (old, new) in &self.former_brokers {
+            if new == broker && !hosts.iter().any(|host| host == old.host()) {
+                hosts.push(old.host().to_owned());
+            }
+        }
+        hosts
+    }
+
+    /// The URLs of the brokers, separated by commas.
+    pub(super) fn urls(&self) -> String {
+        self.brokers.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+    }
+
+    pub(super) fn operators(&self) -> Vec<SiteOperator> {
+        let operator = |name: &String, role| SiteOperator {
+            name: name.clone(),
+            role,
+            folder: if name == FIRST_ADMIN { "client".to_owned() } else { format!("clients/{name}") },
+        };
+
+        let admins = self.admins.iter().map(|name| operator(name, OperatorRole::Admin));
+        admins.chain(self.readers.iter().map(|name| operator(name, OperatorRole::Reader))).collect()
+    }
+
+    /// The name in a client's login. Servers only accept certificates of callers with this ending.
+    pub(super) fn caller(&self, name: &str) -> String {
+        if self.uses_tokens() { name.to_owned() } else { format!("{name}.mcollective") }
+    }
+}

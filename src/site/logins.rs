@@ -1,0 +1,417 @@
+//! Makes the keys, tokens and certificates that a site lacks.
+//!
+//! Unlike configurations, logins are not generated each time: a missing one has usually been moved to where
+//! it is used. This file also signs provisioning.jwt, the token in the image of servers. All files are only
+//! staged.
+//!
+//! In a network with tokens, signing needs the issuer. It is in `offline/`, which is usually kept elsewhere.
+
+use quartermaster_actors::broker::ServerAddress;
+use quartermaster_common::clock;
+use quartermaster_common::text::causes;
+use quartermaster_proto::choria::authority::{Authority, CertificateUse};
+use quartermaster_proto::choria::certificate::{CERTIFICATE, blocks, leads_to};
+use quartermaster_proto::choria::chain::sign_claims;
+use quartermaster_proto::choria::evidence::FACTS_FILES;
+use quartermaster_proto::choria::network::{ClientRole, ImageToken, broker_token};
+use quartermaster_proto::choria::pem::{private_key, write_block};
+use quartermaster_proto::choria::sign::SigningKey;
+use quartermaster_proto::choria::token::{
+    ClientClaims, ClientPermissions, VerifyKey, issuer_of_client, parse_client, parse_provisioning,
+    verify_provisioning,
+};
+use rcgen::{KeyPair, PKCS_RSA_SHA256, RsaKeySize};
+use zeroize::Zeroizing;
+
+use super::files::unusable;
+use super::keys::{self, ROOT_VALIDITY, SIGNER_NAME, certificate_terms, token_terms};
+use super::{Description, Site, SiteError, offline, texts};
+use crate::daemon::operators::{OperatorRole, REPLIES, REQUESTS};
+
+pub(crate) const IMAGE_TOKEN: &str = "image/provisioning.jwt";
+const SIGNER_CALLER: &str = "provisioner_signer";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Login {
+    /// Its files are `STEM.pem` and `STEM.key`, or `STEM.jwt` and `STEM.seed`. A broker can have all four.
+    pub stem: String,
+    /// The name in its certificate or token.
+    pub name: String,
+    pub kind: LoginKind,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LoginKind {
+    Broker,
+    /// The login with which instances reach servers in provisioning mode.
+    Provisioner,
+    /// The login with which instances reach running servers, in a network with tokens.
+    Fleet,
+    /// The key that signs the tokens or certificates of servers.
+    Signer,
+    Admin,
+    Reader,
+}
+
+impl Description {
+    /// All logins that a site with this description has.
+    pub(super) fn logins(&self) -> Vec<Login> {
+        let mut logins = Vec::new();
+        let mut add = |stem: &str, name: &str, kind| {
+            logins.push(Login { stem: stem.to_owned(), name: name.to_owned(), kind });
+        };
+
+        if self.uses_tokens() {
+            add("provisioner/provisioner", "provisioner", LoginKind::Provisioner);
+            add("provisioner/signer", SIGNER_CALLER, LoginKind::Signer);
+            add("provisioner/fleet", "quartermaster", LoginKind::Fleet);
+        } else {
+            add("provisioner/provisioner", &self.caller("quartermaster"), LoginKind::Provisioner);
+            if self.vault.is_none() {
+                add("provisioner/signer", SIGNER_NAME, LoginKind::Signer);
+            }
+        }
+
+        for operator in self.operators() {
+            let kind =
+                if operator.role == OperatorRole::Admin { LoginKind::Admin } else { LoginKind::Reader };
+            add(&operator.stem(), &self.caller(&operator.name), kind);
+        }
+        for broker in self.own_brokers() {
+            add(&format!("{}/broker", self.folder_of(broker)), broker.host(), LoginKind::Broker);
+        }
+        logins
+    }
+}
+
+impl Site {
+    pub(crate) fn logins(&self) -> Vec<Login> {
+        self.description.logins()
+    }
+
+    /// Makes the logins that are new in the description, were removed by this change, or were asked for.
+    pub(super) fn update_logins(&mut self) -> Result<(), SiteError> {
+        let known = self.applied.logins();
+        let endings = if self.description.uses_tokens() { ["jwt", "seed"] } else { ["pem", "key"] };
+
+        for login in self.logins().iter().filter(|login| login.kind != LoginKind::Broker) {
+            if known.contains(login) && !self.lacks(&login.stem, endings) {
+                continue;
+            }
+
+            if self.description.uses_tokens() {
+                self.make_token(login)?;
+            } else if login.kind == LoginKind::Signer {
+                // This refuses the CA of another network.
+                self.trusted_authority()?;
+                self.make_signer(&login.stem)?;
+            } else {
+                self.make_certificate(login)?;
+            }
+        }
+
+        let brokers = self.description.own_brokers().to_vec();
+        for broker in &brokers {
+            self.update_broker_login(broker)?;
+        }
+
+        if self.lacks("provisioner/admin", ["token"]) {
+            self.files.secret("provisioner/admin.token", keys::password()?);
+        }
+        if texts::has_read_token(self) && self.lacks("provisioner/read", ["token"]) {
+            self.files.secret("provisioner/read.token", keys::password()?);
+        }
+        self.allow_commands()?;
+        self.update_image_token()
+    }
+
+    /// Whether one of these files has to be made: this change has removed it, or it is missing and the
+    /// operator has asked for it.
+    fn lacks<const N: usize>(&self, stem: &str, endings: [&str; N]) -> bool {
+        let mut names = endings.iter().map(|ending| format!("{stem}.{ending}"));
+        names.any(|name| self.files.is_removed(&name) || self.is_wanted(&name))
+    }
+
+    /// The CA, if the network would accept what it signs.
+    pub(super) fn trusted_authority(&self) -> Result<Authority, SiteError> {
+        let (authority, _) = self.authority()?;
+        let roots = blocks(self.shared.trusted.as_deref().unwrap_or_default(), CERTIFICATE);
+
+        // An expired CA leads to no root either. It passes here, because signing reports the real cause.
+        let now = clock::now().seconds();
+        if now < authority.expires() && !leads_to(&blocks(&authority.chain(), CERTIFICATE), &roots, now) {
+            let file = self.args.ca.clone().unwrap_or_else(|| self.files.path("offline/ca.pem"));
+            return Err(unusable(&file, "it is not the CA of this network"));
+        }
+        Ok(authority)
+    }
+
+    /// Makes a key that signs for servers, with its token or certificate.
+    pub(crate) fn make_signer(&mut self, stem: &str) -> Result<(), SiteError> {
+        if self.description.uses_tokens() {
+            let login =
+                Login { stem: stem.to_owned(), name: SIGNER_CALLER.to_owned(), kind: LoginKind::Signer };
+            return self.make_token(&login);
+        }
+
+        let uses_vault = self.description.vault.is_some();
+        let (authority, own_key) = self.authority()?;
+        let (chain, key) = if authority.may_delegate() {
+            let key = KeyPair::generate()?;
+            // `--renew` can't reach into Vault, so a signer there is valid for as long as a root.
+            let validity = if uses_vault { ROOT_VALIDITY } else { self.description.validity };
+            let terms = certificate_terms(validity)?;
+            (authority.delegate(SIGNER_NAME, &key, terms)?, Zeroizing::new(key.serialize_pem()))
+        } else {
+            // The CA allows no CA below it, so it signs for servers itself. Only the key is copied, because
+            // the comments in its file may not have been UTF-8.
+            let key = private_key(&own_key)
+                .map_err(|error| unusable(&self.files.path(&format!("{stem}.key")), causes(&error)))?;
+            (authority.chain(), write_block(key.label(), &[], key.der()))
+        };
+        self.check_signer(&chain)?;
+
+        if uses_vault {
+            self.files.secret("vault/bundle.pem", [key.as_str(), &chain].concat());
+        } else {
+            self.files.public(format!("{stem}.pem"), chain);
+            self.files.secret(format!("{stem}.key"), key);
+        }
+        Ok(())
+    }
+
+    fn make_token(&mut self, login: &Login) -> Result<(), SiteError> {
+        let role = match login.kind {
+            LoginKind::Provisioner => ClientRole::Provisioner,
+            LoginKind::Signer => ClientRole::Signer,
+            LoginKind::Fleet => ClientRole::Fleet,
+            _ => ClientRole::Admin,
+        };
+        let name = format!("{}.jwt", login.stem);
+        let issuer = self.issuer()?;
+        let key = keys::seed(&login.stem, &mut self.files)?;
+
+        let terms = token_terms(Some(self.description.validity))?;
+        let mut token = role.token(&login.name, &key, &issuer, terms)?;
+
+        // A reader's token is that of an admin with fewer permissions.
+        if login.kind == LoginKind::Reader {
+            let claims =
+                parse_client(&token).map_err(|error| unusable(&self.files.path(&name), causes(&error)))?;
+            // Any request to a server needs `fleet_management`. Its policy decides which ones it answers.
+            let permissions = ClientPermissions {
+                fleet_management: true,
+                events_viewer: true,
+                ..ClientPermissions::default()
+            };
+            token = sign_claims(&ClientClaims { permissions, ..claims }, &issuer)?;
+        }
+
+        self.files.secret(name, token);
+        Ok(())
+    }
+
+    fn make_certificate(&mut self, Login { stem, name, .. }: &Login) -> Result<(), SiteError> {
+        let authority = self.trusted_authority()?;
+        // Requests are signed with RSA.
+        let key = KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048)?;
+        let terms = certificate_terms(self.description.validity)?;
+
+        let certificate = authority.issue(name, CertificateUse::Client, &key, terms)?;
+        self.add_certificate(stem, certificate)?;
+        self.files.secret(format!("{stem}.key"), key.serialize_pem());
+        Ok(())
+    }
+
+    /// A broker needs a certificate for all of its host names, and in a network with tokens also a token.
+    fn update_broker_login(&mut self, broker: &ServerAddress) -> Result<(), SiteError> {
+        let stem = format!("{}/broker", self.description.folder_of(broker));
+        let validity = self.description.validity;
+        let hosts = self.description.hosts_of(broker);
+        let hosts_before = self.predecessor(broker).map(|old| self.applied.hosts_of(old));
+        let is_new = hosts_before.is_none();
+        let has_other_hosts = hosts_before.as_ref() != Some(&hosts);
+
+        if has_other_hosts || self.lacks(&stem, ["pem", "key"]) {
+            let key = self.load_or_make_key(&format!("{stem}.key"))?;
+            let terms = certificate_terms(validity)?;
+            let certificate =
+                self.trusted_authority()?.issue_to_broker(broker.host(), &hosts, &key, terms)?;
+            self.add_certificate(&stem, certificate)?;
+        }
+
+        if self.description.uses_tokens() && (is_new || self.lacks(&stem, ["jwt", "seed"])) {
+            let issuer = self.issuer()?;
+            let key = keys::seed(&stem, &mut self.files)?;
+            let token = broker_token(&self.member_name(broker), &key, &issuer, token_terms(Some(validity))?)?;
+            self.files.secret(format!("{stem}.jwt"), token);
+        }
+        Ok(())
+    }
+
+    fn load_or_make_key(&mut self, file: &str) -> Result<KeyPair, SiteError> {
+        if let Some(text) = self.files.get(file)? {
+            return KeyPair::from_pem(&text)
+                .map_err(|error| unusable(&self.files.path(file), causes(&error)));
+        }
+
+        let key = KeyPair::generate()?;
+        self.files.secret(file, key.serialize_pem());
+        Ok(key)
+    }
+
+    /// Adds the subjects of operators' commands to the tokens that lack them, as soon as the issuer's key is
+    /// here. Admins and readers send commands such as `status` on these subjects, and instances answer with
+    /// the login `fleet`. Certificates list no subjects, so they need nothing.
+    fn allow_commands(&mut self) -> Result<(), SiteError> {
+        if !self.description.uses_tokens() {
+            self.history.serves_operators = true;
+            return Ok(());
+        }
+
+        let issuer = self.issuer().ok();
+        for login in self.logins() {
+            let (sends, receives) = match login.kind {
+                LoginKind::Fleet => (REPLIES, REQUESTS),
+                LoginKind::Admin | LoginKind::Reader => (REQUESTS, REPLIES),
+                _ => continue,
+            };
+            let sends = format!("{sends}.>");
+            let receives = format!("{receives}.>");
+
+            let name = format!("{}.jwt", login.stem);
+            let token = self.files.get(&name)?.unwrap_or_default();
+            let Ok(mut claims) = parse_client(token.trim()) else { continue };
+
+            if !claims.pub_subjects.contains(&sends) {
+                let Some(issuer) = issuer.as_ref().filter(|issuer| has_signed(issuer, token.trim())) else {
+                    continue;
+                };
+                claims.pub_subjects.push(sends);
+                claims.sub_subjects.push(receives);
+                self.files.secret(name, sign_claims(&claims, issuer)?);
+            }
+
+            if login.kind == LoginKind::Fleet {
+                self.history.serves_operators = true;
+            }
+        }
+
+        if !self.history.serves_operators {
+            let note = "Operators can't use Quartermaster's commands with their own credentials yet. To allow \
+                 that, run `quartermaster site apply` once with offline/ in the site directory, or with \
+                 --issuer.";
+            self.notes.push(note.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Whether provisioning.jwt has to name other brokers or another SRV domain than before.
+    fn has_other_targets(&self) -> bool {
+        let has_other_brokers = self.applied.brokers != self.description.brokers;
+        self.applied.srv_domain != self.description.srv_domain
+            || (has_other_brokers && self.description.srv_domain.is_none())
+    }
+
+    const fn switches_upgrades(&self) -> bool {
+        self.applied.upgrades != self.description.upgrades
+    }
+
+    /// Signs provisioning.jwt again if the change affects it. Its claim `cht` is the provisioning token. That
+    /// is the secret which the provisioner must present to servers.
+    fn update_image_token(&mut self) -> Result<(), SiteError> {
+        // The operator makes provisioning.jwt, so this can only remind them.
+        if self.shared.has_foreign_image {
+            if self.has_other_targets() {
+                self.notes.push(
+                    "Create a provisioning.jwt that lists the new brokers, and put it into your \
+                     machine images."
+                        .to_owned(),
+                );
+            }
+            return Ok(());
+        }
+
+        let claims = self.files.get(IMAGE_TOKEN)?.and_then(|text| parse_provisioning(text.trim()).ok());
+        let has_token = claims.as_ref().is_some_and(|claims| claims.cht == *self.shared.token);
+        let is_token_replaced = self.shared.token != self.applied_token;
+        // The token differs although this command has not replaced it, so it was edited by hand.
+        if claims.is_some() && !has_token && !is_token_replaced {
+            let note = "Warning: `token` in provisioner.yaml differs from the token in the servers' \
+                 provisioning.jwt. The servers can't be renewed unless `previous_token` is set to their token. \
+                 Revert your edit, and use `quartermaster rotate token` to change the token.";
+            self.notes.push(note.to_owned());
+        }
+
+        let has_other_claims = self.has_other_targets() || self.switches_upgrades();
+        let needs_token = is_token_replaced && !has_token;
+        if needs_token || has_other_claims || self.lacks("image/provisioning", ["jwt"]) {
+            self.make_image_token()?;
+        }
+        Ok(())
+    }
+
+    /// Signs provisioning.jwt. What an operator has added to the previous one stays.
+    pub(crate) fn make_image_token(&mut self) -> Result<(), SiteError> {
+        let key = self.image_signer()?;
+        let urls = self.description.urls();
+        let image = ImageToken {
+            token: &self.shared.token,
+            urls: &urls,
+            is_protocol_2: self.description.uses_tokens(),
+            is_upgradable: self.description.upgrades,
+            extensions: None,
+            facts: FACTS_FILES,
+        };
+
+        // It never expires, because a server with an expired one can't be renewed.
+        let mut new = image.claims(token_terms(None)?);
+        if let Some(domain) = &self.description.srv_domain {
+            // Choria refuses a token with both the URLs of brokers (`chu`) and an SRV domain (`chsrv`).
+            new.chu.clear();
+            new.chsrv.clone_from(domain);
+        }
+
+        let public = VerifyKey::Ed25519(key.ed25519_public().unwrap_or_default());
+        let previous = self.files.get(IMAGE_TOKEN)?.unwrap_or_default();
+        if let Ok(mut kept) = verify_provisioning(previous.trim(), &public, clock::now()) {
+            if self.has_other_targets() {
+                kept.chu = new.chu;
+                kept.chsrv = new.chsrv;
+            }
+            if self.switches_upgrades() {
+                kept.update = new.update;
+            }
+            kept.cht = new.cht;
+            kept.standard = new.standard;
+            new = kept;
+        }
+
+        self.files.secret(IMAGE_TOKEN, sign_claims(&new, &key)?);
+        Ok(())
+    }
+
+    /// The key that signs provisioning.jwt: the issuer, or a separate key in a network with certificates.
+    fn image_signer(&self) -> Result<SigningKey, SiteError> {
+        const SEED: &str = "offline/image.seed";
+        if self.description.uses_tokens() {
+            return self.issuer();
+        }
+
+        let file = self.files.path(SEED);
+        let key = keys::parse_seed(&offline(&self.files, SEED, "")?, &file)?;
+        if key.ed25519_public().map(hex::encode).as_deref() != Some(self.shared.image_key.trim()) {
+            return Err(unusable(&file, "it is not the key that signed this network's provisioning.jwt"));
+        }
+        Ok(key)
+    }
+}
+
+/// Whether the issuer itself has signed this client token. Only such a token may be signed again, so that a
+/// changed one gains no permissions.
+pub(super) fn has_signed(issuer: &SigningKey, token: &str) -> bool {
+    let public = issuer.ed25519_public();
+    let key = VerifyKey::Ed25519(public.unwrap_or_default());
+    issuer_of_client(token, Some(&key)) == public
+        && parse_client(token).is_ok_and(|claims| !claims.standard.is_chained())
+}

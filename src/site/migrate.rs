@@ -1,0 +1,357 @@
+//! Adopts a folder that an earlier release of `init` wrote, before sites had a description (site.yaml).
+//!
+//! The description and the shared secrets are worked out from the configuration files, so that description
+//! counts as the one that was applied last. Then the texts that `init` must have written are reconstructed,
+//! so that later merges can tell what the operator has edited. They go into the site's history, with every
+//! list of brokers that servers may still use.
+//!
+//! The first broker is adopted last. So where the brokers differ, it counts, and the others are edits.
+
+use std::path::{Path, PathBuf};
+
+use quartermaster_actors::broker::ServerAddress;
+use quartermaster_proto::choria::certificate::CertificateFacts;
+use quartermaster_proto::choria::token::parse_provisioning;
+use serde_json::Value;
+use zeroize::Zeroizing;
+
+use super::description::{address, host, written};
+use super::files::{digest, unusable};
+use super::install::login_folder;
+use super::layout::{BROKER_DATA, SERVICE_FOLDER};
+use super::logins::IMAGE_TOKEN;
+use super::merge::{settings, yaml};
+use super::operators::RULES;
+use super::state::SecretText;
+use super::{Description, Files, Shared, Site, SiteError, callers, keys, texts};
+use crate::config::INITIALISED_FILE;
+
+const LOGIN: &str = "provisioner/choria.cfg";
+/// The digests of the files in `image/` that `init` wrote before sites had descriptions.
+const RELEASED_IMAGE: [&str; 3] = [
+    "99ece6bd65ced83a469eae7e578f7587fb92e26865806e6a7939c69ab7404978",
+    "ae980abf5a52c6fa6ac7ae2b1de146dede910919460c2c9f7527238bf92b2e43",
+    "1bdacb24a7346f17974daf23a66aa6f36c04f0d71ac5b746d0a7b3ffbe99f1b8",
+];
+/// The same for vault/setup.sh, without its lines with the site's address and names.
+const RELEASED_VAULT_SETUP: &str = "89b490c09644277e34e08c3ba3e5130493f95d28df2f6850773f166938b45e34";
+
+/// The string at a JSON pointer, such as `/token`.
+fn text<'a>(values: &'a Value, pointer: &str) -> Option<&'a str> {
+    values.pointer(pointer)?.as_str()
+}
+
+/// The instances use the secrets in provisioner.yaml, so all other files follow an edit there.
+pub(super) fn follow_edited_secrets(site: &mut Site) -> Result<(), SiteError> {
+    let configuration = site.files.get(INITIALISED_FILE)?.unwrap_or_default();
+    let values = yaml::values(&configuration).unwrap_or_default();
+
+    let Shared { token, password, .. } = &mut site.shared;
+    for (secret, key) in [(token, "/token"), (password, "/broker_provisioning_password")] {
+        if let Some(value) = text(&values, key) {
+            *secret = Zeroizing::new(value.to_owned());
+        }
+    }
+    Ok(())
+}
+
+/// Fills the description, the shared values and the history of `site` from its files.
+pub(super) fn adopt(site: &mut Site) -> Result<(), SiteError> {
+    check_folder(site)?;
+    let configuration = yaml::values(&site.files.read(INITIALISED_FILE)?).map_err(|error| {
+        unusable(Path::new(INITIALISED_FILE), format!("line {}: {error}", error.place.line))
+    })?;
+    let login = site.files.read(LOGIN)?;
+
+    site.description = describe(&site.files, &configuration, &login)?;
+    site.shared = shared_values(site, &configuration)?;
+    follow_edited_secrets(site)?;
+
+    let origin = original_folder(site, &login)?;
+    let default_home = site.description.provisioner_home(&origin);
+    let home = login_folder(&login).map(|folder| folder.display().to_string());
+    site.description.provisioner_folder = home.filter(|home| *home != default_home);
+
+    adopt_brokers(site, &origin)?;
+    adopt_image(site)?;
+
+    let sets_status_file =
+        site.files.get(RULES)?.is_some_and(|rules| rules.contains("plugin.choria.status_file_path"));
+    if !sets_status_file {
+        let note = "To use quartermaster-rescue and fact filters, add these settings to `all.configuration` in rules.yaml:
+  plugin.choria.status_file_path: /var/log/choria-status.json
+  plugin.yaml: /etc/choria/facts.json:/etc/choria/evidence.json";
+        site.notes.push(note.to_owned());
+    }
+
+    // The files already match this description, so it counts as the one that was applied last.
+    site.applied = site.description.clone();
+    reconstruct_generated(site, origin)?;
+    site.notes.push(
+        "site.yaml was derived from the existing files in this directory. Check that its \
+         `instances` lists the machines that run Quartermaster."
+            .to_owned(),
+    );
+    Ok(())
+}
+
+fn check_folder(site: &Site) -> Result<(), SiteError> {
+    if !site.files.has(INITIALISED_FILE) {
+        let why = format!(
+            "it has no {INITIALISED_FILE}. Pass the site directory that `init` created with --dir. If you have \
+             moved the provisioner's files, copy them back"
+        );
+        return Err(unusable(&site.dir, why));
+    }
+
+    // Only a site with a description has this file. Adopting it would give all operators new keys.
+    if site.files.has("provisioner/operators.json") {
+        return Err(unusable(
+            &site.dir,
+            "its hidden directory .site is missing; copy .site from the original site directory, or restore it \
+             from a backup",
+        ));
+    }
+    Ok(())
+}
+
+/// Works out the description from the values of provisioner.yaml and the text of choria.cfg (`login`).
+fn describe(files: &Files, configuration: &Value, login: &str) -> Result<Description, SiteError> {
+    let root = files.get("provisioner/ca.pem")?.and_then(|pem| CertificateFacts::first(&pem)?.common_name);
+    // `broker/` may have been moved to its machine, but the name of the root still shows who made the CA.
+    let has_own_brokers = files.path("broker").is_dir() || root.as_deref() == Some(keys::ROOT_NAME);
+
+    let mut description = Description {
+        certificates: settings::value(login, "plugin.security.provider") != Some("choria"),
+        joined: files.has("broker/additions.conf") || !has_own_brokers,
+        vault: text(configuration, "/certificates/vault/address").map(str::to_owned),
+        admission: configuration.get("admission").is_some_and(Value::is_object),
+        service: login_folder(login) == Some(Path::new(SERVICE_FOLDER)),
+        ..Description::default()
+    };
+    if let Some(listen) = text(configuration, "/listen").and_then(|text| text.parse().ok()) {
+        description.listen = listen;
+    }
+
+    let brokers = settings::value(login, "plugin.choria.middleware_hosts").unwrap_or_default();
+    let parsed = description.set("brokers", brokers);
+    if parsed.is_err() || description.brokers.is_empty() {
+        return Err(unusable(
+            Path::new(LOGIN),
+            "it has no valid broker addresses; list the brokers in \
+             `plugin.choria.middleware_hosts`",
+        ));
+    }
+
+    let rules = yaml::values(&files.get(RULES)?.unwrap_or_default()).unwrap_or_default();
+    let names = name_patterns(configuration, &rules);
+    let parsed = description.set("names", &names.join(","));
+    if names.is_empty() || parsed.is_err() {
+        // Rules that have no such list stay as they are, whatever the description says.
+        description.names = vec!["*".to_owned()];
+    }
+    Ok(description)
+}
+
+/// The names that servers may have: those for certificates, or else those of the last rule that has any.
+fn name_patterns<'a>(configuration: &'a Value, rules: &'a Value) -> Vec<&'a str> {
+    let of_last_rule = || rules.get("rules")?.as_array()?.iter().rev().find_map(|rule| rule.get("names"));
+    match configuration.pointer("/certificates/names").or_else(of_last_rule) {
+        Some(Value::Array(names)) => names.iter().filter_map(Value::as_str).collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Parses an Ed25519 public key in hexadecimal.
+fn public_key(digits: &str) -> Option<[u8; 32]> {
+    hex::decode(digits).ok()?.try_into().ok()
+}
+
+fn shared_values(site: &Site, configuration: &Value) -> Result<Shared, SiteError> {
+    let mut shared = Shared {
+        trusted: site.files.get("provisioner/ca.pem")?.map(|pem| pem.to_string()),
+        // If `init` had signed provisioning.jwt, it would have left that file or its public key here.
+        has_foreign_image: site.description.joined
+            && !site.files.has(IMAGE_TOKEN)
+            && !site.files.has("broker/image.public"),
+        ..Shared::default()
+    };
+
+    if site.description.uses_tokens() {
+        let client = site.files.get("client/client.conf")?.unwrap_or_default();
+        let keys = [
+            settings::value(&client, "plugin.security.issuer.choria.public"),
+            text(configuration, "/jwt_verify_cert"),
+        ];
+        let issuer = keys.into_iter().flatten().find_map(public_key);
+        let issuer = issuer.ok_or_else(|| {
+            unusable(
+                Path::new(INITIALISED_FILE),
+                "the issuer's public key was not found; set `jwt_verify_cert` \
+                 to that key in hexadecimal, not to a file name",
+            )
+        })?;
+
+        shared.issuer = Some(issuer);
+        shared.image_key = hex::encode(issuer);
+    } else {
+        shared.image_key = site.files.read("provisioner/image.public")?.to_string();
+    }
+    Ok(shared)
+}
+
+/// The folder in which `init` ran, as the paths of the logins tell. It differs if the site has been moved.
+fn original_folder(site: &Site, login: &str) -> Result<PathBuf, SiteError> {
+    let client = site.files.get("client/client.conf")?.unwrap_or_default();
+
+    let mut candidates: Vec<&Path> = Vec::new();
+    for (text, name) in [(login, "provisioner"), (client.as_str(), "client")] {
+        if let Some(folder) = login_folder(text)
+            && folder.ends_with(name)
+        {
+            candidates.extend(folder.parent());
+        }
+    }
+
+    // If either login points to the present folder, the site counts as not moved.
+    match candidates.first() {
+        Some(first) if !candidates.contains(&site.dir.as_path()) => Ok(first.to_path_buf()),
+        _ => Ok(site.dir.clone()),
+    }
+}
+
+fn adopt_brokers(site: &mut Site, origin: &Path) -> Result<(), SiteError> {
+    let brokers = site.description.brokers.clone();
+    site.history.broker_lists.insert(brokers.iter().map(written).collect());
+
+    // The first broker is adopted last. So where the brokers differ, it counts, and the others are edits.
+    for broker in brokers.iter().rev() {
+        adopt_broker(site, origin, broker)?;
+        adopt_former_names(site, broker)?;
+    }
+
+    if let Some(folder) = &site.description.broker_data
+        && folder.starts_with("/etc/")
+    {
+        site.notes.push(format!(
+            "JetStream's data stays in {folder}. To move it, run `quartermaster site set broker_data={BROKER_DATA}`."
+        ));
+    }
+    Ok(())
+}
+
+/// Takes the folders, the system password and the broker's name in its cluster from its configuration.
+fn adopt_broker(site: &mut Site, origin: &Path, broker: &ServerAddress) -> Result<(), SiteError> {
+    let Site { description, files, history, shared, .. } = site;
+
+    let folder = description.folder_of(broker);
+    let name = format!("{folder}/{}", if description.joined { "additions.conf" } else { "broker.conf" });
+    if !description.joined && !files.has(&name) {
+        return Err(unusable(
+            Path::new(&name),
+            format!("it does not exist; copy it back from {}", broker.host()),
+        ));
+    }
+    let text = files.get(&name)?.unwrap_or_default();
+    let network = |key: &str| settings::value(&text, &format!("plugin.choria.network.{key}"));
+
+    // The description only names folders that differ from the default, which applies while the key is unset.
+    description.broker_folder = None;
+    let default_home = description.broker_home(origin, broker);
+    let home = login_folder(&text).or_else(|| Path::new(network("provisioning.signer_cert")?).parent());
+    let home = home.filter(|home| home.is_absolute()).map(|home| home.display().to_string());
+    description.broker_folder = home.filter(|home| *home != default_home);
+
+    description.broker_data = None;
+    let default_store = description.broker_store(origin, broker, 0);
+    let store = network("stream.store").filter(|store| store.starts_with('/')).map(str::to_owned);
+    description.broker_data = store.filter(|store| *store != default_store);
+
+    if let Some(password) = network("system.password") {
+        shared.system_password = Zeroizing::new(password.to_owned());
+    }
+    if let Some(identity) = settings::value(&text, "identity") {
+        history.members.insert(written(broker), identity.to_owned());
+    }
+    Ok(())
+}
+
+/// Records the other names in a broker's certificate as former names, so that a new certificate keeps them.
+fn adopt_former_names(site: &mut Site, broker: &ServerAddress) -> Result<(), SiteError> {
+    let folder = site.description.folder_of(broker);
+    let Some(pem) = site.files.get(&format!("{folder}/broker.pem"))? else { return Ok(()) };
+    let Some(certificate) = CertificateFacts::first(&pem) else { return Ok(()) };
+
+    for name in certificate.names {
+        if let Ok(name) = host(&name)
+            && let Ok(former) = address(&format!("{name}:{}", broker.port()))
+            && !site.description.brokers.contains(&former)
+        {
+            site.description.former_brokers.insert(former, broker.clone());
+        }
+    }
+    Ok(())
+}
+
+/// Takes the SRV domain (`chsrv`) and the brokers that servers know (`chu`) from provisioning.jwt.
+fn adopt_image(site: &mut Site) -> Result<(), SiteError> {
+    let token = site.files.get(IMAGE_TOKEN)?.unwrap_or_default();
+    let Ok(claims) = parse_provisioning(token.trim()) else { return Ok(()) };
+
+    site.description.srv_domain = host(&claims.chsrv).ok();
+    let brokers = claims.chu.split(',').filter_map(|url| address(url).ok());
+    site.history.broker_lists.insert(brokers.map(|broker| written(&broker)).collect());
+    Ok(())
+}
+
+/// Records what the earlier `init` wrote for this description. Whatever differs from that is an edit.
+fn reconstruct_generated(site: &mut Site, origin: PathBuf) -> Result<(), SiteError> {
+    // The files contain the path of the folder in which they were written.
+    let dir = std::mem::replace(&mut site.dir, origin);
+    let generated = texts::generate(site);
+    site.dir = dir;
+
+    for file in generated? {
+        let found = site.files.get(&file.name)?.unwrap_or_default();
+        let mut text = file.text;
+
+        // Today's texts are the starting point. These are the ways in which the earlier ones differ.
+        match file.name.rsplit('/').next().unwrap_or_default() {
+            // The earlier `init` did not write these files.
+            "choria" | "choria.conf" | "install.sh" => continue,
+            name if name.starts_with("quartermaster-rescue") => continue,
+            "client.conf" if settings::value(&found, "loglevel").is_none() => {
+                text = text.replace("loglevel = warn\n", "").into();
+            }
+            "provisioner.yaml" => {
+                let lines = text.split_inclusive('\n').filter(|line| !line.starts_with("  read_token_file:"));
+                text =
+                    lines.collect::<String>().replace(", put_back: true, put_back_within: 90s}", "}").into();
+            }
+            "rules.yaml" => text = text.replace(&callers::facts_line(&site.description), "").into(),
+            "broker.conf" => {
+                for key in ["plugin.choria.network.tls_timeout", "plugin.choria.network.auth_timeout"] {
+                    if settings::value(&found, key) == Some("30s") {
+                        text = text.replace(&format!("{key} = 30\n"), &format!("{key} = 30s\n")).into();
+                    }
+                }
+            }
+            "setup.sh" if is_released_vault_setup(&found) => text = found,
+            "setup.sh" if found.contains("sys/auth/token/tune") => {
+                let note = "Warning: your edited vault/setup.sh raises the maximum TTL of all tokens in Vault. \
+                     Delete its line with `sys/auth/token/tune`, and see the upgrade steps of 0.3.0 in CHANGELOG.md.";
+                site.notes.push(note.to_owned());
+            }
+            // An unedited script of that release is its own base, so the next merge replaces it with today's.
+            _ if RELEASED_IMAGE.contains(&digest(found.as_bytes()).as_str()) => text = found,
+            _ => {}
+        }
+        site.history.generated.insert(file.name, SecretText(text));
+    }
+    Ok(())
+}
+
+fn is_released_vault_setup(script: &str) -> bool {
+    let is_common = |line: &&str| !line.contains("VAULT_ADDR=") && !line.contains("allowed_domains=");
+    digest(script.lines().filter(is_common).collect::<String>().as_bytes()) == RELEASED_VAULT_SETUP
+}

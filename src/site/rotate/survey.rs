@@ -1,0 +1,140 @@
+//! Asks the instances which keys they and the servers have, and has servers called back. `rotate` uses this
+//! to follow the replacement of a key.
+//!
+//! Every instance reports its own keys. One of them is *responsible* for calling servers back, and that one
+//! also lists the keys of the servers.
+//!
+//! Each use logs in again, because a rotation replaces our own files and restarts the brokers.
+
+use std::time::Duration;
+
+use quartermaster_actors::model::HostKeys;
+use serde_json::Value;
+
+use crate::api::{ChangeReport, HoldersPage, KEEP_RUNNING, KeysReport, RequestFields};
+use crate::cli::control::{AccessArgs, Instances, user, with_instances};
+use crate::machine::system_context;
+
+/// So many names of the greatest length fit into one request.
+const NAMES_PER_REQUEST: usize = 200;
+/// How long the instance may take for a census.
+const CENSUS_WITHIN: Duration = Duration::from_secs(80);
+
+/// The keys in the network at one moment, as far as the instances have reported them.
+#[derive(Default)]
+pub(super) struct Survey {
+    pub instances: Vec<KeysReport>,
+    /// The instances that run but have not reported their keys, each with the reason.
+    pub failed: Vec<(String, String)>,
+    pub servers: Vec<HostKeys>,
+    /// Why the list of servers may be incomplete. `None` if it is complete.
+    pub gap: Option<String>,
+    /// All running servers were asked to answer for this survey.
+    pub is_fresh: bool,
+}
+
+impl Survey {
+    /// Asks the instances. A failure is recorded in `gap`, and what was found until then is kept.
+    pub(super) fn take(access: &AccessArgs) -> Self {
+        Self::default().filled(access)
+    }
+
+    /// Like [`Self::take`], after a new census.
+    pub(crate) fn take_fresh(access: &AccessArgs) -> Self {
+        Self { is_fresh: true, ..Self::default() }.filled(access)
+    }
+
+    fn filled(self, access: &AccessArgs) -> Self {
+        let mut survey = self;
+        let taken = with_instances(access, async |instances| {
+            survey.ask_instances(instances).await?;
+            survey.list_servers(instances).await
+        });
+
+        survey.gap = taken.err();
+        survey
+    }
+
+    async fn ask_instances(&mut self, instances: &Instances<'_>) -> Result<(), String> {
+        let replies = instances.ask("keys", RequestFields::new()).await.map_err(|fault| fault.to_string())?;
+
+        for name in replies.silent {
+            self.failed.push((name, "does not report its keys".to_owned()));
+        }
+
+        for reply in replies.replies {
+            match reply.body.map(serde_json::from_value) {
+                Ok(Ok(report)) => self.instances.push(report),
+                Ok(Err(error)) => {
+                    self.failed.push((reply.instance, format!("its reply cannot be read: {error}")));
+                }
+                Err(error) => self.failed.push((reply.instance, error.message)),
+            }
+        }
+        Ok(())
+    }
+
+    async fn list_servers(&mut self, instances: &Instances<'_>) -> Result<(), String> {
+        let responsible = self.responsible()?;
+        let name = responsible.instance.clone();
+        // It knows all servers once it has the records of the other instances and has taken a census, a ping
+        // to all running servers through its login `fleet`.
+        let is_complete = responsible.knows_all_hosts;
+
+        let mut fields = RequestFields::new();
+        fields.extend(self.is_fresh.then(|| ("fresh".to_owned(), true.into())));
+        loop {
+            let extra = if fields.contains_key("fresh") { CENSUS_WITHIN } else { Duration::ZERO };
+            let page: HoldersPage = instances.ask_one(&name, "holders", &fields, extra).await?;
+            self.servers.extend(page.hosts);
+            let Some(next) = page.next else { break };
+            fields = RequestFields::from_iter([("after".to_owned(), next.into())]);
+        }
+
+        if is_complete {
+            return Ok(());
+        }
+        Err(format!(
+            "{name} can't list all servers: it has not completed a fleet scan, has no fleet connection \
+             (`fleet`), or has not loaded the records of the other instances"
+        ))
+    }
+
+    fn responsible(&self) -> Result<&KeysReport, &'static str> {
+        let found = self.instances.iter().find(|report| report.is_responsible);
+        found.ok_or("the instance that is responsible for reprovisioning did not respond")
+    }
+
+    /// Requests that these servers are provisioned again. The requests are stored, so they also reach servers
+    /// that are switched off now. Returns the estimated duration.
+    pub(super) fn call_back(
+        &self,
+        access: &AccessArgs,
+        names: &[String],
+        why: &str,
+        max_failures: Option<u32>,
+    ) -> Result<Duration, String> {
+        let instance = &self.responsible()?.instance;
+        let mut fields = RequestFields::new();
+        fields.insert("who".to_owned(), user(&system_context()).into());
+        fields.insert("why".to_owned(), why.into());
+        fields.extend(max_failures.map(|limit| ("max_failures".to_owned(), limit.into())));
+        fields.insert(KEEP_RUNNING.to_owned(), true.into());
+
+        with_instances(access, async |instances| {
+            let mut time = Duration::ZERO;
+            for batch in names.chunks(NAMES_PER_REQUEST) {
+                fields.insert("names".to_owned(), Value::from(batch));
+                let report: ChangeReport =
+                    instances.ask_one(instance, "reprovision", &fields, Duration::ZERO).await?;
+                let Some(calls) = report.reprovision else {
+                    return Err(format!(
+                        "{instance} is no longer the instance that is responsible for reprovisioning"
+                    ));
+                };
+                time = time.saturating_add(Duration::from_secs(calls.plan.seconds));
+            }
+            Ok(time)
+        })
+    }
+}

@@ -1,0 +1,169 @@
+//! Watches the running network until it has reached the goal of one phase in the replacement of a key.
+//!
+//! The watch has the servers that are behind called back, each at most once; brokers and instances need the
+//! operator. No server is called while one of those is behind, because it could be given the keys of another
+//! phase, or be refused with those of this one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::time::{Duration, Instant};
+
+use quartermaster_common::cli::out::say;
+use quartermaster_kit::time::rounded;
+
+use super::behind::{self, Behind, MemberKind};
+use super::broker::Handshake;
+use super::survey::Survey;
+use crate::api::servers;
+use crate::cli::control::AccessArgs;
+use crate::site::Description;
+use crate::site::rotation::{PhaseGoal, Rotation};
+
+/// The shortest and the longest pause between two looks.
+const MIN_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+
+/// What is needed to observe one phase. It is copied from the site, whose folder stays unlocked meanwhile.
+pub(super) struct PhaseWatch {
+    pub rotation: Rotation,
+    pub goal: PhaseGoal,
+    pub description: Description,
+    pub access: AccessArgs,
+    /// The phase may end although some are behind.
+    pub is_forced: bool,
+    /// Replaces `renewal.max_failures` for the servers that the watch reprovisions.
+    pub max_failures: Option<u32>,
+}
+
+pub(super) struct Observation {
+    pub behind: Vec<Behind>,
+    /// Servers that `--force` passed over in an earlier phase. They are still called, but not waited for.
+    pub left_behind: Vec<Behind>,
+    survey: Survey,
+}
+
+impl Observation {
+    /// Whether some servers should have the keys of the phase, and none of them answers.
+    pub(crate) fn may_have_lost_all(&self, goal: &PhaseGoal) -> bool {
+        let mut caught_up =
+            self.survey.servers.iter().filter(|host| behind::server(goal, host).is_none()).peekable();
+        self.survey.is_fresh && caught_up.peek().is_some() && caught_up.all(|host| host.is_silent)
+    }
+}
+
+impl PhaseWatch {
+    /// Observes brokers, instances and servers once, and changes nothing.
+    pub(super) fn look(&self) -> Observation {
+        let seen = self.judge(Survey::take(&self.access));
+
+        // A census is costly, so it waits until nothing else is in the way.
+        let may_end = seen.behind.is_empty() || self.is_forced;
+        let would_drop_a_key = self.goal.needs_answers && self.goal.moves_servers && may_end;
+        if would_drop_a_key { self.judge(Survey::take_fresh(&self.access)) } else { seen }
+    }
+
+    fn judge(&self, survey: Survey) -> Observation {
+        let Self { rotation, goal, description, .. } = self;
+        let mut all = Vec::new();
+
+        // Brokers only matter if the phase is about the CA that they trust, or that their certificate is
+        // from.
+        if goal.brokers_verify || goal.brokers_present {
+            all.extend(self.brokers_behind(&survey));
+        }
+
+        // The instances, the running provisioners, of a cluster must all answer. In Kubernetes they are pods,
+        // which the site's description doesn't list.
+        let names_instances = description.cluster && !description.kubernetes;
+        let described = if names_instances { description.instances.as_slice() } else { &[] };
+        all.extend(behind::instances(goal, &survey, described));
+        all.extend(behind::servers(goal, &survey));
+
+        let is_left_behind = |member: &Behind| {
+            member.kind == MemberKind::Server && rotation.left_behind.contains(&member.name)
+        };
+        let (left_behind, behind) = all.into_iter().partition(is_left_behind);
+        Observation { behind, left_behind, survey }
+    }
+
+    /// Checks the brokers of the site directory, and those of every further network that an instance monitors.
+    fn brokers_behind(&self, survey: &Survey) -> Vec<Behind> {
+        let timeout = self.access.timeout;
+        let own = self.description.brokers.iter().filter_map(|broker| {
+            let handshake = Handshake::with(broker.host(), broker.port(), timeout);
+            behind::broker(&self.goal, &format!("{}:{}", broker.host(), broker.port()), None, handshake)
+        });
+
+        let reported: BTreeMap<_, _> =
+            survey.instances.iter().flat_map(|report| &report.network_brokers).collect();
+        let further = reported.into_iter().filter_map(|(address, network)| {
+            let handshake =
+                host_and_port(address).and_then(|(host, port)| Handshake::with(host, port, timeout));
+            behind::broker(&self.goal, address, Some(network), handshake)
+        });
+        own.chain(further).collect()
+    }
+
+    /// Returns when none is behind, or when the time is over. Each server is called at most once.
+    pub(crate) fn catch_up(&self, timeout: Duration) -> Observation {
+        let began = Instant::now();
+        let mut called = BTreeSet::new();
+        let mut shown = String::new();
+
+        loop {
+            let seen = self.look();
+            self.call_back(&seen, &mut called);
+
+            let remaining = timeout.saturating_sub(began.elapsed());
+            let Some(first) = seen.behind.first() else { return seen };
+            if remaining.is_zero() {
+                return seen;
+            }
+
+            let progress =
+                format!("{} not updated yet, such as {}: {}\n", seen.behind.len(), first.name, first.why);
+            if progress != shown {
+                say(&progress);
+                shown = progress;
+            }
+
+            // The longer the phase takes, the less often it is worth looking.
+            let pause = (began.elapsed() / 10).clamp(MIN_PAUSE, MAX_PAUSE);
+            std::thread::sleep(pause.min(remaining));
+        }
+    }
+
+    fn call_back(&self, seen: &Observation, called: &mut BTreeSet<String>) {
+        // While a broker or an instance is behind, a server could be given the keys of another phase, or be
+        // refused with those of this one.
+        if seen.behind.iter().any(|member| member.kind != MemberKind::Server) {
+            return;
+        }
+
+        let members = seen.behind.iter().chain(&seen.left_behind);
+        let wanted = members.filter(|member| member.needs_call && !called.contains(&member.name));
+        let names: Vec<_> = wanted.map(|member| member.name.clone()).collect();
+        if names.is_empty() {
+            return;
+        }
+
+        let why = format!("rotation of the {}", self.rotation.kind);
+        match seen.survey.call_back(&self.access, &names, &why, self.max_failures) {
+            Ok(time) => {
+                say(&format!(
+                    "Reprovisioning {}, which takes about {}.\n",
+                    servers(names.len()),
+                    rounded(time)
+                ));
+                called.extend(names);
+            }
+            Err(error) => say(&format!("warning: could not request reprovisioning: {error}\n")),
+        }
+    }
+}
+
+/// Splits `host:port`, and removes the brackets of an IPv6 address.
+fn host_and_port(address: &str) -> io::Result<(&str, u16)> {
+    let (host, port) = address.rsplit_once(':').ok_or(io::ErrorKind::InvalidInput)?;
+    Ok((host.trim_matches(['[', ']']), port.parse().map_err(io::Error::other)?))
+}
