@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use quartermaster_actors::model::CycleOutcome;
+use quartermaster_actors::model::AttemptOutcome;
 use quartermaster_actors::scheduler::{RetryPolicy, Roster, RosterSettings, Sighting, Standing};
 use quartermaster_common::child::{Launch, Orphans, RunLimits, execute};
 use quartermaster_proto::choria::identity::Identity;
@@ -64,7 +64,7 @@ fn roster(criterion: &mut Criterion) {
             || full(&identities, now),
             |roster| {
                 while let Some(admission) = roster.admit(now) {
-                    roster.finish(admission.cycle, CycleOutcome::Provisioned, now, 0.5);
+                    roster.finish(admission.attempt_id, AttemptOutcome::Provisioned, now, 0.5);
                 }
             },
             BatchSize::LargeInput,

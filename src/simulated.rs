@@ -7,8 +7,8 @@ use clap::{FromArgMatches as _, Subcommand as _};
 use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
 
-use crate::api::{OperateError, Operator, RequestFields, Verb, run_for_cluster};
-use crate::cli::control::{VerbCommand, run_over};
+use crate::api::{ApiContext, ApiError, Operation, RequestFields, run_for_cluster};
+use crate::cli::control::{OperationCommand, run_over};
 use crate::daemon::NetworkAccess;
 use crate::machine::SystemContext;
 
@@ -20,16 +20,16 @@ pub async fn run_command(
     out: &mut Out,
 ) -> Result<Exit, clap::Error> {
     let definition =
-        VerbCommand::augment_subcommands(clap::Command::new("quartermaster").no_binary_name(true));
-    let command = VerbCommand::from_arg_matches(&definition.try_get_matches_from(arguments)?)?;
+        OperationCommand::augment_subcommands(clap::Command::new("quartermaster").no_binary_name(true));
+    let command = OperationCommand::from_arg_matches(&definition.try_get_matches_from(arguments)?)?;
     Ok(run_over(network, &command, system, out).await)
 }
 
 /// What the HTTP API of an instance answers.
 pub async fn ask_api(
-    operator: &Arc<Operator>,
-    verb: &'static Verb,
+    api: &Arc<ApiContext>,
+    operation: &'static Operation,
     fields: RequestFields,
-) -> Result<Bytes, OperateError> {
-    run_for_cluster(operator, verb, fields).await
+) -> Result<Bytes, ApiError> {
+    run_for_cluster(api, operation, fields).await
 }

@@ -7,14 +7,14 @@
 //!
 //! The supervision tree (owner, then owned):
 //! ```text
-//! Overseer ─┬─ JournalKeeper
+//! Supervisor ─┬─ JournalKeeper
 //!           ├─ BrokerLink
 //!           ├─ ClaimKeeper, the tasks `election`, `service` and `rollout`
 //!           ├─ MetricsKeeper, VaultKeeper
 //!           ├─ HelperRunner ── child process
 //!           ├─ ProviderRunner ── child processes
 //!           ├─ Discoverer
-//!           └─ FleetKeeper ── HostProvisioner ×N
+//!           └─ Scheduler ── HostProvisioner ×N
 //! ```
 
 #![warn(unreachable_pub)]

@@ -12,7 +12,7 @@ use quartermaster_actors::helper::{
 use quartermaster_actors::metrics::{EventLog, Recorder};
 use quartermaster_actors::model::PausedBy;
 use quartermaster_common::supervise::{
-    Ending, Force, Overseer, OverseerHandle, OverseerSettings, RestartPolicy, release_blocked_threads,
+    Ending, Force, RestartPolicy, Supervisor, SupervisorHandle, SupervisorSettings, release_blocked_threads,
 };
 use quartermaster_proto::choria::Identity;
 use tokio::sync::watch;
@@ -30,7 +30,7 @@ const LIMIT: Duration = Duration::from_mins(2);
 struct SupervisedRunner {
     script: Script,
     handle: HelperHandle,
-    overseer: OverseerHandle,
+    supervisor: SupervisorHandle,
     log: EventLog,
     state: watch::Sender<RunState>,
 }
@@ -52,9 +52,9 @@ impl SupervisedRunner {
         let (first, cap) = (Duration::from_millis(5), Duration::from_millis(5));
         let policy = RestartPolicy { first, cap, at_once: false };
         let settings =
-            OverseerSettings { ping_every: Duration::from_millis(50), stuck_after, restarts_at_once: 1 };
-        let overseer = Overseer::launch(settings, vec![Box::new(handle.child(policy))], Arc::new(|_| {}));
-        Self { script, handle, overseer, log, state }
+            SupervisorSettings { ping_every: Duration::from_millis(50), stuck_after, restarts_at_once: 1 };
+        let supervisor = Supervisor::launch(settings, vec![Box::new(handle.child(policy))], Arc::new(|_| {}));
+        Self { script, handle, supervisor, log, state }
     }
 
     async fn up(self) -> Self {
@@ -94,7 +94,7 @@ impl SupervisedRunner {
     }
 
     async fn stop(self) {
-        assert_eq!(self.overseer.stop(Duration::from_secs(5)).await, Some(Vec::new()));
+        assert_eq!(self.supervisor.stop(Duration::from_secs(5)).await, Some(Vec::new()));
         eventually("no process is left", || alive_in(self.script.dir.path()).is_empty()).await;
     }
 }

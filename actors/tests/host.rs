@@ -10,8 +10,8 @@ use quartermaster_actors::broker::{AgentCall, LinkError};
 use quartermaster_actors::control::RunState;
 use quartermaster_actors::host::TokenRefusal;
 use quartermaster_actors::host::{
-    ClaimEnd, ClaimPort, ClaimedHost, Commitment, CycleContext, CycleEvent, CycleProgress, CycleReport,
-    CycleSettings, CycleStart, Features, HostProvisioner, LinkPort, Resume, StopCycle, VaultPort,
+    AttemptContext, AttemptEvent, AttemptProgress, AttemptReport, AttemptSettings, AttemptStart, ClaimEnd,
+    ClaimPort, ClaimedHost, Commitment, Features, HostProvisioner, LinkPort, Resume, StopAttempt, VaultPort,
 };
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::FailureReason;
@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 const NAME: &str = "web.example.net";
-const CYCLE: u64 = 7;
+const ATTEMPT: u64 = 7;
 
 /// Messages to the owner, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,26 +57,26 @@ impl Owner {
 impl Handler<ChildExited> for Owner {
     type Result = ();
     fn handle(&mut self, exited: ChildExited, _: &mut Self::Context) {
-        assert_eq!(exited.child.generation, CYCLE);
+        assert_eq!(exited.child.generation, ATTEMPT);
         self.note(Told::Exited(exited.cause));
     }
 }
 
-impl Handler<CycleReport> for Owner {
+impl Handler<AttemptReport> for Owner {
     type Result = ();
-    fn handle(&mut self, report: CycleReport, _: &mut Self::Context) {
-        assert_eq!(report.cycle, CYCLE);
+    fn handle(&mut self, report: AttemptReport, _: &mut Self::Context) {
+        assert_eq!(report.attempt_id, ATTEMPT);
         self.note(match report.event {
-            CycleEvent::Silent => Told::Silent,
-            CycleEvent::Answered => Told::Answered,
-            CycleEvent::Admitted => return,
-            CycleEvent::Ended(end) => Told::Finished(end.outcome.label()),
+            AttemptEvent::Silent => Told::Silent,
+            AttemptEvent::Answered => Told::Answered,
+            AttemptEvent::Admitted => return,
+            AttemptEvent::Ended(end) => Told::Finished(end.outcome.label()),
         });
     }
 }
 
 /// A running `HostProvisioner` with a fake server and a fake helper.
-struct SimulatedCycle {
+struct SimulatedAttempt {
     hosts: FakeFleet,
     helper: FakeHelper,
     run_state: watch::Sender<RunState>,
@@ -98,7 +98,7 @@ impl LinkPort for WatchedLink {
     }
 }
 
-impl SimulatedCycle {
+impl SimulatedAttempt {
     fn start(host: FakeHost, helper: FakeHelper) -> Self {
         Self::start_with(host, helper, Features::default(), |context| context)
     }
@@ -107,7 +107,7 @@ impl SimulatedCycle {
         host: FakeHost,
         helper: FakeHelper,
         features: Features,
-        change: impl FnOnce(CycleContext) -> CycleContext,
+        change: impl FnOnce(AttemptContext) -> AttemptContext,
     ) -> Self {
         let hosts = FakeFleet::default();
         hosts.add(NAME, host);
@@ -116,25 +116,25 @@ impl SimulatedCycle {
         let (run_state, receiver) = watch::channel(RunState::working());
         let (commitment, requests) = (Commitment::default(), Requests::default());
         let mut context = hosts.context(&helper, receiver, Recorder::new("test").unwrap());
-        context.settings = Arc::new(CycleSettings {
+        context.settings = Arc::new(AttemptSettings {
             features: quartermaster_actors::host::FeatureKeys(features),
             token: SecretString::from("s3cret"),
-            ..CycleSettings::default()
+            ..AttemptSettings::default()
         });
         let mut context = change(context);
         context.link = Arc::new(WatchedLink(context.link, commitment.clone(), Arc::clone(&requests)));
-        let start = CycleStart {
+        let start = AttemptStart {
             identity: Identity::parse(NAME).unwrap(),
-            number: CYCLE,
+            number: ATTEMPT,
             context,
-            decision: None,
+            reply: None,
             commitment: commitment.clone(),
-            progress: CycleProgress::default(),
+            progress: AttemptProgress::default(),
             steps: quartermaster_providers::steps::StepLog::default(),
             owner: owner.clone().recipient(),
             span: tracing::info_span!("cycle", host = NAME, attempt = 1),
         };
-        let notice = ExitNotice::new(ChildId { name: "host", generation: CYCLE }, owner.recipient());
+        let notice = ExitNotice::new(ChildId { name: "host", generation: ATTEMPT }, owner.recipient());
         let addr = HostProvisioner::new(start, notice).start();
         Self { hosts, helper, run_state, ears, addr, commitment, requests }
     }
@@ -182,7 +182,7 @@ fn slow() -> FakeHelper {
 #[tokio::test(start_paused = true)]
 async fn a_host_is_provisioned_and_its_owner_hears_every_stage_once() {
     run_local(async {
-        let bench = SimulatedCycle::start(FakeHost::default(), FakeHelper::configuring());
+        let bench = SimulatedAttempt::start(FakeHost::default(), FakeHelper::configuring());
         bench.gone().await;
         let stages = [Told::Answered, Told::Finished("provisioned"), Told::Exited(ExitCause::Stopped)];
         assert_eq!(bench.told(), stages);
@@ -193,9 +193,9 @@ async fn a_host_is_provisioned_and_its_owner_hears_every_stage_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cycle_that_was_replaced_neither_configures_nor_reports() {
+async fn an_attempt_that_was_replaced_neither_configures_nor_reports() {
     run_local(async {
-        let bench = SimulatedCycle::start(FakeHost::default(), FakeHelper::configuring());
+        let bench = SimulatedAttempt::start(FakeHost::default(), FakeHelper::configuring());
         bench.commitment.clone().revoke();
         bench.gone().await;
         assert_eq!(bench.told(), [Told::Answered, Told::Exited(ExitCause::Stopped)]);
@@ -208,7 +208,7 @@ async fn a_cycle_that_was_replaced_neither_configures_nor_reports() {
 async fn repeated_configure_sends_what_was_committed() {
     run_local(async {
         let host = FakeHost { configure_fails: 3, ..FakeHost::default() };
-        let bench = SimulatedCycle::start(host, FakeHelper::configuring());
+        let bench = SimulatedAttempt::start(host, FakeHelper::configuring());
         bench.gone().await;
         assert_eq!(bench.configured_and_restarted(), (1, 1));
         assert_eq!(bench.asked(), 1);
@@ -220,7 +220,7 @@ async fn repeated_configure_sends_what_was_committed() {
 async fn a_host_that_does_not_answer_is_reported_silent_before_it_fails() {
     run_local(async {
         let host = FakeHost { vanished: true, ..FakeHost::default() };
-        let bench = SimulatedCycle::start(host, FakeHelper::configuring());
+        let bench = SimulatedAttempt::start(host, FakeHelper::configuring());
         bench.gone().await;
         let stages = [Told::Silent, Told::Finished("inventory"), Told::Exited(ExitCause::Stopped)];
         assert_eq!(bench.told(), stages);
@@ -230,11 +230,11 @@ async fn a_host_that_does_not_answer_is_reported_silent_before_it_fails() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn asked_to_stop_a_cycle_does_not_wait_for_its_helper() {
+async fn asked_to_stop_an_attempt_does_not_wait_for_its_helper() {
     run_local(async {
-        let bench = SimulatedCycle::start(FakeHost::default(), slow());
+        let bench = SimulatedAttempt::start(FakeHost::default(), slow());
         bench.in_helper().await;
-        bench.addr.do_send(StopCycle);
+        bench.addr.do_send(StopAttempt);
         assert!(bench.gone().await < Duration::from_secs(1));
         let stages = [Told::Answered, Told::Finished("interrupted"), Told::Exited(ExitCause::Stopped)];
         assert_eq!(bench.told(), stages);
@@ -244,14 +244,14 @@ async fn asked_to_stop_a_cycle_does_not_wait_for_its_helper() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn asked_to_stop_between_configure_and_restart_a_cycle_goes_on_to_the_restart() {
+async fn asked_to_stop_between_configure_and_restart_an_attempt_goes_on_to_the_restart() {
     run_local(async {
         let host = FakeHost { configure_fails: 2, ..FakeHost::default() };
-        let bench = SimulatedCycle::start(host, FakeHelper::configuring());
+        let bench = SimulatedAttempt::start(host, FakeHelper::configuring());
         while bench.asked() == 0 {
             sleep(Duration::from_millis(1)).await;
         }
-        bench.addr.do_send(StopCycle);
+        bench.addr.do_send(StopAttempt);
         bench.run_state.send_modify(|state| state.leading = false);
         bench.gone().await;
         assert!(bench.told().contains(&Told::Finished("provisioned")), "{:?}", bench.told());
@@ -261,9 +261,9 @@ async fn asked_to_stop_between_configure_and_restart_a_cycle_goes_on_to_the_rest
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pause_while_the_helper_runs_ends_the_cycle_before_configure() {
+async fn a_pause_while_the_helper_runs_ends_the_attempt_before_configure() {
     run_local(async {
-        let bench = SimulatedCycle::start(FakeHost::default(), slow());
+        let bench = SimulatedAttempt::start(FakeHost::default(), slow());
         bench.in_helper().await;
         bench.run_state.send_modify(|state| state.leading = false);
         bench.gone().await;
@@ -323,15 +323,19 @@ impl VaultPort for LateKey {
 }
 
 #[tokio::test(start_paused = true)]
-async fn while_a_configured_host_gets_another_key_a_cut_off_cycle_starts_over() {
+async fn while_a_configured_host_gets_another_key_a_cut_off_attempt_starts_over() {
     run_local(async {
         let features = Features { ed25519: true, ..Features::default() };
-        let bench =
-            SimulatedCycle::start_with(FakeHost::default(), FakeHelper::configuring(), features, |context| {
+        let bench = SimulatedAttempt::start_with(
+            FakeHost::default(),
+            FakeHelper::configuring(),
+            features,
+            |context| {
                 let link = LateKey(FakeFleet::default());
                 link.0.add(NAME, FakeHost::default());
-                CycleContext { vault: Arc::new(link.clone()), link: Arc::new(link), ..context }
-            });
+                AttemptContext { vault: Arc::new(link.clone()), link: Arc::new(link), ..context }
+            },
+        );
         bench.gone().await;
         assert!(bench.told().contains(&Told::Finished("provisioned")), "{:?}", bench.told());
         let commits: Vec<_> = bench
@@ -354,7 +358,7 @@ async fn while_a_configured_host_gets_another_key_a_cut_off_cycle_starts_over() 
 
 async fn ends(ending: Ending, cause: ExitCause) {
     run_local(async {
-        let bench = SimulatedCycle::start(FakeHost::default(), slow());
+        let bench = SimulatedAttempt::start(FakeHost::default(), slow());
         bench.in_helper().await;
         bench.addr.do_send(Force(ending));
         assert!(bench.gone().await < Duration::from_secs(1));
@@ -402,11 +406,11 @@ async fn lost_claim_ends_the_wait_for_the_helper() {
     tokio::time::pause();
     let claim = ShortClaim(tokio::time::Instant::now() + Duration::from_secs(5));
     let helper = FakeHelper::new(Duration::from_hours(1), |_| Ok("{}".to_owned()));
-    let cycle = SimulatedCycle::start_with(FakeHost::default(), helper, Features::default(), |context| {
-        CycleContext { claims: Some(Arc::new(claim)), ..context }
+    let attempt = SimulatedAttempt::start_with(FakeHost::default(), helper, Features::default(), |context| {
+        AttemptContext { claims: Some(Arc::new(claim)), ..context }
     });
 
     tokio::time::sleep(Duration::from_secs(10)).await;
 
-    assert!(cycle.told().contains(&Told::Finished("interrupted")), "{:?}", cycle.told());
+    assert!(attempt.told().contains(&Told::Finished("interrupted")), "{:?}", attempt.told());
 }

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quartermaster_actors::journal::{
-    CycleStarted, HistoryLimits, Intent, JournalHandle, SavedServer, SavedState, ServerHistory, Unfinished,
+    AttemptStarted, HistoryLimits, Intent, JournalHandle, SavedServer, SavedState, ServerHistory, Unfinished,
 };
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::PausedBy;
 use quartermaster_common::supervise::{
-    Ending, Force, Overseer, OverseerHandle, OverseerSettings, release_blocked_threads,
+    Ending, Force, Supervisor, SupervisorHandle, SupervisorSettings, release_blocked_threads,
 };
 use quartermaster_proto::choria::Identity;
 use tempfile::TempDir;
@@ -20,7 +20,7 @@ const SOON: Duration = Duration::from_secs(20);
 /// A journal in a temporary folder, whose keeper an overseer restarts.
 struct SupervisedJournal {
     journal: JournalHandle,
-    overseer: OverseerHandle,
+    supervisor: SupervisorHandle,
     recorder: Recorder,
     home: TempDir,
 }
@@ -30,9 +30,9 @@ fn id(name: &str) -> Identity {
 }
 
 /// A cycle of a server of which nothing else is known.
-fn started(cycle: u64) -> CycleStarted {
+fn started(attempt_id: u64) -> AttemptStarted {
     let server = SavedServer { state: SavedState::Waiting, history: ServerHistory::new(1), unfinished: None };
-    CycleStarted { cycle, attempt: 1, at_ms: 5, server }
+    AttemptStarted { attempt_id, attempt: 1, at_ms: 5, server }
 }
 
 impl SupervisedJournal {
@@ -40,21 +40,21 @@ impl SupervisedJournal {
         let home = tempfile::tempdir().unwrap();
         let recorder = Recorder::new("test").unwrap();
         let (journal, _) = JournalHandle::open(home.path(), HistoryLimits::STANDARD, 5).unwrap();
-        let settings = OverseerSettings {
+        let settings = SupervisorSettings {
             ping_every: Duration::from_millis(20),
             stuck_after: Duration::from_secs(3),
             restarts_at_once: 4,
         };
         let children = vec![Box::new(journal.owned(&recorder, || 5)) as Box<_>];
-        let overseer = Overseer::launch(settings, children, Arc::new(|_| {}));
-        Self { journal, overseer, recorder, home }
+        let supervisor = Supervisor::launch(settings, children, Arc::new(|_| {}));
+        Self { journal, supervisor, recorder, home }
     }
 
     /// Records that a cycle is about to configure this host.
-    async fn commit(&self, host: &str, cycle: u64) {
-        self.journal.change(|journal| journal.start_cycle(id(host), started(cycle)));
+    async fn commit(&self, host: &str, attempt_id: u64) {
+        self.journal.change(|journal| journal.start_attempt(id(host), started(attempt_id)));
         let intent = Intent { step: "configure".into(), at_ms: 6, steps: vec![], helper: None };
-        self.journal.intend(&id(host), cycle, intent, Some("the decision")).await;
+        self.journal.intend(&id(host), attempt_id, intent, Some("the decision")).await;
     }
 
     /// The hosts in the journal on disk at this moment, with what their next cycle must continue.
@@ -76,7 +76,7 @@ impl SupervisedJournal {
     }
 
     fn lives(&self) -> u64 {
-        self.overseer.snapshot().children.first().unwrap().child.generation
+        self.supervisor.snapshot().children.first().unwrap().child.generation
     }
 
     async fn until(&self, reached: impl Fn(&Self) -> bool) {
@@ -85,7 +85,7 @@ impl SupervisedJournal {
 
     async fn stop(self) {
         release_blocked_threads();
-        self.overseer.stop(SOON).await;
+        self.supervisor.stop(SOON).await;
     }
 }
 
@@ -95,11 +95,8 @@ fn found(path: &Path) -> Vec<String> {
         .hosts
         .iter()
         .map(|host| {
-            let decision = host.material.as_ref().map(|text| text.as_str());
-            assert_eq!(
-                (host.server.unfinished, decision),
-                (Some(Unfinished::Configure), Some("the decision"))
-            );
+            let reply = host.material.as_ref().map(|text| text.as_str());
+            assert_eq!((host.server.unfinished, reply), (Some(Unfinished::Configure), Some("the decision")));
             host.host.to_string()
         })
         .collect();
@@ -123,7 +120,8 @@ async fn many_that_wait_share_a_commit() {
     let bench = SupervisedJournal::start();
     bench.until(|bench| bench.journal.slot().is_up()).await;
     let names: Vec<_> = (0..200).map(|number| format!("web{number}")).collect();
-    futures::future::join_all((1..).zip(&names).map(|(cycle, name)| bench.commit(name, cycle))).await;
+    futures::future::join_all((1..).zip(&names).map(|(attempt_id, name)| bench.commit(name, attempt_id)))
+        .await;
     let commits = bench.commits();
     assert!(commits < 50, "{commits} commits for 200 intents");
     bench.stop().await;
@@ -158,9 +156,9 @@ async fn however_the_keeper_ends_nothing_is_lost_and_nobody_waits_for_ever() {
         assert!(bench.journal.is_durable(), "{ending:?}");
         // A replaced actor may continue later. It must not take entries from its successor.
         release_blocked_threads();
-        for cycle in 4..9 {
+        for attempt_id in 4..9 {
             tokio::time::sleep(Duration::from_millis(100)).await;
-            tokio::time::timeout(SOON, bench.commit(&format!("web{cycle}"), cycle)).await.unwrap();
+            tokio::time::timeout(SOON, bench.commit(&format!("web{attempt_id}"), attempt_id)).await.unwrap();
         }
         let all: Vec<_> = (1..9).map(|number| format!("web{number}")).collect();
         assert_eq!(bench.on_disk(), all, "{ending:?}");
@@ -171,7 +169,7 @@ async fn however_the_keeper_ends_nothing_is_lost_and_nobody_waits_for_ever() {
 #[actix::test]
 async fn in_memory_nobody_waits_and_the_history_is_kept() {
     let journal = JournalHandle::in_memory();
-    journal.change(|journal| journal.start_cycle(id("web1"), started(1)));
+    journal.change(|journal| journal.start_attempt(id("web1"), started(1)));
     let intent = Intent { step: "configure".into(), at_ms: 6, steps: vec![], helper: None };
     journal.intend(&id("web1"), 1, intent, Some("x")).await;
     assert!(!journal.is_durable());
@@ -183,6 +181,6 @@ async fn an_orderly_stop_writes_the_entries_that_nobody_waits_for() {
     let bench = SupervisedJournal::start();
     bench.commit("web1", 1).await;
     bench.journal.forget(&id("web1"));
-    bench.overseer.stop(SOON).await;
+    bench.supervisor.stop(SOON).await;
     assert_eq!(bench.on_disk(), Vec::<String>::new());
 }

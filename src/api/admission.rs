@@ -1,5 +1,5 @@
 //! The operations that decide which machine may have which server name: `invite`, `invitations`, `uninvite` and
-//! `accept`. They are part of the table in `verbs.rs`. See docs/admission.md.
+//! `accept`. They are part of the table in `operations.rs`. See docs/admission.md.
 //!
 //! An invitation is a join token for new machines, and `accept` binds a name to a machine's SSH host key. This file
 //! validates the requests and passes them to `Admissions`, which owns that state. Only the digest of an
@@ -14,15 +14,15 @@ use quartermaster_actors::admission::{
 use quartermaster_actors::model::FailureReason;
 use quartermaster_common::duration::parse_duration;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::{INVITATION_FACT, InvitationDigest, MachineKey};
+use quartermaster_proto::choria::attestation::{INVITATION_FACT, InvitationDigest, MachineKey};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use zeroize::Zeroizing;
 
 use super::change::{ChangeEffect, Reason};
-use super::verb::{Button, ButtonPlace, Verb, bad};
-use super::verbs::{NoFields, identity};
-use super::{OperateError, Operator};
+use super::operation::{Button, ButtonPlace, Operation, bad};
+use super::operations::{NoFields, identity};
+use super::{ApiContext, ApiError};
 
 /// The default number of machines that an ephemeral invitation admits.
 const EPHEMERAL_USES: u32 = 1_000_000;
@@ -34,25 +34,25 @@ const MAX_LISTED: usize = 100;
 const UNPROTECTED: &str = "giving any name to any machine that claims it: add an `admission` section to its \
     configuration, or a `fleet` section without `duplicates: allow`; see docs/admission.md";
 
-pub(super) fn verbs() -> [Verb; 4] {
+pub(super) fn operations() -> [Operation; 4] {
     let button = |place, label, class, needs_reason| Some(Button { place, label, class, needs_reason });
     [
-        Verb::change(
+        Operation::change(
             "invite",
             "Create and print an invitation (join token) for new machines",
             &["/invite"],
             button(ButtonPlace::Invitations, "Create invitation", "primary", false),
             invite,
         ),
-        Verb::query(
+        Operation::query(
             "invitations",
             "List the invitations that are still valid",
             &["/invitations"],
             invitations,
         ),
-        Verb {
+        Operation {
             one_of: &["id", "all"],
-            ..Verb::change(
+            ..Operation::change(
                 "uninvite",
                 "Cancel an invitation; enrolled machines are not affected",
                 &["/invitations/{id}/uninvite", "/uninvite"],
@@ -60,7 +60,7 @@ pub(super) fn verbs() -> [Verb; 4] {
                 uninvite,
             )
         },
-        Verb::change(
+        Operation::change(
             "accept",
             "Admit a machine, and bind a server name to its host key",
             &["/hosts/{name}/accept"],
@@ -163,13 +163,13 @@ pub(crate) fn invitation_file() -> (Zeroizing<String>, InvitationDigest) {
     (Zeroizing::new(["{\"", INVITATION_FACT, "\":\"", &secret, "\"}"].concat()), digest)
 }
 
-impl Operator {
-    pub(super) fn admissions(&self) -> Result<&Admissions, OperateError> {
-        self.rollout.admissions().ok_or_else(|| OperateError::not_now(UNPROTECTED))
+impl ApiContext {
+    pub(super) fn admissions(&self) -> Result<&Admissions, ApiError> {
+        self.rollout.admissions().ok_or_else(|| ApiError::not_now(UNPROTECTED))
     }
 }
 
-impl From<OrderError> for OperateError {
+impl From<OrderError> for ApiError {
     fn from(error: OrderError) -> Self {
         Self::NotNow { state: error.to_string() }
     }
@@ -180,14 +180,14 @@ pub(super) async fn saved(admissions: &Admissions, changed: bool) -> ChangeEffec
     ChangeEffect::from(changed).unsaved_if(!admissions.saved().await)
 }
 
-pub(super) fn check_pattern(pattern: &str) -> Result<(), OperateError> {
+pub(super) fn check_pattern(pattern: &str) -> Result<(), ApiError> {
     if Identity::is_pattern(pattern) {
         return Ok(());
     }
     bad("/name", "invalid name pattern: use a host name, with `*` as a wildcard")
 }
 
-pub(super) fn machine_key(text: &str) -> Result<MachineKey, OperateError> {
+pub(super) fn machine_key(text: &str) -> Result<MachineKey, ApiError> {
     match MachineKey::parse(text) {
         Some(key) => Ok(key),
         None => bad("/key", "the key must be a complete fingerprint: `SHA256:` followed by 43 characters"),
@@ -204,7 +204,7 @@ fn parse_label(text: &str) -> Option<(&str, &str)> {
     is_valid.then_some((name, value))
 }
 
-fn parse_labels(texts: &[String]) -> Result<Labels, OperateError> {
+fn parse_labels(texts: &[String]) -> Result<Labels, ApiError> {
     let usage = format!(
         "specify up to {MAX_LABELS} labels as NAME=VALUE, each at most {MAX_LABEL} bytes long; a name may only \
          contain letters, digits and `_`"
@@ -224,10 +224,10 @@ fn parse_labels(texts: &[String]) -> Result<Labels, OperateError> {
 }
 
 async fn invite(
-    operator: Arc<Operator>,
+    api: Arc<ApiContext>,
     request: InviteRequest,
     reason: Reason,
-) -> Result<ChangeEffect, OperateError> {
+) -> Result<ChangeEffect, ApiError> {
     let InviteRequest { name: pattern, uses, valid_for, labels: texts, ephemeral, digest } = request;
     check_pattern(&pattern)?;
     let seconds = match parse_duration(valid_for.as_deref().unwrap_or("1h")).map(|time| time.as_secs()) {
@@ -255,17 +255,17 @@ async fn invite(
         ..NameInvitation::default()
     };
 
-    let admissions = operator.admissions()?;
+    let admissions = api.admissions()?;
     // An ephemeral name is released when its machine stays offline, which only the fleet connection can detect.
-    if ephemeral && !operator.rollout.sees_servers() {
+    if ephemeral && !api.rollout.sees_servers() {
         let state = "unable to detect when an ephemeral machine is gone: add the `fleet` section to \
             its configuration";
-        return Err(OperateError::not_now(state));
+        return Err(ApiError::not_now(state));
     }
 
     // If all instances were asked, only the one that reprovisions servers acts. Otherwise each instance would
     // generate a secret of its own.
-    if file.is_some() && reason.is_for_all && !operator.rollout.is_responsible() {
+    if file.is_some() && reason.is_for_all && !api.rollout.is_responsible() {
         return Ok(false.into());
     }
 
@@ -278,25 +278,24 @@ async fn invite(
     Ok(ChangeEffect { invited, ..saved(admissions, true).await })
 }
 
-async fn invitations(operator: Arc<Operator>, _: NoFields) -> Result<InvitationsReport, OperateError> {
-    let mut invitations =
-        operator.rollout.admissions().map(Admissions::listed_invitations).unwrap_or_default();
+async fn invitations(api: Arc<ApiContext>, _: NoFields) -> Result<InvitationsReport, ApiError> {
+    let mut invitations = api.rollout.admissions().map(Admissions::listed_invitations).unwrap_or_default();
     let total = invitations.len();
     invitations.truncate(MAX_LISTED);
-    Ok(InvitationsReport { instance: operator.instance.clone(), invitations, total })
+    Ok(InvitationsReport { instance: api.instance.clone(), invitations, total })
 }
 
 async fn uninvite(
-    operator: Arc<Operator>,
+    api: Arc<ApiContext>,
     request: UninviteRequest,
     _: Reason,
-) -> Result<ChangeEffect, OperateError> {
-    let admissions = operator.admissions()?;
+) -> Result<ChangeEffect, ApiError> {
+    let admissions = api.admissions()?;
     let ids = match request {
         UninviteRequest { id: Some(id), all: false } => vec![id],
         UninviteRequest { id: None, all: true } => {
             // Just after a start, this instance may not have read the cluster's shared bucket yet.
-            operator.rollout.wait_for_records().await.map_err(OperateError::not_now)?;
+            api.rollout.wait_for_records().await.map_err(ApiError::not_now)?;
             admissions.invitations().into_iter().map(|invitation| invitation.id).collect()
         }
         _ => return bad("/id", "specify either `id` or `all`"),
@@ -312,11 +311,7 @@ async fn uninvite(
     Ok(saved(admissions, has_changed).await)
 }
 
-async fn accept(
-    operator: Arc<Operator>,
-    request: AcceptRequest,
-    _: Reason,
-) -> Result<ChangeEffect, OperateError> {
+async fn accept(api: Arc<ApiContext>, request: AcceptRequest, _: Reason) -> Result<ChangeEffect, ApiError> {
     let name = identity(&request.name)?;
     let mut key = request.key.as_deref().map(machine_key).transpose()?;
     let labels = if request.labels.is_empty() { None } else { Some(parse_labels(&request.labels)?) };
@@ -324,7 +319,7 @@ async fn accept(
     // To change only the labels, the machine that already has the name is accepted again.
     let only_labels = key.is_none() && !request.without_key && labels.is_some();
     if only_labels {
-        key = operator.admissions()?.binding(&name).key;
+        key = api.admissions()?.binding(&name).key;
     }
     let has_both_or_neither = key.is_some() == request.without_key;
     if has_both_or_neither {
@@ -334,22 +329,22 @@ async fn accept(
         );
     }
 
-    let admissions = operator.admissions()?;
+    let admissions = api.admissions()?;
     let risk = if request.without_key { risk_without_key(admissions, &name) } else { None };
 
     let mut order = Acceptance::default();
     order.key.clone_from(&key);
     order.labels = labels;
     // A server that has got credentials under this name may keep running after it has lost the name.
-    order.is_in_use = operator.rollout.state(&name).is_some();
+    order.is_in_use = api.rollout.state(&name).is_some();
     let has_changed = admissions.accept_machine(&name, order).await?;
-    operator.rollout.discard_reply(&name);
+    api.rollout.discard_reply(&name);
     let mut effect = saved(admissions, has_changed).await;
     if only_labels {
         return Ok(effect);
     }
 
-    let retry_warning = retry_accepted(&operator, name, request.key.as_deref()).await?;
+    let retry_warning = retry_accepted(&api, name, request.key.as_deref()).await?;
     effect.warning = effect.warning.or(risk).or(retry_warning);
     Ok(effect)
 }
@@ -370,20 +365,20 @@ fn risk_without_key(admissions: &Admissions, name: &Identity) -> Option<String> 
 
 /// Retries the machine that waits for this name. Returns a warning if there is none, or if it has another key.
 async fn retry_accepted(
-    operator: &Operator,
+    api: &ApiContext,
     name: Identity,
     accepted_key: Option<&str>,
-) -> Result<Option<String>, OperateError> {
-    let failure = operator.fleet.host(name.clone()).await?.and_then(|host| host.failure);
+) -> Result<Option<String>, ApiError> {
+    let failure = api.fleet.host(name.clone()).await?.and_then(|host| host.failure);
     // With these causes, two machines answer under the name. That is a failure, which `retry_pending` leaves
     // alone, and the operator has just decided between them.
     let contests = [FailureReason::Conflict.name(), FailureReason::Duplicate.name()];
     let is_contested = failure.is_some_and(|failure| contests.contains(&failure.cause.as_str()));
     if is_contested {
-        operator.fleet.retry(name.clone()).await?;
+        api.fleet.retry(name.clone()).await?;
     }
 
-    let pending = operator.fleet.retry_pending(name).await?;
+    let pending = api.fleet.retry_pending(name).await?;
     let warning = match pending.map(|machine| machine.pending_key) {
         Some(shown) if accepted_key.is_some() && shown.as_deref() != accepted_key => Some(match shown {
             Some(shown) => {
@@ -392,7 +387,7 @@ async fn retry_accepted(
             None => "the pending machine presented no host key, so it stays pending".to_owned(),
         }),
         // In a cluster, the machine may be pending on another instance.
-        None if operator.cluster_mode == "off" && !is_contested => Some(
+        None if api.cluster_mode == "off" && !is_contested => Some(
             "no machine with this name is pending; the machine will be admitted when it appears".to_owned(),
         ),
         _ => None,

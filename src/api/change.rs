@@ -1,5 +1,5 @@
 //! What all operations that change something have in common: the requester and the reason, the report, and the
-//! audit log. `Verb::change` runs every such operation through `Operator::run_change`.
+//! audit log. `Operation::change` runs every such operation through `ApiContext::run_change`.
 //!
 //! An instance makes one change at a time, and rejects a change as busy if it waits too long for `change_lock`. A
 //! change is audited after it was made, with its outcome. The audit record is appended to a file and published on a
@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quartermaster_actors::admission::InvitationView;
-use quartermaster_actors::renewal::CallPlan;
+use quartermaster_actors::renewal::ReprovisionReceipt;
 use quartermaster_actors::scheduler::RetriedHosts;
 use quartermaster_common::clock::rfc3339;
 use quartermaster_common::threads::{spawn, spawn_blocking};
@@ -27,9 +27,9 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use utoipa::ToSchema;
 
+use super::operation::bad;
 use super::report::{RunStateView, run_state_view};
-use super::verb::bad;
-use super::{ForgetPreview, NewInvitation, OperateError, Operator, RequestFields};
+use super::{ApiContext, ApiError, ForgetPreview, NewInvitation, RequestFields};
 
 /// Maximum length of the requester's name, in characters.
 pub(crate) const MAX_WHO: usize = 200;
@@ -77,7 +77,7 @@ pub(super) struct Reason {
 impl Reason {
     /// Takes `who` and `why` out of a request. Fails if one is missing or contains a control character. The schema
     /// limits their length.
-    pub(crate) fn take_from(fields: &mut RequestFields, via: Via) -> Result<Self, OperateError> {
+    pub(crate) fn take_from(fields: &mut RequestFields, via: Via) -> Result<Self, ApiError> {
         Ok(Self {
             who: take_line(fields, "who")?,
             why: take_line(fields, "why")?,
@@ -86,7 +86,7 @@ impl Reason {
     }
 }
 
-fn take_line(fields: &mut RequestFields, name: &str) -> Result<String, OperateError> {
+fn take_line(fields: &mut RequestFields, name: &str) -> Result<String, ApiError> {
     let at = format!("/{name}");
     let value = fields.remove(name).unwrap_or_default();
     let text = value.as_str().unwrap_or_default().trim();
@@ -106,7 +106,7 @@ pub(super) struct ChangeEffect {
     /// False if there was nothing to do.
     pub changed: bool,
     pub retried: Option<RetriedHosts>,
-    pub reprovision: Option<CallPlan>,
+    pub reprovision: Option<ReprovisionReceipt>,
     pub forgotten: Option<usize>,
     pub would_forget: Option<ForgetPreview>,
     pub left_out: Option<ForgetPreview>,
@@ -141,7 +141,8 @@ pub(crate) struct ChangeReport {
     /// Identity of the instance that made the change.
     pub instance: String,
     /// Name of the change, such as `pause` or `retry`.
-    pub verb: String,
+    #[serde(rename = "verb")]
+    pub operation: String,
     /// Names of the changed hosts, separated by spaces. Missing if the request names none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
@@ -150,7 +151,7 @@ pub(crate) struct ChangeReport {
     pub retried: Option<RetriedHosts>,
     /// Result of `reprovision`. Missing for other changes, and if another instance reprovisions the hosts.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub reprovision: Option<CallPlan>,
+    pub reprovision: Option<ReprovisionReceipt>,
     /// Number of hosts that `forget` has removed by a pattern or a filter. Missing for other changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub forgotten: Option<usize>,
@@ -187,7 +188,7 @@ pub(crate) struct ChangeReport {
 
 /// The parts of an [`AuditRecord`] that come from the request.
 struct AuditedRequest {
-    verb: &'static str,
+    operation: &'static str,
     via: Via,
     who: String,
     why: String,
@@ -196,42 +197,45 @@ struct AuditedRequest {
     detail: Option<String>,
 }
 
-impl Operator {
+impl ApiContext {
     /// Waits for the previous change, makes this one, and logs and audits the result.
     pub(super) async fn run_change(
         &self,
-        verb: &'static str,
+        operation: &'static str,
         fields: &RequestFields,
         Reason { who, why, .. }: Reason,
         via: Via,
-        changing: impl Future<Output = Result<impl Into<ChangeEffect>, OperateError>>,
-    ) -> Result<ChangeReport, OperateError> {
+        changing: impl Future<Output = Result<impl Into<ChangeEffect>, ApiError>>,
+    ) -> Result<ChangeReport, ApiError> {
         let result: Result<ChangeEffect, _> =
             match tokio::time::timeout(LOCK_TIMEOUT, self.change_lock.lock()).await {
                 Ok(_guard) => changing.await.map(Into::into),
-                Err(_) => Err(OperateError::Busy),
+                Err(_) => Err(ApiError::Busy),
             };
 
         let outcome = match result {
             Ok(ChangeEffect { changed: true, .. }) => "done",
             Ok(_) => "nothing_to_do",
             // Not recorded: an invalid request may contain anything, and changed nothing.
-            Err(error @ OperateError::BadInput { .. }) => return Err(error),
+            Err(error @ ApiError::BadInput { .. }) => return Err(error),
             Err(ref error) => error.code(),
         };
         let host = selected_names(fields);
         let cause = selection_cause(fields);
 
         // These dry runs are not recorded, because a record would read as if the servers were gone.
-        if matches!(verb, "forget" | "remove") && is_set(fields, "dry_run") {
-            return Ok(self.change_report(verb, host, result?));
+        if matches!(operation, "forget" | "remove") && is_set(fields, "dry_run") {
+            return Ok(self.change_report(operation, host, result?));
         }
 
         let detail = detail(fields, result.as_ref().ok());
-        self.note_request(AuditedRequest { verb, via, who, why, host: host.clone(), cause, detail }, outcome)
-            .await;
+        self.note_request(
+            AuditedRequest { operation, via, who, why, host: host.clone(), cause, detail },
+            outcome,
+        )
+        .await;
 
-        Ok(self.change_report(verb, host, result?))
+        Ok(self.change_report(operation, host, result?))
     }
 
     /// Waits for the journal, and returns whether its disk has failed, so that a restart would lose a change of the
@@ -247,12 +251,18 @@ impl Operator {
 
     /// Logs and audits a change that was denied, because the requester only has the role of a reader. The fields
     /// have not been validated, so they are escaped and truncated.
-    pub(crate) async fn note_refusal(&self, verb: &'static str, fields: &RequestFields, who: &str, via: Via) {
+    pub(crate) async fn note_refusal(
+        &self,
+        operation: &'static str,
+        fields: &RequestFields,
+        who: &str,
+        via: Via,
+    ) {
         let bounded = |text: &str| escape_bounded(text, MAX_WHO);
         let why = fields.get("why").and_then(Value::as_str).unwrap_or_default();
 
         let request = AuditedRequest {
-            verb,
+            operation,
             via,
             who: bounded(who),
             why: bounded(why),
@@ -264,7 +274,7 @@ impl Operator {
     }
 
     async fn note_request(&self, request: AuditedRequest, outcome: &'static str) {
-        let AuditedRequest { verb, via, who, why, host, cause, detail } = request;
+        let AuditedRequest { operation, via, who, why, host, cause, detail } = request;
         let id = uuid::Uuid::new_v4().to_string();
         let via = via.as_str();
         let run_state = run_state_view(&self.control.state()).says;
@@ -278,7 +288,7 @@ impl Operator {
             via,
             outcome,
             id,
-            "{who} requested {verb}: {outcome}; now {run_state}"
+            "{who} requested {operation}: {outcome}; now {run_state}"
         );
 
         let record = AuditRecord {
@@ -288,7 +298,7 @@ impl Operator {
             instance: self.instance.clone(),
             site: self.site.clone(),
             via,
-            verb,
+            operation,
             host,
             cause,
             detail,
@@ -300,7 +310,7 @@ impl Operator {
         self.audit.record(&record).await;
     }
 
-    fn change_report(&self, verb: &str, host: Option<String>, effect: ChangeEffect) -> ChangeReport {
+    fn change_report(&self, operation: &str, host: Option<String>, effect: ChangeEffect) -> ChangeReport {
         let ChangeEffect {
             changed,
             retried,
@@ -316,7 +326,7 @@ impl Operator {
         } = effect;
         ChangeReport {
             instance: self.instance.clone(),
-            verb: verb.to_owned(),
+            operation: operation.to_owned(),
             host,
             retried,
             reprovision,
@@ -454,7 +464,8 @@ pub struct AuditRecord {
     /// How the change was requested: `message` (control service) or `web`.
     pub via: &'static str,
     /// Requested change, such as `pause`.
-    pub verb: &'static str,
+    #[serde(rename = "verb")]
+    pub operation: &'static str,
     /// Names of the hosts to change, separated by spaces. Missing if the request names none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,

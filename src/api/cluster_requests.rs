@@ -17,10 +17,10 @@ use quartermaster_actors::scheduler::{FleetOverview, HostPage, HostQuery, HostVi
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::verb::{bad, encoded, typed};
+use super::operation::{bad, encoded, typed};
 use super::{
-    ChangeReport, FleetVerdict, HostReport, HostsReport, InstanceReports, OperateError, Operator, Peers,
-    RequestFields, StatusReply, Verb, VerbFuture, Via,
+    ApiContext, ApiError, ChangeReport, HealthSummary, HostReport, HostsReport, InstanceReports, Operation,
+    OperationFuture, Peers, RequestFields, StatusReply, Via,
 };
 
 /// Hosts per request, few enough for the default message size limit of brokers.
@@ -28,42 +28,42 @@ pub(crate) const HOSTS_PER_MESSAGE: usize = 500;
 
 /// One request of the web listener.
 struct ClusterRequest {
-    operator: Arc<Operator>,
+    api: Arc<ApiContext>,
     peers: Arc<Peers>,
-    verb: &'static Verb,
+    operation: &'static Operation,
     fields: RequestFields,
 }
 
 /// Runs an operation for the web listener. Operations that concern servers also run on the other instances of the
 /// cluster.
 pub(crate) fn run_for_cluster(
-    operator: &Arc<Operator>,
-    verb: &'static Verb,
+    api: &Arc<ApiContext>,
+    operation: &'static Operation,
     mut fields: RequestFields,
-) -> VerbFuture {
-    let operator = Arc::clone(operator);
+) -> OperationFuture {
+    let api = Arc::clone(api);
     Box::pin(async move {
-        verb.check(&mut fields)?;
-        operator.resolve_names(verb, &mut fields).await?;
+        operation.check(&mut fields)?;
+        api.resolve_names(operation, &mut fields).await?;
 
-        let Some(peers) = operator.peers.clone() else { return verb.run(&operator, fields, Via::Web).await };
-        let request = ClusterRequest { operator, peers, verb, fields };
-        match verb.name {
+        let Some(peers) = api.peers.clone() else { return operation.run(&api, fields, Via::Web).await };
+        let request = ClusterRequest { api, peers, operation, fields };
+        match operation.name {
             "status" => encoded(&request.status().await?),
             "overview" => encoded(&request.overview().await?),
             "hosts" => encoded(&request.hosts().await?),
             "host" => encoded(&request.host().await?),
             "retry" | "forget" | "accept" | "remove" => encoded(&request.change().await?),
             "reprovision" => encoded(&request.reprovision().await?),
-            _ => verb.run(&request.operator, request.fields, Via::Web).await,
+            _ => operation.run(&request.api, request.fields, Via::Web).await,
         }
     })
 }
 
 impl ClusterRequest {
     /// The response of this instance.
-    async fn own<T: DeserializeOwned>(&self) -> Result<T, OperateError> {
-        let response = self.verb.run(&self.operator, self.fields.clone(), Via::Web).await?;
+    async fn own<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
+        let response = self.operation.run(&self.api, self.fields.clone(), Via::Web).await?;
         serde_json::from_slice(&response).or_else(|error| bad("", error.to_string()))
     }
 
@@ -82,14 +82,14 @@ impl ClusterRequest {
     }
 
     /// The responses of the other instances to a query.
-    async fn others<T: DeserializeOwned>(&self, verb: &'static str) -> Vec<T> {
-        let replies = self.peers.ask_all(verb, &self.fields, false).await;
+    async fn others<T: DeserializeOwned>(&self, operation: &'static str) -> Vec<T> {
+        let replies = self.peers.ask_all(operation, &self.fields, false).await;
         replies.iter().filter_map(|reply| self.read(reply)).collect()
     }
 
-    async fn status(&self) -> Result<StatusReply, OperateError> {
+    async fn status(&self) -> Result<StatusReply, ApiError> {
         // Instances that share the work are listed in `claims`. A new one must be found before we ask.
-        let claims = (self.operator.cluster)().claims;
+        let claims = (self.api.cluster)().claims;
         self.peers.look_for(claims.map(|claims| claims.members).unwrap_or_default());
 
         let others: Vec<StatusReply> = self.others("status").await;
@@ -109,14 +109,15 @@ impl ClusterRequest {
         Ok(reply.with_health_summary(self.peers.reaches_all()))
     }
 
-    async fn overview(&self) -> Result<FleetOverview, OperateError> {
+    async fn overview(&self) -> Result<FleetOverview, ApiError> {
         let others: Vec<StatusReply> = self.others("status").await;
         let overview = Some(self.own().await?);
-        let own = StatusReply { status: self.operator.status(), overview, others: Vec::new(), verdict: None };
+        let own =
+            StatusReply { status: self.api.status(), overview, others: Vec::new(), health_summary: None };
         Ok(joined_overview(&own, &others))
     }
 
-    async fn hosts(&self) -> Result<HostsReport, OperateError> {
+    async fn hosts(&self) -> Result<HostsReport, ApiError> {
         let mut own: HostsReport = self.own().await?;
         let query: HostQuery = typed(self.fields.clone())?;
 
@@ -124,7 +125,7 @@ impl ClusterRequest {
         let pages = join_all(names.into_iter().map(|name| self.page_of(name, &query))).await;
 
         own.page.join(pages.into_iter().flatten().collect(), &query);
-        own.removed = self.operator.removed_among(&own.page.hosts);
+        own.removed = self.api.removed_among(&own.page.hosts);
         Ok(own)
     }
 
@@ -149,7 +150,7 @@ impl ClusterRequest {
     }
 
     /// The state from the instance that knows most about the server, with the history from all of them.
-    async fn host(&self) -> Result<HostReport, OperateError> {
+    async fn host(&self) -> Result<HostReport, ApiError> {
         let own = self.own::<HostReport>().await;
         if own.as_ref().is_err_and(is_final) {
             return own;
@@ -174,14 +175,14 @@ impl ClusterRequest {
 
     /// Only one instance reprovisions servers. If that is another instance, the response is its report, or else has
     /// its error as a warning.
-    async fn reprovision(&self) -> Result<ChangeReport, OperateError> {
+    async fn reprovision(&self) -> Result<ChangeReport, ApiError> {
         let mut own: ChangeReport = self.own().await?;
         let cancels = self.fields.get("cancel") == Some(&Value::Bool(true));
         if own.reprovision.is_some() || cancels {
             return Ok(own);
         }
 
-        for reply in self.peers.ask_all(self.verb.name, &self.fields, true).await {
+        for reply in self.peers.ask_all(self.operation.name, &self.fields, true).await {
             let text = |pointer: &str| reply.pointer(pointer).and_then(Value::as_str);
             if let Some((instance, message)) = text("/instance").zip(text("/error/message")) {
                 own.warning = Some(format!("{instance}: {message}"));
@@ -197,20 +198,18 @@ impl ClusterRequest {
     }
 
     /// Makes a change on every instance that knows the servers. Each instance writes its own audit record.
-    async fn change(&self) -> Result<ChangeReport, OperateError> {
+    async fn change(&self) -> Result<ChangeReport, ApiError> {
         let mut result = self.own::<ChangeReport>().await;
         if result.as_ref().is_err_and(is_final) {
             return result;
         }
 
-        for reply in self.peers.ask_all(self.verb.name, &self.fields, true).await {
+        for reply in self.peers.ask_all(self.operation.name, &self.fields, true).await {
             // A success anywhere wins. Otherwise "try again in a moment" from the instance that has the
             // server says more than our "unknown".
             result = match (result, self.read::<ChangeReport>(&reply)) {
-                (Err(OperateError::UnknownHost { name }), None)
-                    if error_code(&reply) == Some("committed") =>
-                {
-                    Err(OperateError::Committed { name })
+                (Err(ApiError::UnknownHost { name }), None) if error_code(&reply) == Some("committed") => {
+                    Err(ApiError::Committed { name })
                 }
                 (unchanged, None) => unchanged,
                 (Err(_), Some(other)) => Ok(other),
@@ -226,8 +225,8 @@ impl ClusterRequest {
 
 /// Whether an error of this instance ends the request. A server that it doesn't know may be known to another
 /// one.
-fn is_final(error: &OperateError) -> bool {
-    !matches!(error, OperateError::UnknownHost { .. })
+fn is_final(error: &ApiError) -> bool {
+    !matches!(error, ApiError::UnknownHost { .. })
 }
 
 /// Merges two instances' details of a server: the later version and facts, and the configuration that was sent
@@ -309,13 +308,13 @@ impl StatusReply {
     /// were asked.
     pub(super) fn with_health_summary(self, asked_all: bool) -> Self {
         let silent = if self.overview.is_none() { vec![self.status.instance.clone()] } else { Vec::new() };
-        let verdict = FleetVerdict::new(InstanceReports {
+        let health_summary = HealthSummary::new(InstanceReports {
             instances: self.others.iter().chain([&self.status]).collect(),
             overview: &joined_overview(&self, &[]),
             silent,
             asked_all,
         });
-        Self { verdict: Some(verdict), ..self }
+        Self { health_summary: Some(health_summary), ..self }
     }
 }
 

@@ -12,15 +12,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_actors::admission::NameBinding;
-use quartermaster_actors::model::{RehearsalGroup, RehearsalReason};
+use quartermaster_actors::model::{PreflightGroup, PreflightReason};
 use quartermaster_actors::snapshot::SealedSnapshot;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use super::verb::{Verb, bad};
-use super::{OperateError, Operator};
+use super::operation::{Operation, bad};
+use super::{ApiContext, ApiError};
 
 /// The time that one request may spend on preflight checks.
 pub(super) const PREFLIGHT_BUDGET: Duration = Duration::from_millis(1200);
@@ -39,22 +39,22 @@ const MAX_FETCHED: usize = 16;
 pub(super) const MAX_PAGE_BYTES: usize = 512 << 10;
 
 /// Failures of an external inventory or helper that leave a server without a configuration to compare.
-pub(super) const UNCOMPARED: [(RehearsalReason, &str); 2] = [
-    (RehearsalReason::LookupFailed, "the inventory lookup failed"),
-    (RehearsalReason::HelperFails, "the helper failed"),
+pub(super) const UNCOMPARED: [(PreflightReason, &str); 2] = [
+    (PreflightReason::LookupFailed, "the inventory lookup failed"),
+    (PreflightReason::HelperFails, "the helper failed"),
 ];
-const WITHOUT_DRY_RUNS: (RehearsalReason, &str) = (
-    RehearsalReason::HelperDecides,
+const WITHOUT_DRY_RUNS: (PreflightReason, &str) = (
+    PreflightReason::HelperDecides,
     "the configuration comes from a helper, and `helper_dry_run` is not set or \
         has no effect",
 );
 
-pub(super) fn verbs() -> [Verb; 2] {
+pub(super) fn operations() -> [Operation; 2] {
     let of_diff = "Show configuration drift, and where reprovisioning would fail";
     let of_snapshots = "Return the encrypted facts of servers, for `diff --rules` and `helper test`";
     [
-        Verb::query("diff", of_diff, &["/diff"], diff),
-        Verb { is_command: false, ..Verb::query("snapshots", of_snapshots, &[], snapshots) },
+        Operation::query("diff", of_diff, &["/diff"], diff),
+        Operation { is_command: false, ..Operation::query("snapshots", of_snapshots, &[], snapshots) },
     ]
 }
 
@@ -94,7 +94,7 @@ pub(crate) struct DiffPage {
     #[serde(default)]
     pub since_ms: Option<i64>,
     /// Hosts on this page, grouped by what was found.
-    pub groups: Vec<RehearsalGroup>,
+    pub groups: Vec<PreflightGroup>,
     /// The `after` of the next page. Null on the last one.
     pub next: Option<String>,
 }
@@ -149,7 +149,7 @@ pub(super) struct Selection {
 }
 
 impl Selection {
-    pub(crate) fn among(known: &BTreeSet<Identity>, patterns: &[String]) -> Result<Self, OperateError> {
+    pub(crate) fn among(known: &BTreeSet<Identity>, patterns: &[String]) -> Result<Self, ApiError> {
         let mut selection = Self::default();
         for pattern in patterns {
             // A pattern is valid if it is a valid name with a letter in place of each `*`.
@@ -170,11 +170,11 @@ impl Selection {
     }
 
     /// Selects among the servers that have been configured. Without patterns, it selects all of them.
-    async fn of_configured(operator: &Operator, patterns: &[String]) -> Result<Self, OperateError> {
+    async fn of_configured(api: &ApiContext, patterns: &[String]) -> Result<Self, ApiError> {
         // Just after a start, the servers that other instances have configured may not have been read yet.
-        operator.rollout.wait_for_records().await.map_err(OperateError::not_now)?;
+        api.rollout.wait_for_records().await.map_err(ApiError::not_now)?;
 
-        let known = operator.rollout.outlook.servers();
+        let known = api.rollout.forecast.servers();
         if patterns.is_empty() { Ok(known.into()) } else { Self::among(&known, patterns) }
     }
 
@@ -201,46 +201,43 @@ pub(super) fn json_size(value: &impl Serialize) -> usize {
     serde_json::to_vec(value).map_or(0, |json| json.len())
 }
 
-async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage, OperateError> {
-    let rollout = &operator.rollout;
-    let selection = Selection::of_configured(&operator, &request.names).await?;
-    let unapplied = operator.unapplied().await;
+async fn diff(api: Arc<ApiContext>, request: DiffRequest) -> Result<DiffPage, ApiError> {
+    let rollout = &api.rollout;
+    let selection = Selection::of_configured(&api, &request.names).await?;
+    let unapplied = api.unapplied().await;
     let since_ms = Some(quartermaster_common::clock::unix_ms() - 1);
     let rest = selection.after(request.after.as_deref());
     let mut hosts: Vec<_> = rest.take(request.most.unwrap_or(MAX_PAGE)).cloned().collect();
 
     let fetched = if selection.hosts.len() <= MAX_FETCHED { hosts.as_slice() } else { &[] };
-    tokio::join!(
-        operator.rollout.recheck_authorization(&hosts, ANSWERS_WITHIN),
-        operator.rollout.fetch_facts(fetched)
-    );
+    tokio::join!(api.rollout.recheck_authorization(&hosts, ANSWERS_WITHIN), api.rollout.fetch_facts(fetched));
     let warns_of_stored_facts = !fetched.is_empty() && !request.names.is_empty();
 
     // `done` is the number of servers, from the first on, whose preflight check has finished in time.
-    let mut done = rollout.outlook.refresh(&hosts, PREFLIGHT_BUDGET).await;
+    let mut done = rollout.forecast.refresh(&hosts, PREFLIGHT_BUDGET).await;
     if done == 0 {
         hosts.truncate(SLOW_PAGE);
-        done = rollout.outlook.refresh(&hosts, SLOW_PAGE_WITHIN).await;
+        done = rollout.forecast.refresh(&hosts, SLOW_PAGE_WITHIN).await;
     }
     if done == 0 && !hosts.is_empty() {
-        return Err(OperateError::Busy);
+        return Err(ApiError::Busy);
     }
     hosts.truncate(done);
 
     // Halve the page until it fits into a message.
-    let mut groups = rollout.outlook.groups(&hosts, usize::MAX);
+    let mut groups = rollout.forecast.groups(&hosts, usize::MAX);
     while hosts.len() > 1 && json_size(&groups) > MAX_PAGE_BYTES {
         hosts.truncate(hosts.len() / 2);
-        groups = rollout.outlook.groups(&hosts, usize::MAX);
+        groups = rollout.forecast.groups(&hosts, usize::MAX);
     }
 
-    let mut warnings = [(operator.warnings)(), operator.rollout.policy_warnings_of(&hosts)].concat();
+    let mut warnings = [(api.warnings)(), api.rollout.policy_warnings_of(&hosts)].concat();
     if warns_of_stored_facts {
-        warnings.extend(operator.rollout.stored_facts_warnings(&hosts));
+        warnings.extend(api.rollout.stored_facts_warnings(&hosts));
     }
 
     Ok(DiffPage {
-        instance: operator.instance.clone(),
+        instance: api.instance.clone(),
         is_responsible: rollout.is_responsible(),
         is_partial: rollout.view().is_partial,
         total: selection.hosts.len(),
@@ -253,35 +250,32 @@ async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage,
     })
 }
 
-async fn snapshots(
-    operator: Arc<Operator>,
-    request: SnapshotsRequest,
-) -> Result<SnapshotsPage, OperateError> {
+async fn snapshots(api: Arc<ApiContext>, request: SnapshotsRequest) -> Result<SnapshotsPage, ApiError> {
     let began = tokio::time::Instant::now();
     let unreadable =
-        |error: String| OperateError::not_now(format!("unable to return the stored server facts: {error}"));
+        |error: String| ApiError::not_now(format!("unable to return the stored server facts: {error}"));
     let entry = |name: &Identity, snapshot| HostSnapshot {
         name: name.clone(),
         snapshot,
-        binding: operator.rollout.admissions().map(|admissions| admissions.binding(name)).unwrap_or_default(),
+        binding: api.rollout.admissions().map(|admissions| admissions.binding(name)).unwrap_or_default(),
     };
     let mut page = SnapshotsPage {
-        instance: operator.instance.clone(),
-        state_dir: operator.config.get("state_dir").and_then(Value::as_str).map(PathBuf::from),
+        instance: api.instance.clone(),
+        state_dir: api.config.get("state_dir").and_then(Value::as_str).map(PathBuf::from),
         hosts: Vec::new(),
         next: None,
     };
 
     if let Some(name) = &request.name {
-        let name = super::verbs::identity(name)?;
-        page.hosts.push(entry(&name, operator.rollout.latest_snapshot(&name).await.map_err(unreadable)?));
+        let name = super::operations::identity(name)?;
+        page.hosts.push(entry(&name, api.rollout.latest_snapshot(&name).await.map_err(unreadable)?));
         return Ok(page);
     }
 
-    let selection = Selection::of_configured(&operator, &request.names).await?;
+    let selection = Selection::of_configured(&api, &request.names).await?;
     let mut size = 0;
     for name in selection.after(request.after.as_deref()) {
-        let host = entry(name, operator.rollout.snapshot(name).await.map_err(unreadable)?);
+        let host = entry(name, api.rollout.snapshot(name).await.map_err(unreadable)?);
         size += json_size(&host);
         page.hosts.push(host);
         // In a cluster, the facts of each server may need a request to JetStream.
@@ -296,24 +290,21 @@ async fn snapshots(
 
 /// The servers whose configuration would change if they were reprovisioned now. Fails if the checks don't finish
 /// within `timeout`, because a partial list would be mistaken for the whole.
-pub(super) async fn outdated(
-    operator: &Operator,
-    timeout: Duration,
-) -> Result<BTreeSet<Identity>, OperateError> {
-    let outlook = &operator.rollout.outlook;
-    let all = Selection::of_configured(operator, &[]).await?.hosts;
+pub(super) async fn outdated(api: &ApiContext, timeout: Duration) -> Result<BTreeSet<Identity>, ApiError> {
+    let forecast = &api.rollout.forecast;
+    let all = Selection::of_configured(api, &[]).await?.hosts;
 
-    let left = outlook.catch_up(&all, timeout).await;
+    let left = forecast.catch_up(&all, timeout).await;
     if left > 0 {
         return Err(preflight_unfinished_error(left));
     }
 
     // An empty list would claim that all servers are up to date, so fail if that is not known.
-    let outdated = outlook.outdated();
+    let outdated = forecast.outdated();
     if outdated.is_empty() {
-        require_applied(operator).await?;
+        require_applied(api).await?;
         for (reason, why) in UNCOMPARED.into_iter().chain([WITHOUT_DRY_RUNS]) {
-            if !operator.rollout.servers_with_reason(reason).is_empty() {
+            if !api.rollout.servers_with_reason(reason).is_empty() {
                 return Err(drift_unknown_error(&format!("{why}; see `quartermaster diff`")));
             }
         }
@@ -322,17 +313,17 @@ pub(super) async fn outdated(
 }
 
 /// Fails while the instance has changed files that it has not loaded.
-pub(super) async fn require_applied(operator: &Operator) -> Result<(), OperateError> {
-    operator.unapplied().await.first().map_or(Ok(()), |why| Err(drift_unknown_error(why)))
+pub(super) async fn require_applied(api: &ApiContext) -> Result<(), ApiError> {
+    api.unapplied().await.first().map_or(Ok(()), |why| Err(drift_unknown_error(why)))
 }
 
-fn drift_unknown_error(why: &str) -> OperateError {
-    OperateError::not_now(format!("unable to determine which servers are outdated: {why}"))
+fn drift_unknown_error(why: &str) -> ApiError {
+    ApiError::not_now(format!("unable to determine which servers are outdated: {why}"))
 }
 
-pub(super) fn preflight_unfinished_error(left: usize) -> OperateError {
+pub(super) fn preflight_unfinished_error(left: usize) -> ApiError {
     let servers = super::servers(left);
-    OperateError::not_now(format!(
+    ApiError::not_now(format!(
         "still running preflight checks for {servers} after a configuration change: run \
          `quartermaster diff` first"
     ))

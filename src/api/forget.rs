@@ -1,5 +1,5 @@
 //! The operation `forget`, which deletes servers and their history from an instance, and its dry run. The table in
-//! `verbs.rs` offers it to operators.
+//! `operations.rs` offers it to operators.
 //!
 //! Without the section `admission`, it also frees the servers' names for other machines. Unlike `remove`, `forget`
 //! doesn't block the machines from enrolling again. A *committed* server is never
@@ -10,16 +10,16 @@ use std::sync::Arc;
 
 use futures::future::try_join_all;
 use quartermaster_actors::admission::OrderError;
-use quartermaster_actors::model::{HostState, RehearsalReason};
+use quartermaster_actors::model::{HostState, PreflightReason};
 use quartermaster_actors::scheduler::{ForgetOutcome, HostPage, HostQuery};
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::change::{ChangeEffect, Reason};
-use super::verb::bad;
-use super::verbs::{check_cause, identity};
-use super::{OperateError, Operator};
+use super::operation::bad;
+use super::operations::{check_cause, identity};
+use super::{ApiContext, ApiError};
 
 /// Maximum number of names in a preview; few enough for the default message size limit of brokers.
 const MAX_NAMED: usize = 2000;
@@ -80,10 +80,10 @@ impl From<ForgetPreview> for ChangeEffect {
 }
 
 pub(super) async fn forget(
-    operator: Arc<Operator>,
+    api: Arc<ApiContext>,
     request: ForgetRequest,
     _: Reason,
-) -> Result<ChangeEffect, OperateError> {
+) -> Result<ChangeEffect, ApiError> {
     let ForgetRequest { name, state, cause, match_case, dry_run } = request;
     let has_filter = state.is_some() || cause.is_some();
     if name.is_none() && !has_filter {
@@ -96,7 +96,7 @@ pub(super) async fn forget(
         && !has_filter
     {
         let host = identity(name)?;
-        return if dry_run { preview_one(&operator, host).await } else { forget_one(&operator, host).await };
+        return if dry_run { preview_one(&api, host).await } else { forget_one(&api, host).await };
     }
 
     let named = HostQuery {
@@ -104,63 +104,57 @@ pub(super) async fn forget(
         exact_name: exact_name.filter(|_| match_case).map(identity).transpose()?,
         ..HostQuery::default()
     };
-    let is_unknown = exact_name.is_some() && operator.fleet.hosts(named.clone()).await?.total == 0;
+    let is_unknown = exact_name.is_some() && api.fleet.hosts(named.clone()).await?.total == 0;
 
     // The query also runs for an unknown name. In a cluster, an instance remembers the servers that it leaves to
     // another instance without listing them, and would otherwise take them over later. A running server is only
     // selected by the most serious reason from its preflight check, under which `diff` lists it.
-    let reason = cause.as_deref().and_then(RehearsalReason::from_name);
-    let listed = reason.map(|reason| operator.rollout.servers_listed_under(reason)).unwrap_or_default();
-    let query = HostQuery { state, cause, rehearsed_with_cause: Arc::new(listed), ..named };
-    let effect =
-        if dry_run { preview_all(&operator, query).await? } else { forget_all(&operator, query).await? };
+    let reason = cause.as_deref().and_then(PreflightReason::from_name);
+    let listed = reason.map(|reason| api.rollout.servers_listed_under(reason)).unwrap_or_default();
+    let query = HostQuery { state, cause, checked_with_cause: Arc::new(listed), ..named };
+    let effect = if dry_run { preview_all(&api, query).await? } else { forget_all(&api, query).await? };
 
     match name {
-        Some(name) if is_unknown => Err(OperateError::UnknownHost { name }),
+        Some(name) if is_unknown => Err(ApiError::UnknownHost { name }),
         _ => Ok(effect),
     }
 }
 
-async fn forget_one(operator: &Operator, host: Identity) -> Result<ChangeEffect, OperateError> {
+async fn forget_one(api: &ApiContext, host: Identity) -> Result<ChangeEffect, ApiError> {
     let name = host.to_string();
-    let protected = protected_names(operator, &host);
-    let is_pending =
-        operator.fleet.host(host.clone()).await?.is_some_and(|host| host.state == HostState::Pending);
-    let outcome = operator.fleet.forget(host.clone()).await?;
+    let protected = protected_names(api, &host);
+    let is_pending = api.fleet.host(host.clone()).await?.is_some_and(|host| host.state == HostState::Pending);
+    let outcome = api.fleet.forget(host.clone()).await?;
     if outcome == ForgetOutcome::Committed {
-        return Err(OperateError::Committed { name });
+        return Err(ApiError::Committed { name });
     }
 
     // The first call only drops a machine that is pending under the name, if there is one.
     if !protected.is_empty()
         && is_pending
-        && operator.fleet.forget(host.clone()).await? == ForgetOutcome::Committed
+        && api.fleet.forget(host.clone()).await? == ForgetOutcome::Committed
     {
-        return Err(OperateError::Committed { name });
+        return Err(ApiError::Committed { name });
     }
 
-    let is_freed = free_names(operator, &host, protected).await?;
+    let is_freed = free_names(api, &host, protected).await?;
     if outcome == ForgetOutcome::Unknown && !is_freed {
-        return Err(OperateError::UnknownHost { name });
+        return Err(ApiError::UnknownHost { name });
     }
-    Ok(ChangeEffect::from(true).unsaved_if(operator.would_lose_records().await))
+    Ok(ChangeEffect::from(true).unsaved_if(api.would_lose_records().await))
 }
 
 /// The names of this server that forgetting it frees.
-fn protected_names(operator: &Operator, host: &Identity) -> Vec<Identity> {
-    let Some(admissions) = operator.rollout.admissions() else { return Vec::new() };
-    let names = std::iter::once(host.clone()).chain(operator.rollout.alias(host));
+fn protected_names(api: &ApiContext, host: &Identity) -> Vec<Identity> {
+    let Some(admissions) = api.rollout.admissions() else { return Vec::new() };
+    let names = std::iter::once(host.clone()).chain(api.rollout.alias(host));
     names.filter(|name| admissions.can_free(name)).collect()
 }
 
 /// Frees these names of a server, unless it still has a record. Returns whether any was freed.
-async fn free_names(
-    operator: &Operator,
-    host: &Identity,
-    names: Vec<Identity>,
-) -> Result<bool, OperateError> {
-    let has_record = operator.rollout.state(host).is_some() || operator.rollout.alias(host).is_some();
-    let Some(admissions) = operator.rollout.admissions().filter(|_| !has_record) else { return Ok(false) };
+async fn free_names(api: &ApiContext, host: &Identity, names: Vec<Identity>) -> Result<bool, ApiError> {
+    let has_record = api.rollout.state(host).is_some() || api.rollout.alias(host).is_some();
+    let Some(admissions) = api.rollout.admissions().filter(|_| !has_record) else { return Ok(false) };
 
     let mut is_freed = false;
     for name in names {
@@ -169,52 +163,49 @@ async fn free_names(
     Ok(is_freed)
 }
 
-async fn preview_one(operator: &Operator, host: Identity) -> Result<ChangeEffect, OperateError> {
+async fn preview_one(api: &ApiContext, host: Identity) -> Result<ChangeEffect, ApiError> {
     let name = host.to_string();
-    if operator.fleet.committed().await?.contains(&host) {
-        return Err(OperateError::Committed { name });
+    if api.fleet.committed().await?.contains(&host) {
+        return Err(ApiError::Committed { name });
     }
 
-    let has_history = !operator.journal.history(&host).is_empty();
-    if !has_history
-        && protected_names(operator, &host).is_empty()
-        && operator.fleet.host(host).await?.is_none()
-    {
-        return Err(OperateError::UnknownHost { name });
+    let has_history = !api.journal.history(&host).is_empty();
+    if !has_history && protected_names(api, &host).is_empty() && api.fleet.host(host).await?.is_none() {
+        return Err(ApiError::UnknownHost { name });
     }
     Ok(ForgetPreview { hosts: 1, names: [name].into() }.into())
 }
 
-async fn forget_all(operator: &Operator, query: HostQuery) -> Result<ChangeEffect, OperateError> {
-    let protected = protected_among(operator, query.clone()).await?;
-    let (forgotten, committed) = operator.fleet.forget_all(query).await?;
+async fn forget_all(api: &ApiContext, query: HostQuery) -> Result<ChangeEffect, ApiError> {
+    let protected = protected_among(api, query.clone()).await?;
+    let (forgotten, committed) = api.fleet.forget_all(query).await?;
     for batch in protected.chunks(FREE_BATCH) {
-        try_join_all(batch.iter().map(|(host, names)| free_names(operator, host, names.clone()))).await?;
+        try_join_all(batch.iter().map(|(host, names)| free_names(api, host, names.clone()))).await?;
     }
 
     let mut effect = ChangeEffect { forgotten: Some(forgotten), ..(forgotten > 0).into() };
     for host in &committed {
         effect.left_out.get_or_insert_default().add(host);
     }
-    Ok(effect.unsaved_if(forgotten > 0 && operator.would_lose_records().await))
+    Ok(effect.unsaved_if(forgotten > 0 && api.would_lose_records().await))
 }
 
 /// The selected servers that have protected names, with those names. A pending machine or a duplicate is left
 /// out, because anybody
 /// can claim a name, and a command that clears such machines must not free it.
 async fn protected_among(
-    operator: &Operator,
+    api: &ApiContext,
     mut query: HostQuery,
-) -> Result<Vec<(Identity, Vec<Identity>)>, OperateError> {
+) -> Result<Vec<(Identity, Vec<Identity>)>, ApiError> {
     let mut protected = Vec::new();
     query.most = FLEET_PAGE;
-    while operator.rollout.admissions().is_some() {
-        let HostPage { hosts, next, .. } = operator.fleet.hosts(query.clone()).await?;
+    while api.rollout.admissions().is_some() {
+        let HostPage { hosts, next, .. } = api.fleet.hosts(query.clone()).await?;
         for host in hosts
             .into_iter()
             .filter(|host| host.state != HostState::Pending && host.state != HostState::Retrying)
         {
-            let names = protected_names(operator, &host.identity);
+            let names = protected_names(api, &host.identity);
             protected.extend((!names.is_empty()).then_some((host.identity, names)));
         }
 
@@ -224,13 +215,13 @@ async fn protected_among(
     Ok(protected)
 }
 
-async fn preview_all(operator: &Operator, mut query: HostQuery) -> Result<ChangeEffect, OperateError> {
-    let committed = operator.fleet.committed().await?;
+async fn preview_all(api: &ApiContext, mut query: HostQuery) -> Result<ChangeEffect, ApiError> {
+    let committed = api.fleet.committed().await?;
     let mut effect = ChangeEffect::from(ForgetPreview::default());
 
     query.most = FLEET_PAGE;
     loop {
-        let HostPage { hosts, next, .. } = operator.fleet.hosts(query.clone()).await?;
+        let HostPage { hosts, next, .. } = api.fleet.hosts(query.clone()).await?;
         for host in hosts {
             let is_committed = committed.contains(&host.identity);
             let list = if is_committed { &mut effect.left_out } else { &mut effect.would_forget };

@@ -17,9 +17,9 @@ use tokio::time::Instant;
 use utoipa::ToSchema;
 
 use super::diff::{MAX_PAGE_BYTES, json_size};
-use super::verb::{Verb, bad};
-use super::verbs::NoFields;
-use super::{OperateError, Operator};
+use super::operation::{Operation, bad};
+use super::operations::NoFields;
+use super::{ApiContext, ApiError};
 
 /// The time that one page may take. What is stored about each server has to be decrypted.
 const PAGE_WITHIN: Duration = Duration::from_millis(500);
@@ -34,12 +34,12 @@ const IN_PROVISIONING_MODE: &[HostState] = &[
     HostState::Pending,
 ];
 
-pub(super) fn verbs() -> [Verb; 2] {
+pub(super) fn operations() -> [Operation; 2] {
     let of_keys = "Show the fingerprints of the signing key, the CAs and the provisioning tokens in use";
     let of_holders = "Show which signing key, CAs and provisioning token each server has";
     [
-        Verb { is_command: false, ..Verb::query("keys", of_keys, &[], keys) },
-        Verb { is_command: false, ..Verb::query("holders", of_holders, &[], holders) },
+        Operation { is_command: false, ..Operation::query("keys", of_keys, &[], keys) },
+        Operation { is_command: false, ..Operation::query("holders", of_holders, &[], holders) },
     ]
 }
 
@@ -84,28 +84,25 @@ pub(crate) struct HoldersPage {
     pub next: Option<String>,
 }
 
-async fn keys(operator: Arc<Operator>, _: NoFields) -> Result<KeysReport, OperateError> {
-    let rollout = &operator.rollout;
+async fn keys(api: Arc<ApiContext>, _: NoFields) -> Result<KeysReport, ApiError> {
+    let rollout = &api.rollout;
     let own = rollout.own_keys().await;
 
     Ok(KeysReport {
-        instance: operator.instance.clone(),
+        instance: api.instance.clone(),
         is_responsible: rollout.is_responsible(),
         // A server with an old key could be overlooked before the first fleet scan has finished, or if other
         // instances don't share their records.
-        knows_all_hosts: rollout.outlook.summary().has_census && !rollout.view().is_partial,
-        missing: (operator.cluster)().missing,
-        waiting: waiting_without_new_token(&operator, &own).await?,
+        knows_all_hosts: rollout.forecast.summary().has_fleet_scan && !rollout.view().is_partial,
+        missing: (api.cluster)().missing,
+        waiting: waiting_without_new_token(&api, &own).await?,
         network_brokers: rollout.further_monitored_brokers(),
         own,
     })
 }
 
 /// During a rotation of the provisioning token, the servers in provisioning mode that have not shown the new one.
-async fn waiting_without_new_token(
-    operator: &Operator,
-    own: &InstanceKeys,
-) -> Result<Vec<String>, OperateError> {
+async fn waiting_without_new_token(api: &ApiContext, own: &InstanceKeys) -> Result<Vec<String>, ApiError> {
     let mut names = Vec::new();
     if own.previous_token.is_none() {
         return Ok(names);
@@ -114,9 +111,9 @@ async fn waiting_without_new_token(
     let mut after = None;
     loop {
         let query = HostQuery { any_of: Some(IN_PROVISIONING_MODE), after, ..HostQuery::default() };
-        let page = operator.fleet.hosts(query).await?;
+        let page = api.fleet.hosts(query).await?;
         for host in page.hosts {
-            if operator.rollout.latest_token(&host.identity) != own.keys.token {
+            if api.rollout.latest_token(&host.identity) != own.keys.token {
                 names.push(host.identity.to_string());
             }
         }
@@ -128,21 +125,21 @@ async fn waiting_without_new_token(
     }
 }
 
-async fn holders(operator: Arc<Operator>, request: HoldersRequest) -> Result<HoldersPage, OperateError> {
+async fn holders(api: Arc<ApiContext>, request: HoldersRequest) -> Result<HoldersPage, ApiError> {
     let after = request.after.as_deref().map(Identity::parse).transpose();
     let mut after = after.or_else(|error| bad("/after", error.to_string()))?;
     // Just after a start, the servers that other instances have configured may not have been read yet.
-    operator.rollout.wait_for_records().await.map_err(OperateError::not_now)?;
+    api.rollout.wait_for_records().await.map_err(ApiError::not_now)?;
 
     if request.fresh {
-        let counted = operator.rollout.count_running().await;
-        counted.map_err(|why| OperateError::not_now(format!("unable to scan the fleet: {why}")))?;
+        let counted = api.rollout.count_running().await;
+        counted.map_err(|why| ApiError::not_now(format!("unable to scan the fleet: {why}")))?;
     }
 
     let began = Instant::now();
-    let mut page = HoldersPage { instance: operator.instance.clone(), hosts: Vec::new(), next: None };
+    let mut page = HoldersPage { instance: api.instance.clone(), hosts: Vec::new(), next: None };
     let mut size = 0;
-    while let Some((name, host)) = operator.rollout.next_host_keys(after.as_ref()) {
+    while let Some((name, host)) = api.rollout.next_host_keys(after.as_ref()) {
         size += json_size(&host);
         page.hosts.push(host);
         if size > MAX_PAGE_BYTES || began.elapsed() > PAGE_WITHIN {

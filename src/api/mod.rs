@@ -1,8 +1,8 @@
 //! The operations that a running instance offers to operators, such as `status`, `pause` and `reprovision`.
 //!
-//! Each operation is a `Verb`, and `verbs.rs` defines it once. The control service (the instance's NATS
+//! Each operation is a `Operation`, and `operations.rs` defines it once. The control service (the instance's NATS
 //! endpoints), the commands, the HTTP API and the web UI are all generated from that table. An operation reaches
-//! the actors through [`Operator`], which the daemon creates.
+//! the actors through [`ApiContext`], which the daemon creates.
 //!
 //! Every operation that changes something requires the requester's name and a reason, and `change.rs` writes it to
 //! the audit log. Callers check permissions before they run an operation.
@@ -15,6 +15,8 @@ mod forget;
 mod health;
 mod keys;
 mod names;
+mod operation;
+mod operations;
 mod pause;
 mod peers;
 mod removal;
@@ -26,8 +28,6 @@ mod schema;
 #[cfg(test)]
 pub(crate) mod tests;
 mod unapplied;
-mod verb;
-mod verbs;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -36,9 +36,9 @@ use quartermaster_actors::broker::LinkSnapshot;
 use quartermaster_actors::control::ControlHandle;
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::model::HostState;
-use quartermaster_actors::scheduler::{FleetHandle, HostQuery};
+use quartermaster_actors::scheduler::{HostQuery, SchedulerHandle};
 use quartermaster_actors::servers::Rollout;
-use quartermaster_common::supervise::{AskError, OverseerHandle, SendRefused};
+use quartermaster_common::supervise::{AskError, SendRefused, SupervisorHandle};
 use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -49,10 +49,15 @@ pub(crate) use self::cluster_requests::{HOSTS_PER_MESSAGE, joined_overview, run_
 pub(crate) use self::diff::{DiffPage, SLOW_PAGE_WITHIN, SnapshotsPage};
 pub(crate) use self::forget::ForgetPreview;
 pub(crate) use self::health::{
-    BrokerConnections, Finding, FindingKind, FindingLevel, FleetVerdict, InstanceReports, servers,
+    BrokerConnections, HealthProblem, HealthSummary, InstanceReports, ProblemKind, ProblemLevel, servers,
 };
 pub(crate) use self::keys::{HoldersPage, KeysReport};
 pub(crate) use self::names::{AmbiguousName, MATCH_CASE, Spellings, named_servers, selects_all_spellings};
+pub(crate) use self::operation::{
+    Button, ButtonPlace, Operation, OperationFuture, RequestFields, read_fields,
+};
+pub use self::operations::OPERATIONS;
+pub(crate) use self::operations::{ConfigReply, HostReport, HostsReport, StatusReply, find_operation};
 pub(crate) use self::pause::SENT_MS;
 pub(crate) use self::peers::Peers;
 pub(crate) use self::removal::RemovedReport;
@@ -62,16 +67,13 @@ pub(crate) use self::running::ProgressReport;
 pub(crate) use self::running::{KEEP_RUNNING, SINCE_MS};
 pub(crate) use self::schema::{FieldKind, RequestField, TypeSchema};
 pub(crate) use self::unapplied::FilesInUse;
-pub(crate) use self::verb::{Button, ButtonPlace, RequestFields, Verb, VerbFuture, read_fields};
-pub use self::verbs::VERBS;
-pub(crate) use self::verbs::{ConfigReply, HostReport, HostsReport, StatusReply, find_verb};
 
 /// The instance is not live if the supervisor's last heartbeat is older than this. Heartbeats come every few
 /// seconds, and the watchdog waits longer than this before it ends the process.
 const SILENT_LIMIT: Duration = Duration::from_secs(30);
 
 /// Handles to all parts of one instance that operations read or change.
-pub struct Operator {
+pub struct ApiContext {
     pub instance: String,
     /// The deployment's name. May be empty.
     pub site: String,
@@ -82,7 +84,7 @@ pub struct Operator {
     /// Whether the instance works, is paused, is on standby, or drains.
     pub control: ControlHandle,
     /// The actor that queues servers and provisions them.
-    pub fleet: FleetHandle,
+    pub fleet: SchedulerHandle,
     /// The history of each server's attempts.
     pub journal: JournalHandle,
     /// Limits how many servers are changed at once, and renews their credentials.
@@ -95,7 +97,7 @@ pub struct Operator {
     /// `None` without a cluster or without the control service.
     pub peers: Option<Arc<Peers>>,
     /// The supervisor, for the state of every actor and its heartbeat.
-    pub overseer: OverseerHandle,
+    pub supervisor: SupervisorHandle,
     /// Returns what is wrong now.
     pub warnings: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
     /// Returns what an operator should improve, although nothing is wrong now.
@@ -108,10 +110,10 @@ pub struct Operator {
     pub drain: CancellationToken,
 }
 
-impl Operator {
+impl ApiContext {
     /// Live means that the supervisor makes progress.
     pub fn health(&self) -> HealthView {
-        let silent = self.overseer.heartbeat().silent_for();
+        let silent = self.supervisor.heartbeat().silent_for();
         let mut reasons = Vec::new();
         if silent > SILENT_LIMIT {
             reasons.push(format!("the main supervisor has not responded for {} s", silent.as_secs()));
@@ -148,7 +150,7 @@ impl Operator {
 
     /// The status, taken from published snapshots without waiting for an actor.
     pub fn status(&self) -> StatusReport {
-        let Self { fleet, rollout, link, cluster, overseer, warnings, started, .. } = self;
+        let Self { fleet, rollout, link, cluster, supervisor, warnings, started, .. } = self;
         let cluster = cluster();
 
         // The report's `warnings` has every message. Those that are also in `advice` don't mean that something is
@@ -156,12 +158,12 @@ impl Operator {
         // changed files.
         let mut faults = [warnings(), rollout.warnings()].concat();
         let mut advice = [(self.advice)(), rollout.advice()].concat();
-        let mut findings = cluster.findings;
+        let mut problems = cluster.problems;
         // A gap means that the broker doesn't deliver our requests, or that some peers don't answer.
-        findings.extend(self.peers.as_ref().and_then(|peers| peers.gap()));
-        for finding in &findings {
-            let list = if finding.level == FindingLevel::Bad { &mut faults } else { &mut advice };
-            list.push(finding.text.clone());
+        problems.extend(self.peers.as_ref().and_then(|peers| peers.gap()));
+        for problem in &problems {
+            let list = if problem.level == ProblemLevel::Bad { &mut faults } else { &mut advice };
+            list.push(problem.text.clone());
         }
         // A deployment need not permit requests between instances, so a refusal by the broker is only advice.
         advice.extend(self.peers.as_ref().and_then(|peers| peers.refusal()));
@@ -175,25 +177,25 @@ impl Operator {
             ready: self.ready(),
             warnings: [faults, advice.clone()].concat(),
             advice,
-            findings,
+            problems,
             missing: cluster.missing,
             deferral: None,
             clock_skews: self.rollout.clock_skews(),
             rollout: rollout.view(),
-            outlook: Some(rollout.outlook.summary()),
+            forecast: Some(rollout.forecast.summary()),
             run_state: run_state_view(&self.control.state()),
             link: report::link_view(link()),
             election: cluster.election,
             claims: cluster.claims,
             fleet: fleet_view(&fleet.snapshot()),
-            actors: overseer.snapshot().children.into_iter().map(report::actor_view).collect(),
+            actors: supervisor.snapshot().children.into_iter().map(report::actor_view).collect(),
         }
     }
 }
 
-/// Why a request of an operator failed. [`OperateError::code`] is stable, so programs can rely on it.
+/// Why a request of an operator failed. [`ApiError::code`] is stable, so programs can rely on it.
 #[derive(Debug, thiserror::Error)]
-pub enum OperateError {
+pub enum ApiError {
     #[error("{at}: {what}")]
     BadInput {
         /// The invalid part as a JSON pointer such as `/who`; empty for the whole request.
@@ -224,7 +226,7 @@ pub enum OperateError {
     Unheard(#[source] SendRefused),
 }
 
-impl OperateError {
+impl ApiError {
     /// `state` completes the sentence "not possible while this instance is".
     fn not_now(state: impl Into<String>) -> Self {
         Self::NotNow { state: state.into() }
@@ -261,7 +263,7 @@ impl OperateError {
     }
 }
 
-impl From<AskError> for OperateError {
+impl From<AskError> for ApiError {
     fn from(error: AskError) -> Self {
         match error {
             AskError::Full { .. } => Self::Busy,
@@ -270,7 +272,7 @@ impl From<AskError> for OperateError {
     }
 }
 
-impl From<SendRefused> for OperateError {
+impl From<SendRefused> for ApiError {
     fn from(error: SendRefused) -> Self {
         match error {
             SendRefused::Full { .. } => Self::Busy,

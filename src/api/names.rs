@@ -14,8 +14,8 @@ use quartermaster_actors::service::EndpointKind;
 use quartermaster_proto::choria::Identity;
 use serde_json::Value;
 
-use super::verbs::MAX_NAMES;
-use super::{OperateError, Operator, RequestFields, Verb};
+use super::operations::MAX_NAMES;
+use super::{ApiContext, ApiError, Operation, RequestFields};
 
 /// In these operations, names are patterns, which ignore case anyway and may be for servers that don't exist yet.
 const WITH_PATTERNS: [&str; 3] = ["hosts", "invite", "removed"];
@@ -37,7 +37,7 @@ pub(crate) struct AmbiguousName {
     field: &'static str,
 }
 
-impl From<AmbiguousName> for OperateError {
+impl From<AmbiguousName> for ApiError {
     fn from(error: AmbiguousName) -> Self {
         Self::BadInput { at: format!("/{}", error.field), what: error.to_string() }
     }
@@ -78,7 +78,7 @@ impl Spellings {
     }
 
     /// Replaces the names in a request by those of the servers that they stand for.
-    pub(crate) fn apply(&self, verb: &str, fields: &mut RequestFields) -> Result<(), AmbiguousName> {
+    pub(crate) fn apply(&self, operation: &str, fields: &mut RequestFields) -> Result<(), AmbiguousName> {
         for field in ["name", "names"] {
             let values = match fields.get_mut(field) {
                 Some(Value::Array(values)) => values.as_mut_slice(),
@@ -96,7 +96,7 @@ impl Spellings {
             }
         }
 
-        if selects_all_spellings(verb, fields) && self.known.len() > 1 {
+        if selects_all_spellings(operation, fields) && self.known.len() > 1 {
             fields.insert(MATCH_CASE.to_owned(), true.into());
         }
         Ok(())
@@ -120,13 +120,13 @@ impl Spellings {
 
 /// Whether instances take the name in this request as a pattern, which ignores case. Then an exact match is not
 /// enough, and all spellings must be known.
-pub(crate) fn selects_all_spellings(verb: &str, fields: &RequestFields) -> bool {
-    verb == "forget" && (fields.contains_key("state") || fields.contains_key("cause"))
+pub(crate) fn selects_all_spellings(operation: &str, fields: &RequestFields) -> bool {
+    operation == "forget" && (fields.contains_key("state") || fields.contains_key("cause"))
 }
 
 /// The names of single servers in a request.
-pub(crate) fn named_servers(verb: &str, fields: &RequestFields) -> Vec<String> {
-    if WITH_PATTERNS.contains(&verb) {
+pub(crate) fn named_servers(operation: &str, fields: &RequestFields) -> Vec<String> {
+    if WITH_PATTERNS.contains(&operation) {
         return Vec::new();
     }
 
@@ -135,9 +135,9 @@ pub(crate) fn named_servers(verb: &str, fields: &RequestFields) -> Vec<String> {
     names.filter(|name| Identity::parse(name).is_ok()).map(str::to_owned).collect()
 }
 
-impl Operator {
+impl ApiContext {
     /// The spellings of these names that this instance knows. `None` if all of them are patterns.
-    pub(super) async fn spellings(&self, names: &[String]) -> Result<Option<Vec<String>>, OperateError> {
+    pub(super) async fn spellings(&self, names: &[String]) -> Result<Option<Vec<String>>, ApiError> {
         let names: Vec<_> = names.iter().filter(|name| !name.contains('*')).cloned().collect();
         if names.is_empty() {
             return Ok(None);
@@ -155,11 +155,11 @@ impl Operator {
     /// Resolves the names in a request of the web listener, among the servers of the whole cluster.
     pub(super) async fn resolve_names(
         &self,
-        verb: &Verb,
+        operation: &Operation,
         fields: &mut RequestFields,
     ) -> Result<(), AmbiguousName> {
-        let names = named_servers(verb.name, fields);
-        let needs_all = selects_all_spellings(verb.name, fields);
+        let names = named_servers(operation.name, fields);
+        let needs_all = selects_all_spellings(operation.name, fields);
         // A server's page is refreshed all the time, and this saves a search through all servers.
         let has_record =
             |name: &String| Identity::parse(name).is_ok_and(|name| self.rollout.state(&name).is_some());
@@ -174,7 +174,7 @@ impl Operator {
         if let Some(peers) = self.peers.as_ref().filter(|_| needs_all || !spellings.has_all(&names)) {
             // A peer that misses this lookup is not sent the actual request, so the lookup gets the same timeout as
             // that request.
-            let is_change = verb.kind == EndpointKind::Command;
+            let is_change = operation.kind == EndpointKind::Command;
             for request in Spellings::requests(&names) {
                 for response in peers.ask_all("hosts", &request, is_change).await {
                     spellings.add_response(&response);
@@ -182,7 +182,7 @@ impl Operator {
             }
             spellings.is_incomplete |= peers.gap().is_some();
         }
-        spellings.apply(verb.name, fields)
+        spellings.apply(operation.name, fields)
     }
 }
 
@@ -192,7 +192,7 @@ mod tests {
 
     use super::*;
 
-    fn resolved(responses: &[Value], request: &Value) -> Result<Value, OperateError> {
+    fn resolved(responses: &[Value], request: &Value) -> Result<Value, ApiError> {
         let mut spellings = Spellings::default();
         for response in responses {
             spellings.add_response(response);

@@ -1,4 +1,4 @@
-//! The operations `pause`, `resume` and `flip`, which the table in `verbs.rs` offers to operators.
+//! The operations `pause`, `resume` and `flip`, which the table in `operations.rs` offers to operators.
 //!
 //! A pause changes the instance's run state through `ControlHandle`, which stores it in the journal (the instance's
 //! file on disk). A pause of all instances is also stored in the cluster's shared state. A `pause` or `resume` is
@@ -10,8 +10,8 @@ use serde::Deserialize;
 use utoipa::ToSchema;
 
 use super::change::{ChangeEffect, Reason};
-use super::verbs::NoFields;
-use super::{OperateError, Operator};
+use super::operations::NoFields;
+use super::{ApiContext, ApiError};
 
 /// The name of the field that says when a request was sent.
 pub(crate) const SENT_MS: &str = "sent_ms";
@@ -25,13 +25,13 @@ pub(super) struct PauseRequest {
 }
 
 impl PauseRequest {
-    fn refuse_if_late(&self, operator: &Operator, who: &str) -> Result<(), OperateError> {
+    fn refuse_if_late(&self, api: &ApiContext, who: &str) -> Result<(), ApiError> {
         let Some(sent_ms) = self.sent_ms else { return Ok(()) };
-        if operator.control.accept_send_time(who, sent_ms) {
+        if api.control.accept_send_time(who, sent_ms) {
             return Ok(());
         }
 
-        Err(OperateError::not_now(format!(
+        Err(ApiError::not_now(format!(
             "following a more recent pause or resume from {who}. If this command is the newer one, there is \
              clock skew between the machines that sent them: use the same machine or the web UI, or wait five \
              minutes"
@@ -44,65 +44,64 @@ impl PauseRequest {
 /// Attempts in progress end, but not between `configure` and the restart. Pausing a paused instance replaces the
 /// name and the reason.
 pub(super) async fn pause(
-    operator: Arc<Operator>,
+    api: Arc<ApiContext>,
     request: PauseRequest,
     reason: Reason,
-) -> Result<ChangeEffect, OperateError> {
-    request.refuse_if_late(&operator, &reason.who)?;
+) -> Result<ChangeEffect, ApiError> {
+    request.refuse_if_late(&api, &reason.who)?;
 
     let Reason { who, why, is_for_all } = reason;
-    let changed = !operator.control.state().paused.is_some_and(|by| by.who == who && by.why == why);
+    let changed = !api.control.state().paused.is_some_and(|by| by.who == who && by.why == why);
 
     if changed {
-        operator.control.pause(who, why, quartermaster_common::clock::now().seconds()).await;
-        operator.rollout.note_pause();
+        api.control.pause(who, why, quartermaster_common::clock::now().seconds()).await;
+        api.rollout.note_pause();
     }
 
-    let is_in_memory = operator.config.get("state_dir").is_none_or(serde_json::Value::is_null);
+    let is_in_memory = api.config.get("state_dir").is_none_or(serde_json::Value::is_null);
     let mut warning = (changed && is_in_memory)
         .then(|| "the pause could not be saved to disk, and will end when this instance restarts".to_owned());
 
     // A pause of all instances is also stored where they share their state, for those that start later.
-    let pause = operator.control.state().paused.as_deref().cloned();
-    let mut is_shared = is_for_all && operator.rollout.shares_records();
-    if is_for_all && let Err(error) = operator.rollout.pause_all(pause).await {
+    let pause = api.control.state().paused.as_deref().cloned();
+    let mut is_shared = is_for_all && api.rollout.shares_records();
+    if is_for_all && let Err(error) = api.rollout.pause_all(pause).await {
         is_shared = false;
         warning = Some(format!("instances that start later may not learn of the pause: {error}"));
     }
-    Ok(ChangeEffect { warning, ..changed.into() }
-        .unsaved_if(!is_shared && operator.is_journal_failing().await))
+    Ok(ChangeEffect { warning, ..changed.into() }.unsaved_if(!is_shared && api.is_journal_failing().await))
 }
 
 /// Ends an operator's pause. If there is none, ends the automatic pause of the canary rollout and restarts a
 /// stopped renewal, which have causes of their own.
 pub(super) async fn resume(
-    operator: Arc<Operator>,
+    api: Arc<ApiContext>,
     request: PauseRequest,
     reason: Reason,
-) -> Result<ChangeEffect, OperateError> {
-    request.refuse_if_late(&operator, &reason.who)?;
+) -> Result<ChangeEffect, ApiError> {
+    request.refuse_if_late(&api, &reason.who)?;
 
-    let (changed, stored) = operator.rollout.resume(reason.is_for_all, request.sent_ms).await;
-    let is_shared = reason.is_for_all && operator.rollout.shares_records() && stored.is_ok();
+    let (changed, stored) = api.rollout.resume(reason.is_for_all, request.sent_ms).await;
+    let is_shared = reason.is_for_all && api.rollout.shares_records() && stored.is_ok();
     let warning = stored.err().map(|error| {
         format!("other instances will only see this change once JetStream is available: {error}")
     });
     Ok(ChangeEffect { warning, ..changed.into() }
-        .unsaved_if(changed && !is_shared && operator.is_journal_failing().await))
+        .unsaved_if(changed && !is_shared && api.is_journal_failing().await))
 }
 
 pub(super) async fn flip(
-    operator: Arc<Operator>,
+    api: Arc<ApiContext>,
     _: NoFields,
     reason: Reason,
-) -> Result<ChangeEffect, OperateError> {
+) -> Result<ChangeEffect, ApiError> {
     // A flip has no time of sending, so it is followed even if it arrives after a newer command.
     let request = PauseRequest { sent_ms: None };
     // Instances may flip in different directions, so neither result is stored as an order for all.
     let reason = Reason { is_for_all: false, ..reason };
-    if operator.control.state().paused.is_some() {
-        resume(operator, request, reason).await
+    if api.control.state().paused.is_some() {
+        resume(api, request, reason).await
     } else {
-        pause(operator, request, reason).await
+        pause(api, request, reason).await
     }
 }

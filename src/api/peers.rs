@@ -20,7 +20,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Finding, FindingKind, RequestFields};
+use super::{HealthProblem, ProblemKind, RequestFields};
 
 /// Timeout for the reply to a query.
 const QUERY_LIMIT: Duration = Duration::from_secs(1);
@@ -135,20 +135,21 @@ impl Peers {
     }
 
     /// Reports a broker that doesn't deliver, or else the instances that don't answer.
-    pub(super) fn gap(&self) -> Option<Finding> {
+    pub(super) fn gap(&self) -> Option<HealthProblem> {
         let known = self.known.borrow();
         if !is_recent(known.pinged) || !self.link.is_connected() {
             return None;
         }
 
         if known.unanswered.is_some_and(|since| since.elapsed() >= QUERY_LIMIT) {
-            let finding = Finding::bad(FindingKind::BrokerSilent, "the broker is not delivering messages")
-                .text(format!("{INCOMPLETE} the broker did not respond"));
-            return Some(finding.remedy("check the broker and the network: quartermaster check --connect"));
+            let problem =
+                HealthProblem::bad(ProblemKind::BrokerSilent, "the broker is not delivering messages")
+                    .text(format!("{INCOMPLETE} the broker did not respond"));
+            return Some(problem.fix("check the broker and the network: quartermaster check --connect"));
         }
 
         let silent = known.silent();
-        (!silent.is_empty()).then(|| Finding::silent(&silent))
+        (!silent.is_empty()).then(|| HealthProblem::silent(&silent))
     }
 
     /// Whether every running instance of the cluster would have been found and asked.
@@ -271,12 +272,13 @@ impl Peers {
     /// The replies of all instances that answer, also their errors.
     pub async fn ask_all(
         self: &Arc<Self>,
-        verb: &'static str,
+        operation: &'static str,
         fields: &RequestFields,
         is_change: bool,
     ) -> Vec<Value> {
         let names = self.names().await;
-        let replies = join_all(names.into_iter().map(|name| self.ask(name, verb, fields.clone(), is_change)));
+        let replies =
+            join_all(names.into_iter().map(|name| self.ask(name, operation, fields.clone(), is_change)));
         replies.await.into_iter().flatten().collect()
     }
 
@@ -284,7 +286,7 @@ impl Peers {
     pub async fn ask(
         self: &Arc<Self>,
         name: String,
-        verb: &'static str,
+        operation: &'static str,
         fields: RequestFields,
         is_change: bool,
     ) -> Option<Value> {
@@ -295,7 +297,7 @@ impl Peers {
 
         // The request has a task of its own, so that silence is noted even if the caller gives up earlier.
         let peers = Arc::clone(self);
-        let task = spawn(async move { peers.send(client.as_ref(), name, verb, request, limit).await });
+        let task = spawn(async move { peers.send(client.as_ref(), name, operation, request, limit).await });
         task.await.ok().flatten()
     }
 
@@ -304,11 +306,11 @@ impl Peers {
         &self,
         client: &dyn BrokerClient,
         name: String,
-        verb: &str,
+        operation: &str,
         request: Request,
         limit: Duration,
     ) -> Option<Value> {
-        let subject = format!("{}.{verb}.{name}", self.prefix);
+        let subject = format!("{}.{operation}.{name}", self.prefix);
         let reply = tokio::select! {
             () = self.link.refusal_of(vec![subject.clone()]) => {
                 self.note_refusal();

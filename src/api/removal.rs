@@ -1,5 +1,5 @@
 //! The operations `remove`, which decommissions servers, and `removed`, which lists the removed machines. Both are
-//! part of the table in `verbs.rs`. See docs/admission.md#decommission-a-server.
+//! part of the table in `operations.rs`. See docs/admission.md#decommission-a-server.
 //!
 //! A removal ends the binding between a server's name and its machine's SSH host key, blocks that machine from
 //! taking the name again, and forgets the server. With `revoke`, the key is blocked under all names. A machine that
@@ -16,16 +16,16 @@ use quartermaster_actors::admission::{Admissions, RemovalOrder, RemovedMachine};
 use quartermaster_actors::model::HostState;
 use quartermaster_actors::scheduler::{ForgetOutcome, HostPage, HostQuery, HostView};
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::MachineKey;
+use quartermaster_proto::choria::attestation::MachineKey;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::admission::{check_pattern, machine_key, saved};
 use super::change::{ChangeEffect, Reason};
 use super::forget::FLEET_PAGE;
-use super::verb::{Button, ButtonPlace, Verb, bad};
-use super::verbs::identity;
-use super::{ForgetPreview, OperateError, Operator};
+use super::operation::{Button, ButtonPlace, Operation, bad};
+use super::operations::identity;
+use super::{ApiContext, ApiError, ForgetPreview};
 
 /// Maximum number of machines in a response; few enough for the default message size limit of brokers.
 const MAX_LISTED: usize = 1000;
@@ -36,18 +36,18 @@ const BATCH: usize = 64;
 /// Stands for the key of a machine whose name was not bound.
 const UNKNOWN_KEY: &str = "unknown";
 
-pub(super) fn verbs() -> [Verb; 2] {
+pub(super) fn operations() -> [Operation; 2] {
     let place =
         ButtonPlace::Bound { done: "The server was removed, and another machine can now use its name." };
     [
-        Verb::change(
+        Operation::change(
             "remove",
             "Decommission servers: block their machines, free their names",
             &["/hosts/{name}/remove"],
             Some(Button { place, label: "Remove", class: "danger", needs_reason: true }),
             remove,
         ),
-        Verb::query("removed", "List the machines that were removed", &["/removed"], removed),
+        Operation::query("removed", "List the machines that were removed", &["/removed"], removed),
     ]
 }
 
@@ -102,7 +102,7 @@ struct TargetOutcome {
     forgotten: ForgetOutcome,
 }
 
-impl Operator {
+impl ApiContext {
     /// Whether the machine that is pending under this name is one that was removed, or may be.
     pub(super) fn may_be_removed(&self, host: &HostView) -> bool {
         let Some(admissions) = self.rollout.admissions() else { return false };
@@ -118,8 +118,8 @@ fn pending_key(host: &HostView) -> Option<MachineKey> {
     MachineKey::parse(host.machine.as_ref()?.pending_key.as_ref()?)
 }
 
-async fn removed(operator: Arc<Operator>, request: RemovedRequest) -> Result<RemovedReport, OperateError> {
-    let mut machines = operator.rollout.admissions().map(Admissions::removed).unwrap_or_default();
+async fn removed(api: Arc<ApiContext>, request: RemovedRequest) -> Result<RemovedReport, ApiError> {
+    let mut machines = api.rollout.admissions().map(Admissions::removed).unwrap_or_default();
     if let Some(pattern) = &request.name {
         check_pattern(pattern)?;
         machines.retain(|machine| Identity::parse(&machine.name).is_ok_and(|name| name.matches(pattern)));
@@ -127,14 +127,14 @@ async fn removed(operator: Arc<Operator>, request: RemovedRequest) -> Result<Rem
 
     let total = machines.len();
     machines.truncate(MAX_LISTED);
-    Ok(RemovedReport { instance: operator.instance.clone(), machines, total })
+    Ok(RemovedReport { instance: api.instance.clone(), machines, total })
 }
 
 async fn remove(
-    operator: Arc<Operator>,
+    api: Arc<ApiContext>,
     request: RemoveRequest,
     reason: Reason,
-) -> Result<ChangeEffect, OperateError> {
+) -> Result<ChangeEffect, ApiError> {
     let is_pattern = request.name.contains('*');
     check_pattern(&request.name)?;
     let key = match request.key.as_deref() {
@@ -147,7 +147,7 @@ async fn remove(
             "a host key identifies one machine, so specify an exact name instead of a pattern",
         );
     }
-    let admissions = operator.admissions()?;
+    let admissions = api.admissions()?;
 
     // The request is about a machine without a bound key. If the name has been bound since, that machine stays.
     let is_for_unbound = request.key.as_deref() == Some(UNKNOWN_KEY);
@@ -155,11 +155,11 @@ async fn remove(
         return Ok(false.into());
     }
 
-    let targets = select(&operator, admissions, &request, key).await?;
+    let targets = select(&api, admissions, &request, key).await?;
     // Every instance of a cluster gets the command, so another one may just have removed the servers.
     let was_removed = || admissions.removed_names().iter().any(|name| name.matches(&request.name));
     if targets.is_empty() && !(is_pattern && (request.dry_run || was_removed())) {
-        return Err(OperateError::UnknownHost { name: request.name });
+        return Err(ApiError::UnknownHost { name: request.name });
     }
 
     if request.dry_run {
@@ -167,26 +167,26 @@ async fn remove(
         for target in &targets {
             names.add(&target.name);
         }
-        let warning = leftover_resources_warning(&operator).filter(|_| !targets.is_empty());
+        let warning = leftover_resources_warning(&api).filter(|_| !targets.is_empty());
         return Ok(ChangeEffect { would_remove: Some(names), warning, ..ChangeEffect::default() });
     }
 
     let why = reason.why.chars().take(MAX_WHY).collect();
     let order = RemovalOrder { by: reason.who, why, revokes: request.revoke, ..RemovalOrder::default() };
-    remove_all(&operator, admissions, &targets, order).await
+    remove_all(&api, admissions, &targets, order).await
 }
 
 async fn remove_all(
-    operator: &Operator,
+    api: &ApiContext,
     admissions: &Admissions,
     targets: &[Target],
     order: RemovalOrder,
-) -> Result<ChangeEffect, OperateError> {
+) -> Result<ChangeEffect, ApiError> {
     let mut names = ForgetPreview::default();
     let mut being_configured = None;
     for batch in targets.chunks(BATCH) {
         let removals: Vec<_> =
-            batch.iter().map(|target| remove_one(operator, admissions, target, order.clone())).collect();
+            batch.iter().map(|target| remove_one(api, admissions, target, order.clone())).collect();
         let outcomes = join_all(removals).await;
 
         for (target, outcome) in batch.iter().zip(outcomes) {
@@ -209,7 +209,7 @@ async fn remove_all(
         warnings.extend(reenrollment_warnings(admissions, targets));
     }
     if names.hosts > 0 {
-        warnings.extend(leftover_resources_warning(operator));
+        warnings.extend(leftover_resources_warning(api));
     }
 
     let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
@@ -218,13 +218,13 @@ async fn remove_all(
 
 /// The names that match the request, and the other names of the same machines.
 async fn select(
-    operator: &Operator,
+    api: &ApiContext,
     admissions: &Admissions,
     request: &RemoveRequest,
     key: Option<MachineKey>,
-) -> Result<Vec<Target>, OperateError> {
+) -> Result<Vec<Target>, ApiError> {
     let stored = admissions.names();
-    let mut names = matching_servers(operator, &request.name).await?;
+    let mut names = matching_servers(api, &request.name).await?;
     let matching = stored.iter().map(|(name, _)| name).filter(|name| name.matches(&request.name));
     // A name that is already removed is only selected again to revoke its key.
     names.extend(matching.filter(|name| request.revoke || !admissions.is_removed(name)).cloned());
@@ -237,8 +237,8 @@ async fn select(
     for name in names {
         // The key to which the name is bound, or else that of the machine that was last removed from it.
         let last_key = admissions.last_key(&name);
-        let alias = operator.rollout.alias(&name).or_else(|| admissions.alias(&name));
-        add_target(&mut targets, operator, name, key.clone().or_else(|| last_key.clone())).await?;
+        let alias = api.rollout.alias(&name).or_else(|| admissions.alias(&name));
+        add_target(&mut targets, api, name, key.clone().or_else(|| last_key.clone())).await?;
 
         // The alias is only removed if it belongs to the same machine.
         let is_last_owner = key.is_none() || key == last_key;
@@ -246,7 +246,7 @@ async fn select(
             && let Some(alias) = alias
             && admissions.last_key(&alias) == last_key
         {
-            add_target(&mut targets, operator, alias, last_key).await?;
+            add_target(&mut targets, api, alias, last_key).await?;
         }
     }
 
@@ -258,8 +258,8 @@ async fn select(
             let is_revoked = key.as_ref().is_some_and(|key| keys.contains(&key.to_string()));
             if is_revoked && !targets.contains_key(name.as_str()) {
                 // Stored names are in lower case, but the server has to be forgotten as it is listed.
-                let spelling = matching_servers(operator, name.as_str()).await?.pop();
-                add_target(&mut targets, operator, spelling.unwrap_or(name), key).await?;
+                let spelling = matching_servers(api, name.as_str()).await?.pop();
+                add_target(&mut targets, api, spelling.unwrap_or(name), key).await?;
             }
         }
     }
@@ -268,11 +268,11 @@ async fn select(
 
 /// The names of the servers that match. Servers that have been configured or seen running come first, because the
 /// first spelling of a name is used, and an impostor may use a different case.
-async fn matching_servers(operator: &Operator, pattern: &str) -> Result<Vec<Identity>, OperateError> {
+async fn matching_servers(api: &ApiContext, pattern: &str) -> Result<Vec<Identity>, ApiError> {
     let mut query = HostQuery { pattern: Some(pattern.to_owned()), most: FLEET_PAGE, ..HostQuery::default() };
     let mut names = Vec::new();
     loop {
-        let HostPage { hosts, next, .. } = operator.fleet.hosts(query.clone()).await?;
+        let HostPage { hosts, next, .. } = api.fleet.hosts(query.clone()).await?;
         names.extend(hosts.into_iter().map(|host| host.identity));
 
         let Some(next) = next else { break };
@@ -281,36 +281,36 @@ async fn matching_servers(operator: &Operator, pattern: &str) -> Result<Vec<Iden
 
     // A server that is no longer listed can still be named.
     let is_known = |name: &Identity| {
-        operator.rollout.state(name).is_some()
-            || operator.rollout.alias(name).is_some()
-            || !operator.journal.history(name).is_empty()
+        api.rollout.state(name).is_some()
+            || api.rollout.alias(name).is_some()
+            || !api.journal.history(name).is_empty()
     };
     names.extend(Identity::parse(pattern).ok().filter(is_known));
 
-    names.sort_by_cached_key(|name| (operator.rollout.state(name).is_none(), name.as_str() != pattern));
+    names.sort_by_cached_key(|name| (api.rollout.state(name).is_none(), name.as_str() != pattern));
     Ok(names)
 }
 
 /// Adds a name, unless `targets` has it in any spelling.
 async fn add_target(
     targets: &mut BTreeMap<String, Target>,
-    operator: &Operator,
+    api: &ApiContext,
     name: Identity,
     mut key: Option<MachineKey>,
-) -> Result<(), OperateError> {
-    let host = operator.fleet.host(name.clone()).await?;
+) -> Result<(), ApiError> {
+    let host = api.fleet.host(name.clone()).await?;
 
     // If no other machine has had the name, the request is about the machine that is pending under it.
     if let Some(host) = &host
         && key.is_none()
-        && operator.rollout.state(&name).is_none()
-        && !operator.may_be_removed(host)
+        && api.rollout.state(&name).is_none()
+        && !api.may_be_removed(host)
     {
         key = pending_key(host);
     }
 
     // A server that is being changed may get other credentials at any moment.
-    let is_changing = operator.rollout.state(&name) == Some(HostState::Restarting);
+    let is_changing = api.rollout.state(&name) == Some(HostState::Restarting);
     let settled = host.filter(|host| !is_changing && host.state != HostState::Provisioning);
     let expires = settled.and_then(|host| host.credential).map(|credential| credential.expires);
 
@@ -319,9 +319,9 @@ async fn add_target(
 }
 
 /// A warning that lists the configured provider steps, because the resources that they created outlive a server.
-fn leftover_resources_warning(operator: &Operator) -> Option<String> {
+fn leftover_resources_warning(api: &ApiContext) -> Option<String> {
     let lists = ["/steps/before", "/steps/after"].into_iter();
-    let steps = lists.filter_map(|list| operator.config.pointer(list)?.as_array()).flatten();
+    let steps = lists.filter_map(|list| api.config.pointer(list)?.as_array()).flatten();
 
     let describe = |step: &serde_json::Value| {
         let text = |key: &str| step.get(key)?.as_str().map(str::to_owned);
@@ -338,11 +338,11 @@ fn leftover_resources_warning(operator: &Operator) -> Option<String> {
 
 /// Stores the removal, and then forgets the server. In the other order, a fleet scan could list the server again.
 async fn remove_one(
-    operator: &Operator,
+    api: &ApiContext,
     admissions: &Admissions,
     Target { name, key, expires }: &Target,
     mut order: RemovalOrder,
-) -> Result<TargetOutcome, OperateError> {
+) -> Result<TargetOutcome, ApiError> {
     let has_other_owner = admissions.binding(name).key.is_some_and(|bound| Some(&bound) != key.as_ref());
     order.key.clone_from(key);
     // If another machine has the name by now, the known expiry is that of its credentials.
@@ -355,8 +355,8 @@ async fn remove_one(
     }
 
     // The server is forgotten twice, because the first call may only drop a pending machine with this name.
-    let forgotten = operator.fleet.forget(name.clone()).await?;
-    operator.fleet.forget(name.clone()).await?;
+    let forgotten = api.fleet.forget(name.clone()).await?;
+    api.fleet.forget(name.clone()).await?;
     Ok(TargetOutcome { is_new, forgotten })
 }
 

@@ -40,12 +40,12 @@ impl HostReport {
     /// preflight check has failed and therefore has its own fix.
     pub(crate) fn fix_for_conditions(&self) -> Option<String> {
         let weakest = self.conditions.iter().min_by_key(|condition| condition.status)?;
-        match (self.rehearsal.as_ref()?.reason, weakest.status) {
+        match (self.preflight.as_ref()?.reason, weakest.status) {
             (Some(reason), _) if reason.is_failure() => None,
             (_, ConditionStatus::True) => None,
             // Without the server's facts or its configuration, the other conditions can't be known either.
-            (Some(reason), ConditionStatus::Unknown) => Some(reason.remedy(&self.host)),
-            _ => Some(weakest.remedy.clone()),
+            (Some(reason), ConditionStatus::Unknown) => Some(reason.fix(&self.host)),
+            _ => Some(weakest.fix.clone()),
         }
     }
 
@@ -63,7 +63,7 @@ impl HostReport {
             shorten(host.credential.as_mut().and_then(|credential| credential.problem.as_mut()));
             shorten(host.failure.as_mut().map(|failure| &mut failure.advice.detail));
         }
-        shorten(self.rehearsal.as_mut().map(|rehearsal| &mut rehearsal.detail));
+        shorten(self.preflight.as_mut().map(|preflight| &mut preflight.detail));
 
         for condition in
             self.conditions.iter_mut().filter(|condition| condition.status != ConditionStatus::True)

@@ -1,14 +1,14 @@
 //! The status, liveness and readiness of one instance, as JSON for the web UI, the control service and scripts.
 //!
 //! The types are the JSON format, so their fields must not be renamed or removed, and their comments appear in the
-//! OpenAPI document. `Operator` fills them with the functions at the end of this file. These only convert the state
+//! OpenAPI document. `ApiContext` fills them with the functions at the end of this file. These only convert the state
 //! that actors have published, so a report never waits for an actor.
 
 use quartermaster_actors::broker::{LinkSnapshot, LinkState};
 use quartermaster_actors::cluster::claim::ClaimSnapshot;
 use quartermaster_actors::cluster::election::{ElectionSnapshot, ElectionState};
 use quartermaster_actors::control::RunState;
-use quartermaster_actors::model::{ClockSkewSummary, Counts, FleetOutlook, RolloutView};
+use quartermaster_actors::model::{ClockSkewSummary, Counts, RenewalForecast, RolloutView};
 use quartermaster_actors::scheduler::FleetSnapshot;
 use quartermaster_common::clock::rfc3339;
 use quartermaster_common::supervise::{ChildSnapshot, ExitCause};
@@ -16,7 +16,7 @@ use quartermaster_common::telemetry::plain_text;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::Finding;
+use super::HealthProblem;
 
 /// Liveness of the process, as returned by `/healthz`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
@@ -77,7 +77,7 @@ pub struct ClusterView {
     /// The instances that no longer take part.
     pub missing: Vec<String>,
     /// What is wrong with the connections to the brokers, and the settings that have changed since the start.
-    pub findings: Vec<Finding>,
+    pub problems: Vec<HealthProblem>,
 }
 
 /// How this instance shares the work with others.
@@ -114,8 +114,8 @@ pub struct StatusReport {
     #[serde(default)]
     pub advice: Vec<String>,
     /// Those of `warnings` that concern the connections to brokers and other instances, each with its kind.
-    #[serde(default)]
-    pub findings: Vec<Finding>,
+    #[serde(rename = "findings", default)]
+    pub problems: Vec<HealthProblem>,
     /// Instances that have taken part in the cluster within the last day, and no longer do.
     #[serde(default)]
     pub missing: Vec<String>,
@@ -138,8 +138,8 @@ pub struct StatusReport {
     /// Canary rollout, and expiry of the hosts' credentials.
     pub rollout: RolloutView,
     /// What would happen if the hosts were reprovisioned.
-    #[serde(default)]
-    pub outlook: Option<FleetOutlook>,
+    #[serde(rename = "outlook", default)]
+    pub forecast: Option<RenewalForecast>,
     /// Internal components (actors), in start order.
     pub actors: Vec<ActorView>,
 }

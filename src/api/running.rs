@@ -1,5 +1,5 @@
 //! The operations on running servers: `reprovision`, `progress` and `reject`. They need the fleet connection (the
-//! section `fleet`), and the table in `verbs.rs` offers them to operators.
+//! section `fleet`), and the table in `operations.rs` offers them to operators.
 //!
 //! `reprovision` never restarts a server itself. It selects the servers and stores the request, and the renewal
 //! loop in `rollout` reprovisions them later. Preflight checks run first, to find the servers that would fail and
@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quartermaster_actors::model::FailureReason;
-use quartermaster_actors::renewal::{CallOptions, CallPlan, CallProgress, LeftOut};
+use quartermaster_actors::renewal::{LeftOut, ReprovisionOptions, ReprovisionProgress, ReprovisionReceipt};
 use quartermaster_common::threads::spawn;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
@@ -18,9 +18,9 @@ use utoipa::ToSchema;
 
 use super::change::{ChangeEffect, Reason};
 use super::diff::{PREFLIGHT_BUDGET, Selection, preflight_unfinished_error};
-use super::verb::bad;
-use super::verbs::{HostName, expiring, identity};
-use super::{OperateError, Operator, servers};
+use super::operation::bad;
+use super::operations::{HostName, expiring, identity};
+use super::{ApiContext, ApiError, servers};
 
 /// How many unknown names a warning lists.
 const MAX_NAMED: usize = 5;
@@ -68,10 +68,10 @@ pub(super) struct ReprovisionRequest {
 }
 
 pub(super) async fn reprovision(
-    operator: Arc<Operator>,
+    api: Arc<ApiContext>,
     request: ReprovisionRequest,
     _: Reason,
-) -> Result<ChangeEffect, OperateError> {
+) -> Result<ChangeEffect, ApiError> {
     let ReprovisionRequest { outdated, all, expiry_unknown, cancel, dry_run, force, max_failures, .. } =
         request;
     let choices =
@@ -88,49 +88,50 @@ pub(super) async fn reprovision(
         return bad("/max_failures", "the failure limit must be a number from 1 to 1000000");
     }
 
-    let rollout = &operator.rollout;
+    let rollout = &api.rollout;
     if cancel {
         let changed = if dry_run { false } else { rollout.cancel_requests() };
         let stored = rollout.store_requests().await;
         let warning = stored.err().as_deref().map(failover_warning);
-        return Ok(ChangeEffect { warning, ..changed.into() }
-            .unsaved_if(changed && operator.would_lose_records().await));
+        return Ok(
+            ChangeEffect { warning, ..changed.into() }.unsaved_if(changed && api.would_lose_records().await)
+        );
     }
 
     // Every instance rejects an invalid request, even if another instance would carry it out.
     Selection::among(&BTreeSet::new(), &request.names)?;
     if let Some(time) = &request.expires_within {
-        expiring(&operator, time)?;
+        expiring(&api, time)?;
     }
 
     // Any instance of a cluster may provision a server that comes back.
     if !dry_run {
-        operator.rollout.reload_providers();
+        api.rollout.reload_providers();
     }
 
     // Only one instance of a cluster reprovisions servers. The others have nothing to do.
-    let takes_requests = rollout.takes_requests().await.map_err(OperateError::not_now)?;
+    let takes_requests = rollout.takes_requests().await.map_err(ApiError::not_now)?;
     if !takes_requests {
         return Ok(false.into());
     }
 
     // Servers that we have not provisioned are only known after a fleet scan.
-    let lacks_fleet_scan = expiry_unknown && !rollout.outlook.summary().has_census;
+    let lacks_fleet_scan = expiry_unknown && !rollout.forecast.summary().has_fleet_scan;
 
     let exact_names = request.names.iter().filter(|name| !request.keep_running && !name.contains('*'));
     let exact_names = exact_names.map(|name| identity(name)).collect::<Result<Vec<_>, _>>()?;
-    let Selection { hosts, missing } = select(&operator, request).await?;
+    let Selection { hosts, missing } = select(&api, request).await?;
     let named = rollout.with_recorded_names(&exact_names);
     // Selecting the outdated servers has already run the preflight check for all of them.
     let without_preflight =
-        if outdated { 0 } else { rollout.outlook.catch_up(&hosts, PREFLIGHT_BUDGET).await };
-    let unknown = if outdated { count_unknown(&operator, hosts.len())? } else { 0 };
+        if outdated { 0 } else { rollout.forecast.catch_up(&hosts, PREFLIGHT_BUDGET).await };
+    let unknown = if outdated { count_unknown(&api, hosts.len())? } else { 0 };
 
-    let options = CallOptions { dry_run, named, is_forced: force, max_failures };
-    let mut request_plan = rollout.request_calls(&hosts, options).await;
+    let options = ReprovisionOptions { dry_run, named, is_forced: force, max_failures };
+    let mut request_plan = rollout.request_reprovision(&hosts, options).await;
     request_plan.missing = missing;
     if outdated {
-        leave_out_uncompared(&operator, &mut request_plan);
+        leave_out_uncompared(&api, &mut request_plan);
     }
 
     let warning = reprovision_warning(&request_plan, unknown, without_preflight, lacks_fleet_scan);
@@ -138,14 +139,14 @@ pub(super) async fn reprovision(
     // stored too.
     let changed = request_plan.plan.hosts + request_plan.held > 0 && !dry_run;
     let effect = ChangeEffect { warning, reprovision: Some(request_plan), ..changed.into() };
-    Ok(effect.unsaved_if(changed && operator.would_lose_records().await))
+    Ok(effect.unsaved_if(changed && api.would_lose_records().await))
 }
 
 /// Lists the servers whose inventory lookup or helper has failed as skipped. They are not known to be outdated, so
 /// they are not reprovisioned, but neither are they known to be up to date.
-fn leave_out_uncompared(operator: &Operator, request_plan: &mut CallPlan) {
+fn leave_out_uncompared(api: &ApiContext, request_plan: &mut ReprovisionReceipt) {
     for (reason, why) in super::diff::UNCOMPARED {
-        let hosts = operator.rollout.servers_with_reason(reason);
+        let hosts = api.rollout.servers_with_reason(reason);
         if hosts.is_empty() {
             continue;
         }
@@ -160,28 +161,25 @@ fn leave_out_uncompared(operator: &Operator, request_plan: &mut CallPlan) {
 }
 
 /// The servers that `diff` has found to be out of date, and those for which the rules give no configuration.
-async fn select_outdated(
-    operator: &Operator,
-    since_ms: Option<i64>,
-) -> Result<BTreeSet<Identity>, OperateError> {
-    super::diff::require_applied(operator).await?;
+async fn select_outdated(api: &ApiContext, since_ms: Option<i64>) -> Result<BTreeSet<Identity>, ApiError> {
+    super::diff::require_applied(api).await?;
 
-    let rollout = &operator.rollout;
-    let servers = rollout.outlook.servers();
+    let rollout = &api.rollout;
+    let servers = rollout.forecast.servers();
     let max_age_ms = MAX_RESULT_AGE_MS + SLOW_PREFLIGHT_MS * i64::try_from(servers.len()).unwrap_or_default();
     let since_ms = since_ms.unwrap_or_else(|| quartermaster_common::clock::unix_ms() - max_age_ms);
 
-    let left = operator.rollout.rehearse_since(&servers, since_ms, PREFLIGHT_BUDGET).await;
+    let left = api.rollout.refresh_preflight_since(&servers, since_ms, PREFLIGHT_BUDGET).await;
     if left > 0 {
         return Err(preflight_unfinished_error(left));
     }
 
-    Ok(&rollout.outlook.outdated() | &rollout.outlook.uncompared())
+    Ok(&rollout.forecast.outdated() | &rollout.forecast.uncompared())
 }
 
 /// Says which servers the plan leaves out or hasn't checked, and whether the request may be lost.
 fn reprovision_warning(
-    request_plan: &CallPlan,
+    request_plan: &ReprovisionReceipt,
     unknown: usize,
     without_preflight: usize,
     lacks_fleet_scan: bool,
@@ -216,12 +214,12 @@ fn reprovision_warning(
 
 /// The number of servers whose configuration could not be compared. Fails if that is true of all servers, because
 /// reprovisioning none would suggest that all are up to date.
-fn count_unknown(operator: &Operator, selected: usize) -> Result<usize, OperateError> {
-    let summary = operator.rollout.outlook.summary();
+fn count_unknown(api: &ApiContext, selected: usize) -> Result<usize, ApiError> {
+    let summary = api.rollout.forecast.summary();
     if summary.unknown > 0 && summary.same + selected == 0 {
         let state = "unable to determine which servers are outdated, because no server could be compared: see \
                      `quartermaster diff`, or use --all";
-        return Err(OperateError::not_now(state));
+        return Err(ApiError::not_now(state));
     }
     Ok(summary.unknown)
 }
@@ -230,18 +228,18 @@ fn failover_warning(why: &str) -> String {
     format!("this request may be lost in a failover: {why}")
 }
 
-async fn select(operator: &Operator, request: ReprovisionRequest) -> Result<Selection, OperateError> {
-    let rollout = &operator.rollout;
+async fn select(api: &ApiContext, request: ReprovisionRequest) -> Result<Selection, ApiError> {
+    let rollout = &api.rollout;
     match request {
         ReprovisionRequest { outdated: true, since_ms, .. } => {
-            Ok(select_outdated(operator, since_ms).await?.into())
+            Ok(select_outdated(api, since_ms).await?.into())
         }
-        ReprovisionRequest { all: true, .. } => Ok(rollout.outlook.servers().into()),
+        ReprovisionRequest { all: true, .. } => Ok(rollout.forecast.servers().into()),
         ReprovisionRequest { expiry_unknown: true, .. } => Ok(rollout.with_unknown_expiry().into()),
-        ReprovisionRequest { expires_within: Some(time), .. } => Ok(expiring(operator, &time)?.into()),
+        ReprovisionRequest { expires_within: Some(time), .. } => Ok(expiring(api, &time)?.into()),
         ReprovisionRequest { names, .. } => {
             let (patterns, names): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name.contains('*'));
-            let mut selection = Selection::among(&rollout.outlook.servers(), &patterns)?;
+            let mut selection = Selection::among(&rollout.forecast.servers(), &patterns)?;
 
             // Unlike a pattern, an exact name can select a server that has no record yet, because the name is
             // pinged.
@@ -271,48 +269,48 @@ pub(crate) struct ProgressReport {
     /// Identity of the instance.
     pub instance: String,
     /// Null if another instance reprovisions the hosts.
-    pub progress: Option<CallProgress>,
+    pub progress: Option<ReprovisionProgress>,
 }
 
 pub(super) async fn progress(
-    operator: Arc<Operator>,
+    api: Arc<ApiContext>,
     ProgressRequest { request }: ProgressRequest,
-) -> Result<ProgressReport, OperateError> {
-    let rollout = &operator.rollout;
-    rollout.wait_for_records().await.map_err(OperateError::not_now)?;
+) -> Result<ProgressReport, ApiError> {
+    let rollout = &api.rollout;
+    rollout.wait_for_records().await.map_err(ApiError::not_now)?;
 
     let progress = rollout.is_responsible().then(|| rollout.progress(request));
-    Ok(ProgressReport { instance: operator.instance.clone(), progress })
+    Ok(ProgressReport { instance: api.instance.clone(), progress })
 }
 
 /// Shuts down a *duplicate*: a machine in provisioning mode that has the name of a running server.
 pub(super) async fn reject(
-    operator: Arc<Operator>,
+    api: Arc<ApiContext>,
     HostName { name }: HostName,
     _: Reason,
-) -> Result<ChangeEffect, OperateError> {
+) -> Result<ChangeEffect, ApiError> {
     let host = identity(&name)?;
-    let rejected = operator.rollout.reject(&host).await;
-    let rejected = rejected.map_err(|error| OperateError::not_now(error.to_string()))?;
+    let rejected = api.rollout.reject(&host).await;
+    let rejected = rejected.map_err(|error| ApiError::not_now(error.to_string()))?;
     // If `rollout.reject` has found no duplicate, that is only an error if the fleet actor doesn't know the name
     // either.
-    if !rejected && operator.fleet.host(host.clone()).await?.is_none() {
-        return Err(OperateError::UnknownHost { name });
+    if !rejected && api.fleet.host(host.clone()).await?.is_none() {
+        return Err(ApiError::UnknownHost { name });
     }
 
-    spawn(clear_duplicate(operator, host));
+    spawn(clear_duplicate(api, host));
     Ok(rejected.into())
 }
 
 /// Retries a server as soon as its duplicate is gone. Only a new attempt clears the failure, and the scheduled one
 /// may be many minutes away.
-async fn clear_duplicate(operator: Arc<Operator>, host: Identity) {
-    let Ok(Some(view)) = operator.fleet.host(host.clone()).await else { return };
+async fn clear_duplicate(api: Arc<ApiContext>, host: Identity) {
+    let Ok(Some(view)) = api.fleet.host(host.clone()).await else { return };
     let is_duplicate = view.failure.is_some_and(|failure| failure.cause == FailureReason::Duplicate.name());
 
-    if is_duplicate && operator.rollout.wait_until_duplicate_is_gone(&host).await {
+    if is_duplicate && api.rollout.wait_until_duplicate_is_gone(&host).await {
         // If the fleet's actor doesn't respond, the scheduled attempt still ends the failure.
-        let _ = operator.fleet.retry(host).await;
+        let _ = api.fleet.retry(host).await;
     }
 }
 

@@ -1,7 +1,7 @@
 //! Generates the JSON schemas of requests and responses from their Rust types, and validates the fields of
 //! requests.
 //!
-//! Each `Verb` reads the fields of its request back from the schema. Command line options, query parameters and the
+//! Each `Operation` reads the fields of its request back from the schema. Command line options, query parameters and the
 //! checks of their values all come from these fields, so a request's type is their only definition.
 
 use serde_json::{Map, Value, json};

@@ -1,4 +1,4 @@
-//! Tests the operations, their validation and the audit log, with an `Operator` whose actors are not running.
+//! Tests the operations, their validation and the audit log, with an `ApiContext` whose actors are not running.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::{Arc, Mutex};
@@ -9,9 +9,9 @@ use quartermaster_actors::broker::{LinkSnapshot, LinkState};
 use quartermaster_actors::control::{ControlHandle, RunState};
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::scheduler::{FleetHandle, FleetSnapshot, RetriedHosts};
+use quartermaster_actors::scheduler::{FleetSnapshot, RetriedHosts, SchedulerHandle};
 use quartermaster_actors::servers::RolloutSettings;
-use quartermaster_common::supervise::{Overseer, OverseerHandle, OverseerSettings, SendRefused, Slot};
+use quartermaster_common::supervise::{SendRefused, Slot, Supervisor, SupervisorHandle, SupervisorSettings};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -20,18 +20,18 @@ use super::*;
 const SOON: Duration = Duration::from_secs(20);
 
 /// Parts of an operator for which no actor is running.
-pub(crate) fn parts(overseer: OverseerHandle) -> Operator {
+pub(crate) fn parts(supervisor: SupervisorHandle) -> ApiContext {
     let (journal, recorder) = (JournalHandle::in_memory(), Recorder::new("lab").unwrap());
     let state = Arc::new(watch::Sender::new(RunState::working()));
     let control = ControlHandle::new(state, recorder.clone(), journal.clone());
-    Operator {
+    ApiContext {
         rollout: RolloutSettings::for_tests(control.clone(), journal.clone(), recorder).open(),
         instance: "prov1.example.net".to_owned(),
         site: "lab".to_owned(),
         cluster_mode: "off",
         config: json!({"workers": 2}),
         control,
-        fleet: FleetHandle::new(Slot::new("fleet", 1), watch::channel(FleetSnapshot::default()).1),
+        fleet: SchedulerHandle::new(Slot::new("fleet", 1), watch::channel(FleetSnapshot::default()).1),
         journal,
         start_discovery: Arc::new(|| Ok(())),
         link: Arc::new(|| {
@@ -39,7 +39,7 @@ pub(crate) fn parts(overseer: OverseerHandle) -> Operator {
         }),
         cluster: Arc::new(ClusterView::default),
         peers: None,
-        overseer,
+        supervisor,
         warnings: Arc::new(Vec::new),
         advice: Arc::new(Vec::new),
         audit: Audit::new(None, None),
@@ -67,8 +67,8 @@ pub(crate) fn link(state: LinkState) -> LinkSnapshot {
 
 /// An operator with an audit file and subject that the test can read.
 struct AuditedOperator {
-    operator: Arc<Operator>,
-    overseer: OverseerHandle,
+    api: Arc<ApiContext>,
+    supervisor: SupervisorHandle,
     folder: tempfile::TempDir,
     published: Arc<Mutex<Vec<Bytes>>>,
     looks: Arc<Mutex<usize>>,
@@ -76,7 +76,7 @@ struct AuditedOperator {
 
 impl AuditedOperator {
     fn new() -> Self {
-        let overseer = Overseer::launch(OverseerSettings::default(), Vec::new(), Arc::new(|_| {}));
+        let supervisor = Supervisor::launch(SupervisorSettings::default(), Vec::new(), Arc::new(|_| {}));
         let folder = tempfile::tempdir().unwrap();
         let published = Arc::new(Mutex::new(Vec::new()));
         let sink: AuditPublisher = {
@@ -88,26 +88,26 @@ impl AuditedOperator {
         };
         let looks = Arc::new(Mutex::new(0));
         let counted = Arc::clone(&looks);
-        let operator = Arc::new(Operator {
+        let api = Arc::new(ApiContext {
             start_discovery: Arc::new(move || {
                 *counted.lock().unwrap() += 1;
                 Ok::<(), SendRefused>(())
             }),
             audit: Audit::new(Some(folder.path()), Some(sink)),
-            ..parts(overseer.clone())
+            ..parts(supervisor.clone())
         });
-        Self { operator, overseer, folder, published, looks }
+        Self { api, supervisor, folder, published, looks }
     }
 
-    async fn ask(&self, verb: &str, request: Value) -> Result<Value, OperateError> {
+    async fn ask(&self, operation: &str, request: Value) -> Result<Value, ApiError> {
         let Value::Object(fields) = request else { panic!("{request}") };
-        let response = find_verb(verb).unwrap().run(&self.operator, fields, Via::Message).await?;
+        let response = find_operation(operation).unwrap().run(&self.api, fields, Via::Message).await?;
         Ok(serde_json::from_slice(&response).unwrap())
     }
 
     /// Makes a change that concerns the whole instance.
-    async fn change(&self, verb: &str, who: &str, why: &str) -> Result<Value, OperateError> {
-        self.ask(verb, json!({"who": who, "why": why})).await
+    async fn change(&self, operation: &str, who: &str, why: &str) -> Result<Value, ApiError> {
+        self.ask(operation, json!({"who": who, "why": why})).await
     }
 
     fn audited(&self) -> Vec<Value> {
@@ -116,7 +116,7 @@ impl AuditedOperator {
     }
 
     async fn close(self) {
-        self.overseer.stop(Duration::from_secs(1)).await;
+        self.supervisor.stop(Duration::from_secs(1)).await;
     }
 }
 
@@ -127,7 +127,7 @@ async fn a_pause_says_who_why_and_since_when_until_it_is_resumed() {
     assert_eq!((&paused["changed"], &paused["run_state"]["paused"]["who"]), (&json!(true), &json!("ann")));
     let says = paused["run_state"]["says"].as_str().unwrap();
     assert!(says.starts_with("paused by ann since 20") && says.ends_with("Z because a move"), "{says}");
-    assert_eq!(bench.operator.status().ready.role, "paused");
+    assert_eq!(bench.api.status().ready.role, "paused");
     assert_eq!(bench.change("pause", "ann", "a move").await.unwrap()["changed"], false);
     assert_eq!(bench.change("pause", "bob", "another").await.unwrap()["changed"], true, "bob takes it over");
     let resumed = bench.change("resume", "ann", "done").await.unwrap();
@@ -160,8 +160,8 @@ async fn a_look_is_refused_while_paused_and_made_when_working() {
 async fn a_drain_is_heard_by_who_waits_for_it() {
     let bench = AuditedOperator::new();
     let waiting = tokio::spawn({
-        let operator = bench.operator.clone();
-        async move { operator.drain.cancelled().await }
+        let api = bench.api.clone();
+        async move { api.drain.cancelled().await }
     });
     assert_eq!(bench.change("drain", "ann", "x").await.unwrap()["run_state"]["draining"], true);
     tokio::time::timeout(SOON, waiting).await.unwrap().unwrap();
@@ -175,13 +175,13 @@ async fn every_change_is_in_the_file_and_on_the_subject_with_its_outcome() {
     bench.change("discover", "bob", "x").await.unwrap_err();
     bench.change("resume", "ann", "done").await.unwrap();
     bench.change("resume", "ann", "done").await.unwrap();
-    bench.operator.audit.settled(SOON).await;
+    bench.api.audit.settled(SOON).await;
     let audited = bench.audited();
     let outcomes: Vec<_> =
         audited.iter().map(|line| (line["verb"].as_str(), line["outcome"].as_str())).collect();
     let expected =
         [("pause", "done"), ("discover", "not_now"), ("resume", "done"), ("resume", "nothing_to_do")];
-    assert_eq!(outcomes, expected.map(|(verb, outcome)| (Some(verb), Some(outcome))));
+    assert_eq!(outcomes, expected.map(|(operation, outcome)| (Some(operation), Some(outcome))));
     assert_eq!(audited[0]["who"], "ann");
     assert_eq!(audited[0]["why"], "a \"move\"");
     assert_eq!(audited[0]["via"], "message");

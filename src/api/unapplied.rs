@@ -10,7 +10,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use quartermaster_common::file::{SMALL_FILE, read_bytes};
 use quartermaster_providers::provider::{HELPER_PROVIDER, ProviderHandle, changed_code, reload_error};
 
-use super::{Finding, FindingKind, FindingLevel, Operator};
+use super::{ApiContext, HealthProblem, ProblemKind, ProblemLevel};
 
 const RESTART: &str = "restart that instance";
 
@@ -29,7 +29,7 @@ impl FilesInUse {
     }
 
     /// One problem for each file that has changed since it was loaded. Rejected rules have a warning of their own.
-    pub(crate) fn findings(&self, instance: &str) -> impl Iterator<Item = Finding> {
+    pub(crate) fn problems(&self, instance: &str) -> impl Iterator<Item = HealthProblem> {
         let changed =
             self.settings.iter().filter(|(path, loaded)| digest(path).is_some_and(|now| now != *loaded));
         let settings = changed.map(move |(path, _)| {
@@ -38,8 +38,8 @@ impl FilesInUse {
         let providers =
             self.providers.iter().filter_map(move |provider| changed_provider(provider, instance));
 
-        settings.chain(providers).map(|(summary, remedy)| {
-            Finding::new(FindingLevel::Unproven, FindingKind::Outdated, summary).remedy(&remedy)
+        settings.chain(providers).map(|(summary, fix)| {
+            HealthProblem::new(ProblemLevel::Unproven, ProblemKind::Outdated, summary).fix(&fix)
         })
     }
 }
@@ -61,14 +61,13 @@ fn changed_provider(provider: &ProviderHandle, instance: &str) -> Option<(String
     })
 }
 
-impl Operator {
+impl ApiContext {
     /// One message for each changed file that is not in use, including the rules, with its fix.
     pub(super) async fn unapplied(&self) -> Vec<String> {
-        let findings = (self.cluster)().findings.into_iter();
-        let changed = findings.filter(|finding| finding.kind == FindingKind::Outdated);
+        let problems = (self.cluster)().problems.into_iter();
+        let changed = problems.filter(|problem| problem.kind == ProblemKind::Outdated);
 
-        let mut unapplied: Vec<_> =
-            changed.map(|found| format!("{}: {}", found.text, found.remedy)).collect();
+        let mut unapplied: Vec<_> = changed.map(|found| format!("{}: {}", found.text, found.fix)).collect();
         unapplied.extend(self.rollout.unapplied_rules().await);
         unapplied
     }
@@ -99,7 +98,7 @@ mod tests {
 
         for (text, is_found) in [("# Amsterdam\r\n\r\nsite: ams \r\n", false), ("site: lon\n", true)] {
             std::fs::write(&file, text).unwrap();
-            assert_eq!(files.findings("p1").next().is_some(), is_found, "{text}");
+            assert_eq!(files.problems("p1").next().is_some(), is_found, "{text}");
         }
     }
 }

@@ -61,7 +61,7 @@ pub enum Command {
     },
     /// Control running instances
     #[command(flatten)]
-    Control(Box<control::VerbCommand>),
+    Control(Box<control::OperationCommand>),
     /// Show `status`, or one server, and refresh until Ctrl-C
     Watch(Box<control::WatchArgs>),
     /// Test, inspect and run providers

@@ -2,7 +2,7 @@
 //!
 //! The secret authenticates the bindings, which the instances of a cluster share (docs/admission.md).
 
-use quartermaster_actors::admission::{AdmissionSettings, EvidenceRequirement, NewNames};
+use quartermaster_actors::admission::{AdmissionSettings, AttestationRequirement, NewNames};
 use quartermaster_actors::servers::DuplicatePolicy;
 use quartermaster_common::config::{FaultKind, Faults};
 use quartermaster_common::file::{SMALL_FILE, read_text};
@@ -27,7 +27,7 @@ impl Config {
         let is_wanted = protects_names && self.duplicates != DuplicatePolicy::Allow;
         (is_wanted && !self.lacks_shared_secret()).then(|| AdmissionSettings {
             new: NewNames::Anyone,
-            machine_keys: EvidenceRequirement::Optional,
+            machine_keys: AttestationRequirement::Optional,
             // The last secret is the broker's password if that is usable. A section that is added later has the same.
             secret: self.facts_secrets.last().cloned().unwrap_or_default(),
             is_implicit: true,
@@ -38,7 +38,7 @@ impl Config {
 
     /// Whether instances share their state, and have no secret with which to authenticate it.
     const fn lacks_shared_secret(&self) -> bool {
-        self.staging.shared && self.facts_secrets.is_empty()
+        self.canary.shared && self.facts_secrets.is_empty()
     }
 
     /// Reports what keeps an instance from storing or protecting its state. Only `run` and `check` do so, because other
@@ -49,7 +49,7 @@ impl Config {
             ("admission", self.admission.is_some(), "its host key bindings and removals"),
         ];
         for (key, is_enabled, lost) in features {
-            if is_enabled && !has_state_dir && !self.staging.shared {
+            if is_enabled && !has_state_dir && !self.canary.shared {
                 let what =
                     format!("`state_dir` is not set, so after a restart this instance would not know {lost}");
                 faults.error(key, what, "set `state_dir`, for example to /var/lib/quartermaster");
@@ -73,7 +73,7 @@ impl Config {
     pub(super) fn complete_admission(&mut self, faults: &mut Faults) {
         let folder = self.folder();
         let Some(admission) = &mut self.admission else { return };
-        let features = &mut self.cycle.features;
+        let features = &mut self.attempt.features;
         features.admission = true;
         self.roster.max_pending = admission.max_pending;
 
@@ -86,7 +86,7 @@ impl Config {
         }
         // `staging.shared` makes instances share their records through JetStream, and the bindings with them.
         // In a cluster, the section `fleet` turns it on.
-        if !self.staging.shared && self.cluster.mode != ClusterMode::Off {
+        if !self.canary.shared && self.cluster.mode != ClusterMode::Off {
             let help = "add the section `fleet`, or set staging.shared";
             faults.error(
                 "admission",
@@ -110,7 +110,7 @@ impl Config {
             },
         };
 
-        if self.staging.shared && admission.secret.expose_secret().chars().count() < MIN_SECRET {
+        if self.canary.shared && admission.secret.expose_secret().chars().count() < MIN_SECRET {
             let what = format!(
                 "instances that share host key bindings need a secret of at least {MIN_SECRET} characters"
             );

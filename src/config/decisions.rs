@@ -66,11 +66,11 @@ impl Config {
             }
         }
 
-        self.cycle.certified_names = Some(certificates.names.clone());
+        self.attempt.certified_names = Some(certificates.names.clone());
 
         // Only `features.pki` fetches certificate requests, so it is implied. `features.ed25519` gives
         // servers tokens instead of certificates.
-        let features = &mut self.cycle.features;
+        let features = &mut self.attempt.features;
         let is_pki_disabled = faults.is_set("features.pki") && !features.pki;
         if features.ed25519 || is_pki_disabled {
             let what =

@@ -31,7 +31,7 @@ impl Config {
         ];
 
         // Every server knows the provisioning token, so it would protect nothing.
-        let is_token = |secret: &SecretString| self.cycle.knows_token(secret.expose_secret());
+        let is_token = |secret: &SecretString| self.attempt.knows_token(secret.expose_secret());
         self.facts_secrets = secrets
             .into_iter()
             .flatten()

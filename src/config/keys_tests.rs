@@ -125,7 +125,7 @@ fn what_the_peer_reads_is_read_alike() {
         "workers: 8.0\nfeatures: {pki: yes, jwt: on}\nmonitor_port: 0x1F90\ncert_deny_list: [a]\nbroker_port: 1\n",
     );
     assert_eq!((config.workers, config.monitor_port), (8, 8080));
-    assert!(config.cycle.features.pki && config.cycle.features.jwt);
+    assert!(config.attempt.features.pki && config.attempt.features.jwt);
 }
 
 #[test]

@@ -223,7 +223,7 @@ fn a_small_file_means_what_it_means_to_the_peer() {
         crate::config::pattern::DEFAULT_DENY_LIST
     );
     assert_eq!((config.listen, config.cluster.mode), (None, ClusterMode::Off));
-    assert_eq!(config.cycle.token.expose_secret(), "s3cret");
+    assert_eq!(config.attempt.token.expose_secret(), "s3cret");
     assert_eq!(
         (config.helper_runs.timeout, config.helper_protocol),
         (Duration::from_secs(10), HelperProtocol::Exec)
@@ -259,9 +259,9 @@ fn every_key_of_the_peer_is_taken() {
     assert_eq!(config.vault.jwt_verify_cert.as_deref(), Some("signer.pem"));
     assert_eq!(config.vault.jwt_signing_key.as_deref(), Some(Path::new("k")));
     assert_eq!(config.vault.server_jwt_validity, Duration::from_hours(14 * 24));
-    assert!(config.cycle.features.jwt && config.cycle.features.ed25519, "ed25519 turns jwt on");
+    assert!(config.attempt.features.jwt && config.attempt.features.ed25519, "ed25519 turns jwt on");
     assert_eq!(
-        (config.cycle.upgrades_repository.as_str(), config.cycle.upgrades_optional),
+        (config.attempt.upgrades_repository.as_str(), config.attempt.upgrades_optional),
         ("http://r", true)
     );
     assert_eq!(config.cluster.mode, ClusterMode::Election);

@@ -15,7 +15,7 @@ use super::networks::NetworkConfig;
 use super::sections::{Brokers, ClaimsConnection, ClusterMode};
 use crate::config::settings::Config;
 
-const MIN_PUT_BACK_WITHIN: Duration = Duration::from_secs(10);
+const MIN_ROLLBACK_WITHIN: Duration = Duration::from_secs(10);
 
 /// Each collective needs a connection.
 const MAX_COLLECTIVES: usize = 16;
@@ -52,13 +52,13 @@ impl Config {
     }
 
     pub(super) fn complete_rollout(&mut self, faults: &mut Faults) {
-        self.check_staging_and_renewal(faults);
+        self.check_canary_and_renewal(faults);
 
         let collective = self.default_collective();
         let Some(fleet) = &mut self.fleet else {
             self.refuse_keys_that_need_fleet(faults);
             // A file with neither section, such as that of a Choria Provisioner, has not asked for pauses.
-            self.staging.only_warns = !faults.is_set("staging");
+            self.canary.only_warns = !faults.is_set("staging");
             return;
         };
 
@@ -66,11 +66,11 @@ impl Config {
             self.duplicates = DuplicatePolicy::Wait;
         }
         if !faults.is_set("renewal.put_back") {
-            self.renewal.put_back = true;
+            self.renewal.rollback = true;
         }
 
         // The provisioners of a cluster must agree on limits, pauses and expiry dates, so they share them.
-        self.staging.shared |= self.cluster.mode != ClusterMode::Off;
+        self.canary.shared |= self.cluster.mode != ClusterMode::Off;
         if fleet.collectives.is_empty() {
             fleet.collectives.push(collective.to_owned());
         }
@@ -81,19 +81,19 @@ impl Config {
         self.check_networks(faults);
     }
 
-    fn check_staging_and_renewal(&self, faults: &mut Faults) {
+    fn check_canary_and_renewal(&self, faults: &mut Faults) {
         // Both limit how many restarted servers may not have been seen yet: `canary` at first, and
         // `max_unconfirmed` at most.
-        if self.staging.canary > self.staging.max_unconfirmed && faults.is_set("staging.canary") {
+        if self.canary.initial_limit > self.canary.max_unconfirmed && faults.is_set("staging.canary") {
             let help = "lower staging.canary, or raise staging.max_unconfirmed";
             faults.error("staging.canary", "it is greater than staging.max_unconfirmed", help);
         }
-        if self.renewal.enabled && !self.cycle.features.jwt {
+        if self.renewal.enabled && !self.attempt.features.jwt {
             let what = "renewal requires features.jwt, because a server with an expired provisioning.jwt would not \
                 come back after reprovisioning";
             faults.error("renewal.enabled", what, "set features.jwt and jwt_verify_cert");
         }
-        if self.renewal.enabled && !self.staging.enabled {
+        if self.renewal.enabled && !self.canary.enabled {
             let what = "renewal requires the canary rollout (`staging`), which detects servers that don't come back \
                 after reprovisioning";
             faults.error("renewal.enabled", what, "remove staging.enabled");
@@ -112,7 +112,7 @@ impl Config {
             let what = "with a limit of 0, renewal would always be stopped";
             faults.error("renewal.max_failures", what, "use 1 to stop after the first failure");
         }
-        if self.renewal.put_back_within.is_some_and(|limit| limit < MIN_PUT_BACK_WITHIN) {
+        if self.renewal.rollback_within.is_some_and(|limit| limit < MIN_ROLLBACK_WITHIN) {
             let what = "with a deadline of less than 10s, most renewals would be rolled back even if nothing is wrong";
             faults.error("renewal.put_back_within", what, "use a longer time, such as 90s, or `never`");
         }

@@ -75,7 +75,7 @@ impl Config {
     /// Hides this instance's secrets in what helpers and providers print. A helper's input has the provisioning
     /// token, and both can usually read the configuration file.
     fn complete_masks(&mut self) {
-        let secrets = [&self.cycle.token, &self.cycle.previous_token, &self.broker_provisioning_password]
+        let secrets = [&self.attempt.token, &self.attempt.previous_token, &self.broker_provisioning_password]
             .into_iter()
             .chain(&self.broker.password)
             .chain(&self.control.password)
@@ -149,7 +149,7 @@ impl Config {
     }
 
     fn complete_features(&mut self, faults: &mut Faults) {
-        let features = &mut self.cycle.features;
+        let features = &mut self.attempt.features;
         if features.pki && features.ed25519 {
             let help = "disable one of them: pki is for x509 networks, ed25519 for issuer networks";
             faults.error("features.pki", "it cannot be enabled together with features.ed25519", help);
@@ -168,8 +168,8 @@ impl Config {
                 "set jwt_signing_key to the key that signs server JWTs",
             );
         }
-        if features.upgrades && self.cycle.upgrades_repository.is_empty() {
-            let what = if self.cycle.upgrades_optional {
+        if features.upgrades && self.attempt.upgrades_repository.is_empty() {
+            let what = if self.attempt.upgrades_optional {
                 "it has no effect without upgrades_repository"
             } else {
                 "without upgrades_repository, provisioning fails for every server that the helper wants to upgrade"

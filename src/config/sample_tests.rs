@@ -34,7 +34,7 @@ fn an_x509_site() {
         config.cert_deny_list.iter().map(|pattern| pattern.0.as_str()).collect::<Vec<_>>()[1..],
         [r"\.mcollective$", "^admin"]
     );
-    assert!(config.cycle.features.pki && config.cycle.features.jwt && !config.cycle.features.ed25519);
+    assert!(config.attempt.features.pki && config.attempt.features.jwt && !config.attempt.features.ed25519);
     let Servers::Srv { domain, .. } = config.broker.servers else { panic!() };
     assert_eq!(domain, "north.example.net");
     assert_eq!((config.broker.ttl, config.broker.connect_timeout), (90, Duration::from_secs(5)));
@@ -48,7 +48,7 @@ fn an_issuer_site() {
     assert_eq!(config.roster.interval, Duration::from_mins(2));
     assert_eq!(config.helper.program, "/opt/provisioner/helper");
     assert_eq!(config.helper.arguments, ["--zone", "eu"]);
-    assert_eq!(config.cycle.token.expose_secret(), "12345");
+    assert_eq!(config.attempt.token.expose_secret(), "12345");
     assert_eq!(
         config.broker.password.as_ref().map(secrecy::ExposeSecret::expose_secret),
         Some("s3cret: with # signs")

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use quartermaster_actors::admission::AdmissionSettings;
 use quartermaster_actors::helper::HelperSettings;
-use quartermaster_actors::host::CycleSettings;
+use quartermaster_actors::host::AttemptSettings;
 use quartermaster_actors::scheduler::RosterSettings;
-use quartermaster_actors::servers::{DuplicatePolicy, RenewalSettings, StagingSettings};
+use quartermaster_actors::servers::{CanarySettings, DuplicatePolicy, RenewalSettings};
 use quartermaster_actors::vault::{Security, VaultSettings};
 use quartermaster_common::config::SettingType as _;
 use quartermaster_common::section;
@@ -45,7 +45,7 @@ section! {
         /// How many servers are provisioned at once, and when.
         roster as "": RosterSettings = RosterSettings::default();
         /// What is done for each server.
-        cycle as "": CycleSettings = CycleSettings::default();
+        attempt as "": AttemptSettings = AttemptSettings::default();
         /// The component name in the lifecycle startup events with which servers in provisioning mode announce
         /// themselves. It must be a single NATS subject token, without dots or wildcards.
         lifecycle_component: String = "provision_mode_server".to_owned();
@@ -60,7 +60,7 @@ section! {
 
         /// (+) The canary rollout. After each change, only a few servers are provisioned at first, and provisioning
         /// pauses if they don't come into service. See docs/staging.md.
-        staging: StagingSettings = StagingSettings::default();
+        canary as "staging": CanarySettings = CanarySettings::default();
         /// (+) File that lists the admins and readers who may send commands over the fleet connection. The path is
         /// relative to this file. `quartermaster site` writes the list, and changes take effect without a restart.
         operators: Option<PathBuf> = None, example "operators.json";

@@ -37,7 +37,7 @@ impl Config {
 
     /// Why this key has no effect; `None` if it has one.
     fn why_unused(&self, key: &str) -> Option<&'static str> {
-        let features = self.cycle.features;
+        let features = self.attempt.features;
         let mut parts = key.split(['.', '[']);
         let (is_used, why) = match (parts.next()?, parts.next()) {
             ("jwt_verify_cert", _) => (features.jwt, "`features.jwt` is off"),
@@ -48,7 +48,7 @@ impl Config {
             ("upgrades_repository", _) => (features.upgrades, "`features.upgrades` is off"),
             ("cluster", Some("bucket" | "connection")) => {
                 // With `staging.shared`, records are kept in JetStream even without a cluster.
-                (self.cluster.mode != ClusterMode::Off || self.staging.shared, "there is no cluster")
+                (self.cluster.mode != ClusterMode::Off || self.canary.shared, "there is no cluster")
             }
             ("web" | "listen_tls", Some(_)) => (self.listen.is_some(), "the web listener is disabled"),
             ("providers", Some(name)) => {

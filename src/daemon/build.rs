@@ -13,14 +13,14 @@ use quartermaster_actors::broker::{BrokerLink, EventSubscription, LinkHandle, Si
 use quartermaster_actors::control::{ControlHandle, LeadingUntil, RunState};
 use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, EventArrived, SeenPort};
 use quartermaster_actors::helper::{HelperHandle, HelperParts, HelperRunner};
-use quartermaster_actors::host::{CycleContext, ReplyCheck};
+use quartermaster_actors::host::{AttemptContext, ReplyCheck};
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle, RestoredState, StateDirError};
 use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, Recorder};
 use quartermaster_actors::model::{LinkEvent, PausedBy};
 use quartermaster_actors::preflight::BindingLookup;
 use quartermaster_actors::rules::Rules;
-use quartermaster_actors::scheduler::{FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot};
-use quartermaster_actors::servers::{FleetLogin, Rollout, RolloutSettings, RunningServers};
+use quartermaster_actors::scheduler::{FleetSettings, FleetSnapshot, Scheduler, SchedulerHandle};
+use quartermaster_actors::servers::{FleetConnection, Rollout, RolloutSettings, RunningServers};
 use quartermaster_actors::vault::{PkiWatch, VaultEnvironment, VaultHandle, VaultKeeper};
 use quartermaster_common::child::Orphans;
 use quartermaster_common::clock::unix_ms;
@@ -33,8 +33,8 @@ use tokio::sync::watch;
 use super::cluster::{self, ClusterActors};
 use super::fleet_networks::{self, NetworkLinks};
 use super::network::NetworkAccess;
+use super::preflight::{BrokerAccess, SiteDecider, preflight_checker, site_programs};
 use super::providers::ProviderFactory;
-use super::rehearsal::{BrokerAccess, SiteDecider, rehearser, site_programs};
 use super::revision::RevisionDigest;
 use super::service::ControlService;
 use super::steps::{site, step_providers};
@@ -54,7 +54,7 @@ const MAX_ASKS: usize = 1024;
 pub(super) struct AppParts {
     pub recorder: Recorder,
     pub control: ControlHandle,
-    pub fleet: FleetHandle,
+    pub fleet: SchedulerHandle,
     pub journal: JournalHandle,
     pub rollout: Arc<Rollout>,
     pub link: LinkHandle,
@@ -83,7 +83,7 @@ pub struct ActorSlots {
     pub vault: Slot<VaultKeeper>,
     pub link: Slot<BrokerLink>,
     pub helper: Slot<HelperRunner>,
-    pub fleet: Slot<FleetKeeper>,
+    pub fleet: Slot<Scheduler>,
     pub discovery: Slot<Discoverer>,
 }
 
@@ -135,8 +135,8 @@ pub(super) fn build(
     let ProviderFactory { orphans, handles: providers, children: provider_runners, .. } = factory;
 
     let (publish, published) = watch::channel(FleetSnapshot::default());
-    let fleet_slot: Slot<FleetKeeper> = Slot::new("fleet", MAX_ASKS);
-    let fleet = FleetHandle::new(fleet_slot.clone(), published);
+    let fleet_slot: Slot<Scheduler> = Slot::new("fleet", MAX_ASKS);
+    let fleet = SchedulerHandle::new(fleet_slot.clone(), published);
 
     let mut service = ControlService::build(config, network, &link);
     let mut fleet_link_children = Vec::new();
@@ -180,42 +180,42 @@ pub(super) fn build(
     // What is known about provisioned servers, and which machine may have which name (`admissions`), can be
     // kept in a bucket for all instances.
     let store_link = fleet_links.first().unwrap_or(claims_link);
-    let shared = config.staging.shared.then(|| rollout::shared_store(config, store_link));
+    let shared = config.canary.shared.then(|| rollout::shared_store(config, store_link));
     let admissions = rollout::admissions(config, shared.as_ref(), &journal, &recorder);
 
-    let cycle = Arc::new(settings::cycle(config, site(config)?, link.reserved_names()));
+    let attempt = Arc::new(settings::attempt(config, site(config)?, link.reserved_names()));
     let bindings = admissions.clone().map(|all| -> BindingLookup { Box::new(move |name| all.binding(name)) });
     let programs = site_programs(config, &helper, &providers);
     // It predicts from stored facts what a running server would get if it were provisioned again.
-    let rehearser = rehearser(
+    let preflight_checker = preflight_checker(
         config,
         BrokerAccess { network, link: Some(link.clone()) },
-        Arc::clone(&cycle),
+        Arc::clone(&attempt),
         SiteDecider { rules: rules.clone(), programs },
         bindings,
         vault.clone(),
         config.state_dir.as_deref(),
     );
 
-    let rehearser = Arc::new(rehearser);
+    let preflight_checker = Arc::new(preflight_checker);
 
     let running_servers = |links: &[LinkHandle]| -> Arc<dyn RunningServers> {
-        Arc::new(FleetLogin {
+        Arc::new(FleetConnection {
             links: links.to_vec(),
             provisioning: link.clone(),
             vault: vault.clone(),
-            token: config.cycle.token.clone(),
+            token: config.attempt.token.clone(),
         })
     };
     let rollout_settings = RolloutSettings {
-        staging: config.staging,
+        canary: config.canary,
         renewal: config.renewal.clone(),
         identity: config.identity.clone(),
         duplicates: config.duplicates,
-        issues_credentials: config.cycle.features.ed25519 || config.cycle.features.pki,
+        issues_credentials: config.attempt.features.ed25519 || config.attempt.features.pki,
         // Without that bucket, each instance of a cluster only knows the servers that it has provisioned.
-        is_partial: config.cluster.mode != ClusterMode::Off && !config.staging.shared,
-        token_validity: config.cycle.features.ed25519.then_some(config.vault.server_jwt_validity),
+        is_partial: config.cluster.mode != ClusterMode::Off && !config.canary.shared,
+        token_validity: config.attempt.features.ed25519.then_some(config.vault.server_jwt_validity),
         instance: Arc::new(instance),
         admissions,
         shared,
@@ -232,14 +232,14 @@ pub(super) fn build(
         clock: Arc::new(quartermaster_common::clock::now),
         once_steps: config.steps.all().filter(|step| step.once).map(|step| step.name.clone()).collect(),
         authorization_checker: rollout::authorization_checker(config),
-        fact_reader: config.fleet.is_some().then(|| Arc::clone(&rehearser).fact_reader()),
-        rehearser: Some(rehearser),
+        fact_reader: config.fleet.is_some().then(|| Arc::clone(&preflight_checker).fact_reader()),
+        preflight_checker: Some(preflight_checker),
         earlier_digests: Box::new(move || digest.earlier()),
     };
     let rollout = rollout_settings.open();
 
-    let cycles = CycleContext {
-        settings: cycle,
+    let attempts = AttemptContext {
+        settings: attempt,
         link: Arc::new(link.clone()),
         helper: Arc::new(helper),
         vault: Arc::new(vault.clone()),
@@ -251,19 +251,18 @@ pub(super) fn build(
         recorder: recorder.clone(),
         wall_ms: unix_ms,
     };
-    let replies = Arc::clone(&cycles.settings.replies);
+    let replies = Arc::clone(&attempts.settings.replies);
 
     let fleet_settings = FleetSettings {
-        cycles,
+        attempts,
         threads: HOST_THREADS,
         host_ping_every: options.heartbeats.hosts_every,
         roster: settings::roster(config).restore(restored, &rollout, unix_ms()),
         publish: Arc::new(publish),
     };
-    let fleet_keeper =
-        ChildSpec::new(fleet_slot.clone(), RestartPolicy::standard().at_once(), move |notice| {
-            FleetKeeper::new(fleet_settings.clone(), notice)
-        });
+    let scheduler = ChildSpec::new(fleet_slot.clone(), RestartPolicy::standard().at_once(), move |notice| {
+        Scheduler::new(fleet_settings.clone(), notice)
+    });
 
     // Discovered servers go to the fleet or, if instances share the work, through the claims.
     let seen = cluster.seen_port(&fleet);
@@ -288,7 +287,7 @@ pub(super) fn build(
         Box::new(metrics_keeper),
         Box::new(vault_keeper),
         Box::new(link.child(RestartPolicy::standard())),
-        Box::new(fleet_keeper),
+        Box::new(scheduler),
         Box::new(discoverer),
         Box::new(helper_runner),
         Box::new(rollout.child()),

@@ -13,7 +13,7 @@ use quartermaster_actors::control::{ControlHandle, LeadingUntil};
 use quartermaster_actors::discovery::SeenPort;
 use quartermaster_actors::host::ClaimPort;
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::scheduler::FleetHandle;
+use quartermaster_actors::scheduler::SchedulerHandle;
 use quartermaster_common::supervise::{RestartPolicy, SupervisedChild};
 
 use crate::api::{ClusterView, claims_view, election_view};
@@ -46,7 +46,7 @@ pub(crate) fn claims(
     config: &Config,
     link: &LinkHandle,
     control: &ControlHandle,
-    fleet: &FleetHandle,
+    fleet: &SchedulerHandle,
     recorder: Recorder,
 ) -> Option<ClaimHandle> {
     if config.cluster.mode != ClusterMode::Shared {
@@ -104,7 +104,7 @@ impl ClusterActors {
 
     /// Where discovered hosts are reported: to the fleet or, if work is shared, to the claims, which pass on
     /// those to provision.
-    pub(crate) fn seen_port(&self, fleet: &FleetHandle) -> Arc<dyn SeenPort> {
+    pub(crate) fn seen_port(&self, fleet: &SchedulerHandle) -> Arc<dyn SeenPort> {
         match self.claims.clone() {
             Some(claims) => Arc::new(claims),
             None => Arc::new(fleet.clone()),

@@ -15,7 +15,7 @@ use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::NetworkName;
 use quartermaster_actors::vault::{PkiReview, VaultEnvironment, VaultError, VaultHandle, VaultSettings};
 use quartermaster_common::supervise::{
-    Overseer, OverseerHandle, OverseerSettings, RestartPolicy, Slot, SupervisedChild,
+    RestartPolicy, Slot, SupervisedChild, Supervisor, SupervisorHandle, SupervisorSettings,
 };
 use quartermaster_kit::time::rounded;
 
@@ -79,14 +79,14 @@ pub(crate) fn connect_check(config: &Config) -> Result<(ConnectReport, LoginFind
         let control = config.control.enabled.then(|| service::link(config, network, &link, &mut children));
         let fleet = rollout::fleet_links(config, network, Vec::new(), &mut children);
 
-        let overseer = Overseer::launch(OverseerSettings::default(), children, Arc::new(|_| ()));
+        let supervisor = Supervisor::launch(SupervisorSettings::default(), children, Arc::new(|_| ()));
         let report = log_in(config, &link, control.as_ref(), fleet.first()).await;
 
         tokio::time::sleep(REFUSED_WITHIN).await;
         let logins = service::logins(config, &link, &fleet, control.as_ref());
         let findings = logins.findings(quartermaster_common::clock::now().seconds());
 
-        overseer.stop(STOP_WITHIN).await;
+        supervisor.stop(STOP_WITHIN).await;
         let report = report?;
         try_signing(config, &vault).await?;
         Ok((report, findings))
@@ -108,13 +108,13 @@ pub(crate) fn network_checks(config: &Config) -> Vec<NetworkCheck> {
             .map(|network| network.connect(&access, Vec::new(), &mut children))
             .collect();
 
-        let overseer = Overseer::launch(OverseerSettings::default(), children, Arc::new(|_| ()));
+        let supervisor = Supervisor::launch(SupervisorSettings::default(), children, Arc::new(|_| ()));
         let check = async |network: &NetworkLinks| NetworkCheck {
             name: network.name.clone(),
             result: check_network(network).await,
         };
         let checks = join_all(networks.iter().map(check)).await;
-        overseer.stop(STOP_WITHIN).await;
+        supervisor.stop(STOP_WITHIN).await;
         checks
     })
 }
@@ -154,7 +154,7 @@ async fn try_signing(config: &Config, vault: &VaultHandle) -> Result<(), Connect
             .await
             .map_err(|error| failed("certificates.ca", "certificates.md", error))?;
     }
-    if config.cycle.features.ed25519 {
+    if config.attempt.features.ed25519 {
         vault.check_token_signer().await.map_err(|error| failed("jwt_signing_token", "renewal.md", error))?;
     }
     Ok(())
@@ -197,7 +197,7 @@ async fn log_in(
         (None, Some(control)) if config.cluster.connection == ClaimsConnection::Control => control,
         (None, _) => link,
     };
-    if config.staging.shared {
+    if config.canary.shared {
         rollout::shared_store(config, store_link).check().await.map_err(|what| ConnectError {
             key: "staging.shared",
             what: format!(
@@ -252,7 +252,7 @@ pub(crate) enum Route {
 #[derive(Debug)]
 pub(crate) struct ControlClient {
     link: LinkHandle,
-    overseer: OverseerHandle,
+    supervisor: SupervisorHandle,
 }
 
 impl ControlClient {
@@ -301,9 +301,10 @@ impl ControlClient {
         let parts = network.link_parts(Arc::new(vault), Arc::new(|_| ()));
         let link = LinkHandle::new(link_settings, parts);
         let child = link.child(RestartPolicy::standard());
-        let overseer = Overseer::launch(OverseerSettings::default(), vec![Box::new(child)], Arc::new(|_| ()));
+        let supervisor =
+            Supervisor::launch(SupervisorSettings::default(), vec![Box::new(child)], Arc::new(|_| ()));
 
-        let client = Self { link, overseer };
+        let client = Self { link, supervisor };
         match client.connected(timeout).await {
             Ok(()) => Ok(client),
             Err(why) => {
@@ -333,6 +334,6 @@ impl ControlClient {
     }
 
     pub(crate) async fn close(self) {
-        self.overseer.stop(STOP_AT_ONCE_WITHIN).await;
+        self.supervisor.stop(STOP_AT_ONCE_WITHIN).await;
     }
 }

@@ -9,21 +9,21 @@ use quartermaster_actors::metrics::MetricsHandle;
 use quartermaster_actors::rules::Rules;
 use quartermaster_common::child::Orphans;
 use quartermaster_common::exit::Exit;
-use quartermaster_common::supervise::{Overseer, OverseerHandle};
+use quartermaster_common::supervise::{Supervisor, SupervisorHandle};
 use quartermaster_common::telemetry::LogTarget;
 
 use super::build::{AppParts, build};
 use super::network::NetworkAccess;
 use super::shutdown::{Shutdown, ShutdownMode, SignalSource};
 use super::{AppError, RunOptions, STOP_AT_ONCE_WITHIN, STOP_WITHIN, service};
-use crate::api::Operator;
+use crate::api::ApiContext;
 use crate::config::settings::Config;
 
 pub struct Daemon {
     pub(super) parts: AppParts,
-    pub(super) overseer: OverseerHandle,
+    pub(super) supervisor: SupervisorHandle,
     log: LogTarget,
-    pub operator: Arc<Operator>,
+    pub api: Arc<ApiContext>,
 }
 
 impl Daemon {
@@ -37,18 +37,18 @@ impl Daemon {
     ) -> Result<Self, AppError> {
         let mut parts = build(config, options, rules, network, orphans)?;
         let recorder = parts.recorder.clone();
-        let overseer = Overseer::launch(
-            options.heartbeats.overseer,
+        let supervisor = Supervisor::launch(
+            options.heartbeats.supervisor,
             std::mem::take(&mut parts.children),
             Arc::new(move |ending| {
                 recorder.actor_ended(ending.child.name, ending.cause, &ending.decision);
             }),
         );
 
-        let operator = service::operator(config, &parts, &overseer);
+        let api = service::api(config, &parts, &supervisor);
         // Operators' requests over NATS need the finished instance, so they are only answered from here on.
-        parts.service.responder.open(Arc::clone(&operator));
-        Ok(Self { parts, overseer, log: config.logfile.clone(), operator })
+        parts.service.responder.open(Arc::clone(&api));
+        Ok(Self { parts, supervisor, log: config.logfile.clone(), api })
     }
 
     pub fn metrics(&self) -> MetricsHandle {
@@ -58,13 +58,13 @@ impl Daemon {
     /// Runs until a signal, a drain or a fatal error ends the instance, then stops everything. It calls
     /// `stop_listener` while the actors can still answer.
     pub async fn serve(self, signals: &mut impl SignalSource, stop_listener: impl FnOnce()) -> Exit {
-        let Self { parts, overseer, log, operator } = self;
-        let shutdown = Shutdown { parts: &parts, overseer: &overseer, operator: &operator, log: &log };
+        let Self { parts, supervisor, log, api } = self;
+        let shutdown = Shutdown { parts: &parts, supervisor: &supervisor, api: &api, log: &log };
         let exit = match shutdown.wait(signals).await {
             ShutdownMode::Orderly(exit) => exit,
             ShutdownMode::Immediate => {
                 parts.cluster.leave(STOP_AT_ONCE_WITHIN).await;
-                let stopped = overseer.stop(STOP_AT_ONCE_WITHIN);
+                let stopped = supervisor.stop(STOP_AT_ONCE_WITHIN);
                 drop(tokio::time::timeout(STOP_WITHIN, stopped).await);
                 // The actor that runs a child program kills its processes only after it has reported its end,
                 // and we may exit before that.
@@ -81,10 +81,10 @@ impl Daemon {
         for service in parts.service.handle.iter().chain(&parts.service.for_operators) {
             service.settled(STOP_WITHIN).await;
         }
-        operator.audit.settled(STOP_WITHIN).await;
+        api.audit.settled(STOP_WITHIN).await;
 
         stop_listener();
-        if let Some(abandoned) = overseer.stop(STOP_WITHIN).await
+        if let Some(abandoned) = supervisor.stop(STOP_WITHIN).await
             && !abandoned.is_empty()
         {
             tracing::warn!(?abandoned, "some internal components did not stop in time");

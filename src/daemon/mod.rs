@@ -1,6 +1,6 @@
 //! The daemon behind `quartermaster run`: creates, connects, starts and stops all actors of an instance.
 //!
-//! `build` connects the actors, `daemon` runs them under the top-level supervisor (`Overseer`), and `shutdown`
+//! `build` connects the actors, `daemon` runs them under the top-level supervisor (`Supervisor`), and `shutdown`
 //! decides when the instance stops. A watchdog thread ends the process if that supervisor hangs.
 //!
 //! The web listener is bound before any actor starts, so that a wrong address fails the start before anything
@@ -15,8 +15,8 @@ mod instance;
 pub(crate) mod network;
 pub(crate) mod operators;
 mod peer_releases;
+pub(crate) mod preflight;
 pub(crate) mod providers;
-pub(crate) mod rehearsal;
 pub(crate) mod responder;
 mod revision;
 mod rollout;
@@ -33,13 +33,13 @@ use std::time::Duration;
 use actix_rt::Arbiter;
 use quartermaster_actors::broker::{AgentDeadlines, LinkHandle, LinkSettings, Servers};
 use quartermaster_actors::rules::Rules;
-use quartermaster_actors::scheduler::{FleetHandle, HOST_PING_EVERY};
+use quartermaster_actors::scheduler::{HOST_PING_EVERY, SchedulerHandle};
 use quartermaster_common::child::Orphans;
 use quartermaster_common::exit::Exit;
 use quartermaster_common::notify;
 use quartermaster_common::notify::StatusReporter;
 use quartermaster_common::signals::Signals;
-use quartermaster_common::supervise::{OverseerHandle, OverseerSettings, Watchdog};
+use quartermaster_common::supervise::{SupervisorHandle, SupervisorSettings, Watchdog};
 use quartermaster_common::telemetry::LogTarget;
 use quartermaster_proto::choria::event::{Event, EventFormat, EventKind};
 use quartermaster_proto::choria::{Generation, event, subject};
@@ -100,7 +100,7 @@ pub enum AppError {
 pub(crate) fn run(config: &Config, options: &RunOptions, rules: Option<Rules>) -> Exit {
     let unsupported = unsupported_peers(config);
     for problem in &unsupported {
-        fatal(&config.logfile, &format!("could not start: {}: {}", problem.text, problem.remedy));
+        fatal(&config.logfile, &format!("could not start: {}: {}", problem.text, problem.fix));
     }
     if !unsupported.is_empty() {
         return Exit::Config;
@@ -146,11 +146,11 @@ impl App {
             Orphans::unadopted()
         });
         let daemon = Daemon::start(config, options, rules, &NetworkAccess::real(), orphans)?;
-        let Daemon { parts, overseer, operator, .. } = &daemon;
+        let Daemon { parts, supervisor, api, .. } = &daemon;
 
-        let watchdog = start_watchdog(overseer, &options.heartbeats, config.logfile.clone())?;
+        let watchdog = start_watchdog(supervisor, &options.heartbeats, config.logfile.clone())?;
         let web = match bound {
-            Some(bound) => Some(web::serve(bound, config, daemon.metrics(), operator)?),
+            Some(bound) => Some(web::serve(bound, config, daemon.metrics(), api)?),
             None => None,
         };
 
@@ -166,8 +166,8 @@ impl App {
         );
 
         notify::ready();
-        let status = operator.clone();
-        let reporter = StatusReporter::start(overseer.heartbeat(), move || status.status().to_line())
+        let status = api.clone();
+        let reporter = StatusReporter::start(supervisor.heartbeat(), move || status.status().to_line())
             .map_err(AppError::Watchdog)?;
 
         Ok(Self { daemon, web, signals, _watchdog: watchdog, _reporter: reporter, _pid_file: pid_file })
@@ -186,17 +186,17 @@ impl App {
 
     /// Stops every actor now, without waiting for the servers that are being provisioned.
     pub async fn stop(self) {
-        self.daemon.overseer.stop(STOP_WITHIN).await;
+        self.daemon.supervisor.stop(STOP_WITHIN).await;
     }
 
     /// The fleet, for tests.
-    pub const fn fleet(&self) -> &FleetHandle {
+    pub const fn fleet(&self) -> &SchedulerHandle {
         &self.daemon.parts.fleet
     }
 
     /// The supervisor of the actors, for tests.
-    pub const fn overseer(&self) -> &OverseerHandle {
-        &self.daemon.overseer
+    pub const fn supervisor(&self) -> &SupervisorHandle {
+        &self.daemon.supervisor
     }
 
     /// The actors' slots, for tests.
@@ -207,14 +207,14 @@ impl App {
 
 /// Starts the thread that ends the process if the supervisor makes no progress.
 fn start_watchdog(
-    overseer: &OverseerHandle,
+    supervisor: &SupervisorHandle,
     heartbeats: &HeartbeatSettings,
     log: LogTarget,
 ) -> Result<Watchdog, AppError> {
     Watchdog::start(
-        overseer.heartbeat(),
-        heartbeats.overseer_every,
-        heartbeats.overseer_patience,
+        supervisor.heartbeat(),
+        heartbeats.supervisor_every,
+        heartbeats.supervisor_patience,
         move |why| {
             fatal(&log, &format!("{why}; exiting"));
             std::process::exit(i32::from(Exit::Failure.code()));
@@ -283,22 +283,22 @@ pub struct RunOptions {
 /// hang sooner.
 #[derive(Debug, Clone, Copy)]
 pub struct HeartbeatSettings {
-    pub overseer: OverseerSettings,
+    pub supervisor: SupervisorSettings,
     /// Time between checks of the actors that each provision one server.
     pub hosts_every: Duration,
     /// Time between the watchdog's checks of the supervisor.
-    pub overseer_every: Duration,
+    pub supervisor_every: Duration,
     /// Consecutive checks without progress of the supervisor before the process ends.
-    pub overseer_patience: u32,
+    pub supervisor_patience: u32,
 }
 
 impl Default for HeartbeatSettings {
     fn default() -> Self {
         Self {
-            overseer: OverseerSettings::default(),
+            supervisor: SupervisorSettings::default(),
             hosts_every: HOST_PING_EVERY,
-            overseer_every: Duration::from_secs(10),
-            overseer_patience: 6,
+            supervisor_every: Duration::from_secs(10),
+            supervisor_patience: 6,
         }
     }
 }

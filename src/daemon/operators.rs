@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::responder::{ControlResponder, ErrorBody};
-use crate::api::{RequestFields, find_verb};
+use crate::api::{RequestFields, find_operation};
 use crate::config::settings::Config;
 
 /// The first word of the subjects of requests.
@@ -59,8 +59,8 @@ fn now_ms() -> i64 {
 }
 
 /// Binds a request to its subject, so that it can't be sent again as another command or to other instances.
-fn request_context(verb: &str, instance: Option<&str>) -> String {
-    format!("request {verb} {}", instance.unwrap_or("*"))
+fn request_context(operation: &str, instance: Option<&str>) -> String {
+    format!("request {operation} {}", instance.unwrap_or("*"))
 }
 
 /// Binds a reply to its request, and says whether it is an error.
@@ -93,13 +93,13 @@ impl OperatorKey {
     pub(crate) fn seal_request(
         &self,
         id: &str,
-        verb: &str,
+        operation: &str,
         instance: Option<&str>,
         fields: RequestFields,
     ) -> Option<Vec<u8>> {
         let request = SealedRequest { id: id.to_owned(), time: now_ms(), fields };
         let json = serde_json::to_string(&request).ok()?;
-        self.0.close(&request_context(verb, instance), &json)
+        self.0.close(&request_context(operation, instance), &json)
     }
 
     /// Returns the body of a reply, and whether it is an error. `None` unless an instance sent it for this
@@ -222,7 +222,7 @@ impl OperatorGate {
         }
 
         // The previous process may have carried out a command from before the start.
-        let is_command = find_verb(request.endpoint)?.kind == EndpointKind::Command;
+        let is_command = find_operation(request.endpoint)?.kind == EndpointKind::Command;
         let is_stale = now_ms().abs_diff(time) > MAX_AGE || (is_command && time < self.started);
 
         let reply = if is_stale {
@@ -231,13 +231,13 @@ impl OperatorGate {
                  the instance",
             )
         } else if is_command && operator.role == OperatorRole::Reader {
-            let verb = request.endpoint;
+            let operation = request.endpoint;
             tracing::warn!(
                 component = "control",
-                "Refused the command `{verb}` from {name}, who has read-only access"
+                "Refused the command `{operation}` from {name}, who has read-only access"
             );
-            self.responder.note_refusal(verb, &fields, &name).await;
-            self.refusal(&format!("{name} has read-only access: ask an admin to run `{verb}`"))
+            self.responder.note_refusal(operation, &fields, &name).await;
+            self.refusal(&format!("{name} has read-only access: ask an admin to run `{operation}`"))
         } else {
             // The audit log gets the authenticated name, whatever the request says.
             if is_command {

@@ -31,7 +31,7 @@ struct PingReply {
 
 /// A problem for each other instance of this deployment that runs an unsupported release.
 pub(crate) fn unsupported_peers(config: &Config) -> Vec<Finding> {
-    let shares_state = config.cluster.mode != ClusterMode::Off || config.staging.shared;
+    let shares_state = config.cluster.mode != ClusterMode::Off || config.canary.shared;
     if !shares_state || !config.control.enabled {
         return Vec::new();
     }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::{
-    OperateError, Operator, RequestFields, TypeSchema, VERBS, Verb, Via, find_verb, read_fields,
+    ApiContext, ApiError, OPERATIONS, Operation, RequestFields, TypeSchema, Via, find_operation, read_fields,
 };
 
 /// The name of the NATS service.
@@ -42,8 +42,8 @@ pub(crate) struct ErrorBody {
     pub at: Option<String>,
 }
 
-impl From<&OperateError> for ErrorBody {
-    fn from(error: &OperateError) -> Self {
+impl From<&ApiError> for ErrorBody {
+    fn from(error: &ApiError) -> Self {
         Self {
             code: error.code().to_owned(),
             status: error.status(),
@@ -56,44 +56,44 @@ impl From<&OperateError> for ErrorBody {
 /// The endpoints with their metadata: schemas and the subject that only reaches this instance.
 pub(crate) fn endpoints(prefix: &str, instance: &str) -> Vec<Endpoint> {
     let error_schema = TypeSchema::of::<ErrorReply>().published().to_string();
-    let endpoint = |verb: &Verb| {
-        let kind = match verb.kind {
+    let endpoint = |operation: &Operation| {
+        let kind = match operation.kind {
             EndpointKind::Command => "command",
             EndpointKind::Query => "query",
         };
         let metadata = [
-            ("description", verb.about.to_owned()),
+            ("description", operation.about.to_owned()),
             ("format", "application/json".to_owned()),
             ("kind", kind.to_owned()),
-            ("instance_subject", format!("{prefix}.{}.{instance}", verb.name)),
-            ("request_schema", verb.request.published().to_string()),
-            ("response_schema", verb.response.published().to_string()),
+            ("instance_subject", format!("{prefix}.{}.{instance}", operation.name)),
+            ("request_schema", operation.request.published().to_string()),
+            ("response_schema", operation.response.published().to_string()),
             ("error_schema", error_schema.clone()),
         ];
         let metadata = metadata.map(|(key, value)| (key.to_owned(), value));
-        Endpoint { name: verb.name, kind: verb.kind, metadata: BTreeMap::from(metadata) }
+        Endpoint { name: operation.name, kind: operation.kind, metadata: BTreeMap::from(metadata) }
     };
 
-    VERBS.iter().filter(|verb| verb.is_endpoint).map(endpoint).collect()
+    OPERATIONS.iter().filter(|operation| operation.is_endpoint).map(endpoint).collect()
 }
 
-/// Handles requests for one instance. It is created before the [`Operator`], through which verbs reach the
+/// Handles requests for one instance. It is created before the [`ApiContext`], through which verbs reach the
 /// running actors; until it has that, it replies that the instance is busy.
 #[derive(Clone)]
 pub(crate) struct ControlResponder {
     instance: Arc<str>,
-    operator: Arc<OnceLock<Arc<Operator>>>,
+    api: Arc<OnceLock<Arc<ApiContext>>>,
 }
 
 impl ControlResponder {
     pub(crate) fn new(instance: &str) -> Self {
-        Self { instance: instance.into(), operator: Arc::new(OnceLock::new()) }
+        Self { instance: instance.into(), api: Arc::new(OnceLock::new()) }
     }
 
     /// Starts to answer requests.
-    pub(crate) fn open(&self, operator: Arc<Operator>) {
+    pub(crate) fn open(&self, api: Arc<ApiContext>) {
         // Fails if it is already set, which can only be to the same instance's operator.
-        let _ = self.operator.set(operator);
+        let _ = self.api.set(api);
     }
 
     /// The request handler for the service.
@@ -106,14 +106,14 @@ impl ControlResponder {
     }
 
     /// Audits a command of this reader.
-    pub(super) async fn note_refusal(&self, verb: &'static str, fields: &RequestFields, reader: &str) {
-        if let Some(operator) = self.operator.get() {
-            operator.note_refusal(verb, fields, reader, Via::Message).await;
+    pub(super) async fn note_refusal(&self, operation: &'static str, fields: &RequestFields, reader: &str) {
+        if let Some(api) = self.api.get() {
+            api.note_refusal(operation, fields, reader, Via::Message).await;
         }
     }
 
     pub(super) async fn respond(&self, request: EndpointRequest) -> EndpointReply {
-        match self.run_verb(&request).await {
+        match self.run_operation(&request).await {
             Ok(body) if body.len() > request.most => self.failed(ErrorBody {
                 code: "too_large".to_owned(),
                 status: 413,
@@ -129,18 +129,18 @@ impl ControlResponder {
         }
     }
 
-    async fn run_verb(&self, request: &EndpointRequest) -> Result<Bytes, OperateError> {
-        let operator = self.operator.get().ok_or(OperateError::Busy)?;
+    async fn run_operation(&self, request: &EndpointRequest) -> Result<Bytes, ApiError> {
+        let api = self.api.get().ok_or(ApiError::Busy)?;
         let fields = read_fields(&request.payload)?;
-        let verb = find_verb(request.endpoint).ok_or(OperateError::Busy)?;
+        let operation = find_operation(request.endpoint).ok_or(ApiError::Busy)?;
 
         let via = if request.is_for_all { Via::Broadcast } else { Via::Message };
-        verb.run(operator, fields, via).await
+        operation.run(api, fields, via).await
     }
 
     /// The reply if too many requests are in progress.
     pub(crate) fn busy(&self) -> EndpointReply {
-        self.failed((&OperateError::Busy).into())
+        self.failed((&ApiError::Busy).into())
     }
 
     pub(super) fn failed(&self, error: ErrorBody) -> EndpointReply {

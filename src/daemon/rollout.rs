@@ -134,10 +134,10 @@ pub(super) fn shared_store(config: &Config, link: &LinkHandle) -> SharedStore {
         governor: GovernorSpec {
             name: "quartermaster".to_owned(),
             collective: collective.map_or(config.default_collective(), String::as_str).to_owned(),
-            slots: config.staging.max_unconfirmed,
+            slots: config.canary.max_unconfirmed,
             // A running server may need `confirm_within` to return to provisioning mode, and again to
             // restart.
-            max_age: 3 * config.staging.confirm_within,
+            max_age: 3 * config.canary.confirm_within,
             replicas,
         },
         bucket: BucketSpec {

@@ -1,4 +1,4 @@
-//! Creates the [`Operator`], which carries out operators' requests, and the control service, which receives
+//! Creates the [`ApiContext`], which carries out operators' requests, and the control service, which receives
 //! them over NATS.
 //!
 //! The service uses the daemon's connection, or its own if `control` has a login for another account or
@@ -14,7 +14,7 @@ use quartermaster_actors::service::{OPEN_TO_ALL, ServiceHandle, ServiceSettings}
 use quartermaster_actors::vault::VaultEnvironment;
 use quartermaster_common::clock::rfc3339;
 use quartermaster_common::config::Choice as _;
-use quartermaster_common::supervise::{OverseerHandle, RestartPolicy, SupervisedChild};
+use quartermaster_common::supervise::{RestartPolicy, SupervisedChild, SupervisorHandle};
 use quartermaster_proto::choria::event::EventKind;
 use quartermaster_proto::choria::subject;
 
@@ -23,7 +23,7 @@ use super::network::NetworkAccess;
 use super::operators::{OperatorGate, REQUESTS};
 use super::settings;
 use crate::api::{
-    Audit, AuditPublisher, BrokerConnections, ClusterView, FilesInUse, Finding, Operator, Peers,
+    ApiContext, Audit, AuditPublisher, BrokerConnections, ClusterView, FilesInUse, HealthProblem, Peers,
 };
 use crate::config::ClusterMode;
 use crate::config::settings::Config;
@@ -156,11 +156,11 @@ pub(super) fn logins(
 }
 
 /// Creates the operator's interface. Changes are recorded in `state_dir` and published on the audit subject.
-pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHandle) -> Arc<Operator> {
+pub(super) fn api(config: &Config, parts: &AppParts, supervisor: &SupervisorHandle) -> Arc<ApiContext> {
     let link = parts.link.clone();
     let discovery = parts.slots.discovery.clone();
 
-    Arc::new(Operator {
+    Arc::new(ApiContext {
         instance: config.identity.clone(),
         site: config.site.clone(),
         cluster_mode: config.cluster.mode.word(),
@@ -173,7 +173,7 @@ pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHan
         link: Arc::new(move || link.snapshot()),
         cluster: cluster_source(config, parts),
         peers: peers(config, &parts.service.link),
-        overseer: overseer.clone(),
+        supervisor: supervisor.clone(),
         warnings: warning_source(config, parts),
         advice: advice_source(parts.service.handle.clone()),
         audit: Audit::new(config.state_dir.as_deref(), audit_publisher(config, &parts.service.link)),
@@ -197,10 +197,10 @@ fn cluster_source(config: &Config, parts: &AppParts) -> StatusSource<ClusterView
     let instance = config.identity.clone();
 
     Arc::new(move || {
-        let of_logins = logins.findings(quartermaster_common::clock::now().seconds());
-        let findings = of_logins.into_iter().map(|(_, finding)| finding).chain(files.findings(&instance));
-        let of_networks = rollout.network_health_problems().into_iter().map(Finding::of_network);
-        ClusterView { findings: findings.chain(of_networks).collect(), ..cluster.view() }
+        let of_logins = logins.problems(quartermaster_common::clock::now().seconds());
+        let problems = of_logins.into_iter().map(|(_, problem)| problem).chain(files.problems(&instance));
+        let of_networks = rollout.network_health_problems().into_iter().map(HealthProblem::of_network);
+        ClusterView { problems: problems.chain(of_networks).collect(), ..cluster.view() }
     })
 }
 

@@ -16,7 +16,7 @@ use quartermaster_actors::broker::{
     ConnectHints, Hint, Inbox, LinkSettings, ReservedNames, ServerAddress, Servers,
 };
 use quartermaster_actors::helper::{HelperSettings, HelperWords, allowed_environment};
-use quartermaster_actors::host::{CycleSettings, ReplyCheck, SiteSteps};
+use quartermaster_actors::host::{AttemptSettings, ReplyCheck, SiteSteps};
 use quartermaster_actors::rules::{Rules, RulesSite};
 use quartermaster_actors::scheduler::RosterSettings;
 use quartermaster_actors::vault::{
@@ -45,22 +45,22 @@ const ISSUED_TOKENS: &str = "issued-tokens.jsonl";
 
 /// The settings of the roster.
 pub(crate) fn roster(config: &Config) -> RosterSettings {
-    RosterSettings { confirm_within: config.staging.confirm_within, ..config.roster }
+    RosterSettings { confirm_within: config.canary.confirm_within, ..config.roster }
 }
 
 /// The settings shared by all cycles.
-pub(crate) fn cycle(config: &Config, steps: SiteSteps, reserved_names: ReservedNames) -> CycleSettings {
+pub(crate) fn attempt(config: &Config, steps: SiteSteps, reserved_names: ReservedNames) -> AttemptSettings {
     let deny = config.cert_deny_list.iter().map(|pattern| pattern.0.clone()).collect();
-    CycleSettings {
+    AttemptSettings {
         csr: CsrPolicy { deny, names: config.csr_names.clone() },
         reserved_names,
         steps,
         replies: Arc::new(
             ReplyCheck::new(network(config), config.strict)
                 .with_renewal(config.renewal.enabled)
-                .with_canary(config.staging.enabled),
+                .with_canary(config.canary.enabled),
         ),
-        ..config.cycle.clone()
+        ..config.attempt.clone()
     }
 }
 
@@ -156,7 +156,7 @@ fn broker_options(config: &Config) -> Vec<(&'static str, String)> {
 
 /// The largest possible number of cycles at the same time. Urgent servers may use `in_flight` a second time,
 /// and cycles whose server has not answered yet have a limit of their own, `silent`.
-pub(crate) const fn max_cycles(config: &Config) -> usize {
+pub(crate) const fn max_attempts(config: &Config) -> usize {
     config.roster.in_flight.saturating_mul(2).saturating_add(config.roster.silent)
 }
 
@@ -176,7 +176,7 @@ pub(crate) fn helper(config: &Config) -> HelperSettings {
         program,
         arguments: config.helper.arguments.clone(),
         slots: workers(config),
-        queue: max_cycles(config),
+        queue: max_attempts(config),
         environment: allowed_environment(std::env::vars_os(), &config.helper_runs.env),
         ..config.helper_runs.clone()
     }
@@ -213,7 +213,7 @@ pub(crate) fn helper_provider(config: &Config) -> ProviderSettings {
     // `at_once` starts as many processes as that many calls need. It would override `instances`, so it is
     // not set if the site has chosen a number of processes.
     settings.at_once = if settings.instances.get() == 1 { Some(workers) } else { None };
-    settings.queue = max_cycles(config);
+    settings.queue = max_attempts(config);
     settings.start = StartMode::Lazy;
     settings.idle_stop = settings.idle_stop.or(Some(IDLE_STOP));
     settings
@@ -252,7 +252,7 @@ pub(crate) fn link(config: &Config) -> LinkSettings {
     settings.ttl = broker.ttl;
     settings.connect_timeout = broker.connect_timeout;
     settings.discovery_timeout = broker.discovery_timeout;
-    settings.max_pending = max_cycles(config).saturating_mul(2);
+    settings.max_pending = max_attempts(config).saturating_mul(2);
 
     // No server may get a certificate for these names, with which it could pose as a provisioner.
     settings.reserved_names = ReservedNames::except(&config.allow_reserved_names);
@@ -395,13 +395,13 @@ pub(crate) fn vault(config: &Config) -> VaultSettings {
     settings.broker_user.clone_from(&config.broker.user);
     settings.broker_password.clone_from(&config.broker.password);
     settings.nats_credentials_key = "plugin.nats.credentials";
-    settings.provisioning_token = config.cycle.token.clone();
-    settings.previous_token = config.cycle.previous_token.clone();
+    settings.provisioning_token = config.attempt.token.clone();
+    settings.previous_token = config.attempt.previous_token.clone();
     settings.issued_tokens = config.state_dir.as_ref().map(|state| state.join(ISSUED_TOKENS));
 
     settings.threads = signing_threads(&config.security);
     // All cycles may need signatures at the same time, and none may be refused.
-    settings.queue = NonZeroUsize::new(max_cycles(config).saturating_mul(2)).unwrap_or(settings.queue);
+    settings.queue = NonZeroUsize::new(max_attempts(config).saturating_mul(2)).unwrap_or(settings.queue);
     settings
 }
 

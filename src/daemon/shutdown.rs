@@ -21,18 +21,18 @@ use quartermaster_common::cli::out::{same_file, say};
 use quartermaster_common::exit::Exit;
 use quartermaster_common::notify;
 use quartermaster_common::signals::Signals;
-use quartermaster_common::supervise::OverseerHandle;
+use quartermaster_common::supervise::SupervisorHandle;
 use quartermaster_common::telemetry::LogTarget;
 
 use super::STOP_WITHIN;
 use super::build::AppParts;
-use crate::api::Operator;
+use crate::api::ApiContext;
 
 /// Running cycles have this long to finish before a signal ends them at their next safe point, and before a
 /// leader leaves them to its successor.
 const FINISH_WITHIN: Duration = Duration::from_secs(10);
 /// After that, called servers have this long to get as far as the `configure` that puts them back.
-const PUT_BACK_WITHIN: Duration = Duration::from_secs(15);
+const ROLLBACK_WITHIN: Duration = Duration::from_secs(15);
 /// A leader waits this long for the reply to `configure` or `restart` before it hands over.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// Time to write the servers' changed records, which have their state, to the bucket that instances share.
@@ -80,8 +80,8 @@ pub(super) enum ShutdownMode {
 /// Waits until something ends the instance, then for the cycles in flight.
 pub(super) struct Shutdown<'a> {
     pub parts: &'a AppParts,
-    pub overseer: &'a OverseerHandle,
-    pub operator: &'a Operator,
+    pub supervisor: &'a SupervisorHandle,
+    pub api: &'a ApiContext,
     pub log: &'a LogTarget,
 }
 
@@ -90,7 +90,7 @@ impl Shutdown<'_> {
         let work = async {
             tokio::select! {
                 signal = signals.next() => self.stop(signal, signals).await,
-                () = self.operator.drain.cancelled() => self.drain(signals).await,
+                () = self.api.drain.cancelled() => self.drain(signals).await,
                 failed = self.failed() => failed,
             }
         };
@@ -121,7 +121,7 @@ impl Shutdown<'_> {
             self.share_records().await;
 
             self.wait_for_successor(election).await;
-            self.put_back_called().await;
+            self.roll_back_reprovisioned().await;
             self.wait_for_successor(election).await;
             cluster.leave(STOP_WITHIN).await;
         }
@@ -135,22 +135,22 @@ impl Shutdown<'_> {
     }
 
     /// Gives the running cycles of called servers the time to finish, or else to put them back.
-    async fn put_back_called(&self) {
+    async fn roll_back_reprovisioned(&self) {
         let rollout = &self.parts.rollout;
         rollout.stop_waiting_for_helper();
 
         let is_awaited =
             |host: &HostView| may_soon_be_configured(host) && rollout.has_rollback_target(&host.identity);
         let all_are_back = async {
-            while self.hosts_in_cycle().await.is_some_and(|hosts| hosts.iter().any(is_awaited)) {
+            while self.hosts_in_attempt().await.is_some_and(|hosts| hosts.iter().any(is_awaited)) {
                 tokio::time::sleep(POLL_EVERY).await;
             }
         };
-        drop(tokio::time::timeout(PUT_BACK_WITHIN, all_are_back).await);
+        drop(tokio::time::timeout(ROLLBACK_WITHIN, all_are_back).await);
     }
 
     /// `None` if they can't all be listed.
-    async fn hosts_in_cycle(&self) -> Option<Vec<HostView>> {
+    async fn hosts_in_attempt(&self) -> Option<Vec<HostView>> {
         let query =
             HostQuery { state: Some(HostState::Provisioning), most: usize::MAX, ..HostQuery::default() };
         let page = self.parts.fleet.hosts(query).await.ok()?;
@@ -163,12 +163,12 @@ impl Shutdown<'_> {
             return true;
         }
 
-        self.hosts_in_cycle().await.is_none_or(|hosts| hosts.iter().any(needs_this_instance))
+        self.hosts_in_attempt().await.is_none_or(|hosts| hosts.iter().any(needs_this_instance))
     }
 
     /// Completes when the supervisor has ended.
     async fn failed(&self) -> ShutdownMode {
-        let ended = self.overseer.ended().await;
+        let ended = self.supervisor.ended().await;
         fatal(self.log, &format!("the process cannot continue: {ended}"));
         ShutdownMode::Orderly(Exit::Failure)
     }
@@ -188,7 +188,8 @@ impl Shutdown<'_> {
 
     async fn wait_and_log_progress(&self) {
         while tokio::time::timeout(DRAIN_LOG_EVERY, self.wait_until_idle()).await.is_err() {
-            let in_flight = self.parts.fleet.snapshot().counts.provisioning + self.parts.rollout.called();
+            let in_flight =
+                self.parts.fleet.snapshot().counts.provisioning + self.parts.rollout.reprovisioned();
             tracing::info!(component = "control", in_flight, "Draining: {in_flight} servers in progress");
         }
     }
@@ -196,7 +197,7 @@ impl Shutdown<'_> {
     /// Waits until no cycle is running, and all servers that were called back have returned.
     async fn wait_until_idle(&self) {
         let mut snapshots = self.parts.fleet.subscribe();
-        while snapshots.wait_for(is_idle).await.is_ok() && self.parts.rollout.called() > 0 {
+        while snapshots.wait_for(is_idle).await.is_ok() && self.parts.rollout.reprovisioned() > 0 {
             tokio::time::sleep(POLL_EVERY).await;
         }
     }
@@ -227,7 +228,7 @@ impl Shutdown<'_> {
         if tokio::time::timeout(FINISH_WITHIN, self.wait_until_idle()).await.is_ok() {
             return;
         }
-        self.put_back_called().await;
+        self.roll_back_reprovisioned().await;
 
         tracing::info!(
             in_flight = fleet.snapshot().counts.provisioning,
@@ -238,7 +239,7 @@ impl Shutdown<'_> {
 
         loop {
             // Repeated, because the actor that runs the cycles may have been restarted since.
-            if let Err(refused) = fleet.end_cycles() {
+            if let Err(refused) = fleet.end_attempts() {
                 tracing::debug!("{refused}");
             }
             if tokio::time::timeout(FINISH_WITHIN, snapshots.wait_for(is_idle)).await.is_ok() {

@@ -14,7 +14,7 @@ use quartermaster_providers::steps::{
 use serde_json::Value;
 
 use super::providers::ProviderFactory;
-use super::settings::max_cycles;
+use super::settings::max_attempts;
 use crate::config::settings::Config;
 
 /// Frame fields that contain values, or messages from a provider that may repeat values.
@@ -36,7 +36,7 @@ pub(super) fn step_providers(
     for provider in config.providers.values().filter(|provider| used.contains(provider.name.as_str())) {
         let mut settings = provider.with_environment();
         // Room for all servers that can be provisioned at once, so that no request is refused.
-        settings.queue = max_cycles(config);
+        settings.queue = max_attempts(config);
         if let ProviderSource::Program(program) = &settings.source {
             settings.code = vec![program.clone()];
         }

@@ -1,4 +1,4 @@
-//! Connects the web listener with the [`Operator`], which executes requests such as `status` or `pause`. It
+//! Connects the web listener with the [`ApiContext`], which executes requests such as `status` or `pause`. It
 //! also reads the listener's tokens for reading and for changes, and its certificate.
 //!
 //! The certificate is reloaded during a TLS handshake if its files have changed. `current` always has a
@@ -25,11 +25,12 @@ use rustls::sign::CertifiedKey;
 use secrecy::SecretString;
 use zeroize::Zeroizing;
 
-use crate::api::{Operator, run_for_cluster};
+use crate::api::{ApiContext, run_for_cluster};
 use crate::config::ListenTls;
 use crate::config::settings::Config;
 use crate::web::{
-    AccessSettings, BoundWeb, MAX_TOKEN, MIN_TOKEN, RunVerb, TokenFileError, TokenSource, WebError, WebState,
+    AccessSettings, BoundWeb, MAX_TOKEN, MIN_TOKEN, RunOperation, TokenFileError, TokenSource, WebError,
+    WebState,
 };
 
 /// The permissions that a token file must not have: writing for the group, and everything for others.
@@ -43,7 +44,7 @@ pub(super) fn serve(
     bound: BoundWeb,
     config: &Config,
     metrics: MetricsHandle,
-    operator: &Arc<Operator>,
+    api: &Arc<ApiContext>,
 ) -> Result<Arbiter, WebError> {
     let source = |file: PathBuf| -> TokenSource { Arc::new(move || read_token(&file)) };
     let tls = config.listen_tls.clone().map(ReloadingCertificate::server).transpose();
@@ -58,9 +59,9 @@ pub(super) fn serve(
 
     // A verb is an operation such as `status`. In a cluster, those about servers also ask the other
     // instances.
-    let running = operator.clone();
-    let run: RunVerb = Arc::new(move |verb, fields| run_for_cluster(&running, verb, fields));
-    let state = WebState { metrics, operator: operator.clone(), run, access };
+    let running = api.clone();
+    let run: RunOperation = Arc::new(move |operation, fields| run_for_cluster(&running, operation, fields));
+    let state = WebState { metrics, api: api.clone(), run, access };
     bound.serve(state, tls)
 }
 

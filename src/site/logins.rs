@@ -9,10 +9,10 @@
 use quartermaster_actors::broker::ServerAddress;
 use quartermaster_common::clock;
 use quartermaster_common::text::causes;
+use quartermaster_proto::choria::attestation::FACTS_FILES;
 use quartermaster_proto::choria::authority::{Authority, CertificateUse};
 use quartermaster_proto::choria::certificate::{CERTIFICATE, blocks, leads_to};
 use quartermaster_proto::choria::chain::sign_claims;
-use quartermaster_proto::choria::evidence::FACTS_FILES;
 use quartermaster_proto::choria::network::{ClientRole, ImageToken, broker_token};
 use quartermaster_proto::choria::pem::{private_key, write_block};
 use quartermaster_proto::choria::sign::SigningKey;

@@ -166,9 +166,9 @@ fn provisioner(site: &Site) -> Result<String, SiteError> {
         ]);
     }
 
-    let put_back = if began_with(site, "/renewal/put_back") { ", put_back: true" } else { "" };
+    let rollback = if began_with(site, "/renewal/put_back") { ", put_back: true" } else { "" };
     let deadline = if began_with(site, "/renewal/put_back_within") { ", put_back_within: 90s" } else { "" };
-    text.push(format!("renewal: {{enabled: true{put_back}{deadline}}}\nduplicates: wait\n"));
+    text.push(format!("renewal: {{enabled: true{rollback}{deadline}}}\nduplicates: wait\n"));
     if description.cluster {
         text.push("cluster: {mode: shared, connection: fleet}\n".to_owned());
     }

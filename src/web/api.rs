@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use super::WebSite;
 use super::access::Denied;
 use super::routes::{ErrorView, denied, error, json, uncached};
-use crate::api::{OperateError, RequestFields, TypeSchema, VERBS, Verb, read_fields};
+use crate::api::{ApiError, OPERATIONS, Operation, RequestFields, TypeSchema, read_fields};
 
 /// The beginning of all paths.
 const BASE: &str = "/api/v1";
@@ -23,38 +23,40 @@ pub(super) struct ApiRoute {
 }
 
 pub(super) fn routes() -> Vec<ApiRoute> {
-    let api_route = |verb: &'static Verb, path: &str| ApiRoute {
-        method: if verb.kind == EndpointKind::Command { Method::POST } else { Method::GET },
+    let api_route = |operation: &'static Operation, path: &str| ApiRoute {
+        method: if operation.kind == EndpointKind::Command { Method::POST } else { Method::GET },
         path: format!("{BASE}{path}"),
         route: web::to(move |site: web::Data<WebSite>, request: HttpRequest, body: web::Bytes| {
-            handle(verb, site, request, body)
+            handle(operation, site, request, body)
         }),
     };
 
     let document = ApiRoute { method: Method::GET, path: DOCUMENT_PATH.to_owned(), route: web::to(document) };
-    let verbs = VERBS.iter().flat_map(|verb| verb.routes.iter().map(move |path| api_route(verb, path)));
-    verbs.chain([document]).collect()
+    let operations = OPERATIONS
+        .iter()
+        .flat_map(|operation| operation.routes.iter().map(move |path| api_route(operation, path)));
+    operations.chain([document]).collect()
 }
 
 async fn handle(
-    verb: &'static Verb,
+    operation: &'static Operation,
     site: web::Data<WebSite>,
     request: HttpRequest,
     body: web::Bytes,
 ) -> HttpResponse {
-    let allowed = match verb.kind {
+    let allowed = match operation.kind {
         EndpointKind::Command => site.access.api_admin(&request).await,
         EndpointKind::Query => site.access.reader(&request).await.map(drop),
     };
     if let Err(refusal) = allowed {
         if matches!(refusal, Denied::ReadOnly) {
-            site.note_refusal(verb, &fields(verb, &request, &body).unwrap_or_default()).await;
+            site.note_refusal(operation, &fields(operation, &request, &body).unwrap_or_default()).await;
         }
         return denied(&refusal);
     }
 
-    let response = match fields(verb, &request, &body) {
-        Ok(fields) => (site.state.run)(verb, fields).await,
+    let response = match fields(operation, &request, &body) {
+        Ok(fields) => (site.state.run)(operation, fields).await,
         Err(fault) => Err(fault),
     };
     match response {
@@ -67,9 +69,9 @@ async fn handle(
 
 /// The fields of a request: those in the path, and the others in the body of a change or in the query string
 /// of a query.
-fn fields(verb: &Verb, request: &HttpRequest, body: &[u8]) -> Result<RequestFields, OperateError> {
-    let invalid = |what: &str| OperateError::BadInput { at: String::new(), what: what.to_owned() };
-    let (mut fields, query) = match verb.kind {
+fn fields(operation: &Operation, request: &HttpRequest, body: &[u8]) -> Result<RequestFields, ApiError> {
+    let invalid = |what: &str| ApiError::BadInput { at: String::new(), what: what.to_owned() };
+    let (mut fields, query) = match operation.kind {
         EndpointKind::Command => (read_fields(body)?, Vec::new()),
         EndpointKind::Query => {
             let query = web::Query::<Vec<(String, String)>>::from_query(request.query_string());
@@ -79,7 +81,7 @@ fn fields(verb: &Verb, request: &HttpRequest, body: &[u8]) -> Result<RequestFiel
 
     let path = request.match_info().iter().map(|(name, text)| (name.to_owned(), text.to_owned()));
     for (name, text) in path.chain(query) {
-        let value = match verb.field(&name) {
+        let value = match operation.field(&name) {
             Some(field) => field.value(&text),
             // The verb refuses an unknown field, with a better message than we have here.
             None => Value::from(text),
@@ -131,12 +133,12 @@ fn openapi() -> Value {
         "responses": {"200": response("The OpenAPI document of this API", &json!({"type": "object"}))},
     }});
     let mut paths = Map::from_iter([(DOCUMENT_PATH.to_owned(), document_operation)]);
-    for verb in VERBS.iter() {
-        for route in verb.routes {
-            let method = if verb.kind == EndpointKind::Command { "post" } else { "get" };
-            paths.insert(format!("{BASE}{route}"), json!({method: operation(verb, route)}));
-            schemas.extend(verb.request.definitions.clone());
-            schemas.extend(verb.response.definitions.clone());
+    for operation in OPERATIONS.iter() {
+        for route in operation.routes {
+            let method = if operation.kind == EndpointKind::Command { "post" } else { "get" };
+            paths.insert(format!("{BASE}{route}"), json!({method: openapi_operation(operation, route)}));
+            schemas.extend(operation.request.definitions.clone());
+            schemas.extend(operation.response.definitions.clone());
         }
     }
 
@@ -165,20 +167,20 @@ fn openapi() -> Value {
 }
 
 /// The OpenAPI operation for one route of a verb.
-fn operation(verb: &Verb, route: &str) -> Value {
-    let is_change = verb.kind == EndpointKind::Command;
+fn openapi_operation(operation: &Operation, route: &str) -> Value {
+    let is_change = operation.kind == EndpointKind::Command;
 
     // `one_of` lists the fields of which a request has exactly one, such as `name` and `cause`. If the path
     // has one of them, the body can't have another.
     let is_in_path = |name: &str| route.contains(&format!("{{{name}}}"));
-    let path_has_choice = verb.one_of.iter().copied().any(is_in_path);
+    let path_has_choice = operation.one_of.iter().copied().any(is_in_path);
 
-    let mut id = verb.name.to_owned();
-    let mut body = verb.request.clone();
+    let mut id = operation.name.to_owned();
+    let mut body = operation.request.clone();
     let mut parameters = Vec::new();
-    for field in &verb.fields {
+    for field in &operation.fields {
         let in_path = is_in_path(&field.name);
-        if in_path || (path_has_choice && verb.one_of.contains(&field.name.as_str())) {
+        if in_path || (path_has_choice && operation.one_of.contains(&field.name.as_str())) {
             body = body.without(&field.name);
         }
 
@@ -194,29 +196,29 @@ fn operation(verb: &Verb, route: &str) -> Value {
             "in": if in_path { "path" } else { "query" },
             "required": in_path || field.is_required,
             "description": field.description,
-            "schema": verb.request.schema.pointer(&format!("/properties/{}", field.name)),
+            "schema": operation.request.schema.pointer(&format!("/properties/{}", field.name)),
         }));
     }
 
-    let mut operation = json!({
+    let mut openapi_operation = json!({
         "operationId": id,
-        "summary": verb.about,
+        "summary": operation.about,
         "tags": [if is_change { "change" } else { "watch" }],
         "parameters": parameters,
-        "responses": responses(verb),
+        "responses": responses(operation),
     });
-    if is_change && let Some(operation) = operation.as_object_mut() {
-        operation.insert("security".to_owned(), json!([{"admin": []}]));
+    if is_change && let Some(openapi_operation) = openapi_operation.as_object_mut() {
+        openapi_operation.insert("security".to_owned(), json!([{"admin": []}]));
         let body = json!({"required": true, "content": {"application/json": {"schema": body.schema}}});
-        operation.insert("requestBody".to_owned(), body);
+        openapi_operation.insert("requestBody".to_owned(), body);
     }
-    operation
+    openapi_operation
 }
 
 /// The possible responses of a verb, by status code.
-fn responses(verb: &Verb) -> Map<String, Value> {
+fn responses(operation: &Operation) -> Map<String, Value> {
     let mut errors = ERRORS.to_vec();
-    if verb.kind == EndpointKind::Command {
+    if operation.kind == EndpointKind::Command {
         errors.extend(CHANGE_ERRORS);
     }
 
@@ -225,7 +227,7 @@ fn responses(verb: &Verb) -> Map<String, Value> {
     for (status, about) in errors {
         responses.insert(status.to_owned(), response(about, &error_schema));
     }
-    responses.insert("200".to_owned(), response(verb.about, &verb.response.schema));
+    responses.insert("200".to_owned(), response(operation.about, &operation.response.schema));
     responses
 }
 

@@ -23,7 +23,7 @@ use super::pages::{self, ManualPage, PageKind, Shell, parts};
 use super::reprovision::{Reprovision, accepted};
 use super::routes::{html, uncached};
 use super::sessions::LoginSession;
-use crate::api::{ButtonPlace, ChangeReport, NewInvitation, OperateError, Verb, find_verb};
+use crate::api::{ApiError, ButtonPlace, ChangeReport, NewInvitation, Operation, find_operation};
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -110,7 +110,7 @@ pub(super) async fn host(
     };
 
     let name = name.into_inner();
-    let done = parameters.and_then(|parameters| done_message(find_verb(&parameters.done)?));
+    let done = parameters.and_then(|parameters| done_message(find_operation(&parameters.done)?));
     match site.state.ask("host", &json!({"name": name})).await {
         Ok(report) => {
             let own = pages::host_parts(&report, visit.visitor.admin().is_some());
@@ -118,7 +118,7 @@ pub(super) async fn host(
             visit.page(StatusCode::OK, PageKind::Host, &name, &content).await
         }
         // It was just forgotten.
-        Err(OperateError::UnknownHost { .. }) if done.is_some() => {
+        Err(ApiError::UnknownHost { .. }) if done.is_some() => {
             visit.message(StatusCode::OK, &name, done.unwrap_or_default()).await
         }
         Err(error) => visit.error(&error).await,
@@ -126,8 +126,8 @@ pub(super) async fn host(
 }
 
 /// The message after a change to a host.
-fn done_message(verb: &Verb) -> Option<&'static str> {
-    match verb.button?.place {
+fn done_message(operation: &Operation) -> Option<&'static str> {
+    match operation.button?.place {
         ButtonPlace::Host { done }
         | ButtonPlace::NotServing { done }
         | ButtonPlace::InService { done }
@@ -264,13 +264,13 @@ pub(super) async fn change(
         Ok(session) => session,
         Err(denied) => {
             if let (Denied::ReadOnly, Some(change)) = (&denied, form.request("")) {
-                site.note_refusal(change.verb, &change.fields).await;
+                site.note_refusal(change.operation, &change.fields).await;
             }
             return refusal_page(&denied);
         }
     };
     let Some(requested) = form.request(&session.who) else { return invalid_form() };
-    let RequestedChange { verb, button, fields, wants_confirmation } = &requested;
+    let RequestedChange { operation, button, fields, wants_confirmation } = &requested;
 
     let visit = Visit { site: &site, visitor: Visitor { session: Some(session.clone()) } };
     if matches!(button.place, ButtonPlace::InService { .. }) {
@@ -278,7 +278,7 @@ pub(super) async fn change(
     }
 
     if *wants_confirmation {
-        match Consequence::of(&site.state, verb.name, fields).await {
+        match Consequence::of(&site.state, operation.name, fields).await {
             Ok(Some(consequence)) if consequence.digest() != form.value("confirmed") => {
                 let content = pages::confirmation(&consequence, &requested, &form, &session);
                 return visit.page(StatusCode::OK, PageKind::Other, "Confirm", &content).await;
@@ -290,15 +290,15 @@ pub(super) async fn change(
 
     // A redirect would lose the secret of a new invitation, which is not stored, and the names and warnings
     // of a removal. So these two are shown at once.
-    match site.state.ask(verb.name, fields).await {
+    match site.state.ask(operation.name, fields).await {
         Ok(ChangeReport { invited: Some(invited), .. }) => visit.invitations(Some(&invited)).await,
-        Ok(change) if verb.name == "remove" => visit.removed(Some(&change)).await,
+        Ok(change) if operation.name == "remove" => visit.removed(Some(&change)).await,
         Ok(ChangeReport { unsaved: true, warning: Some(warning), .. }) => {
             visit.message(StatusCode::OK, "Not saved", &warning).await
         }
         Ok(_) if button.place == ButtonPlace::Invitations => redirect("/invitations"),
         Ok(ChangeReport { host: Some(host), .. }) => {
-            redirect(&format!("/hosts/{}?done={}", in_url(&host), verb.name))
+            redirect(&format!("/hosts/{}?done={}", in_url(&host), operation.name))
         }
         Ok(ChangeReport { retried: Some(RetriedHosts { hosts, undecided, unfinished }), .. }) => {
             let more = if unfinished { "&unfinished=true" } else { "" };
@@ -395,11 +395,11 @@ impl Visit<'_> {
         self.page(status, PageKind::Other, title, &pages::message(title, what)).await
     }
 
-    async fn error(&self, error: &OperateError) -> HttpResponse {
+    async fn error(&self, error: &ApiError) -> HttpResponse {
         let status = StatusCode::from(error);
         let title = match error {
-            OperateError::UnknownHost { .. } => "Unknown server",
-            OperateError::BadInput { .. } => "Invalid request",
+            ApiError::UnknownHost { .. } => "Unknown server",
+            ApiError::BadInput { .. } => "Invalid request",
             _ => "Request failed",
         };
         self.message(status, title, &text::chain(error)).await

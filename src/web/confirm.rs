@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::WebState;
-use crate::api::{ChangeReport, ForgetPreview, HostReport, InvitationsReport, OperateError, RequestFields};
+use crate::api::{ApiError, ChangeReport, ForgetPreview, HostReport, InvitationsReport, RequestFields};
 
 /// What a request would do now.
 #[derive(Debug, Serialize)]
@@ -45,18 +45,18 @@ impl Consequence {
     /// `None` if the request needs no confirmation. It changes nothing.
     pub(super) async fn of(
         state: &WebState,
-        verb: &str,
+        operation: &str,
         fields: &RequestFields,
-    ) -> Result<Option<Self>, OperateError> {
+    ) -> Result<Option<Self>, ApiError> {
         let text = |name: &str| fields.get(name).and_then(Value::as_str).map(str::to_owned);
         let host_report = async || state.ask::<HostReport>("host", &json!({"name": text("name")})).await;
 
-        Ok(match verb {
+        Ok(match operation {
             "forget" => {
-                Some(Self::Forget(dry_run(state, verb, fields).await?.would_forget.unwrap_or_default()))
+                Some(Self::Forget(dry_run(state, operation, fields).await?.would_forget.unwrap_or_default()))
             }
             "remove" => {
-                let ChangeReport { would_remove, warning, .. } = dry_run(state, verb, fields).await?;
+                let ChangeReport { would_remove, warning, .. } = dry_run(state, operation, fields).await?;
                 let revokes = fields.get("revoke") == Some(&Value::Bool(true));
                 Some(Self::Remove { servers: would_remove.unwrap_or_default(), revokes, warning })
             }
@@ -104,9 +104,13 @@ impl Consequence {
 }
 
 /// These dry runs are not audited, but need a reason like every change.
-async fn dry_run(state: &WebState, verb: &str, fields: &RequestFields) -> Result<ChangeReport, OperateError> {
+async fn dry_run(
+    state: &WebState,
+    operation: &str,
+    fields: &RequestFields,
+) -> Result<ChangeReport, ApiError> {
     let mut fields = fields.clone();
     fields.insert("dry_run".to_owned(), true.into());
     fields.insert("why".to_owned(), "dry run in the web UI".into());
-    state.ask(verb, &fields).await
+    state.ask(operation, &fields).await
 }

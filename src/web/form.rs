@@ -1,13 +1,13 @@
 //! Reads the forms that are sent to `/change`, and turns them into the request of a verb.
 
-use crate::api::{Button, RequestFields, Verb, find_verb};
+use crate::api::{Button, Operation, RequestFields, find_operation};
 
 /// The inputs of a form that was sent to `/change`, as names and values.
 pub(super) struct ChangeForm(pub Vec<(String, String)>);
 
 /// The change that a form asks for.
 pub(super) struct RequestedChange {
-    pub verb: &'static Verb,
+    pub operation: &'static Operation,
     pub button: Button,
     pub fields: RequestFields,
     /// Whether a destructive change has to be confirmed first. The forms of our pages ask for that; programs that
@@ -45,33 +45,33 @@ impl ChangeForm {
 }
 
 impl RequestedChange {
-    /// Reads the input that chooses the verb: `do=VERB`, `VERB=HOST` for a change to a host, or `cause=CAUSE`
+    /// Reads the input that chooses the verb: `do=OPERATION`, `OPERATION=HOST` for a change to a host, or `cause=CAUSE`
     /// to retry all hosts that fail with it. Each may have the prefix `confirm.`.
     fn from_input(name: &str, value: &str) -> Option<Self> {
         let unprefixed = name.strip_prefix("confirm.");
-        let (verb, selector) = match unprefixed.unwrap_or(name) {
+        let (operation, selector) = match unprefixed.unwrap_or(name) {
             "csrf" | "why" => return None,
             "do" => (value, None),
             "cause" => ("retry", Some("cause")),
-            verb => (verb, Some("name")),
+            operation => (operation, Some("name")),
         };
-        let verb = find_verb(verb)?;
+        let operation = find_operation(operation)?;
 
         let mut fields = RequestFields::new();
         if let Some(selector) = selector {
             fields.insert(selector.to_owned(), value.into());
         }
-        Some(Self { verb, button: verb.button?, fields, wants_confirmation: unprefixed.is_some() })
+        Some(Self { operation, button: operation.button?, fields, wants_confirmation: unprefixed.is_some() })
     }
 
-    /// Adds an input that is a further field: `field.NAME` for every verb that has it, or `VERB.NAME` for
+    /// Adds an input that is a further field: `field.NAME` for every verb that has it, or `OPERATION.NAME` for
     /// one verb. It never replaces a field, so a form can't override `who`.
     fn add_field(&mut self, input: &str, text: &str) {
         let Some((scope, name)) = input.split_once('.') else { return };
-        let Some(field) = self.verb.field(name) else { return };
+        let Some(field) = self.operation.field(name) else { return };
 
-        let is_for_this_verb = scope == "field" || scope == self.verb.name;
-        if is_for_this_verb && !text.is_empty() {
+        let is_for_this_operation = scope == "field" || scope == self.operation.name;
+        if is_for_this_operation && !text.is_empty() {
             self.fields.entry(field.name.clone()).or_insert_with(|| field.value(text));
         }
     }

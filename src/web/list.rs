@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use super::WebState;
 use super::pages::{Part, hosts_parts};
-use crate::api::{HOSTS_PER_MESSAGE, HostsReport, OperateError, removed_names};
+use crate::api::{ApiError, HOSTS_PER_MESSAGE, HostsReport, removed_names};
 
 /// A column of the list.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -235,13 +235,13 @@ impl HostList {
     }
 
     /// The live part of this page. It shows the latest preflight checks of this instance, and starts none.
-    pub(super) async fn parts(&self, state: &WebState) -> Result<Vec<Part>, OperateError> {
+    pub(super) async fn parts(&self, state: &WebState) -> Result<Vec<Part>, ApiError> {
         let found = self.find(state).await?;
-        Ok(hosts_parts(self, &found, |host| state.operator.rollout.outlook.of(&host.identity)))
+        Ok(hosts_parts(self, &found, |host| state.api.rollout.forecast.of(&host.identity)))
     }
 
     /// The servers on this page.
-    async fn find(&self, state: &WebState) -> Result<HostsReport, OperateError> {
+    async fn find(&self, state: &WebState) -> Result<HostsReport, ApiError> {
         if self.order == Order::default() {
             return state.ask("hosts", &self.query).await;
         }

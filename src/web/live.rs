@@ -34,7 +34,7 @@ use super::pages::{PageData, Part, parts, title};
 use super::rate::{Range, Rates, SAMPLE_EVERY};
 use super::routes::{plain, uncached};
 use super::{WebSite, pages};
-use crate::api::{OperateError, StatusReply, StatusReport};
+use crate::api::{ApiError, StatusReply, StatusReport};
 
 /// Timeout for the fleet's overview. After it, the last one is shown.
 const OVERVIEW_LIMIT: Duration = Duration::from_millis(800);
@@ -95,13 +95,13 @@ impl WebSite {
     /// nothing else.
     pub(crate) async fn page_data(&self) -> PageData {
         let is_fresh = self.refresh_overview().await;
-        let mut status = self.state.operator.status();
+        let mut status = self.state.api.status();
         let LastOverview { view: overview, others, deferral, asked_all, .. } =
             self.live.overview.lock().clone();
 
         status.deferral = deferral;
         // In a cluster, only the overview counts the servers of all instances.
-        if is_fresh && self.state.operator.peers.is_some() {
+        if is_fresh && self.state.api.peers.is_some() {
             status.fleet.counts = overview.counts;
         }
 
@@ -136,26 +136,26 @@ impl WebSite {
         }
     }
 
-    async fn ask_overview(&self) -> Result<LastOverview, OperateError> {
-        let operator = &self.state.operator;
+    async fn ask_overview(&self) -> Result<LastOverview, ApiError> {
+        let api = &self.state.api;
 
         let mut latest = LastOverview::default();
         // In a cluster, `status` has both the merged overview and the reports of the other instances.
-        if operator.peers.is_none() {
+        if api.peers.is_none() {
             latest.view = self.state.ask("overview", &()).await?;
-            latest.deferral = operator.deferral().await;
+            latest.deferral = api.deferral().await;
         } else {
             let reply: StatusReply = self.state.ask("status", &()).await?;
-            latest.view = reply.overview.ok_or(OperateError::Busy)?;
+            latest.view = reply.overview.ok_or(ApiError::Busy)?;
             latest.others = reply.others;
             latest.deferral = reply.status.deferral;
         }
 
-        Ok(LastOverview { asked_all: operator.asked_all(), updated: Some(Instant::now()), ..latest })
+        Ok(LastOverview { asked_all: api.asked_all(), updated: Some(Instant::now()), ..latest })
     }
 
     fn sample_rates(&self) {
-        let fleet = self.state.operator.status().fleet;
+        let fleet = self.state.api.status().fleet;
         let now = Instant::now();
         let wall = quartermaster_common::clock::now();
         self.live.rates.lock().sample(fleet.provisioned_total, fleet.failed_total, now, wall);
@@ -240,18 +240,18 @@ impl LiveView {
     }
 
     /// Renders the parts that only this view has. With `admin`, they contain buttons.
-    pub(super) async fn parts(&self, site: &WebSite, admin: bool) -> Result<Vec<Part>, OperateError> {
+    pub(super) async fn parts(&self, site: &WebSite, admin: bool) -> Result<Vec<Part>, ApiError> {
         let state = &site.state;
         Ok(match self {
             Self::Fleet(range) => vec![("chart", pages::chart(*range, &site.live.rates.lock().of(*range)))],
             Self::Hosts(list) => list.parts(state).await?,
             Self::Host(name) => pages::host_parts(&state.ask("host", &json!({"name": name})).await?, admin),
             Self::Outdated => {
-                let rollout = &state.operator.rollout;
-                let groups = rollout.outlook.groups(&rollout.outlook.servers(), NAMES_PER_GROUP);
+                let rollout = &state.api.rollout;
+                let groups = rollout.forecast.groups(&rollout.forecast.servers(), NAMES_PER_GROUP);
                 pages::outdated_parts(
                     groups,
-                    rollout.outlook.summary().unrehearsed,
+                    rollout.forecast.summary().unrehearsed,
                     rollout.view().is_partial,
                 )
             }
@@ -427,7 +427,7 @@ impl Watcher {
 
         match found {
             Ok(parts) => parts,
-            Err(OperateError::UnknownHost { .. }) => {
+            Err(ApiError::UnknownHost { .. }) => {
                 vec![("now", html! { p.calm { "This server is no longer known." } })]
             }
             Err(error) => {

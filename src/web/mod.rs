@@ -34,19 +34,20 @@ use serde_json::Value;
 use self::access::AccessControl;
 pub(crate) use self::access::{AccessSettings, MAX_TOKEN, MIN_TOKEN, TokenFileError, TokenSource};
 use self::live::LivePages;
-use crate::api::{OperateError, Operator, RequestFields, Verb, VerbFuture, Via, find_verb};
+use crate::api::{ApiContext, ApiError, Operation, OperationFuture, RequestFields, Via, find_operation};
 use crate::config::ListenAddress;
 
 /// Runs a verb for the listener.
-pub(crate) type RunVerb = Arc<dyn Fn(&'static Verb, RequestFields) -> VerbFuture + Send + Sync>;
+pub(crate) type RunOperation =
+    Arc<dyn Fn(&'static Operation, RequestFields) -> OperationFuture + Send + Sync>;
 
 /// The parts of the instance that the web listener uses.
 pub(crate) struct WebState {
     pub metrics: MetricsHandle,
     /// Status, health and readiness, which need no waiting.
-    pub operator: Arc<Operator>,
+    pub api: Arc<ApiContext>,
     /// Everything else.
-    pub run: RunVerb,
+    pub run: RunOperation,
     /// Tokens and allowed host names.
     pub access: AccessSettings,
 }
@@ -55,17 +56,18 @@ impl WebState {
     /// Asks for what a page shows. Pages use the same requests and responses as all other clients.
     async fn ask<T: DeserializeOwned>(
         &self,
-        verb: &str,
+        operation: &str,
         request: &impl Serialize,
-    ) -> Result<T, OperateError> {
-        let invalid = |what: String| OperateError::BadInput { at: String::new(), what };
-        let verb = find_verb(verb).ok_or_else(|| invalid(format!("unknown request `{verb}`")))?;
+    ) -> Result<T, ApiError> {
+        let invalid = |what: String| ApiError::BadInput { at: String::new(), what };
+        let operation =
+            find_operation(operation).ok_or_else(|| invalid(format!("unknown request `{operation}`")))?;
         let fields = match serde_json::to_value(request) {
             Ok(Value::Object(fields)) => fields,
             _ => RequestFields::new(),
         };
 
-        let response = (self.run)(verb, fields).await?;
+        let response = (self.run)(operation, fields).await?;
         serde_json::from_slice(&response)
             .map_err(|error| invalid(format!("could not read the response: {error}")))
     }
@@ -80,8 +82,8 @@ struct WebSite {
 
 impl WebSite {
     /// Audits a change that was requested with the read token, which names nobody.
-    async fn note_refusal(&self, verb: &'static Verb, fields: &RequestFields) {
-        self.state.operator.note_refusal(verb.name, fields, "the read token", Via::Web).await;
+    async fn note_refusal(&self, operation: &'static Operation, fields: &RequestFields) {
+        self.state.api.note_refusal(operation.name, fields, "the read token", Via::Web).await;
     }
 }
 
@@ -133,7 +135,7 @@ impl BoundWeb {
         let access = AccessControl::new(state.access.clone(), port);
         let site = web::Data::new(WebSite { state, access, live: LivePages::new() });
         // This task keeps the pages that are open in browsers up to date.
-        actix_rt::spawn(live::keep_updated(Arc::downgrade(&site), site.state.operator.control.subscribe()));
+        actix_rt::spawn(live::keep_updated(Arc::downgrade(&site), site.state.api.control.subscribe()));
 
         let routes = move |service: &mut web::ServiceConfig| {
             service.app_data(site);

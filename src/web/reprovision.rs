@@ -3,12 +3,12 @@
 //! The confirmation carries a digest of the dry run that was shown. That is run again, and the server is only
 //! called if the result is the same. No other input of the form reaches the verb, so a call can't be forced.
 
-use quartermaster_actors::renewal::CallPlan;
+use quartermaster_actors::renewal::ReprovisionReceipt;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use super::WebState;
-use crate::api::{ChangeReport, OperateError};
+use crate::api::{ApiError, ChangeReport};
 
 /// The reason in the audit record of a dry run.
 const DRY_RUN: &str = "dry run in the web UI";
@@ -24,24 +24,24 @@ pub(super) struct Reprovision<'a> {
 
 impl Reprovision<'_> {
     /// Returns the report of the request, or of the dry run if that is not confirmed.
-    pub(super) async fn run(&self, state: &WebState) -> Result<ChangeReport, OperateError> {
+    pub(super) async fn run(&self, state: &WebState) -> Result<ChangeReport, ApiError> {
         let names = [self.host];
         let dry_run = json!({"names": names, "dry_run": true, "who": self.who, "why": DRY_RUN});
-        let rehearsed: ChangeReport = state.ask("reprovision", &dry_run).await?;
+        let checked: ChangeReport = state.ask("reprovision", &dry_run).await?;
 
-        let is_confirmed = accepted(&rehearsed).is_some_and(|calls| digest(calls) == self.confirmed);
+        let is_confirmed = accepted(&checked).is_some_and(|calls| digest(calls) == self.confirmed);
         if !is_confirmed {
-            return Ok(rehearsed);
+            return Ok(checked);
         }
         state.ask("reprovision", &json!({"names": names, "who": self.who, "why": self.why})).await
     }
 }
 
 /// The plan, unless it leaves the server out.
-pub(super) fn accepted(report: &ChangeReport) -> Option<&CallPlan> {
+pub(super) fn accepted(report: &ChangeReport) -> Option<&ReprovisionReceipt> {
     report.reprovision.as_ref().filter(|calls| calls.plan.hosts > 0)
 }
 
-pub(super) fn digest(calls: &CallPlan) -> String {
+pub(super) fn digest(calls: &ReprovisionReceipt) -> String {
     hex::encode(Sha256::digest(json!(calls).to_string().as_bytes()))
 }

@@ -14,7 +14,7 @@ use utoipa::ToSchema;
 use super::access::Denied;
 use super::pages::{DIAGRAM, DIAGRAM_URL};
 use super::{WebSite, api, browse, live};
-use crate::api::OperateError;
+use crate::api::ApiError;
 
 /// The content type that Prometheus expects for version 0.0.4 of its text format.
 const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -104,12 +104,12 @@ fn ok_or_unavailable(good: bool) -> StatusCode {
 }
 
 async fn health(site: web::Data<WebSite>) -> HttpResponse {
-    let health = site.state.operator.health();
+    let health = site.state.api.health();
     json(ok_or_unavailable(health.live), &health)
 }
 
 async fn readiness(site: web::Data<WebSite>) -> HttpResponse {
-    let view = site.state.operator.ready();
+    let view = site.state.api.ready();
     json(ok_or_unavailable(view.ready), &view)
 }
 
@@ -166,8 +166,8 @@ pub(super) fn denied(denied: &Denied) -> HttpResponse {
     refusal
 }
 
-impl From<&OperateError> for StatusCode {
-    fn from(error: &OperateError) -> Self {
+impl From<&ApiError> for StatusCode {
+    fn from(error: &ApiError) -> Self {
         Self::from_u16(error.status()).unwrap_or(Self::INTERNAL_SERVER_ERROR)
     }
 }

@@ -16,8 +16,8 @@ pub const PATIENT_ADMISSION: &str = "admission: {new: invited, machine_keys: req
 #[derive(Clone, Copy)]
 pub enum Shows<'a> {
     Nothing,
-    Evidence,
-    EvidenceFor(&'a str),
+    Attestation,
+    AttestationFor(&'a str),
     /// The last evidence of the machine in this folder.
     CopyOf(&'a str),
 }
@@ -85,8 +85,8 @@ impl AdmissionNetwork {
         };
         match shows {
             Shows::Nothing => {}
-            Shows::Evidence => self.folder.start(&watch(&own)),
-            Shows::EvidenceFor(other) => self.folder.start(&watch(other)),
+            Shows::Attestation => self.folder.start(&watch(&own)),
+            Shows::AttestationFor(other) => self.folder.start(&watch(other)),
             Shows::CopyOf(other) => drop(self.folder.run(&format!("cp {other}/evidence.json {dir}"))),
         }
         self.folder.start(&format!("boot {dir}"));
@@ -167,20 +167,20 @@ fn new_names(option: &str) {
     site.order("quartermaster invite 'web*.example.net' --label role=web > once.json");
     site.order("quartermaster invite 'web*.example.net' --uses 50 --valid-for 2h > valid.json");
     site.order("quartermaster invite 'web*.example.net' --valid-for 1s > expired.json");
-    let web1 = site.boot("true", "web1", Shows::Evidence, Some("once.json"));
+    let web1 = site.boot("true", "web1", Shows::Attestation, Some("once.json"));
     assert_eq!(site.serves(&web1), site.key_of(&web1));
     assert!(site.folder.text(&format!("{}/server.conf", web1.dir)).contains("plugin.site.role=web\n"));
 
     let impostors = [
         ("web2", Shows::Nothing, None, "sent no host key attestation"),
-        ("web3", Shows::Evidence, None, "presented no invitation"),
-        ("web4", Shows::Evidence, Some("once.json"), "has no uses left"),
-        ("web5", Shows::Evidence, Some("expired.json"), "expired at"),
-        ("db1", Shows::Evidence, Some("valid.json"), "only valid for web*.example.net"),
+        ("web3", Shows::Attestation, None, "presented no invitation"),
+        ("web4", Shows::Attestation, Some("once.json"), "has no uses left"),
+        ("web5", Shows::Attestation, Some("expired.json"), "expired at"),
+        ("db1", Shows::Attestation, Some("valid.json"), "only valid for web*.example.net"),
         ("web6", Shows::CopyOf(&web1.dir), Some("valid.json"), "does not cover the key"),
         (
             "web7",
-            Shows::EvidenceFor("web8.example.net"),
+            Shows::AttestationFor("web8.example.net"),
             Some("valid.json"),
             "for a different name, web8.example.net",
         ),
@@ -194,21 +194,21 @@ fn new_names(option: &str) {
     let invitations = site.folder.answer("invitations", |_| true)["invitations"].take();
     assert_eq!((invitations.as_array().unwrap().len(), &invitations[0]["used"]), (1, &0.into()));
 
-    let [(without_evidence, _), (web3, _), rest @ ..] = impostors;
+    let [(without_attestation, _), (web3, _), rest @ ..] = impostors;
     drop(rest);
     site.accept(&web3);
     assert_eq!(site.serves(&web3), site.key_of(&web3));
     site.restart_with("new: invited", "new: anyone");
-    let db2 = site.boot("true", "db2", Shows::Evidence, None);
+    let db2 = site.boot("true", "db2", Shows::Attestation, None);
     assert_eq!(site.serves(&db2), site.key_of(&db2));
-    site.is_pending(&without_evidence, "sent no host key attestation");
+    site.is_pending(&without_attestation, "sent no host key attestation");
 }
 
 fn bound_names(option: &str) {
     let mut site = AdmissionNetwork::start(option, ADMISSION);
     site.order("quartermaster invite 'web*.example.net' --uses 50 --label role=web > valid.json");
     let [web1, web2, web3] =
-        ["web1", "web2", "web3"].map(|name| site.boot("true", name, Shows::Evidence, Some("valid.json")));
+        ["web1", "web2", "web3"].map(|name| site.boot("true", name, Shows::Attestation, Some("valid.json")));
     let keys = [&web1, &web2, &web3].map(|machine| site.serves(machine));
     site.folder.run("rm true/*/invitation.json");
     site.order("quartermaster reprovision web1.example.net --reason test");
@@ -221,10 +221,10 @@ fn bound_names(option: &str) {
     }
     site.order("quartermaster forget web1.example.net --reason test");
     let [other_key, no_key, replayed, other_case] = [
-        ("web1", Shows::Evidence),
+        ("web1", Shows::Attestation),
         ("web2", Shows::Nothing),
         ("web3", Shows::CopyOf(&copied)),
-        ("WEB2", Shows::Evidence),
+        ("WEB2", Shows::Attestation),
     ]
     .map(|(name, shows)| site.boot("false", name, shows, Some("valid.json")));
     site.is_pending(
@@ -243,8 +243,8 @@ fn bound_names(option: &str) {
     site.accept(&other_key);
     site.order("quartermaster remove web3.example.net --reason retired");
     let (web2, web3) = (
-        site.boot("true", "web2", Shows::Evidence, None),
-        site.boot("next", "web3", Shows::Evidence, Some("valid.json")),
+        site.boot("true", "web2", Shows::Attestation, None),
+        site.boot("next", "web3", Shows::Attestation, Some("valid.json")),
     );
     assert_eq!(
         [&other_key, &web2, &web3].map(|machine| site.serves(machine)),
@@ -256,8 +256,9 @@ fn bound_names(option: &str) {
 
 fn known_names(option: &str) {
     let mut site = AdmissionNetwork::start(option, "# no admission");
-    let [web1, web2, web3] = [("web1", Shows::Evidence), ("web2", Shows::Nothing), ("web3", Shows::Nothing)]
-        .map(|(name, shows)| site.boot("true", name, shows, None));
+    let [web1, web2, web3] =
+        [("web1", Shows::Attestation), ("web2", Shows::Nothing), ("web3", Shows::Nothing)]
+            .map(|(name, shows)| site.boot("true", name, shows, None));
     site.serves(&web1);
     assert_eq!([&web2, &web3].map(|machine| site.serves(machine)), [Value::Null, Value::Null]);
     site.restart_with("# no admission", PATIENT_ADMISSION);
@@ -267,7 +268,7 @@ fn known_names(option: &str) {
     site.serves(&web3);
 
     site.reset(web3);
-    let web3 = site.boot("true", "web3", Shows::Evidence, None);
+    let web3 = site.boot("true", "web3", Shows::Attestation, None);
     site.order("quartermaster reprovision web1.example.net web2.example.net --reason test");
     site.is_pending(&web3, "the name belongs to a server that has been in service");
     eventually_blocking_within(2 * PATIENCE, "both renewals", || (site.renewals() == 2).then_some(()));

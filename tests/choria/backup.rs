@@ -80,14 +80,14 @@ fn restore(option: &str, instances: usize) {
 
     site.order("quartermaster invite 'web*.example.net' --uses 3 --label role=web > old.json");
     let [web1, stolen] =
-        ["web1", "web2"].map(|name| site.boot("true", name, Shows::Evidence, Some("old.json")));
+        ["web1", "web2"].map(|name| site.boot("true", name, Shows::Attestation, Some("old.json")));
     site.serves(&web1);
     site.serves(&stolen);
     let credential = site.credential(&stolen);
     first.follow(&mut site.folder, &back_up);
     site.folder.run(&go_on);
 
-    let later = site.boot("true", "web3", Shows::Evidence, Some("old.json"));
+    let later = site.boot("true", "web3", Shows::Attestation, Some("old.json"));
     site.serves(&later);
     site.folder.run(&block("admission", "--revoke"));
 
@@ -123,7 +123,7 @@ fn restore(option: &str, instances: usize) {
     site.folder.answer("hosts", |page| page["total"] == 2);
     assert_eq!(site.credential(&stolen), credential);
 
-    let stranger = site.boot("false", "web4", Shows::Evidence, Some("old.json"));
+    let stranger = site.boot("false", "web4", Shows::Attestation, Some("old.json"));
     site.order("quartermaster hosts --state pending | grep canceled");
     assert_eq!(site.credential(&stranger), "");
 }

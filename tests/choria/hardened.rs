@@ -48,7 +48,7 @@ fn added_host_key(option: &str) {
     let mut site = AdmissionNetwork::start(option, &ADMISSION.replace("invited", "anyone"));
 
     let bound = add_key(&site, FOLDER, "ecdsa");
-    let web1 = site.boot("true", "web1", Shows::Evidence, None);
+    let web1 = site.boot("true", "web1", Shows::Attestation, None);
     assert_eq!(site.serves(&web1), bound);
 
     add_key(&site, FOLDER, "ed25519");
@@ -59,7 +59,7 @@ fn added_host_key(option: &str) {
     // The added key doesn't hide a revoked one.
     site.order("quartermaster remove web1.example.net --revoke --reason stolen");
     site.folder.run(&format!("mkdir -p false/web2.example.net; cp -rp {FOLDER} false/web2.example.net"));
-    let renamed = site.boot("false", "web2", Shows::Evidence, None);
+    let renamed = site.boot("false", "web2", Shows::Attestation, None);
     site.is_pending(&renamed, "host key is revoked");
 }
 
@@ -67,12 +67,12 @@ fn added_host_key(option: &str) {
 fn ecdsa_machine_is_singled_out() {
     let mut site = AdmissionNetwork::start("", ADMISSION);
     add_key(&site, "false/web1.example.net/host", "ecdsa");
-    let impostor = site.boot("false", "web1", Shows::Evidence, None);
+    let impostor = site.boot("false", "web1", Shows::Attestation, None);
     site.is_pending(&impostor, "presented no invitation");
 
     let key = add_key(&site, FOLDER, "ecdsa");
     site.order(&format!("quartermaster accept web1.example.net --key {key} --reason test"));
-    let web1 = site.boot("true", "web1", Shows::Evidence, None);
+    let web1 = site.boot("true", "web1", Shows::Attestation, None);
     assert_eq!(site.serves(&web1), key);
     assert_eq!(site.credential(&impostor), "");
 }
@@ -86,7 +86,7 @@ fn renamed_machine_keeps_its_key() {
     site.order(&format!("quartermaster accept db1.example.net --key {key} --reason test"));
 
     add_key(&site, FOLDER, "ed25519");
-    let web1 = site.boot("true", "web1", Shows::Evidence, None);
+    let web1 = site.boot("true", "web1", Shows::Attestation, None);
     eventually_blocking_within(PATIENCE, "its configuration", || site.is_configured(&web1).then_some(()));
     site.wait(&web1, |now| now["machine"]["key"] == key);
 }

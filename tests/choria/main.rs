@@ -38,11 +38,11 @@ mod slow {
     pub mod mesh;
     pub mod networks;
     pub mod policies;
-    mod put_back;
-    pub mod rehearsal;
+    pub mod preflight;
     pub mod removal;
     pub mod renewal;
     pub mod replies;
+    mod rollback;
     pub mod rotation;
     pub mod samples;
     pub mod site;

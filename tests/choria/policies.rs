@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quartermaster_proto::helper::{CallAuthority, HelperReply, PolicyCaller, policy_findings};
+use quartermaster_proto::helper::{HelperReply, PolicyCaller, ReprovisionAuthority, policy_findings};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
@@ -89,7 +89,7 @@ fn generated_replies_allow_what_choria_allows() {
 
         cases.push(for_go(&reply, &agents, pick(&mut random, "web|db")));
         ours.push(
-            CallAuthority::of(&reply)
+            ReprovisionAuthority::of(&reply)
                 .allows(&PolicyCaller { agents: Some(agents), ..PolicyCaller::named(CALLER) }),
         );
     }

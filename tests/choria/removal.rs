@@ -30,7 +30,7 @@ impl AdmissionNetwork {
 fn theft(option: &str) {
     let mut site = AdmissionNetwork::start(option, ADMISSION);
     site.order("quartermaster invite 'web*.example.net' --uses 50 > old.json");
-    let stolen = site.boot("true", "web2", Shows::Evidence, Some("old.json"));
+    let stolen = site.boot("true", "web2", Shows::Attestation, Some("old.json"));
     site.serves(&stolen);
     let credential = site.credential(&stolen);
 
@@ -40,7 +40,7 @@ fn theft(option: &str) {
     site.ignores_web2();
 
     site.folder.run(&block("admission", "invite web2"));
-    let next = site.boot("next", "web2", Shows::Evidence, Some("invitation.json"));
+    let next = site.boot("next", "web2", Shows::Attestation, Some("invitation.json"));
     assert_eq!(site.serves(&next), site.key_of(&next));
     site.renews(&next);
     assert!(site.is_configured(&stolen), "the call has reached the stolen machine");
@@ -51,7 +51,7 @@ fn theft(option: &str) {
         "mkdir -p false/rack7-1.example.net; cp {}/host* false/rack7-1.example.net",
         stolen.dir
     ));
-    let renamed = site.boot("false", "rack7-1", Shows::Evidence, Some("new.json"));
+    let renamed = site.boot("false", "rack7-1", Shows::Attestation, Some("new.json"));
     site.is_pending(&renamed, "host key is revoked");
     assert!(
         site.folder
@@ -62,14 +62,14 @@ fn theft(option: &str) {
 
 fn both_in_provisioning_mode(option: &str) {
     let mut site = AdmissionNetwork::start(option, ADMISSION);
-    let removed = site.boot("false", "web2", Shows::Evidence, None);
+    let removed = site.boot("false", "web2", Shows::Attestation, None);
     site.is_pending(&removed, "presented no invitation");
     site.folder.comes_to_print("admission", "--state pending");
     site.folder.run(&block("admission", "--revoke"));
     site.is_pending(&removed, "host key is revoked");
 
     site.folder.run(&block("admission", "invite web2"));
-    let next = site.boot("next", "web2", Shows::Evidence, Some("invitation.json"));
+    let next = site.boot("next", "web2", Shows::Attestation, Some("invitation.json"));
     assert_eq!(site.serves(&next), site.key_of(&next));
     site.folder.logs("Several machines answer as web2");
 

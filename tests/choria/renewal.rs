@@ -259,7 +259,7 @@ fn a_wrong_token_is_refused() {
 }
 
 #[test]
-fn a_server_of_another_provisioner_is_discovered_and_called_back_but_not_in_a_dry_run() {
+fn a_server_of_another_provisioner_is_discovered_and_reprovisioned_but_not_in_a_dry_run() {
     let mut network = network(Kind::Issuer, "10m", CALLERS);
     provision(&mut network, "").stop();
     std::fs::remove_dir_all(network.file("state")).unwrap();
@@ -275,7 +275,7 @@ fn a_server_of_another_provisioner_is_discovered_and_called_back_but_not_in_a_dr
     assert_eq!(credential(&network, "expires"), expiry(&network, 2));
 }
 
-fn is_called_back_by_somebody_else(has_login: bool) {
+fn is_reprovisioned_by_somebody_else(has_login: bool) {
     let mut network = network(Kind::Issuer, "10m", CALLERS);
     network.start_server(WEB);
     // By default, a server without a host key would be pending.
@@ -294,12 +294,12 @@ fn is_called_back_by_somebody_else(has_login: bool) {
 
 #[test]
 fn a_call_by_somebody_else_is_no_failure() {
-    is_called_back_by_somebody_else(true);
+    is_reprovisioned_by_somebody_else(true);
 }
 
 #[test]
 fn a_call_by_somebody_else_is_no_failure_without_the_fleet_login() {
-    is_called_back_by_somebody_else(false);
+    is_reprovisioned_by_somebody_else(false);
 }
 
 #[test]

@@ -87,9 +87,9 @@ fn serve_and_renew(
     for server in renewed {
         provisioner.says(&["Confirmed", server]);
     }
-    let rehearsed = finished_dry_run(network, renewed);
-    let first = &rehearsed["reprovision"]["rehearsal"][0];
-    assert!(first["result"] == "same" && first["hosts"] == renewed.len(), "{rehearsed}");
+    let checked = finished_dry_run(network, renewed);
+    let first = &checked["reprovision"]["rehearsal"][0];
+    assert!(first["result"] == "same" && first["hosts"] == renewed.len(), "{checked}");
     answered(network, &[&["reprovision", "--reason", "a test"], renewed].concat());
     provisioner.shows(&renewals("renewed"), count);
     for server in renewed {

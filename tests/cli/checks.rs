@@ -60,7 +60,7 @@ fn renewal_needs_once_in_every_step() {
 }
 
 #[test]
-fn deadline_needs_put_back() {
+fn deadline_needs_rollback() {
     let yaml = format!("{YAML}{FLEET}renewal: {{put_back: false, put_back_within: 90s}}\n");
     checked(&yaml, CFG, 0, &["warning: `renewal.put_back_within`", "no effect"]);
     checked(&yaml.replace("90s", "0s"), CFG, 1, &["error: `renewal.put_back_within`"]);

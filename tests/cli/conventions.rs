@@ -32,16 +32,16 @@ fn commands<P: Program>() -> Vec<clap::Command> {
 
 #[test]
 fn old_spellings_work_but_are_not_shown() {
-    for (verb, field, old, new) in
+    for (operation, field, old, new) in
         [("pause", "why", "--why", "--reason"), ("hosts", "most", "--most", "--limit")]
     {
         for option in [old, new] {
-            let line = ["quartermaster", verb, option, "7"];
+            let line = ["quartermaster", operation, option, "7"];
             let matches = definition::<quartermaster::cli::Command>().try_get_matches_from(line).unwrap();
             assert_eq!(matches.subcommand().unwrap().1.get_one::<String>(field).unwrap(), "7");
         }
 
-        let help = run(&format!("quartermaster {verb} --help")).out;
+        let help = run(&format!("quartermaster {operation} --help")).out;
         assert!(help.contains(&format!("{new} <")), "{help}");
     }
 

@@ -109,8 +109,8 @@ fn recommended_commands_are_whole() {
         );
     }
     for reason in quartermaster_actors::model::FailureReason::ALL {
-        let remedy = reason.remedy("web1.example.net");
-        lines.extend(remedy.find("quartermaster ").map(|at| (reason.name(), remedy[at..].to_owned())));
+        let fix = reason.fix("web1.example.net");
+        lines.extend(fix.find("quartermaster ").map(|at| (reason.name(), fix[at..].to_owned())));
     }
     assert!(lines.len() > 80, "{lines:?}");
     for (place, line) in lines {

@@ -64,7 +64,7 @@ fn closing_a_secret_leaves_it_readable_for_the_user() {
 }
 
 #[test]
-fn what_the_user_may_not_do_is_told_with_the_key_and_the_remedy() {
+fn what_the_user_may_not_do_is_told_with_the_key_and_the_fix() {
     require::root();
     let cases: [(Mistake, &[&str]); 9] = [
         (

@@ -9,7 +9,7 @@ use quartermaster_test_support::process::KillOnDrop;
 use super::site::{BINARY, CFG, Site, YAML, code};
 
 /// Commands that end by themselves, with their normal exit codes.
-const VERBS: &[(&[&str], i32)] = &[
+const OPERATIONS: &[(&[&str], i32)] = &[
     (&["check", "--config", "p.yaml", "--choria-config", "choria.cfg"], 0),
     (&["check", "--config", "p.yaml", "--choria-config", "choria.cfg", "--json"], 0),
     (&["check", "--print-default"], 0),
@@ -29,7 +29,7 @@ const VERBS: &[(&[&str], i32)] = &[
 #[test]
 fn a_closed_or_held_open_stdin_changes_nothing() {
     let site = Site::new(YAML, CFG);
-    for (line, exit) in VERBS {
+    for (line, exit) in OPERATIONS {
         // `<&-` closes stdin, which `Command` can't do.
         let closed = format!("exec '{BINARY}' {} <&-", line.join(" "));
         code(&site.command(Path::new("/bin/sh"), &["-c", &closed]).output().unwrap(), *exit);
@@ -45,7 +45,7 @@ fn a_closed_or_held_open_stdin_changes_nothing() {
 #[test]
 fn a_closed_stdout_ends_with_the_same_code_and_without_a_panic() {
     let site = Site::new(YAML, CFG);
-    for (line, exit) in VERBS {
+    for (line, exit) in OPERATIONS {
         let mut child = KillOnDrop(site.command(Path::new(BINARY), line).spawn().unwrap());
         // The reader closes the pipe before or while the program writes.
         drop(child.0.stdout.take());

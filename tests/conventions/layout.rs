@@ -156,7 +156,7 @@ pub fn no_machine_is_named(tree: &Tree) -> Vec<Offence> {
     offences
 }
 
-/// ARCHITECTURE.md quotes `Cycle::provision` as its first block of Rust.
+/// ARCHITECTURE.md quotes `Attempt::provision` as its first block of Rust.
 pub fn map_quotes_the_real_sequence(tree: &Tree) -> Vec<Offence> {
     const SOURCE: &str = "actors/src/host/provision.rs";
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");

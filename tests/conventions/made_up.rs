@@ -102,10 +102,10 @@ fn a_task_outside_of_the_simulation_offends() {
     check(
         dependencies::tasks_can_be_simulated,
         &[
-            ("actors/src/host/cycle.rs", "use tokio::spawn;"),
+            ("actors/src/host/attempt.rs", "use tokio::spawn;"),
             ("actors/src/broker/nats.rs", "use tokio::spawn;"),
         ],
-        &["actors/src/host/cycle.rs:1 tokio::spawn"],
+        &["actors/src/host/attempt.rs:1 tokio::spawn"],
     );
 }
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::process::{Command, Output};
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::{AdmissionFacts, EvidenceError, FreshKey};
+use quartermaster_proto::choria::attestation::{AdmissionFacts, AttestationError, FreshKey};
 use quartermaster_test_support::files::write_script;
 use quartermaster_test_support::require;
 use serde_json::value::to_raw_value;
@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use crate::support::{must, recorded, repository};
 
-const EVIDENCE: &str = "src/site/init/image/quartermaster-evidence";
+const ATTESTATION: &str = "src/site/init/image/quartermaster-evidence";
 /// The first example of RFC 8032.
 const SEED: &str = "9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60";
 const PUBLIC: &str = "d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a";
@@ -47,7 +47,7 @@ impl Machine {
 
     fn with_host_keys(kinds: &[&str]) -> Self {
         require::programs(&["ssh-keygen", "openssl"]);
-        let machine = Self::with(&shipped(EVIDENCE));
+        let machine = Self::with(&shipped(ATTESTATION));
         machine.shell(&format!("printf {SEED} >server.seed"));
         for kind in kinds {
             machine.shell(&format!("set {kind}; ssh-keygen -qN '' -f ssh_host_$1_key -t {kind}"));
@@ -105,14 +105,14 @@ impl Machine {
         output.status.success()
     }
 
-    fn evidence(&self) -> Option<Value> {
+    fn attestation(&self) -> Option<Value> {
         Some(serde_json::from_slice(&fs::read(self.0.path().join("evidence.json")).ok()?).unwrap())
     }
 
     fn sign(&self) -> Value {
         let (output, _) = self.run(". .", 0);
         assert!(output.status.success(), "{output:?}");
-        self.evidence().unwrap()
+        self.attestation().unwrap()
     }
 
     fn fingerprint(&self, kind: &str) -> String {
@@ -124,27 +124,30 @@ fn shipped(path: &str) -> String {
     fs::read_to_string(repository().join(path)).unwrap()
 }
 
-fn facts(evidence: &Value) -> AdmissionFacts {
-    AdmissionFacts::take_from(&mut to_raw_value(&json!({"facts": evidence})).unwrap())
+fn facts(attestation: &Value) -> AdmissionFacts {
+    AdmissionFacts::take_from(&mut to_raw_value(&json!({"facts": attestation})).unwrap())
 }
 
-fn proven(evidence: &Value) -> Result<Vec<String>, EvidenceError> {
+fn proven(attestation: &Value) -> Result<Vec<String>, AttestationError> {
     let fresh = FreshKey::of_ed25519(&hex::decode(PUBLIC).unwrap().try_into().unwrap());
-    let keys = facts(evidence).verify_all(&Identity::parse("web1").unwrap(), &fresh)?;
+    let keys = facts(attestation).verify_all(&Identity::parse("web1").unwrap(), &fresh)?;
     Ok(keys.iter().map(ToString::to_string).collect())
 }
 
 #[test]
 fn every_host_key_signs() {
     let machine = Machine::with_host_keys(&["ecdsa", "rsa -b 2048", "ed25519"]);
-    let mut evidence = machine.sign();
-    assert_eq!(proven(&evidence).unwrap(), ["ed25519", "rsa", "ecdsa"].map(|kind| machine.fingerprint(kind)));
+    let mut attestation = machine.sign();
+    assert_eq!(
+        proven(&attestation).unwrap(),
+        ["ed25519", "rsa", "ecdsa"].map(|kind| machine.fingerprint(kind))
+    );
 
     // Signatures of another statement prove nothing beside a good one.
     machine.run(". . other", 0);
-    let copied = machine.evidence().unwrap()["quartermaster_evidence"]["other_signatures"].take();
-    evidence["quartermaster_evidence"]["other_signatures"] = copied;
-    assert_eq!(proven(&evidence).unwrap(), [machine.fingerprint("ed25519")]);
+    let copied = machine.attestation().unwrap()["quartermaster_evidence"]["other_signatures"].take();
+    attestation["quartermaster_evidence"]["other_signatures"] = copied;
+    assert_eq!(proven(&attestation).unwrap(), [machine.fingerprint("ed25519")]);
 }
 
 #[test]
@@ -153,7 +156,7 @@ fn unusable_keys_spoil_no_other() {
     machine.shell("echo damaged >ssh_host_ed25519_key");
 
     assert!(!machine.run(". .", 0).0.status.success());
-    assert_eq!(proven(&machine.evidence().unwrap()).unwrap(), [machine.fingerprint("ecdsa")]);
+    assert_eq!(proven(&machine.attestation().unwrap()).unwrap(), [machine.fingerprint("ecdsa")]);
 }
 
 #[test]
@@ -161,18 +164,19 @@ fn each_curve_tells_machines_apart() {
     for kind in ["ecdsa -b 256", "ecdsa -b 384", "ecdsa -b 521"] {
         let machines = [kind; 2].map(|kind| Machine::with_host_keys(&[kind]));
         let [first, again, other] = [0, 0, 1].map(|index| {
-            let evidence = machines[index].sign();
-            assert_eq!(proven(&evidence).unwrap(), [machines[index].fingerprint("ecdsa")]);
-            facts(&evidence).claim().unwrap().1
+            let attestation = machines[index].sign();
+            assert_eq!(proven(&attestation).unwrap(), [machines[index].fingerprint("ecdsa")]);
+            facts(&attestation).claim().unwrap().1
         });
         assert!(first == again && first != other, "{kind}");
     }
 }
 
 #[test]
-fn evidence_fails_loudly() {
+fn attestation_fails_loudly() {
     let machine = Machine::with_host_keys(&["ed25519", "ecdsa"]);
-    let is_valid_or_absent = || assert!(machine.evidence().is_none_or(|evidence| proven(&evidence).is_ok()));
+    let is_valid_or_absent =
+        || assert!(machine.attestation().is_none_or(|attestation| proven(&attestation).is_ok()));
     machine.fail_each("rm -f evidence.json", ". .", &["hostname"], is_valid_or_absent);
 
     let der = hex::decode(format!("302e020100300506032b657004220420{SEED}")).unwrap();
@@ -235,7 +239,7 @@ fn client_fails_loudly() {
 }
 
 #[test]
-fn evidence_says_what_it_lacks() {
+fn attestation_says_what_it_lacks() {
     // As OpenSSH 8.0p1 and OpenSSL 1.0.2k answer.
     const OLD_SSH: &str =
         "echo 'unknown option -- Y' >&2; echo 'usage: ssh-keygen [-q] [-b bits]' >&2; exit 1";

@@ -51,7 +51,7 @@ fn collect(listener: TcpListener) -> Arrived {
 }
 
 #[test]
-fn every_cycle_arrives_at_the_collector_with_its_steps() {
+fn every_attempt_arrives_at_the_collector_with_its_steps() {
     let nats = require::nats_server();
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());

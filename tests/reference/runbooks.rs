@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::fs;
 
-use quartermaster_actors::model::{FailureReason, RehearsalReason};
+use quartermaster_actors::model::{FailureReason, PreflightReason};
 use quartermaster_test_support::repository;
 
 use super::check_file;
@@ -49,13 +49,13 @@ fn comment_above(source: &str, ending: &str, marker: &str) -> String {
 #[test]
 fn reasons() {
     let failures = read("actors/src/model/reason.rs");
-    let rehearsals = read("actors/src/model/preflight.rs");
-    let mut rehearsed = RehearsalReason::ALL.to_vec();
-    rehearsed.sort_by_key(|reason| !reason.is_failure());
+    let preflight_results = read("actors/src/model/preflight.rs");
+    let mut checked = PreflightReason::ALL.to_vec();
+    checked.sort_by_key(|reason| !reason.is_failure());
 
     let mut page = REASONS.to_owned();
     let failures = FailureReason::ALL.iter().map(|reason| (reason.name(), &failures));
-    for (name, source) in failures.chain(rehearsed.iter().map(|reason| (reason.name(), &rehearsals))) {
+    for (name, source) in failures.chain(checked.iter().map(|reason| (reason.name(), &preflight_results))) {
         let text = comment_above(source, &format!(" = \"{name}\","), "///");
         write!(page, "\n## {name}\n\n{text}\n").unwrap();
     }

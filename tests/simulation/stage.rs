@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
-use quartermaster_emulator::emulate::{EmulatedHistory, EmulatorSettings, ReceivedCallBack};
+use quartermaster_emulator::emulate::{EmulatedHistory, EmulatorSettings, ReceivedReprovision};
 use serde_json::Value;
 
 /// All instances call under one name, because the policy that rules write permits only one.
@@ -130,7 +130,12 @@ pub trait Stage {
     }
 
     /// What the HTTP API of an instance answers.
-    fn ask(&self, instance: usize, verb: &'static str, fields: Value) -> LocalBoxFuture<'_, Option<Value>>;
+    fn ask(
+        &self,
+        instance: usize,
+        operation: &'static str,
+        fields: Value,
+    ) -> LocalBoxFuture<'_, Option<Value>>;
     fn metrics(&self, instance: usize) -> LocalBoxFuture<'_, Option<String>>;
     /// The headline of its web page; `None` if it serves none.
     fn headline(&self, instance: usize) -> Option<String>;
@@ -154,7 +159,7 @@ pub trait Servers {
     /// Changes the machines, as their administrator would.
     fn alter(&self, change: &dyn Fn(&mut EmulatorSettings));
     fn record(&self, name: &str) -> EmulatedHistory;
-    fn call_backs(&self, name: &str) -> Vec<ReceivedCallBack>;
+    fn reprovisions(&self, name: &str) -> Vec<ReceivedReprovision>;
     fn policy(&self, name: &str, file: &str) -> Option<String>;
 
     /// The settings in its configuration file. Only a simulation can read them.

@@ -148,7 +148,7 @@ fn automatic_pause_is_kept() {
 
 /// The expected values are those in the description of the sample.
 #[test]
-fn put_back_and_failed_step_are_kept() {
+fn rollback_and_failed_step_are_kept() {
     for release in ["626db1af", "83087a68", "b3269a25"] {
         let hosts = answer(release, "renewal", "hosts", "web3.example.net");
         let of = |name: &str| entry(&hosts, name).to_string();

@@ -170,11 +170,11 @@ fn stored_failures_get_reasons() {
 }
 
 #[test]
-fn cycles_in_flight_continue_without_undo() {
+fn attempts_in_flight_continue_without_undo() {
     for release in RELEASES {
         let (mut roster, now) = Sample::of(release).roster();
-        let next =
-            std::iter::from_fn(|| roster.admit(now)).map(|cycle| (cycle.identity, cycle.commitment.resume()));
+        let next = std::iter::from_fn(|| roster.admit(now))
+            .map(|attempt| (attempt.identity, attempt.commitment.resume()));
         let next: BTreeMap<_, _> = next.collect();
         assert_eq!(next.keys().collect::<Vec<_>>(), [&node(6), &node(7)], "{release}");
         let Some(Resume::Configure(material)) = &next[&node(6)] else { panic!("{release}: {next:?}") };
@@ -193,7 +193,7 @@ fn interrupted_attempts_keep_their_steps() {
             let running = sample.seen(&format!("host-node{number}"))["running"].clone();
             let [lost] = journal.history(&node(number)).try_into().unwrap();
             assert_eq!(
-                (lost.ending, json!(lost.cycle)),
+                (lost.ending, json!(lost.attempt_id)),
                 (AttemptResult::Lost, running["cycle"].clone()),
                 "{release}"
             );
@@ -229,8 +229,8 @@ fn pending_undo_needs_no_decision() {
             "{release}"
         );
         assert!(roster.retry(&node(5), now));
-        let cycle = std::iter::from_fn(|| roster.admit(now)).find(|cycle| cycle.identity == node(5));
-        assert_eq!(cycle.unwrap().commitment.resume(), Some(Resume::Undo), "{release}");
+        let attempt = std::iter::from_fn(|| roster.admit(now)).find(|attempt| attempt.identity == node(5));
+        assert_eq!(attempt.unwrap().commitment.resume(), Some(Resume::Undo), "{release}");
     }
 }
 
@@ -240,7 +240,7 @@ fn pause_and_history_are_kept() {
         let sample = Sample::of(release);
         let (journal, found) = sample.open();
         assert_eq!(json!(found.paused), sample.seen("status")["run_state"]["paused"], "{release}");
-        assert_eq!(found.next_cycle, 9, "{release}");
+        assert_eq!(found.next_attempt, 9, "{release}");
         for number in [1, 2, 3, 4, 5, 8] {
             let seen = renamed(&sample.seen(&format!("host-node{number}"))["history"]);
             assert_eq!(json!(journal.history(&node(number))), seen, "{release}, node{number}");

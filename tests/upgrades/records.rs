@@ -40,7 +40,7 @@ fn dates_losses_and_pause_are_kept() {
             let stranded: BTreeSet<_> =
                 rollout.expiring(Duration::ZERO).iter().map(ToString::to_string).collect();
             assert_eq!(json!(stranded), json!(["node2.example.net", "node4.example.net"]), "{release}");
-            assert!(rollout.is_braked(), "{release}");
+            assert!(rollout.needs_resume(), "{release}");
         }
     }
 }

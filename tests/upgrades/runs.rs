@@ -155,9 +155,9 @@ fn scenarios_are_refused_with_upgrade_step() {
     runs.undo_with("done", &[]).ended(1).says(&[REFUSAL, "done.hcl", "--file providers.yaml"]);
     runs.undo_with("done", &["--file", "runs/done.hcl"]).ended(1).says(&[REFUSAL]);
     runs.0.run(&["undo", record.to_str().unwrap()]).ended(2).says(&[REFUSAL, "steps undo RECORD --file"]);
-    for verb in ["plan", "apply"] {
-        runs.0.run(&[verb, "--var", "a=b", "runs/done.hcl"]).ended(2).says(&[REFUSAL, "as YAML steps"]);
-        runs.0.run(&["steps", verb, "runs/done.hcl"]).ended(1).says(&[REFUSAL, "as YAML steps"]);
+    for operation in ["plan", "apply"] {
+        runs.0.run(&[operation, "--var", "a=b", "runs/done.hcl"]).ended(2).says(&[REFUSAL, "as YAML steps"]);
+        runs.0.run(&["steps", operation, "runs/done.hcl"]).ended(1).says(&[REFUSAL, "as YAML steps"]);
     }
     assert_eq!(runs.things("done"), ["done-1", "done-1-2"]);
 }

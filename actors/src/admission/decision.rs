@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 
 use quartermaster_common::clock::rfc3339;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::{EvidenceError, InvitationDigest, MachineKey};
+use quartermaster_proto::choria::attestation::{AttestationError, InvitationDigest, MachineKey};
 use serde::{Deserialize, Serialize};
 
-use super::settings::{AdmissionSettings, EvidenceRequirement, NewNames};
+use super::settings::{AdmissionSettings, AttestationRequirement, NewNames};
 
 /// Key-value pairs that an operator attaches to a machine, for the rules and the helper to read.
 pub type Labels = BTreeMap<String, String>;
@@ -35,7 +35,8 @@ pub struct NameBinding {
     ///
     /// The server's record (its stored state) says so too, but running servers may be able to forge records. Bindings
     /// are authenticated, so `decide` requires both.
-    pub is_called: bool,
+    #[serde(rename = "is_called")]
+    pub is_reprovisioned: bool,
 }
 
 /// The terms of an invitation, which lets machines take new names.
@@ -62,10 +63,10 @@ pub struct NameInvitation {
 pub(crate) struct Applicant {
     pub name: Identity,
     /// The machine's verified host key, or why its attestation failed.
-    pub key: Result<MachineKey, EvidenceError>,
+    pub key: Result<MachineKey, AttestationError>,
     pub invitation: Option<InvitationDigest>,
     /// The server's record says that it was sent a reprovision request.
-    pub is_called: bool,
+    pub is_reprovisioned: bool,
 }
 
 /// Why a machine is admitted.
@@ -85,7 +86,7 @@ pub enum PendingReason {
     #[error("the name is bound to the host key {0}, but this machine has a different host key")]
     OtherKey(MachineKey),
     #[error("the name is bound to the host key {0}, and {1}")]
-    Unproven(MachineKey, EvidenceError),
+    Unproven(MachineKey, AttestationError),
     /// Contains the expiry of that server's credentials.
     #[error(
         "the name belongs to a server that has been in service{}, and this may be another machine",
@@ -98,7 +99,7 @@ pub enum PendingReason {
     )]
     ServesAsOther(Identity),
     #[error("the name is new, and {0}")]
-    NoEvidence(EvidenceError),
+    NoAttestation(AttestationError),
     #[error("the name is new, and this machine presented no invitation (join token)")]
     NotInvited,
     #[error("this machine's invitation is unknown, or expired long ago")]
@@ -152,7 +153,7 @@ impl Applicant {
         binding: NameBinding,
         serves_as: Option<(&Identity, NameBinding)>,
     ) -> Result<Labels, PendingReason> {
-        let binding = NameBinding { is_called: true, ..binding };
+        let binding = NameBinding { is_reprovisioned: true, ..binding };
         // The latest possible time makes sure that the result doesn't rely on `open_until`.
         self.decide(settings, &binding, None, i64::MAX)?;
 
@@ -175,9 +176,9 @@ impl Applicant {
         now: i64,
     ) -> Result<AdmittedAs, PendingReason> {
         let admits_anyone = settings.new == NewNames::Anyone;
-        let needs_no_attestation = admits_anyone && settings.machine_keys == EvidenceRequirement::Optional;
+        let needs_no_attestation = admits_anyone && settings.machine_keys == AttestationRequirement::Optional;
         // Both the server's record and the authenticated binding must say that a reprovision request was sent.
-        let is_reprovisioning = self.is_called && binding.is_called;
+        let is_reprovisioning = self.is_reprovisioned && binding.is_reprovisioned;
         let is_accepted = now < binding.open_until;
 
         // The key to which the name is bound, and the key that the machine has attested.
@@ -189,7 +190,7 @@ impl Applicant {
             // neither an attestation nor an invitation to return.
             (None, _) if is_reprovisioning || is_accepted => Ok(AdmittedAs::Permitted),
             (None, Err(_)) if needs_no_attestation => Ok(AdmittedAs::Permitted),
-            (None, Err(error)) => Err(PendingReason::NoEvidence(error.clone())),
+            (None, Err(error)) => Err(PendingReason::NoAttestation(error.clone())),
             // A valid invitation counts as used even if the settings admit anyone.
             (None, Ok(_)) => match self.check_invitation(invitation, now) {
                 Ok(()) => Ok(AdmittedAs::Invited),

@@ -7,7 +7,7 @@
 //! a [`Successor`].
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::{MachineKey, MachineMark};
+use quartermaster_proto::choria::attestation::{MachineKey, MachineMark};
 use serde::{Deserialize, Serialize};
 
 use super::decision::{NameBinding, NameInvitation};

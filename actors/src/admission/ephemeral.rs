@@ -12,7 +12,7 @@ use std::collections::HashMap;
 
 use parking_lot::MutexGuard;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::MachineKey;
+use quartermaster_proto::choria::attestation::MachineKey;
 
 use super::entry::{AdmissionValue, NameEntry, Vacancy};
 use super::{Admissions, Applicant, BucketError, name_key};

@@ -10,7 +10,7 @@
 use std::cmp::Reverse;
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::MachineKey;
+use quartermaster_proto::choria::attestation::MachineKey;
 
 use super::entry::{AdmissionValue, NameEntry};
 use super::removal::fingerprint_key;

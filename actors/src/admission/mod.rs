@@ -39,8 +39,8 @@ pub use decision::{Labels, NameBinding, NameInvitation};
 pub use orders::{Acceptance, InvitationView, ListedInvitation, OrderError, new_invitation};
 pub(crate) use protection::ConfirmedServer;
 pub use removal::{RemovalOrder, RemovedMachine};
-pub(crate) use settings::EVIDENCE_WITHIN;
-pub use settings::{EvidenceRequirement, NewNames};
+pub(crate) use settings::ATTESTATION_WITHIN;
+pub use settings::{AttestationRequirement, NewNames};
 pub use store::AdmissionBucket;
 
 pub(crate) use crate::cluster::mirror::BucketError;
@@ -50,7 +50,7 @@ use std::collections::HashMap;
 use parking_lot::Mutex;
 use quartermaster_common::clock::Clock;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::{InvitationDigest, MachineKey, MachineMark};
+use quartermaster_proto::choria::attestation::{InvitationDigest, MachineKey, MachineMark};
 
 use self::decision::AdmittedAs;
 use self::entry::{AdmissionValue, InvitationEntry, NameEntry, Removal, as_invitation};
@@ -235,10 +235,10 @@ impl Admissions {
         let mut binding = if replaces.is_some() { NameBinding::default() } else { entry.binding.clone() };
         // A server that we have reprovisioned is admitted without an invitation. A machine with an ephemeral invitation
         // doesn't get that exception: if it was forgotten, only the invitation keeps it from becoming permanent.
-        binding.is_called = self.is_reprovisioning(applicant, &entry) && !is_ephemeral;
+        binding.is_reprovisioned = self.is_reprovisioning(applicant, &entry) && !is_ephemeral;
 
         let terms = shown.map(|invitation| &invitation.terms);
-        // The rules in `decision.rs`. `is_called` tells them that the server was sent a reprovision request.
+        // The rules in `decision.rs`. `is_reprovisioned` tells them that the server was sent a reprovision request.
         let admitted = applicant.decide(&self.settings, &binding, terms, now)?;
         let needs_room = admitted == AdmittedAs::Invited
             || (admitted == AdmittedAs::Permitted && !self.settings.is_implicit);
@@ -259,9 +259,9 @@ impl Admissions {
         // `applicant.is_called` comes from the server's record. A record in a bucket may be forged, so the flag that
         // `note_reprovision_request` sets in our authenticated entry has to agree. Without a bucket, the record is in
         // the journal, to which nobody else can write.
-        let is_authentic = entry.binding.is_called || self.store.bucket.is_none();
+        let is_authentic = entry.binding.is_reprovisioned || self.store.bucket.is_none();
         // `removal()` is set if an operator has removed the name's last owner, and no machine was admitted since.
-        applicant.is_called && is_authentic && entry.removal().is_none()
+        applicant.is_reprovisioned && is_authentic && entry.removal().is_none()
     }
 
     /// Admits the machine: counts the use of its invitation and binds its name. If the helper renames the machine,
@@ -411,7 +411,7 @@ impl Admissions {
                 return Ok(None);
             }
 
-            entry.binding.is_called = true;
+            entry.binding.is_reprovisioned = true;
             Ok(Some(AdmissionValue::Name(entry)))
         };
 
@@ -423,13 +423,13 @@ impl Admissions {
     pub(crate) fn end_keyless_admission(&self, name: &Identity) {
         self.store.change_in_background(&name_key(name), |value| {
             let mut entry = NameEntry::of(Some(value));
-            // `is_called` is the first exception, and `open_until` the second.
-            let is_open = entry.binding.is_called || entry.binding.open_until > 0;
+            // `is_reprovisioned` is the first exception, and `open_until` the second.
+            let is_open = entry.binding.is_reprovisioned || entry.binding.open_until > 0;
             if !is_open {
                 return None;
             }
 
-            entry.binding.is_called = false;
+            entry.binding.is_reprovisioned = false;
             entry.binding.open_until = 0;
             Some(AdmissionValue::Name(entry))
         });

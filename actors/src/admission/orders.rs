@@ -11,7 +11,7 @@
 use std::cmp::Reverse;
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::{InvitationDigest, MachineKey};
+use quartermaster_proto::choria::attestation::{InvitationDigest, MachineKey};
 use rand::RngExt as _;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -225,8 +225,8 @@ impl Admissions {
             };
 
             let labels = labels.clone().unwrap_or(old.binding.labels);
-            // `is_called` would say that the name's server was sent a reprovision request.
-            let binding = NameBinding { key: key.clone(), labels, open_until, is_called: false };
+            // `is_reprovisioned` would say that the name's server was sent a reprovision request.
+            let binding = NameBinding { key: key.clone(), labels, open_until, is_reprovisioned: false };
             // Without `ephemeral`, the machine keeps the name even if it stops responding.
             let entry = NameEntry { binding, vacancy, ephemeral: None, ..old };
             Ok::<_, OrderError>(Some(AdmissionValue::Name(entry)))

@@ -101,7 +101,11 @@ impl Admissions {
         match reservation {
             None => Ok(()),
             // A request without a known reply may never have been sent, so the server's record has to agree.
-            Some(Protection { request: Some(note), .. }) if note.is_accepted || applicant.is_called => Ok(()),
+            Some(Protection { request: Some(note), .. })
+                if note.is_accepted || applicant.is_reprovisioned =>
+            {
+                Ok(())
+            }
             Some(protection) => Err(PendingReason::Reserved(protection.expires)),
         }
     }

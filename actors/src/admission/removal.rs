@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 
 use quartermaster_common::clock::rfc3339;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::MachineKey;
+use quartermaster_proto::choria::attestation::MachineKey;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -17,7 +17,7 @@ choices! {
 
 choices! {
     /// Whether a machine needs host key attestation to take a new name.
-    pub enum EvidenceRequirement { "required" => Required, "optional" => Optional }
+    pub enum AttestationRequirement { "required" => Required, "optional" => Optional }
 }
 
 section! {
@@ -28,9 +28,9 @@ section! {
         new: NewNames = NewNames::Invited, example "invited";
         /// Whether a machine needs host key attestation to enroll under a new name. With `optional` and `new: anyone`,
         /// a machine without attestation is admitted too, but its name is not bound to a host key.
-        machine_keys: EvidenceRequirement = EvidenceRequirement::Required, example "required";
+        machine_keys: AttestationRequirement = AttestationRequirement::Required, example "required";
         /// How long a provisioning attempt waits for the machine's host key attestation.
-        evidence_within: Duration = EVIDENCE_WITHIN, in Duration::from_millis(100)..=Duration::from_mins(1), example "5s";
+        attestation_within as "evidence_within": Duration = ATTESTATION_WITHIN, in Duration::from_millis(100)..=Duration::from_mins(1), example "5s";
         /// Maximum number of machines with new names that are listed as `pending`. Additional machines are refused
         /// without being listed.
         max_pending: usize = 1000, in 1..=100_000, example "1000";
@@ -51,4 +51,4 @@ section! {
 }
 
 /// The default of `admission.evidence_within`.
-pub(crate) const EVIDENCE_WITHIN: Duration = Duration::from_secs(5);
+pub(crate) const ATTESTATION_WITHIN: Duration = Duration::from_secs(5);

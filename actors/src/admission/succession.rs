@@ -7,7 +7,7 @@
 //! *removal* records that an operator has decommissioned a machine.
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::MachineMark;
+use quartermaster_proto::choria::attestation::MachineMark;
 
 use super::entry::{NameEntry, Successor};
 use super::{Admissions, Applicant};
@@ -29,9 +29,9 @@ impl NameEntry {
             (Some(former), shown) => shown.as_ref() != Ok(former),
             // There are no keys to compare, so the applicant counts as another machine if one has lost the name.
             (None, Ok(_)) => self.vacancy.is_some(),
-            // Likewise, unless the applicant was sent a reprovision request (`is_called`). Only the former machine was
+            // Likewise, unless the applicant was sent a reprovision request (`is_reprovisioned`). Only the former machine was
             // running under the vacant name, so it must be the one that received the request.
-            (None, Err(_)) => self.vacancy.is_some() && !applicant.is_called,
+            (None, Err(_)) => self.vacancy.is_some() && !applicant.is_reprovisioned,
         };
 
         if !is_another {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use quartermaster_kit::time::WallClock;
-use quartermaster_proto::choria::evidence::EvidenceError;
+use quartermaster_proto::choria::attestation::AttestationError;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
@@ -24,9 +24,9 @@ fn key(number: u8) -> MachineKey {
 fn applicant(text: &str, number: Option<u8>) -> Applicant {
     Applicant {
         name: name(text),
-        key: number.map(key).ok_or(EvidenceError::Missing),
+        key: number.map(key).ok_or(AttestationError::Missing),
         invitation: None,
-        is_called: false,
+        is_reprovisioned: false,
     }
 }
 
@@ -56,7 +56,7 @@ async fn invite(admissions: &Admissions, uses: u32) -> InvitationDigest {
 
 #[tokio::test]
 async fn new_names_follow_both_settings() {
-    use {EvidenceRequirement::*, NewNames::*};
+    use {AttestationRequirement::*, NewNames::*};
     // With neither, with attestation, with an invitation, and with both.
     for (new, machine_keys, expected) in [
         (Invited, Required, [false, false, false, true]),
@@ -218,7 +218,7 @@ async fn removed_machines_need_a_newer_invitation() {
         (None, true, "web1", None, [false, false]),
     ] {
         for new in [NewNames::Invited, NewNames::Anyone] {
-            let machine_keys = EvidenceRequirement::Optional;
+            let machine_keys = AttestationRequirement::Optional;
             let (admissions, now) =
                 in_memory(AdmissionSettings { new, machine_keys, ..AdmissionSettings::default() });
             let older = invite(&admissions, 9).await;
@@ -232,7 +232,7 @@ async fn removed_machines_need_a_newer_invitation() {
 
             for (digest, expected) in [older, newer].into_iter().zip(expected) {
                 let machine =
-                    Applicant { invitation: Some(digest), is_called: true, ..applicant(text, shown) };
+                    Applicant { invitation: Some(digest), is_reprovisioned: true, ..applicant(text, shown) };
                 assert_eq!(gets_name(&admissions, &machine).await, expected, "{new:?} {row:?}");
             }
 
@@ -321,9 +321,10 @@ async fn stored_reservations_hold_against_a_forged_record() {
         ("renewing", [true; 2]),
         ("expired", [true; 2]),
     ] {
-        for (is_called, expected) in [false, true].into_iter().zip(expected) {
-            let examined = admissions.examine(&Applicant { is_called, ..applicant(text, Some(1)) }).await;
-            assert_eq!(examined.is_ok(), expected, "{text}, {is_called}");
+        for (is_reprovisioned, expected) in [false, true].into_iter().zip(expected) {
+            let examined =
+                admissions.examine(&Applicant { is_reprovisioned, ..applicant(text, Some(1)) }).await;
+            assert_eq!(examined.is_ok(), expected, "{text}, {is_reprovisioned}");
         }
     }
 }

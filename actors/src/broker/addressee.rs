@@ -5,7 +5,7 @@
 //! that the old machine is not mistaken for the new one. Two things tell the machines apart: the *mark*, a piece of
 //! the host key attestation that a request's fact filter can select, and the issue time of the token in a reply.
 
-use quartermaster_proto::choria::evidence::MachineMark;
+use quartermaster_proto::choria::attestation::MachineMark;
 use quartermaster_proto::choria::token::parse_server;
 
 /// The machine for which a request is meant. The default is any machine with the name.

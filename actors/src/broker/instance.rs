@@ -354,14 +354,14 @@ impl LinkInstance {
                 self.count_pending();
             }
             ReplyOutcome::Rejected { identity, reason } => {
-                self.in_cycle_span(id, || self.report_rejected(identity.as_str(), reason));
+                self.in_attempt_span(id, || self.report_rejected(identity.as_str(), reason));
                 // An invalid reply may have shortened the deadline.
                 self.deadlines_changed.notify_one();
             }
             ReplyOutcome::Conflict { identity, agent, action } => {
                 self.count(|counters| counters.conflicts += 1);
                 let host = identity.as_str().to_owned();
-                self.in_cycle_span(id, || {
+                self.in_attempt_span(id, || {
                     self.parts.report(LinkEvent::ReplyConflict { host, agent, action });
                 });
             }
@@ -372,7 +372,7 @@ impl LinkInstance {
     }
 
     /// Runs `log` inside the tracing span of the provisioning attempt that sent this request.
-    fn in_cycle_span(&self, id: &str, log: impl FnOnce()) {
+    fn in_attempt_span(&self, id: &str, log: impl FnOnce()) {
         let flag = self.pending.borrow().conflict_flag_of(id);
         let span = flag.and_then(|flag| flag.span()).unwrap_or_else(tracing::Span::none);
         span.in_scope(log);

@@ -38,7 +38,7 @@ struct ConflictState {
     /// Actions with late replies, in order of arrival.
     late: Mutex<Vec<&'static str>>,
     /// The tracing span of the attempt.
-    cycle: Option<Span>,
+    attempt: Option<Span>,
     /// Which of several machines with the same name the requests are for: only one with a certain mark in its facts,
     /// or with a recent enough token. The default is any machine.
     addressee: Addressee,
@@ -59,13 +59,13 @@ impl ConflictFlag {
     }
 
     /// Creates a flag for the attempt with this tracing span.
-    pub(crate) fn of_cycle(cycle: Span) -> Self {
-        Self(Arc::new(ConflictState { cycle: Some(cycle), ..ConflictState::default() }))
+    pub(crate) fn of_attempt(attempt: Span) -> Self {
+        Self(Arc::new(ConflictState { attempt: Some(attempt), ..ConflictState::default() }))
     }
 
     /// Creates another flag of the same attempt, for requests to one of several machines that share a name.
     pub(crate) fn addressed(&self, addressee: Addressee) -> Self {
-        Self(Arc::new(ConflictState { cycle: self.span(), addressee, ..ConflictState::default() }))
+        Self(Arc::new(ConflictState { attempt: self.span(), addressee, ..ConflictState::default() }))
     }
 
     pub(crate) fn addressee(&self) -> &Addressee {
@@ -90,7 +90,7 @@ impl ConflictFlag {
     }
 
     pub(super) fn span(&self) -> Option<Span> {
-        self.0.cycle.clone()
+        self.0.attempt.clone()
     }
 
     /// Sets the flag. It is never cleared.

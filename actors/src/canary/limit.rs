@@ -39,7 +39,7 @@ use quartermaster_proto::choria::Identity;
 use crate::servers::counted;
 use crate::servers::record::ServerChange;
 use crate::servers::results::{ChangeOutcome, ChangeResult, ChangeResults};
-use crate::servers::settings::StagingSettings;
+use crate::servers::settings::CanarySettings;
 use crate::servers::time::UnixMillis;
 
 /// Number of remembered revisions.
@@ -83,7 +83,7 @@ pub(crate) struct CanaryLimit {
 /// The automatic pause of a revision with which too many servers did not come into service.
 pub(crate) struct CanaryPause<'a> {
     /// The limit and the results of the paused revision.
-    pub brake: &'a CanaryLimit,
+    pub canary_limit: &'a CanaryLimit,
     /// The reason for the pause, for operators.
     pub pause_cause: String,
 }
@@ -98,7 +98,7 @@ struct Tally {
 }
 
 impl CanaryLimit {
-    fn tally(&self, now: UnixMillis, settings: &StagingSettings) -> Tally {
+    fn tally(&self, now: UnixMillis, settings: &CanarySettings) -> Tally {
         let confirmed = self.results.values().filter(|result| result.is_confirmed());
         let times = confirmed.clone().map(|result| result.at.since(result.change.started));
         // A server that turned up after it was lost says nothing about the usual time. Until a time is known,
@@ -116,7 +116,7 @@ impl CanaryLimit {
     }
 
     /// How many servers may be unconfirmed.
-    pub(crate) fn limit(&self, now: UnixMillis, settings: &StagingSettings) -> usize {
+    pub(crate) fn limit(&self, now: UnixMillis, settings: &CanarySettings) -> usize {
         let recent =
             self.confirmations.iter().filter(|(at, _)| now.since(*at) < settings.confirm_within).count();
 
@@ -126,13 +126,15 @@ impl CanaryLimit {
         if settings.is_too_many(lost + slow, confirmed.max(recent) + lost + slow) {
             return settings.initial_limit();
         }
-        (recent * SLOTS_PER_CONFIRMATION).max(settings.canary).min(settings.max_unconfirmed)
+        (recent * SLOTS_PER_CONFIRMATION).max(settings.initial_limit).min(settings.max_unconfirmed)
     }
 
     /// Ends a pause after enough probes, drops old confirmations, and notices when the revision is proven.
-    fn advance(&mut self, now: UnixMillis, settings: &StagingSettings) {
+    fn advance(&mut self, now: UnixMillis, settings: &CanarySettings) {
         // After `canary` confirmed probes in a row, the losses before them no longer count.
-        if let Some(from) = self.results.latest_streak(settings.canary, |result| result.change.is_probe) {
+        if let Some(from) =
+            self.results.latest_streak(settings.initial_limit, |result| result.change.is_probe)
+        {
             self.start_over(from);
         }
         self.drop_confirmations_before(now - settings.confirm_within);
@@ -166,7 +168,7 @@ impl CanaryLimit {
     }
 
     /// How many new servers this revision may have unconfirmed now, or whether it is paused.
-    pub(crate) fn clearance(&self, now: UnixMillis, settings: &StagingSettings) -> Clearance {
+    pub(crate) fn clearance(&self, now: UnixMillis, settings: &CanarySettings) -> Clearance {
         if self.results.lost() == 0 {
             return Clearance::Open(self.limit(now, settings));
         }
@@ -185,7 +187,7 @@ impl CanaryLimit {
 
     /// When the next probe may begin: at once after a success, and with exponential backoff after failures. `None`
     /// while a probe is in progress.
-    fn next_probe(&self, settings: &StagingSettings) -> Option<UnixMillis> {
+    fn next_probe(&self, settings: &CanarySettings) -> Option<UnixMillis> {
         let probes = self.results.values().rev().take_while(|result| result.change.is_probe);
         match probes.clone().next() {
             Some(last) if last.is_under_way() => return None,
@@ -220,7 +222,7 @@ impl CanaryLimit {
     }
 
     /// The reason for pausing this revision, for operators. `None` if its losses are within `pause_at`.
-    pub(crate) fn pause_cause(&self, now: UnixMillis, settings: &StagingSettings) -> Option<String> {
+    pub(crate) fn pause_cause(&self, now: UnixMillis, settings: &CanarySettings) -> Option<String> {
         if self.results.lost() == 0 {
             return None;
         }
@@ -241,7 +243,7 @@ impl CanaryLimit {
     }
 
     /// Tells operators how the pause ends.
-    pub(crate) fn advice(&self, settings: &StagingSettings) -> String {
+    pub(crate) fn advice(&self, settings: &CanarySettings) -> String {
         if self.may_probe() {
             let explanation = if self.is_proven {
                 "This revision has worked before"
@@ -249,7 +251,8 @@ impl CanaryLimit {
                 "The fault seems to be with those machines"
             };
             let wait = rounded(settings.confirm_within);
-            let good_ones_end = counted(settings.canary, "success in a row ends", "successes in a row end");
+            let good_ones_end =
+                counted(settings.initial_limit, "success in a row ends", "successes in a row end");
             format!(
                 "{explanation}, so provisioning is retried after {wait}, one server at a time; {good_ones_end} \
                 the pause"
@@ -263,7 +266,7 @@ impl CanaryLimit {
 /// The canary limits of the recent revisions.
 #[derive(Debug, Default)]
 pub(crate) struct CanaryLimits {
-    settings: StagingSettings,
+    settings: CanarySettings,
     /// Ordered by use, with the latest revision at the back.
     all: VecDeque<CanaryLimit>,
     /// When the newest change began.
@@ -273,7 +276,7 @@ pub(crate) struct CanaryLimits {
 }
 
 impl CanaryLimits {
-    pub(crate) fn new(settings: StagingSettings) -> Self {
+    pub(crate) fn new(settings: CanarySettings) -> Self {
         Self { settings, ..Self::default() }
     }
 

@@ -14,7 +14,7 @@
 //! In a cluster, slots come from a shared Choria governor (`governor.rs`). Other instances derive their limits from
 //! the records, so an attempt only continues once its record is in the shared bucket, unless the limit is disabled.
 //!
-//! `staging` holds the settings of the canary rollout, `has_brake` says that the limit is enforced, and a `brake` is
+//! `staging` holds the settings of the canary rollout, `is_enabled` says that the limit is enforced, and a `canary_limit` is
 //! the limit of one revision. A revision begins with the `digest` of helper and configuration, to which the helper may
 //! add. *Orders* are the operators' pause and last `resume`, which all instances share. `records.change()` takes the
 //! write lock on the rollout's state.
@@ -45,7 +45,7 @@ use crate::servers::record::{
 use crate::servers::replication::SharedPart;
 use crate::servers::running::PingResult;
 use crate::servers::state::RolloutState;
-use crate::servers::store::Records;
+use crate::servers::store::ServerStore;
 use crate::servers::store::persist::LEGACY_PAUSE_KEY;
 use crate::servers::wiring::RolloutSettings;
 
@@ -65,19 +65,19 @@ const MAX_REASON: usize = 1000;
 /// Grants the slots of the canary rollout, and pauses provisioning if too many new machines don't come back.
 pub(crate) struct CanaryRollout {
     pub settings: Arc<RolloutSettings>,
-    pub records: Arc<Records>,
+    pub records: Arc<ServerStore>,
 }
 
 impl CanaryRollout {
     /// Waits until the server may be configured, and stores its record. Returns false if the attempt has to start over
     /// later.
     ///
-    /// `planned` describes what the attempt is about to send. Whatever the result, `FleetScanner::cycle_ended` must be
+    /// `planned` describes what the attempt is about to send. Whatever the result, `FleetScanner::attempt_ended` must be
     /// called when the attempt ends, to update the record with its outcome.
     pub(crate) async fn take_slot(&self, host: &Identity, planned: PlannedChange) -> bool {
         // `note_arrival` returns whether we have reprovisioned the server. Such a server is out of service, so a pause
         // doesn't end its wait, and only the loss of leadership does.
-        let is_called = self.records.note_arrival(host);
+        let is_reprovisioned = self.records.note_arrival(host);
         let began = Instant::now();
         let grant = self.request_slot(host, planned);
 
@@ -85,20 +85,20 @@ impl CanaryRollout {
         tokio::select! {
             biased;
             is_granted = self.wait_for_grant(host, grant, began) => is_granted,
-            _ = run_state.wait_for(|state| state.stops_attempt(is_called)) => false,
+            _ = run_state.wait_for(|state| state.stops_attempt(is_reprovisioned)) => false,
         }
     }
 
     /// Queues a request, or grants it at once if the server needs no new slot.
     fn request_slot(&self, host: &Identity, planned: PlannedChange) -> oneshot::Receiver<()> {
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         // `serves_as` is the name that the new configuration gives the server. If the server was reprovisioned under
         // that name, its record is there, and has to move to the name that it has in provisioning mode.
         if let Some(running) = &planned.serves_as {
             self.records.move_record(state, running, host);
         }
         // A rollback resends an old configuration, so it doesn't show that the rules or the helper work.
-        if planned.put_back.is_none() {
+        if planned.rollback.is_none() {
             state.note_configuration_produced(host, &planned.revision);
         }
 
@@ -108,7 +108,7 @@ impl CanaryRollout {
         // The slot that the server still holds from an earlier attempt, if it may be used for this revision.
         let slot = record.and_then(|record| record.slot_for(&planned.revision));
         let is_renewal = record.is_some_and(ServerRecord::is_in_renewal);
-        let needs_slot = self.settings.staging.has_brake() && slot.is_none() && !is_renewal;
+        let needs_slot = self.settings.canary.is_enabled() && slot.is_none() && !is_renewal;
 
         let (granted, grant) = oneshot::channel();
         let request = SlotRequest {
@@ -137,7 +137,7 @@ impl CanaryRollout {
         // The canary limits of other instances depend on this record. If the limit is disabled, one try is enough.
         loop {
             let is_written = self.records.write_record(host).await.is_ok();
-            if is_written || !self.settings.staging.has_brake() {
+            if is_written || !self.settings.canary.is_enabled() {
                 break;
             }
             sleep(POLL_IDLE).await;
@@ -145,7 +145,7 @@ impl CanaryRollout {
 
         // A machine that was switched off while it waited would hold its slot for minutes, and then count as lost. So
         // after a long wait, ping it in provisioning mode first. `servers` is `None` without the fleet connection.
-        let has_waited_long = began.elapsed() > self.settings.staging.confirm_within / 4;
+        let has_waited_long = began.elapsed() > self.settings.canary.confirm_within / 4;
         match &self.settings.servers {
             Some(servers) if has_waited_long => {
                 !matches!(servers.ping_waiting(host).await, PingResult::Silent)
@@ -177,8 +177,8 @@ impl CanaryRollout {
             return;
         }
 
-        let has_cycle_ended = granted.send(()).is_err();
-        if has_cycle_ended {
+        let has_attempt_ended = granted.send(()).is_err();
+        if has_attempt_ended {
             self.release_unused_slot(state, slot);
             return;
         }
@@ -205,7 +205,8 @@ impl CanaryRollout {
         // starts.
         let continues_renewal = is_renewal && planned.rescue.is_none();
         // The change that the reprovision request began.
-        let call = if continues_renewal { known.and_then(|known| known.change.as_ref()) } else { None };
+        let reprovision =
+            if continues_renewal { known.and_then(|known| known.change.as_ref()) } else { None };
         // Whether the server can be sent an authorization check. `checks_as` is `None` if those are off or suspended.
         let can_be_checked = planned.accepts_checks
             && planned.snapshot.is_some()
@@ -213,10 +214,10 @@ impl CanaryRollout {
         let change = ServerChange {
             diff: planned.diff.take(),
             // The renewal only succeeds once the server accepts an authorization check, or that times out.
-            needs_check: is_renewal && can_be_checked && planned.put_back.is_none() && !planned.is_handover,
+            needs_check: is_renewal && can_be_checked && planned.rollback.is_none() && !planned.is_handover,
             // In a handover, `--force` takes the server out of our reach, so it is not expected back.
             is_foreseen: planned.is_handover,
-            started: call.map_or_else(|| self.records.now_ms(), |call| call.started),
+            started: reprovision.map_or_else(|| self.records.now_ms(), |reprovision| reprovision.started),
             by: self.settings.identity.clone(),
             is_renewal,
             is_probe,
@@ -225,11 +226,11 @@ impl CanaryRollout {
                 .records
                 .canary_limits()
                 .get(&planned.revision)
-                .is_some_and(|brake| brake.is_proven),
+                .is_some_and(|canary_limit| canary_limit.is_proven),
             revision: planned.revision.clone(),
             rescue: planned.rescue,
             // For a rollback: the name under which the previous configuration is encrypted.
-            way_back: planned.put_back.is_some().then(|| host.clone()),
+            rollback_identity: planned.rollback.is_some().then(|| host.clone()),
             brokers: planned.brokers.filter(|_| !planned.placement.is_unmonitored),
             ..ServerChange::default()
         };
@@ -280,7 +281,7 @@ impl CanaryRollout {
 
     /// Updates the canary limits and the automatic pause, and grants slots, round after round. Never returns.
     pub(crate) async fn manage_slots(&self) {
-        let shared = if self.settings.staging.has_brake() { self.settings.shared.as_ref() } else { None };
+        let shared = if self.settings.canary.is_enabled() { self.settings.shared.as_ref() } else { None };
         if let Some(shared) = shared {
             // Not being connected yet is no reason for a warning.
             shared.link.ready(CONNECT_TIMEOUT).await;
@@ -288,7 +289,7 @@ impl CanaryRollout {
 
         loop {
             // Brings the canary limits and slow start up to date with the results so far.
-            self.records.change().advance(self.records.now_ms());
+            self.records.lock_mut().advance(self.records.now_ms());
             self.republish_own_pause();
             self.update_automatic_pause();
 
@@ -309,7 +310,7 @@ impl CanaryRollout {
 
     /// Waits for a change or the poll interval, and then a little longer if changes should be batched.
     async fn wait_for_next_round(&self, has_governor: bool) {
-        let is_busy = !self.records.read().queue.is_empty();
+        let is_busy = !self.records.lock().queue.is_empty();
         let poll = if is_busy {
             POLL_BUSY
         } else if has_governor || self.settings.control.state().paused.is_some() {
@@ -321,13 +322,13 @@ impl CanaryRollout {
         let _ = timeout(poll, self.records.slots_changed()).await;
 
         // If the limit is disabled, no attempt waits for this loop, so many changes can be evaluated together.
-        if !self.settings.staging.has_brake() {
+        if !self.settings.canary.is_enabled() {
             sleep(POLL_BUSY).await;
         }
 
         // Each round visits all unconfirmed servers. If there are many, let changes accumulate first.
-        let used = self.records.read().records.slots().len();
-        let is_watching = self.records.read().queue.is_empty();
+        let used = self.records.lock().records.slots().len();
+        let is_watching = self.records.lock().queue.is_empty();
         if used >= MANY_SLOTS || is_watching {
             sleep(ROUND_WITH_MANY).await;
         }
@@ -336,32 +337,32 @@ impl CanaryRollout {
     /// Why the provisioning of new machines is paused automatically, if it is.
     fn pause_reason(&self) -> Option<String> {
         let digest = self.records.digest();
-        let staging = &self.settings.staging;
-        if !staging.has_brake() {
+        let canary = &self.settings.canary;
+        if !canary.is_enabled() {
             return None;
         }
 
-        let state = self.records.read();
+        let state = self.records.lock();
         // An automatic pause that an earlier release has stored.
         if let Some(reason) = state.inherited_pause() {
             return Some(reason.to_owned());
         }
 
-        let CanaryPause { brake, pause_cause } = state.canary_pause(&digest, self.records.now_ms())?;
-        Some(format!("{pause_cause}. {}", brake.advice(staging)))
+        let CanaryPause { canary_limit, pause_cause } = state.canary_pause(&digest, self.records.now_ms())?;
+        Some(format!("{pause_cause}. {}", canary_limit.advice(canary)))
     }
 
     /// Whether [`Self::resume`] would clear anything: an automatic pause, stopped renewal, a failed renewal, or a
     /// configuration that is withheld after locking its server out twice.
-    pub(crate) fn is_braked(&self) -> bool {
+    pub(crate) fn needs_resume(&self) -> bool {
         let digest = self.records.digest();
-        let state = self.records.read();
+        let state = self.records.lock();
         let now = self.records.now_ms();
         // `false`: as if not paused. `holds` are the reasons why renewal is stopped or backing off.
         let pace = state.fleet_state(&digest, false, now).pace;
 
         state.inherited_pause().is_some()
-            || !pace.holds.is_empty()
+            || !pace.wait_reasons.is_empty()
             || pace.tally.failed() > 0
             || state.records.awaited_records().any(|(_, record)| self.withholds_reply(&state, record))
             || state.canary_pause(&digest, now).is_some()
@@ -373,27 +374,27 @@ impl CanaryRollout {
         // `order_pause(None)` lifts the cluster's pause in memory. It returns false on a single instance.
         let is_ordered = if ends_pause { self.records.order_pause(None) } else { false };
 
-        let is_braked = self.is_braked();
-        if is_braked {
-            self.records.change().clear_failures(self.records.now_ms());
+        let needs_resume = self.needs_resume();
+        if needs_resume {
+            self.records.lock_mut().clear_failures(self.records.now_ms());
             // This is where earlier releases stored the inherited pause.
             self.settings.journal.delete(LEGACY_PAUSE_KEY);
         }
 
         self.update_automatic_pause();
-        if is_ordered || is_braked { self.records.store_orders().await } else { Ok(()) }
+        if is_ordered || needs_resume { self.records.store_orders().await } else { Ok(()) }
     }
 
     /// Notes that an operator has paused this instance, so that the others can tell what the next `resume` means.
     pub(crate) fn note_pause(&self) {
-        self.records.change().change_orders(|orders| orders.note_pause(self.records.now_ms()));
+        self.records.lock_mut().change_orders(|orders| orders.note_pause(self.records.now_ms()));
     }
 
     /// Records this instance's pause in the shared orders again, if it started paused or another instance's `resume`
     /// has cleared the entry.
     fn republish_own_pause(&self) {
         let is_paused = self.settings.control.state().paused.is_some_and(|pause| !pause.automatic);
-        if is_paused && self.records.is_shared() && !self.records.read().orders().has_pause() {
+        if is_paused && self.records.is_shared() && !self.records.lock().orders().has_pause() {
             self.note_pause();
         }
     }
@@ -416,10 +417,10 @@ impl CanaryRollout {
         // Some instance was paused by an operator. That stays true if another instance has already ended the pause for
         // this same command, so that one `resume` doesn't also clear failures.
         let is_any_paused =
-            self.records.is_shared() && self.records.read().orders().is_pause_ended_by(command);
+            self.records.is_shared() && self.records.lock().orders().is_pause_ended_by(command);
 
         if !(is_paused || (is_for_all && is_any_paused)) {
-            let has_anything_to_clear = self.is_braked();
+            let has_anything_to_clear = self.needs_resume();
             return (has_anything_to_clear, self.resume(is_for_all).await);
         }
 
@@ -433,7 +434,7 @@ impl CanaryRollout {
             self.records.order_pause(None);
         }
         self.records
-            .change()
+            .lock_mut()
             .change_orders(|orders| orders.note_end_of_pause(command, self.records.now_ms()));
 
         self.update_automatic_pause();
@@ -464,12 +465,12 @@ impl CanaryRollout {
 
     /// Grants slots on a single instance, where only its own records count against the limit.
     fn grant_own_slots(&self) {
-        let held = self.records.read().records.slots().len();
+        let held = self.records.lock().records.slots().len();
         let mut clearances = self.refresh_outdated_requests();
 
         // Each grant takes one more slot. The numbers of slots only matter in a governor.
         for (used, number) in (held..).zip(1..) {
-            let state = &mut *self.records.change();
+            let state = &mut *self.records.lock_mut();
             let Some(cleared) = state.next_request(&mut clearances, used) else { return };
             self.grant_slot(state, cleared, number);
         }
@@ -488,12 +489,12 @@ impl CanaryRollout {
     ///
     /// A request that has waited during a pause is outdated, because its configuration may be the cause.
     fn refresh_outdated_requests(&self) -> BTreeMap<String, Clearance> {
-        if self.records.read().queue.is_empty() {
+        if self.records.lock().queue.is_empty() {
             return BTreeMap::new();
         }
 
         let digest = self.records.digest();
         let is_draining = self.settings.control.state().draining;
-        self.records.change().refresh_outdated_requests(&digest, is_draining, self.records.now_ms())
+        self.records.lock_mut().refresh_outdated_requests(&digest, is_draining, self.records.now_ms())
     }
 }

@@ -117,7 +117,8 @@ impl RolloutState {
     ) -> Option<(usize, Option<usize>)> {
         // At most `canary` slots go to servers with untried brokers. Any slot that no record here explains, such as one
         // that another instance has just taken, may be one of them.
-        let untried_limit = LazyCell::new(|| self.staging.canary + self.records.slots_with_tried_brokers());
+        let untried_limit =
+            LazyCell::new(|| self.canary.initial_limit + self.records.slots_with_tried_brokers());
 
         let mut current = self.queue.waiting.iter().enumerate().filter(|(_, request)| !request.is_outdated);
         current.find_map(|(position, SlotRequest { planned, .. })| {
@@ -160,14 +161,14 @@ impl RolloutState {
         is_draining: bool,
         now: UnixMillis,
     ) -> BTreeMap<String, Clearance> {
-        let Self { records, queue, inherited_pause, staging, .. } = self;
+        let Self { records, queue, inherited_pause, canary, .. } = self;
         let SlotQueue { waiting, last_refresh, refreshing } = queue;
-        // `inherited_pause` is an automatic pause that an earlier release has stored, and `brake` is a revision's
+        // `inherited_pause` is an automatic pause that an earlier release has stored, and `canary_limit` is a revision's
         // canary limit. `staging.canary` is the limit with which a revision begins.
         let clearance_of = |revision: &str| match records.canary_limits.get(revision) {
             _ if inherited_pause.is_some() => Clearance::Paused,
-            Some(brake) => brake.clearance(now, staging),
-            None => Clearance::Open(staging.canary),
+            Some(canary_limit) => canary_limit.clearance(now, canary),
+            None => Clearance::Open(canary.initial_limit),
         };
 
         // Of the revisions with the present digest, the one that was used last.
@@ -179,10 +180,12 @@ impl RolloutState {
         // least like the names of those that did not come back: broken machines tend to come in batches, and this
         // one is the least likely to share their fault.
         if is_refresh_due
-            && let Some(brake) = records.canary_limits.get(&latest)
+            && let Some(canary_limit) = records.canary_limits.get(&latest)
             && clearance_of(&latest) == Clearance::Probe
         {
-            waiting.make_contiguous().sort_by_cached_key(|request| brake.name_similarity(&request.host));
+            waiting
+                .make_contiguous()
+                .sort_by_cached_key(|request| canary_limit.name_similarity(&request.host));
         }
 
         // Dropping a request makes its attempt start over, and so run the helper again.

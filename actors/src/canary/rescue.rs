@@ -66,16 +66,17 @@ impl CanaryRollout {
         let snapshots = record.snapshot.as_ref().zip(planned.snapshot.as_ref());
         let is_repetition = !snapshots.is_some_and(|(old, new)| differs(old, new));
 
-        let state = self.records.read();
+        let state = self.records.lock();
         if is_repetition && self.withholds_reply(&state, &record) {
             return Err(ReplyWithheld);
         }
 
         // The rescue keeps counting only while the lockout still counts against a limit: for a new server, the
-        // revision's canary limit (`brake`), and for a renewal, the failure limit. After `resume`, or after successful
+        // revision's canary limit (`canary_limit`), and for a renewal, the failure limit. After `resume`, or after successful
         // probes have ended the pause, earlier losses no longer count.
-        let brake = state.records.canary_limits().get(&planned.revision);
-        let is_lost_as_new = brake.is_some_and(|brake| brake.lost().any(|(lost, _)| lost == host));
+        let canary_limit = state.records.canary_limits().get(&planned.revision);
+        let is_lost_as_new =
+            canary_limit.is_some_and(|canary_limit| canary_limit.lost().any(|(lost, _)| lost == host));
         let is_lost_in_renewal = state.uncleared_failure(&record).is_some();
         Ok(Some(ServerRescue { cause, is_repetition, is_counted: is_lost_as_new || is_lost_in_renewal }))
     }
@@ -88,7 +89,7 @@ impl CanaryRollout {
             return None;
         }
 
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         let record = state.records.get(host)?;
         let cause = record.rescue_cause(state.fleet_scan.silent.contains(host), self.records.now_ms())?;
 
@@ -105,7 +106,7 @@ impl CanaryRollout {
     }
 
     /// Whether the server must not get its last configuration again, because it was already resent after one rescue
-    /// and has led to another. Always false if the canary rollout is disabled or only warns (`has_brake`).
+    /// and has led to another. Always false if the canary rollout is disabled or only warns (`is_enabled`).
     pub(super) fn withholds_reply(&self, state: &RolloutState, record: &ServerRecord) -> bool {
         // The server is back in provisioning mode, and `note_rescue` has recorded that as a rescue. `record.rescue()`
         // is the rescue before that one, which led to the server's last configuration.
@@ -117,6 +118,6 @@ impl CanaryRollout {
         // `record.since` is the start of the record's phase, which after a rescue is `Lost`.
         let is_recent = self.records.now_ms().since(record.since) < WITHHELD_FOR;
 
-        self.settings.staging.has_brake() && has_failed_twice && is_recent && !is_resumed
+        self.settings.canary.is_enabled() && has_failed_twice && is_recent && !is_resumed
     }
 }

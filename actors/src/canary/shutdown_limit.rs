@@ -12,7 +12,7 @@ use quartermaster_proto::choria::Identity;
 
 use crate::model::shutdowns::RECENT_MS;
 use crate::servers::Rollout;
-use crate::servers::store::Records;
+use crate::servers::store::ServerStore;
 use crate::servers::wiring::RolloutSettings;
 
 /// Maximum number of withheld shutdowns that are remembered. That is as many machines as can wait for provisioning.
@@ -31,10 +31,10 @@ pub(crate) struct ShutdownLimit {
 
 impl ShutdownLimit {
     /// Counts the shutdowns in the journal. Those of names with a record were of retired servers or of duplicates.
-    pub(crate) fn restored(settings: &RolloutSettings, records: &Records) -> Self {
+    pub(crate) fn restored(settings: &RolloutSettings, records: &ServerStore) -> Self {
         let recent = settings.journal.shutdowns_since(records.now_ms().0.saturating_sub(RECENT_MS));
         let of_new_machines =
-            recent.into_iter().filter(|shutdown| records.read().records.get(&shutdown.name).is_none());
+            recent.into_iter().filter(|shutdown| records.lock().records.get(&shutdown.name).is_none());
         Self {
             granted: of_new_machines.map(|shutdown| (shutdown.name, shutdown.at_ms)).collect(),
             ..Self::default()
@@ -78,7 +78,7 @@ impl Rollout {
     ///
     /// Without the fleet connection there is no limit, like there is no canary rollout.
     pub(crate) fn grant_shutdown(&self, host: &Identity) -> Result<(), String> {
-        let limit = self.settings.staging.canary;
+        let limit = self.settings.canary.initial_limit;
         if !self.sees_servers() || self.shutdown_limit.lock().grant(host, limit, self.records.now_ms().0) {
             return Ok(());
         }

@@ -7,7 +7,7 @@
 //!
 //! `plan.rs` decides when to send a discovery, and `clock_check.rs` detects clock skew.
 //!
-//! In this file, *the fleet* is the actor `FleetKeeper`, which queues servers and starts their provisioning attempts.
+//! In this file, *the fleet* is the actor `Scheduler`, which queues servers and starts their provisioning attempts.
 
 pub(crate) mod clock_check;
 mod plan;
@@ -60,7 +60,7 @@ pub enum SeenHost {
     /// Another instance has provisioned the host.
     Elsewhere(Identity),
     /// The host was sent a reprovision request.
-    CalledBack(Identity),
+    ReprovisionSent(Identity),
     /// The host was told to reprovision or to update itself, and has answered a ping in provisioning mode.
     Returned(Identity),
 }

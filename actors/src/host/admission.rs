@@ -6,7 +6,7 @@
 //! the name, the attempt waits only for a machine that has attested a key before, or whose facts announce the
 //! attestation. The install script announces it with an attestation that covers no key.
 //!
-//! `Cycle::provision` has two steps here. A machine that may not have the name becomes *pending* before the helper
+//! `Attempt::provision` has two steps here. A machine that may not have the name becomes *pending* before the helper
 //! runs, and takes no canary slot. With admission, the name is bound to the host key after the helper has returned a
 //! configuration, and before `configure`.
 //!
@@ -14,20 +14,20 @@
 //! to wait for it. Three kinds of key occur: the *fresh* key that Choria has just created, the machine's SSH host keys,
 //! which sign it, and `applicant.key`, the one host key by which admission judges the machine.
 //!
-//! `unless_stopped` ends a wait if the attempt is stopped or its claim expires. `report` tells the `FleetKeeper` about
+//! `unless_stopped` ends a wait if the attempt is stopped or its claim expires. `report` tells the `Scheduler` about
 //! the attempt: after `Silent`, the attempt doesn't count against `in_flight` until it reports `Answered`.
 
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::{EvidenceError, FreshKey};
+use quartermaster_proto::choria::attestation::{AttestationError, FreshKey};
 use quartermaster_proto::helper::{HelperReply, VerifiedMachine};
 use tokio::time::{Instant, sleep};
 
-use super::CycleEvent;
-use super::cycle::{Cycle, CycleStop};
-use crate::admission::{Applicant, EVIDENCE_WITHIN, Labels, NotAdmitted, PendingReason, Refusal};
-use crate::model::{CycleError, CycleOutcome, PendingMachine, Step};
+use super::AttemptEvent;
+use super::attempt::{Attempt, AttemptStop};
+use crate::admission::{ATTESTATION_WITHIN, Applicant, Labels, NotAdmitted, PendingReason, Refusal};
+use crate::model::{AttemptError, AttemptOutcome, PendingMachine, Step};
 
 /// The first and the longest pause between two calls of `inventory`. The script takes 50 to 500 ms.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
@@ -35,7 +35,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 /// Where the script of `init` writes the attestation.
 const ATTESTATION_FILE: &str = "/etc/choria/evidence.json";
 
-impl Cycle {
+impl Attempt {
     /// Whether admission, the provider steps or the rules depend on the machine's host key.
     fn needs_attestation(&self) -> bool {
         let settings = &self.context.settings;
@@ -52,7 +52,7 @@ impl Cycle {
 
     /// Whether it is worth waiting for an attestation although the facts have none yet.
     fn expects_attestation(&self) -> bool {
-        let has_attested_before = || self.context.rollout.outlook.proven_key(&self.identity).is_some();
+        let has_attested_before = || self.context.rollout.forecaster.proven_key(&self.identity).is_some();
         self.needs_attestation()
             || self.context.rollout.records.is_bound(&self.identity)
             || (self.is_in_renewal() && has_attested_before())
@@ -67,13 +67,13 @@ impl Cycle {
     }
 
     /// Fetches the facts with the host key attestation, and ends the attempt if the machine may not have its name.
-    pub(super) async fn inventory_and_admission(&mut self) -> Result<(), CycleStop> {
+    pub(super) async fn inventory_and_admission(&mut self) -> Result<(), AttemptStop> {
         // The machine's request for admission: its name, its invitation, and its host key or why it has none.
         let mut applicant = self.await_attestation().await?;
 
         let rollout = &self.context.rollout;
         // This only warns, if the host key is that of a reprovisioned server that is missing under another name.
-        rollout.outlook.look_for_renamed(&self.identity, &self.server.host_keys);
+        rollout.forecaster.look_for_renamed(&self.identity, &self.server.host_keys);
 
         let mut labels = Labels::new();
         if let Some(admissions) = rollout.admissions() {
@@ -112,7 +112,7 @@ impl Cycle {
             // If a machine under this name came back unconfigured after a restart, that only counts now that
             // it has shown its right to the name.
             rollout.fleet_scan.machine_admitted(&self.identity);
-            self.report(CycleEvent::Admitted);
+            self.report(AttemptEvent::Admitted);
         }
 
         // `machine` without a key tells the rules and the steps that the machine has no attestation. If the attempt has
@@ -125,15 +125,15 @@ impl Cycle {
     }
 
     /// Protects this name now if its server has just been confirmed, or was confirmed by an earlier release.
-    async fn update_protection(&self, applicant: &Applicant, name: &Identity) -> Result<(), CycleStop> {
+    async fn update_protection(&self, applicant: &Applicant, name: &Identity) -> Result<(), AttemptStop> {
         let protected = self.unless_stopped(self.context.rollout.records.protect_name(name)).await?;
         protected.map_err(|error| not_admitted(applicant, error.into()))
     }
 
     /// Ends the attempt if the name belongs to a confirmed server, and this may be another machine.
-    pub(super) async fn refuse_protected_name(&mut self) -> Result<(), CycleStop> {
+    pub(super) async fn refuse_protected_name(&mut self) -> Result<(), AttemptStop> {
         if let Some(machine) = self.server.refusal.take() {
-            return Err(CycleOutcome::Pending(machine).into());
+            return Err(AttemptOutcome::Pending(machine).into());
         }
 
         // A server that has not replied to its reprovision request may never have received it.
@@ -144,13 +144,13 @@ impl Cycle {
         if is_unanswered
             && self.unless_stopped(rollout.fleet_scan.original_still_runs(&self.identity)).await?
         {
-            return Err(CycleError::Duplicate.into());
+            return Err(AttemptError::Duplicate.into());
         }
         Ok(())
     }
 
     /// Whether a machine whose facts can't be read may have its name.
-    pub(super) async fn is_admitted_without_facts(&self) -> Result<bool, CycleStop> {
+    pub(super) async fn is_admitted_without_facts(&self) -> Result<bool, AttemptStop> {
         let Some(admissions) = self.context.rollout.admissions() else { return Ok(true) };
         if !admissions.settings.is_implicit {
             return Ok(false);
@@ -163,9 +163,9 @@ impl Cycle {
         };
         let applicant = Applicant {
             name: running,
-            key: key.ok_or(EvidenceError::Missing),
+            key: key.ok_or(AttestationError::Missing),
             invitation: None,
-            is_called: self.is_expected_back(),
+            is_reprovisioned: self.is_expected_back(),
         };
         Ok(self.unless_stopped(admissions.examine(&applicant)).await?.is_ok())
     }
@@ -182,7 +182,7 @@ impl Cycle {
     /// A machine can attest several host keys. In order of preference, the choice is a revoked key, the key that is
     /// bound to `name`, the key of a removed machine, or a key that had the name before. So adding a key neither costs
     /// a machine its name nor hides its removal.
-    async fn choose_key(&self, applicant: &mut Applicant, name: &Identity) -> Result<(), CycleStop> {
+    async fn choose_key(&self, applicant: &mut Applicant, name: &Identity) -> Result<(), AttemptStop> {
         let Some(admissions) = self.context.rollout.admissions() else { return Ok(()) };
 
         let chosen = self.unless_stopped(admissions.deciding_key(name, &self.server.host_keys)).await?;
@@ -194,7 +194,7 @@ impl Cycle {
 
     /// Chooses the host key again for `alias`, the name that the helper gives the server, which may be bound to any
     /// of its keys. Does nothing if the server's original name is bound.
-    async fn choose_key_for_alias(&mut self, alias: &Identity) -> Result<(), CycleStop> {
+    async fn choose_key_for_alias(&mut self, alias: &Identity) -> Result<(), AttemptStop> {
         let Some(admissions) = self.context.rollout.admissions() else { return Ok(()) };
         let Some(mut applicant) = self.server.applicant.clone() else { return Ok(()) };
         if *alias == self.identity || admissions.binding(&self.identity).key.is_some() {
@@ -211,12 +211,13 @@ impl Cycle {
     }
 
     /// Repeats `inventory` until the attestation names the key that the server has created in this attempt.
-    async fn await_attestation(&mut self) -> Result<Applicant, CycleStop> {
+    async fn await_attestation(&mut self) -> Result<Applicant, AttemptStop> {
         let fresh = self.fresh_key();
         let is_expected = self.expects_attestation();
 
         let admissions = self.context.rollout.admissions();
-        let timeout = admissions.map_or(EVIDENCE_WITHIN, |admissions| admissions.settings.evidence_within);
+        let timeout =
+            admissions.map_or(ATTESTATION_WITHIN, |admissions| admissions.settings.attestation_within);
         let deadline = Instant::now() + timeout;
         let uses_invitations = admissions.is_some();
         let mut pause = FIRST_PAUSE;
@@ -226,38 +227,38 @@ impl Cycle {
             let facts = self.inventory_with_attestation().await?;
             let keys = match &fresh {
                 Some(fresh) => facts.verify_all(&self.identity, fresh),
-                None => Err(EvidenceError::Missing),
+                None => Err(AttestationError::Missing),
             };
 
             let left = deadline.saturating_duration_since(Instant::now());
             // An attestation for an earlier key, or for none, shows that the machine has the script. An invitation only
             // counts with an attestation.
             let is_invited = uses_invitations && facts.invitation.is_some();
-            let is_coming = is_expected || is_invited || keys == Err(EvidenceError::OtherKey);
+            let is_coming = is_expected || is_invited || keys == Err(AttestationError::OtherKey);
             // `may_pass`: the attestation is missing or for an earlier key, which a later `inventory` can change.
             let may_come_later =
-                is_coming && fresh.is_some() && keys.as_ref().is_err_and(EvidenceError::may_pass);
+                is_coming && fresh.is_some() && keys.as_ref().is_err_and(AttestationError::may_pass);
             if !may_come_later || left.is_zero() {
                 if reported_silent {
-                    self.report(CycleEvent::Answered);
+                    self.report(AttemptEvent::Answered);
                 }
                 // The mark is a piece of the attestation, on which requests can filter to reach only this machine.
                 self.server.mark = facts.claim().map(|(_, mark)| mark);
                 self.server.host_keys = keys.clone().unwrap_or_default();
 
-                let key = keys.and_then(|keys| keys.into_iter().next().ok_or(EvidenceError::Missing));
-                let is_called = self.is_expected_back();
+                let key = keys.and_then(|keys| keys.into_iter().next().ok_or(AttestationError::Missing));
+                let is_reprovisioned = self.is_expected_back();
                 return Ok(Applicant {
                     name: self.identity.clone(),
                     key,
                     invitation: facts.invitation,
-                    is_called,
+                    is_reprovisioned,
                 });
             }
 
             // Let another attempt start meanwhile, or machines without an attestation would keep all others waiting.
             if !reported_silent {
-                self.report(CycleEvent::Silent);
+                self.report(AttemptEvent::Silent);
                 reported_silent = true;
             }
             self.unless_stopped(sleep(pause.min(left))).await?;
@@ -266,9 +267,9 @@ impl Cycle {
     }
 
     /// Binds the name to the machine, now that the helper has decided to configure it.
-    pub(super) async fn bind_name(&mut self, decision: &HelperReply) -> Result<(), CycleStop> {
+    pub(super) async fn bind_name(&mut self, reply: &HelperReply) -> Result<(), AttemptStop> {
         // The configuration may rename the server with its setting `identity`.
-        let serves_as = decision.serves_as();
+        let serves_as = reply.serves_as();
         if let Some(alias) = &serves_as {
             self.choose_key_for_alias(alias).await?;
         }
@@ -285,19 +286,19 @@ impl Cycle {
 
         // The mark is a piece of the attestation. Requests filter on it to exclude earlier machines with this name,
         // which only works if the new configuration keeps the attestation among the server's facts.
-        let has_mark = applicant.key.is_ok() && keeps_attestation(decision);
+        let has_mark = applicant.key.is_ok() && keeps_attestation(reply);
         let mark = if has_mark { self.server.mark.as_ref() } else { None };
         match admissions.admit(applicant, &labels, serves_as.as_ref(), mark).await {
             Ok(true) => Ok(()),
             // The machine's labels have changed since the helper saw them, so the helper has to run again.
-            Ok(false) => Err(CycleOutcome::Interrupted.into()),
+            Ok(false) => Err(AttemptOutcome::Interrupted.into()),
             Err(refusal) => Err(not_admitted(applicant, refusal)),
         }
     }
 
     /// Ends the attempt if the machine has lost its name since it was admitted, in this attempt or an earlier one.
     /// The name is then *vacant*, and the next attempt starts over.
-    pub(super) async fn check_name_is_kept(&self) -> Result<(), CycleStop> {
+    pub(super) async fn check_name_is_kept(&self) -> Result<(), AttemptStop> {
         let Some(admissions) = self.context.rollout.admissions() else { return Ok(()) };
 
         // An attempt that resumes an earlier one has skipped admission, so it has no applicant. Another instance may
@@ -305,15 +306,15 @@ impl Cycle {
         let is_resumed = self.server.applicant.is_none();
         let is_unknown = is_resumed && admissions.refresh(&self.identity).await.is_err();
         if is_unknown || admissions.is_vacant(&self.identity) {
-            return Err(CycleOutcome::Interrupted.into());
+            return Err(AttemptOutcome::Interrupted.into());
         }
         Ok(())
     }
 }
 
 /// Whether the running server will have the attestation among its facts.
-fn keeps_attestation(decision: &HelperReply) -> bool {
-    decision.configuration.get("plugin.yaml").is_some_and(|files| has_attestation_file(files))
+fn keeps_attestation(reply: &HelperReply) -> bool {
+    reply.configuration.get("plugin.yaml").is_some_and(|files| has_attestation_file(files))
 }
 
 /// Whether the attestation is in `files`, a list of fact files that Choria separates with colons.
@@ -322,7 +323,7 @@ pub(super) fn has_attestation_file(files: &str) -> bool {
 }
 
 fn pending(applicant: &Applicant, reason: &PendingReason) -> PendingMachine {
-    let is_known = applicant.is_called || reason.is_bound();
+    let is_known = applicant.is_reprovisioned || reason.is_bound();
     PendingMachine { reason: reason.to_string(), key: applicant.key.clone().ok(), is_known }
 }
 
@@ -330,17 +331,18 @@ fn pending(applicant: &Applicant, reason: &PendingReason) -> PendingMachine {
 ///
 /// The list of pending machines is limited. `is_known` exempts those that may be servers of ours, because we have
 /// reprovisioned them or their name is bound.
-fn not_admitted(applicant: &Applicant, refusal: Refusal) -> CycleStop {
+fn not_admitted(applicant: &Applicant, refusal: Refusal) -> AttemptStop {
     match refusal {
         Refusal::Removed(reason) => {
             let key = applicant.key.clone().ok();
-            CycleOutcome::Pending(PendingMachine { reason, key, is_known: applicant.is_called }).into()
+            AttemptOutcome::Pending(PendingMachine { reason, key, is_known: applicant.is_reprovisioned })
+                .into()
         }
         Refusal::NotAdmitted(NotAdmitted::Pending(reason)) => {
-            CycleOutcome::Pending(pending(applicant, &reason)).into()
+            AttemptOutcome::Pending(pending(applicant, &reason)).into()
         }
         // The store of the bindings has failed, which says nothing about the machine.
-        Refusal::NotAdmitted(NotAdmitted::Bucket(error)) => CycleError::Connection {
+        Refusal::NotAdmitted(NotAdmitted::Bucket(error)) => AttemptError::Connection {
             step: Step::Configure,
             reason: error.to_string(),
             may_have_arrived: false,

@@ -1,21 +1,21 @@
 //! Gets the permission of the canary rollout to configure a server, and stores the planned change in its record.
 //!
 //! A slot allows one server to be configured but not yet confirmed as in service. The number of slots is limited for
-//! each revision of the rules or helper, so that a mistake reaches only a few servers. `Cycle::provision` takes a
+//! each revision of the rules or helper, so that a mistake reaches only a few servers. `Attempt::provision` takes a
 //! slot before it runs provider steps, upgrades or configures the server. A rollback records its change here too.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_proto::choria::question::CallQuestion;
+use quartermaster_proto::choria::authorization_check::AuthorizationCheck;
 use quartermaster_proto::helper::HelperReply;
 use secrecy::{ExposeSecret as _, SecretString};
 
+use super::attempt::{Attempt, AttemptStop};
 use super::credentials::IssuedConfiguration;
-use super::cycle::{Cycle, CycleStop};
 use crate::model::network::BrokerSettings;
-use crate::model::{CycleOutcome, Step};
+use crate::model::{AttemptOutcome, Step};
 use crate::servers::{PlannedChange, ServerCredential};
 
 /// Maximum length of the helper's `revision`, in characters.
@@ -23,7 +23,7 @@ const MAX_REVISION: usize = 64;
 /// A shorter wait for a slot is not shown as a step.
 const SHORT_WAIT: Duration = Duration::from_secs(1);
 
-impl Cycle {
+impl Attempt {
     /// Waits for a canary slot, and then checks that the server's network is still reachable.
     ///
     /// Each revision has its own limit. The argument `revision` is the digest of the rules or helper and our settings
@@ -32,8 +32,8 @@ impl Cycle {
         &mut self,
         mut revision: String,
         issued: &IssuedConfiguration,
-    ) -> Result<(), CycleStop> {
-        let decision = &issued.reply;
+    ) -> Result<(), AttemptStop> {
+        let reply = &issued.reply;
         let rollout = Arc::clone(&self.context.rollout);
 
         // If the helper was replaced in the meantime, either version may have responded, so the revision names both.
@@ -43,13 +43,13 @@ impl Cycle {
         if current_digest != revision && !current_digest.is_empty() {
             revision = format!("{revision}+{current_digest}");
         }
-        let helper_revision = escape_bounded(&decision.revision, MAX_REVISION);
+        let helper_revision = escape_bounded(&reply.revision, MAX_REVISION);
         if !helper_revision.is_empty() {
             revision = format!("{revision}+{helper_revision}");
         }
 
         let token = issued.token.as_ref().map(SecretString::expose_secret);
-        let mut change = self.plan_change(revision, decision, token);
+        let mut change = self.plan_change(revision, reply, token);
         let credential = change.credential;
         // In an emergency renewal, new credentials that expire no later than the old ones would lock the server out
         // just as soon. The server is deferred instead, because we can still reach it in provisioning mode.
@@ -58,15 +58,15 @@ impl Cycle {
                 if token.is_some() { ("token", "`jwt_signing_token`") } else { ("certificate", "the CA") };
             let message =
                 format!("the server's new {kind} would expire no later than its current one: renew {signer}");
-            return Err(CycleOutcome::Deferred { message }.into());
+            return Err(AttemptOutcome::Deferred { message }.into());
         }
 
         // What a renewal alters in the configuration. `None` unless the server is being renewed.
-        change.diff = self.diff_of(decision, token);
-        change.is_handover = self.is_handover(decision);
-        change.snapshot = self.snapshot(decision, token, &credential).await;
+        change.diff = self.diff_of(reply, token);
+        change.is_handover = self.is_handover(reply);
+        change.snapshot = self.snapshot(reply, token, &credential).await;
         // This fails if the same configuration has already locked the server out twice.
-        self.check_rescue(decision, &mut change)?;
+        self.check_rescue(reply, &mut change)?;
         // An emergency renewal is refused a diff that is known to be bad, and waits for its turn in slow start. This
         // comes last, so that no other attempt takes the same place in slow start.
         if let Some(diff) = &change.diff {
@@ -75,7 +75,7 @@ impl Cycle {
         self.record_change(change).await?;
 
         // The network may have become unreachable during the wait for a slot.
-        self.defer_if_unreachable(decision).await
+        self.defer_if_unreachable(reply).await
     }
 
     /// Whether this renewal is a *handover*: an operator's `--force` lets through a configuration that takes the server
@@ -113,7 +113,7 @@ impl Cycle {
         // The facts of the server's previous provisioning, which are stored again if this attempt changes nothing.
         change.earlier_facts.clone_from(&self.server.earlier_facts);
         // Whether this version of Choria can safely be sent an authorization check.
-        change.accepts_checks = CallQuestion::for_version(version).is_some();
+        change.accepts_checks = AuthorizationCheck::for_version(version).is_some();
         change.brokers = Some(BrokerSettings::of(reply).digest());
         change
     }
@@ -121,7 +121,7 @@ impl Cycle {
     /// Waits until the canary rollout has granted a slot, and has stored the change in the server's record.
     ///
     /// If the rollout grants none, for example after a loss of leadership, the attempt ends and starts over later.
-    pub(super) async fn record_change(&mut self, change: PlannedChange) -> Result<(), CycleStop> {
+    pub(super) async fn record_change(&mut self, change: PlannedChange) -> Result<(), AttemptStop> {
         let rollout = Arc::clone(&self.context.rollout);
         let host = self.identity.clone();
         let mut slot = Box::pin(rollout.canary.take_slot(&host, change));
@@ -129,10 +129,10 @@ impl Cycle {
         let is_granted = if let Ok(granted) = first_wait {
             granted
         } else {
-            self.enter(Step::Staging)?;
+            self.enter(Step::Canary)?;
             self.unless_stopped(slot).await?
         };
 
-        if is_granted { Ok(()) } else { Err(CycleOutcome::Interrupted.into()) }
+        if is_granted { Ok(()) } else { Err(AttemptOutcome::Interrupted.into()) }
     }
 }

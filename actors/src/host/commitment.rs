@@ -157,12 +157,12 @@ impl Commitment {
 
         // An attempt that has configured its server still restarts it. `Outdated` keeps `is_made` true for that
         // attempt, while the point to resume from moves to the new commitment.
-        let old_cycle_state = match shared.progress {
+        let old_attempt_state = match shared.progress {
             CommitmentState::Open | CommitmentState::Resume(Resume::Undo) => CommitmentState::Open,
             CommitmentState::Resume(_) | CommitmentState::Outdated => CommitmentState::Outdated,
         };
         shared.is_revoked = true;
-        let resume = match std::mem::replace(&mut shared.progress, old_cycle_state) {
+        let resume = match std::mem::replace(&mut shared.progress, old_attempt_state) {
             CommitmentState::Resume(resume) => Some(resume),
             CommitmentState::Open | CommitmentState::Outdated => None,
         };

@@ -2,7 +2,7 @@
 //!
 //! `reply_check.rs` finds the problems of a configuration. This module chooses which of them end the attempt, and
 //! that depends on the server: none gets a wrong value unless an operator has used `--force`, and one that we have
-//! reprovisioned gets no incomplete configuration either. `Cycle::provision` runs these checks before any credentials
+//! reprovisioned gets no incomplete configuration either. `Attempt::provision` runs these checks before any credentials
 //! are issued; `credentials.rs` and `upgrade.rs` repeat some of them.
 //!
 //! The checks in `settings` differ in what they reject:
@@ -19,27 +19,27 @@
 
 use quartermaster_proto::helper::HelperReply;
 
-use super::cycle::{Cycle, CycleStop};
-use super::decision::HelperWish;
+use super::attempt::{Attempt, AttemptStop};
+use super::configuration::HelperWish;
 use crate::model::network::{BrokerSettings, Departure, NetworkName};
-use crate::model::{CycleError, CycleOutcome};
+use crate::model::{AttemptError, AttemptOutcome};
 
-impl Cycle {
+impl Attempt {
     /// Ends the attempt if the configuration is unusable, would take a running server out of our reach, or its broker
     /// network is unreachable. The configuration
     /// need not be usable if the server `upgrades`, because it is then not sent.
     pub(super) async fn check_configuration(
         &self,
-        decision: &HelperReply,
+        reply: &HelperReply,
         upgrades: bool,
-    ) -> Result<(), CycleStop> {
+    ) -> Result<(), AttemptStop> {
         if !upgrades {
-            self.check_reply(decision)?;
+            self.check_reply(reply)?;
         }
-        if let Some(departure) = self.unforced_departure(decision) {
-            return Err(CycleOutcome::Deferred { message: departure.to_string() }.into());
+        if let Some(departure) = self.unforced_departure(reply) {
+            return Err(AttemptOutcome::Deferred { message: departure.to_string() }.into());
         }
-        self.defer_if_unreachable(decision).await
+        self.defer_if_unreachable(reply).await
     }
 
     /// How the configuration would take a server that we have reprovisioned out of our reach, without `--force`.
@@ -49,12 +49,12 @@ impl Cycle {
         let mut names = std::iter::once(&self.identity).chain(&serves_as);
 
         let name = names.find(|name| rollout.records.is_in_unforced_renewal(name))?;
-        rollout.outlook.departure(name, BrokerSettings::of(reply))
+        rollout.forecaster.departure(name, BrokerSettings::of(reply))
     }
 
     /// The network of the response's configuration, if that is acceptable and the network is unreachable at the moment.
     pub(super) fn unreachable_destination(&self) -> Option<NetworkName> {
-        let reply = self.decision.as_ref()?;
+        let reply = self.reply.as_ref()?;
         let network = self.context.settings.replies.network.placement_of(reply).network?;
 
         let is_blocked = HelperWish::of(reply) == Ok(HelperWish::Configure)
@@ -64,41 +64,41 @@ impl Cycle {
     }
 
     /// Ends the attempt if the response has no configuration, or one that this server must not get.
-    pub(super) fn check_reply(&self, decision: &HelperReply) -> Result<(), CycleError> {
+    pub(super) fn check_reply(&self, reply: &HelperReply) -> Result<(), AttemptError> {
         let settings = &self.context.settings;
         let now = (self.context.wall_ms)() / 1000;
 
         // Even without `strict`, a server gets no bad configuration if there is an alternative: it can be rolled
         // back, or this is its emergency renewal and it can wait in provisioning mode.
         if self.is_in_renewal()
-            && let Err(error) = settings.require_usable_and_renewable(decision, self.recipient(), now)
+            && let Err(error) = settings.require_usable_and_renewable(reply, self.recipient(), now)
             && (self.waits_after_emergency_renewal() || self.has_rollback_snapshot())
         {
             return Err(error);
         }
-        self.reject_lockout(decision)?;
-        settings.check_reply(decision, self.recipient(), self.is_forced(decision), now)?;
+        self.reject_lockout(reply)?;
+        settings.check_reply(reply, self.recipient(), self.is_forced(reply), now)?;
         // For a reprovisioned server, the preflight check has covered the collectives, and `reprovision --force` may
         // have overruled it.
-        if self.is_in_renewal() { Ok(()) } else { settings.require_confirmable(decision) }
+        if self.is_in_renewal() { Ok(()) } else { settings.require_confirmable(reply) }
     }
 
     /// Keeps the server in provisioning mode while we can't reach the network to which the configuration sends it.
-    pub(super) async fn defer_if_unreachable(&self, reply: &HelperReply) -> Result<(), CycleStop> {
+    pub(super) async fn defer_if_unreachable(&self, reply: &HelperReply) -> Result<(), AttemptStop> {
         let records = &self.context.rollout.records;
         // `placement_of` finds the network by the configuration's brokers. `refusal_of` says why it is unreachable.
         if records.has_several_networks()
             && let Some(network) = self.context.settings.replies.network.placement_of(reply).network
             && let Some(message) = records.refusal_of(&network).await
         {
-            return Err(CycleOutcome::Deferred { message }.into());
+            return Err(AttemptOutcome::Deferred { message }.into());
         }
         Ok(())
     }
 
     /// Fails if this configuration would lock out a server that we have reprovisioned, unless an operator has forced
     /// that. In provisioning mode, the server can at least be reached.
-    pub(super) fn reject_lockout(&self, reply: &HelperReply) -> Result<(), CycleError> {
+    pub(super) fn reject_lockout(&self, reply: &HelperReply) -> Result<(), AttemptError> {
         // If the configuration renames the server, it may have been reprovisioned under that name.
         let serves_as = reply.serves_as();
         let mut names = std::iter::once(&self.identity).chain(&serves_as);
@@ -130,7 +130,7 @@ impl Cycle {
         let caller = self.context.settings.replies.network.named(network.as_ref()).login();
         let was_refusal_expected = || {
             rollout
-                .outlook
+                .forecaster
                 .last_policy(&self.identity)
                 .is_some_and(|policy| policy.allows(&caller) == Some(false))
         };

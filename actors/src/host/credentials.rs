@@ -1,7 +1,7 @@
 //! Issues a server's credentials, and builds the input of `configure` from them.
 //!
 //! The credentials are a certificate or a token for the key that the server has created in this attempt, or a private
-//! key from the helper, which is encrypted for the server. `Cycle::provision` issues them with their usual lifetime,
+//! key from the helper, which is encrypted for the server. `Attempt::provision` issues them with their usual lifetime,
 //! and a rollback with the expiry time of the previous ones. The vault does all signing, so an attempt never holds a
 //! signing key.
 //!
@@ -17,10 +17,10 @@ use secrecy::{ExposeSecret as _, SecretString};
 use tracing::{Instrument as _, info_span};
 
 use super::Material;
-use super::cycle::{Cycle, CycleStop};
-use super::decision::{OwnParts, configure_request};
+use super::attempt::{Attempt, AttemptStop};
+use super::configuration::{OwnParts, configure_request};
 use super::server_data::ServerKey;
-use crate::model::{CycleError, Step};
+use crate::model::{AttemptError, Step};
 use crate::vault::{IssuedCertificate, SealedKey};
 
 /// A configuration together with the credentials that were issued for it.
@@ -33,17 +33,17 @@ pub(super) struct IssuedConfiguration {
     pub(super) key: Option<SealedKey>,
 }
 
-impl Cycle {
+impl Attempt {
     /// Issues all credentials for the helper's response.
     ///
     /// If the server `upgrades` Choria first, the configuration is not sent, and so is not checked for a lockout.
     pub(super) async fn issue_credentials(
         &mut self,
-        decision: Arc<HelperReply>,
+        reply: Arc<HelperReply>,
         upgrades: bool,
-    ) -> Result<IssuedConfiguration, CycleStop> {
-        let has_own_roots = !decision.ca.is_empty();
-        let reply = self.with_certificate(decision, None).await?;
+    ) -> Result<IssuedConfiguration, AttemptStop> {
+        let has_own_roots = !reply.ca.is_empty();
+        let reply = self.with_certificate(reply, None).await?;
         // If the response has its own CA bundle and we have signed the certificate (`is_certified`), the bundle may not
         // trust our CA. The earlier checks of the configuration could not see that without the certificate.
         if has_own_roots && self.server.is_certified && !upgrades {
@@ -63,37 +63,37 @@ impl Cycle {
     /// time, in Unix seconds.
     pub(super) async fn with_certificate(
         &mut self,
-        decision: Arc<HelperReply>,
+        reply: Arc<HelperReply>,
         until: Option<i64>,
-    ) -> Result<Arc<HelperReply>, CycleStop> {
+    ) -> Result<Arc<HelperReply>, AttemptStop> {
         // False if the response has a certificate or a private key, or no configuration. Fails if this name may not get
         // a certificate.
-        let certifies = self.context.settings.certifies(&self.identity, &decision)?;
+        let certifies = self.context.settings.certifies(&self.identity, &reply)?;
         let csr = match &self.server.csr {
             Some(request) if certifies => request.csr.clone(),
-            _ => return Ok(decision),
+            _ => return Ok(reply),
         };
 
         self.enter(Step::Certificate)?;
         let issued = self.context.vault.sign_certificate(self.identity.clone(), csr, until);
         let issued = self.unless_stopped(issued.instrument(info_span!("step", step = "certificate"))).await?;
-        let IssuedCertificate { certificate, ca } = issued.map_err(CycleError::Certificate)?;
+        let IssuedCertificate { certificate, ca } = issued.map_err(AttemptError::Certificate)?;
         self.server.is_certified = true;
 
-        let mut decision = Arc::unwrap_or_clone(decision);
-        decision.certificate = certificate;
-        if decision.ca.is_empty() {
-            decision.ca = ca;
+        let mut reply = Arc::unwrap_or_clone(reply);
+        reply.certificate = certificate;
+        if reply.ca.is_empty() {
+            reply.ca = ca;
         }
-        Ok(Arc::new(decision))
+        Ok(Arc::new(reply))
     }
 
     /// Signs the server's token. `None` if servers get no tokens. `until` is as for certificates.
     pub(super) async fn issue_token(
         &mut self,
-        decision: &HelperReply,
+        reply: &HelperReply,
         until: Option<i64>,
-    ) -> Result<Option<SecretString>, CycleStop> {
+    ) -> Result<Option<SecretString>, AttemptStop> {
         if !self.context.settings.features.ed25519 {
             return Ok(None);
         }
@@ -102,43 +102,43 @@ impl Cycle {
         // `proven` is the server's public key, whose possession it has proven in `gen25519`.
         let Some(ServerKey { proven, .. }) = self.server.key else {
             let reason = "the server has not proven possession of a key".to_owned();
-            return Err(CycleError::ServerToken(reason).into());
+            return Err(AttemptError::ServerToken(reason).into());
         };
 
-        let HelperReply { server_claims, configuration, .. } = decision;
+        let HelperReply { server_claims, configuration, .. } = reply;
         let order = ServerTokenOrder::new(&self.identity, proven, server_claims.as_ref(), configuration);
         let issued = self.context.vault.sign_token(order, until);
         let issued =
             self.unless_stopped(issued.instrument(info_span!("step", step = "server_token"))).await?;
-        Ok(Some(issued.map_err(CycleError::ServerToken)?))
+        Ok(Some(issued.map_err(AttemptError::ServerToken)?))
     }
 
     /// Encrypts the private key that the helper returned, so that only the server can read it.
-    async fn encrypt_key(&mut self, pem: &SecretString) -> Result<SealedKey, CycleStop> {
+    async fn encrypt_key(&mut self, pem: &SecretString) -> Result<SealedKey, AttemptStop> {
         self.enter(Step::SealKey)?;
         if self.server.ecdh_public.is_empty() {
             let reason = "the server sent no ECDH key; set `features.jwt: true` to request one".to_owned();
-            return Err(CycleError::SealKey(reason).into());
+            return Err(AttemptError::SealKey(reason).into());
         }
 
         let sealed = self.context.vault.seal(pem.clone(), self.server.ecdh_public.clone());
         let sealed = self.unless_stopped(sealed.instrument(info_span!("step", step = "seal_key"))).await?;
-        Ok(sealed.map_err(CycleError::SealKey)?)
+        Ok(sealed.map_err(AttemptError::SealKey)?)
     }
 
     /// Builds the input of `configure` as JSON, without the provisioning token, which is added when it is sent.
     ///
     /// It is built only once, so that all tries send the same data, including those of later attempts.
     pub(super) fn material(&self, issued: &IssuedConfiguration) -> Material {
-        let (decision, server_token, key) = (&issued.reply, issued.token.as_ref(), issued.key.as_ref());
+        let (reply, server_token, key) = (&issued.reply, issued.token.as_ref(), issued.key.as_ref());
         let csr_directory = self.server.csr.as_ref().map(|csr| csr.ssldir.as_str());
-        let config = ConfigureInput::config_text(&decision.configuration);
+        let config = ConfigureInput::config_text(&reply.configuration);
         let own = OwnParts {
             server_token: server_token.map_or("", |token| token.expose_secret()),
             encrypted_key: key.map_or("", |key| key.pem.as_str()),
             ecdh_public: key.map_or("", |key| key.ecdh_public.as_str()),
             token: "",
         };
-        Material::new(configure_request(decision, &config, csr_directory, own).to_json())
+        Material::new(configure_request(reply, &config, csr_directory, own).to_json())
     }
 }

@@ -13,8 +13,8 @@ use std::time::Duration;
 use quartermaster_proto::helper::HelperReply;
 use tokio::time::{Instant, sleep};
 
-use super::cycle::{Cycle, CycleStop};
-use crate::model::CycleError;
+use super::attempt::{Attempt, AttemptStop};
+use crate::model::AttemptError;
 use crate::renewal::diffs::ReplyDiff;
 use crate::renewal::returned::ChangeRefusal;
 use crate::snapshot::{SentParts, Signer};
@@ -23,7 +23,7 @@ use crate::snapshot::{SentParts, Signer};
 const FIRST_RESULT_WITHIN: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-impl Cycle {
+impl Attempt {
     /// What the new configuration changes. `None` unless the server is being renewed.
     pub(super) fn diff_of(&self, reply: &HelperReply, token: Option<&str>) -> Option<ReplyDiff> {
         // `SentParts` summarizes what a server is sent, including who has signed its token. Renewal compares it with
@@ -40,7 +40,7 @@ impl Cycle {
     ///
     /// Renewal only refuses in an emergency renewal that no operator has forced. `revision` identifies the rules or
     /// helper and our settings. A refusal is reported as an unusable configuration (`UnfitReply`).
-    pub(super) async fn admit_change(&self, diff: &ReplyDiff, revision: &str) -> Result<(), CycleStop> {
+    pub(super) async fn admit_change(&self, diff: &ReplyDiff, revision: &str) -> Result<(), AttemptStop> {
         let renewal = &self.context.rollout.renewal;
         let deadline = Instant::now() + FIRST_RESULT_WITHIN;
         loop {
@@ -49,7 +49,7 @@ impl Cycle {
                 Err(ChangeRefusal::SlowStart(_)) if Instant::now() < deadline => {
                     self.unless_stopped(sleep(POLL_INTERVAL)).await?;
                 }
-                Err(refusal) => return Err(CycleError::UnfitReply(refusal.to_string()).into()),
+                Err(refusal) => return Err(AttemptError::UnfitReply(refusal.to_string()).into()),
             }
         }
     }

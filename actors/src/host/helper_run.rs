@@ -1,6 +1,6 @@
 //! Asks the rules or the helper what to do with a server: configure it, defer it or shut it down.
 //!
-//! `Cycle::provision` calls this after the server has passed its checks of token, key, admission and duplicate names.
+//! `Attempt::provision` calls this after the server has passed its checks of token, key, admission and duplicate names.
 //! Only from here on is the server's report kept, because an unauthorized machine could otherwise replace the facts
 //! of the server that owns the name.
 
@@ -11,23 +11,23 @@ use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::helper::{HelperInput, HelperReply};
 use tracing::{Instrument as _, info_span};
 
-use super::cycle::{Cycle, CycleStop};
-use super::decision::HelperWish;
+use super::attempt::{Attempt, AttemptStop};
+use super::configuration::HelperWish;
 use super::ports::{HelperAnswer, HelperFailure};
 use crate::journal::ServerDetails;
 use crate::model::failure::{Failure, decider};
-use crate::model::{CycleError, CycleOutcome, FailureReason, RetryRule, Step};
+use crate::model::{AttemptError, AttemptOutcome, FailureReason, RetryRule, Step};
 
 /// Maximum length of the helper's message, in characters.
 pub(super) const MAX_MESSAGE: usize = 300;
 
-impl Cycle {
+impl Attempt {
     /// Returns the helper's response, and the digest of the helper and our settings. Ends the attempt if the helper
     /// defers the server.
     ///
     /// The digest names the revision in the canary rollout. It is taken before the helper runs, so that `take_slot`
     /// notices if the helper is replaced in the meantime.
-    pub(super) async fn ask_helper(&mut self) -> Result<(Arc<HelperReply>, String), CycleStop> {
+    pub(super) async fn ask_helper(&mut self) -> Result<(Arc<HelperReply>, String), AttemptStop> {
         // In this file, `inventory` is the server's reply to Choria's action of that name: its version and facts.
         if let Some(inventory) = &self.server.inventory {
             self.progress
@@ -44,7 +44,7 @@ impl Cycle {
     ///
     /// A running server is deferred instead unless an operator has asked for that, and a new machine if too many were
     /// shut down.
-    pub(super) async fn shutdown_for_helper(&mut self, reason: &str) -> Result<CycleOutcome, CycleStop> {
+    pub(super) async fn shutdown_for_helper(&mut self, reason: &str) -> Result<AttemptOutcome, AttemptStop> {
         let rollout = &self.context.rollout;
         let permission = if !self.is_in_renewal() {
             rollout.grant_shutdown(&self.identity)
@@ -56,7 +56,7 @@ impl Cycle {
         };
         if let Err(why) = permission {
             let message = if reason.is_empty() { why } else { format!("{why}: {reason}") };
-            return Err(CycleOutcome::Deferred { message: escape_bounded(&message, MAX_MESSAGE) }.into());
+            return Err(AttemptOutcome::Deferred { message: escape_bounded(&message, MAX_MESSAGE) }.into());
         }
 
         self.context.rollout.records.forbid_rollback(&self.identity);
@@ -67,9 +67,9 @@ impl Cycle {
     ///
     /// An earlier attempt passes its response on if the server refused a request because another provisioner had
     /// locked it.
-    async fn run_helper(&mut self) -> Result<Arc<HelperReply>, CycleStop> {
-        if let Some(decision) = &self.decision {
-            return Ok(Arc::clone(decision));
+    async fn run_helper(&mut self) -> Result<Arc<HelperReply>, AttemptStop> {
+        if let Some(reply) = &self.reply {
+            return Ok(Arc::clone(reply));
         }
 
         self.enter(Step::Helper)?;
@@ -77,43 +77,43 @@ impl Cycle {
         let run = self.context.helper.run_on(self.identity.clone(), input);
         // `wait_for_decision` gives up if the attempt is stopped, or the server is due for a rollback. In the answer,
         // `run` describes the helper's process, for the attempt's history.
-        let HelperAnswer { decision, run, failure } =
+        let HelperAnswer { reply, run, failure } =
             self.wait_for_decision(run.instrument(info_span!("step", step = "helper"))).await?;
         self.progress.note_helper(run);
 
-        let decision = match decision {
-            Ok(decision) => Arc::<HelperReply>::from(decision),
-            Err(HelperFailure::Paused) => return Err(CycleOutcome::Interrupted.into()),
+        let reply = match reply {
+            Ok(reply) => Arc::<HelperReply>::from(reply),
+            Err(HelperFailure::Paused) => return Err(AttemptOutcome::Interrupted.into()),
             Err(HelperFailure::Failed { reason, retry }) => {
                 return Err(self.helper_failed(&reason, retry, failure));
             }
         };
 
-        let wish = HelperWish::of(&decision)?;
+        let wish = HelperWish::of(&reply)?;
         if wish != HelperWish::Shutdown {
             self.context.rollout.withdraw_shutdown(&self.identity);
         }
         if wish == HelperWish::Defer {
-            return Err(CycleOutcome::Deferred { message: escape_bounded(&decision.msg, MAX_MESSAGE) }.into());
+            return Err(AttemptOutcome::Deferred { message: escape_bounded(&reply.msg, MAX_MESSAGE) }.into());
         }
-        self.decision = Some(Arc::clone(&decision));
-        Ok(decision)
+        self.reply = Some(Arc::clone(&reply));
+        Ok(reply)
     }
 
     /// The error that ends the attempt because the rules or the helper have failed. `failure` is the message for
     /// operators in separate parts, and is built from `why` if the helper's run has provided none.
-    pub(super) fn helper_failed(&self, why: &str, retry: RetryRule, failure: Option<Failure>) -> CycleStop {
+    pub(super) fn helper_failed(&self, why: &str, retry: RetryRule, failure: Option<Failure>) -> AttemptStop {
         let reason = format!("{} failed: {why}", decider(self.context.helper.is_rules()));
         let details = failure.unwrap_or_else(|| Failure::new(FailureReason::Helper, why));
-        CycleError::Helper { reason, retry, details: Some(Box::new(details)) }.into()
+        AttemptError::Helper { reason, retry, details: Some(Box::new(details)) }.into()
     }
 
-    fn helper_input(&self) -> Result<HelperInput, CycleStop> {
+    fn helper_input(&self) -> Result<HelperInput, AttemptStop> {
         let inventory = match &self.server.inventory {
             // A helper gets the inventory with sorted keys. The rules don't depend on their order.
             Some(inventory) if self.context.helper.is_rules() => inventory.raw.get().to_owned(),
             Some(inventory) => json::sorted(inventory.raw.get()).map_err(|error| {
-                CycleError::InvalidReply { step: Step::Inventory, reason: error.to_string() }
+                AttemptError::InvalidReply { step: Step::Inventory, reason: error.to_string() }
             })?,
             None => String::new(),
         };

@@ -4,7 +4,7 @@
 //! A machine attests its host key by signing its new Choria key, and publishes the signature as a fact. When the
 //! machine has just created its first Choria key, that fact doesn't exist yet, and nothing shows whether it ever will.
 //!
-//! But a server stays in provisioning mode for two seconds after `restart`. `Cycle` starts a task that polls in that
+//! But a server stays in provisioning mode for two seconds after `restart`. `Attempt` starts a task that polls in that
 //! time, which delays no server because the attempt is over. Only the one fact is requested, because all facts (the
 //! action `inventory`) would cost as much as the attempt. A host key is only stored if no other machine has answered.
 
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::{AdmissionFacts, EVIDENCE_FACT, FreshKey, MachineKey};
+use quartermaster_proto::choria::attestation::{ATTESTATION_FACT, AdmissionFacts, FreshKey, MachineKey};
 use quartermaster_proto::choria::rpc::{self, StatusCode};
 use serde::Deserialize;
 use serde_json::json;
@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::LinkPort;
 use super::admission::has_attestation_file;
-use super::cycle::Cycle;
+use super::attempt::Attempt;
 use super::name_conflict::OTHERS_WITHIN;
 use crate::broker::{AgentCall, ConflictFlag};
 
@@ -30,7 +30,7 @@ const POLL_TIMES: [Duration; 2] = [Duration::from_millis(700), Duration::from_mi
 /// After this time, the server may be gone, and another machine could answer without causing a conflict.
 const RESTARTS_AFTER: Duration = Duration::from_secs(2);
 
-impl Cycle {
+impl Attempt {
     /// Adds the host key to the server's snapshot in the background, if an attestation appears before the restart.
     pub(super) fn look_for_late_attestation(&self, told_to_restart: Instant) {
         let rollout = Arc::clone(&self.context.rollout);
@@ -45,14 +45,14 @@ impl Cycle {
         }
 
         let Some(fresh) = self.fresh_key() else { return };
-        let Some(snapshot) = rollout.outlook.sealed_snapshot(&self.identity) else { return };
+        let Some(snapshot) = rollout.forecaster.sealed_snapshot(&self.identity) else { return };
         let link = Arc::clone(&self.context.link);
         let host = self.identity.clone();
 
         actix::spawn(async move {
             if let Some(key) = late_key(link.as_ref(), &host, &fresh, told_to_restart).await {
                 // This does nothing if the record has another snapshot by now.
-                rollout.outlook.add_proven_key(&host, &snapshot, key);
+                rollout.forecaster.add_proven_key(&host, &snapshot, key);
             }
         });
     }
@@ -107,7 +107,7 @@ async fn fetch_attestation(
         identity: host.clone(),
         agent: "rpcutil",
         action: "get_fact",
-        data: json!({"fact": EVIDENCE_FACT}).to_string().into(),
+        data: json!({"fact": ATTESTATION_FACT}).to_string().into(),
         conflict: conflict.clone(),
     };
     decode_attestation(&link.call(call).await.ok()?)
@@ -127,6 +127,6 @@ fn decode_attestation(payload: &[u8]) -> Option<AdmissionFacts> {
 
     // `take_from` reads the outputs of the action `inventory`, so the fact is wrapped in that form.
     let mut inventory =
-        RawValue::from_string(format!(r#"{{"facts":{{"{EVIDENCE_FACT}":{value}}}}}"#)).ok()?;
+        RawValue::from_string(format!(r#"{{"facts":{{"{ATTESTATION_FACT}":{value}}}}}"#)).ok()?;
     Some(AdmissionFacts::take_from(&mut inventory))
 }

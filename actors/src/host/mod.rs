@@ -1,20 +1,20 @@
-//! The host provisioner: an actor that runs one provisioning attempt (a `Cycle`) for one server.
+//! The host provisioner: an actor that runs one provisioning attempt (a `Attempt`) for one server.
 //!
 //! The fleet actor starts one for each server in provisioning mode, receives its reports, and can stop or replace it.
 //! An attempt writes its intent to the journal before it changes a server. Once `configure` may have been sent, this
 //! attempt or the next one restarts the server.
 //!
-//! Start with `provision.rs`, which has the sequence of steps. `cycle.rs` has what all steps share. `resume.rs`
+//! Start with `provision.rs`, which has the sequence of steps. `attempt.rs` has what all steps share. `resume.rs`
 //! finishes interrupted attempts, `rollback_gate.rs` leads to renewal rollback, and `provider_steps.rs` changes other
 //! systems.
 
 mod admission;
+mod attempt;
 mod canary_slot;
 mod commitment;
 mod config_checks;
+mod configuration;
 mod credentials;
-mod cycle;
-mod decision;
 mod diff;
 mod duplicate;
 mod helper_run;
@@ -50,17 +50,17 @@ pub use self::reply_check::key_problem;
 pub use self::step_roots::{helper_root, roots_of_row, unknown_roots};
 pub(crate) use commitment::Material;
 pub use commitment::{Commitment, Resume};
-pub use decision::{
+pub use configuration::{
     HelperWish, OwnParts, ServerSoftware, configure_request, restart_request, update_request,
 };
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use ports::HelperAnswer;
 pub(crate) use ports::HelperPort;
 pub use ports::{ClaimPort, HelperFailure, LinkPort, TokenRefusal, VaultPort};
-pub use progress::CycleProgress;
+pub use progress::AttemptProgress;
 pub use reply_check::ReplyCheck;
 pub(crate) use reply_check::ReplyRecipient;
-pub use settings::{CycleSettings, FeatureKeys, SiteSteps};
+pub use settings::{AttemptSettings, FeatureKeys, SiteSteps};
 
 use std::sync::Arc;
 
@@ -72,19 +72,19 @@ use quartermaster_providers::steps::{StepLog, StepPort};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, Span};
 
-use self::cycle::Cycle;
+use self::attempt::Attempt;
 use crate::control::RunStateReceiver;
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
-use crate::model::CycleOutcome;
+use crate::model::AttemptOutcome;
 use crate::servers::Rollout;
 
 pub use quartermaster_proto::helper::Features;
 
 /// The settings of all attempts, and everything they use.
 #[derive(Clone)]
-pub struct CycleContext {
-    pub settings: Arc<CycleSettings>,
+pub struct AttemptContext {
+    pub settings: Arc<AttemptSettings>,
     pub link: Arc<dyn LinkPort>,
     /// The rules or the helper, which produce a server's configuration.
     pub helper: Arc<dyn HelperPort>,
@@ -105,21 +105,21 @@ pub struct CycleContext {
 }
 
 /// An attempt to run.
-pub struct CycleStart {
+pub struct AttemptStart {
     pub identity: Identity,
     /// The attempt's number in the roster, which is this instance's list of servers in provisioning mode.
     pub number: u64,
-    pub context: CycleContext,
-    /// The helper's response from the previous attempt, to use instead of a new run; see `CycleEnd::decision`.
-    pub decision: Option<Arc<HelperReply>>,
+    pub context: AttemptContext,
+    /// The helper's response from the previous attempt, to use instead of a new run; see `AttemptEnd::reply`.
+    pub reply: Option<Arc<HelperReply>>,
     /// Whether the server may be configured already, and what an interrupted earlier attempt left to finish.
     pub commitment: Commitment,
     /// Where the attempt publishes its progress.
-    pub progress: CycleProgress,
+    pub progress: AttemptProgress,
     /// The log of the provider steps for this server.
     pub steps: StepLog,
     /// Receives the reports of the attempt.
-    pub owner: Recipient<CycleReport>,
+    pub owner: Recipient<AttemptReport>,
     /// The tracing span for all log messages of this attempt.
     pub span: Span,
 }
@@ -127,19 +127,19 @@ pub struct CycleStart {
 /// Runs one attempt.
 pub struct HostProvisioner {
     /// `None` once the actor has started.
-    cycle: Option<(Cycle, Span)>,
+    attempt: Option<(Attempt, Span)>,
     stop: CancellationToken,
     _notice: ExitNotice,
 }
 
 impl HostProvisioner {
     /// `notice` tells the owner when the actor ends, including by a panic.
-    pub fn new(start: CycleStart, notice: ExitNotice) -> Self {
+    pub fn new(start: AttemptStart, notice: ExitNotice) -> Self {
         let stop = CancellationToken::new();
         let span = start.span.clone();
-        let cycle = Cycle::new(start, stop.clone());
+        let attempt = Attempt::new(start, stop.clone());
 
-        Self { cycle: Some((cycle, span)), stop, _notice: notice }
+        Self { attempt: Some((attempt, span)), stop, _notice: notice }
     }
 }
 
@@ -147,15 +147,15 @@ impl Actor for HostProvisioner {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Self::Context) {
-        let Some((cycle, span)) = self.cycle.take() else { return };
-        ctx.spawn(cycle.run().instrument(span).into_actor(self).map(|(), _, ctx| ctx.stop()));
+        let Some((attempt, span)) = self.attempt.take() else { return };
+        ctx.spawn(attempt.run().instrument(span).into_actor(self).map(|(), _, ctx| ctx.stop()));
     }
 }
 
-impl Handler<StopCycle> for HostProvisioner {
+impl Handler<StopAttempt> for HostProvisioner {
     type Result = ();
 
-    fn handle(&mut self, _: StopCycle, _: &mut Self::Context) {
+    fn handle(&mut self, _: StopAttempt, _: &mut Self::Context) {
         self.stop.cancel();
     }
 }
@@ -165,14 +165,14 @@ quartermaster_common::supervised!(HostProvisioner);
 /// A report of an attempt to its owner.
 #[derive(Debug, actix::Message)]
 #[rtype(result = "()")]
-pub struct CycleReport {
+pub struct AttemptReport {
     /// The attempt's number in the roster.
-    pub cycle: u64,
-    pub event: CycleEvent,
+    pub attempt_id: u64,
+    pub event: AttemptEvent,
 }
 
 #[derive(Debug)]
-pub enum CycleEvent {
+pub enum AttemptEvent {
     /// The server is slow to answer its first request, or its host key attestation is awaited.
     ///
     /// The owner may give the attempt's lane to another server, so that vanished servers don't delay the others.
@@ -181,13 +181,13 @@ pub enum CycleEvent {
     Answered,
     /// Admission allows the machine to use the name that it claims, so the owner stops showing it as pending.
     Admitted,
-    Ended(CycleEnd),
+    Ended(AttemptEnd),
 }
 
 /// The end of an attempt, and what the next one needs to know.
 #[derive(Debug)]
-pub struct CycleEnd {
-    pub outcome: CycleOutcome,
+pub struct AttemptEnd {
+    pub outcome: AttemptOutcome,
     /// True if the next attempt has to finish something: the last request changes the server and got no reply, or the
     /// server has not confirmed its restart.
     pub unfinished: bool,
@@ -195,10 +195,10 @@ pub struct CycleEnd {
     ///
     /// Only set if another provisioner held Choria's provisioning lock on the server, and the response depends on no
     /// key or certificate request, which each attempt creates anew.
-    pub decision: Option<Arc<HelperReply>>,
+    pub reply: Option<Arc<HelperReply>>,
 }
 
 /// Asks an attempt to end at its next safe point.
 #[derive(Debug, actix::Message)]
 #[rtype(result = "()")]
-pub struct StopCycle;
+pub struct StopAttempt;

@@ -1,5 +1,5 @@
 //! Lets a provisioning attempt continue with the right machine when several are in provisioning mode under one name.
-//! Their different replies raise the attempt's `conflict` flag, and `cycle.rs` then asks here whether to start over.
+//! Their different replies raise the attempt's `conflict` flag, and `attempt.rs` then asks here whether to start over.
 //!
 //! All machines receive every request, but Choria drops those whose filter doesn't match its facts. So the attempt
 //! starts over with a filter on the *mark* of one machine, which is a piece of its host key attestation. The choice
@@ -10,24 +10,24 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quartermaster_proto::choria::agents::{CsrInput, Gen25519Input, InventoryReply, decode_output};
-use quartermaster_proto::choria::evidence::{AdmissionFacts, MachineKey, MachineMark};
+use quartermaster_proto::choria::attestation::{AdmissionFacts, MachineKey, MachineMark};
 use quartermaster_proto::choria::rpc;
 use secrecy::ExposeSecret as _;
 use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
-use super::cycle::{Cycle, CycleStop};
+use super::attempt::{Attempt, AttemptStop};
 use super::server_data::ServerData;
 use crate::admission::Admissions;
 use crate::broker::{Addressee, AgentCall, ConflictFlag};
-use crate::model::{CycleError, CycleOutcome, GEN25519, GENCSR, INVENTORY, RemoteAction};
+use crate::model::{AttemptError, AttemptOutcome, GEN25519, GENCSR, INVENTORY, RemoteAction};
 
 /// How long the other machines have for their replies after the first one.
 pub(super) const OTHERS_WITHIN: Duration = Duration::from_millis(500);
 
-impl Cycle {
+impl Attempt {
     /// Returns true if the attempt has stopped because of another machine, and can start again without it.
-    pub(super) async fn resolve_name_conflict(&mut self, stop: &CycleStop) -> bool {
+    pub(super) async fn resolve_name_conflict(&mut self, stop: &AttemptStop) -> bool {
         let Some(admissions) = self.context.rollout.admissions() else { return false };
         // Only a name's history gives a reason to prefer one machine. Either the name is bound to a host key, or it
         // is vacant: an operator has taken it from a machine, which may now compete with its replacement.
@@ -42,10 +42,10 @@ impl Cycle {
 
         match stop {
             // `Pending`: the machine that answered first was refused the name.
-            CycleStop::Failed(CycleError::Conflict) | CycleStop::End(CycleOutcome::Pending(_)) => {}
+            AttemptStop::Failed(AttemptError::Conflict) | AttemptStop::End(AttemptOutcome::Pending(_)) => {}
             // A machine with an old provisioning.jwt ends the attempt with its first reply, possibly before another
             // machine has answered. Give that other reply the time to raise the flag.
-            CycleStop::Failed(CycleError::Call { .. } | CycleError::Token { .. }) => {
+            AttemptStop::Failed(AttemptError::Call { .. } | AttemptError::Token { .. }) => {
                 sleep(OTHERS_WITHIN).await;
             }
             _ => return false,
@@ -64,7 +64,7 @@ impl Cycle {
         self.conflict = self.conflict.addressed(Addressee { mark: Some(mark), issued_since: None });
         // What the attempt has learned so far, and the helper's response to it, may be about the other machine.
         self.server = ServerData::default();
-        self.decision = None;
+        self.reply = None;
         true
     }
 
@@ -77,7 +77,7 @@ impl Cycle {
         let bound = admissions.binding(&self.identity).key;
         self.ask_for_keys().await;
 
-        let deadline = Instant::now() + admissions.settings.evidence_within;
+        let deadline = Instant::now() + admissions.settings.attestation_within;
         let replies = ConflictFlag::collecting();
         let mut others = BTreeMap::new();
         loop {

@@ -27,10 +27,10 @@ use quartermaster_providers::steps::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::cycle::Cycle;
+use super::attempt::Attempt;
 use super::progress::{OUTSTANDING, STEP};
 use super::provider_steps::{IS_NEW, UNDO_TRIES};
-use super::{CycleContext, Resume};
+use super::{AttemptContext, Resume};
 use crate::journal::AttemptRecord;
 use crate::model::{AttemptResult, Step};
 use crate::servers::OnceSteps;
@@ -38,7 +38,7 @@ use crate::servers::OnceSteps;
 /// The delay before a failed write of the server's record is repeated.
 const WRITE_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-impl CycleContext {
+impl AttemptContext {
     /// Copies the steps that are done from the ledger of an unfinished provisioning into the server's record.
     ///
     /// The record lacks them if it is from an earlier release, or has lost its encrypted part. A ledger is ignored if
@@ -68,7 +68,7 @@ impl CycleContext {
 
     fn mark_outstanding(&self, once: &mut OnceSteps, specs: &[StepSpec]) {
         for spec in specs.iter().filter(|spec| self.rollout.records.runs_once(&spec.name)) {
-            once.owe(&spec.name);
+            once.mark_outstanding(&spec.name);
         }
     }
 
@@ -94,7 +94,7 @@ impl CycleContext {
     }
 }
 
-impl Cycle {
+impl Attempt {
     /// Before an earlier attempt is continued or undone: waits for the shared records, and adds what our ledger
     /// knows.
     pub(super) async fn resume_once_steps(&self, resume: &Resume) {

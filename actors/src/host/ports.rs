@@ -1,7 +1,7 @@
 //! The traits through which a provisioning attempt uses the broker, the helper, the vault (which holds our signing
 //! keys) and the claims of a cluster.
 //!
-//! The daemon passes the handles of the real actors in a `CycleContext`, and tests pass fakes. An attempt reaches
+//! The daemon passes the handles of the real actors in a `AttemptContext`, and tests pass fakes. An attempt reaches
 //! these four only through the traits, so it never holds a signing key, and can be tested without a network.
 
 use std::sync::Arc;
@@ -85,7 +85,7 @@ pub trait HelperPort: Send + Sync {
 /// Result of a helper run.
 #[derive(Debug)]
 pub struct HelperAnswer {
-    pub decision: Result<Box<HelperReply>, HelperFailure>,
+    pub reply: Result<Box<HelperReply>, HelperFailure>,
     /// Details of the helper process; `None` if none was started.
     pub run: Option<HelperRecord>,
     /// The parts of the message in `decision`, if the helper has run and failed.
@@ -163,11 +163,11 @@ fn answer_of(result: Result<HelperRun, FailedRun>) -> HelperAnswer {
                 took_ms: whole_ms(run.took),
                 stderr: run.stderr_tail,
             };
-            HelperAnswer { decision: Ok(Box::new(run.reply)), run: Some(record), failure: None }
+            HelperAnswer { reply: Ok(Box::new(run.reply)), run: Some(record), failure: None }
         }
         Err(FailedRun { error, took }) => HelperAnswer {
             run: failed_run(&error, took),
-            decision: Err(HelperFailure::from(&error)),
+            reply: Err(HelperFailure::from(&error)),
             failure: failure_of(&error),
         },
     }

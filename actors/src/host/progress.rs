@@ -13,7 +13,7 @@ use quartermaster_providers::steps::LedgerRecord;
 
 use crate::journal::attempts::StepFailure;
 use crate::journal::{AttemptRecord, Clocks, HelperRecord, ServerDetails, StepRecord};
-use crate::model::{AttemptResult, CycleOutcome, Step};
+use crate::model::{AttemptOutcome, AttemptResult, Step};
 
 /// Maximum number of recorded steps. Each step is recorded once, and there are fewer than that.
 const MAX_STEPS: usize = 32;
@@ -71,14 +71,14 @@ struct ProgressData {
     /// The providers' explanations of failed steps: their `detail` and standard error.
     failed_steps: Vec<StepFailure>,
     /// How the attempt would have ended without its rollback. `None` if there was no rollback.
-    rollback_cause: Option<CycleOutcome>,
+    rollback_cause: Option<AttemptOutcome>,
 }
 
 /// The progress of an attempt. Clones share the same data.
 #[derive(Debug, Clone, Default)]
-pub struct CycleProgress(Arc<Mutex<ProgressData>>);
+pub struct AttemptProgress(Arc<Mutex<ProgressData>>);
 
-impl CycleProgress {
+impl AttemptProgress {
     fn lock(&self) -> MutexGuard<'_, ProgressData> {
         self.0.lock()
     }
@@ -166,9 +166,9 @@ impl CycleProgress {
 
     /// Notes that the attempt continues without this step, which remains outstanding.
     pub(super) fn note_outstanding(&self, step: &str, error: &str, now: Instant) {
-        let mut owed = StepProgress::new(format!("{OUTSTANDING}{step}").into(), now);
-        owed.end(Some(error), now);
-        self.lock().provider_steps.push(owed);
+        let mut outstanding = StepProgress::new(format!("{OUTSTANDING}{step}").into(), now);
+        outstanding.end(Some(error), now);
+        self.lock().provider_steps.push(outstanding);
     }
 
     /// Stores the exit status, duration and standard error of the helper.
@@ -193,12 +193,12 @@ impl CycleProgress {
         std::mem::take(&mut self.lock().failed_steps)
     }
 
-    pub(super) fn note_rollback_cause(&self, instead_of: CycleOutcome) {
+    pub(super) fn note_rollback_cause(&self, instead_of: AttemptOutcome) {
         self.lock().rollback_cause = Some(instead_of);
     }
 
     /// How the attempt would have ended without its renewal rollback. `None` if there was no rollback.
-    pub(crate) fn put_back(&self) -> Option<CycleOutcome> {
+    pub(crate) fn rollback(&self) -> Option<AttemptOutcome> {
         self.lock().rollback_cause.clone()
     }
 
@@ -223,12 +223,12 @@ impl CycleProgress {
     ///
     /// `attempt` starts at 1 after each success, and increases with each failure. `cycle` is the number that
     /// identifies this attempt within the instance.
-    pub fn attempt(&self, attempt: u32, cycle: u64, took: Duration, clocks: Clocks) -> AttemptRecord {
+    pub fn attempt(&self, attempt: u32, attempt_id: u64, took: Duration, clocks: Clocks) -> AttemptRecord {
         let Clocks { now, wall_ms } = clocks;
         let took_ms = whole_ms(took);
         AttemptRecord {
             attempt,
-            cycle,
+            attempt_id,
             began_ms: wall_ms.saturating_sub_unsigned(took_ms),
             took_ms,
             ending: AttemptResult::Running,

@@ -11,7 +11,7 @@
 //! An attempt whose leadership or claim has expired must do nothing more, not even undo, because another instance may
 //! be working on the server.
 //!
-//! These parts of `Cycle` decide between continuing and undoing:
+//! These parts of `Attempt` decide between continuing and undoing:
 //!
 //! - `resume` says where the server's next attempt would continue. `awaits_restart` means that the server is configured
 //!   and its restart was not sent. `is_unfinished` means that the next attempt has to complete this one.
@@ -37,11 +37,11 @@ use tokio::time::Instant;
 use tracing::{Instrument as _, info_span};
 
 use super::SiteSteps;
-use super::cycle::{Cycle, CycleStop};
+use super::attempt::{Attempt, AttemptStop};
 use super::step_port::ServerStepPort;
 use super::step_roots::helper_root;
 use crate::journal::is_displayable_setting;
-use crate::model::{CycleError, CycleOutcome, RetryRule, Step};
+use crate::model::{AttemptError, AttemptOutcome, RetryRule, Step};
 use crate::rules::interpret_step;
 
 /// Number of tries for each undo call in one attempt.
@@ -71,9 +71,9 @@ pub fn step_of_server(mut step: StepSpec) -> StepSpec {
     step
 }
 
-impl Cycle {
+impl Attempt {
     /// Looks up the server's row in the inventory of the rules, if a step reads it.
-    pub(super) async fn look_up_row(&mut self) -> Result<(), CycleStop> {
+    pub(super) async fn look_up_row(&mut self) -> Result<(), AttemptStop> {
         if !self.context.settings.steps.refer_to("row") {
             return Ok(());
         }
@@ -86,7 +86,7 @@ impl Cycle {
     }
 
     /// Runs the provider steps before or after `configure`: `place` is `Step::Before` or `Step::After`.
-    pub(super) async fn run_steps(&mut self, place: Step) -> Result<(), CycleStop> {
+    pub(super) async fn run_steps(&mut self, place: Step) -> Result<(), AttemptStop> {
         if !self.context.settings.features.steps {
             return Ok(());
         }
@@ -113,7 +113,7 @@ impl Cycle {
             let is_written = context.write(LedgerRecord::Began { run, scope }).await;
             // Only the server's latest attempt may write to the ledger.
             if !is_written {
-                return Err(CycleStop::Replaced);
+                return Err(AttemptStop::Replaced);
             }
         }
 
@@ -124,24 +124,24 @@ impl Cycle {
 
         let run = self.run_due_steps(&context, &specs, known);
         match self.wait_for_steps(place, run.instrument(info_span!("step", step = place.name()))).await? {
-            None => Err(CycleStop::Replaced),
+            None => Err(AttemptStop::Replaced),
             Some(StepsOutcome::AllDone) => Ok(()),
             // Only the loss of leadership or claim stops the steps of a committed attempt; see `stops`.
-            Some(StepsOutcome::Stopped) if self.is_committed() => Err(CycleError::AuthorityLost.into()),
-            Some(StepsOutcome::Stopped) => Err(CycleOutcome::Interrupted.into()),
+            Some(StepsOutcome::Stopped) if self.is_committed() => Err(AttemptError::AuthorityLost.into()),
+            Some(StepsOutcome::Stopped) => Err(AttemptOutcome::Interrupted.into()),
             Some(StepsOutcome::Failed { step, error, unknown: false }) => {
-                Err(CycleError::ProviderStep { step, error }.into())
+                Err(AttemptError::ProviderStep { step, error }.into())
             }
             // The step may have been executed, and only an operator can find out.
             Some(StepsOutcome::Failed { step, error, unknown: true }) => {
-                Err(CycleError::ProviderStepUnknown { step, error }.into())
+                Err(AttemptError::ProviderStepUnknown { step, error }.into())
             }
         }
     }
 
     /// Undoes the provider steps, unless the server is provisioned or the next attempt continues this one. Returns
     /// how the attempt ends, or `None` if a newer attempt has replaced it.
-    pub(super) async fn undo_unless_done(&mut self, outcome: CycleOutcome) -> Option<CycleOutcome> {
+    pub(super) async fn undo_unless_done(&mut self, outcome: AttemptOutcome) -> Option<AttemptOutcome> {
         // A `gen25519` request that had timed out has reached the server after all, and replaced its key.
         if self.key_is_replaced() {
             // The server was configured with a token for the old key, so a restart alone is not enough in the next
@@ -165,7 +165,7 @@ impl Cycle {
         // An attempt is unfinished if `configure` or the restart had no reply, or a step between them has failed. The
         // next one then goes on from there, so the steps stay in effect.
         let continues = self.resume.is_unfinished() && outcome.error().is_some();
-        let needs_undo = self.steps.may_need_undo() && !continues && outcome != CycleOutcome::Provisioned;
+        let needs_undo = self.steps.may_need_undo() && !continues && outcome != AttemptOutcome::Provisioned;
         if !needs_undo || self.has_lost_authority() {
             return Some(outcome);
         }
@@ -181,7 +181,11 @@ impl Cycle {
         if result.stopped {
             // The undo was stopped before its end, and the next attempt undoes the rest. An attempt whose only job was
             // this undo has the outcome `Undone`, which would wrongly say that it is complete.
-            return Some(if outcome == CycleOutcome::Undone { CycleOutcome::Interrupted } else { outcome });
+            return Some(if outcome == AttemptOutcome::Undone {
+                AttemptOutcome::Interrupted
+            } else {
+                outcome
+            });
         }
         if result.left.is_empty() {
             return Some(outcome);
@@ -191,8 +195,8 @@ impl Cycle {
         let left: Vec<String> = result.left.iter().map(ToString::to_string).collect();
         let left = escape_bounded(&left.join("; "), MAX_LEFT);
         let error =
-            CycleError::NotUndone { first: outcome.message(), left, asks_operator: result.asks_operator };
-        Some(CycleOutcome::Failed(error))
+            AttemptError::NotUndone { first: outcome.message(), left, asks_operator: result.asks_operator };
+        Some(AttemptOutcome::Failed(error))
     }
 
     /// Makes the steps final, so that no later attempt undoes them. Returns false if a newer attempt has replaced this
@@ -301,7 +305,7 @@ impl Cycle {
 
     /// The roots for an attempt that continues an earlier one: those saved in the ledger, with a new lookup of the row,
     /// which an operator may have corrected since.
-    async fn resumed_roots(&mut self) -> Result<Members, CycleStop> {
+    async fn resumed_roots(&mut self) -> Result<Members, AttemptStop> {
         let mut roots = self.steps.saved_roots();
         roots.entry(IS_NEW.to_owned()).or_insert_with(|| (!self.is_in_renewal()).into());
 
@@ -331,7 +335,7 @@ impl Cycle {
     }
 
     /// The values that steps can refer to.
-    fn roots(&self) -> Result<Members, CycleError> {
+    fn roots(&self) -> Result<Members, AttemptError> {
         let mut roots = Members::from([("server".to_owned(), self.server_root()?)]);
         if roots.values().any(|server| server.footprint() > KEPT_WHOLE) {
             let steps = &self.context.settings.steps;
@@ -339,7 +343,7 @@ impl Cycle {
             roots = pruned(&roots, references(&steps.before).chain(references(&steps.after)));
         }
 
-        roots.insert("helper".to_owned(), self.decision.as_deref().map_or_else(Value::empty, helper_root));
+        roots.insert("helper".to_owned(), self.reply.as_deref().map_or_else(Value::empty, helper_root));
         roots.insert(IS_NEW.to_owned(), (!self.context.rollout.records.has_served(&self.identity)).into());
         roots.extend(self.server.row.clone());
         if let Some(machine) = &self.server.machine {
@@ -349,7 +353,7 @@ impl Cycle {
     }
 
     /// The root `server`: what the server has reported, such as its name and its facts.
-    fn server_root(&self) -> Result<Value, CycleError> {
+    fn server_root(&self) -> Result<Value, AttemptError> {
         let inventory = self.server.inventory.as_ref().map(|inventory| inventory.raw.get());
         let steps = &self.context.settings.steps;
         let paths = references(&steps.before)
@@ -366,7 +370,8 @@ impl Cycle {
         }
 
         let server = input.server_value(inventory, paths);
-        server.map_err(|error| CycleError::InvalidReply { step: Step::Inventory, reason: error.to_string() })
+        server
+            .map_err(|error| AttemptError::InvalidReply { step: Step::Inventory, reason: error.to_string() })
     }
 }
 

@@ -5,7 +5,7 @@
 //! attempt or the next one. `resume.rs` decides whether an attempt starts here or finishes an earlier one, and
 //! `rollback_gate.rs` whether a failure leads to a rollback.
 //!
-//! Each step is a method in another file of `host`. It returns a `CycleStop` to end the attempt early, which need not
+//! Each step is a method in another file of `host`. It returns a `AttemptStop` to end the attempt early, which need not
 //! be a failure. The less obvious steps work as follows:
 //!
 //! - `start_duplicate_check` looks in the background for a running server with the same name. `refuse_duplicate` waits
@@ -20,13 +20,13 @@
 //! - `defer_if_unreachable` keeps the server in provisioning mode if we can't reach the broker network to which its
 //!   configuration sends it. `material` builds the input of `configure`.
 
-use super::cycle::{Cycle, CycleStop};
-use super::decision::HelperWish;
-use crate::model::{CycleOutcome, Step};
+use super::attempt::{Attempt, AttemptStop};
+use super::configuration::HelperWish;
+use crate::model::{AttemptOutcome, Step};
 
-impl Cycle {
+impl Attempt {
     /// Provisions one server, from the first request to its restart.
-    pub(super) async fn provision(&mut self) -> Result<CycleOutcome, CycleStop> {
+    pub(super) async fn provision(&mut self) -> Result<AttemptOutcome, AttemptStop> {
         let features = self.context.settings.features;
         let duplicate = self.start_duplicate_check();
         if features.jwt && self.server.claims.is_none() {
@@ -49,19 +49,19 @@ impl Cycle {
         self.refuse_protected_name().await?; // it may belong to a server that is switched off
         self.allow_rollback().await?; // from here on, a failed renewal may be rolled back
 
-        let (decision, digest) = self.ask_helper().await?; // ends the attempt if the server is deferred
-        if HelperWish::of(&decision)? == HelperWish::Shutdown {
-            return self.shutdown_for_helper(&decision.msg).await;
+        let (reply, digest) = self.ask_helper().await?; // ends the attempt if the server is deferred
+        if HelperWish::of(&reply)? == HelperWish::Shutdown {
+            return self.shutdown_for_helper(&reply.msg).await;
         }
-        let upgrades = self.needs_upgrade(&decision);
-        self.check_configuration(&decision, upgrades).await?; // would the server come into service?
+        let upgrades = self.needs_upgrade(&reply);
+        self.check_configuration(&reply, upgrades).await?; // would the server come into service?
         self.look_up_row().await?; // its row in the inventory, for provider steps
-        self.bind_name(&decision).await?; // to its host key, now that the helper has accepted it
-        let issued = self.issue_credentials(decision, upgrades).await?;
+        self.bind_name(&reply).await?; // to its host key, now that the helper has accepted it
+        let issued = self.issue_credentials(reply, upgrades).await?;
 
         self.take_slot(digest, &issued).await?; // waits while too many servers are unconfirmed
         if upgrades && self.upgrade(&issued.reply).await? {
-            return Ok(CycleOutcome::Updating); // a later attempt configures the new version
+            return Ok(AttemptOutcome::Updating); // a later attempt configures the new version
         }
         self.run_steps(Step::Before).await?; // provider steps, such as creating a DNS record
         self.defer_if_unreachable(&issued.reply).await?; // the steps may have taken minutes
@@ -70,7 +70,7 @@ impl Cycle {
     }
 
     /// Finishes a server that has its configuration. A resumed attempt and a rollback also end here.
-    pub(super) async fn run_steps_and_restart(&mut self) -> Result<CycleOutcome, CycleStop> {
+    pub(super) async fn run_steps_and_restart(&mut self) -> Result<AttemptOutcome, AttemptStop> {
         // No provider steps run during a rollback.
         if !self.context.rollout.records.is_rolled_back(&self.identity) {
             self.run_steps(Step::After).await?;
@@ -80,7 +80,7 @@ impl Cycle {
             // says that it has come into service.
             if self.steps.may_need_undo() && self.context.rollout.records.served_for(&self.identity).is_some()
             {
-                return Ok(CycleOutcome::AlreadyServing);
+                return Ok(AttemptOutcome::AlreadyServing);
             }
         }
         // `false`: no earlier attempt has sent `restart`.

@@ -10,7 +10,7 @@
 //! Before a running server is reprovisioned, more is required: with renewal on, the configuration must also let us
 //! reprovision the server again.
 //!
-//! The checks are methods of `CycleSettings`, whose field `replies` is the `ReplyCheck`:
+//! The checks are methods of `AttemptSettings`, whose field `replies` is the `ReplyCheck`:
 //!
 //! - `check_reply` runs when an attempt gets a configuration. Only this check logs, and remembers servers.
 //! - `require_usable` ignores `strict`. It guards a rollback, and a server that was reprovisioned without `--force`.
@@ -32,8 +32,8 @@ use quartermaster_proto::helper::{
 
 use secrecy::ExposeSecret as _;
 
-use super::{CycleSettings, Features};
-use crate::model::CycleError;
+use super::{AttemptSettings, Features};
+use crate::model::AttemptError;
 use crate::vault::KnownNetwork;
 
 /// Maximum number of servers that are remembered for the warning in `status`.
@@ -125,7 +125,7 @@ enum Usability {
     Unusable(String),
 }
 
-impl CycleSettings {
+impl AttemptSettings {
     /// Fails if the server would certainly not come into service with this configuration, or could not be renewed
     /// again. Has no side effects.
     pub(crate) fn require_usable_and_renewable(
@@ -133,9 +133,9 @@ impl CycleSettings {
         reply: &HelperReply,
         server: ReplyRecipient<'_>,
         now: i64,
-    ) -> Result<(), CycleError> {
+    ) -> Result<(), AttemptError> {
         self.require_usable(reply, server, now)?;
-        self.renewal_obstacle(reply).map_or(Ok(()), |problem| Err(CycleError::UnfitReply(problem)))
+        self.renewal_obstacle(reply).map_or(Ok(()), |problem| Err(AttemptError::UnfitReply(problem)))
     }
 
     /// Fails if the server would certainly not come into service with this configuration.
@@ -147,13 +147,13 @@ impl CycleSettings {
         reply: &HelperReply,
         server: ReplyRecipient<'_>,
         now: i64,
-    ) -> Result<(), CycleError> {
+    ) -> Result<(), AttemptError> {
         if let Usability::Unusable(problem) | Usability::Incomplete(problem) =
             self.usability(reply, server, now)?
         {
-            return Err(CycleError::UnfitReply(problem));
+            return Err(AttemptError::UnfitReply(problem));
         }
-        key_problem(reply, *self.features).map_or(Ok(()), |problem| Err(CycleError::SealKey(problem)))
+        key_problem(reply, *self.features).map_or(Ok(()), |problem| Err(AttemptError::SealKey(problem)))
     }
 
     /// Why we could not reprovision a server with this configuration. Always `None` while renewal is disabled.
@@ -163,10 +163,10 @@ impl CycleSettings {
 
     /// With `strict` and the canary rollout, fails if the server could never be confirmed, because it would be in
     /// none of the collectives of its network. Repairing that would need access to the machine.
-    pub(super) fn require_confirmable(&self, reply: &HelperReply) -> Result<(), CycleError> {
+    pub(super) fn require_confirmable(&self, reply: &HelperReply) -> Result<(), AttemptError> {
         let ReplyCheck { network, is_strict, has_canary, .. } = &*self.replies;
         let problem = (*is_strict && *has_canary).then(|| network.outside_collectives(reply)).flatten();
-        problem.map_or(Ok(()), |problem| Err(CycleError::UnfitReply(problem)))
+        problem.map_or(Ok(()), |problem| Err(AttemptError::UnfitReply(problem)))
     }
 
     /// Fails if the configuration is unusable, or with `strict` if it is incomplete. Other problems are warnings, and so
@@ -177,7 +177,7 @@ impl CycleSettings {
         server: ReplyRecipient<'_>,
         is_forced: bool,
         now: i64,
-    ) -> Result<(), CycleError> {
+    ) -> Result<(), AttemptError> {
         let usability = self.usability(reply, server, now)?;
         if let Usability::Doubtful(doubt) = &usability {
             tracing::info!(host = %server.identity, "possible cause if the server does not come into service: {doubt}");
@@ -191,9 +191,9 @@ impl CycleSettings {
             Usability::Usable | Usability::Doubtful(_) => {
                 unusable.remove(server.identity);
             }
-            Usability::Unusable(problem) if !is_forced => return Err(CycleError::UnfitReply(problem)),
+            Usability::Unusable(problem) if !is_forced => return Err(AttemptError::UnfitReply(problem)),
             Usability::Incomplete(problem) if !is_forced && self.replies.is_strict => {
-                return Err(CycleError::UnfitReply(problem));
+                return Err(AttemptError::UnfitReply(problem));
             }
             Usability::Unusable(problem) | Usability::Incomplete(problem) => {
                 tracing::warn!(host = %server.identity, "the server will probably not come into service with this \
@@ -213,9 +213,9 @@ impl CycleSettings {
         reply: &HelperReply,
         server: ReplyRecipient<'_>,
         now: i64,
-    ) -> Result<Usability, CycleError> {
+    ) -> Result<Usability, AttemptError> {
         if reply.configuration.is_empty() {
-            return Err(CycleError::EmptyConfiguration);
+            return Err(AttemptError::EmptyConfiguration);
         }
 
         let target = ReplyTarget {

@@ -1,13 +1,13 @@
 //! The Choria requests that a provisioning attempt sends to its server, with one function for each request.
 //!
-//! `provision.rs` gives their order. Each function builds the input, sends it through `Cycle::call`, which retries
+//! `provision.rs` gives their order. Each function builds the input, sends it through `Attempt::call`, which retries
 //! and writes the journal, and checks the reply before storing anything from it.
 //!
 //! The last argument of `call` and `call_with_token` says where the next attempt resumes if this one is interrupted
 //! after the request was sent.
 //!
 //! Two secrets have similar names. *provisioning.jwt* is a signed file on the server, whose claims we verify. The
-//! *provisioning token* is a shared secret within that file, which the server expects in our requests. `Cycle::token`
+//! *provisioning token* is a shared secret within that file, which the server expects in our requests. `Attempt::token`
 //! returns the one to send. While that token is being rotated, `call_with_token` tries both the previous and the new
 //! one, so it takes a closure that builds the input.
 
@@ -16,32 +16,32 @@ use quartermaster_proto::choria::agents::{
     ConfigureInput, CsrInput, CsrReply, Gen25519Input, Gen25519Reply, InventoryReply, JwtInput, JwtReply,
     MessageReply, ShutdownInput,
 };
+use quartermaster_proto::choria::attestation::AdmissionFacts;
 use quartermaster_proto::choria::csr::CheckedCsr;
-use quartermaster_proto::choria::evidence::AdmissionFacts;
 use quartermaster_proto::choria::sign;
 use tokio::time::Instant;
 use tracing::{Instrument as _, info_span};
 use zeroize::Zeroizing;
 
-use super::cycle::{Cycle, CycleStop};
-use super::decision::restart_request;
+use super::attempt::{Attempt, AttemptStop};
+use super::configuration::restart_request;
 use super::helper_run::MAX_MESSAGE;
 use super::server_data::ServerKey;
 use super::{Material, Resume};
 use crate::journal::ServerDetails;
 use crate::model::{
-    CONFIGURE, CallFailure, CycleError, CycleOutcome, GEN25519, GENCSR, INVENTORY, JWT, RESTART,
+    AttemptError, AttemptOutcome, CONFIGURE, CallFailure, GEN25519, GENCSR, INVENTORY, JWT, RESTART,
     RemoteAction, RetryRule, SHUTDOWN,
 };
 
-impl Cycle {
+impl Attempt {
     /// Fetches and verifies the server's provisioning.jwt. The reply also has a new ECDH public key, with which a
     /// private key from the helper is encrypted for the server.
-    pub(super) async fn jwt(&mut self) -> Result<(), CycleStop> {
-        let input = |cycle: &Self| JwtInput { token: cycle.token().into() }.to_json();
+    pub(super) async fn jwt(&mut self) -> Result<(), AttemptStop> {
+        let input = |attempt: &Self| JwtInput { token: attempt.token().into() }.to_json();
         let reply: JwtReply = self.call_with_token(JWT, input, None).await?;
         if reply.jwt.is_empty() {
-            return Err(CycleError::invalid_token("the server sent no provisioning.jwt".to_owned()).into());
+            return Err(AttemptError::invalid_token("the server sent no provisioning.jwt".to_owned()).into());
         }
 
         self.server.ecdh_public = reply.ecdh_public;
@@ -49,7 +49,7 @@ impl Cycle {
 
         let verified =
             self.context.vault.verify_token(reply.jwt).instrument(info_span!("step", step = "token"));
-        let claims = self.unless_stopped(verified).await?.map_err(CycleStop::from)?;
+        let claims = self.unless_stopped(verified).await?.map_err(AttemptStop::from)?;
         // With `jwt_verify_token`, the file must also contain one of our provisioning tokens.
         self.check_token(&claims)?;
 
@@ -68,14 +68,14 @@ impl Cycle {
     }
 
     /// Makes the server create a key pair and sign a nonce with it.
-    pub(super) async fn gen25519(&mut self) -> Result<(), CycleStop> {
+    pub(super) async fn gen25519(&mut self) -> Result<(), AttemptStop> {
         let nonce = self.nonce.clone();
-        let input = |cycle: &Self| {
-            Gen25519Input { token: cycle.token().into(), nonce: nonce.as_str().into() }.to_json()
+        let input = |attempt: &Self| {
+            Gen25519Input { token: attempt.token().into(), nonce: nonce.as_str().into() }.to_json()
         };
         let mut reply: Gen25519Reply = self.call_with_token(GEN25519, input, None).await?;
         let proven = sign::verify_nonce(&reply.public_key, &nonce, &reply.signature)
-            .map_err(|error| CycleError::KeyProof(error.to_string()))?;
+            .map_err(|error| AttemptError::KeyProof(error.to_string()))?;
 
         // The signature check ignores case; pass the lowercase form to the helper.
         reply.public_key.make_ascii_lowercase();
@@ -94,13 +94,13 @@ impl Cycle {
     }
 
     /// Fetches the server's facts and version, for a deployment that has no use for host key attestation.
-    pub(super) async fn inventory(&mut self) -> Result<(), CycleStop> {
+    pub(super) async fn inventory(&mut self) -> Result<(), AttemptStop> {
         self.inventory_with_attestation().await.map(drop)
     }
 
     /// Fetches the server's facts and version. Removes and returns the host key attestation and the machine's secret
     /// invitation, which only admission may see.
-    pub(super) async fn inventory_with_attestation(&mut self) -> Result<AdmissionFacts, CycleStop> {
+    pub(super) async fn inventory_with_attestation(&mut self) -> Result<AdmissionFacts, AttemptStop> {
         let reply = self.call::<InventoryReply>(INVENTORY, &Zeroizing::new("{}".to_owned()), None).await;
         // Whether the server has answered an earlier request of this attempt. If so, silence may be due to the size of
         // its facts.
@@ -114,11 +114,11 @@ impl Cycle {
     }
 
     /// Fetches a certificate request and checks it.
-    pub(super) async fn gencsr(&mut self) -> Result<(), CycleStop> {
-        let input = |cycle: &Self| {
+    pub(super) async fn gencsr(&mut self) -> Result<(), AttemptStop> {
+        let input = |attempt: &Self| {
             CsrInput {
-                token: cycle.token().into(),
-                cn: cycle.identity.as_str().into(),
+                token: attempt.token().into(),
+                cn: attempt.identity.as_str().into(),
                 ..CsrInput::default()
             }
             .to_json()
@@ -134,13 +134,13 @@ impl Cycle {
     }
 
     /// Tells the server to exit. `reason` is shown to operators.
-    pub(super) async fn shutdown(&mut self, reason: &str) -> Result<CycleOutcome, CycleStop> {
-        let input = |cycle: &Self| ShutdownInput { token: cycle.token().into() }.to_json();
+    pub(super) async fn shutdown(&mut self, reason: &str) -> Result<AttemptOutcome, AttemptStop> {
+        let input = |attempt: &Self| ShutdownInput { token: attempt.token().into() }.to_json();
         match self.call_with_token::<MessageReply>(SHUTDOWN, input, None).await {
             // The server may stop before it has sent its reply. If it is still running, discovery finds it
             // again.
-            Ok(_) | Err(CycleStop::Failed(CycleError::Call { kind: CallFailure::NoReply, .. })) => {
-                Ok(CycleOutcome::ShutDown { message: escape_bounded(reason, MAX_MESSAGE) })
+            Ok(_) | Err(AttemptStop::Failed(AttemptError::Call { kind: CallFailure::NoReply, .. })) => {
+                Ok(AttemptOutcome::ShutDown { message: escape_bounded(reason, MAX_MESSAGE) })
             }
             Err(stop) => Err(stop),
         }
@@ -150,7 +150,7 @@ impl Cycle {
     ///
     /// `material` is the input of `configure` as JSON, without the provisioning token. If the reply is lost, the next
     /// attempt sends the same material again.
-    pub(super) async fn configure(&mut self, material: Material) -> Result<(), CycleStop> {
+    pub(super) async fn configure(&mut self, material: Material) -> Result<(), AttemptStop> {
         // The machine may have lost its name since it was admitted, and must then get no configuration.
         self.check_name_is_kept().await?;
 
@@ -159,11 +159,11 @@ impl Cycle {
                 "the interrupted attempt cannot be resumed, because its saved configuration \
                 cannot be read: {error}"
             );
-            CycleError::Helper { reason, retry: RetryRule::Backoff, details: None }
+            AttemptError::Helper { reason, retry: RetryRule::Backoff, details: None }
         })?;
 
         let request =
-            |cycle: &Self| ConfigureInput { token: cycle.token().into(), ..input.clone() }.to_json();
+            |attempt: &Self| ConfigureInput { token: attempt.token().into(), ..input.clone() }.to_json();
         // What operators see of this configuration.
         let sent = ServerDetails::sent(&input);
         self.call_with_token::<MessageReply>(CONFIGURE, request, Some(Resume::Configure(material.clone())))
@@ -175,7 +175,7 @@ impl Cycle {
 
         if self.key_is_replaced() {
             // The configuration contains a token for a key that the server no longer has.
-            return Err(CycleStop::KeyReplaced);
+            return Err(AttemptStop::KeyReplaced);
         }
         self.note_configured();
         Ok(())
@@ -183,9 +183,9 @@ impl Cycle {
 
     /// Restarts the server, which then leaves provisioning mode. `sent_before`: an earlier attempt may have sent the
     /// restart already.
-    pub(super) async fn restart(&mut self, sent_before: bool) -> Result<CycleOutcome, CycleStop> {
+    pub(super) async fn restart(&mut self, sent_before: bool) -> Result<AttemptOutcome, AttemptStop> {
         let told_to_restart = Instant::now();
-        let input = |cycle: &Self| restart_request(cycle.token()).to_json();
+        let input = |attempt: &Self| restart_request(attempt.token()).to_json();
         self.context.rollout.fleet_scan.expect_restart(&self.identity);
 
         // If an earlier attempt restarted the server, it is most likely no longer in provisioning mode and won't
@@ -193,10 +193,10 @@ impl Cycle {
         let action = RemoteAction { may_be_gone: sent_before, ..RESTART };
         match self.call_with_token::<MessageReply>(action, input, Some(Resume::Restart { sent: true })).await
         {
-            Ok(_) | Err(CycleStop::End(CycleOutcome::AlreadyServing)) => {
+            Ok(_) | Err(AttemptStop::End(AttemptOutcome::AlreadyServing)) => {
                 // In the background: a new machine may attest its host key in the seconds before it restarts.
                 self.look_for_late_attestation(told_to_restart);
-                Ok(CycleOutcome::Provisioned)
+                Ok(AttemptOutcome::Provisioned)
             }
             Err(stop) => Err(stop),
         }
@@ -205,8 +205,8 @@ impl Cycle {
 
 /// Adds a hint to a timeout of `inventory`. A server whose reply is too large for the broker sends none, and only
 /// says so in its own log.
-fn add_payload_hint(stop: CycleStop) -> CycleStop {
-    let CycleStop::Failed(CycleError::Call {
+fn add_payload_hint(stop: AttemptStop) -> AttemptStop {
+    let AttemptStop::Failed(AttemptError::Call {
         step,
         tries,
         reason,
@@ -220,5 +220,5 @@ fn add_payload_hint(stop: CycleStop) -> CycleStop {
     let reason = format!(
         "{reason}; the server answered earlier requests, so its facts may exceed the broker's maximum payload"
     );
-    CycleError::Call { step, tries, reason, kind, refusal }.into()
+    AttemptError::Call { step, tries, reason, kind, refusal }.into()
 }

@@ -13,22 +13,22 @@
 
 use quartermaster_proto::helper::HelperReply;
 
-use super::cycle::Cycle;
-use crate::model::CycleError;
+use super::attempt::Attempt;
+use crate::model::AttemptError;
 use crate::servers::PlannedChange;
 use crate::snapshot::SealedSnapshot;
 
 /// The script for rescues does nothing on a server without this setting.
 const STATUS_FILE: &str = "plugin.choria.status_file_path";
 
-impl Cycle {
+impl Attempt {
     /// Adds a rescue, if there was one, to the planned change. Fails the attempt if the configuration would only lock
     /// the server out again.
     pub(super) fn check_rescue(
         &self,
         reply: &HelperReply,
         change: &mut PlannedChange,
-    ) -> Result<(), CycleError> {
+    ) -> Result<(), AttemptError> {
         if !reply.configuration.contains_key(STATUS_FILE) {
             return Ok(());
         }
@@ -36,7 +36,7 @@ impl Cycle {
         let rollout = &self.context.rollout;
         // The preflight checker has the keys that decrypt snapshots.
         let open = |sealed: &SealedSnapshot| {
-            rollout.outlook.preflight_for_snapshots()?.keys().open(&self.identity, sealed)
+            rollout.forecaster.preflight_for_snapshots()?.keys().open(&self.identity, sealed)
         };
         let differs = |old: &SealedSnapshot, new: &SealedSnapshot| match (open(old), open(new)) {
             // `sent` is the summary of the configuration in a snapshot.
@@ -46,7 +46,7 @@ impl Cycle {
         };
 
         let examined = rollout.canary.check_for_rescue(&self.identity, change, differs);
-        change.rescue = examined.map_err(|withheld| CycleError::UnfitReply(withheld.to_string()))?;
+        change.rescue = examined.map_err(|withheld| AttemptError::UnfitReply(withheld.to_string()))?;
         Ok(())
     }
 }

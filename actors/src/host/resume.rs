@@ -1,14 +1,14 @@
 //! Lets a provisioning attempt continue where an interrupted one has stopped, and tracks what this attempt leaves to
 //! the next one.
 //!
-//! Every attempt starts at `Cycle::resume_or_provision`. A server that may hold its configuration can restart at any
+//! Every attempt starts at `Attempt::resume_or_provision`. A server that may hold its configuration can restart at any
 //! moment, so it is normally not provisioned again: it gets the same `configure` once more, or only the remaining
 //! provider steps and its restart. The point to resume from is kept in the server's [`Commitment`], which outlives
 //! the attempt.
 
-use super::cycle::{Cycle, CycleStop};
+use super::attempt::{Attempt, AttemptStop};
 use super::{Commitment, Resume};
-use crate::model::{CycleError, CycleOutcome, Step};
+use crate::model::{AttemptError, AttemptOutcome, Step};
 
 /// Whether the next attempt has to continue this one, and from where.
 ///
@@ -68,12 +68,12 @@ impl ResumeState {
     }
 }
 
-impl Cycle {
+impl Attempt {
     /// Finishes what an earlier attempt has left, or else provisions the server from the first request.
     pub(super) async fn resume_or_provision(
         &mut self,
         resume: Option<Resume>,
-    ) -> Result<CycleOutcome, CycleStop> {
+    ) -> Result<AttemptOutcome, AttemptStop> {
         let resume = self.start_over_if_in_renewal(resume).await?;
         // This is set if an earlier process sent a provider step and got no result, and the server has a rollback
         // target. Undoing such a step may need an operator, so a rollback is tried instead.
@@ -107,7 +107,7 @@ impl Cycle {
     async fn start_over_if_in_renewal(
         &mut self,
         resume: Option<Resume>,
-    ) -> Result<Option<Resume>, CycleStop> {
+    ) -> Result<Option<Resume>, AttemptStop> {
         if let Some(resume) = &resume {
             // Copies what the ledger knows about steps with `once` to the server's record.
             self.resume_once_steps(resume).await;
@@ -120,8 +120,8 @@ impl Cycle {
         // a failed one. A step that fails again doesn't keep the attempt from starting over.
         match self.run_steps(Step::After).await {
             Ok(())
-            | Err(CycleStop::Failed(
-                CycleError::ProviderStep { .. } | CycleError::ProviderStepUnknown { .. },
+            | Err(AttemptStop::Failed(
+                AttemptError::ProviderStep { .. } | AttemptError::ProviderStepUnknown { .. },
             )) => {}
             Err(stop) => return Err(stop),
         }
@@ -129,7 +129,7 @@ impl Cycle {
         // Make the steps so far final, so that starting over does not undo what the server may rely on. This only fails
         // if a newer attempt has replaced this one.
         if !self.keep_steps().await {
-            return Err(CycleStop::Replaced);
+            return Err(AttemptStop::Replaced);
         }
         self.resume.commitment().set(None);
         self.steps.note_kept();
@@ -137,9 +137,9 @@ impl Cycle {
     }
 
     /// Only undoes what an earlier attempt left behind. `undo_unless_done` does the work when this attempt ends.
-    fn only_undo(&mut self) -> CycleOutcome {
+    fn only_undo(&mut self) -> AttemptOutcome {
         self.steps.note_started();
         // Without its leadership or claim, this instance must not undo anything: another one may have the server.
-        if self.has_lost_authority() { CycleOutcome::Interrupted } else { CycleOutcome::Undone }
+        if self.has_lost_authority() { AttemptOutcome::Interrupted } else { AttemptOutcome::Undone }
     }
 }

@@ -15,15 +15,15 @@
 use std::sync::Arc;
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::MachineKey;
+use quartermaster_proto::choria::attestation::MachineKey;
 use quartermaster_proto::helper::{HelperReply, VerifiedMachine};
 use secrecy::{ExposeSecret as _, SecretString};
 
+use super::attempt::{Attempt, AttemptStop};
 use super::credentials::IssuedConfiguration;
-use super::cycle::{Cycle, CycleStop};
 use super::rollback_gate::recoverable_failure;
 use super::rollback_trigger::{AttestationNeed, RollbackTrigger};
-use crate::model::CycleOutcome;
+use crate::model::AttemptOutcome;
 use crate::renewal::rollback::Rollback;
 use crate::servers::{ServerCredential, UnixSeconds};
 use crate::snapshot::{RollbackConfiguration, ServerSnapshot, Signer};
@@ -112,7 +112,7 @@ impl ReturnedMachine<'_> {
     }
 }
 
-impl Cycle {
+impl Attempt {
     /// The configuration to store for a later rollback. `None` unless we sign the server's credentials, because a
     /// rollback has to sign new ones.
     pub(super) fn reply_to_keep(&self, credential: &ServerCredential) -> Option<RollbackConfiguration> {
@@ -124,7 +124,7 @@ impl Cycle {
         }
 
         let own_brokers = settings.replies.network.brokers_digest();
-        Some(RollbackConfiguration::new(self.decision.as_ref()?, credential.expires?.0, own_brokers))
+        Some(RollbackConfiguration::new(self.reply.as_ref()?, credential.expires?.0, own_brokers))
     }
 
     /// Whether this machine could be rolled back if the rules or helper produced no usable configuration.
@@ -133,7 +133,7 @@ impl Cycle {
     }
 
     /// The snapshot to which the server would be rolled back if the attempt ended with `stop`.
-    pub(super) fn rollback_snapshot_after(&self, stop: &CycleStop) -> Option<ServerSnapshot> {
+    pub(super) fn rollback_snapshot_after(&self, stop: &AttemptStop) -> Option<ServerSnapshot> {
         let failure = recoverable_failure(stop, self.is_committed())?;
         self.checked_rollback_snapshot(RollbackTrigger::of(&failure))?.ok()
     }
@@ -150,7 +150,7 @@ impl Cycle {
         let target = rollout.records.rollback_target(&self.identity)?;
         let sealed = target.snapshot.with_facts(self.server.earlier_facts.clone());
         // The preflight checker has the keys that decrypt snapshots.
-        let last = rollout.outlook.preflight_for_snapshots()?.keys().open(&target.name, &sealed)?;
+        let last = rollout.forecaster.preflight_for_snapshots()?.keys().open(&target.name, &sealed)?;
 
         let returned = ReturnedMachine {
             name: &self.identity,
@@ -181,7 +181,7 @@ impl Cycle {
     }
 
     /// Rolls the server back if that is allowed. Otherwise, the attempt ends with `stop`.
-    pub(super) async fn roll_back(&mut self, stop: CycleStop) -> Result<CycleOutcome, CycleStop> {
+    pub(super) async fn roll_back(&mut self, stop: AttemptStop) -> Result<AttemptOutcome, AttemptStop> {
         // A rollback only helps if the attempt ends without a usable new configuration although the server and our keys
         // are in order. `failure` is that outcome, and has no error if the server was deferred.
         let Some(failure) = recoverable_failure(&stop, self.is_committed()) else { return Err(stop) };
@@ -212,7 +212,7 @@ impl Cycle {
         let (reply, token) = match self.sign_again(&kept).await {
             Ok(signed) => signed,
             // Our keys or the stored configuration are at fault, so the original failure is the one to report.
-            Err(CycleStop::Failed(error)) if error.is_ours() => {
+            Err(AttemptStop::Failed(error)) if error.is_ours() => {
                 tracing::warn!(host = %self.identity, "cannot roll back the server: {}", error.message());
                 return Err(stop);
             }
@@ -224,8 +224,8 @@ impl Cycle {
         tracing::warn!(host = %self.identity, "rolling the server back to its previous configuration, because {cause}");
         // The record's entry about this rollback, with its cause and the number of rollbacks in a row.
         let destination = self.unreachable_destination().filter(|_| is_deferred);
-        let put_back = self.context.rollout.records.next_rollback(&self.identity, cause, destination);
-        self.record_rollback_change(last, &reply, token.as_ref(), put_back).await?;
+        let rollback = self.context.rollout.records.next_rollback(&self.identity, cause, destination);
+        self.record_rollback_change(last, &reply, token.as_ref(), rollback).await?;
         self.progress.note_rollback_cause(failure);
 
         let material = self.material(&IssuedConfiguration { reply, token, key: None });
@@ -237,7 +237,7 @@ impl Cycle {
     async fn sign_again(
         &mut self,
         kept: &RollbackConfiguration,
-    ) -> Result<(Arc<HelperReply>, Option<SecretString>), CycleStop> {
+    ) -> Result<(Arc<HelperReply>, Option<SecretString>), AttemptStop> {
         let reply = Arc::new(kept.reply());
         // As for a new configuration, admission binds the name to the machine's host key before anything is signed.
         self.bind_name(&reply).await?;
@@ -258,8 +258,8 @@ impl Cycle {
         mut snapshot: ServerSnapshot,
         reply: &HelperReply,
         token: Option<&SecretString>,
-        put_back: Rollback,
-    ) -> Result<(), CycleStop> {
+        rollback: Rollback,
+    ) -> Result<(), AttemptStop> {
         // This snapshot has the facts of an earlier attempt. The journal therefore has to store this attempt's facts
         // separately, for operators to see.
         self.server.has_facts_in_snapshot = false;
@@ -277,8 +277,8 @@ impl Cycle {
         snapshot.sent.set_signer(Signer::of_certificate(&reply.certificate));
         snapshot.sent.set_signer(token.and_then(Signer::of_token));
 
-        let mut change = self.plan_change(put_back.revision.clone(), reply, token);
-        change.put_back = Some(put_back);
+        let mut change = self.plan_change(rollback.revision.clone(), reply, token);
+        change.rollback = Some(rollback);
         change.snapshot = self.seal(&mut snapshot);
         self.record_change(change).await
     }

@@ -18,8 +18,8 @@ use quartermaster_kit::time::rounded;
 use quartermaster_providers::steps::EntryState;
 use tokio::time::{Instant, timeout};
 
-use super::cycle::{Cycle, CycleStop};
-use crate::model::{CycleError, RetryRule, Step};
+use super::attempt::{Attempt, AttemptStop};
+use crate::model::{AttemptError, RetryRule, Step};
 
 /// How often a wait checks its deadline.
 const TICK: Duration = Duration::from_secs(1);
@@ -63,13 +63,13 @@ impl Outage {
 
 /// The times that an attempt measures for its deadline.
 pub(super) struct OutageClock {
-    cycle_began: Instant,
+    attempt_began: Instant,
     wait_time: Mutex<Duration>,
 }
 
 impl OutageClock {
     pub(super) fn start() -> Self {
-        Self { cycle_began: Instant::now(), wait_time: Mutex::default() }
+        Self { attempt_began: Instant::now(), wait_time: Mutex::default() }
     }
 
     /// Called when the attempt starts over. A machine can cause that, and must not be able to accumulate wait time.
@@ -78,9 +78,9 @@ impl OutageClock {
     }
 }
 
-impl Cycle {
+impl Attempt {
     /// Waits for the helper or the rules, unless the attempt is stopped or the server is due for a rollback.
-    pub(super) async fn wait_for_decision<T>(&self, work: impl Future<Output = T>) -> Result<T, CycleStop> {
+    pub(super) async fn wait_for_decision<T>(&self, work: impl Future<Output = T>) -> Result<T, AttemptStop> {
         let failure = |why: Overdue| self.helper_failed(&why.to_string(), RetryRule::Backoff, None);
         self.unless_stopped(self.wait_until_overdue(work, failure)).await?
     }
@@ -91,11 +91,11 @@ impl Cycle {
         &self,
         place: Step,
         work: impl Future<Output = T>,
-    ) -> Result<T, CycleStop> {
+    ) -> Result<T, AttemptStop> {
         let result = self.wait_until_overdue(work, |why| self.unfinished_step(place, why).into()).await;
 
         // The abandoned step will never report its end, so end it in the progress that operators see.
-        if let Err(CycleStop::Failed(error @ CycleError::ProviderStepUnknown { step, .. })) = &result {
+        if let Err(AttemptStop::Failed(error @ AttemptError::ProviderStepUnknown { step, .. })) = &result {
             self.progress.note_given_up(step, &error.message(), Instant::now().into_std());
         }
         result
@@ -105,18 +105,18 @@ impl Cycle {
     ///
     /// If that step was sent to its provider, its outcome is unknown. If it has failed and waits for a retry, it counts
     /// as failed. Otherwise no single step is to blame, and the error names `place`.
-    fn unfinished_step(&self, place: Step, why: Overdue) -> CycleError {
+    fn unfinished_step(&self, place: Step, why: Overdue) -> AttemptError {
         let latest = self.steps.log().look(|ledger| ledger.entries().last().cloned());
         let error = why.to_string();
 
         match latest {
             Some(entry) if entry.state == EntryState::Sent => {
-                CycleError::ProviderStepUnknown { step: entry.step, error }
+                AttemptError::ProviderStepUnknown { step: entry.step, error }
             }
             Some(entry) if matches!(entry.state, EntryState::Failed { .. }) => {
-                CycleError::ProviderStep { step: entry.step, error }
+                AttemptError::ProviderStep { step: entry.step, error }
             }
-            _ => CycleError::ProviderStep { step: place.name().to_owned(), error },
+            _ => AttemptError::ProviderStep { step: place.name().to_owned(), error },
         }
     }
 
@@ -124,8 +124,8 @@ impl Cycle {
     async fn wait_until_overdue<T>(
         &self,
         work: impl Future<Output = T>,
-        failure: impl Fn(Overdue) -> CycleStop,
-    ) -> Result<T, CycleStop> {
+        failure: impl Fn(Overdue) -> AttemptStop,
+    ) -> Result<T, AttemptStop> {
         // Without a snapshot to roll back to, there is no deadline.
         if self.context.rollout.records.rollback_target(&self.identity).is_none() {
             return Ok(work.await);
@@ -151,7 +151,7 @@ impl Cycle {
     }
 
     /// The failure with which the wait ends now. `None` if it goes on.
-    fn give_up_with(&self, failure: impl Fn(Overdue) -> CycleStop) -> Option<CycleStop> {
+    fn give_up_with(&self, failure: impl Fn(Overdue) -> AttemptStop) -> Option<AttemptStop> {
         let outage = self.outage();
         // Count the whole time first. If even that is within the limit, it doesn't matter which machine this is.
         let stop = failure(outage.overdue(false)?);
@@ -174,7 +174,7 @@ impl Cycle {
         Outage {
             since_return: self.since_return(),
             wait_time: *self.clock.wait_time.lock(),
-            limit: rollout.put_back_within(),
+            limit: rollout.rollback_within(),
             is_stopping: rollout.is_stopping(),
         }
     }
@@ -190,7 +190,7 @@ impl Cycle {
         let ages =
             history.iter().filter_map(|attempt| now_ms.saturating_sub(attempt.began_ms).try_into().ok());
         let since_request = ages.map(Duration::from_millis).filter(|age| *age <= time_since_reprovision);
-        since_request.fold(self.clock.cycle_began.elapsed(), Duration::max)
+        since_request.fold(self.clock.attempt_began.elapsed(), Duration::max)
     }
 }
 

@@ -3,44 +3,44 @@
 //!
 //! A rollback issues credentials without asking the rules or the helper. It is therefore only considered after the
 //! server has passed its checks of provisioning.jwt, key, admission and duplicate names, a point that
-//! `Cycle::provision` marks with `allow_rollback`. The failure must also concern the new configuration, and not the
+//! `Attempt::provision` marks with `allow_rollback`. The failure must also concern the new configuration, and not the
 //! server's identity or our keys. `rollback.rs` then checks the machine and does the rollback.
 
-use super::cycle::{Cycle, CycleStop};
-use crate::model::{CallFailure, CycleError, CycleOutcome, Step};
+use super::attempt::{Attempt, AttemptStop};
+use crate::model::{AttemptError, AttemptOutcome, CallFailure, Step};
 
-/// Whether one pass through `Cycle::provision` has reached the point from which a failure may be rolled back.
+/// Whether one pass through `Attempt::provision` has reached the point from which a failure may be rolled back.
 ///
 /// Invariant: no failure is rolled back while the gate is closed. A failure that is to be rolled back, but occurs
 /// earlier, is postponed: the remaining checks run first, and the failure is raised when the gate opens.
 #[derive(Default)]
 pub(super) struct RollbackGate {
     is_open: bool,
-    postponed: Option<CycleStop>,
+    postponed: Option<AttemptStop>,
 }
 
 impl RollbackGate {
     /// Keeps this failure until the gate opens. It replaces one that was postponed earlier.
-    fn postpone(&mut self, stop: CycleStop) {
+    fn postpone(&mut self, stop: AttemptStop) {
         self.postponed = Some(stop);
     }
 
     /// Opens the gate, and raises the postponed failure if there is one.
-    fn open(&mut self) -> Result<(), CycleStop> {
+    fn open(&mut self) -> Result<(), AttemptStop> {
         self.is_open = true;
         self.postponed.take().map_or(Ok(()), Err)
     }
 }
 
-impl Cycle {
+impl Attempt {
     /// Provisions the server, and tries a rollback if that fails after the gate has opened.
     ///
     /// An `interrupted_step` (see the method of that name) is postponed from the start. The server then passes the
     /// checks before the gate, and is rolled back without a run of the rules or the helper.
     pub(super) async fn provision_or_roll_back(
         &mut self,
-        interrupted_step: Option<CycleError>,
-    ) -> Result<CycleOutcome, CycleStop> {
+        interrupted_step: Option<AttemptError>,
+    ) -> Result<AttemptOutcome, AttemptStop> {
         self.rollback_gate = RollbackGate::default();
         if let Some(error) = interrupted_step {
             self.rollback_gate.postpone(error.into());
@@ -56,7 +56,7 @@ impl Cycle {
 
     /// Postpones a failure to get the facts if the server may be rolled back after the remaining checks. Any other
     /// failure is returned, and ends the attempt.
-    pub(super) fn postpone_for_rollback(&mut self, stop: CycleStop) -> Result<(), CycleStop> {
+    pub(super) fn postpone_for_rollback(&mut self, stop: AttemptStop) -> Result<(), AttemptStop> {
         let may_roll_back = recoverable_failure(&stop, self.is_committed()).is_some()
             && self.context.rollout.records.rollback_target(&self.identity).is_some();
         if !may_roll_back {
@@ -69,7 +69,7 @@ impl Cycle {
 
     /// Loads the facts of the server's previous provisioning, which a rollback compares with the current ones, and
     /// opens the gate. Fails if a failure was postponed.
-    pub(super) async fn allow_rollback(&mut self) -> Result<(), CycleStop> {
+    pub(super) async fn allow_rollback(&mut self) -> Result<(), AttemptStop> {
         // `unless_stopped` gives up waiting if the attempt is stopped or loses its claim.
         self.server.earlier_facts =
             self.unless_stopped(self.context.rollout.records.earlier_facts(&self.identity)).await?;
@@ -80,11 +80,11 @@ impl Cycle {
     ///
     /// Undoing such a step may need an operator, so the server is rolled back instead. `None` also if the server has
     /// no snapshot to roll back to.
-    pub(super) fn interrupted_step(&self) -> Option<CycleError> {
+    pub(super) fn interrupted_step(&self) -> Option<AttemptError> {
         self.context.rollout.records.rollback_target(&self.identity)?;
 
         let step = self.steps.step_without_result()?;
-        Some(CycleError::ProviderStepUnknown {
+        Some(AttemptError::ProviderStepUnknown {
             step,
             error: "the instance stopped before the step returned a result".to_owned(),
         })
@@ -95,36 +95,36 @@ impl Cycle {
 /// order. `None` for any other end, which a rollback can't help.
 ///
 /// `is_committed` says that `configure` may have been sent.
-pub(super) fn recoverable_failure(stop: &CycleStop, is_committed: bool) -> Option<CycleOutcome> {
+pub(super) fn recoverable_failure(stop: &AttemptStop, is_committed: bool) -> Option<AttemptOutcome> {
     let error = match stop {
         // `End` is an outcome that is not a failure. Of those, only a deferral is rolled back.
-        CycleStop::End(deferred @ CycleOutcome::Deferred { .. }) if !is_committed => {
+        AttemptStop::End(deferred @ AttemptOutcome::Deferred { .. }) if !is_committed => {
             return Some(deferred.clone());
         }
-        CycleStop::Failed(error) => error,
+        AttemptStop::Failed(error) => error,
         _ => return None,
     };
 
     let is_recoverable = match error {
         // The request exceeded the broker's size limit and was never sent, even if the attempt counts as committed.
-        CycleError::Call { step: Step::Configure, kind: CallFailure::TooLarge, .. }
+        AttemptError::Call { step: Step::Configure, kind: CallFailure::TooLarge, .. }
         // A failed provider step is rolled back even after `configure`, because the server would otherwise stay out of
         // service until the step works.
-        | CycleError::ProviderStep { .. }
-        | CycleError::ProviderStepUnknown { .. } => true,
+        | AttemptError::ProviderStep { .. }
+        | AttemptError::ProviderStepUnknown { .. } => true,
         // These leave the server without a new configuration: its facts are missing (`Inventory`), the rules or the
         // helper fail or produce an unusable configuration, a private key for the server can't be encrypted
         // (`SealKey`), or the Choria upgrade fails. After `configure`, the server may have a new one.
-        CycleError::Call { step: Step::Inventory, .. }
-        | CycleError::InvalidReply { step: Step::Inventory, .. }
-        | CycleError::Helper { .. }
-        | CycleError::EmptyConfiguration
-        | CycleError::UnfitReply(_)
-        | CycleError::SealKey(_)
-        | CycleError::Update { .. } => !is_committed,
+        AttemptError::Call { step: Step::Inventory, .. }
+        | AttemptError::InvalidReply { step: Step::Inventory, .. }
+        | AttemptError::Helper { .. }
+        | AttemptError::EmptyConfiguration
+        | AttemptError::UnfitReply(_)
+        | AttemptError::SealKey(_)
+        | AttemptError::Update { .. } => !is_committed,
         _ => false,
     };
-    is_recoverable.then(|| CycleOutcome::Failed(error.clone()))
+    is_recoverable.then(|| AttemptOutcome::Failed(error.clone()))
 }
 
 #[cfg(test)]
@@ -134,22 +134,22 @@ mod tests {
     #[test]
     fn only_a_missing_decision_counts() {
         let text = String::new;
-        let call = |step, kind| CycleError::Call { step, tries: 1, reason: text(), kind, refusal: None };
+        let call = |step, kind| AttemptError::Call { step, tries: 1, reason: text(), kind, refusal: None };
 
         for (error, before_configure, afterwards) in [
             (call(Step::Inventory, CallFailure::NoReply), true, false),
-            (CycleError::UnfitReply(text()), true, false),
-            (CycleError::ProviderStep { step: text(), error: text() }, true, true),
+            (AttemptError::UnfitReply(text()), true, false),
+            (AttemptError::ProviderStep { step: text(), error: text() }, true, true),
             (call(Step::Configure, CallFailure::TooLarge), true, true),
             (call(Step::Configure, CallFailure::NoReply), false, false),
             (call(Step::Shutdown, CallFailure::Refused), false, false),
-            (CycleError::invalid_token(text()), false, false),
-            (CycleError::KeyProof(text()), false, false),
-            (CycleError::Csr(text()), false, false),
-            (CycleError::Duplicate, false, false),
-            (CycleError::Conflict, false, false),
+            (AttemptError::invalid_token(text()), false, false),
+            (AttemptError::KeyProof(text()), false, false),
+            (AttemptError::Csr(text()), false, false),
+            (AttemptError::Duplicate, false, false),
+            (AttemptError::Conflict, false, false),
         ] {
-            let stop = CycleStop::Failed(error);
+            let stop = AttemptStop::Failed(error);
             let found = [false, true].map(|is_committed| recoverable_failure(&stop, is_committed).is_some());
             assert_eq!(found, [before_configure, afterwards], "{stop:?}");
         }

@@ -16,8 +16,8 @@ use quartermaster_proto::choria::agents::{CsrReply, Gen25519Reply};
 use quartermaster_proto::helper::HelperInput;
 use quartermaster_providers::steps::{StepReference, StepTemplate, pruned};
 
-use super::cycle::{Cycle, CycleStop};
-use crate::model::{CycleError, CycleOutcome, Step};
+use super::attempt::{Attempt, AttemptStop};
+use crate::model::{AttemptError, AttemptOutcome, Step};
 use crate::rules::{comes_with_facts, needs_inventory_rpc};
 use crate::snapshot::ServerSnapshot;
 
@@ -53,26 +53,26 @@ pub(super) enum AttestationNeed {
 
 impl RollbackTrigger {
     /// Classifies the failure. `is_accepted_by_name` is always false here, because only the rules can tell.
-    pub(super) const fn of(failure: &CycleOutcome) -> Self {
+    pub(super) const fn of(failure: &AttemptOutcome) -> Self {
         match failure.error() {
             None => Self::Deferred,
             Some(
-                CycleError::Call { step: Step::Inventory, .. }
-                | CycleError::InvalidReply { step: Step::Inventory, .. },
+                AttemptError::Call { step: Step::Inventory, .. }
+                | AttemptError::InvalidReply { step: Step::Inventory, .. },
             ) => Self::NoFacts { is_accepted_by_name: false },
-            Some(CycleError::ProviderStep { .. } | CycleError::ProviderStepUnknown { .. }) => Self::Step,
-            Some(CycleError::Update { .. }) => Self::Update,
+            Some(AttemptError::ProviderStep { .. } | AttemptError::ProviderStepUnknown { .. }) => Self::Step,
+            Some(AttemptError::Update { .. }) => Self::Update,
             Some(_) => Self::Decision,
         }
     }
 }
 
-impl Cycle {
+impl Attempt {
     /// Like `RollbackTrigger::of`, but also finds out `is_accepted_by_name`, and recognizes a blocked move.
     pub(super) async fn rollback_trigger(
         &self,
-        failure: &CycleOutcome,
-    ) -> Result<RollbackTrigger, CycleStop> {
+        failure: &AttemptOutcome,
+    ) -> Result<RollbackTrigger, AttemptStop> {
         match RollbackTrigger::of(failure) {
             RollbackTrigger::NoFacts { .. } => {
                 Ok(RollbackTrigger::NoFacts { is_accepted_by_name: self.is_accepted_by_name().await? })
@@ -87,7 +87,7 @@ impl Cycle {
 
     /// Whether the server is accepted whatever its facts are. That is only known of rules: a helper, admission or a
     /// provider step may judge a machine by its facts.
-    async fn is_accepted_by_name(&self) -> Result<bool, CycleStop> {
+    async fn is_accepted_by_name(&self) -> Result<bool, AttemptStop> {
         let steps_read_facts = self.read_by_steps().iter().any(comes_with_facts);
         if steps_read_facts || !self.is_admitted_without_facts().await? {
             return Ok(false);
@@ -209,7 +209,7 @@ fn without_keys(input: HelperInput) -> HelperInput {
 
 #[cfg(test)]
 mod tests {
-    use quartermaster_proto::choria::evidence::MachineKey;
+    use quartermaster_proto::choria::attestation::MachineKey;
     use quartermaster_proto::helper::VerifiedMachine;
 
     use super::*;

@@ -7,15 +7,15 @@
 
 use quartermaster_kit::provider::Members;
 use quartermaster_proto::choria::agents::{CsrReply, Gen25519Reply, InventoryReply};
-use quartermaster_proto::choria::evidence::{FreshKey, MachineKey, MachineMark};
+use quartermaster_proto::choria::attestation::{FreshKey, MachineKey, MachineMark};
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::helper::{HelperInput, VerifiedMachine};
 use zeroize::Zeroizing;
 
 use super::ReplyRecipient;
-use super::cycle::Cycle;
+use super::attempt::Attempt;
 use crate::admission::Applicant;
-use crate::model::{CycleError, PendingMachine};
+use crate::model::{AttemptError, PendingMachine};
 use crate::snapshot::SealedFacts;
 
 /// What the server has sent in this attempt.
@@ -74,11 +74,11 @@ pub(super) struct ServerKey {
     pub(super) late: usize,
 }
 
-impl Cycle {
+impl Attempt {
     /// What the helper and the provider steps learn about the server. `inventory` is the JSON with its facts.
     ///
     /// The host key and labels (`machine`) are only included with admission, or if the rules refer to them.
-    pub(super) fn server_input(&self, inventory: String) -> Result<HelperInput, CycleError> {
+    pub(super) fn server_input(&self, inventory: String) -> Result<HelperInput, AttemptError> {
         let claims = self.server.claims.as_ref().map(|claims| claims.helper_json());
         let shows_machine = self.context.settings.features.admission || self.context.helper.reads_machine();
 
@@ -87,7 +87,7 @@ impl Cycle {
             csr: self.server.csr.clone(),
             ed25519_pubkey: self.server.key.as_ref().map(|key| key.reply.clone()),
             inventory,
-            jwt: claims.transpose().map_err(|error| CycleError::invalid_token(error.to_string()))?,
+            jwt: claims.transpose().map_err(|error| AttemptError::invalid_token(error.to_string()))?,
             machine: if shows_machine { self.server.machine.clone() } else { None },
         })
     }

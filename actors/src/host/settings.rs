@@ -16,11 +16,11 @@ use secrecy::{ExposeSecret as _, SecretString};
 
 use super::ReplyCheck;
 use crate::broker::ReservedNames;
-use crate::model::CycleError;
+use crate::model::AttemptError;
 
 section! {
     #[derive(Debug)]
-    pub struct CycleSettings {
+    pub struct AttemptSettings {
         /// The provisioning token: the shared secret in each server's provisioning.jwt. Quartermaster sends it with its
         /// requests, and servers refuse requests that have a different token.
         token: SecretString = SecretString::default();
@@ -50,7 +50,7 @@ section! {
     }
 }
 
-impl CycleSettings {
+impl AttemptSettings {
     /// `previous_token`, if it is set.
     pub(crate) fn previous(&self) -> Option<&str> {
         Some(self.previous_token.expose_secret()).filter(|token| !token.is_empty())
@@ -65,7 +65,7 @@ impl CycleSettings {
     /// needed, but the server's name may not get one.
     ///
     /// None is needed if the response has a certificate or a private key of its own, or has no configuration.
-    pub fn certifies(&self, name: &Identity, reply: &HelperReply) -> Result<bool, CycleError> {
+    pub fn certifies(&self, name: &Identity, reply: &HelperReply) -> Result<bool, AttemptError> {
         // We sign the server's own key, which is of no use if the helper sends it another one.
         let is_needed =
             reply.certificate.is_empty() && reply.key.is_none() && !reply.configuration.is_empty();
@@ -74,22 +74,22 @@ impl CycleSettings {
 
     /// Like `certifies`, but regardless of any response: false if Quartermaster signs no certificates at all, and an
     /// error if it does, but not for this name.
-    pub(crate) fn may_certify(&self, name: &Identity) -> Result<bool, CycleError> {
+    pub(crate) fn may_certify(&self, name: &Identity) -> Result<bool, AttemptError> {
         match &self.certified_names {
             None => Ok(false),
             Some(names) if names.iter().any(|pattern| name.matches(pattern)) => Ok(true),
-            Some(_) => Err(CycleError::Csr(format!("{name} matches no pattern in `certificates.names`"))),
+            Some(_) => Err(AttemptError::Csr(format!("{name} matches no pattern in `certificates.names`"))),
         }
     }
 
     /// Checks a certificate request, and encodes it again, so that a CA gets exactly the bytes that were checked.
-    pub(crate) fn check_csr(&self, server: &Identity, text: &str) -> Result<CheckedCsr, CycleError> {
+    pub(crate) fn check_csr(&self, server: &Identity, text: &str) -> Result<CheckedCsr, AttemptError> {
         let checked =
-            csr::check(text, server, &self.csr).map_err(|error| CycleError::Csr(error.to_string()))?;
+            csr::check(text, server, &self.csr).map_err(|error| AttemptError::Csr(error.to_string()))?;
 
         match checked.names.iter().find(|name| self.reserved_names.contains(name)) {
             None => Ok(checked),
-            Some(name) => Err(CycleError::Csr(format!(
+            Some(name) => Err(AttemptError::Csr(format!(
                 "{name} is the name of the provisioner or of a broker; add it to `allow_reserved_names` to provision it"
             ))),
         }

@@ -5,13 +5,13 @@
 //! real server's input. `canary_slot.rs` takes it before `configure`, so a record describes what the server may hold
 //! even if the attempt is interrupted.
 
-use quartermaster_proto::helper::{CallAuthority, HelperInput, HelperReply};
+use quartermaster_proto::helper::{HelperInput, HelperReply, ReprovisionAuthority};
 
-use super::cycle::Cycle;
+use super::attempt::Attempt;
 use crate::servers::ServerCredential;
 use crate::snapshot::{FACTS_LIMIT, SealedSnapshot, SentParts, ServerSnapshot, Signer};
 
-impl Cycle {
+impl Attempt {
     /// A snapshot with only what the server has reported.
     fn reported(&self) -> ServerSnapshot {
         let server = &self.server;
@@ -43,8 +43,8 @@ impl Cycle {
         token: Option<&str>,
         credential: &ServerCredential,
     ) -> Option<SealedSnapshot> {
-        let outlook = &self.context.rollout.outlook;
-        let checker = outlook.preflight_for_snapshots()?;
+        let forecaster = &self.context.rollout.forecaster;
+        let checker = forecaster.preflight_for_snapshots()?;
 
         let mut snapshot = self.reported();
         snapshot.sent = SentParts::of(reply);
@@ -52,7 +52,7 @@ impl Cycle {
         // Whether the certificate is from us, and not from the helper.
         snapshot.is_certified = self.server.is_certified;
         // How a server with this configuration decides who may reprovision it.
-        snapshot.set_authority(CallAuthority::of(reply));
+        snapshot.set_authority(ReprovisionAuthority::of(reply));
         // The configuration for a later rollback. It is only kept if rollback is enabled and we sign the credentials.
         snapshot.reply = self.reply_to_keep(credential);
         // Note whether the server's provisioning.jwt leads to our brokers. That only matters if we can reach running
@@ -79,7 +79,7 @@ impl Cycle {
 
     /// Encrypts the snapshot for the server's record.
     pub(super) fn seal(&self, snapshot: &mut ServerSnapshot) -> Option<SealedSnapshot> {
-        let keys = self.context.rollout.outlook.preflight_for_snapshots()?.keys();
+        let keys = self.context.rollout.forecaster.preflight_for_snapshots()?.keys();
         // Facts are encrypted apart from the rest, so that they can be stored outside the record.
         keys.seal_apart(&self.identity, snapshot)
     }
@@ -88,7 +88,7 @@ impl Cycle {
     /// `helper test` also finds the input of a server that was not configured.
     pub(super) fn keep_input(&self) {
         if self.server.has_unrecorded_input {
-            self.context.rollout.outlook.keep_recent(&self.identity, self.reported());
+            self.context.rollout.forecaster.keep_recent(&self.identity, self.reported());
         }
     }
 

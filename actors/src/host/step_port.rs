@@ -12,7 +12,7 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_providers::provider::CallError;
 use quartermaster_providers::steps::{Boxed, StepCall, StepPort};
 
-use super::progress::{CycleProgress, STEP, UNDO};
+use super::progress::{AttemptProgress, STEP, UNDO};
 use crate::journal::attempts::StepFailure;
 
 // limit: the explanation of a failed step: {} lines each of its detail and its standard error
@@ -25,7 +25,7 @@ pub(super) struct ServerStepPort {
     pub providers: Arc<dyn StepPort>,
     pub server: Identity,
     pub mask: Mask,
-    pub progress: CycleProgress,
+    pub progress: AttemptProgress,
 }
 
 impl StepPort for ServerStepPort {

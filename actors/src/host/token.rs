@@ -11,10 +11,10 @@ use secrecy::ExposeSecret as _;
 use zeroize::Zeroizing;
 
 use super::Resume;
-use super::cycle::{Cycle, CycleStop};
-use crate::model::{CallFailure, CycleError, RemoteAction, Step};
+use super::attempt::{Attempt, AttemptStop};
+use crate::model::{AttemptError, CallFailure, RemoteAction, Step};
 
-impl Cycle {
+impl Attempt {
     /// The token to send next. The previous one comes first, because Choria logs each token that it refuses,
     /// and the new one must stay out of those logs.
     pub(super) fn token(&self) -> &str {
@@ -34,11 +34,11 @@ impl Cycle {
         action: RemoteAction,
         input: impl Fn(&Self) -> Zeroizing<String> + Send,
         unfinished: Option<Resume>,
-    ) -> Result<T, CycleStop> {
+    ) -> Result<T, AttemptStop> {
         if self.context.settings.previous().is_some() {
             let request = input(self);
             match self.call(action, &request, unfinished.clone()).await {
-                Err(CycleStop::Failed(CycleError::Call { kind: CallFailure::WrongToken, .. })) => {}
+                Err(AttemptStop::Failed(AttemptError::Call { kind: CallFailure::WrongToken, .. })) => {}
                 result => return result,
             }
             // Switch to the other token, in either direction. The attempt's later requests begin with that token.
@@ -53,13 +53,13 @@ impl Cycle {
     ///
     /// After a rotation, this check keeps a machine with the old provisioning.jwt from getting credentials. Brokers
     /// accept every provisioning.jwt that was ever signed, and a hostile machine can accept any token that we send.
-    pub(super) fn check_token(&self, claims: &ProvisioningClaims) -> Result<(), CycleError> {
+    pub(super) fn check_token(&self, claims: &ProvisioningClaims) -> Result<(), AttemptError> {
         let settings = &self.context.settings;
         if !settings.jwt_verify_token || settings.knows_token(&claims.cht) {
             return Ok(());
         }
 
-        Err(CycleError::Call {
+        Err(AttemptError::Call {
             step: Step::Jwt,
             tries: 1,
             reason: "the token in the server's provisioning.jwt matches neither `token` nor `previous_token`"

@@ -20,7 +20,8 @@ pub struct AttemptRecord {
     /// Number of the attempt, starting at 1 after each success. Only failed and lost attempts increase it.
     pub attempt: u32,
     /// Number of the provisioning cycle, unique within the instance.
-    pub cycle: u64,
+    #[serde(rename = "cycle")]
+    pub attempt_id: u64,
     /// Start time, as Unix time in milliseconds.
     pub began_ms: i64,
     /// Duration in milliseconds. For an attempt in progress, the time so far.
@@ -168,12 +169,12 @@ impl AttemptHistory {
     /// Adds a finished attempt. Returns the numbers of the attempts that were removed to make room.
     pub(crate) fn add(&mut self, host: &Identity, attempt: &ExplainedAttempt, now_ms: i64) -> Vec<u64> {
         let Ok(json) = serde_json::to_string(attempt) else { return Vec::new() };
-        self.put(host, attempt.record.cycle, &attempt.record, json);
+        self.put(host, attempt.record.attempt_id, &attempt.record, json);
 
         let mut gone = Vec::new();
-        while let Some(cycles) = self.of_host.get(host)
-            && cycles.len() > self.limits.of_one
-            && let Some(oldest) = cycles.first().copied()
+        while let Some(attempt_ids) = self.of_host.get(host)
+            && attempt_ids.len() > self.limits.of_one
+            && let Some(oldest) = attempt_ids.first().copied()
         {
             self.drop_one(oldest, &mut gone);
         }
@@ -183,12 +184,14 @@ impl AttemptHistory {
     }
 
     /// Adds an attempt without applying the limits, as is needed for those that are read from the file.
-    pub(crate) fn put(&mut self, host: &Identity, cycle: u64, attempt: &AttemptRecord, json: String) {
+    pub(crate) fn put(&mut self, host: &Identity, attempt_id: u64, attempt: &AttemptRecord, json: String) {
         let began_ms = attempt.began_ms;
         if attempt.ending == AttemptResult::ShutDown {
             let at_ms = began_ms.saturating_add_unsigned(attempt.took_ms);
-            self.shutdowns
-                .insert(cycle, HostShutdown { name: host.clone(), at_ms, message: attempt.error.clone() });
+            self.shutdowns.insert(
+                attempt_id,
+                HostShutdown { name: host.clone(), at_ms, message: attempt.error.clone() },
+            );
         }
 
         let stored = StoredAttempt {
@@ -199,25 +202,25 @@ impl AttemptHistory {
         };
         self.bytes = self.bytes.saturating_add(stored.bytes);
 
-        if let Some(before) = self.attempts.insert(cycle, stored) {
+        if let Some(before) = self.attempts.insert(attempt_id, stored) {
             self.bytes = self.bytes.saturating_sub(before.bytes);
         } else {
-            let cycles = self.of_host.entry(host.clone()).or_default();
-            let place = cycles.partition_point(|known| *known < cycle);
-            cycles.insert(place, cycle);
+            let attempt_ids = self.of_host.entry(host.clone()).or_default();
+            let place = attempt_ids.partition_point(|known| *known < attempt_id);
+            attempt_ids.insert(place, attempt_id);
         }
     }
 
     /// The JSON of an attempt, if it is in memory.
-    pub(crate) fn stored(&self, cycle: u64) -> Option<&str> {
-        self.attempts.get(&cycle)?.json.as_deref()
+    pub(crate) fn stored(&self, attempt_id: u64) -> Option<&str> {
+        self.attempts.get(&attempt_id)?.json.as_deref()
     }
 
     /// All attempts that are in memory: number, host and stored JSON.
     pub(crate) fn all(&self) -> impl Iterator<Item = (u64, &Identity, &str)> {
         self.attempts
             .iter()
-            .filter_map(|(cycle, stored)| Some((*cycle, &stored.host, stored.json.as_deref()?)))
+            .filter_map(|(attempt_id, stored)| Some((*attempt_id, &stored.host, stored.json.as_deref()?)))
     }
 
     /// The attempts of a host that are in memory, oldest first.
@@ -228,13 +231,13 @@ impl AttemptHistory {
 
     /// The numbers of a host's attempts, oldest first, each with its JSON if that is in memory.
     pub(super) fn texts(&self, host: &Identity) -> Vec<(u64, Option<Box<str>>)> {
-        let cycles = self.of_host.get(host).map(Vec::as_slice).unwrap_or_default();
-        cycles.iter().map(|cycle| (*cycle, self.stored(*cycle).map(Box::from))).collect()
+        let attempt_ids = self.of_host.get(host).map(Vec::as_slice).unwrap_or_default();
+        attempt_ids.iter().map(|attempt_id| (*attempt_id, self.stored(*attempt_id).map(Box::from))).collect()
     }
 
     /// Frees the memory of an attempt that is in the file.
-    pub(super) fn release(&mut self, cycle: u64) {
-        if let Some(stored) = self.attempts.get_mut(&cycle) {
+    pub(super) fn release(&mut self, attempt_id: u64) {
+        if let Some(stored) = self.attempts.get_mut(&attempt_id) {
             stored.json = None;
         }
     }
@@ -244,15 +247,15 @@ impl AttemptHistory {
     /// The journal calls this before it writes a new file from memory, to replace a damaged one.
     pub(super) fn reload(&mut self, read: impl Fn(u64) -> Option<Box<str>>) {
         let mut missing = Vec::new();
-        for (cycle, stored) in self.attempts.iter_mut().filter(|(_, stored)| stored.json.is_none()) {
-            stored.json = read(*cycle);
+        for (attempt_id, stored) in self.attempts.iter_mut().filter(|(_, stored)| stored.json.is_none()) {
+            stored.json = read(*attempt_id);
             if stored.json.is_none() {
-                missing.push(*cycle);
+                missing.push(*attempt_id);
             }
         }
 
-        for cycle in missing {
-            self.drop_one(cycle, &mut Vec::new());
+        for attempt_id in missing {
+            self.drop_one(attempt_id, &mut Vec::new());
         }
     }
 
@@ -263,12 +266,12 @@ impl AttemptHistory {
 
     /// The shutdowns after this time, of the hosts that have had no attempt since.
     pub(crate) fn shutdowns_since(&self, since_ms: i64) -> Vec<HostShutdown> {
-        let is_latest = |cycle: u64, host: &Identity| {
-            self.of_host.get(host).is_some_and(|cycles| cycles.last() == Some(&cycle))
+        let is_latest = |attempt_id: u64, host: &Identity| {
+            self.of_host.get(host).is_some_and(|attempt_ids| attempt_ids.last() == Some(&attempt_id))
         };
 
         let recent = self.shutdowns.iter().filter(|(_, shutdown)| shutdown.at_ms > since_ms);
-        let latest = recent.filter(|(cycle, shutdown)| is_latest(**cycle, &shutdown.name));
+        let latest = recent.filter(|(attempt_id, shutdown)| is_latest(**attempt_id, &shutdown.name));
         latest.map(|(_, shutdown)| shutdown.clone()).collect()
     }
 
@@ -279,40 +282,40 @@ impl AttemptHistory {
 
     /// Removes a host. Returns the numbers of its attempts.
     pub(crate) fn forget(&mut self, host: &Identity) -> Vec<u64> {
-        let cycles = self.of_host.remove(host).unwrap_or_default();
-        for cycle in &cycles {
-            self.shutdowns.remove(cycle);
-            if let Some(stored) = self.attempts.remove(cycle) {
+        let attempt_ids = self.of_host.remove(host).unwrap_or_default();
+        for attempt_id in &attempt_ids {
+            self.shutdowns.remove(attempt_id);
+            if let Some(stored) = self.attempts.remove(attempt_id) {
                 self.bytes = self.bytes.saturating_sub(stored.bytes);
             }
         }
-        cycles
+        attempt_ids
     }
 
     /// Removes attempts that exceed the limits for all hosts. Returns their numbers.
     pub(crate) fn expire(&mut self, now_ms: i64) -> Vec<u64> {
         let mut gone = Vec::new();
-        while let Some((cycle, oldest)) = self.attempts.first_key_value() {
+        while let Some((attempt_id, oldest)) = self.attempts.first_key_value() {
             let is_over_limit = self.attempts.len() > self.limits.of_all || self.bytes > self.limits.bytes;
             let is_too_old = now_ms.saturating_sub(oldest.began_ms) > self.limits.age_ms;
             if !is_over_limit && !is_too_old {
                 break;
             }
 
-            self.drop_one(*cycle, &mut gone);
+            self.drop_one(*attempt_id, &mut gone);
         }
         gone
     }
 
-    fn drop_one(&mut self, cycle: u64, gone: &mut Vec<u64>) {
-        let Some(stored) = self.attempts.remove(&cycle) else { return };
+    fn drop_one(&mut self, attempt_id: u64, gone: &mut Vec<u64>) {
+        let Some(stored) = self.attempts.remove(&attempt_id) else { return };
         self.bytes = self.bytes.saturating_sub(stored.bytes);
-        self.shutdowns.remove(&cycle);
-        gone.push(cycle);
+        self.shutdowns.remove(&attempt_id);
+        gone.push(attempt_id);
 
-        if let Some(cycles) = self.of_host.get_mut(&stored.host) {
-            cycles.retain(|known| *known != cycle);
-            if cycles.is_empty() {
+        if let Some(attempt_ids) = self.of_host.get_mut(&stored.host) {
+            attempt_ids.retain(|known| *known != attempt_id);
+            if attempt_ids.is_empty() {
                 self.of_host.remove(&stored.host);
             }
         }

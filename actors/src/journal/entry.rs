@@ -17,8 +17,9 @@ use crate::model::reason::FailureReason;
 /// The start of a provisioning attempt. `cycle` is its unique number, and `attempt` counts the tries for this
 /// server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CycleStarted {
-    pub cycle: u64,
+pub struct AttemptStarted {
+    #[serde(rename = "cycle")]
+    pub attempt_id: u64,
     pub attempt: u32,
     pub at_ms: i64,
     /// The server before the attempt.

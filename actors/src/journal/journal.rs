@@ -20,7 +20,7 @@ use std::sync::Arc;
 use quartermaster_proto::choria::identity::Identity;
 
 use super::attempts::{AttemptHistory, AttemptRecord, ExplainedAttempt, HistoryLimits};
-use super::entry::{CycleStarted, Intent, SavedServer, Unfinished};
+use super::entry::{AttemptStarted, Intent, SavedServer, Unfinished};
 use super::value::StoredValue;
 use crate::model::{AttemptResult, PausedBy};
 
@@ -35,15 +35,15 @@ const RESTART: &str = "restart";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RowChange {
     /// An entry of a running attempt. `number` is its position within the attempt, from 0.
-    Cycle { cycle: u64, number: u32, text: String },
+    Entry { attempt_id: u64, number: u32, text: String },
     /// Deletes the entries of a finished attempt. `entries` is their number.
-    DropCycle { cycle: u64, entries: u32 },
+    DropEntries { attempt_id: u64, entries: u32 },
     /// What is known of a host.
     Server { host: Identity, text: Option<String> },
     /// A finished attempt.
-    Attempt { cycle: u64, host: Identity, text: String },
+    Attempt { attempt_id: u64, host: Identity, text: String },
     /// Deletes an attempt.
-    DropAttempt { cycle: u64 },
+    DropAttempt { attempt_id: u64 },
     /// The encrypted input of `configure` for a host.
     Material { host: Identity, sealed: Option<Vec<u8>> },
     /// A record of a provider step, with its secrets encrypted. `number` is its position among the host's,
@@ -70,17 +70,17 @@ impl RowChange {
 /// The stored form of an entry of a running attempt.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(tag = "entry", rename_all = "snake_case")]
-enum CycleEntry {
-    Started { host: Identity, started: CycleStarted },
+enum AttemptEntry {
+    Started { host: Identity, started: AttemptStarted },
     Intended(Intent),
     Done { step: String },
 }
 
 /// A running attempt.
 #[derive(Debug, Clone)]
-pub(super) struct OpenCycle {
+pub(super) struct OpenAttempt {
     pub(super) host: Identity,
-    started: CycleStarted,
+    started: AttemptStarted,
     /// The last step that was about to change the host.
     intent: Option<Intent>,
     /// The last such step that the host has confirmed.
@@ -91,7 +91,7 @@ pub(super) struct OpenCycle {
     has_unreadable_entry: bool,
 }
 
-impl OpenCycle {
+impl OpenAttempt {
     /// What the next attempt would have to finish if the instance ended now.
     ///
     /// - `Configure`: `configure` may have been sent, but no reply is known.
@@ -111,7 +111,7 @@ impl OpenCycle {
     }
 
     /// The history record for this attempt if it is lost. `what` names the instance or task that stopped.
-    fn lost(&self, cycle: u64, what: &str) -> AttemptRecord {
+    fn lost(&self, attempt_id: u64, what: &str) -> AttemptRecord {
         let intent = self.intent.as_ref();
         let mut steps = intent.map(|intent| intent.steps.clone()).unwrap_or_default();
         if let Some(intent) = intent
@@ -126,7 +126,7 @@ impl OpenCycle {
         let last_ms = intent.map_or(self.started.at_ms, |intent| intent.at_ms);
         AttemptRecord {
             attempt: self.started.attempt,
-            cycle,
+            attempt_id,
             began_ms: self.started.at_ms,
             took_ms: u64::try_from(last_ms.saturating_sub(self.started.at_ms)).unwrap_or(0),
             ending: AttemptResult::Lost,
@@ -140,7 +140,7 @@ impl OpenCycle {
 
 /// A host's attempt that was interrupted by the end of the instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct InterruptedCycle {
+pub struct InterruptedAttempt {
     /// The last step that was about to change the host, and when (Unix milliseconds).
     pub last_change: Option<(String, i64)>,
 }
@@ -151,7 +151,7 @@ pub struct Journal {
     /// The saved part of the roster: the state and the failures of each server.
     pub(super) servers: BTreeMap<Identity, SavedServer>,
     /// The running attempts, by number. `history` has the finished ones.
-    pub(super) cycles: BTreeMap<u64, OpenCycle>,
+    pub(super) open_attempts: BTreeMap<u64, OpenAttempt>,
     materials: BTreeMap<Identity, Vec<u8>>,
     pub(super) history: AttemptHistory,
     /// The encoded records of each host's provider steps, by position, until the steps are finished or
@@ -166,7 +166,7 @@ pub struct Journal {
     pub(super) details_room: usize,
     pub(super) paused: Option<PausedBy>,
     /// The highest attempt number that has been used.
-    last_cycle: u64,
+    last_attempt_id: u64,
     /// Rows that can't be read and are still in their own tables. A new file gets them, too.
     pub(super) unreadable: Vec<RowChange>,
     /// Copies of all rows that ever were unreadable, by table and key. Unlike `unreadable`, they outlast the row.
@@ -186,8 +186,8 @@ impl Journal {
     }
 
     /// The first unused `cycle` number.
-    pub const fn next_cycle(&self) -> u64 {
-        self.last_cycle.saturating_add(1)
+    pub const fn next_attempt_id(&self) -> u64 {
+        self.last_attempt_id.saturating_add(1)
     }
 
     /// All saved hosts.
@@ -206,12 +206,12 @@ impl Journal {
     }
 
     /// Records the start of an attempt.
-    pub fn start_cycle(&mut self, host: Identity, started: CycleStarted) {
-        let cycle = started.cycle;
-        self.last_cycle = self.last_cycle.max(cycle);
+    pub fn start_attempt(&mut self, host: Identity, started: AttemptStarted) {
+        let attempt_id = started.attempt_id;
+        self.last_attempt_id = self.last_attempt_id.max(attempt_id);
 
-        let entry = CycleEntry::Started { host: host.clone(), started: started.clone() };
-        let open = OpenCycle {
+        let entry = AttemptEntry::Started { host: host.clone(), started: started.clone() };
+        let open = OpenAttempt {
             host,
             started,
             intent: None,
@@ -219,29 +219,29 @@ impl Journal {
             written: Vec::new(),
             has_unreadable_entry: false,
         };
-        self.cycles.insert(cycle, open);
-        self.advance(cycle, entry);
+        self.open_attempts.insert(attempt_id, open);
+        self.advance(attempt_id, entry);
     }
 
     /// Records that an attempt is about to execute a step that changes the host. `material` is the encrypted input
     /// of `configure`, so that it can be sent again if the reply is lost.
-    pub fn intend(&mut self, cycle: u64, intent: Intent, material: Option<Vec<u8>>) {
+    pub fn intend(&mut self, attempt_id: u64, intent: Intent, material: Option<Vec<u8>>) {
         if let Some(material) = material
-            && let Some(open) = self.cycles.get(&cycle)
+            && let Some(open) = self.open_attempts.get(&attempt_id)
         {
             self.materials.insert(open.host.clone(), material.clone());
             self.writes.push(RowChange::Material { host: open.host.clone(), sealed: Some(material) });
         }
-        self.advance(cycle, CycleEntry::Intended(intent));
+        self.advance(attempt_id, AttemptEntry::Intended(intent));
     }
 
     /// Records that the host confirmed a step that changes it.
-    pub(crate) fn confirm(&mut self, cycle: u64, step: &str) {
-        self.advance(cycle, CycleEntry::Done { step: step.to_owned() });
+    pub(crate) fn confirm(&mut self, attempt_id: u64, step: &str) {
+        self.advance(attempt_id, AttemptEntry::Done { step: step.to_owned() });
     }
 
     /// Records the end of an attempt, and what is known of the host now; `None` if there is nothing to save.
-    pub(crate) fn end_cycle(
+    pub(crate) fn end_attempt(
         &mut self,
         host: Identity,
         attempt: impl Into<ExplainedAttempt>,
@@ -249,29 +249,29 @@ impl Journal {
         now_ms: i64,
     ) {
         let attempt = attempt.into();
-        self.drop_cycle(attempt.record.cycle);
+        self.drop_attempt(attempt.record.attempt_id);
         self.add_attempt(&host, &attempt, now_ms);
         self.save(host, server);
     }
 
     /// Records that an attempt was lost because its actor ended unexpectedly.
-    pub(crate) fn lose_cycle(
+    pub(crate) fn lose_attempt(
         &mut self,
         host: Identity,
-        cycle: u64,
+        attempt_id: u64,
         server: Option<SavedServer>,
         now_ms: i64,
     ) {
-        if let Some(open) = self.drop_cycle(cycle) {
-            self.add_attempt(&host, &open.lost(cycle, "an internal task").into(), now_ms);
+        if let Some(open) = self.drop_attempt(attempt_id) {
+            self.add_attempt(&host, &open.lost(attempt_id, "an internal task").into(), now_ms);
         }
         self.save(host, server);
     }
 
     /// Removes an attempt whose host never answered, without adding it to the history. Also removes the host's saved
     /// state and material.
-    pub(crate) fn drop_vanished(&mut self, host: Identity, cycle: u64) {
-        self.drop_cycle(cycle);
+    pub(crate) fn drop_vanished(&mut self, host: Identity, attempt_id: u64) {
+        self.drop_attempt(attempt_id);
         self.save(host, None);
     }
 
@@ -318,11 +318,11 @@ impl Journal {
     pub fn forget(&mut self, host: &Identity) -> bool {
         let gone = self.history.forget(host);
         let is_known = !gone.is_empty();
-        self.writes.extend(gone.into_iter().map(|cycle| RowChange::DropAttempt { cycle }));
+        self.writes.extend(gone.into_iter().map(|attempt_id| RowChange::DropAttempt { attempt_id }));
 
-        let open = self.cycles.iter().filter(|(_, open)| open.host == *host);
-        for cycle in open.map(|(cycle, _)| *cycle).collect::<Vec<_>>() {
-            self.drop_cycle(cycle);
+        let open = self.open_attempts.iter().filter(|(_, open)| open.host == *host);
+        for attempt_id in open.map(|(attempt_id, _)| *attempt_id).collect::<Vec<_>>() {
+            self.drop_attempt(attempt_id);
         }
 
         self.drop_steps(host);
@@ -358,26 +358,26 @@ impl Journal {
         };
     }
 
-    fn drop_cycle(&mut self, cycle: u64) -> Option<OpenCycle> {
-        let open = self.cycles.remove(&cycle)?;
+    fn drop_attempt(&mut self, attempt_id: u64) -> Option<OpenAttempt> {
+        let open = self.open_attempts.remove(&attempt_id)?;
         let entries = u32::try_from(open.written.len()).unwrap_or(u32::MAX);
-        self.writes.push(RowChange::DropCycle { cycle, entries });
+        self.writes.push(RowChange::DropEntries { attempt_id, entries });
         Some(open)
     }
 
     /// Appends an entry to a running attempt.
-    fn advance(&mut self, cycle: u64, entry: CycleEntry) {
+    fn advance(&mut self, attempt_id: u64, entry: AttemptEntry) {
         // Ignore entries of attempts that have ended or never started.
-        let Some(open) = self.cycles.get_mut(&cycle) else { return };
+        let Some(open) = self.open_attempts.get_mut(&attempt_id) else { return };
         let Some(text) = text(&entry) else { return };
 
         let number = u32::try_from(open.written.len()).unwrap_or(u32::MAX);
         open.written.push(text.clone());
 
         match entry {
-            CycleEntry::Started { .. } => {}
-            CycleEntry::Intended(intent) => open.intent = Some(intent),
-            CycleEntry::Done { step } => {
+            AttemptEntry::Started { .. } => {}
+            AttemptEntry::Intended(intent) => open.intent = Some(intent),
+            AttemptEntry::Done { step } => {
                 // A confirmed `configure` is never sent again, so its input is no longer needed.
                 if step == CONFIGURE && self.materials.remove(&open.host).is_some() {
                     self.writes.push(RowChange::Material { host: open.host.clone(), sealed: None });
@@ -385,23 +385,23 @@ impl Journal {
                 open.done = Some(step);
             }
         }
-        self.writes.push(RowChange::Cycle { cycle, number, text });
+        self.writes.push(RowChange::Entry { attempt_id, number, text });
     }
 
     fn add_attempt(&mut self, host: &Identity, explained: &ExplainedAttempt, now_ms: i64) {
         let attempt = &explained.record;
-        self.last_cycle = self.last_cycle.max(attempt.cycle);
+        self.last_attempt_id = self.last_attempt_id.max(attempt.attempt_id);
         // `gone` has the numbers of the attempts that the limits of the history have pushed out.
         let gone = self.history.add(host, explained, now_ms);
 
-        if let Some(text) = self.history.stored(attempt.cycle) {
+        if let Some(text) = self.history.stored(attempt.attempt_id) {
             self.writes.push(RowChange::Attempt {
-                cycle: attempt.cycle,
+                attempt_id: attempt.attempt_id,
                 host: host.clone(),
                 text: text.to_owned(),
             });
         }
-        self.writes.extend(gone.into_iter().map(|cycle| RowChange::DropAttempt { cycle }));
+        self.writes.extend(gone.into_iter().map(|attempt_id| RowChange::DropAttempt { attempt_id }));
     }
 
     /// Restores a row from the file. Returns an error if it can't be read. What the row describes then counts as
@@ -418,15 +418,15 @@ impl Journal {
 
     fn read(&mut self, row: &RowChange) -> Result<(), String> {
         match row {
-            RowChange::Cycle { cycle, text, .. } => self.read_cycle_entry(*cycle, text)?,
+            RowChange::Entry { attempt_id, text, .. } => self.read_attempt_entry(*attempt_id, text)?,
             RowChange::Server { host, text: Some(text) } => {
                 self.servers.insert(host.clone(), parse("the state of a server", text)?);
             }
-            RowChange::Attempt { cycle, host, text } => {
-                self.last_cycle = self.last_cycle.max(*cycle);
+            RowChange::Attempt { attempt_id, host, text } => {
+                self.last_attempt_id = self.last_attempt_id.max(*attempt_id);
                 let attempt: AttemptRecord = parse("the record of a finished provisioning attempt", text)?;
                 // Unlike `add`, this applies no limits. `expire` does that once all rows are read.
-                self.history.put(host, *cycle, &attempt, text.clone());
+                self.history.put(host, *attempt_id, &attempt, text.clone());
             }
             RowChange::Material { host, sealed: Some(sealed) } => {
                 self.materials.insert(host.clone(), sealed.clone());
@@ -448,7 +448,7 @@ impl Journal {
             RowChange::Unreadable { table, key, text } => {
                 self.copies.insert((table.clone(), key.clone()), text.clone());
             }
-            RowChange::DropCycle { .. }
+            RowChange::DropEntries { .. }
             | RowChange::DropAttempt { .. }
             | RowChange::DropSteps { .. }
             | RowChange::Facts { .. }
@@ -459,17 +459,17 @@ impl Journal {
         Ok(())
     }
 
-    fn read_cycle_entry(&mut self, cycle: u64, text: &str) -> Result<(), String> {
-        self.last_cycle = self.last_cycle.max(cycle);
+    fn read_attempt_entry(&mut self, attempt_id: u64, text: &str) -> Result<(), String> {
+        self.last_attempt_id = self.last_attempt_id.max(attempt_id);
 
         match parse("the record of a provisioning attempt in progress", text) {
-            Ok(CycleEntry::Started { host, started }) => self.start_cycle(host, started),
-            Ok(_) if !self.cycles.contains_key(&cycle) => {
+            Ok(AttemptEntry::Started { host, started }) => self.start_attempt(host, started),
+            Ok(_) if !self.open_attempts.contains_key(&attempt_id) => {
                 return Err("the start record of this provisioning attempt cannot be read".to_owned());
             }
-            Ok(entry) => self.advance(cycle, entry),
+            Ok(entry) => self.advance(attempt_id, entry),
             Err(why) => {
-                if let Some(open) = self.cycles.get_mut(&cycle) {
+                if let Some(open) = self.open_attempts.get_mut(&attempt_id) {
                     open.written.push(text.to_owned());
                     open.has_unreadable_entry = true;
                 }
@@ -482,23 +482,23 @@ impl Journal {
     /// Removes the oldest finished attempts, as far as they exceed the limits on age, total number and size.
     pub(super) fn expire(&mut self, now_ms: i64) {
         let gone = self.history.expire(now_ms);
-        self.writes.extend(gone.into_iter().map(|cycle| RowChange::DropAttempt { cycle }));
+        self.writes.extend(gone.into_iter().map(|attempt_id| RowChange::DropAttempt { attempt_id }));
     }
 
     /// The whole state, to write to an empty file. Rows that are only on disk, such as facts, are not included.
     pub(super) fn all(&self) -> Vec<RowChange> {
         let mut writes = Vec::new();
-        for (cycle, open) in &self.cycles {
+        for (attempt_id, open) in &self.open_attempts {
             for (number, text) in (0..).zip(&open.written) {
-                writes.push(RowChange::Cycle { cycle: *cycle, number, text: text.clone() });
+                writes.push(RowChange::Entry { attempt_id: *attempt_id, number, text: text.clone() });
             }
         }
 
         for (host, server) in &self.servers {
             writes.push(RowChange::Server { host: host.clone(), text: text(server) });
         }
-        for (cycle, host, json) in self.history.all() {
-            writes.push(RowChange::Attempt { cycle, host: host.clone(), text: json.to_owned() });
+        for (attempt_id, host, json) in self.history.all() {
+            writes.push(RowChange::Attempt { attempt_id, host: host.clone(), text: json.to_owned() });
         }
         for (host, sealed) in &self.materials {
             writes.push(RowChange::Material { host: host.clone(), sealed: Some(sealed.clone()) });
@@ -530,18 +530,19 @@ impl Journal {
     ///
     /// Each is recorded as lost, and the host's saved state says what the next attempt has to finish. Returns the
     /// interrupted attempts by host.
-    pub(crate) fn interrupt_cycles(&mut self, now_ms: i64) -> BTreeMap<Identity, InterruptedCycle> {
+    pub(crate) fn interrupt_attempts(&mut self, now_ms: i64) -> BTreeMap<Identity, InterruptedAttempt> {
         // The unreadable rows of these attempts needn't be kept any longer. `unfinished` takes them into account
         // through `has_unreadable_entry`, and they are deleted with their attempt.
-        let is_open = |cycle: &u64| self.cycles.contains_key(cycle);
-        self.unreadable.retain(|row| !matches!(row, RowChange::Cycle { cycle, .. } if is_open(cycle)));
+        let is_open = |attempt_id: &u64| self.open_attempts.contains_key(attempt_id);
+        self.unreadable
+            .retain(|row| !matches!(row, RowChange::Entry { attempt_id, .. } if is_open(attempt_id)));
 
         let mut interrupted = BTreeMap::new();
-        for cycle in self.cycles.keys().copied().collect::<Vec<_>>() {
-            let Some(open) = self.drop_cycle(cycle) else { continue };
+        for attempt_id in self.open_attempts.keys().copied().collect::<Vec<_>>() {
+            let Some(open) = self.drop_attempt(attempt_id) else { continue };
             let unfinished = open.unfinished();
-            let attempt = open.lost(cycle, "the instance");
-            let OpenCycle { host, started: CycleStarted { mut server, .. }, intent, .. } = open;
+            let attempt = open.lost(attempt_id, "the instance");
+            let OpenAttempt { host, started: AttemptStarted { mut server, .. }, intent, .. } = open;
             self.add_attempt(&host, &attempt.into(), now_ms);
 
             // Counted apart from `failures`, because a lost attempt doesn't lengthen the retry delay.
@@ -550,7 +551,7 @@ impl Journal {
             self.save(host.clone(), Some(server));
 
             let last_change = intent.map(|intent| (intent.step, intent.at_ms));
-            interrupted.insert(host, InterruptedCycle { last_change });
+            interrupted.insert(host, InterruptedAttempt { last_change });
         }
         interrupted
     }

@@ -1,7 +1,7 @@
 //! Converts the journal (the instance's local database) from the formats of earlier releases, when it is opened at
 //! startup. A crash leaves either the old journal or the complete new one.
 //!
-//! The table `ROSTER` has each server's state, `CYCLES` the running provisioning attempts, `ATTEMPTS` the finished
+//! The table `ROSTER` has each server's state, `ATTEMPT_ENTRIES` the running provisioning attempts, `ATTEMPTS` the finished
 //! ones, and `STEPS` their provider steps. `VALUES` has each server's record: its credentials, and whether it is
 //! confirmed.
 //!
@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use super::facts::{SplitSnapshot, split_snapshots};
 use super::state_dir::{FILE, StateDirectory};
 use super::store::{
-    ATTEMPTS, CYCLES, FORMAT, META, ROSTER, STEPS, StoreError, UNREADABLE, VALUES, open_database,
+    ATTEMPT_ENTRIES, ATTEMPTS, FORMAT, META, ROSTER, STEPS, StoreError, UNREADABLE, VALUES, open_database,
 };
 use crate::model::reason::FailureReason;
 
@@ -52,7 +52,7 @@ pub(super) fn convert_file(
         let transaction = database.begin_write()?;
 
         if old == 1 {
-            drop_overtaken_cycles(&transaction)?;
+            drop_overtaken_attempts(&transaction)?;
             convert_rows(&transaction)?;
         }
         // Format 3 has one record for each server, where format 2 had a second value while it was unconfirmed. The
@@ -86,21 +86,21 @@ pub(super) fn convert_file(
 /// Converts the rows of format 1 to format 2.
 fn convert_rows(transaction: &WriteTransaction) -> Result<(), redb::Error> {
     convert_table(&mut transaction.open_table(ROSTER)?, convert_server)?;
-    convert_table(&mut transaction.open_table(CYCLES)?, convert_cycle_entry)?;
+    convert_table(&mut transaction.open_table(ATTEMPT_ENTRIES)?, convert_attempt_entry)?;
     convert_table(&mut transaction.open_table(STEPS)?, convert_step_record)?;
 
     let mut attempts = transaction.open_table(ATTEMPTS)?;
     let mut changed = Vec::new();
     for row in attempts.iter()? {
-        let (cycle, value) = row?;
+        let (attempt_id, value) = row?;
         let (host, text) = value.value();
         if let Some(text) = converted(text, convert_attempt) {
-            changed.push((cycle.value(), host.to_owned(), text));
+            changed.push((attempt_id.value(), host.to_owned(), text));
         }
     }
 
-    for (cycle, host, text) in changed {
-        attempts.insert(cycle, (host.as_str(), text.as_str()))?;
+    for (attempt_id, host, text) in changed {
+        attempts.insert(attempt_id, (host.as_str(), text.as_str()))?;
     }
     Ok(())
 }
@@ -164,7 +164,9 @@ fn pending_record(pending: &mut Value, known: i64) -> Option<()> {
 /// running attempt.
 fn add_reasons(transaction: &WriteTransaction) -> Result<(), redb::Error> {
     convert_table(&mut transaction.open_table(ROSTER)?, add_reason)?;
-    convert_table(&mut transaction.open_table(CYCLES)?, |row| add_reason(row.pointer_mut("/started/server")?))
+    convert_table(&mut transaction.open_table(ATTEMPT_ENTRIES)?, |row| {
+        add_reason(row.pointer_mut("/started/server")?)
+    })
 }
 
 fn add_reason(server: &mut Value) -> Option<()> {
@@ -215,49 +217,49 @@ fn converted(text: &str, conversion: impl FnOnce(&mut Value) -> Option<()>) -> O
 ///
 /// That release left them in the file, because it could not read them. Continuing one now would send an outdated
 /// configuration. Their copies stay in the table `unreadable`.
-fn drop_overtaken_cycles(transaction: &WriteTransaction) -> Result<(), redb::Error> {
-    let mut cycles = transaction.open_table(CYCLES)?;
+fn drop_overtaken_attempts(transaction: &WriteTransaction) -> Result<(), redb::Error> {
+    let mut open_attempts = transaction.open_table(ATTEMPT_ENTRIES)?;
     let roster = transaction.open_table(ROSTER)?;
     let copies = transaction.open_table(UNREADABLE)?;
 
     // Find each host's latest attempt, whether finished or running.
     let mut latest = BTreeMap::new();
-    let mut note = |host: &str, cycle: u64| {
-        let known = latest.entry(host.to_owned()).or_insert(cycle);
-        *known = cycle.max(*known);
+    let mut note = |host: &str, attempt_id: u64| {
+        let known = latest.entry(host.to_owned()).or_insert(attempt_id);
+        *known = attempt_id.max(*known);
     };
     for row in transaction.open_table(ATTEMPTS)?.iter()? {
-        let (cycle, value) = row?;
+        let (attempt_id, value) = row?;
         let (host, _) = value.value();
-        note(host, cycle.value());
+        note(host, attempt_id.value());
     }
 
     let mut left_behind = Vec::new();
-    for row in cycles.iter()? {
+    for row in open_attempts.iter()? {
         let (key, text) = row?;
-        let (cycle, number) = key.value();
+        let (attempt_id, number) = key.value();
         let entry = parsed(text.value());
         let Some(host) = entry.get("host").and_then(Value::as_str) else { continue };
-        note(host, cycle);
+        note(host, attempt_id);
 
         // Only format 1 has the field `began`. A copy shows that the second release has tried to read the row.
-        let is_copied = copies.get(("cycles", format!("{cycle} {number}").as_str()))?.is_some();
+        let is_copied = copies.get(("cycles", format!("{attempt_id} {number}").as_str()))?.is_some();
         if is_copied && entry.get("began").is_some() {
-            left_behind.push((cycle, host.to_owned()));
+            left_behind.push((attempt_id, host.to_owned()));
         }
     }
 
     let mut overtaken = BTreeSet::new();
-    for (cycle, host) in left_behind {
+    for (attempt_id, host) in left_behind {
         // Only format 2 has the field `state`.
         let is_saved_since =
             roster.get(host.as_str())?.is_some_and(|row| parsed(row.value()).get("state").is_some());
-        if is_saved_since || latest.get(&host).is_some_and(|latest| *latest > cycle) {
-            overtaken.insert(cycle);
+        if is_saved_since || latest.get(&host).is_some_and(|latest| *latest > attempt_id) {
+            overtaken.insert(attempt_id);
         }
     }
 
-    Ok(cycles.retain(|(cycle, _), _| !overtaken.contains(&cycle))?)
+    Ok(open_attempts.retain(|(attempt_id, _), _| !overtaken.contains(&attempt_id))?)
 }
 
 fn parsed(text: &str) -> Value {
@@ -319,7 +321,7 @@ fn convert_server(row: &mut Value) -> Option<()> {
     Some(())
 }
 
-fn convert_cycle_entry(row: &mut Value) -> Option<()> {
+fn convert_attempt_entry(row: &mut Value) -> Option<()> {
     if row.get("entry")? != "began" {
         rename_steps(row);
         return Some(());

@@ -47,9 +47,9 @@ pub use attempts::{AttemptRecord, HelperRecord, HistoryLimits, StepRecord};
 pub use details::ServerDetails;
 pub(crate) use details::{REDACTED, is_displayable_setting};
 pub(crate) use entry::{AttemptFailure, LastCommand};
-pub use entry::{Clocks, CycleStarted, Intent, SavedServer, SavedState, ServerHistory, Unfinished};
+pub use entry::{AttemptStarted, Clocks, Intent, SavedServer, SavedState, ServerHistory, Unfinished};
 pub(crate) use facts::{DEPLOYMENT_KEYS, SNAPSHOT};
-pub(crate) use journal::{InterruptedCycle, Journal, RowChange};
+pub(crate) use journal::{InterruptedAttempt, Journal, RowChange};
 pub(crate) use keeper::JournalKeeper;
 pub use secrets::Seal;
 pub(crate) use state_dir::existing_key;
@@ -90,7 +90,7 @@ pub struct RestoredServer {
     pub host: Identity,
     pub server: SavedServer,
     /// The host's interrupted attempt, if the instance ended during it.
-    pub interrupted: Option<InterruptedCycle>,
+    pub interrupted: Option<InterruptedAttempt>,
     /// The input of `configure`, the request with the host's settings and credentials, if it may have to be
     /// sent again and can be decrypted.
     pub material: Option<Zeroizing<String>>,
@@ -106,7 +106,7 @@ pub struct RestoredState {
     /// Hosts of which only provider steps are known.
     pub only_steps: Vec<(Identity, Ledger)>,
     /// The first unused `cycle` number; at least 1.
-    pub next_cycle: u64,
+    pub next_attempt_id: u64,
 }
 
 /// The journal and its queue of changes to write. Survives restarts of the actor.
@@ -200,7 +200,7 @@ impl JournalHandle {
         // a host is not continued, but marked as failed until an operator decides.
         let in_doubt = journal.hosts_in_doubt();
         // Attempts that were running when the last process ended are recorded as lost.
-        let mut interrupted = journal.interrupt_cycles(now_ms);
+        let mut interrupted = journal.interrupt_attempts(now_ms);
         interrupted.retain(|host, _| !in_doubt.contains(host));
         journal.fail_until_operator_decides(&in_doubt, now_ms);
         // Drops the finished attempts that exceed the limits of the history.
@@ -296,12 +296,12 @@ impl JournalHandle {
     ///
     /// Waits, without a time limit, until the entry is on disk or the write has failed. The caller isn't told which,
     /// because provisioning continues from memory after a disk error.
-    pub async fn intend(&self, host: &Identity, cycle: u64, intent: Intent, secret: Option<&str>) {
+    pub async fn intend(&self, host: &Identity, attempt_id: u64, intent: Intent, secret: Option<&str>) {
         let material = match (self.seal(), secret) {
             (Some(seal), Some(secret)) => seal.close(host.as_str(), secret),
             _ => None,
         };
-        self.commit(|journal| journal.intend(cycle, intent, material)).await;
+        self.commit(|journal| journal.intend(attempt_id, intent, material)).await;
     }
 
     /// Records a provider step, before or after its execution. Secrets are encrypted before they are written.
@@ -572,7 +572,7 @@ fn unreadable_server(host: Identity, steps: Ledger, now_ms: i64) -> RestoredServ
 /// Collects what is needed to continue with each host after a start, with its secrets decrypted.
 fn restored(
     journal: &Journal,
-    mut interrupted: BTreeMap<Identity, InterruptedCycle>,
+    mut interrupted: BTreeMap<Identity, InterruptedAttempt>,
     seal: Option<&Seal>,
     now_ms: i64,
 ) -> RestoredState {
@@ -605,5 +605,5 @@ fn restored(
     hosts.extend(unreadable.into_iter().map(|(host, steps)| unreadable_server(host, steps, now_ms)));
 
     let paused = journal.paused.clone();
-    RestoredState { hosts, paused, only_steps, next_cycle: journal.next_cycle() }
+    RestoredState { hosts, paused, only_steps, next_attempt_id: journal.next_attempt_id() }
 }

@@ -67,9 +67,9 @@ impl JournalReader {
         Ok(table.get(key)?.map(|text| text.value().into()))
     }
 
-    fn attempt(&self, cycle: u64) -> Result<Option<Box<str>>, redb::Error> {
+    fn attempt(&self, attempt_id: u64) -> Result<Option<Box<str>>, redb::Error> {
         let Some(table) = self.table(ATTEMPTS)? else { return Ok(None) };
-        Ok(table.get(cycle)?.map(|row| row.value().1.into()))
+        Ok(table.get(attempt_id)?.map(|row| row.value().1.into()))
     }
 }
 
@@ -89,8 +89,10 @@ impl Journal {
                         release_details(key, value);
                     }
                 }
-                RowChange::Attempt { cycle, text, .. } if self.history.stored(*cycle) == Some(text) => {
-                    self.history.release(*cycle);
+                RowChange::Attempt { attempt_id, text, .. }
+                    if self.history.stored(*attempt_id) == Some(text) =>
+                {
+                    self.history.release(*attempt_id);
                 }
                 _ => {}
             }
@@ -101,14 +103,14 @@ impl Journal {
     /// changes made since loading, whose attempts must stay in memory because the file lacks them.
     pub(super) fn note_read(&mut self, unwritten: &[RowChange]) {
         let new_attempts = unwritten.iter().filter_map(|write| match write {
-            RowChange::Attempt { cycle, .. } => Some(*cycle),
+            RowChange::Attempt { attempt_id, .. } => Some(*attempt_id),
             _ => None,
         });
         let new_attempts: HashSet<_> = new_attempts.collect();
 
-        let read: Vec<_> = self.history.all().map(|(cycle, ..)| cycle).collect();
-        for cycle in read.into_iter().filter(|cycle| !new_attempts.contains(cycle)) {
-            self.history.release(cycle);
+        let read: Vec<_> = self.history.all().map(|(attempt_id, ..)| attempt_id).collect();
+        for attempt_id in read.into_iter().filter(|attempt_id| !new_attempts.contains(attempt_id)) {
+            self.history.release(attempt_id);
         }
         for (key, value) in &mut self.values {
             release_details(key, value);
@@ -118,7 +120,7 @@ impl Journal {
     /// Loads the details and attempts that only the old file has, so that they can be written to its replacement.
     /// Those that can't be read are dropped.
     pub(super) fn reload(&mut self, reader: &JournalReader) {
-        self.history.reload(|cycle| reader.attempt(cycle).ok().flatten());
+        self.history.reload(|attempt_id| reader.attempt(attempt_id).ok().flatten());
         self.values.retain(|key, value| {
             if !matches!(value, StoredValue::OnDisk { .. }) {
                 return true;
@@ -155,9 +157,9 @@ impl JournalHandle {
     /// The finished attempts of a host, oldest first.
     pub(super) fn attempts<T: DeserializeOwned>(&self, host: &Identity) -> Vec<T> {
         let attempts = self.lock().journal.history.texts(host);
-        let texts = attempts
-            .into_iter()
-            .filter_map(|(cycle, text)| text.or_else(|| self.read_row(|reader| reader.attempt(cycle))));
+        let texts = attempts.into_iter().filter_map(|(attempt_id, text)| {
+            text.or_else(|| self.read_row(|reader| reader.attempt(attempt_id)))
+        });
         texts.filter_map(|text| serde_json::from_str(&text).ok()).collect()
     }
 }

@@ -30,7 +30,7 @@ const COMPACT_FROM: u64 = 16 << 20;
 
 pub(super) const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 /// The entries of running attempts, by attempt number and position.
-pub(super) const CYCLES: TableDefinition<'_, (u64, u32), &str> = TableDefinition::new("cycles");
+pub(super) const ATTEMPT_ENTRIES: TableDefinition<'_, (u64, u32), &str> = TableDefinition::new("cycles");
 /// The state of each server, by its name.
 pub(super) const ROSTER: TableDefinition<'_, &str, &str> = TableDefinition::new("roster");
 /// The host and the result of each finished attempt, by its number.
@@ -101,7 +101,7 @@ impl JournalFile {
         if format_of(&database)?.is_none() {
             let transaction = database.begin_write()?;
             transaction.open_table(META)?.insert("format", FORMAT)?;
-            transaction.open_table(CYCLES)?;
+            transaction.open_table(ATTEMPT_ENTRIES)?;
             transaction.open_table(ROSTER)?;
             transaction.open_table(ATTEMPTS)?;
             transaction.open_table(MATERIALS)?;
@@ -159,10 +159,10 @@ impl JournalFile {
     ) -> Result<(), redb::Error> {
         for row in transaction.open_table(ATTEMPTS)?.iter()? {
             let (key, value) = row?;
-            let cycle = key.value();
+            let attempt_id = key.value();
             let (host, text) = value.value();
-            let write = name(host).map(|host| RowChange::Attempt { cycle, host, text: text.to_owned() });
-            restore("attempts", format!("{cycle} {host}"), text, write);
+            let write = name(host).map(|host| RowChange::Attempt { attempt_id, host, text: text.to_owned() });
+            restore("attempts", format!("{attempt_id} {host}"), text, write);
         }
 
         for row in transaction.open_table(ROSTER)?.iter()? {
@@ -173,12 +173,12 @@ impl JournalFile {
             restore("roster", host.to_owned(), text, write);
         }
 
-        for row in transaction.open_table(CYCLES)?.iter()? {
+        for row in transaction.open_table(ATTEMPT_ENTRIES)?.iter()? {
             let (key, value) = row?;
-            let (cycle, number) = key.value();
+            let (attempt_id, number) = key.value();
             let text = value.value();
-            let write = RowChange::Cycle { cycle, number, text: text.to_owned() };
-            restore("cycles", format!("{cycle} {number}"), text, Ok(write));
+            let write = RowChange::Entry { attempt_id, number, text: text.to_owned() };
+            restore("cycles", format!("{attempt_id} {number}"), text, Ok(write));
         }
 
         for row in transaction.open_table(MATERIALS)?.iter()? {
@@ -237,7 +237,7 @@ impl JournalFile {
     pub(super) fn write(&self, writes: &[RowChange]) -> Result<(), redb::Error> {
         let transaction = self.database.begin_write()?;
         {
-            let mut cycles = transaction.open_table(CYCLES)?;
+            let mut open_attempts = transaction.open_table(ATTEMPT_ENTRIES)?;
             let mut roster = transaction.open_table(ROSTER)?;
             let mut attempts = transaction.open_table(ATTEMPTS)?;
             let mut materials = transaction.open_table(MATERIALS)?;
@@ -249,19 +249,19 @@ impl JournalFile {
 
             for write in writes {
                 match write {
-                    RowChange::Cycle { cycle, number, text } => {
-                        cycles.insert((*cycle, *number), text.as_str())?;
+                    RowChange::Entry { attempt_id, number, text } => {
+                        open_attempts.insert((*attempt_id, *number), text.as_str())?;
                     }
-                    RowChange::DropCycle { cycle, entries } => {
+                    RowChange::DropEntries { attempt_id, entries } => {
                         for number in 0..*entries {
-                            cycles.remove((*cycle, number))?;
+                            open_attempts.remove((*attempt_id, number))?;
                         }
                     }
                     RowChange::Server { host, text } => set(&mut roster, &host.as_str(), text.as_deref())?,
-                    RowChange::Attempt { cycle, host, text } => {
-                        attempts.insert(cycle, (host.as_str(), text.as_str()))?;
+                    RowChange::Attempt { attempt_id, host, text } => {
+                        attempts.insert(attempt_id, (host.as_str(), text.as_str()))?;
                     }
-                    RowChange::DropAttempt { cycle } => set(&mut attempts, cycle, None)?,
+                    RowChange::DropAttempt { attempt_id } => set(&mut attempts, attempt_id, None)?,
                     RowChange::Material { host, sealed } => {
                         set(&mut materials, &host.as_str(), sealed.as_deref())?;
                     }

@@ -7,7 +7,7 @@
 //! are only history, and put no server in doubt.
 //!
 //! `Journal::unreadable` lists these rows, each as the `RowChange` that would write it: `Server` is a server's saved
-//! state, and `Cycle` is one entry of a running attempt. `Journal::cycles` has the readable running attempts by number,
+//! state, and `Entry` is one entry of a running attempt. `Journal::open_attempts` has the readable running attempts by number,
 //! and `Journal::steps` has the records of each server's ledger. At startup, the *running* attempts are those that the
 //! previous process left unfinished.
 
@@ -65,16 +65,16 @@ impl Journal {
     pub(super) fn hosts_in_doubt(&self) -> BTreeSet<Identity> {
         let mut named = BTreeSet::new();
         // The host of each attempt with an unreadable entry, if it is known.
-        let mut cycles: BTreeMap<u64, Option<Identity>> = BTreeMap::new();
+        let mut open_attempts: BTreeMap<u64, Option<Identity>> = BTreeMap::new();
         for row in &self.unreadable {
             match row {
                 RowChange::Server { host, .. } => {
                     named.insert(host.clone());
                 }
-                RowChange::Cycle { cycle, text, .. } => {
-                    let host = cycles.entry(*cycle).or_default();
+                RowChange::Entry { attempt_id, text, .. } => {
+                    let host = open_attempts.entry(*attempt_id).or_default();
                     if host.is_none() {
-                        *host = match self.cycles.get(cycle) {
+                        *host = match self.open_attempts.get(attempt_id) {
                             Some(open) => Some(open.host.clone()),
                             None => host_in(text),
                         };
@@ -84,12 +84,12 @@ impl Journal {
             }
         }
 
-        let has_unnamed = cycles.values().any(Option::is_none);
-        named.extend(cycles.into_values().flatten());
+        let has_unnamed = open_attempts.values().any(Option::is_none);
+        named.extend(open_attempts.into_values().flatten());
 
         // A host has one attempt at a time, so an attempt whose host is unknown can't belong to a host with a
         // running attempt.
-        let running: BTreeSet<_> = self.cycles.values().map(|open| &open.host).collect();
+        let running: BTreeSet<_> = self.open_attempts.values().map(|open| &open.host).collect();
 
         let mut in_doubt = BTreeSet::new();
         for (host, records) in &self.steps {
@@ -115,10 +115,10 @@ impl Journal {
             }
         }
 
-        for row in self.unreadable.extract_if(.., |row| matches!(row, RowChange::Cycle { .. })) {
-            if let RowChange::Cycle { cycle, number, .. } = row {
+        for row in self.unreadable.extract_if(.., |row| matches!(row, RowChange::Entry { .. })) {
+            if let RowChange::Entry { attempt_id, number, .. } = row {
                 // `number` is the entry's position in its attempt, from 0. This deletes all entries up to that one.
-                self.writes.push(RowChange::DropCycle { cycle, entries: number.saturating_add(1) });
+                self.writes.push(RowChange::DropEntries { attempt_id, entries: number.saturating_add(1) });
             }
         }
     }

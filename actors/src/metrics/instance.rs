@@ -44,7 +44,7 @@ const ACTORS: [&str; 20] = [
 metric_group! {
     InstanceMetrics {
         /// Discovery runs that looked for servers in provisioning mode, including failed runs
-        discover_cycles: IntCounter = counter("choria_provisioner_discover_cycles"),
+        discover_attempts: IntCounter = counter("choria_provisioner_discover_cycles"),
         /// Discovery runs that failed
         discovery_errors: IntCounter = counter("choria_provisioner_discovery_errors"),
         /// Discovered servers that were dropped because a queue was full. The next discovery finds them again. The
@@ -92,13 +92,13 @@ metric_group! {
 impl Recorder {
     /// A discovery has ended.
     pub fn discovery_ended(&self, found: usize, took: Duration) {
-        self.metrics.instance.discover_cycles.inc();
+        self.metrics.instance.discover_attempts.inc();
         let took_ms = took.as_millis();
         log_event!(self, info, "broadcast_discovery"; "Discovered {found} hosts"; found, took_ms);
     }
 
     pub fn discovery_failed(&self, error: &str) {
-        self.metrics.instance.discover_cycles.inc();
+        self.metrics.instance.discover_attempts.inc();
         self.metrics.instance.discovery_errors.inc();
         log_event!(self, error, "broadcast_discovery", error; "Could not discover hosts: {error}");
     }

@@ -189,7 +189,7 @@ impl Metrics {
         servers.count(Counts::default());
         let rollout = RolloutMetrics::new(&make)?;
         rollout.count(&RolloutView::default(), None, 0);
-        rollout.count_outlook(&crate::model::FleetOutlook::default());
+        rollout.count_forecast(&crate::model::RenewalForecast::default());
 
         Ok(Self {
             servers,

@@ -9,7 +9,7 @@ use prometheus::{GaugeVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
 use super::{MetricFactory, Recorder, log_event, metric_group, name, set, text};
 use crate::model::{
-    EXPIRY_DAYS, FleetOutlook, PausedBy, RehearsalReason, RenewalResult, RolloutView, VAULT_TOKEN,
+    EXPIRY_DAYS, PausedBy, PreflightReason, RenewalForecast, RenewalResult, RolloutView, VAULT_TOKEN,
 };
 
 metric_group! {
@@ -67,13 +67,13 @@ metric_group! {
 
 impl RolloutMetrics {
     /// Sets the gauges that come from the renewal forecast, which summarizes the preflight checks of all servers.
-    pub(super) fn count_outlook(&self, outlook: &FleetOutlook) {
-        set(&self.outdated, outlook.outdated);
-        set(&self.locked_out, outlook.locked_out);
-        self.renewal_stopped.set(outlook.is_stopped.into());
+    pub(super) fn count_forecast(&self, forecast: &RenewalForecast) {
+        set(&self.outdated, forecast.outdated);
+        set(&self.locked_out, forecast.locked_out);
+        self.renewal_stopped.set(forecast.is_stopped.into());
 
-        for reason in RehearsalReason::ALL.into_iter().filter(|reason| reason.is_failure()) {
-            let group = outlook.reasons.iter().find(|group| group.rehearsal.reason == Some(reason));
+        for reason in PreflightReason::ALL.into_iter().filter(|reason| reason.is_failure()) {
+            let group = forecast.reasons.iter().find(|group| group.preflight.reason == Some(reason));
             set(&self.would_fail.with_label_values(&[reason.name()]), group.map_or(0, |group| group.hosts));
         }
     }
@@ -151,8 +151,8 @@ impl Recorder {
         }
     }
 
-    pub(crate) fn outlook_counted(&self, outlook: &FleetOutlook) {
-        self.metrics.rollout.count_outlook(outlook);
+    pub(crate) fn forecast_counted(&self, forecast: &RenewalForecast) {
+        self.metrics.rollout.count_forecast(forecast);
     }
 
     /// A preflight check shows that reprovisioning this server would fail.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
 use super::{MetricFactory, Recorder, log_event, metric_group, name, set, text};
-use crate::model::{Counts, CycleOutcome, HostState, PendingMachine};
+use crate::model::{AttemptOutcome, Counts, HostState, PendingMachine};
 
 metric_group! {
     ServerMetrics {
@@ -43,12 +43,12 @@ metric_group! {
         /// Time that servers spent in the queue before their provisioning attempt started, in seconds
         queue_wait: Histogram = histogram("quartermaster_queue_wait_seconds"),
         /// Duration of provisioning attempts that configured and restarted a server, in seconds
-        cycle_seconds: Histogram = histogram("quartermaster_cycle_seconds"),
+        attempt_seconds: Histogram = histogram("quartermaster_cycle_seconds"),
         /// Finished provisioning attempts, by outcome or cause of failure. Look here first when provisioning fails
-        cycle_ends: IntCounterVec = counters(
+        attempt_ends: IntCounterVec = counters(
             "quartermaster_cycle_ends_total",
             ["cause"],
-            CycleOutcome::labels().map(|label| [label])
+            AttemptOutcome::labels().map(|label| [label])
         ),
         /// Time from the start of a provisioning attempt until the server was seen in service, in seconds
         confirm_seconds: Histogram = histogram("quartermaster_confirm_seconds"),
@@ -88,7 +88,7 @@ impl Recorder {
     }
 
     /// A provisioning attempt has started after the server had `waited` in the queue.
-    pub fn cycle_started(&self, host: &str, attempt: u32, waited: Duration) {
+    pub fn attempt_started(&self, host: &str, attempt: u32, waited: Duration) {
         self.metrics.servers.queue_wait.observe(waited.as_secs_f64());
         log_event!(self, info, host; "Provisioning {host}"; attempt, waited_ms = waited.as_millis());
     }
@@ -101,10 +101,10 @@ impl Recorder {
 
     /// A provisioning attempt has ended. `retry_in` is the delay before the next attempt; `None` if there won't be
     /// one.
-    pub fn cycle_ended(
+    pub fn attempt_ended(
         &self,
         host: &str,
-        outcome: &CycleOutcome,
+        outcome: &AttemptOutcome,
         attempt: u32,
         took: Duration,
         retry_in: Option<Duration>,
@@ -117,36 +117,38 @@ impl Recorder {
         };
 
         match outcome {
-            CycleOutcome::Provisioned => {
+            AttemptOutcome::Provisioned => {
                 metrics.provisioned.inc();
-                metrics.cycle_seconds.observe(took.as_secs_f64());
+                metrics.attempt_seconds.observe(took.as_secs_f64());
                 log_event!(self, info, host; "Provisioned {host}"; took_ms);
             }
-            CycleOutcome::Updating => {
+            AttemptOutcome::Updating => {
                 metrics.provisioned.inc();
                 log_event!(self, info, host; "Updating {host}; it will return with the new version"; took_ms);
             }
-            CycleOutcome::ShutDown { .. } => {
+            AttemptOutcome::ShutDown { .. } => {
                 metrics.provisioned.inc();
                 log_event!(self, info, host; "Shut down {host}"; took_ms);
             }
-            CycleOutcome::AlreadyServing => {
+            AttemptOutcome::AlreadyServing => {
                 log_event!(self, info, host; "Skipping {host}: already provisioned");
             }
-            CycleOutcome::Interrupted => log_event!(self, info, host; "Interrupted {host} between two steps"),
-            CycleOutcome::Deferred { message } => {
+            AttemptOutcome::Interrupted => {
+                log_event!(self, info, host; "Interrupted {host} between two steps")
+            }
+            AttemptOutcome::Deferred { message } => {
                 metrics.provision_errors.inc();
                 log_event!(self, warn, host, message; "Deferred {host}: {message}";
                     cause = "deferred", retry_in);
             }
             // The machine is not allowed to have this name, for example until an operator accepts it.
-            CycleOutcome::Pending(PendingMachine { reason, .. }) => {
+            AttemptOutcome::Pending(PendingMachine { reason, .. }) => {
                 log_event!(self, warn, host, reason; "{host} is pending: {reason}"; cause = "pending", retry_in);
             }
-            CycleOutcome::Busy => {
+            AttemptOutcome::Busy => {
                 log_event!(self, warn, host; "Another provisioner holds the lock of {host}"; cause = "busy", retry_in);
             }
-            CycleOutcome::Failed(error) => {
+            AttemptOutcome::Failed(error) => {
                 metrics.provision_errors.inc();
                 let cause = error.cause();
                 let error = &error.message();
@@ -154,10 +156,10 @@ impl Recorder {
             }
             // These attempts did not try to provision the server: another instance has it, or they only undid what an
             // earlier attempt had changed in other systems.
-            CycleOutcome::Elsewhere | CycleOutcome::Undone => return,
+            AttemptOutcome::Elsewhere | AttemptOutcome::Undone => return,
         }
 
-        metrics.cycle_ends.with_label_values(&[outcome.label()]).inc();
+        metrics.attempt_ends.with_label_values(&[outcome.label()]).inc();
     }
 
     /// A server was seen in service, this long after the start of its provisioning attempt.

@@ -7,9 +7,9 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::RehearsalReason;
+use super::PreflightReason;
 
-/// The values of [`RenewalCondition::reason`] that are not names of a [`RehearsalReason`].
+/// The values of [`RenewalCondition::reason`] that are not names of a [`PreflightReason`].
 pub const CONDITION_REASONS: [&str; 15] = [
     // The condition is true. The server passed an authorization check.
     "answered",
@@ -79,8 +79,8 @@ impl ConditionKind {
     }
 
     /// The condition that a preflight check result with this reason concerns.
-    pub(crate) const fn of(reason: RehearsalReason) -> Self {
-        use RehearsalReason as Reason;
+    pub(crate) const fn of(reason: PreflightReason) -> Self {
+        use PreflightReason as Reason;
 
         match reason {
             // The server expects another provisioning token, its policy denies our request, or a clone of the machine
@@ -99,11 +99,11 @@ impl ConditionKind {
             | Reason::FactsChanged
             | Reason::FactsUnknown
             | Reason::HelperDecides
-            | Reason::NotRehearsed => Self::Decided,
+            | Reason::NotChecked => Self::Decided,
             Reason::NameRefused | Reason::CannotSign => Self::Signed,
             Reason::ProviderDown | Reason::StepFails => Self::Steps,
             // The last renewal was rolled back, or the server refused the last reprovision request.
-            Reason::PutBack | Reason::CallRefused => Self::LastAttempt,
+            Reason::RolledBack | Reason::CallRefused => Self::LastAttempt,
         }
     }
 }
@@ -142,7 +142,8 @@ pub struct RenewalCondition {
     /// The reason as text.
     pub detail: String,
     /// The fix. Empty if the condition is met.
-    pub remedy: String,
+    #[serde(rename = "remedy")]
+    pub fix: String,
     /// Time of the observation, Unix time in seconds. Null if there is none.
     pub observed: Option<i64>,
 }
@@ -180,7 +181,7 @@ pub(crate) struct FactsVersion {
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PreflightChecks {
     /// The reason and message of each check that failed or had no result.
-    pub problems: Vec<(RehearsalReason, String)>,
+    pub problems: Vec<(PreflightReason, String)>,
     /// The conditions that were checked with complete input. For `Obeys`, this only means that the server's
     /// provisioning token was checked. The result for its action policy is `is_allowed`.
     pub observed: Vec<ConditionKind>,
@@ -209,8 +210,8 @@ impl PreflightChecks {
     ///
     /// Facts must be able to cause such a failure, as they can a deferral or an error in the rules, and the failed
     /// check must have read them. An outage of the inventory service occurs with any facts.
-    pub(crate) fn depends_on_facts(&self, reason: RehearsalReason) -> bool {
-        let is_outage = reason == RehearsalReason::LookupFailed && self.outage.is_some();
+    pub(crate) fn depends_on_facts(&self, reason: PreflightReason) -> bool {
+        let is_outage = reason == PreflightReason::LookupFailed && self.outage.is_some();
         reason.may_depend_on_facts() && !is_outage && self.reads_facts.contains(&ConditionKind::of(reason))
     }
 
@@ -226,9 +227,9 @@ impl PreflightChecks {
 
     /// The reason as the renewal forecast counts it. An exhausted inventory quota delays a renewal but recovers by
     /// itself, so the server counts as not checked yet, and not as failing.
-    pub(crate) fn for_renewal_forecast(&self, reason: RehearsalReason) -> RehearsalReason {
+    pub(crate) fn for_renewal_forecast(&self, reason: PreflightReason) -> PreflightReason {
         let is_postponed =
-            reason == RehearsalReason::LookupFailed && self.outage == Some(InventoryOutage::Limited);
-        if is_postponed { RehearsalReason::NotRehearsed } else { reason }
+            reason == PreflightReason::LookupFailed && self.outage == Some(InventoryOutage::Limited);
+        if is_postponed { PreflightReason::NotChecked } else { reason }
     }
 }

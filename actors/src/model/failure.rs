@@ -2,7 +2,7 @@
 //! from a server, helper or provider. The journal stores a `Failure`, and `Failure::detail` formats it for all user
 //! interfaces.
 //!
-//! [`CycleError`] has the complete message for the log and the API. No code parses that message to recover the
+//! [`AttemptError`] has the complete message for the log and the API. No code parses that message to recover the
 //! parts. All text is escaped and truncated when a `Failure` is created.
 //!
 //! A *reason* is the kind of failure by which operators see servers grouped, and a *cause* is its metric label.
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::outcome::{MAX_ERROR, attempts};
 use super::reason::FailureReason;
-use super::{CycleError, Step};
+use super::{AttemptError, Step};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
@@ -46,7 +46,7 @@ impl Failure {
         Self { step: Some(FailedStep::Call { name: step.name().to_owned(), tries }), ..self }
     }
 
-    pub fn of(error: &CycleError) -> Self {
+    pub fn of(error: &AttemptError) -> Self {
         let new = |what: &str| Self::new(error.reason(), what);
         let of_provider = |name: &str, what: &str, said: &str| Self {
             step: Some(FailedStep::Provider { name: name.to_owned() }),
@@ -54,22 +54,22 @@ impl Failure {
         };
 
         match error {
-            CycleError::Call { step, tries, refusal: Some(refusal), .. } => {
+            AttemptError::Call { step, tries, refusal: Some(refusal), .. } => {
                 new("the server refused").in_call(*step, *tries).quoting(Some(refusal))
             }
-            CycleError::Helper { details: Some(details), .. } => (**details).clone(),
-            CycleError::Call { step, tries, reason, .. } => new(reason).in_call(*step, *tries),
-            CycleError::InvalidReply { step, reason } => {
+            AttemptError::Helper { details: Some(details), .. } => (**details).clone(),
+            AttemptError::Call { step, tries, reason, .. } => new(reason).in_call(*step, *tries),
+            AttemptError::InvalidReply { step, reason } => {
                 new(&format!("{} returned an invalid reply", step.name())).quoting(Some(reason))
             }
-            CycleError::ProviderStep { step, error } => of_provider(step, "failed", error),
-            CycleError::ProviderStepUnknown { step, error } => {
+            AttemptError::ProviderStep { step, error } => of_provider(step, "failed", error),
+            AttemptError::ProviderStepUnknown { step, error } => {
                 of_provider(step, "has an unknown outcome", error)
             }
-            CycleError::Token { message: what, .. }
-            | CycleError::KeyProof(what)
-            | CycleError::Csr(what)
-            | CycleError::UnfitReply(what) => new(what),
+            AttemptError::Token { message: what, .. }
+            | AttemptError::KeyProof(what)
+            | AttemptError::Csr(what)
+            | AttemptError::UnfitReply(what) => new(what),
             other => new(&other.to_string()),
         }
     }

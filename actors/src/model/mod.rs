@@ -29,13 +29,13 @@ pub use failure::{decider, shown_cause};
 pub use keys::{HostKeys, InstanceKeys, KeySet};
 pub use link::LinkEvent;
 pub use network::{NetworkDirectory, NetworkName, NetworkProblem, how_to_declare};
+pub use outcome::{AttemptError, AttemptOutcome, RetryRule};
 pub(crate) use outcome::{CallFailure, PendingMachine};
-pub use outcome::{CycleError, CycleOutcome, RetryRule};
 pub use pause::PausedBy;
 pub(crate) use peer_deadlines::PeerDeadlines;
 pub(crate) use preflight::PartChange;
 pub use preflight::{
-    FleetOutlook, Rehearsal, RehearsalGroup, RehearsalReason, RehearsalResult, detail_for, gaps_of,
+    PreflightGroup, PreflightOutcome, PreflightReason, PreflightResult, RenewalForecast, detail_for, gaps_of,
     policy_warnings,
 };
 pub use reason::FailureReason;

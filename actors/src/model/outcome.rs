@@ -1,5 +1,5 @@
-//! The ways in which a provisioning attempt (`Cycle`) can end, the name of each outcome, and whether the server is
-//! retried. `host` produces a `CycleOutcome`, and `fleet`, `rollout`, the journal and the metrics consume it.
+//! The ways in which a provisioning attempt (`Attempt`) can end, the name of each outcome, and whether the server is
+//! retried. `host` produces a `AttemptOutcome`, and `fleet`, `rollout`, the journal and the metrics consume it.
 //!
 //! A failure has two classifications. Its *cause* mostly names the failed step, and is a metric label. Its *reason*
 //! says what went wrong, and selects the advice for operators. Both come from fixed sets, and never from the
@@ -7,7 +7,7 @@
 
 use quartermaster_common::supervise::ExitCause;
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_proto::choria::evidence::MachineKey;
+use quartermaster_proto::choria::attestation::MachineKey;
 
 use super::failure::Failure;
 use crate::model::reason::FailureReason;
@@ -18,7 +18,7 @@ pub(super) const MAX_ERROR: usize = 500;
 
 /// How an attempt ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CycleOutcome {
+pub enum AttemptOutcome {
     /// The server is configured and was told to restart.
     Provisioned,
     /// The server was told to update itself. It returns in provisioning mode with the new version.
@@ -45,7 +45,7 @@ pub enum CycleOutcome {
     Elsewhere,
     /// Provider steps of an earlier attempt were undone. The server can start again.
     Undone,
-    Failed(CycleError),
+    Failed(AttemptError),
 }
 
 /// A machine that waits for an operator.
@@ -59,7 +59,7 @@ pub struct PendingMachine {
     pub is_known: bool,
 }
 
-impl CycleOutcome {
+impl AttemptOutcome {
     /// The cause with which the attempt of a pending machine is stored and counted.
     pub const PENDING: &str = "pending";
 
@@ -98,23 +98,23 @@ impl CycleOutcome {
         use AttemptResult::{Elsewhere, Failed, Lost, Running, Undone};
 
         // Failures are counted by their cause. `Elsewhere` and `Undone` did not try to provision the server. `Lost` and
-        // `Running` are not the result of any `CycleOutcome`.
+        // `Running` are not the result of any `AttemptOutcome`.
         let uncounted = [Failed, Lost, Running, Elsewhere, Undone];
         let results = AttemptResult::ALL.into_iter().filter(move |result| !uncounted.contains(result));
 
-        // Provider steps have a cause of their own, and `Staging` only waits for earlier servers to come up.
+        // Provider steps have a cause of their own, and `Canary` only waits for earlier servers to come up.
         let steps =
-            Step::ALL.into_iter().filter(|step| !matches!(step, Step::Before | Step::After | Step::Staging));
+            Step::ALL.into_iter().filter(|step| !matches!(step, Step::Before | Step::After | Step::Canary));
 
         results
             .map(AttemptResult::name)
             .chain(steps.map(Step::name))
-            .chain(CycleError::CAUSES)
+            .chain(AttemptError::CAUSES)
             .chain([Self::PENDING])
     }
 
     /// The error, if the attempt failed.
-    pub const fn error(&self) -> Option<&CycleError> {
+    pub const fn error(&self) -> Option<&AttemptError> {
         if let Self::Failed(error) = self { Some(error) } else { None }
     }
 
@@ -149,7 +149,7 @@ pub enum RetryRule {
     NotItsFault,
     /// The attempt's actor ended or got stuck. Like `NotItsFault`, but a server that may be configured first gets time
     /// to restart.
-    CycleLost,
+    AttemptLost,
     /// Don't retry until an operator has checked the server, because a retry would fail in the same way.
     Operator,
 }
@@ -174,7 +174,7 @@ pub enum CallFailure {
 
 /// Why an attempt failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CycleError {
+pub enum AttemptError {
     /// All tries of an RPC call failed, or the call failed with an error that can't be retried.
     #[error("{} failed after {}: {reason}", step.name(), attempts(*.tries))]
     Call {
@@ -275,7 +275,7 @@ pub(super) fn attempts(count: u32) -> String {
     if count == 1 { "1 attempt".to_owned() } else { format!("{count} attempts") }
 }
 
-impl CycleError {
+impl AttemptError {
     /// The server's provisioning.jwt is missing or malformed.
     pub const fn invalid_token(message: String) -> Self {
         Self::Token { reason: FailureReason::InvalidJwt, message }
@@ -387,7 +387,7 @@ impl CycleError {
             | Self::CameBack => RetryRule::Backoff,
             Self::Helper { retry, .. } => *retry,
             Self::Connection { .. } => RetryRule::NotItsFault,
-            Self::ActorEnded(_) | Self::ActorStuck | Self::RestartLost => RetryRule::CycleLost,
+            Self::ActorEnded(_) | Self::ActorStuck | Self::RestartLost => RetryRule::AttemptLost,
             Self::ProviderStepUnknown { .. } | Self::NotUndone { asks_operator: true, .. } => {
                 RetryRule::Operator
             }

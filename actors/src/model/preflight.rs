@@ -1,13 +1,13 @@
 //! The results of preflight checks, which predict what would happen if a running server were reprovisioned now. The
 //! module `preflight` produces them, renewal acts on them, and the API and `quartermaster diff` display them.
 //!
-//! Released names use an older term: a `Rehearsal` is the result of one preflight check, and `FleetOutlook` is the
+//! Released names use an older term: a `PreflightResult` is the result of one preflight check, and `RenewalForecast` is the
 //! renewal forecast for the whole fleet. A result's `detail` has `NAME` in place of the server's name, so that
 //! servers with the same problem form one group.
 //!
 //! One preflight check tests several things. Its result publishes only the most severe problem, as `reason` and
 //! `detail`. The field `checks`, which is not serialized, keeps every problem and which facts were used, so that
-//! `Rehearsal::of_checks` can derive the result again when one of those changes.
+//! `PreflightResult::of_checks` can derive the result again when one of those changes.
 //!
 //! docs/reasons.md is generated from the comments of the reasons, so their links are relative to docs/.
 
@@ -26,7 +26,8 @@ named_enum! {
     /// What a host would get if it were reprovisioned now, compared with what it has.
     #[derive(PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
     #[serde(rename_all = "snake_case")]
-    pub enum RehearsalResult {
+    #[schema(as = RehearsalResult)]
+pub enum PreflightOutcome {
         /// It would get what it has.
         Same = "same",
         /// It would get something else.
@@ -42,7 +43,8 @@ named_enum! {
     /// Why reprovisioning would fail, or why its result is unknown.
     #[derive(PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
     #[serde(rename_all = "snake_case")]
-    pub enum RehearsalReason {
+    #[schema(as = RehearsalReason)]
+pub enum PreflightReason {
         /// None of the brokers in the server's provisioning.jwt answers, although Quartermaster has reached one
         /// of them before. A server connects to those brokers when it is reprovisioned, so it might not come
         /// back.
@@ -94,7 +96,8 @@ named_enum! {
         ///
         /// **Fix:** Correct the cause. Then run `quartermaster reprovision NAME --reason corrected`, or wait for
         /// the next automatic attempt.
-        PutBack = "put_back",
+        #[serde(rename = "put_back")]
+RolledBack = "put_back",
         /// Quartermaster would reject the server's provisioning.jwt at its renewal, so the server would be stuck
         /// in provisioning mode. This is based on the file that the server presented when it was last
         /// provisioned.
@@ -262,15 +265,15 @@ named_enum! {
         /// Quartermaster has reported a reason that this version doesn't know.
         ///
         /// **Fix:** Wait, or run `quartermaster diff NAME` to check the server now.
-        #[serde(other)]
-        NotRehearsed = "not_rehearsed",
+        #[serde(rename = "not_rehearsed", other)]
+NotChecked = "not_rehearsed",
     }
 }
 
-impl RehearsalReason {
+impl PreflightReason {
     /// Whether reprovisioning would fail. Otherwise its result is unknown.
     pub const fn is_failure(self) -> bool {
-        !matches!(self, Self::FactsUnknown | Self::RouteUnknown | Self::HelperDecides | Self::NotRehearsed)
+        !matches!(self, Self::FactsUnknown | Self::RouteUnknown | Self::HelperDecides | Self::NotChecked)
     }
 
     /// Whether not even an emergency renewal is allowed: the server might never reach the provisioning broker, or
@@ -300,7 +303,7 @@ impl RehearsalReason {
     }
 
     /// The fix for this server and others with the same reason. A command comes last, for copying.
-    pub fn remedy(self, host: &str) -> String {
+    pub fn fix(self, host: &str) -> String {
         let text = match self {
             Self::ProvisioningJwt => {
                 "replace the server's provisioning.jwt, then run: quartermaster reprovision {host} --force \
@@ -328,7 +331,7 @@ impl RehearsalReason {
                 "repair the provider and restart Quartermaster (after an intended schema change, only restart); to \
                  see the error, run: quartermaster check"
             }
-            Self::PutBack => {
+            Self::RolledBack => {
                 "correct the cause, then run: quartermaster reprovision {host} --reason corrected"
             }
             Self::OtherToken => {
@@ -387,7 +390,7 @@ impl RehearsalReason {
                 "set `helper_dry_run` as described in docs/helpers.md#dry-runs; or run the helper with its side \
                  effects: quartermaster helper test --identity {host}"
             }
-            Self::NotRehearsed => "quartermaster diff {host}",
+            Self::NotChecked => "quartermaster diff {host}",
         };
         text.replace("{host}", host)
     }
@@ -437,11 +440,12 @@ impl fmt::Display for PartChange {
 
 /// The result of a preflight check.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
-pub struct Rehearsal {
+#[schema(as = Rehearsal)]
+pub struct PreflightResult {
     /// The result.
-    pub result: RehearsalResult,
+    pub result: PreflightOutcome,
     /// Why reprovisioning would fail, or what is unknown. Null if there is neither.
-    pub reason: Option<RehearsalReason>,
+    pub reason: Option<PreflightReason>,
     /// The same in words, with `NAME` for the name of the host. Empty without a reason.
     pub detail: String,
     /// Where `NAME` in `detail` stands for the host, in bytes. Elsewhere it is a part of the message.
@@ -453,15 +457,15 @@ pub struct Rehearsal {
     pub(crate) checks: PreflightChecks,
 }
 
-impl Rehearsal {
-    pub fn new(problem: Option<(RehearsalReason, String)>, changes: Vec<PartChange>) -> Self {
+impl PreflightResult {
+    pub fn new(problem: Option<(PreflightReason, String)>, changes: Vec<PartChange>) -> Self {
         let (reason, detail) = problem.unzip();
         let result = match reason {
-            Some(reason) if reason.is_failure() => RehearsalResult::WouldFail,
+            Some(reason) if reason.is_failure() => PreflightOutcome::WouldFail,
             // A known difference says more than that something else is unknown.
-            _ if !changes.is_empty() => RehearsalResult::Differs,
-            Some(_) => RehearsalResult::Unknown,
-            None => RehearsalResult::Same,
+            _ if !changes.is_empty() => PreflightOutcome::Differs,
+            Some(_) => PreflightOutcome::Unknown,
+            None => PreflightOutcome::Same,
         };
         Self {
             result,
@@ -490,7 +494,7 @@ impl Rehearsal {
 
         // Truncate only after the name was replaced. Otherwise names of different lengths would cut the same message
         // at different places, and servers with the same problem would not form one group.
-        let complete = |reason: Option<RehearsalReason>, detail: &str| {
+        let complete = |reason: Option<PreflightReason>, detail: &str| {
             let depends_on_facts = reason.is_some_and(|reason| checks.depends_on_facts(reason));
             let note = if depends_on_facts && checks.uses_stored_facts() { STORED_FACTS_NOTE } else { "" };
             escape_bounded(detail, MAX_DETAIL) + note
@@ -510,7 +514,7 @@ impl Rehearsal {
     }
 
     /// The result without the problems that have this reason, after the server has shown them to be wrong.
-    pub(crate) fn without(mut self, reason: RehearsalReason, name: &str) -> Self {
+    pub(crate) fn without(mut self, reason: PreflightReason, name: &str) -> Self {
         if self.checks.problems.iter().all(|(found, _)| *found != reason) {
             return self;
         }
@@ -519,7 +523,7 @@ impl Rehearsal {
     }
 
     /// The result as the renewal forecast counts it. If the inventory's quota is used up, which is a kind of `outage`
-    /// that ends by itself, `LookupFailed` becomes `NotRehearsed`.
+    /// that ends by itself, `LookupFailed` becomes `NotChecked`.
     ///
     /// The server then counts as not checked yet instead of failing. All other reasons stay the same.
     pub(crate) fn for_renewal_forecast(&self, name: &str) -> Cow<'_, Self> {
@@ -538,7 +542,7 @@ impl Rehearsal {
     /// because `checks` is empty in a result from `new` or from JSON.
     pub(crate) fn has_lookup_or_helper_failure(&self) -> bool {
         let mut reasons = self.checks.problems.iter().map(|(reason, _)| *reason).chain(self.reason);
-        reasons.any(|reason| matches!(reason, RehearsalReason::LookupFailed | RehearsalReason::HelperFails))
+        reasons.any(|reason| matches!(reason, PreflightReason::LookupFailed | PreflightReason::HelperFails))
     }
 
     /// Replaces the server's name in `detail` with `NAME`, so that servers with the same problem form one group.
@@ -561,7 +565,7 @@ impl Rehearsal {
 
     pub(crate) fn not_yet() -> Self {
         Self::new(
-            Some((RehearsalReason::NotRehearsed, "no preflight check has run yet".to_owned())),
+            Some((PreflightReason::NotChecked, "no preflight check has run yet".to_owned())),
             Vec::new(),
         )
     }
@@ -573,11 +577,11 @@ impl Rehearsal {
     /// Whether the server's new configuration is unknown, even if no check fails.
     pub(crate) fn is_configuration_unknown(&self) -> bool {
         let mut reasons = self.checks.problems.iter().map(|(reason, _)| *reason).chain(self.reason);
-        reasons.any(|reason| matches!(reason, RehearsalReason::HelperDecides | RehearsalReason::FactsUnknown))
+        reasons.any(|reason| matches!(reason, PreflightReason::HelperDecides | PreflightReason::FactsUnknown))
     }
 
     pub fn would_fail(&self) -> bool {
-        self.result == RehearsalResult::WouldFail
+        self.result == PreflightOutcome::WouldFail
     }
 
     pub const fn is_outdated(&self) -> bool {
@@ -605,10 +609,10 @@ const MAX_DETAIL: usize = 400;
 const MAX_WARNINGS: usize = 10;
 
 /// The policy warnings of these preflight checks. Each warning appears once, with an example server and a count.
-pub fn policy_warnings<'a>(found: impl IntoIterator<Item = (&'a str, &'a Rehearsal)>) -> Vec<String> {
+pub fn policy_warnings<'a>(found: impl IntoIterator<Item = (&'a str, &'a PreflightResult)>) -> Vec<String> {
     let mut examples = BTreeMap::new();
-    for (host, rehearsal) in found {
-        for warning in &rehearsal.checks.warnings {
+    for (host, preflight) in found {
+        for warning in &preflight.checks.warnings {
             examples.entry(warning).or_insert((host, 0)).1 += 1;
         }
     }
@@ -621,10 +625,10 @@ pub fn policy_warnings<'a>(found: impl IntoIterator<Item = (&'a str, &'a Rehears
 }
 
 /// The `detail` of a preflight check result, with the server's name in place of `NAME`.
-pub fn detail_for(rehearsal: &Rehearsal, host: &str) -> String {
-    let mut detail = rehearsal.detail.clone();
+pub fn detail_for(preflight: &PreflightResult, host: &str) -> String {
+    let mut detail = preflight.detail.clone();
     // Going backwards keeps the remaining offsets valid. A place no longer has `NAME` if truncation has cut it off.
-    for &start in rehearsal.name_at.iter().rev() {
+    for &start in preflight.name_at.iter().rev() {
         let place = start..start.saturating_add(NAME.len());
         if detail.get(place.clone()) == Some(NAME) {
             detail.replace_range(place, host);
@@ -635,56 +639,62 @@ pub fn detail_for(rehearsal: &Rehearsal, host: &str) -> String {
 
 /// Hosts whose preflight checks have the same result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct RehearsalGroup {
+#[schema(as = RehearsalGroup)]
+pub struct PreflightGroup {
     /// What was found.
     #[serde(flatten)]
-    pub rehearsal: Rehearsal,
+    pub preflight: PreflightResult,
     /// Number of hosts.
     pub hosts: usize,
     /// Their names, in order. Only `diff` lists all of them.
     pub names: Vec<String>,
     /// What to do, with the first host as the example. Empty without a reason.
-    pub remedy: String,
+    #[serde(rename = "remedy")]
+    pub fix: String,
 }
 
-impl RehearsalGroup {
+impl PreflightGroup {
     /// Groups servers by what was found, and lists at most `named` of each group. The groups are ordered by result, and
     /// then by size.
-    pub fn collect<'a>(found: impl IntoIterator<Item = (&'a str, &'a Rehearsal)>, named: usize) -> Vec<Self> {
+    pub fn collect<'a>(
+        found: impl IntoIterator<Item = (&'a str, &'a PreflightResult)>,
+        named: usize,
+    ) -> Vec<Self> {
         let mut by_result = BTreeMap::<_, Vec<&str>>::new();
-        for (host, rehearsal) in found {
+        for (host, preflight) in found {
             // `checks` is not displayed, so differences in it must not split a group.
-            let shown = Rehearsal { checks: PreflightChecks::default(), ..rehearsal.clone() };
+            let shown = PreflightResult { checks: PreflightChecks::default(), ..preflight.clone() };
             by_result.entry(shown).or_default().push(host);
         }
 
         let mut groups = Vec::new();
-        for (rehearsal, mut hosts) in by_result {
+        for (preflight, mut hosts) in by_result {
             hosts.sort_unstable();
-            let remedy = rehearsal.reason.zip(hosts.first()).map(|(reason, host)| reason.remedy(host));
+            let fix = preflight.reason.zip(hosts.first()).map(|(reason, host)| reason.fix(host));
             groups.push(Self {
-                rehearsal,
+                preflight,
                 hosts: hosts.len(),
                 names: hosts.into_iter().take(named).map(str::to_owned).collect(),
-                remedy: remedy.unwrap_or_default(),
+                fix: fix.unwrap_or_default(),
             });
         }
 
-        groups.sort_by_key(|group| (group.rehearsal.result, std::cmp::Reverse(group.hosts)));
+        groups.sort_by_key(|group| (group.preflight.result, std::cmp::Reverse(group.hosts)));
         groups
     }
 
     /// Keeps only `most` groups, preferring failures and then large groups. They are ordered by result again.
     pub fn keep_most_important(groups: &mut Vec<Self>, most: usize) {
-        groups.sort_by_key(|group| std::cmp::Reverse((group.rehearsal.would_fail(), group.hosts)));
+        groups.sort_by_key(|group| std::cmp::Reverse((group.preflight.would_fail(), group.hosts)));
         groups.truncate(most);
-        groups.sort_by_key(|group| group.rehearsal.result);
+        groups.sort_by_key(|group| group.preflight.result);
     }
 }
 
 /// What the latest preflight checks say about the hosts that this instance has records of.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct FleetOutlook {
+#[schema(as = FleetOutlook)]
+pub struct RenewalForecast {
     /// Number of hosts that would get what they have.
     pub same: usize,
     /// Number of hosts that would get something else, including those that are switched off.
@@ -699,7 +709,7 @@ pub struct FleetOutlook {
     #[serde(default)]
     pub same_before_change: usize,
     /// One group for each reason why reprovisioning would fail or its result is unknown, with the details of its first host.
-    pub reasons: Vec<RehearsalGroup>,
+    pub reasons: Vec<PreflightGroup>,
     /// Number of serving hosts whose renewal is due within 30 days, and would not extend their credentials.
     pub blocked: usize,
     /// The cause for the first of them, and what to do. Null if there is none.
@@ -725,7 +735,8 @@ pub struct FleetOutlook {
     /// True if this instance has the fleet connection, with which it sees and reprovisions running hosts.
     pub sees_servers: bool,
     /// True once it has asked all running hosts to answer.
-    pub has_census: bool,
+    #[serde(rename = "has_census")]
+    pub has_fleet_scan: bool,
     /// True if `renewal.enabled` is set.
     pub renews: bool,
     /// Whether rules, and not a helper, produce the configuration of servers.
@@ -746,6 +757,6 @@ pub struct FleetOutlook {
 }
 
 /// The unmet renewal conditions in a renewal forecast. `None` if the instance is too old to report conditions.
-pub fn gaps_of(outlook: &FleetOutlook) -> Option<&[ConditionGap]> {
-    outlook.gaps.as_deref()
+pub fn gaps_of(forecast: &RenewalForecast) -> Option<&[ConditionGap]> {
+    forecast.gaps.as_deref()
 }

@@ -8,7 +8,7 @@ use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
 
 use super::failure::RULES;
-use super::{CycleOutcome, HostState};
+use super::{AttemptOutcome, HostState};
 
 /// Where the packages install the page that has a section for each reason.
 const RUNBOOK: &str = "file:///usr/share/doc/quartermaster/reasons.md";
@@ -253,12 +253,12 @@ impl FailureReason {
     ///
     /// A cause is a value of the metric label `cause`, such as the step in which an attempt failed.
     pub fn selectors() -> impl Iterator<Item = &'static str> {
-        Self::ALL.into_iter().map(Self::name).chain(CycleOutcome::labels()).chain([RULES])
+        Self::ALL.into_iter().map(Self::name).chain(AttemptOutcome::labels()).chain([RULES])
     }
 
     /// The fix for this server and others with the same reason. A command comes last in the text, so that it can be
     /// copied and run unchanged.
-    pub fn remedy(self, host: &str) -> String {
+    pub fn fix(self, host: &str) -> String {
         let text = match self {
             Self::NoReply => {
                 "check that they are running, or: quartermaster forget --cause no_reply --reason gone"
@@ -304,7 +304,7 @@ impl FailureReason {
 #[cfg(test)]
 mod tests {
     use super::FailureReason as R;
-    use crate::model::{CallFailure, CycleError as E, Step};
+    use crate::model::{AttemptError as E, CallFailure, Step};
 
     #[test]
     fn stored_name_is_the_shown_name() {

@@ -28,7 +28,7 @@ named_enum! {
         /// Encrypt the private key that the helper returned.
         SealKey = "seal_key",
         /// Wait until the canary rollout allows another unconfirmed server.
-        Staging = "staging",
+        Canary = "staging",
         /// Update the server's software.
         Update = "update",
         /// Run the provider steps before `configure`.

@@ -4,7 +4,7 @@
 //! Our signing key is identified by signing a trial token or certificate, which also shows that it works. A server's
 //! keys come from its snapshot, the stored copy of what it was sent. No secret leaves this file.
 //!
-//! `RehearsalSite` has the settings and keys that preflight checks share with real provisioning attempts. A `KeySet`
+//! `PreflightSettings` has the settings and keys that preflight checks share with real provisioning attempts. A `KeySet`
 //! has three fingerprints: `signer` for the key or CA that signs a server's credentials, `roots` for the trusted CAs,
 //! and `token` for the provisioning token, the shared secret that a server expects in our requests.
 
@@ -13,17 +13,17 @@ use quartermaster_proto::choria::token::parse_provisioning;
 use secrecy::ExposeSecret as _;
 
 use crate::model::{InstanceKeys, KeySet};
-use crate::preflight::site::RehearsalSite;
+use crate::preflight::site::PreflightSettings;
 use crate::snapshot::{ServerSnapshot, Signer, root_fingerprints, signer_fingerprint, token_fingerprint};
 use crate::vault::VaultError;
 
-impl RehearsalSite {
+impl PreflightSettings {
     /// The keys that provisioning would use now. A key that can't be read is listed in `problems`.
     pub(super) async fn own_keys(&self) -> InstanceKeys {
         let mut own = InstanceKeys::default();
         // `cycle` has the settings of provisioning attempts. `previous` is the setting `previous_token`.
-        own.keys.token = Some(token_fingerprint(self.cycle.token.expose_secret()));
-        own.previous_token = self.cycle.previous().map(token_fingerprint);
+        own.keys.token = Some(token_fingerprint(self.attempt.token.expose_secret()));
+        own.previous_token = self.attempt.previous().map(token_fingerprint);
 
         match self.signer().await {
             Ok(signer) => own.keys.signer = signer.map(String::from),
@@ -45,10 +45,10 @@ impl RehearsalSite {
     /// The key that signs the credentials of servers. `None` if the helper or HashiCorp Vault signs them.
     /// (`self.vault` is our own actor for keys.)
     async fn signer(&self) -> Result<Option<Signer>, VaultError> {
-        if self.cycle.features.ed25519 {
+        if self.attempt.features.ed25519 {
             let token = self.vault.trial_token().await?;
             Ok(Signer::of_token(token.expose_secret()))
-        } else if self.cycle.certified_names.is_some() {
+        } else if self.attempt.certified_names.is_some() {
             let trial = self.vault.trial_certificate().await?;
             // `certified_names` is only set if Quartermaster issues certificates.
             Ok(Signer::of_certificate(&trial.certificate))
@@ -62,7 +62,7 @@ impl RehearsalSite {
     pub(super) fn keys_in(&self, snapshot: &ServerSnapshot) -> KeySet {
         // The claim `cht` of the server's provisioning.jwt is its provisioning token.
         let token = match parse_provisioning(&snapshot.provisioning_jwt) {
-            Ok(claims) if self.cycle.knows_token(&claims.cht) => Some(token_fingerprint(&claims.cht)),
+            Ok(claims) if self.attempt.knows_token(&claims.cht) => Some(token_fingerprint(&claims.cht)),
             Ok(_) => Some("other".to_owned()),
             Err(_) => None,
         };

@@ -3,7 +3,7 @@
 //! A check repeats the decisions of a provisioning attempt on the server's *snapshot*, the encrypted copy of what it
 //! reported and was sent last time. It sends nothing to the server, and runs no provider step. `preflight/forecast` runs
 //! the checks for renewal, and `quartermaster diff` for operators (docs/diff.md). In released names, such as
-//! [`Rehearser`], "rehearsal" means a preflight check.
+//! [`PreflightChecker`], "rehearsal" means a preflight check.
 //!
 //! `batch` has the sequence of checks. `programs.rs` tests the helper and the providers, and `route.rs` checks
 //! whether the server's provisioning.jwt still leads to our brokers.
@@ -28,37 +28,37 @@ use self::forecast::port::Decider;
 use self::route::Routes;
 use crate::admission::NameBinding;
 use crate::broker::{LinkHandle, Servers, SrvResolver};
-use crate::model::{InstanceKeys, KeySet, Rehearsal, RehearsalReason};
+use crate::model::{InstanceKeys, KeySet, PreflightReason, PreflightResult};
 use crate::rules::needs_inventory_rpc;
 use crate::servers::FactReader;
 use crate::snapshot::{RouteNote, ServerSnapshot, SnapshotKeys};
 
-pub use self::forecast::port::{RehearsalCase, RehearsalPort};
+pub use self::forecast::port::{PreflightInput, PreflightPort};
 pub use self::programs::ExternalPrograms;
-pub use self::site::RehearsalSite;
+pub use self::site::PreflightSettings;
 
 /// Maximum number of servers that are checked at once, and so of concurrent HTTP lookups.
 const AT_ONCE: usize = 8;
 
 /// Why reprovisioning would fail, or why its result is unknown: a reason code, and a message for operators.
-type Problem = (RehearsalReason, String);
+type Problem = (PreflightReason, String);
 
 /// Looks up the host key to which a server's name is bound.
 pub type BindingLookup = Box<dyn Fn(&Identity) -> NameBinding + Send + Sync>;
 
-/// Runs preflight checks. The rollout uses it through the trait `RehearsalPort`.
-pub struct Rehearser {
+/// Runs preflight checks. The rollout uses it through the trait `PreflightPort`.
+pub struct PreflightChecker {
     /// The settings, rules and keys that checks share with real attempts. `site.rules` is `None` if a helper is used.
-    site: site::RehearsalSite,
+    site: site::PreflightSettings,
     /// The helper, the providers and their steps. `programs.helper` is `None` unless the helper allows dry runs.
     programs: ExternalPrograms,
     routes: Routes,
 }
 
-impl Rehearser {
+impl PreflightChecker {
     /// `brokers` are our provisioning brokers, and `link` is our connection to them, which a CLI command doesn't have.
     pub fn new(
-        site: site::RehearsalSite,
+        site: site::PreflightSettings,
         programs: ExternalPrograms,
         brokers: Servers,
         resolver: Arc<dyn SrvResolver>,
@@ -80,23 +80,31 @@ impl Rehearser {
     }
 
     /// Checks the servers concurrently with one version of the rules, and returns the results in the same order.
-    async fn check_batch(&self, cases: &[RehearsalCase], is_before_reprovision: bool) -> Vec<Rehearsal> {
+    async fn check_batch(
+        &self,
+        cases: &[PreflightInput],
+        is_before_reprovision: bool,
+    ) -> Vec<PreflightResult> {
         let batch = PreflightBatch::begin(self, is_before_reprovision).await;
-        let preflight_results: Vec<_> = cases.iter().map(|case| batch.rehearse(case)).collect();
+        let preflight_results: Vec<_> = cases.iter().map(|case| batch.run_preflight(case)).collect();
         futures::stream::iter(preflight_results).buffered(AT_ONCE).collect().await
     }
 }
 
 /// Whether the rules or the helper may read this server's facts in a check. A helper may read anything, but is only
 /// run if it allows dry runs.
-fn decision_reads_facts(site: &site::RehearsalSite, programs: &ExternalPrograms, name: &Identity) -> bool {
+fn decision_reads_facts(
+    site: &site::PreflightSettings,
+    programs: &ExternalPrograms,
+    name: &Identity,
+) -> bool {
     match &site.rules {
         Some(rules) => rules.references(name).iter().any(needs_inventory_rpc),
         None => programs.helper.is_some(),
     }
 }
 
-impl RehearsalPort for Rehearser {
+impl PreflightPort for PreflightChecker {
     /// The keys that encrypt snapshots. They are unrelated to those of `own_keys` and `keys_in`.
     fn keys(&self) -> &SnapshotKeys {
         &self.site.keys
@@ -169,13 +177,13 @@ impl RehearsalPort for Rehearser {
         })
     }
 
-    fn rehearse<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>> {
+    fn run_preflight<'a>(&'a self, cases: &'a [PreflightInput]) -> BoxFuture<'a, Vec<PreflightResult>> {
         Box::pin(self.check_batch(cases, false))
     }
 
     /// The final checks just before the servers are reprovisioned. They add what is too costly for a whole fleet, such
     /// as a trial certificate for each name.
-    fn rehearse_calls<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>> {
+    fn run_final_preflight<'a>(&'a self, cases: &'a [PreflightInput]) -> BoxFuture<'a, Vec<PreflightResult>> {
         Box::pin(self.check_batch(cases, true))
     }
 }

@@ -4,7 +4,7 @@
 //! `batch` calls these checks, and `src/daemon` supplies the handles. No provider step is run. The helper only gets
 //! throwaway keys, so nobody can use what it signs in a dry run.
 //!
-//! A failed check returns a `Problem`: a reason code, and a message for operators. `RehearsalSite` has the settings,
+//! A failed check returns a `Problem`: a reason code, and a message for operators. `PreflightSettings` has the settings,
 //! rules and keys that preflight checks share with real attempts; its field `cycle` is the settings of attempts.
 
 use std::io::ErrorKind;
@@ -21,8 +21,8 @@ use quartermaster_providers::steps::KnownStep;
 
 use super::Problem;
 use crate::helper::{DryRun, HelperHandle};
-use crate::model::RehearsalReason as Reason;
-use crate::preflight::site::RehearsalSite;
+use crate::model::PreflightReason as Reason;
+use crate::preflight::site::PreflightSettings;
 use crate::vault::throwaway::throwaway_request;
 
 /// The helper, the providers and the provider steps on which a renewal depends.
@@ -108,7 +108,7 @@ fn is_unusable(program: &Path) -> bool {
     }
 }
 
-impl RehearsalSite {
+impl PreflightSettings {
     /// Replaces the keys in `input` with throwaway ones, so that nobody can use what the helper signs, and runs the
     /// helper in a dry run.
     pub(super) async fn dry_run(
@@ -122,7 +122,7 @@ impl RehearsalSite {
         if let Some(stored) = &mut input.csr {
             // The throwaway certificate request (CSR) asks for the same names as the server's stored one. If the
             // current settings refuse the stored one, another check (`check_name`) reports that.
-            let checked = self.cycle.check_csr(name, &stored.csr);
+            let checked = self.attempt.check_csr(name, &stored.csr);
             let names = checked.map_or_else(|_| vec![name.to_string()], |checked| checked.names);
             let request = throwaway_request(names, stored.ssldir.clone()).await;
             *stored = request.map_err(|error| failed(chain(&error)))?;

@@ -30,7 +30,7 @@ use super::{AT_ONCE, Problem};
 use crate::broker::{
     Destination, LinkHandle, OwnConnection, ServerAddress, Servers, SrvResolver, destination,
 };
-use crate::model::RehearsalReason;
+use crate::model::PreflightReason;
 use crate::snapshot::{RouteNote, short_digest};
 
 /// The SRV records in which servers look for provisioning brokers.
@@ -109,19 +109,19 @@ impl Routes {
         // `RouteUnknown`: the route was never verified, and our brokers have changed since the server used it.
         let (reason, what) = match destination {
             Destination::Ours => return None,
-            Destination::NoAddress if was_visible => (RehearsalReason::BrokerGone, "no longer resolves"),
+            Destination::NoAddress if was_visible => (PreflightReason::BrokerGone, "no longer resolves"),
             Destination::OtherBroker if was_visible => {
-                (RehearsalReason::BrokerGone, "now leads to a broker that Quartermaster does not use")
+                (PreflightReason::BrokerGone, "now leads to a broker that Quartermaster does not use")
             }
             // Silence may be an outage. It only counts if we have moved to other brokers too.
             Destination::NoAnswer if was_visible && have_moved => {
-                (RehearsalReason::BrokerGone, "Quartermaster no longer uses, and which does not answer")
+                (PreflightReason::BrokerGone, "Quartermaster no longer uses, and which does not answer")
             }
-            Destination::NoAnswer if was_visible => (RehearsalReason::BrokerSilent, "does not answer"),
+            Destination::NoAnswer if was_visible => (PreflightReason::BrokerSilent, "does not answer"),
             _ if was_visible => {
-                (RehearsalReason::BrokerSilent, "can no longer be verified as one of Quartermaster's brokers")
+                (PreflightReason::BrokerSilent, "can no longer be verified as one of Quartermaster's brokers")
             }
-            _ => (RehearsalReason::RouteUnknown, "cannot be verified as one of Quartermaster's brokers"),
+            _ => (PreflightReason::RouteUnknown, "cannot be verified as one of Quartermaster's brokers"),
         };
         Some((reason, format!("the server's provisioning.jwt points to {names}, which {what}")))
     }
@@ -278,7 +278,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_change_is_a_failure() {
-        use RehearsalReason::{BrokerGone, BrokerSilent, RouteUnknown};
+        use PreflightReason::{BrokerGone, BrokerSilent, RouteUnknown};
         let ours = BrokerOptions::new().start();
         let other = BrokerOptions::new().start();
         let closed = TcpSocket::new_v4().unwrap();
@@ -375,7 +375,7 @@ mod tests {
         let note = RouteNote { brokers: routes.digest, was_visible: true };
 
         let found = routes.check(Servers::List(vec![down.clone()]), note).await;
-        assert_eq!(found.map(|(reason, _)| reason), Some(RehearsalReason::BrokerSilent));
+        assert_eq!(found.map(|(reason, _)| reason), Some(PreflightReason::BrokerSilent));
         assert_eq!(routes.check(Servers::List(vec![down, up]), note).await, None);
     }
 }

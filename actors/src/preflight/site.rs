@@ -7,15 +7,15 @@ use std::sync::Arc;
 
 use super::BindingLookup;
 use crate::admission::settings::AdmissionSettings;
-use crate::host::CycleSettings;
+use crate::host::AttemptSettings;
 use crate::rules::Rules;
 use crate::snapshot::SnapshotKeys;
 use crate::vault::{KnownNetwork, VaultHandle};
 
 /// The settings, rules and keys that preflight checks share with real provisioning attempts.
-pub struct RehearsalSite {
+pub struct PreflightSettings {
     /// The settings of provisioning attempts.
-    pub cycle: Arc<CycleSettings>,
+    pub attempt: Arc<AttemptSettings>,
     /// The rules that produce each server's configuration. `None` if a helper does that.
     pub rules: Option<Arc<Rules>>,
     /// The admission settings, and a lookup of the host key to which a name is bound. `None` without admission.
@@ -28,5 +28,5 @@ pub struct RehearsalSite {
     pub keys: SnapshotKeys,
     /// Whether this instance has a fleet connection, and so can reprovision servers. If not, the checks of whether a
     /// server would accept the request and return are skipped.
-    pub calls_back: bool,
+    pub reprovisions: bool,
 }

@@ -8,8 +8,8 @@
 //! An answer may be forged, so it never blocks the renewal of its server. But the first check after a renewal decides
 //! whether that renewal has succeeded, so a refusal then counts against `renewal.max_failures`.
 //!
-//! A check (`CallQuestion`) is a reprovision request with invalid data. Choria authorizes a request before it decodes
-//! the data, so the error shows whether the request is allowed (`CallAnswer`). Early releases of Choria decode nothing
+//! A check (`AuthorizationCheck`) is a reprovision request with invalid data. Choria authorizes a request before it decodes
+//! the data, so the error shows whether the request is allowed (`AuthorizationAnswer`). Early releases of Choria decode nothing
 //! and would really enter provisioning mode, so a check is only sent if the server's version is known to be safe.
 //!
 //! `authorization_checks` is the schedule of the checks: `open` has those in flight, `move_to` sets the time of a
@@ -21,11 +21,11 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::question::{CallAnswer, CallQuestion};
+use quartermaster_proto::choria::authorization_check::{AuthorizationAnswer, AuthorizationCheck};
 use tokio::time::{Instant, sleep};
 
 use super::{POLL, Renewal};
-use crate::renewal::authorization_schedule::ServerAnswer;
+use crate::renewal::authorization_schedule::AuthorizationResult;
 use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::running::{AuthorizationChecker, PingResult};
 use crate::servers::state::RolloutState;
@@ -52,20 +52,20 @@ impl Renewal {
         let Some(authorization_checker) = &self.settings.authorization_checker else { return };
         let mut open = FuturesUnordered::new();
         let mut last = Instant::now();
-        self.records.change().records.authorization_checks.open.clear();
+        self.records.lock_mut().records.authorization_checks.open.clear();
 
         loop {
             // A digest of our client identity. Answers to another identity don't count, so if it has changed,
             // `check_as` reschedules all checks.
             let login = authorization_checker.client_identity_digest();
-            self.records.change().records.check_as(login);
+            self.records.lock_mut().records.check_as(login);
 
             let next = self.next_authorization_check().filter(|_| open.len() < MAX_OPEN);
             let wait = next.as_ref().map_or(POLL, |(_, gap)| gap.saturating_sub(last.elapsed()));
             if wait.is_zero()
                 && let Some((host, _)) = next
             {
-                self.records.change().records.authorization_checks.open.insert(host.clone());
+                self.records.lock_mut().records.authorization_checks.open.insert(host.clone());
                 open.push(self.ask(login, host));
                 last = Instant::now();
                 continue;
@@ -83,7 +83,7 @@ impl Renewal {
     /// Whether checks are enabled, this instance may reprovision servers now, and it has a fleet connection
     /// (`sees_servers`) on which at least one network is reachable (no `fleet_problem`).
     fn can_send_checks(&self) -> bool {
-        let is_on = self.records.read().records.authorization_checks.checks_as().is_some();
+        let is_on = self.records.lock().records.authorization_checks.checks_as().is_some();
         is_on
             && self.may_reprovision()
             && self.records.sees_servers()
@@ -98,13 +98,13 @@ impl Renewal {
     /// Whether this server may be checked now. Renewal may continue during an automatic pause, and so do the checks
     /// that it waits for.
     fn may_check_server(&self, host: &Identity) -> bool {
-        let is_renewing = self.records.read().records.get(host).is_some_and(ServerRecord::awaits_check);
+        let is_renewing = self.records.lock().records.get(host).is_some_and(ServerRecord::awaits_check);
         if is_renewing { self.can_send_checks() } else { self.may_send_routine_checks() }
     }
 
     /// The next server to check, and the minimum time since the previous check.
     fn next_authorization_check(&self) -> Option<(Identity, Duration)> {
-        let (host, is_urgent) = self.records.read().records.authorization_checks.next(self.records.now())?;
+        let (host, is_urgent) = self.records.lock().records.authorization_checks.next(self.records.now())?;
         if !self.may_check_server(&host) {
             return None;
         }
@@ -112,23 +112,23 @@ impl Renewal {
             return Some((host, URGENT_GAP));
         }
 
-        let state = self.records.read();
+        let state = self.records.lock();
         let is_busy = state.records.awaited_records().any(|(_, record)| record.phase().is_under_way());
         Some((host, if is_busy { BUSY_GAP } else { GAP }))
     }
 
     /// Checks one server, and stores its answer or schedules a retry. `login` is a digest of our client identity.
     async fn ask(&self, login: u64, host: Identity) {
-        let record = self.records.read().records.get(&host).cloned().unwrap_or_default();
+        let record = self.records.lock().records.get(&host).cloned().unwrap_or_default();
         let says = self.send_authorization_check(&host, &record).await;
 
         let now = self.records.now();
         let can_send_checks = self.can_send_checks();
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         state.records.authorization_checks.open.remove(&host);
         // If the server has changed meanwhile, it already has a new check scheduled. But `Obeyed`, which means that
         // it took the check for a real reprovision request, is always recorded.
-        let has_obeyed = says == Ok(CallAnswer::Obeyed);
+        let has_obeyed = says == Ok(AuthorizationAnswer::Obeyed);
         if !has_obeyed && !is_still_in_service(state, &host, &record) {
             return;
         }
@@ -153,10 +153,10 @@ impl Renewal {
         self.records.apply(
             state,
             &host,
-            RecordEvent::AuthorizationChecked(ServerAnswer { says, at: now, login }),
+            RecordEvent::AuthorizationChecked(AuthorizationResult { says, at: now, login }),
         );
         // `Unclear` includes a timeout. One reply may have been lost, so the first such result is retried soon.
-        if says == CallAnswer::Unclear && repeated.is_none() {
+        if says == AuthorizationAnswer::Unclear && repeated.is_none() {
             state.records.authorization_checks.move_to(&host, now + RETRY_AFTER);
         }
     }
@@ -167,14 +167,15 @@ impl Renewal {
         &self,
         host: &Identity,
         record: &ServerRecord,
-    ) -> Result<CallAnswer, Duration> {
-        // The version comes from the encrypted snapshot, because the rest of the record could be forged. `rehearser`,
+    ) -> Result<AuthorizationAnswer, Duration> {
+        // The version comes from the encrypted snapshot, because the rest of the record could be forged. `preflight_checker`,
         // which runs preflight checks, has the keys.
-        let question = || {
-            let snapshot = self.settings.rehearser.as_ref()?.keys().open(host, record.snapshot.as_ref()?)?;
-            CallQuestion::for_version(&snapshot.version)
+        let authorization_check = || {
+            let snapshot =
+                self.settings.preflight_checker.as_ref()?.keys().open(host, record.snapshot.as_ref()?)?;
+            AuthorizationCheck::for_version(&snapshot.version)
         };
-        let question = question().ok_or(DAY)?;
+        let authorization_check = authorization_check().ok_or(DAY)?;
 
         // The server's configuration may have renamed it. `ping_owner` ignores former owners of the name.
         let running = record.serves_as.as_ref().unwrap_or(host);
@@ -185,15 +186,16 @@ impl Renewal {
         // The snapshot's version only applies to the machine that we configured. A clone, or a machine with another
         // token, may run a version that would take the check for a real request.
         let is_known = {
-            let state = self.records.read();
+            let state = self.records.lock();
             is_still_in_service(&state, host, record)
                 && state.runs_recorded_configuration(host, record, token.as_deref())
         };
         if !is_known || !self.may_check_server(host) {
             return Err(self.records.scan_interval());
         }
-        let answer = AuthorizationChecker::ask(running, route, question).await.ok_or(RETRY_AFTER)?;
-        if answer == CallAnswer::Obeyed {
+        let answer =
+            AuthorizationChecker::ask(running, route, authorization_check).await.ok_or(RETRY_AFTER)?;
+        if answer == AuthorizationAnswer::Obeyed {
             self.records.note_check_obeyed(running).await;
         }
         Ok(answer)
@@ -209,11 +211,12 @@ impl Renewal {
         let are_few = hosts.len() <= MAX_OPEN;
         let now = self.records.now();
         for host in hosts {
-            let state = &mut *self.records.change();
+            let state = &mut *self.records.lock_mut();
             let answer =
                 state.records.get(host).and_then(|record| state.records.authorization_checks.answer(record));
-            let has_accepted = answer
-                .is_some_and(|answer| answer.says == CallAnswer::Allows && now.since(answer.at) < RECENT);
+            let has_accepted = answer.is_some_and(|answer| {
+                answer.says == AuthorizationAnswer::Allows && now.since(answer.at) < RECENT
+            });
             if are_few || !has_accepted {
                 // With `are_few`, the check is urgent, because the caller waits for it.
                 state.request_authorization_check(host, are_few);
@@ -221,7 +224,7 @@ impl Renewal {
         }
 
         let end = Instant::now() + timeout;
-        let is_awaited = |host| self.records.read().records.authorization_checks.is_awaited(host);
+        let is_awaited = |host| self.records.lock().records.authorization_checks.is_awaited(host);
         while are_few && Instant::now() < end && hosts.iter().any(is_awaited) {
             sleep(URGENT_GAP).await;
         }

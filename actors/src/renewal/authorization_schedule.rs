@@ -14,7 +14,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::question::CallAnswer;
+use quartermaster_proto::choria::authorization_check::AuthorizationAnswer;
 use serde::{Deserialize, Serialize};
 
 use crate::digest::short_digest;
@@ -35,10 +35,10 @@ const SOON: UnixSeconds = UnixSeconds(1);
 
 /// The result of an authorization check, as the server's record stores it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ServerAnswer {
+pub(crate) struct AuthorizationResult {
     /// `Allows`, `Refuses`, `Unclear` for silence or another reply, or `Obeyed` if the server took the check for a
     /// real request.
-    pub says: CallAnswer,
+    pub says: AuthorizationAnswer,
     pub at: UnixSeconds,
     /// A digest of the client identity that sent the check.
     pub login: u64,
@@ -69,7 +69,7 @@ impl AuthorizationSchedule {
     }
 
     /// The server's last answer, if it was given to our present client identity.
-    pub(crate) fn answer(&self, record: &ServerRecord) -> Option<ServerAnswer> {
+    pub(crate) fn answer(&self, record: &ServerRecord) -> Option<AuthorizationResult> {
         record.answer.filter(|answer| Some(answer.login) == self.checks_as())
     }
 
@@ -102,7 +102,7 @@ impl AuthorizationSchedule {
         let turn = match record.answer {
             // The answer was given to another client identity, and says nothing about the present one.
             Some(answer) if answer.login != login => SOON,
-            Some(ServerAnswer { says: CallAnswer::Allows, at, .. }) => at + own_interval(),
+            Some(AuthorizationResult { says: AuthorizationAnswer::Allows, at, .. }) => at + own_interval(),
             Some(answer) => answer.at + RECHECK_INTERVAL,
             None if was_requested => URGENT,
             None => SOON,
@@ -148,6 +148,6 @@ impl AuthorizationSchedule {
 impl ServerRecord {
     /// Whether the server has taken an authorization check for a real reprovision request.
     pub(crate) fn was_reprovisioned_by_check(&self) -> bool {
-        self.answer.is_some_and(|answer| answer.says == CallAnswer::Obeyed)
+        self.answer.is_some_and(|answer| answer.says == AuthorizationAnswer::Obeyed)
     }
 }

@@ -87,8 +87,8 @@ impl RolloutState {
     /// The capacity while the failure limit leaves room for this many servers in progress.
     pub(crate) fn capacity(&self, room: usize) -> Capacity {
         Capacity {
-            at_once: saturated(room.min(self.staging.max_unconfirmed)),
-            renewal_time: self.records.pace.renewal_time(&self.staging),
+            at_once: saturated(room.min(self.canary.max_unconfirmed)),
+            renewal_time: self.records.pace.renewal_time(&self.canary),
             rate: self.records.schedule.settings().rate,
         }
     }

@@ -44,7 +44,7 @@ impl Renewal {
     /// then defers the server, unless an operator has requested the renewal with `--force`.
     pub(crate) fn should_keep_waiting(&self, host: &Identity, new: &ServerCredential) -> bool {
         let now = self.records.now();
-        let records = &self.records.read().records;
+        let records = &self.records.lock().records;
         let Some(record) = records.get(host) else { return false };
 
         let schedule = records.schedule();
@@ -67,7 +67,7 @@ impl Renewal {
     /// Returns those of these candidates that are still in line.
     pub(super) fn in_line(&self, hosts: impl IntoIterator<Item = Identity>) -> Vec<Identity> {
         let digest = self.records.digest();
-        self.keep_in_line(&mut self.records.change(), &digest, hosts)
+        self.keep_in_line(&mut self.records.lock_mut(), &digest, hosts)
     }
 
     /// Returns the servers that are in line. Those that a hold blocks go back into the schedule, which offers them
@@ -109,7 +109,7 @@ impl Renewal {
         let size = (self.settings.renewal.rate.div_ceil(LISTS_PER_MINUTE) as usize).max(MIN_CANDIDATES);
         let digest = self.records.digest();
         let now = self.records.now_ms();
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         // Brings slow start and the canary limits up to date with the results so far.
         state.advance(now);
 
@@ -142,9 +142,9 @@ impl Renewal {
     pub(super) fn next_permitted(&self, candidates: &mut VecDeque<Identity>) -> Option<usize> {
         let digest = self.records.digest();
         let now = self.records.now_ms();
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         state.advance(now);
-        if !self.fleet_state(state, &digest).pace.holds.is_empty() {
+        if !self.fleet_state(state, &digest).pace.wait_reasons.is_empty() {
             *candidates = self.keep_in_line(state, &digest, candidates.drain(..)).into();
         }
 

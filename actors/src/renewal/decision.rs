@@ -23,10 +23,10 @@
 use super::assessment::Obstacle;
 use super::diffs::ReplyDiff;
 use super::failure_limit::RenewalTally;
-use super::pace::{Pace, RenewalHold, Urgency};
+use super::pace::{FleetWaitReason, Pace, Urgency};
 use super::rollback::RetryTriggers;
 use super::schedule::RenewalSchedule;
-use crate::model::{Rehearsal, RehearsalReason};
+use crate::model::{PreflightReason, PreflightResult};
 use crate::servers::record::{RecordPhase, ReprovisionRequest, ServerRecord};
 use crate::servers::time::{UnixMillis, UnixSeconds};
 
@@ -70,7 +70,7 @@ pub(crate) enum WaitReason {
     UnpredictableInProgress,
     /// Renewal is stopped or backing off for the whole fleet.
     #[error(transparent)]
-    Hold(RenewalHold),
+    Hold(FleetWaitReason),
     /// Too many other renewals are in progress.
     #[error("the server is queued for reprovisioning")]
     Turn,
@@ -86,7 +86,7 @@ impl RenewalDecision<'_> {
         )
     }
 
-    /// Whether the decision changes when a fleet-wide [`RenewalHold`] ends.
+    /// Whether the decision changes when a fleet-wide [`FleetWaitReason`] ends.
     pub(crate) const fn is_held(&self) -> bool {
         matches!(
             self,
@@ -101,7 +101,7 @@ impl RenewalDecision<'_> {
 pub(crate) struct RenewalSubject<'a> {
     pub record: &'a ServerRecord,
     /// The result of the server's latest preflight check.
-    pub rehearsal: Option<&'a Rehearsal>,
+    pub preflight: Option<&'a PreflightResult>,
     /// An operator's reprovision request that has not been sent yet.
     pub request: Option<ReprovisionRequest>,
     /// The server's network, or the one to which it would move, is unreachable or not monitored.
@@ -121,27 +121,27 @@ pub(crate) struct RenewalSubject<'a> {
 impl RenewalSubject<'_> {
     /// Whether too little is known to predict if the server would come back from reprovisioning.
     pub(crate) fn is_unpredictable(&self) -> bool {
-        self.record.is_unpredictable(self.rehearsal)
+        self.record.is_unpredictable(self.preflight)
     }
 
     /// Whether reprovisioning would change the server, tell us more about it, or clear a problem. The fixes that we
     /// show to operators recommend it in these cases.
     ///
-    /// `refusal` is the server's refusal of its last reprovision request, and `Rehearsal::is_outdated` says that the
+    /// `refusal` is the server's refusal of its last reprovision request, and `PreflightResult::is_outdated` says that the
     /// server would get another configuration than it has.
     fn gains_more_than_time(&self) -> bool {
         let record = self.record;
         let has_problem =
-            record.put_back.is_some() || record.refusal.is_some() || record.has_outstanding_steps();
+            record.rollback.is_some() || record.refusal.is_some() || record.has_outstanding_steps();
         has_problem
             || self.is_unpredictable()
             || self.may_be_outdated
-            || self.rehearsal.is_some_and(Rehearsal::is_outdated)
+            || self.preflight.is_some_and(PreflightResult::is_outdated)
     }
 
     /// What a renewal would change. `None` if no preflight check has shown that.
     pub(crate) fn diff(&self) -> Option<ReplyDiff> {
-        self.rehearsal
+        self.preflight
             .filter(|found| !found.is_configuration_unknown())
             .map(|found| ReplyDiff::of(&found.changes))
     }
@@ -166,7 +166,7 @@ impl RenewalSubject<'_> {
     }
 
     pub(crate) fn would_shut_down(&self) -> bool {
-        self.rehearsal.is_some_and(Rehearsal::shuts_down)
+        self.preflight.is_some_and(PreflightResult::shuts_down)
     }
 
     /// Whether the server would be shut down, and the operator who requested its reprovisioning was shown that.
@@ -226,14 +226,14 @@ pub(crate) fn decide<'a>(
     // `hold_for` says why renewal is stopped or backing off for the whole fleet. An operator's request can override
     // some of those reasons.
     if !urgency.is_emergency()
-        && let Some(hold) = fleet.pace.hold_for(server.request, now)
+        && let Some(wait_reason) = fleet.pace.hold_for(server.request, now)
     {
         // If this server would get the change with which others have failed, name that as its obstacle.
-        let is_stopped = matches!(hold, RenewalHold::Stopped(_));
+        let is_stopped = matches!(wait_reason, FleetWaitReason::Stopped(_));
         return if is_stopped && server.has_known_bad_change(&fleet.pace.tally) {
             RenewalDecision::Blocked { because: Obstacle::ChangeIsKnownBad }
         } else {
-            RenewalDecision::Wait { until: None, because: WaitReason::Hold(hold) }
+            RenewalDecision::Wait { until: None, because: WaitReason::Hold(wait_reason) }
         };
     }
 
@@ -283,9 +283,9 @@ fn check_obstacles<'a>(
     let urgency = if is_emergency {
         let is_expected_to_wait = waits_for_signer
             || server.network_obstacle.is_some()
-            || server.rehearsal.is_some_and(Rehearsal::would_fail)
+            || server.preflight.is_some_and(PreflightResult::would_fail)
             || server.would_shut_down()
-            || server.record.put_back.is_some()
+            || server.record.rollback.is_some()
             || server.has_known_bad_change(&fleet.pace.tally);
         Urgency::Emergency { is_expected_to_wait: is_expected_to_wait && !server.is_forced(now) }
     } else {
@@ -309,13 +309,13 @@ fn check_obstacles<'a>(
         return Err(Obstacle::Cloned);
     }
 
-    if let Some(found) = server.rehearsal
+    if let Some(found) = server.preflight
         && let Some(reason) = found.reason.filter(|reason| reason.is_failure())
     {
         // `CallerDenied` predicts that the server refuses our request. If so many servers expire together that time is
         // short (`is_short_of_time`), each is tried before its emergency, unless it has refused already. That is safe,
         // because a server that refuses stays in service.
-        let is_worth_a_try = reason == RehearsalReason::CallerDenied
+        let is_worth_a_try = reason == PreflightReason::CallerDenied
             && server.record.refusal.is_none()
             && server.is_due(now)
             && schedule.is_short_of_time(credential, now);
@@ -336,7 +336,7 @@ fn check_obstacles<'a>(
     }
 
     // `retry_at` is `None` once the retries after a rollback are used up.
-    let rollback = server.record.put_back.as_ref().filter(|_| !is_emergency);
+    let rollback = server.record.rollback.as_ref().filter(|_| !is_emergency);
     match rollback {
         Some(rollback) if rollback.retry_at(fleet.changes(), schedule.confirm_within).is_none() => {
             Err(Obstacle::RolledBack(&rollback.cause))
@@ -408,8 +408,8 @@ fn own_delay(
     now: UnixSeconds,
 ) -> Option<(UnixSeconds, WaitReason)> {
     let schedule = fleet.schedule;
-    let put_back = server.record.put_back.as_ref().filter(|_| !urgency.is_emergency());
-    let retry_at = put_back.and_then(|put_back| put_back.retry_at(fleet.changes(), schedule.confirm_within));
+    let rollback = server.record.rollback.as_ref().filter(|_| !urgency.is_emergency());
+    let retry_at = rollback.and_then(|rollback| rollback.retry_at(fleet.changes(), schedule.confirm_within));
 
     let due = server.renews.filter(|_| server.request.is_none());
     let window = due.and_then(|due| schedule.wait_for_window(&server.record.credential, due, now));
@@ -425,7 +425,7 @@ fn own_delay(
     delays.into_iter().find_map(|(until, because)| Some((until.filter(|until| now < *until)?, because)))
 }
 
-/// Why this server can't be the next one, although no [`RenewalHold`] applies to it.
+/// Why this server can't be the next one, although no [`FleetWaitReason`] applies to it.
 fn fleet_delay(
     server: &RenewalSubject<'_>,
     fleet: &FleetState<'_>,

@@ -145,7 +145,7 @@ impl ServerRecord {
         // (`put_back`), or was never told to restart.
         let was_applied = !self.is_reprovisioning()
             && !self.is_retired()
-            && self.put_back.is_none()
+            && self.rollback.is_none()
             && renewal.insight != Some(LossInsight::NotRestarted);
         renewal.diff.as_ref().filter(|diff| was_applied && !diff.is_empty())
     }
@@ -220,6 +220,6 @@ impl RolloutState {
 
     /// `renewal.max_failures`, or its default, which is `staging.canary`.
     pub(crate) fn max_failures(&self) -> usize {
-        self.records.schedule.max_failures().unwrap_or(self.staging.canary)
+        self.records.schedule.max_failures().unwrap_or(self.canary.initial_limit)
     }
 }

@@ -17,7 +17,7 @@
 //!
 //! A server's configuration can rename it: `host` is the name in its record, and `running` the one under which it
 //! answers. `servers` only exists with a fleet connection, and also pings duplicates in provisioning mode. `outlook`
-//! runs the preflight checks, through the port `rehearser`. `records.change()` takes the write lock on the rollout's
+//! runs the preflight checks, through the port `preflight_checker`. `records.change()` takes the write lock on the rollout's
 //! state. Choosing a candidate takes it out of the schedule, and `plan_again` returns it there, so that the loop
 //! reconsiders it.
 
@@ -39,7 +39,7 @@ pub(crate) mod schedule;
 pub(crate) mod state;
 pub(crate) mod window;
 
-pub use self::requests::{CallOptions, CallPlan, CallProgress, LeftOut};
+pub use self::requests::{LeftOut, ReprovisionOptions, ReprovisionProgress, ReprovisionReceipt};
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -55,11 +55,11 @@ use self::decision::{RenewalDecision, decide};
 use self::pace::Urgency;
 use crate::discovery::SeenHost;
 use crate::model::RenewalResult;
-use crate::preflight::forecast::Outlook;
+use crate::preflight::forecast::Forecaster;
 use crate::scan::{FleetScanner, ScanScope};
 use crate::servers::record::{RecordEvent, ServerChange};
 use crate::servers::running::{PingResult, RunningServers};
-use crate::servers::store::Records;
+use crate::servers::store::ServerStore;
 use crate::servers::time::UnixSeconds;
 use crate::servers::wiring::RolloutSettings;
 use crate::snapshot::SealedSnapshot;
@@ -85,9 +85,9 @@ const MAX_DUPLICATE_LAG: Duration = Duration::from_millis(100);
 /// Sends reprovision requests and authorization checks to running servers.
 pub(crate) struct Renewal {
     pub settings: Arc<RolloutSettings>,
-    pub records: Arc<Records>,
+    pub records: Arc<ServerStore>,
     pub fleet_scan: Arc<FleetScanner>,
-    pub outlook: Arc<Outlook>,
+    pub forecaster: Arc<Forecaster>,
     /// When silent candidates last triggered a fleet scan.
     pub last_scan_at: Mutex<Option<Instant>>,
 }
@@ -122,10 +122,10 @@ impl Renewal {
             // Preflight checks notice an unusable signing key too, but still allow an emergency renewal: a server
             // that is about to expire is better off waiting in provisioning mode.
             let signer = self.refresh_signer_expiry().await;
-            let lacks_signer = signer.is_err() && self.settings.rehearser.is_none();
+            let lacks_signer = signer.is_err() && self.settings.preflight_checker.is_none();
             if !self.may_reprovision() || self.records.fleet_problem().is_some() || lacks_signer {
                 // After the interruption, begin with a single server again.
-                self.records.change().restart_slow_start(self.records.now_ms());
+                self.records.lock_mut().restart_slow_start(self.records.now_ms());
                 checked_at = None;
                 sleep(POLL).await;
                 continue;
@@ -176,7 +176,7 @@ impl Renewal {
         // In a cluster, this needs the current records, and a fleet scan that this instance has run itself, because
         // another instance's report could be forged.
         if self.records.is_shared() {
-            let state = self.records.read();
+            let state = self.records.lock();
             // `is_reported`: the latest scan is another instance's.
             if !state.is_current() || state.fleet_scan.is_reported() {
                 return false;
@@ -184,7 +184,7 @@ impl Renewal {
         }
 
         // Only a fleet scan shows the names to which several machines answer.
-        if self.records.read().fleet_scan.is_first_pending {
+        if self.records.lock().fleet_scan.is_first_pending {
             return false;
         }
 
@@ -199,14 +199,14 @@ impl Renewal {
         let expires = self.settings.instance.signer_expires().await;
 
         let result = expires.clone().map(drop);
-        self.records.change().note_signer(expires.map(|expires| expires.map(UnixSeconds)));
+        self.records.lock_mut().note_signer(expires.map(|expires| expires.map(UnixSeconds)));
         result
     }
 
     /// Updates the state with whether the journal is unwritable, and returns that.
     pub(crate) fn refresh_journal_state(&self) -> bool {
         let is_unwritable = self.settings.journal.is_unwritable();
-        self.records.change().note_journal(is_unwritable);
+        self.records.lock_mut().note_journal(is_unwritable);
         is_unwritable
     }
 
@@ -215,12 +215,12 @@ impl Renewal {
         // `logins` are the tokens and certificates of this instance. No new certificate can outlast `own_ca`.
         let logins = self.settings.instance.logins();
         let own_ca = latest_issuable_expiry(&logins).map(UnixSeconds);
-        self.records.change().note_own_credentials(logins, own_ca, self.records.now());
+        self.records.lock_mut().note_own_credentials(logins, own_ca, self.records.now());
     }
 
     /// How long to wait while there are no candidates.
     fn idle_time(&self) -> Duration {
-        let records = &self.records.read().records;
+        let records = &self.records.lock().records;
         let until_due = records.schedule().next_due().map_or(MAX_IDLE, |at| at.since(self.records.now()));
         // No notification marks the end of a backoff, so poll while any server is waiting. `has_held`: due servers were
         // set aside while renewal is stopped or backing off.
@@ -236,11 +236,11 @@ impl Renewal {
         servers: &Arc<dyn RunningServers>,
         hosts: Vec<Identity>,
     ) -> VecDeque<Identity> {
-        let count_silent = || self.records.read().fleet_scan.silent.all().len();
+        let count_silent = || self.records.lock().fleet_scan.silent.all().len();
         let silent_before = count_silent();
         let checks = join_all(hosts.iter().map(|host| self.check_candidate(servers, host.clone())));
         // The checks wait for duplicates to answer anyway, so fetching facts meanwhile takes no extra time.
-        let (checks, ()) = tokio::join!(checks, self.outlook.fetch_candidate_facts(&hosts));
+        let (checks, ()) = tokio::join!(checks, self.forecaster.fetch_candidate_facts(&hosts));
 
         let last_scan_at = || self.last_scan_at.lock();
         let may_scan = last_scan_at().is_none_or(|at| at.elapsed() >= MIN_SCAN_GAP);
@@ -248,12 +248,12 @@ impl Renewal {
         // for each.
         if may_scan && count_silent() >= silent_before + MANY_SILENT {
             let counted = self.fleet_scan.scan_and_update_records(ScanScope::AllNetworks).await;
-            self.records.change().fleet_scan.error = counted.err();
+            self.records.lock_mut().fleet_scan.error = counted.err();
             *last_scan_at() = Some(Instant::now());
         }
 
         let running: Vec<_> = checks.into_iter().flatten().collect();
-        self.outlook.preflight_candidates(running.clone()).await;
+        self.forecaster.preflight_candidates(running.clone()).await;
         self.in_line(running).into()
     }
 
@@ -263,11 +263,16 @@ impl Renewal {
         servers: &Arc<dyn RunningServers>,
         host: Identity,
     ) -> Option<Identity> {
-        let running = self.records.read().records.running_name(&host);
+        let running = self.records.lock().records.running_name(&host);
         // The server isn't reprovisioned if a machine that an operator has removed could return in its place.
         // `reprovision_failed` reports that, and postpones the server by one fleet scan interval.
         if let Some(why) = self.records.removal_obstacle(&running) {
-            self.records.reprovision_failed(&mut self.records.change(), &host, RenewalResult::Refused, &why);
+            self.records.reprovision_failed(
+                &mut self.records.lock_mut(),
+                &host,
+                RenewalResult::Refused,
+                &why,
+            );
             return None;
         }
 
@@ -275,7 +280,7 @@ impl Renewal {
         let duplicate = self.fleet_scan.ping_duplicate(servers.as_ref(), &host);
         match tokio::join!(original, duplicate) {
             (PingResult::Answered { .. }, PingResult::Silent) => {
-                let state = &mut *self.records.change();
+                let state = &mut *self.records.lock_mut();
                 state.fleet_scan.silent.remove(&host);
                 state.end_backoff(&host);
                 return Some(host);
@@ -286,7 +291,7 @@ impl Renewal {
             }
             (PingResult::Silent, _) => self.found_silent(&host),
             // One of the pings has no clear result, so the server goes back into the schedule.
-            _ => self.records.change().plan_again(&host),
+            _ => self.records.lock_mut().plan_again(&host),
         }
         None
     }
@@ -295,7 +300,7 @@ impl Renewal {
     async fn retry_without_duplicate(self: Arc<Self>, host: Identity) {
         let removed = self.fleet_scan.remove_duplicate(&host).await;
 
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         match removed {
             Ok(()) => state.plan_again(&host),
             Err(error) => {
@@ -308,7 +313,7 @@ impl Renewal {
     /// been silent, the longer the backoff.
     fn found_silent(&self, host: &Identity) {
         let now = self.records.now_ms();
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         if state.records.get(host).is_none() {
             return;
         }
@@ -330,16 +335,16 @@ impl Renewal {
         host: Identity,
     ) -> ReprovisionAttempt {
         // The check is repeated, because the inventory may have changed while the server was on the list.
-        let checked = self.outlook.preflight_before_reprovision(&host).await;
+        let checked = self.forecaster.preflight_before_reprovision(&host).await;
         let for_rollback = if self.records.is_rollback_enabled() {
-            self.outlook.snapshot_with_facts(&host).await
+            self.forecaster.snapshot_with_facts(&host).await
         } else {
             Ok(None)
         };
         // `has_met_quota`: the check ran into the inventory's rate limit.
         let (Some(has_met_quota), Ok(for_rollback)) = (checked, for_rollback) else {
             // The stored facts can't be read, so the preflight check or a rollback would lack them.
-            self.records.change().plan_again(&host);
+            self.records.lock_mut().plan_again(&host);
             return ReprovisionAttempt::Made(Instant::now());
         };
         if self.in_line([host.clone()]).is_empty() {
@@ -351,7 +356,7 @@ impl Renewal {
             };
         }
 
-        let running = self.records.read().records.running_name(&host);
+        let running = self.records.lock().records.running_name(&host);
         // `route` addresses the server where it has answered, and `token` is the token with which it signed its reply.
         let (route, token) = match ping_original(&self.fleet_scan, servers.as_ref(), &host, &running).await {
             PingResult::Answered { route, token } => (route, token),
@@ -360,7 +365,7 @@ impl Renewal {
                 return ReprovisionAttempt::Silent;
             }
             PingResult::Unknown => {
-                self.records.change().plan_again(&host);
+                self.records.lock_mut().plan_again(&host);
                 return ReprovisionAttempt::Skipped;
             }
         };
@@ -384,7 +389,7 @@ impl Renewal {
         // The journal may have failed, or a pause may have started, during the writes. `Unchanged` reverts the record.
         let lacks_journal = self.refresh_journal_state() && !urgency.is_emergency();
         if stored.is_err() || lacks_journal || !self.settings.control.state().admits() {
-            self.records.apply(&mut self.records.change(), &host, RecordEvent::Unchanged);
+            self.records.apply(&mut self.records.lock_mut(), &host, RecordEvent::Unchanged);
             return ReprovisionAttempt::Made(Instant::now());
         }
 
@@ -397,14 +402,14 @@ impl Renewal {
             match network.reprovision(&running, route).await {
                 // This tells the fleet actor that the server was sent a reprovision request.
                 Ok(is_accepted) => {
-                    records.tell_fleet(SeenHost::CalledBack(host));
+                    records.tell_fleet(SeenHost::ReprovisionSent(host));
                     if is_accepted {
                         records.note_request_accepted(&running).await;
                     }
                 }
                 Err(why) => {
                     // This reverts the record, and stores the refusal.
-                    records.reprovision_refused(&mut records.change(), &host, RenewalResult::Refused, &why);
+                    records.reprovision_refused(&mut records.lock_mut(), &host, RenewalResult::Refused, &why);
                 }
             }
         });
@@ -423,7 +428,7 @@ impl Renewal {
     ) -> Option<Urgency> {
         let digest = self.records.digest();
         let now = self.records.now_ms();
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         let record = state.records.get(host)?;
 
         // The inputs of the decision: those about this server, and those about the whole fleet.
@@ -457,13 +462,13 @@ impl Renewal {
             // The server is not expected back in service, so slow start ignores it.
             is_foreseen: is_expected_to_wait || server.is_meant_to_shut_down(),
             // Permits a rollback. This is the name under which the previous configuration is encrypted.
-            way_back: can_roll_back.then(|| host.clone()),
+            rollback_identity: can_roll_back.then(|| host.clone()),
             ..ServerChange::default()
         };
         self.records.apply(state, host, RecordEvent::Reprovisioning(change));
         // Facts are normally stored apart from the record, but a rollback needs them with the snapshot.
         if let Some(loaded) = for_rollback.filter(|_| can_roll_back) {
-            self.outlook.move_facts_into_record(state, host, loaded);
+            self.forecaster.move_facts_into_record(state, host, loaded);
         }
         Some(urgency)
     }

@@ -4,7 +4,7 @@
 //! (`failure_limit.rs`) with *slow start*: renewal begins with one server, and concurrency grows with each success. A
 //! failure, a rollback, a new revision of helper and configuration, and any interruption reset concurrency to one.
 //!
-//! A [`RenewalHold`] stops or delays renewal for the whole fleet. It never delays an emergency renewal, which is that
+//! A [`FleetWaitReason`] stops or delays renewal for the whole fleet. It never delays an emergency renewal, which is that
 //! of a server whose credentials are about to expire.
 //!
 //! `confirm_within` and `canary` are keys of the section `staging`: the time that a server has to come back, and the
@@ -23,7 +23,7 @@ use super::diffs::{ReplyDiff, WorkingChanges};
 use super::failure_limit::{RenewalStop, RenewalTally};
 use crate::servers::record::ReprovisionRequest;
 use crate::servers::results::{ChangeOutcome, ChangeResult, ChangeResults};
-use crate::servers::settings::StagingSettings;
+use crate::servers::settings::CanarySettings;
 use crate::servers::state::RolloutState;
 use crate::servers::time::{UnixMillis, UnixSeconds};
 
@@ -57,7 +57,7 @@ impl Urgency {
 
 /// Why no server is reprovisioned, except in an emergency.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum RenewalHold {
+pub(crate) enum FleetWaitReason {
     /// The failure limit has been reached.
     #[error("{0}")]
     Stopped(RenewalStop),
@@ -78,7 +78,7 @@ pub(crate) enum RenewalHold {
     RolledBack { host: Identity, cause: String, at: UnixMillis, is_repeated: bool },
 }
 
-impl RenewalHold {
+impl FleetWaitReason {
     /// Whether the hold is unlikely to end by itself.
     pub(crate) const fn needs_operator(&self) -> bool {
         matches!(
@@ -95,7 +95,7 @@ impl RenewalHold {
 #[derive(Debug, Clone)]
 pub(crate) struct Pace {
     /// Why renewal is stopped or backing off, the most serious reason first.
-    pub holds: Vec<RenewalHold>,
+    pub wait_reasons: Vec<FleetWaitReason>,
     /// The renewals that have failed or are in progress.
     pub tally: Arc<RenewalTally>,
     /// `renewal.max_failures`, which a request can replace for its servers.
@@ -131,19 +131,21 @@ impl Pace {
         &self,
         request: Option<ReprovisionRequest>,
         now: UnixSeconds,
-    ) -> Option<RenewalHold> {
+    ) -> Option<FleetWaitReason> {
         if self.room_for(request, now) == 0 {
-            return self.tally.stop_at(self.limit_for(request)).map(RenewalHold::Stopped);
+            return self.tally.stop_at(self.limit_for(request)).map(FleetWaitReason::Stopped);
         }
 
-        let applies = |hold: &&RenewalHold| match hold {
-            RenewalHold::Stopped(_) => false,
+        let applies = |wait_reason: &&FleetWaitReason| match wait_reason {
+            FleetWaitReason::Stopped(_) => false,
             // A rollback only costs a restart, so an operator may try again at once: the hold doesn't apply to a
             // request that was made after the latest rollback.
-            RenewalHold::RolledBack { at, .. } => request.is_none_or(|request| request.at <= *at),
-            RenewalHold::JournalUnwritable | RenewalHold::Failing(_) | RenewalHold::RevisionPaused => true,
+            FleetWaitReason::RolledBack { at, .. } => request.is_none_or(|request| request.at <= *at),
+            FleetWaitReason::JournalUnwritable
+            | FleetWaitReason::Failing(_)
+            | FleetWaitReason::RevisionPaused => true,
         };
-        self.holds.iter().find(applies).cloned()
+        self.wait_reasons.iter().find(applies).cloned()
     }
 
     pub(crate) fn is_below_max_concurrency(&self) -> bool {
@@ -227,7 +229,7 @@ impl RenewalPace {
     }
 
     /// Notes that the helper or our signing keys have failed for a server.
-    pub(crate) fn cycle_failed(&mut self, host: &Identity, why: String, now: UnixMillis) {
+    pub(crate) fn attempt_failed(&mut self, host: &Identity, why: String, now: UnixMillis) {
         // The cause may be specific to this server, so its repeated failures only count once another server fails
         // too.
         let is_repetition = self.failing.len() == 1 && self.failing.contains(host);
@@ -243,7 +245,7 @@ impl RenewalPace {
     }
 
     /// Notes that the helper and our signing keys have worked for a server.
-    pub(crate) fn cycle_succeeded(&mut self, host: &Identity) {
+    pub(crate) fn attempt_succeeded(&mut self, host: &Identity) {
         if self.broken.len() >= MAX_FAILING {
             self.broken.clear();
         }
@@ -254,7 +256,7 @@ impl RenewalPace {
     }
 
     /// Drops the results from before the last `resume`, and restarts slow start while renewal is idle.
-    pub(crate) fn advance(&mut self, now: UnixMillis, resumed: UnixMillis, settings: &StagingSettings) {
+    pub(crate) fn advance(&mut self, now: UnixMillis, resumed: UnixMillis, settings: &CanarySettings) {
         self.results.start_over(resumed);
 
         let is_recent =
@@ -277,7 +279,7 @@ impl RenewalPace {
 
     /// The median time that recent renewals took. A server that needed more than `confirm_within` both to leave and to
     /// come back was repaired in between, and is no measure.
-    pub(crate) fn renewal_time(&self, settings: &StagingSettings) -> Duration {
+    pub(crate) fn renewal_time(&self, settings: &CanarySettings) -> Duration {
         let confirmed = self.results.values().filter(|result| result.is_confirmed());
         let times = confirmed.map(|result| result.at.since(result.change.started));
         let mut times: Vec<_> = times.filter(|time| *time <= 2 * settings.confirm_within).collect();
@@ -288,9 +290,9 @@ impl RenewalPace {
 
     /// Backs off after a failure of the helper or our keys. The cause may be specific to one server, so another is
     /// tried after `confirm_within`.
-    fn hold_while_failing(&self, now: UnixMillis, settings: &StagingSettings) -> Option<RenewalHold> {
+    fn hold_while_failing(&self, now: UnixMillis, settings: &CanarySettings) -> Option<FleetWaitReason> {
         let (at, why) = self.failure.as_ref()?;
-        (now.since(*at) < settings.confirm_within).then(|| RenewalHold::Failing(why.clone()))
+        (now.since(*at) < settings.confirm_within).then(|| FleetWaitReason::Failing(why.clone()))
     }
 
     /// The servers that were rolled back since the last success, the latest first, with their causes.
@@ -309,8 +311,8 @@ impl RenewalPace {
         &self,
         revision: &str,
         now: UnixMillis,
-        settings: &StagingSettings,
-    ) -> Option<RenewalHold> {
+        settings: &CanarySettings,
+    ) -> Option<FleetWaitReason> {
         let (host, latest, cause) = self.rollbacks(revision).next()?;
 
         let pairs = self.rollbacks(revision).zip(self.rollbacks(revision).skip(1));
@@ -318,14 +320,15 @@ impl RenewalPace {
         // and round number `canary` is the first to double the delay.
         let repetitions =
             pairs.filter(|((_, later, _), (_, earlier, _))| later.change.started >= earlier.at).count();
-        let doublings = u32::try_from((repetitions + 2).saturating_sub(settings.canary)).unwrap_or(u32::MAX);
+        let doublings =
+            u32::try_from((repetitions + 2).saturating_sub(settings.initial_limit)).unwrap_or(u32::MAX);
         let delay = Backoff { first: settings.confirm_within, cap: MAX_BACKOFF }.delay(doublings);
 
-        (now < latest.at + delay).then(|| RenewalHold::RolledBack {
+        (now < latest.at + delay).then(|| FleetWaitReason::RolledBack {
             host: host.clone(),
             cause: cause.to_owned(),
             at: self.rollbacks(revision).map(|(_, result, _)| result.at).max().unwrap_or(latest.at),
-            is_repeated: self.rollbacks(revision).count() >= settings.canary,
+            is_repeated: self.rollbacks(revision).count() >= settings.initial_limit,
         })
     }
 }
@@ -348,21 +351,22 @@ impl RolloutState {
         // `pause.brake` is the canary limit that has paused new servers. `may_probe` is true if the revision has worked
         // before, or if its configuration is to blame for none of the losses. The machines are then the likely cause,
         // which says nothing about renewals, so only other pauses stop renewal.
-        let is_revision_paused = self.canary_pause(digest, now).is_some_and(|pause| !pause.brake.may_probe());
+        let is_revision_paused =
+            self.canary_pause(digest, now).is_some_and(|pause| !pause.canary_limit.may_probe());
 
-        let holds = [
-            tally.stop_at(self.max_failures()).map(RenewalHold::Stopped),
-            self.renewal.is_journal_unwritable.then_some(RenewalHold::JournalUnwritable),
-            history.hold_while_failing(now, &self.staging),
-            is_revision_paused.then_some(RenewalHold::RevisionPaused),
-            history.hold_after_rollback(revision, now, &self.staging),
+        let wait_reasons = [
+            tally.stop_at(self.max_failures()).map(FleetWaitReason::Stopped),
+            self.renewal.is_journal_unwritable.then_some(FleetWaitReason::JournalUnwritable),
+            history.hold_while_failing(now, &self.canary),
+            is_revision_paused.then_some(FleetWaitReason::RevisionPaused),
+            history.hold_after_rollback(revision, now, &self.canary),
         ];
         Pace {
-            holds: holds.into_iter().flatten().collect(),
+            wait_reasons: wait_reasons.into_iter().flatten().collect(),
             tally,
             max_failures: self.max_failures(),
             concurrency: history.concurrency(revision),
-            max_concurrency: self.staging.max_unconfirmed,
+            max_concurrency: self.canary.max_unconfirmed,
         }
     }
 }

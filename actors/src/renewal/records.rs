@@ -22,14 +22,14 @@ use crate::discovery::SeenHost;
 use crate::model::RenewalResult;
 use crate::servers::record::{RecordEvent, RecordPhase, ReprovisionRequest, ServerRecord};
 use crate::servers::state::RolloutState;
-use crate::servers::store::Records;
+use crate::servers::store::ServerStore;
 use crate::servers::store::persist::REQUESTED;
 use crate::servers::time::UnixSeconds;
 
-impl Records {
+impl ServerStore {
     /// Whether the server of this name was sent a reprovision request, and has not been configured since.
     pub(crate) fn expects(&self, host: &Identity) -> bool {
-        let records = &self.read().records;
+        let records = &self.lock().records;
         let is_expected = |record: &ServerRecord| {
             // If an attempt of this process is configuring the server (`is_in_attempt`), the server is no longer
             // expected. An attempt of another process may have exited before it configured anything, so in that
@@ -44,7 +44,7 @@ impl Records {
     /// configuration has renamed returns under the new name, so its record moves there.
     pub(crate) fn note_arrival(&self, host: &Identity) -> bool {
         {
-            let state = &mut *self.change();
+            let state = &mut *self.lock_mut();
             let recorded = state.records.recorded_name(host).clone();
             self.move_record(state, &recorded, host);
         }
@@ -116,7 +116,7 @@ impl Records {
     pub(crate) fn is_failure_foreseen(&self, host: &Identity) -> bool {
         let is_forced =
             |record: &ServerRecord| record.request.is_some_and(|request| request.forces(self.now()));
-        self.read()
+        self.lock()
             .records
             .get(host)
             .is_some_and(|record| record.is_reprovisioning() && record.is_foreseen() && !is_forced(record))
@@ -132,12 +132,12 @@ impl Records {
             (None, Some(change)) => change.is_forced,
             (_, None) => false,
         };
-        self.read().records.get(host).is_some_and(|record| record.is_in_renewal() && !is_forced(record))
+        self.lock().records.get(host).is_some_and(|record| record.is_in_renewal() && !is_forced(record))
     }
 
     /// Whether an operator has reprovisioned this server by its exact name, or with `--force`.
     pub(crate) fn may_shut_down(&self, host: &Identity) -> bool {
-        let request = self.read().records.get(host).and_then(|record| record.request);
+        let request = self.lock().records.get(host).and_then(|record| record.request);
         request.is_some_and(ReprovisionRequest::allows_shutdown) || !self.is_in_unforced_renewal(host)
     }
 
@@ -172,19 +172,19 @@ impl Records {
     /// Cancels all reprovision requests of operators. Returns false if none was still waiting to be sent.
     pub(crate) fn cancel_requests(&self) -> bool {
         let is_responsible = self.is_responsible();
-        let state = &mut *self.change();
+        let state = &mut *self.lock_mut();
 
         // These servers have already been sent their request. If it has no effect, it must not be repeated. Only the
         // responsible instance sends requests, so only that instance changes these records. `awaited_records` has
         // the servers with a change under way, and those that are out of service after one.
         if is_responsible {
-            let called: Vec<_> = state
+            let reprovisioned: Vec<_> = state
                 .records
                 .awaited_records()
                 .filter(|(_, record)| record.is_reprovisioning() && record.request.is_some())
                 .map(|(host, _)| host.clone())
                 .collect();
-            for host in &called {
+            for host in &reprovisioned {
                 // `Cancelled` removes the operator's request from the record.
                 self.apply(state, host, RecordEvent::Cancelled);
             }

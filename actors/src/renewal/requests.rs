@@ -2,8 +2,8 @@
 //! through the methods of `Rollout`.
 //!
 //! This file sends no reprovision request itself. It stores the operator's request in each server's record, and the
-//! renewal loop in `mod.rs` acts on it later, within its usual limits. The operator immediately gets a [`CallPlan`],
-//! which is based on each server's latest preflight check, and can then poll the [`CallProgress`]. In these released
+//! renewal loop in `mod.rs` acts on it later, within its usual limits. The operator immediately gets a [`ReprovisionReceipt`],
+//! which is based on each server's latest preflight check, and can then poll the [`ReprovisionProgress`]. In these released
 //! type names, "call" means a reprovision request.
 //!
 //! `records.change()` takes the write lock on the rollout's state. `outlook` has the results of the preflight checks,
@@ -18,16 +18,16 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::question::CallAnswer;
+use quartermaster_proto::choria::authorization_check::AuthorizationAnswer;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use utoipa::ToSchema;
 
 use super::Renewal;
-use crate::model::RehearsalGroup;
+use crate::model::PreflightGroup;
 use crate::renewal::assessment::RequestOutcome;
 use crate::renewal::decision::{RenewalDecision, WaitReason};
-use crate::renewal::pace::RenewalHold;
+use crate::renewal::pace::FleetWaitReason;
 use crate::servers::record::{RecordPhase, ReprovisionRequest, ServerRecord};
 use crate::servers::running::PingResult;
 use crate::servers::time::UnixMillis;
@@ -70,7 +70,7 @@ pub struct LeftOut {
 
 /// The options of `quartermaster reprovision`.
 #[derive(Debug, Clone, Default)]
-pub struct CallOptions {
+pub struct ReprovisionOptions {
     pub dry_run: bool,
     /// The servers that the operator has selected by their exact names. The rules or the helper may shut these down.
     pub named: BTreeSet<Identity>,
@@ -82,7 +82,8 @@ pub struct CallOptions {
 
 /// What `reprovision` does, and what its preflight checks have found.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct CallPlan {
+#[schema(as = CallPlan)]
+pub struct ReprovisionReceipt {
     /// Hosts that are reprovisioned.
     #[serde(flatten)]
     pub plan: ReprovisionPlan,
@@ -96,8 +97,8 @@ pub struct CallPlan {
     #[serde(default)]
     pub refused: usize,
     /// The latest preflight checks of the hosts, in at most 50 groups.
-    #[serde(default)]
-    pub rehearsal: Vec<RehearsalGroup>,
+    #[serde(rename = "rehearsal", default)]
+    pub preflight: Vec<PreflightGroup>,
     /// Names and patterns that match no host.
     #[serde(default)]
     pub missing: Vec<String>,
@@ -111,11 +112,13 @@ pub struct CallPlan {
 
 /// How far the hosts of one `reprovision` are. Those that were forgotten, cancelled or requested again are not counted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct CallProgress {
+#[schema(as = CallProgress)]
+pub struct ReprovisionProgress {
     /// Number of hosts that wait for their reprovision request.
     pub waiting: usize,
     /// Number of hosts that are being reprovisioned, and are expected back in service soon.
-    pub away: usize,
+    #[serde(rename = "away")]
+    pub out_of_service: usize,
     /// Number of hosts that were provisioned and seen serving.
     pub done: usize,
     /// Number of hosts that were shut down by the rules or the helper.
@@ -160,7 +163,7 @@ impl Renewal {
                     .to_owned(),
             );
         }
-        if !self.settings.staging.enabled {
+        if !self.settings.canary.enabled {
             return Err(
                 "running without the canary rollout, which stops reprovisioning if servers don't come back: set \
                  `staging.enabled`"
@@ -179,10 +182,14 @@ impl Renewal {
     }
 
     /// Returns what would happen to each server and, except in a dry run, stores the request.
-    pub(crate) async fn request_calls(&self, hosts: &BTreeSet<Identity>, options: CallOptions) -> CallPlan {
+    pub(crate) async fn request_reprovision(
+        &self,
+        hosts: &BTreeSet<Identity>,
+        options: ReprovisionOptions,
+    ) -> ReprovisionReceipt {
         let mut response = self.plan_reprovision(hosts, &options);
         response.plan.dry_run = options.dry_run;
-        response.policy_warnings = self.outlook.policy_warnings(hosts);
+        response.policy_warnings = self.forecaster.policy_warnings(hosts);
 
         if !options.dry_run {
             response.unshared = self.store_requests().await.err();
@@ -192,18 +199,24 @@ impl Renewal {
 
     /// Sorts the servers into planned, blocked and refused ones. Except in a dry run, also writes the request into
     /// the records of the first two kinds.
-    fn plan_reprovision(&self, hosts: &BTreeSet<Identity>, options: &CallOptions) -> CallPlan {
-        let CallOptions { dry_run, is_forced, max_failures, .. } = *options;
-        let mut response =
-            CallPlan { rehearsal: self.outlook.groups(hosts, EXAMPLES), ..CallPlan::default() };
-        RehearsalGroup::keep_most_important(&mut response.rehearsal, MAX_GROUPS);
+    fn plan_reprovision(
+        &self,
+        hosts: &BTreeSet<Identity>,
+        options: &ReprovisionOptions,
+    ) -> ReprovisionReceipt {
+        let ReprovisionOptions { dry_run, is_forced, max_failures, .. } = *options;
+        let mut response = ReprovisionReceipt {
+            preflight: self.forecaster.groups(hosts, EXAMPLES),
+            ..ReprovisionReceipt::default()
+        };
+        PreflightGroup::keep_most_important(&mut response.preflight, MAX_GROUPS);
 
         let digest = self.records.digest();
         let now = self.records.now_ms();
         let request =
             ReprovisionRequest { at: now, is_forced, max_failures, ..ReprovisionRequest::default() };
         let mut left_out = LeftOutGroups::default();
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
 
         // A server whose provisioning.jwt or facts are unknown may be unable to return. Such servers are
         // reprovisioned one at a time until one has returned, and each new request starts that test again.
@@ -273,7 +286,7 @@ impl Renewal {
     /// are pinged first.
     pub(crate) async fn recorded_names(&self, names: &[Identity]) -> Vec<Option<Identity>> {
         let recorded = |name: &Identity| {
-            let records = &self.records.read().records;
+            let records = &self.records.lock().records;
             let host = records.recorded_name(name);
             records.get(host).map(|_| host.clone())
         };
@@ -292,23 +305,25 @@ impl Renewal {
     async fn ping_unrecorded(&self, name: &Identity, asked: UnixMillis) {
         let result = self.records.ping(name).await;
         if matches!(result, PingResult::Answered { .. }) {
-            self.fleet_scan.found_running(&mut self.records.change(), name, None, asked);
+            self.fleet_scan.found_running(&mut self.records.lock_mut(), name, None, asked);
         }
     }
 
     /// Counts the servers of the request with this ID by their progress. A record has the ID in `request` until its
     /// server is configured, and in `change` afterwards.
-    pub(crate) fn progress(&self, request: i64) -> CallProgress {
+    pub(crate) fn progress(&self, request: i64) -> ReprovisionProgress {
         let digest = self.records.digest();
         let request = UnixMillis(request);
         let now = self.records.now_ms();
         // A fleet connection is configured, and at least one broker network is reachable.
         let is_connected = self.records.sees_servers() && self.records.fleet_problem().is_none();
-        let mut progress =
-            CallProgress { is_blocked: !is_connected || !self.may_reprovision(), ..CallProgress::default() };
+        let mut progress = ReprovisionProgress {
+            is_blocked: !is_connected || !self.may_reprovision(),
+            ..ReprovisionProgress::default()
+        };
 
         let may_send_routine_checks = self.may_send_routine_checks();
-        let state = self.records.read();
+        let state = self.records.lock();
         let fleet = self.fleet_state(&state, &digest);
         let mut stuck = LeftOutGroups::default();
         let mut stopped = 0;
@@ -332,12 +347,12 @@ impl Renewal {
                 && state.records.authorization_checks.is_awaited(host);
 
             if record.phase().is_under_way() || awaits_authorization {
-                progress.away += 1;
+                progress.out_of_service += 1;
             } else if record.phase().is_stuck_out_of_service() {
                 stuck.add(host, &format!("the server is out of service: {failure}"));
             } else if is_met && record.is_retired() {
                 progress.retired += 1;
-            } else if must_accept && says == Some(CallAnswer::Refuses) {
+            } else if must_accept && says == Some(AuthorizationAnswer::Refuses) {
                 stuck.add(
                     host,
                     "the server is back in service, but would refuse the next reprovision request; see \
@@ -352,7 +367,7 @@ impl Renewal {
                 let decision = state.decision(host, &fleet, now);
                 stopped += usize::from(matches!(
                     decision,
-                    Some(RenewalDecision::Wait { because: WaitReason::Hold(hold), .. }) if hold.needs_operator()
+                    Some(RenewalDecision::Wait { because: WaitReason::Hold(wait_reason), .. }) if wait_reason.needs_operator()
                 ));
             }
         }
@@ -360,7 +375,8 @@ impl Renewal {
         // A hold is a reason why renewal is stopped or backing off. `stopped` counts the servers that wait for a hold
         // that only an operator can end. Emergency renewals and forced requests continue despite such a hold, so the
         // request only counts as stopped if the hold affects all of its waiting servers.
-        let needs_operator = stopped > 0 || fleet.pace.holds.iter().any(RenewalHold::needs_operator);
+        let needs_operator =
+            stopped > 0 || fleet.pace.wait_reasons.iter().any(FleetWaitReason::needs_operator);
         progress.is_stopped = fleet.is_paused || (needs_operator && stopped == progress.waiting);
         progress.stuck = stuck.into_list();
         progress

@@ -34,13 +34,14 @@ impl Renewal {
         // From the record as it was before this attempt: its encrypted snapshot, the diff of its change, and whether
         // the server has not been configured since its reprovision request.
         let (sealed, earlier, is_reprovisioning) = {
-            let records = &self.records.read().records;
+            let records = &self.records.lock().records;
             let record = records.get(host).filter(|record| record.is_in_renewal())?.before_attempt();
             (record.snapshot.clone(), record.change.as_ref()?.diff.clone(), record.is_reprovisioning())
         };
 
-        // `rehearser`, which runs preflight checks, has the keys of the snapshots.
-        let old = sealed.and_then(|sealed| self.settings.rehearser.as_ref()?.keys().open(host, &sealed));
+        // `preflight_checker`, which runs preflight checks, has the keys of the snapshots.
+        let old =
+            sealed.and_then(|sealed| self.settings.preflight_checker.as_ref()?.keys().open(host, &sealed));
         // Without a snapshot, everything may be new.
         let diff = ReplyDiff::of(&old.unwrap_or_default().sent.changes_to(&new()));
 
@@ -62,7 +63,7 @@ impl Renewal {
         revision: &str,
     ) -> Result<(), ChangeRefusal> {
         let now = self.records.now();
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         let Some(record) = state.records.get(host).filter(|record| record.is_reprovisioning()) else {
             return Ok(());
         };

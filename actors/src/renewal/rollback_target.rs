@@ -19,7 +19,7 @@ use crate::renewal::rollback::Rollback;
 use crate::servers::credential::token_id;
 use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::state::RolloutState;
-use crate::servers::store::Records;
+use crate::servers::store::ServerStore;
 use crate::servers::time::UnixSeconds;
 use crate::snapshot::SealedSnapshot;
 
@@ -56,16 +56,16 @@ impl RolloutState {
     }
 }
 
-impl Records {
+impl ServerStore {
     /// Whether rollback is enabled (`renewal.put_back`).
     pub(crate) fn is_rollback_enabled(&self) -> bool {
-        self.read().records.schedule().is_rollback_enabled()
+        self.lock().records.schedule().is_rollback_enabled()
     }
 
     /// Whether to store this server's new configuration for a rollback. A clone's is not stored, because the original
     /// could receive it.
     pub(crate) fn stores_rollback_configuration(&self, host: &Identity) -> bool {
-        let state = self.read();
+        let state = self.lock();
         state.records.schedule().is_rollback_enabled() && !state.is_cloned(host)
     }
 
@@ -73,7 +73,7 @@ impl Records {
     /// configuration since, and its old credentials are not about to expire.
     pub(crate) fn rollback_target(&self, host: &Identity) -> Option<RollbackTarget> {
         let now = self.now();
-        let state = self.read();
+        let state = self.lock();
         let schedule = state.records.schedule();
         let record = state.records.get(host)?.before_attempt();
 
@@ -91,7 +91,7 @@ impl Records {
         Some(RollbackTarget {
             // The record's `way_back` is the name for which its snapshot was encrypted. It is only set while a
             // rollback is allowed, and `forbid_rollback` clears it.
-            name: record.way_back()?.clone(),
+            name: record.rollback_identity()?.clone(),
             snapshot: record.snapshot.clone()?,
             restored: state.orders().restored.seconds(),
         })
@@ -99,9 +99,13 @@ impl Records {
 
     /// Prevents a rollback of the server's current renewal.
     pub(crate) fn forbid_rollback(&self, host: &Identity) {
-        let state = &mut *self.change();
+        let state = &mut *self.lock_mut();
         let host = state.records.recorded_name(host).clone();
-        if state.records.get(&host).is_some_and(|record| record.before_attempt().way_back().is_some()) {
+        if state
+            .records
+            .get(&host)
+            .is_some_and(|record| record.before_attempt().rollback_identity().is_some())
+        {
             self.apply(state, &host, RecordEvent::RollbackRuledOut);
         }
     }
@@ -114,18 +118,18 @@ impl Records {
         unreachable_network: Option<NetworkName>,
     ) -> Rollback {
         let digest = self.digest();
-        let state = self.read();
+        let state = self.lock();
         // `digest` identifies the helper and our settings. A revision begins with it, and the helper may add to that.
         let revision = state.records.canary_limits().latest(&digest);
 
         // `put_back` is the server's previous rollback. `failures` returns its `times`, or 0 if the revision has
         // changed or an operator has run `resume` since.
-        let earlier = state.records.get(host).and_then(|record| record.before_attempt().put_back.as_ref());
+        let earlier = state.records.get(host).and_then(|record| record.before_attempt().rollback.as_ref());
         let times = earlier.map_or(0, |earlier| earlier.failures(state.retry_triggers(&revision))) + 1;
         Rollback { cause, at: self.now_ms(), revision, times, unreachable_network }
     }
 
     pub(crate) fn is_rolled_back(&self, host: &Identity) -> bool {
-        self.read().records.get(host).is_some_and(ServerRecord::is_rolled_back)
+        self.lock().records.get(host).is_some_and(ServerRecord::is_rolled_back)
     }
 }

@@ -99,7 +99,7 @@ impl RenewalSchedule {
     }
 
     pub(crate) const fn is_rollback_enabled(&self) -> bool {
-        self.settings.put_back
+        self.settings.rollback
     }
 
     pub(crate) const fn renews_automatically(&self) -> bool {

@@ -5,7 +5,7 @@
 //! inputs that are only in memory, such as the backoff of each server.
 //!
 //! `digest` identifies the present rules or helper and our settings. A revision is that digest, plus anything that
-//! the helper adds to it. `Rehearsal` is the result of a preflight check.
+//! the helper adds to it. `PreflightResult` is the result of a preflight check.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use super::decision::{FleetState, RenewalDecision, RenewalSubject, WaitReason, d
 use super::diffs::ReplyDiff;
 use super::rollback::RetryTriggers;
 use super::schedule::NextEvaluation;
-use crate::model::{OwnCredential, Rehearsal, RehearsalReason};
+use crate::model::{OwnCredential, PreflightReason, PreflightResult};
 use crate::servers::failure::RecordFailureKind;
 use crate::servers::record::{RecordPhase, ServerRecord};
 use crate::servers::state::{RolloutState, Waiter};
@@ -41,11 +41,11 @@ pub(crate) struct RenewalState {
 
 impl ServerRecord {
     /// Whether too little is known to predict if the server would come back from reprovisioning.
-    pub(super) fn is_unpredictable(&self, rehearsal: Option<&Rehearsal>) -> bool {
+    pub(super) fn is_unpredictable(&self, preflight: Option<&PreflightResult>) -> bool {
         // The expiry of its provisioning.jwt, its facts, or whether it can reach the provisioning broker is unknown.
-        let reason = rehearsal.and_then(|found| found.reason);
+        let reason = preflight.and_then(|found| found.reason);
         self.credential.provisioning_expires.is_none()
-            || matches!(reason, Some(RehearsalReason::FactsUnknown | RehearsalReason::RouteUnknown))
+            || matches!(reason, Some(PreflightReason::FactsUnknown | PreflightReason::RouteUnknown))
     }
 
     /// Whether the server has entered provisioning mode after a reprovision request, and admission has not accepted
@@ -88,12 +88,12 @@ impl RolloutState {
         // A backoff that seems to begin in the future is from before the clock was set back.
         let backoff = self.renewal.backoffs.get(host).filter(|(since, _)| *since <= now.seconds());
 
-        let rehearsal = self.records.preflight_results.get(host);
+        let preflight = self.records.preflight_results.get(host);
 
         RenewalSubject {
             record,
-            rehearsal,
-            network_obstacle: self.networks.obstacle(record, rehearsal),
+            preflight,
+            network_obstacle: self.networks.obstacle(record, preflight),
             request: record.request.filter(|_| !record.is_reprovisioning()),
             renews: self.records.schedule.renews(host, &record.credential),
             may_be_outdated: self.may_be_outdated(record),
@@ -168,7 +168,7 @@ impl RolloutState {
     pub(crate) fn take_due(&mut self, digest: &str, count: usize, now: UnixMillis) -> Vec<Identity> {
         // Only the pace is needed, which doesn't depend on a pause (`false`).
         let pace = self.fleet_state(digest, false, now).pace;
-        if pace.holds.is_empty() {
+        if pace.wait_reasons.is_empty() {
             self.records.schedule.release_held();
         }
 
@@ -248,19 +248,19 @@ impl RolloutState {
     }
 
     /// Notes that the helper or our keys have failed for a server.
-    pub(crate) fn note_failed_cycle(&mut self, host: &Identity, why: String, now: UnixMillis) {
-        self.records.pace.cycle_failed(host, why, now);
+    pub(crate) fn note_failed_attempt(&mut self, host: &Identity, why: String, now: UnixMillis) {
+        self.records.pace.attempt_failed(host, why, now);
     }
 
     /// Stores the result of a preflight check, and returns the previous one.
     pub(crate) fn store_preflight_result(
         &mut self,
         host: &Identity,
-        found: Rehearsal,
+        found: PreflightResult,
         at: UnixMillis,
-    ) -> Option<Rehearsal> {
+    ) -> Option<PreflightResult> {
         // The parts of a result on which a renewal decision depends: its failure, and what the renewal would change.
-        let standing = |found: &Rehearsal| (found.reason, found.changes.clone());
+        let standing = |found: &PreflightResult| (found.reason, found.changes.clone());
         let new = standing(&found);
         let old = self.records.preflight_results.insert(host, found, at);
 

@@ -36,13 +36,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::FleetScanner;
 use crate::discovery::SeenHost;
-use crate::model::{CycleError, CycleOutcome, RenewalResult};
+use crate::model::{AttemptError, AttemptOutcome, RenewalResult};
 use crate::servers::credential::token_digest;
 use crate::servers::failure::RecordFailure;
 use crate::servers::record::{LossInsight, RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::running::{PingResult, RunningServers};
 use crate::servers::state::RolloutState;
-use crate::servers::store::Records;
+use crate::servers::store::ServerStore;
 
 /// Shortest time between two searches for servers that need a ping.
 const TICK: Duration = Duration::from_millis(50);
@@ -62,7 +62,7 @@ const MAX_IDLE: Duration = Duration::from_hours(1);
 /// Maximum number of open pings.
 const MAX_PINGS: usize = 2048;
 /// A server whose provisioning attempt never reports its end counts as lost after this time.
-const MAX_CYCLE: Duration = Duration::from_hours(1);
+const MAX_ATTEMPT: Duration = Duration::from_hours(1);
 
 /// What the pings of a server have shown.
 enum ServerLocation {
@@ -89,7 +89,7 @@ impl FleetScanner {
     /// Starts pinging a server that may come up at any moment, even if its provisioning attempt is still waiting for
     /// a lost RPC reply.
     pub(crate) fn expect_restart(&self, host: &Identity) {
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         let awaits_restart = |record: &ServerRecord| {
             // An earlier attempt ended in `configure_unanswered`, and this one finishes it. `insight` is what the
             // record notes about why the server may not come back.
@@ -111,7 +111,7 @@ impl FleetScanner {
     /// The time already spent counts toward the deadline, so that dead machines don't hold their canary slots for
     /// twice as long. Their loss is not blamed on the configuration.
     pub(crate) fn configure_unanswered(&self, host: &Identity) {
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         if !self.records.sees_servers() || !state.records.get(host).is_some_and(ServerRecord::is_in_attempt) {
             return;
         }
@@ -128,24 +128,24 @@ impl FleetScanner {
 
     /// Updates a server's record when its provisioning attempt ends. `may_be_configured` means that `configure` may
     /// have been sent, so the next attempt would only finish this one.
-    pub(crate) fn cycle_ended(&self, host: &Identity, outcome: &CycleOutcome, may_be_configured: bool) {
-        let state = &mut *self.records.change();
+    pub(crate) fn attempt_ended(&self, host: &Identity, outcome: &AttemptOutcome, may_be_configured: bool) {
+        let state = &mut *self.records.lock_mut();
         // Admission has not accepted the machine. The record only changes if we have reprovisioned this server.
-        if let CycleOutcome::Pending(machine) = outcome {
+        if let AttemptOutcome::Pending(machine) = outcome {
             self.records.machine_pending(state, host, machine);
             return;
         }
 
         self.end_change(state, host, outcome, may_be_configured);
         // The server has replied that it is no longer in provisioning mode.
-        if *outcome == CycleOutcome::AlreadyServing {
+        if *outcome == AttemptOutcome::AlreadyServing {
             let will_be_pinged = self.schedule_ping(state, host);
             if !will_be_pinged {
                 self.assume_in_service(state, host);
             }
         }
 
-        if let CycleOutcome::Failed(error) = outcome {
+        if let AttemptOutcome::Failed(error) = outcome {
             self.slow_down_renewal(state, host, error);
         }
         self.record_reprovision_outcome(state, host, outcome);
@@ -156,12 +156,12 @@ impl FleetScanner {
         &self,
         state: &mut RolloutState,
         host: &Identity,
-        outcome: &CycleOutcome,
+        outcome: &AttemptOutcome,
         may_be_configured: bool,
     ) {
         let Some(record) = state.records.get(host) else { return };
-        let is_configured = *outcome == CycleOutcome::Provisioned || may_be_configured;
-        let is_refused_restart = outcome.error().is_some_and(CycleError::is_refused_restart);
+        let is_configured = *outcome == AttemptOutcome::Provisioned || may_be_configured;
+        let is_refused_restart = outcome.error().is_some_and(AttemptError::is_refused_restart);
 
         // - `Configuring` may have been written by an earlier process, whose work this attempt has finished.
         // - `Restarting` is set before the server replies to `restart`, so a refusal has to correct it.
@@ -170,7 +170,7 @@ impl FleetScanner {
             RecordPhase::Configuring => record.is_in_attempt() || is_configured,
             RecordPhase::Restarting => is_refused_restart,
             RecordPhase::Lost | RecordPhase::Unverified => {
-                *outcome == CycleOutcome::Provisioned && !record.is_reprovisioning()
+                *outcome == AttemptOutcome::Provisioned && !record.is_reprovisioning()
             }
             _ => false,
         };
@@ -185,7 +185,7 @@ impl FleetScanner {
 
         let event = match outcome {
             // The server upgrades Choria instead of being configured, and is `Expected` in provisioning mode again.
-            CycleOutcome::Updating => RecordEvent::Updating,
+            AttemptOutcome::Updating => RecordEvent::Updating,
             _ if is_configured => RecordEvent::Configured,
             // The server was not configured, so the record goes back to what it was before the attempt.
             _ => RecordEvent::Unchanged,
@@ -197,33 +197,38 @@ impl FleetScanner {
     ///
     /// A *foreseen* failure, which was expected when the server was reprovisioned, says nothing about other servers.
     /// Nor does a configuration that an emergency renewal has withheld.
-    fn slow_down_renewal(&self, state: &mut RolloutState, host: &Identity, error: &CycleError) {
+    fn slow_down_renewal(&self, state: &mut RolloutState, host: &Identity, error: &AttemptError) {
         // `is_reprovisioning`: the server was sent a reprovision request, and has not been configured since.
         let requested = state.records.get(host).filter(|record| record.is_reprovisioning());
         let is_foreseen = requested.is_some_and(|record| record.is_foreseen() || record.is_withheld());
-        let has_returned_with_bad_token = requested.is_some() && matches!(error, CycleError::Token { .. });
+        let has_returned_with_bad_token = requested.is_some() && matches!(error, AttemptError::Token { .. });
 
         // `is_ours`: the cause is the deployment's helper or our own keys.
         if !is_foreseen && (error.is_ours() || has_returned_with_bad_token) {
-            state.note_failed_cycle(host, error.message(), self.records.now_ms());
+            state.note_failed_attempt(host, error.message(), self.records.now_ms());
         }
     }
 
     /// Records that a reprovisioned server has been shut down, or is stuck in provisioning mode.
-    fn record_reprovision_outcome(&self, state: &mut RolloutState, host: &Identity, outcome: &CycleOutcome) {
+    fn record_reprovision_outcome(
+        &self,
+        state: &mut RolloutState,
+        host: &Identity,
+        outcome: &AttemptOutcome,
+    ) {
         let Some(record) = state.records.get(host).filter(|record| record.is_reprovisioning()) else {
             return;
         };
-        let is_deferred = matches!(outcome, CycleOutcome::Deferred { .. });
+        let is_deferred = matches!(outcome, AttemptOutcome::Deferred { .. });
         // We have refused to provision the server: our helper or keys have failed, or its provisioning.jwt or its
         // certificate request was not accepted.
         let is_refused = outcome.error().is_some_and(|error| {
-            error.is_ours() || matches!(error, CycleError::Token { .. } | CycleError::Csr(_))
+            error.is_ours() || matches!(error, AttemptError::Token { .. } | AttemptError::Csr(_))
         });
 
         match record.phase() {
             RecordPhase::Expected | RecordPhase::Returned
-                if matches!(outcome, CycleOutcome::ShutDown { .. }) =>
+                if matches!(outcome, AttemptOutcome::ShutDown { .. }) =>
             {
                 // The rules or the helper have decommissioned the server. Its record stays, as `Absent`.
                 self.settings.recorder.host_retired(host.as_str());
@@ -245,7 +250,7 @@ impl FleetScanner {
 
     /// Handles a server that is still in provisioning mode after its restart, which is a failure.
     pub(crate) fn still_in_provisioning_mode(&self, host: &Identity) {
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         if self.records.is_bound(host) {
             // The name is bound to one host key, but any machine can answer under it. So this only counts once the
             // machine has attested that key, in `machine_admitted`.
@@ -258,7 +263,7 @@ impl FleetScanner {
     /// Handles a machine in provisioning mode that has passed admission. Completes what
     /// [`Self::still_in_provisioning_mode`] postponed.
     pub(crate) fn machine_admitted(&self, host: &Identity) {
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         let was_doubted = state.fleet_scan.doubted.remove(host);
         if was_doubted {
             self.mark_lost_if_unapplied(state, host);
@@ -274,7 +279,7 @@ impl FleetScanner {
 
     /// Handles a server in provisioning mode that has entered the queue.
     pub(crate) fn queued(&self, host: &Identity) {
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         // Without pings, this is the only sign that the server is back from its Choria upgrade.
         if !self.records.sees_servers() && state.records.phase(host) == Some(RecordPhase::Expected) {
             // `Unseen` moves the record to `Unverified`, which ends the wait.
@@ -287,7 +292,7 @@ impl FleetScanner {
     /// Events can be forged, so an event is only believed if no ping can verify it, and if the server was expected to
     /// start. Either its record says so, or a running or failed attempt may have configured it (`may_have_left`).
     pub(crate) fn announced(&self, host: &Identity, may_have_left: bool) {
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
 
         // `silent` lists the servers that missed the last fleet scan, by the names in their records. The event may be
         // forged, so the server stays on that list. But if it was in a renewal backoff (`was_resting`), that ends, and
@@ -422,7 +427,7 @@ impl FleetScanner {
 
         // The closure gets each awaited server whose ping is due or has no time yet. `planned` is the earliest ping
         // among the others.
-        let planned = self.records.change().records.plan_checks(now, |host, record, awaited| {
+        let planned = self.records.lock_mut().records.plan_checks(now, |host, record, awaited| {
             let open = (host.clone(), record.version);
             if pinged.contains(&open) {
                 return;
@@ -447,10 +452,10 @@ impl FleetScanner {
 
     /// When a server that has been in its phase since `since` counts as lost.
     fn deadline(&self, record: &ServerRecord, since: Instant) -> Instant {
-        let confirm_within = self.settings.staging.confirm_within;
+        let confirm_within = self.settings.canary.confirm_within;
         let timeout = match record.phase() {
             // An attempt of this process is running, and reports its own end.
-            RecordPhase::Configuring if record.is_in_attempt() => MAX_CYCLE,
+            RecordPhase::Configuring if record.is_in_attempt() => MAX_ATTEMPT,
             // Another instance is configuring the server, and its provider steps, such as for DNS, may be slow.
             RecordPhase::Configuring if !self.records.is_own(record) => 2 * confirm_within,
             _ if self.records.is_own(record) => confirm_within,
@@ -465,13 +470,13 @@ impl FleetScanner {
     fn next_check(&self, record: &ServerRecord, since: Instant) -> Instant {
         let every = match record.phase() {
             // Without the fleet connection there is nothing to ping, and only the check at the deadline matters.
-            _ if !self.records.sees_servers() => MAX_CYCLE,
+            _ if !self.records.sees_servers() => MAX_ATTEMPT,
             RecordPhase::Expected if self.records.is_own(record) => PING_EXPECTED_EVERY,
             // The longer a server is stuck or lost, the less often it is pinged.
             RecordPhase::Returned => (since.elapsed() / 8).clamp(PING_EXPECTED_EVERY, MAX_RETURNED_INTERVAL),
             RecordPhase::Lost => (since.elapsed() / 4).clamp(PING_EVERY, MAX_LOST_INTERVAL),
             RecordPhase::Configuring | RecordPhase::Restarting if !self.records.is_own(record) => {
-                let head_start = (self.settings.staging.confirm_within / 8).min(HEAD_START);
+                let head_start = (self.settings.canary.confirm_within / 8).min(HEAD_START);
                 head_start.saturating_sub(since.elapsed()).max(PING_EVERY)
             }
             _ => PING_EVERY,
@@ -508,7 +513,7 @@ impl FleetScanner {
         let host = &ping.host;
         let phase = ping.phase;
 
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         let Some(record) = state.records.get(host) else { return };
         let Some(since) = state.records.awaited_since(host) else { return };
         if record.version != ping.version {
@@ -580,7 +585,7 @@ impl FleetScanner {
         // Leave the record to the instance that made the change, which may still reach the network. If that instance
         // were running, it would have recorded a result by this time.
         let is_abandoned =
-            self.records.now_ms().since(record.since) > 2 * self.settings.staging.confirm_within;
+            self.records.now_ms().since(record.since) > 2 * self.settings.canary.confirm_within;
         let may_change = (self.records.is_own(record) || is_abandoned)
             && record.change.is_some()
             && !record.is_in_attempt();
@@ -620,7 +625,7 @@ impl FleetScanner {
 
 /// Pings a server. If it is expected in provisioning mode, it is pinged there first (`ping_waiting`), because discovery
 /// doesn't run during a pause. A renamed server may be there under either name.
-async fn locate(records: &Records, servers: &dyn RunningServers, ping: &DuePing) -> ServerLocation {
+async fn locate(records: &ServerStore, servers: &dyn RunningServers, ping: &DuePing) -> ServerLocation {
     let DuePing { host, running, version, phase } = ping;
 
     if matches!(phase, RecordPhase::Expected | RecordPhase::Returned) {
@@ -635,7 +640,7 @@ async fn locate(records: &Records, servers: &dyn RunningServers, ping: &DuePing)
     }
 
     // Usually the server was provisioned while the first ping waited for its timeout.
-    let has_changed = records.read().records.get(host).is_none_or(|record| record.version != *version);
+    let has_changed = records.lock().records.get(host).is_none_or(|record| record.version != *version);
     if has_changed {
         return ServerLocation::Running(PingResult::Unknown);
     }

@@ -77,10 +77,10 @@ impl DuplicateCheck {
         if self.is_early
             && let Some(ping) = &self.ping
         {
-            while !ping.is_finished() && !fleet_scan.records.read().fleet_scan.was_taken() {
+            while !ping.is_finished() && !fleet_scan.records.lock().fleet_scan.was_taken() {
                 sleep(FIRST_SCAN_POLL).await;
             }
-            let state = fleet_scan.records.read();
+            let state = fleet_scan.records.lock();
             self.is_known |= !state.fleet_scan.was_taken() || state.records.get(host).is_some();
         }
 
@@ -109,7 +109,7 @@ pub enum RejectError {
     )]
     NoLogin,
     #[error("waiting for the original server, which is being reprovisioned and would be shut down too")]
-    CalledBack,
+    ReprovisionSent,
     #[error(
         "unable to reach the original server, so the machine in provisioning mode may be the only one with this name"
     )]
@@ -137,7 +137,7 @@ impl FleetScanner {
     /// to tolerate counts as silent.
     pub(crate) async fn ping_duplicate(&self, servers: &dyn RunningServers, host: &Identity) -> PingResult {
         // `contested` has the names of tolerated duplicates, until the original has left the phase `expected`.
-        let is_tolerated = self.records.read().fleet_scan.contested.contains(host);
+        let is_tolerated = self.records.lock().fleet_scan.contested.contains(host);
         if is_tolerated { PingResult::Silent } else { servers.ping_waiting(host).await }
     }
 
@@ -145,9 +145,9 @@ impl FleetScanner {
     pub(crate) fn check_duplicate(self: &Arc<Self>, host: &Identity) -> DuplicateCheck {
         let policy = self.settings.duplicates;
         // `was_taken`: this instance has completed a fleet scan of its own.
-        let is_early = !self.records.read().fleet_scan.was_taken();
+        let is_early = !self.records.lock().fleet_scan.was_taken();
 
-        let state = self.records.read();
+        let state = self.records.lock();
         let record = state.records.get(state.records.recorded_name(host));
         let version = record.map(|record| record.version);
         let is_changing =
@@ -174,7 +174,7 @@ impl FleetScanner {
     ///
     /// [`Self::check_duplicate`] skips reprovisioned servers, because they keep running for a few seconds.
     pub(crate) async fn original_still_runs(&self, host: &Identity) -> bool {
-        let running = self.records.read().records.running_name(host);
+        let running = self.records.lock().records.running_name(host);
 
         self.records.sees_servers() && matches!(self.ping_owner(&running).await, PingResult::Answered { .. })
     }
@@ -188,7 +188,7 @@ impl FleetScanner {
         host: Identity,
         version: Option<i64>,
     ) -> PingResult {
-        let running = self.records.read().records.running_name(&host);
+        let running = self.records.lock().records.running_name(&host);
         let mut original = self.ping_owner(&running).await;
         if version.is_some() && matches!(original, PingResult::Silent) {
             original = self.ping_owner(&running).await;
@@ -237,7 +237,7 @@ impl FleetScanner {
     ) {
         let waiting = servers.ping_waiting(&host).await;
 
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         match waiting {
             PingResult::Answered { .. } => {
                 let is_allowed = self.settings.duplicates == DuplicatePolicy::Allow;
@@ -248,7 +248,7 @@ impl FleetScanner {
                     self.records.note_clones(state, clones);
                 }
             }
-            // No machine with this name is in provisioning mode after all. `Elsewhere` tells the `FleetKeeper` that the
+            // No machine with this name is in provisioning mode after all. `Elsewhere` tells the `Scheduler` that the
             // server is provisioned already, which takes it out of the queue.
             PingResult::Silent if state.records.get(&host).map(|record| record.version) == version => {
                 self.records.tell_fleet(SeenHost::Elsewhere(host));
@@ -260,13 +260,13 @@ impl FleetScanner {
     /// Shuts down the duplicate of this name. Returns false if there is none.
     pub(crate) async fn reject(&self, host: &Identity) -> Result<bool, RejectError> {
         let servers = self.settings.servers.as_deref().ok_or(RejectError::NoLogin)?;
-        let running = self.records.read().records.running_name(host);
+        let running = self.records.lock().records.running_name(host);
         let (original, duplicate) = tokio::join!(self.records.ping(&running), servers.ping_waiting(host));
 
         // A reprovisioned original is itself in provisioning mode, where the shutdown would reach it too.
-        let is_in_renewal = self.records.read().records.get(host).is_some_and(ServerRecord::is_in_renewal);
+        let is_in_renewal = self.records.lock().records.get(host).is_some_and(ServerRecord::is_in_renewal);
         if is_in_renewal {
-            return Err(RejectError::CalledBack);
+            return Err(RejectError::ReprovisionSent);
         }
 
         match (original, duplicate) {
@@ -309,7 +309,7 @@ impl FleetScanner {
         }
 
         // Tolerate the duplicate: the provisioning attempt picks the machine with the bound host key.
-        self.records.change().fleet_scan.contested.insert(host.clone());
+        self.records.lock_mut().fleet_scan.contested.insert(host.clone());
         Ok(())
     }
 

@@ -15,7 +15,7 @@ use std::collections::HashMap;
 
 use futures::StreamExt as _;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::MachineKey;
+use quartermaster_proto::choria::attestation::MachineKey;
 use tokio::time::{Instant, sleep};
 
 use super::{FleetScanner, MAX_PINGS};
@@ -66,8 +66,13 @@ impl FleetScanner {
         }
 
         let interval = self.records.scan_interval();
-        let offline_since =
-            *self.records.change().fleet_scan.offline_since.entry(name.clone()).or_insert_with(Instant::now);
+        let offline_since = *self
+            .records
+            .lock_mut()
+            .fleet_scan
+            .offline_since
+            .entry(name.clone())
+            .or_insert_with(Instant::now);
         let silence = offline_since.elapsed();
         if silence < interval {
             return;
@@ -76,7 +81,7 @@ impl FleetScanner {
         // Lets other ephemeral machines take the name. False if they could already.
         let is_newly_reclaimable = admissions.mark_reclaimable(name, key);
         if is_newly_reclaimable {
-            let state = &mut *self.records.change();
+            let state = &mut *self.records.lock_mut();
             if state.records.phase(name) == Some(RecordPhase::Serving) {
                 // This moves the record to `Absent`.
                 self.records.apply(state, name, RecordEvent::Silent);
@@ -104,10 +109,10 @@ impl FleetScanner {
     async fn stays_silent(&self, name: &Identity) -> bool {
         // A configuration can rename its server. The server answers under its `running_name`, and its record is kept
         // under its `recorded_name`.
-        let running = self.records.read().records.running_name(name);
+        let running = self.records.lock().records.running_name(name);
         let result = self.records.ping(&running).await;
 
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         let phase = state.records.phase(state.records.recorded_name(name));
         // A server that we are provisioning, or have sent back to provisioning mode, can't answer.
         let is_being_changed =
@@ -141,7 +146,7 @@ impl FleetScanner {
 
     /// Handles a name that no longer has the same ephemeral machine. Another instance may have forgotten it.
     fn ephemeral_ended(&self, admissions: &Admissions, name: &Identity) {
-        self.ephemeral_seen(&mut self.records.change(), name);
+        self.ephemeral_seen(&mut self.records.lock_mut(), name);
         // Only erase the record if the host key binding has expired. A vacant name was taken from its machine by an
         // operator instead.
         if admissions.binding(name).key.is_none() && !admissions.is_vacant(name) {

@@ -53,7 +53,7 @@ use crate::servers::networks::ScanCoverage;
 use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::running::PingResult;
 use crate::servers::state::RolloutState;
-use crate::servers::store::Records;
+use crate::servers::store::ServerStore;
 use crate::servers::time::{UnixMillis, UnixSeconds};
 use crate::servers::wiring::RolloutSettings;
 
@@ -92,7 +92,7 @@ pub(crate) struct ScanSummary {
 /// Finds out which servers are running, by fleet scans and by pings of single servers.
 pub(crate) struct FleetScanner {
     pub settings: Arc<RolloutSettings>,
-    pub records: Arc<Records>,
+    pub records: Arc<ServerStore>,
 }
 
 impl FleetScanner {
@@ -124,7 +124,7 @@ impl FleetScanner {
             return;
         }
         {
-            let fleet_scan = &mut self.records.change().fleet_scan;
+            let fleet_scan = &mut self.records.lock_mut().fleet_scan;
             // Renewal waits for the first scan. `was_taken` is already true if only this task has restarted.
             fleet_scan.is_first_pending = !fleet_scan.was_taken();
         }
@@ -144,7 +144,7 @@ impl FleetScanner {
         let mut reconnected = self.reconnected();
         loop {
             // In a cluster, wait for the shared records, or the servers that they describe would seem unknown.
-            while self.settings.shared.is_some() && !self.records.read().bucket.is_read() {
+            while self.settings.shared.is_some() && !self.records.lock().bucket.is_read() {
                 sleep(BUCKET_POLL).await;
             }
 
@@ -156,7 +156,7 @@ impl FleetScanner {
             }
 
             let is_incomplete = self.scan_loss().is_some();
-            let has_failed = is_incomplete || self.records.read().fleet_scan.error.is_some();
+            let has_failed = is_incomplete || self.records.lock().fleet_scan.error.is_some();
             let wait = if is_incomplete {
                 incomplete::RESCAN_AFTER
             } else if has_failed {
@@ -192,7 +192,7 @@ impl FleetScanner {
     /// them has been silent for an interval.
     fn time_until_next_scan(&self, connected_at: UnixMillis) -> Duration {
         let interval = self.records.scan_interval();
-        let fleet_scan = &self.records.read().fleet_scan;
+        let fleet_scan = &self.records.lock().fleet_scan;
 
         let earlier = fleet_scan.silent.all().values().filter(|since| **since < connected_at);
         let ends = earlier.map(|since| *since + interval);
@@ -207,7 +207,7 @@ impl FleetScanner {
         let began = self.records.now_ms();
         let counted = self.scan_and_mark_absent(ScanScope::AllNetworks, began).await;
         {
-            let fleet_scan = &mut self.records.change().fleet_scan;
+            let fleet_scan = &mut self.records.lock_mut().fleet_scan;
             fleet_scan.began = began;
             fleet_scan.is_first_pending = false;
             fleet_scan.error = counted.as_ref().err().cloned();
@@ -244,7 +244,7 @@ impl FleetScanner {
         let mut pings = futures::stream::iter(missing).map(ping).buffer_unordered(MAX_PINGS);
         while let Some((host, result)) = pings.next().await {
             let may_have_answered = self.may_have_lost_reply(&host);
-            let state = &mut *self.records.change();
+            let state = &mut *self.records.lock_mut();
             match result {
                 PingResult::Answered { .. } => self.found_running(state, &host, None, began),
                 // During the ping, another reply may have ended the silence, or the scan may have turned out to be
@@ -261,7 +261,7 @@ impl FleetScanner {
         quiet.retain(|network| self.expects_answers(network, began));
         let is_all_quiet = quiet.len() == coverage.networks.len();
         let errors = quiet.into_iter().map(|network| (network, NOBODY_ANSWERS.to_owned()));
-        self.records.change().networks.scan_errors.extend(errors);
+        self.records.lock_mut().networks.scan_errors.extend(errors);
 
         if is_all_quiet { Err(NOBODY_ANSWERS.to_owned()) } else { Ok(coverage) }
     }
@@ -280,11 +280,11 @@ impl FleetScanner {
             self.settings.recorder.names_shared(example.as_str(), found.twice.len());
         }
         // `twice` has the names to which several machines have answered.
-        self.records.note_scanned_clones(&mut self.records.change(), found.twice, &coverage);
+        self.records.note_scanned_clones(&mut self.records.lock_mut(), found.twice, &coverage);
 
         let mut running = HashSet::new();
         for (name, credential) in found.running {
-            let state = &mut *self.records.change();
+            let state = &mut *self.records.lock_mut();
             let host = state.records.recorded_name(&name).clone();
             self.found_running(state, &host, credential, began);
             if let Some(network) = newly_located.get(&name) {
@@ -294,7 +294,7 @@ impl FleetScanner {
         }
 
         let missing = self.note_silence(&running, began, &coverage);
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         state.networks.scanned.extend(coverage.networks.iter().cloned().chain(incomplete));
         match (scope, &found.loss) {
             // `false`: this is our own scan, and not another instance's report.
@@ -325,7 +325,7 @@ impl FleetScanner {
             self.records.admissions().is_some_and(|admissions| admissions.is_ephemeral(host))
         };
 
-        let state = self.records.read();
+        let state = self.records.lock();
         let is_there =
             |record: &ServerRecord| state.networks.of(record).unwrap_or(NetworkName::of_default()) == network;
         state
@@ -401,7 +401,7 @@ impl FleetScanner {
         began: UnixMillis,
         coverage: &ScanCoverage,
     ) -> Vec<MissingServer> {
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         let now = self.records.now();
         let mut missing = Vec::new();
         let mut gone = Vec::new();

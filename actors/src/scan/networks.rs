@@ -56,7 +56,7 @@ impl FleetScanner {
         began: UnixMillis,
     ) -> Result<JoinedScan, String> {
         let is_in_scope = |network: &NetworkName| {
-            scope == ScanScope::AllNetworks || self.records.read().networks.scan_errors.contains_key(network)
+            scope == ScanScope::AllNetworks || self.records.lock().networks.scan_errors.contains_key(network)
         };
 
         let mut scans = Vec::new();
@@ -65,7 +65,7 @@ impl FleetScanner {
                 let found = match self.records.network_problem(network) {
                     Some(problem) => Err(problem),
                     // `census` broadcasts the ping, and collects the replies.
-                    None => servers.census().await.map_err(|error| chain(&error)),
+                    None => servers.fleet_scan().await.map_err(|error| chain(&error)),
                 };
                 (network, found)
             });
@@ -74,7 +74,7 @@ impl FleetScanner {
         let mut scanned = Vec::new();
         let mut first_error = None;
         for (network, found) in join_all(scans).await {
-            let networks = &mut self.records.change().networks;
+            let networks = &mut self.records.lock_mut().networks;
             match found {
                 Ok(found) => {
                     networks.scan_errors.remove(network);
@@ -141,7 +141,7 @@ impl FleetScanner {
         // `twice` has the names to which several machines have answered.
         let ScanReplies { running, twice, .. } = found;
         running.retain(|(name, _)| {
-            let state = self.records.read();
+            let state = self.records.lock();
             // A server that its configuration has renamed answers under another name than that of its record.
             let record = state.records.get(state.records.recorded_name(name));
             let expected = match record.and_then(|record| record.placement.network.as_ref()) {
@@ -164,7 +164,7 @@ impl FleetScanner {
             false
         });
 
-        self.records.change().networks.foreign_names.insert(network.clone(), foreign);
+        self.records.lock_mut().networks.foreign_names.insert(network.clone(), foreign);
     }
 
     /// Keeps repeating the failed scans of networks that are reachable, without scanning the networks that work.
@@ -176,7 +176,7 @@ impl FleetScanner {
             sleep(RETRY_EVERY).await;
 
             let has_work = {
-                let state = self.records.read();
+                let state = self.records.lock();
                 let mut failed = state.networks.scan_errors.keys();
                 state.fleet_scan.error.is_none()
                     && failed.any(|network| self.records.network_problem(network).is_none())

@@ -33,7 +33,7 @@ impl FleetScanner {
         loop {
             for name in admissions.removed_names() {
                 let is_recorded =
-                    self.records.read().records.get(&name).is_some_and(|record| !record.is_in_attempt());
+                    self.records.lock().records.get(&name).is_some_and(|record| !record.is_in_attempt());
                 if !is_recorded {
                     continue;
                 }
@@ -65,7 +65,7 @@ impl FleetScanner {
             let new_names: Vec<_> = removed.difference(&pinged).cloned().collect();
             let mut pings = futures::stream::iter(new_names).map(ping).buffer_unordered(MAX_PINGS);
             while let Some(running) = pings.next().await {
-                self.records.change().fleet_scan.ousted.extend(running);
+                self.records.lock_mut().fleet_scan.ousted.extend(running);
             }
             pinged = removed;
         }
@@ -125,7 +125,7 @@ impl FleetScanner {
         }
 
         found.twice.retain(|name| !ousted.contains(name));
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         // Keep the names in broker networks that this scan has not covered.
         ousted.extend(state.uncovered(&state.fleet_scan.ousted, coverage));
         state.fleet_scan.ousted = ousted;
@@ -142,7 +142,7 @@ impl FleetScanner {
             return false;
         }
 
-        let records = &self.records.read().records;
+        let records = &self.records.lock().records;
         self.records.is_removed(name) || records.get(records.recorded_name(name)).is_none()
     }
 

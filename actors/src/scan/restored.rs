@@ -25,7 +25,7 @@ impl FleetScanner {
         let candidates: Vec<_> = found
             .running
             .iter()
-            .filter(|(name, shown)| may_have_moved(&self.records.read(), name, network, shown.as_ref()))
+            .filter(|(name, shown)| may_have_moved(&self.records.lock(), name, network, shown.as_ref()))
             .cloned()
             .collect();
 
@@ -35,7 +35,7 @@ impl FleetScanner {
         };
         let mut pings = futures::stream::iter(candidates).map(ping).buffer_unordered(MAX_PINGS);
         while let Some((result, name, shown)) = pings.next().await {
-            let state = &mut *self.records.change();
+            let state = &mut *self.records.lock_mut();
             // The record may have changed during the ping.
             if matches!(result, PingResult::Silent) && may_have_moved(state, &name, network, shown.as_ref()) {
                 // `name` differs from the name in the record if the server's configuration has renamed it.

@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep};
 use super::{FleetScanner, MissingServer};
 use crate::cluster::stored::encode;
 use crate::model::network::NetworkName;
-use crate::scan::state::{CensusReport, NetworkReport};
+use crate::scan::state::{FleetScanReport, NetworkReport};
 use crate::servers::networks::ScanCoverage;
 use crate::servers::record::{RecordPhase, ServerRecord};
 use crate::servers::store::persist::SCAN_REPORT_KEY;
@@ -73,8 +73,8 @@ impl FleetScanner {
         Ok(())
     }
 
-    fn report(&self, began: UnixMillis, coverage: &ScanCoverage) -> CensusReport {
-        let state = self.records.read();
+    fn report(&self, began: UnixMillis, coverage: &ScanCoverage) -> FleetScanReport {
+        let state = self.records.lock();
         let silent: BTreeSet<_> = state.fleet_scan.silent.all().keys().cloned().collect();
         let unrecorded: BTreeSet<_> = state
             .records
@@ -101,7 +101,7 @@ impl FleetScanner {
         };
         let networks = coverage.networks.iter().filter(|_| self.records.has_several_networks());
 
-        CensusReport {
+        FleetScanReport {
             networks: networks.map(network_report).collect(),
             began,
             ended: self.records.now_ms(),
@@ -127,7 +127,7 @@ impl FleetScanner {
     ///
     /// Returns `None` if this instance has become responsible while it relies on a report. It then has to scan the
     /// fleet itself, because running servers may be able to forge a report in the bucket.
-    pub(super) async fn next_report(&self) -> Option<CensusReport> {
+    pub(super) async fn next_report(&self) -> Option<FleetScanReport> {
         if !self.records.is_shared() {
             return std::future::pending().await;
         }
@@ -135,7 +135,7 @@ impl FleetScanner {
         loop {
             sleep(CHECK_EVERY).await;
             let expects_reports = self.expects_reports();
-            let fleet_scan = &mut self.records.change().fleet_scan;
+            let fleet_scan = &mut self.records.lock_mut().fleet_scan;
             // `is_reported`: the latest scan that we have applied is another instance's.
             if fleet_scan.is_reported() && !expects_reports {
                 return None;
@@ -156,8 +156,8 @@ impl FleetScanner {
     /// The report doesn't list every server that has answered, so the set is rebuilt: the `unrecorded` servers, and
     /// those in the scanned networks whose stored record is `Serving` and that are not `silent`. As in our own scan,
     /// `found_running` then handles that set, and `note_silence` the rest. No server is pinged or marked as absent.
-    pub(super) fn adopt_report(&self, report: CensusReport) {
-        let CensusReport { began, silent, unrecorded, cloned, mut ousted, mut networks, .. } = report;
+    pub(super) fn adopt_report(&self, report: FleetScanReport) {
+        let FleetScanReport { began, silent, unrecorded, cloned, mut ousted, mut networks, .. } = report;
 
         // A report without networks is about `default` alone.
         let is_about_default = networks.is_empty();
@@ -170,10 +170,10 @@ impl FleetScanner {
         let coverage = self.records.coverage(scanned.cloned().collect());
 
         // The other instance may not have had the record that maps a renamed server to its recorded name.
-        let recorded = |name| self.records.read().records.recorded_name(&name).clone();
+        let recorded = |name| self.records.lock().records.recorded_name(&name).clone();
         let mut running: HashSet<_> = unrecorded.iter().cloned().map(recorded).collect();
         {
-            let state = self.records.read();
+            let state = self.records.lock();
             for (host, record) in state.records.all() {
                 let is_serving = record.is_stored() && record.phase() == RecordPhase::Serving;
                 if is_serving && !silent.contains(host) && state.is_covered(record, &coverage) {
@@ -185,7 +185,7 @@ impl FleetScanner {
         // A reply would change a record in any other phase, such as `Absent`. Stored records are only changed by the
         // instance that has heard the servers itself.
         for host in &running {
-            let state = &mut *self.records.change();
+            let state = &mut *self.records.lock_mut();
             if matches!(state.records.phase(host), None | Some(RecordPhase::Serving)) {
                 // `None`: a report doesn't have the tokens that signed the replies.
                 self.found_running(state, host, None, began);
@@ -195,7 +195,7 @@ impl FleetScanner {
         // These have been silent for long enough to count as absent.
         let missing = self.note_silence(&running, began, &coverage);
 
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         // A record that only exists in memory is never removed through the bucket, so drop it when the report no
         // longer mentions its server.
         for MissingServer { host, .. } in missing {
@@ -221,7 +221,7 @@ impl FleetScanner {
             return;
         }
 
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         for host in unrecorded {
             let report = networks.iter().find(|network| network.unrecorded.contains(host));
             if state.records.get(host).is_some_and(ServerRecord::is_only_sighted) {

@@ -58,8 +58,8 @@ impl SilentServers {
     }
 
     /// Keeps the servers for which `holds` is true, given their name and the start of their silence.
-    pub(crate) fn retain(&mut self, holds: impl Fn(&Identity, UnixMillis) -> bool) {
-        let ended = self.since.iter().filter(|(host, since)| !holds(host, **since));
+    pub(crate) fn retain(&mut self, wait_reasons: impl Fn(&Identity, UnixMillis) -> bool) {
+        let ended = self.since.iter().filter(|(host, since)| !wait_reasons(host, **since));
         for host in ended.map(|(host, _)| host.clone()).collect::<Vec<_>>() {
             self.remove(&host);
         }

@@ -2,7 +2,7 @@
 //! names that several machines share.
 //!
 //! The loops in `scan/` maintain [`FleetScanState`], and renewal and the reports read it. In a cluster, one
-//! instance scans for all and shares a [`CensusReport`]. Running servers may be able to forge that report, so renewal
+//! instance scans for all and shares a [`FleetScanReport`]. Running servers may be able to forge that report, so renewal
 //! only relies on this instance's own scan.
 
 use std::collections::{BTreeSet, HashMap};
@@ -49,7 +49,7 @@ pub(crate) struct FleetScanState {
     /// When the last scan began.
     pub began: UnixMillis,
     /// The latest report from the shared bucket, until the fleet scan loop has processed it.
-    pub report: Option<CensusReport>,
+    pub report: Option<FleetScanReport>,
     /// The last scan is another instance's. Running servers may be able to forge a report, so no server is
     /// reprovisioned on the basis of one.
     pub(crate) is_reported: bool,
@@ -70,7 +70,7 @@ impl FleetScanState {
 /// The result of a fleet scan, as instances share it. All servers whose stored records say `serving` have answered,
 /// except those in `silent`.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct CensusReport {
+pub(crate) struct FleetScanReport {
     pub began: UnixMillis,
     pub ended: UnixMillis,
     /// Servers that have not answered.
@@ -91,7 +91,7 @@ pub(crate) struct CensusReport {
     pub networks: Vec<NetworkReport>,
 }
 
-impl CensusReport {
+impl FleetScanReport {
     /// Whether a running instance of a release before 0.6.0 has written this report, which has just arrived. An older
     /// report may be left from before all instances were stopped and upgraded.
     pub(crate) fn shows_unsupported_release(&self, now: UnixMillis) -> bool {
@@ -103,7 +103,7 @@ impl CensusReport {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct NetworkReport {
     pub name: NetworkName,
-    /// Those of [`CensusReport::unrecorded`] that answered here. Empty for `default`, which has all others.
+    /// Those of [`FleetScanReport::unrecorded`] that answered here. Empty for `default`, which has all others.
     pub unrecorded: BTreeSet<Identity>,
     /// Some names that answered here, although their servers are recorded in another network.
     pub foreign: BTreeSet<Identity>,

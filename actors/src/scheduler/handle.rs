@@ -1,4 +1,4 @@
-//! The handle through which other parts of the daemon reach the [`FleetKeeper`], the actor that schedules
+//! The handle through which other parts of the daemon reach the [`Scheduler`], the actor that schedules
 //! provisioning. Discovery reports servers through it, and the daemon's `operate` module sends operators' queries
 //! and commands.
 //!
@@ -13,7 +13,7 @@ use quartermaster_common::supervise::{AskError, SendRefused, Slot};
 use quartermaster_proto::choria::identity::Identity;
 use tokio::sync::watch;
 
-use super::{BindingView, FleetKeeper, FleetSnapshot, ForgetOutcome, RetriedHosts, RosterEntry, now};
+use super::{BindingView, FleetSnapshot, ForgetOutcome, RetriedHosts, RosterEntry, Scheduler, now};
 use crate::discovery::{SeenHost, SeenPort};
 use crate::journal::AttemptRecord;
 use crate::model::HostState;
@@ -26,21 +26,21 @@ const RETRY_BATCH: usize = 1000;
 
 /// A handle of the keeper. Stays valid when the keeper restarts.
 #[derive(Debug, Clone)]
-pub struct FleetHandle {
+pub struct SchedulerHandle {
     /// Holds the address of the current keeper. Unrelated to the slots of a canary rollout.
-    slot: Slot<FleetKeeper>,
+    slot: Slot<Scheduler>,
     /// The counters that the keeper publishes. Unrelated to the encrypted snapshots of servers.
     snapshot: watch::Receiver<FleetSnapshot>,
 }
 
-impl FleetHandle {
-    pub const fn new(slot: Slot<FleetKeeper>, snapshot: watch::Receiver<FleetSnapshot>) -> Self {
+impl SchedulerHandle {
+    pub const fn new(slot: Slot<Scheduler>, snapshot: watch::Receiver<FleetSnapshot>) -> Self {
         Self { slot, snapshot }
     }
 
     /// Ends all attempts at their next safe point.
-    pub fn end_cycles(&self) -> Result<(), SendRefused> {
-        self.send(|keeper, _| keeper.end_cycles())
+    pub fn end_attempts(&self) -> Result<(), SendRefused> {
+        self.send(|keeper, _| keeper.end_attempts())
     }
 
     /// The fleet's current counters. Does not wait for the keeper.
@@ -56,17 +56,17 @@ impl FleetHandle {
     /// Queues `call` for the keeper without waiting. Fails if the keeper can't take the message.
     fn send(
         &self,
-        call: impl FnOnce(&mut FleetKeeper, &mut Context<FleetKeeper>) + Send + 'static,
+        call: impl FnOnce(&mut Scheduler, &mut Context<Scheduler>) + Send + 'static,
     ) -> Result<(), SendRefused> {
-        self.slot.try_send(CallKeeper(Box::new(call)))
+        self.slot.try_send(CallScheduler(Box::new(call)))
     }
 
     /// Runs `call` in the keeper, and waits up to `ASK_DEADLINE` for its result.
     async fn call<R: Send + 'static>(
         &self,
-        call: impl FnOnce(&mut FleetKeeper, &mut Context<FleetKeeper>) -> R + Send + 'static,
+        call: impl FnOnce(&mut Scheduler, &mut Context<Scheduler>) -> R + Send + 'static,
     ) -> Result<R, AskError> {
-        self.slot.ask(CallKeeper(Box::new(call)), ASK_DEADLINE).await
+        self.slot.ask(CallScheduler(Box::new(call)), ASK_DEADLINE).await
     }
 
     /// Returns the running attempt of a server. Finished attempts are in the journal.
@@ -114,9 +114,9 @@ impl FleetHandle {
     pub async fn committed(&self) -> Result<BTreeSet<Identity>, AskError> {
         self.call(|keeper, _| {
             let roster = keeper.roster();
-            let in_cycle = keeper.running.keys().filter_map(|cycle| roster.host_of(*cycle));
+            let in_attempt = keeper.running.keys().filter_map(|attempt_id| roster.host_of(*attempt_id));
             // `must_continue`: the server may be configured already.
-            in_cycle
+            in_attempt
                 .filter(|host| roster.get(host).is_some_and(RosterEntry::must_continue))
                 .cloned()
                 .collect()
@@ -171,15 +171,12 @@ impl FleetHandle {
         query.most = RETRY_BATCH;
         loop {
             let asked = query.clone();
-            let forget = move |keeper: &mut FleetKeeper, ctx: &mut Context<FleetKeeper>| {
+            let forget = move |keeper: &mut Scheduler, ctx: &mut Context<Scheduler>| {
                 let HostPage { hosts, next, .. } = keeper.hosts(&asked);
                 // A machine that was shut down may have used the name of a running server, so `forget_shut_down` only
                 // deletes the record if that is `absent`.
-                let forget_one = if asked.selects_shutdowns() {
-                    FleetKeeper::forget_shut_down
-                } else {
-                    FleetKeeper::forget
-                };
+                let forget_one =
+                    if asked.selects_shutdowns() { Scheduler::forget_shut_down } else { Scheduler::forget };
                 let outcomes =
                     hosts.into_iter().map(|host| (forget_one(keeper, &host.identity, ctx), host.identity));
                 (outcomes.collect::<Vec<_>>(), next)
@@ -200,7 +197,7 @@ impl FleetHandle {
     }
 }
 
-impl SeenPort for FleetHandle {
+impl SeenPort for SchedulerHandle {
     fn noticed(&self, seen: SeenHost) -> Result<(), SendRefused> {
         self.send(move |keeper, ctx| keeper.notice(seen, ctx))
     }
@@ -235,19 +232,19 @@ where
     }
 }
 
-type Call<R> = dyn FnOnce(&mut FleetKeeper, &mut Context<FleetKeeper>) -> R + Send;
+type Call<R> = dyn FnOnce(&mut Scheduler, &mut Context<Scheduler>) -> R + Send;
 
 /// Calls a method of the keeper: all queries, operator commands and notifications.
-struct CallKeeper<R>(Box<Call<R>>);
+struct CallScheduler<R>(Box<Call<R>>);
 
-impl<R: 'static> Message for CallKeeper<R> {
+impl<R: 'static> Message for CallScheduler<R> {
     type Result = R;
 }
 
-impl<R: Send + 'static> Handler<CallKeeper<R>> for FleetKeeper {
-    type Result = MessageResult<CallKeeper<R>>;
+impl<R: Send + 'static> Handler<CallScheduler<R>> for Scheduler {
+    type Result = MessageResult<CallScheduler<R>>;
 
-    fn handle(&mut self, CallKeeper(call): CallKeeper<R>, ctx: &mut Self::Context) -> Self::Result {
+    fn handle(&mut self, CallScheduler(call): CallScheduler<R>, ctx: &mut Self::Context) -> Self::Result {
         MessageResult(call(self, ctx))
     }
 }

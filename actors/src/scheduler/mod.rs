@@ -1,15 +1,15 @@
-//! The `FleetKeeper` actor (the *keeper*), which schedules provisioning attempts. It receives servers from
-//! `discovery`, starts one [`HostProvisioner`] per attempt, and answers operators' queries through a `FleetHandle`.
+//! The `Scheduler` actor (the *keeper*), which schedules provisioning attempts. It receives servers from
+//! `discovery`, starts one [`HostProvisioner`] per attempt, and answers operators' queries through a `SchedulerHandle`.
 //!
 //! The [`Roster`] lists the servers in provisioning mode and makes the scheduling decisions, without I/O. The
-//! [`FleetKeeper`] carries them out, and saves the roster in the journal. If instances elect a leader, only the
+//! [`Scheduler`] carries them out, and saves the roster in the journal. If instances elect a leader, only the
 //! leader starts attempts. The roster lives outside the actor, so that it survives a panic. A keeper that was stuck
 //! may still run after it has been replaced, so only the latest keeper may start attempts.
 //!
 //! From its `configure` on, a server's state is in its stored record (`crate::servers`). `recorded.rs` joins the
 //! roster and the records for operators.
 
-mod cycles;
+mod attempts;
 mod handle;
 mod listing;
 mod problems;
@@ -25,8 +25,8 @@ mod view;
 
 pub use self::roster::{RetryPolicy, RosterSettings};
 pub use self::view::{FailureGroup, FleetOverview, HostPage, HostQuery, HostView};
-pub use handle::FleetHandle;
-pub(crate) use roster::{AfterCycle, CycleTurn, Departure, RosterEntry, RosterEvent, SightingOutcome};
+pub use handle::SchedulerHandle;
+pub(crate) use roster::{AfterAttempt, AttemptTurn, Departure, RosterEntry, RosterEvent, SightingOutcome};
 pub use roster::{Roster, ServerState, Sighting, Standing};
 pub use view::{
     Advice, BindingView, CANNOT_CONFIRM, FailureView, ForgetOutcome, OldestWaiting, Problem, RetriedHosts,
@@ -43,12 +43,12 @@ use quartermaster_common::supervise::ExitNotice;
 use quartermaster_proto::choria::identity::Identity;
 use tokio::sync::{Notify, watch};
 
-use self::cycles::HostThread;
+use self::attempts::HostThread;
 use self::recorded::Recount;
 use self::roster::OpenReprovisions;
-use crate::host::{CycleContext, CycleProgress, HostProvisioner, StopCycle};
+use crate::host::{AttemptContext, AttemptProgress, HostProvisioner, StopAttempt};
 use crate::journal::{Clocks, RestoredState};
-use crate::model::{Counts, CycleOutcome};
+use crate::model::{AttemptOutcome, Counts};
 use crate::servers::Rollout;
 
 /// Mailbox capacity. Senders count the sightings that don't fit; the next discovery finds those servers
@@ -62,11 +62,11 @@ const TIMEOUT_BATCH: usize = 1000;
 /// election takes with the settings of a Choria broker.
 const STANDBY_MEMORY: Duration = Duration::from_secs(90);
 
-/// Parameters of a [`FleetKeeper`].
+/// Parameters of a [`Scheduler`].
 #[derive(Clone)]
 pub struct FleetSettings {
     /// What all attempts use. The keeper uses the same journal, recorder, run state and clock.
-    pub cycles: CycleContext,
+    pub attempts: AttemptContext,
     /// Number of threads for the attempts' actors. With 0, they run on the keeper's own thread, as tests with
     /// paused time require.
     pub threads: usize,
@@ -107,7 +107,7 @@ impl roster::RosterSettings {
     pub fn restore(self, found: RestoredState, records: &Rollout, wall_ms: i64) -> SharedRoster {
         let mut roster = Roster::new(self);
         let clocks = Clocks { now: now(), wall_ms };
-        roster.count_cycles_from(found.next_cycle);
+        roster.count_attempts_from(found.next_attempt_id);
 
         for host in found.hosts {
             // Earlier releases stored in this row, and not in the record, whether the server is in service.
@@ -137,24 +137,24 @@ impl SharedRoster {
     }
 }
 
-struct RunningCycle {
+struct RunningAttempt {
     addr: Addr<HostProvisioner>,
     /// The number of the attempt's [`HostThread`], or 0 if the attempt runs on the keeper's thread.
     thread: u64,
     /// The number of pings since the actor's last answer.
     unanswered: u32,
     /// Shared with the attempt's actor, which notes its steps and failures there.
-    progress: CycleProgress,
+    progress: AttemptProgress,
     span: tracing::Span,
 }
 
 /// The actor that starts attempts as the roster decides, records their results and answers queries.
-pub struct FleetKeeper {
+pub struct Scheduler {
     settings: FleetSettings,
     /// Which of the roster's successive keepers this is. Only the latest may start attempts.
     number: u64,
-    /// The running attempts, by their unique number (`CycleTurn::cycle`).
-    running: HashMap<u64, RunningCycle>,
+    /// The running attempts, by their unique number (`AttemptTurn::attempt_id`).
+    running: HashMap<u64, RunningAttempt>,
     threads: Vec<HostThread>,
     /// Counts the attempts that were started, to assign them to `threads` in turn.
     next_thread: usize,
@@ -174,10 +174,10 @@ pub struct FleetKeeper {
     _notice: ExitNotice,
 }
 
-impl FleetKeeper {
+impl Scheduler {
     pub fn new(settings: FleetSettings, notice: ExitNotice) -> Self {
-        let was_leading = settings.cycles.run_state.borrow().leading;
-        let room = settings.cycles.journal.room();
+        let was_leading = settings.attempts.run_state.borrow().leading;
+        let room = settings.attempts.journal.room();
         Self {
             settings,
             number: 0,
@@ -199,12 +199,12 @@ impl FleetKeeper {
     }
 
     fn rollout(&self) -> &Rollout {
-        &self.settings.cycles.rollout
+        &self.settings.attempts.rollout
     }
 
     /// Takes the next server whose attempt may start from the queue.
-    fn take_next_turn(&self, now: Instant) -> Option<CycleTurn> {
-        let state = self.settings.cycles.run_state.borrow();
+    fn take_next_turn(&self, now: Instant) -> Option<AttemptTurn> {
+        let state = self.settings.attempts.run_state.borrow();
         let mut roster = self.roster();
 
         // A keeper that was stuck may still handle a message after it has been replaced.
@@ -238,7 +238,7 @@ impl FleetKeeper {
         let now = now();
         while *self.room.borrow() {
             let Some(turn) = self.take_next_turn(now) else { break };
-            self.start_cycle(turn, ctx);
+            self.start_attempt(turn, ctx);
         }
 
         self.record_events();
@@ -264,7 +264,7 @@ impl FleetKeeper {
             let (RosterEvent::Released(host) | RosterEvent::AgedOut(host)) = &event;
             self.save_server(host);
             if matches!(event, RosterEvent::AgedOut(_)) {
-                self.settings.cycles.recorder.host_aged_out(host.as_str());
+                self.settings.attempts.recorder.host_aged_out(host.as_str());
             }
         }
 
@@ -289,7 +289,7 @@ impl FleetKeeper {
         });
 
         if changed {
-            self.settings.cycles.recorder.fleet_counted(counts);
+            self.settings.attempts.recorder.fleet_counted(counts);
         }
     }
 
@@ -315,7 +315,7 @@ impl FleetKeeper {
     }
 
     fn clocks(&self) -> Clocks {
-        Clocks { now: now(), wall_ms: (self.settings.cycles.wall_ms)() }
+        Clocks { now: now(), wall_ms: (self.settings.attempts.wall_ms)() }
     }
 
     /// Writes the current state of a server to the journal.
@@ -325,13 +325,13 @@ impl FleetKeeper {
         self.record_finished_steps();
         // `None` deletes the server's row.
         let server = self.roster().saved(identity, self.clocks());
-        self.settings.cycles.journal.change(|journal| journal.save(identity.clone(), server));
+        self.settings.attempts.journal.change(|journal| journal.save(identity.clone(), server));
     }
 
     /// Starts waiting attempts when this instance may work again or the journal has room again. Empties the queue
     /// when this instance loses leadership.
     fn watch(&self, ctx: &mut Context<Self>) {
-        let mut run_state = self.settings.cycles.run_state.clone();
+        let mut run_state = self.settings.attempts.run_state.clone();
         let mut room = self.room.clone();
         let changed = async move {
             let changed = tokio::select! {
@@ -347,7 +347,7 @@ impl FleetKeeper {
             }
 
             me.room.mark_unchanged();
-            let leading = me.settings.cycles.run_state.borrow_and_update().leading;
+            let leading = me.settings.attempts.run_state.borrow_and_update().leading;
             if me.was_leading && !leading {
                 me.forget_idle();
             }
@@ -359,9 +359,9 @@ impl FleetKeeper {
     }
 
     /// Ends all attempts at their next safe point. Those between `configure` and the restart run to their end.
-    fn end_cycles(&self) {
+    fn end_attempts(&self) {
         for running in self.running.values() {
-            running.addr.do_send(StopCycle);
+            running.addr.do_send(StopAttempt);
         }
     }
 
@@ -387,16 +387,16 @@ impl FleetKeeper {
         }
 
         let clocks = self.clocks();
-        for (cycle, identity) in lost {
-            self.report_to_rollout(&identity, &CycleOutcome::Interrupted);
+        for (attempt_id, identity) in lost {
+            self.report_to_rollout(&identity, &AttemptOutcome::Interrupted);
             let server = self.roster().saved(&identity, clocks);
-            let journal = &self.settings.cycles.journal;
-            journal.change(|journal| journal.lose_cycle(identity, cycle, server, clocks.wall_ms));
+            let journal = &self.settings.attempts.journal;
+            journal.change(|journal| journal.lose_attempt(identity, attempt_id, server, clocks.wall_ms));
         }
     }
 }
 
-impl Actor for FleetKeeper {
+impl Actor for Scheduler {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Self::Context) {
@@ -422,15 +422,15 @@ impl Actor for FleetKeeper {
     }
 }
 
-impl Drop for FleetKeeper {
+impl Drop for Scheduler {
     fn drop(&mut self) {
-        self.end_cycles();
+        self.end_attempts();
 
         // An attempt that has configured its server must still restart it, so its thread outlives the keeper.
         let every = self.settings.host_ping_every;
         for thread in self.threads.drain(..) {
-            let cycles = self.running.values().filter(|running| running.thread == thread.number);
-            thread.stop_after(cycles.map(|running| running.addr.clone()).collect(), every);
+            let attempts = self.running.values().filter(|running| running.thread == thread.number);
+            thread.stop_after(attempts.map(|running| running.addr.clone()).collect(), every);
         }
     }
 }
@@ -445,7 +445,7 @@ pub struct ForceHosts {
 }
 
 #[cfg(feature = "testing")]
-impl actix::Handler<ForceHosts> for FleetKeeper {
+impl actix::Handler<ForceHosts> for Scheduler {
     type Result = usize;
 
     fn handle(&mut self, force: ForceHosts, _: &mut Self::Context) -> usize {
@@ -457,7 +457,7 @@ impl actix::Handler<ForceHosts> for FleetKeeper {
     }
 }
 
-quartermaster_common::supervised!(FleetKeeper);
+quartermaster_common::supervised!(Scheduler);
 
 /// The time on tokio's clock, which tests can pause.
 fn now() -> Instant {

@@ -16,10 +16,10 @@ use quartermaster_proto::choria::Identity;
 
 use super::listing::{HostListing, ListedHost, MAX_LISTED};
 use super::view::rank;
-use super::{Advice, FleetKeeper, Problem, Roster, RosterEntry};
+use super::{Advice, Problem, Roster, RosterEntry, Scheduler};
 use crate::model::reason::FailureReason;
 
-impl FleetKeeper {
+impl Scheduler {
     pub(super) fn problems(&self, now: Instant) -> Vec<Problem> {
         let mut problems = self.failing_or_pending(now);
         self.add_outstanding_steps(&mut problems);
@@ -82,7 +82,7 @@ impl FleetKeeper {
             if failure.reason() == FailureReason::Pending
                 && let Some(fix) = roster.get(host).and_then(|entry| self.accept_fix(host, entry))
             {
-                advice.remedy = fix;
+                advice.fix = fix;
             }
 
             Some(Problem {

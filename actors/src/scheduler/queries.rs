@@ -1,5 +1,5 @@
-//! The part of the `FleetKeeper` that answers operators' queries and commands: list, retry and forget servers. They
-//! arrive through [`super::FleetHandle`].
+//! The part of the `Scheduler` that answers operators' queries and commands: list, retry and forget servers. They
+//! arrive through [`super::SchedulerHandle`].
 //!
 //! The view of a server combines two sources. Its entry in the roster covers provisioning mode, and its stored
 //! record covers the time from its `configure` on. A roster entry is *hidden* if another instance has tried the
@@ -22,30 +22,30 @@ use quartermaster_providers::steps::{Ledger, LedgerRecord};
 
 use super::recorded::shown_state;
 use super::{
-    Advice, BindingView, CANNOT_CONFIRM, Departure, FailureView, FleetKeeper, ForgetOutcome, OldestWaiting,
-    RetriedHosts, Roster, RosterEntry, ServerState, SlowestStep, now,
+    Advice, BindingView, CANNOT_CONFIRM, Departure, FailureView, ForgetOutcome, OldestWaiting, RetriedHosts,
+    Roster, RosterEntry, Scheduler, ServerState, SlowestStep, now,
 };
 use crate::admission::NameBinding;
-use crate::host::StopCycle;
+use crate::host::StopAttempt;
 use crate::journal::{AttemptRecord, Clocks, LastCommand};
 use crate::model::HostState;
 use crate::model::failure::{decider, selected_cause};
 use crate::model::reason::FailureReason;
 use crate::scheduler::view::{FailureGroup, FleetOverview, HostPage, HostQuery, HostView};
 
-impl FleetKeeper {
+impl Scheduler {
     /// Everything that operators see of one server, from its roster entry, its running attempt and its record.
     fn view(&self, identity: &Identity, entry: &RosterEntry, now: Instant) -> HostView {
         let since = |then: Instant| whole_ms(now.saturating_duration_since(then));
 
         let running = match entry.state {
-            ServerState::Provisioning { cycle, .. } => self.running.get(&cycle),
+            ServerState::Provisioning { attempt_id, .. } => self.running.get(&attempt_id),
             _ => None,
         };
         let step = running.and_then(|running| running.progress.current());
 
         let record = self.rollout().records.record(identity);
-        let wall_ms = (self.settings.cycles.wall_ms)();
+        let wall_ms = (self.settings.attempts.wall_ms)();
         let state = shown_state(entry, record.as_ref().map(|record| record.state));
 
         let mut note = None;
@@ -110,13 +110,13 @@ impl FleetKeeper {
     fn outstanding_step_failure(&self, host: &Identity, step: &str, ago_ms: u64) -> FailureView {
         let error = format!("step {step} is still outstanding");
         // `sees_servers`: there is a fleet connection, without which no server can be reprovisioned.
-        let remedy = if self.rollout().sees_servers() {
+        let fix = if self.rollout().sees_servers() {
             format!("fix the step, then run: quartermaster reprovision {host} --reason outstanding")
         } else {
             format!("perform the step manually, then run: quartermaster forget {host} --reason done")
         };
 
-        let advice = Advice { remedy, ..Advice::new(FailureReason::Step, error.clone(), host) };
+        let advice = Advice { fix, ..Advice::new(FailureReason::Step, error.clone(), host) };
         FailureView { cause: advice.reason.clone(), error, advice, ago_ms, helper: None }
     }
 
@@ -137,11 +137,11 @@ impl FleetKeeper {
     /// A short explanation of the server's state, if its record has none.
     fn note(&self, identity: &Identity, entry: &RosterEntry, state: HostState) -> Option<String> {
         // The words "the rules" or "the helper".
-        let decider = decider(self.settings.cycles.helper.is_rules());
+        let decider = decider(self.settings.attempts.helper.is_rules());
         // `Told`: we sent the server this command. `Reported`: it replied that it is not in provisioning mode.
         let note = match entry.state {
             ServerState::Left { how: Departure::Told(LastCommand::ShutDown), .. } => {
-                let message = self.settings.cycles.journal.shutdown_message(identity);
+                let message = self.settings.attempts.journal.shutdown_message(identity);
                 return Some(self.shutdown_note(message.as_deref()));
             }
             ServerState::Left { how: Departure::Reported, .. } => {
@@ -185,9 +185,9 @@ impl FleetKeeper {
     }
 
     fn slowest_step(&self, roster: &Roster, now: Instant) -> Option<SlowestStep> {
-        let steps = self.running.iter().filter_map(|(cycle, running)| {
+        let steps = self.running.iter().filter_map(|(attempt_id, running)| {
             let step = running.progress.current()?;
-            Some((roster.host_of(*cycle)?, step))
+            Some((roster.host_of(*attempt_id)?, step))
         });
         let (identity, step) = steps.min_by_key(|(_, step)| step.began)?;
 
@@ -287,7 +287,7 @@ impl FleetKeeper {
         let mut found: BTreeSet<_> =
             self.roster().entries().map(|(host, _)| host).filter(|host| is_named(host)).cloned().collect();
         found.extend(self.rollout().records.names(is_named));
-        found.extend(self.settings.cycles.journal.hosts_with_history(is_named));
+        found.extend(self.settings.attempts.journal.hosts_with_history(is_named));
         found
     }
 
@@ -303,7 +303,7 @@ impl FleetKeeper {
             is_approximate: false,
             // If other instances provision the same fleet, the merge needs names in order to count each server once.
             listing: self.rollout().records.has_peers().then(|| self.listing(&roster)),
-            has_rules: self.settings.cycles.helper.is_rules(),
+            has_rules: self.settings.attempts.helper.is_rules(),
             // `recount` is the last count of the whole fleet, which is brought up to date with the roster's counts.
             counts: self.recount.adjusted_by_roster(roster.counts()),
             oldest_waiting: roster.oldest_waiting().map(|(identity, since)| OldestWaiting {
@@ -316,16 +316,16 @@ impl FleetKeeper {
     }
 
     pub(super) fn running_attempt(&self, identity: &Identity) -> Option<AttemptRecord> {
-        let (attempt, cycle, since) = {
+        let (attempt, attempt_id, since) = {
             let roster = self.roster();
             let entry = roster.get(identity)?;
-            let ServerState::Provisioning { cycle, since, .. } = entry.state else { return None };
-            (entry.attempt(), cycle, since)
+            let ServerState::Provisioning { attempt_id, since, .. } = entry.state else { return None };
+            (entry.attempt(), attempt_id, since)
         };
 
         let clocks = self.clocks();
         let took = clocks.now.saturating_duration_since(since);
-        Some(self.running.get(&cycle)?.progress.attempt(attempt, cycle, took, clocks))
+        Some(self.running.get(&attempt_id)?.progress.attempt(attempt, attempt_id, took, clocks))
     }
 
     /// Retries a server now, whatever it is waiting for. Returns false if the server is unknown.
@@ -382,7 +382,7 @@ impl FleetKeeper {
         let is_known = roster.retry(identity, now());
         drop(roster);
 
-        let context = &self.settings.cycles;
+        let context = &self.settings.attempts;
         if decided {
             context.journal.add_step(identity, &LedgerRecord::Decided);
             context.recorder.step_recorded(identity.as_str(), &LedgerRecord::Decided, &Ledger::default());
@@ -400,7 +400,7 @@ impl FleetKeeper {
     /// them. Discovery finds them again if they are still in provisioning mode.
     pub(super) fn forget_hidden(&mut self, select: &dyn Fn(&Identity) -> bool, ctx: &mut Context<Self>) {
         // A claim locks a server against other instances. Only instances that work at the same time have any.
-        let Some(claims) = &self.settings.cycles.claims else { return };
+        let Some(claims) = &self.settings.attempts.claims else { return };
         claims.forget(select);
 
         let hidden: Vec<_> = self
@@ -443,14 +443,14 @@ impl FleetKeeper {
         ctx: &mut Context<Self>,
     ) -> ForgetOutcome {
         let (mut outcome, ended) = self.roster().forget(identity);
-        if let Some(cycle) = ended
-            && let Some(running) = self.running.remove(&cycle)
+        if let Some(attempt_id) = ended
+            && let Some(running) = self.running.remove(&attempt_id)
         {
-            running.addr.do_send(StopCycle);
+            running.addr.do_send(StopAttempt);
         }
 
         if outcome != ForgetOutcome::Committed {
-            let context = &self.settings.cycles;
+            let context = &self.settings.attempts;
             // True if the server had a stored record.
             let had_credential = if keeps_record { false } else { context.rollout.forget(identity) };
             let had_history = context.journal.forget(identity);

@@ -1,5 +1,5 @@
 //! Reconciles the roster (this instance's list of servers in provisioning mode) with the stored server records,
-//! which fleet scans and other instances also change. The `FleetKeeper` does this before each recount
+//! which fleet scans and other instances also change. The `Scheduler` does this before each recount
 //! (`recorded.rs`).
 //!
 //! Servers that another instance has configured or forgotten leave the roster, and servers whose restart is
@@ -10,10 +10,10 @@
 
 use quartermaster_proto::choria::Identity;
 
-use super::{Departure, FleetKeeper, RosterEntry};
+use super::{Departure, RosterEntry, Scheduler};
 use crate::journal::{Clocks, LastCommand};
 
-impl FleetKeeper {
+impl Scheduler {
     pub(super) fn reconcile(&mut self) {
         self.record_outstanding_steps();
         self.finish_confirmed_restarts();
@@ -37,7 +37,7 @@ impl FleetKeeper {
                 && records.once_steps(host).is_none()
                 && records.is_changed_here(host)
             {
-                self.settings.cycles.note_ledger(host, &log.ledger());
+                self.settings.attempts.note_ledger(host, &log.ledger());
             }
         }
     }
@@ -126,7 +126,7 @@ impl FleetKeeper {
 
         // Instances that share the work claim each server before they provision it. Our list of claims also
         // remembers the servers of other instances in order to take them over, so these must leave it too.
-        if let Some(claims) = &self.settings.cycles.claims {
+        if let Some(claims) = &self.settings.attempts.claims {
             claims.forget(&|host| forgotten.contains(host));
         }
         for host in &forgotten {

@@ -1,4 +1,4 @@
-//! Joins the two sources of a server's state into the states and counts that operators see. The `FleetKeeper` uses
+//! Joins the two sources of a server's state into the states and counts that operators see. The `Scheduler` uses
 //! the result for queries and metrics.
 //!
 //! The roster has the servers that are in provisioning mode or have recently left it. The stored records have all
@@ -13,7 +13,7 @@ use std::time::Duration;
 use actix::{ActorFutureExt as _, AsyncContext as _, Context, WrapFuture as _};
 use quartermaster_proto::choria::Identity;
 
-use super::{Departure, FleetKeeper, Roster, RosterEntry, ServerState};
+use super::{Departure, Roster, RosterEntry, Scheduler, ServerState};
 use crate::journal::LastCommand;
 use crate::model::reason::FailureReason;
 use crate::model::{Counts, HostState};
@@ -107,7 +107,7 @@ impl CountedHost<'_> {
     }
 }
 
-impl FleetKeeper {
+impl Scheduler {
     /// Calls `each` once for every server, with its state and the cause and reason of its failure.
     pub(super) fn for_each_host(&self, roster: &Roster, mut each: impl FnMut(&Identity, HostState, &[&str])) {
         self.for_each_counted(roster, |host| match host.problem {

@@ -1,4 +1,4 @@
-//! The part of the `FleetKeeper` that lists the servers that were told to shut down within the last day, for
+//! The part of the `Scheduler` that lists the servers that were told to shut down within the last day, for
 //! `status` and for `hosts --cause shut_down`.
 //!
 //! Such a server soon leaves the roster, and has no stored record if it was never configured. The list therefore
@@ -12,12 +12,12 @@ use quartermaster_proto::choria::Identity;
 use super::queries::age_ms;
 use super::recorded::shown_state;
 use super::view::{HostPage, HostQuery, HostView};
-use super::{FleetKeeper, RosterEntry};
+use super::{RosterEntry, Scheduler};
 use crate::model::failure::decider;
 use crate::model::shutdowns::{HostShutdown, RECENT_MS, RecentShutdowns};
 use crate::model::{AttemptResult, HostState};
 
-impl FleetKeeper {
+impl Scheduler {
     pub(super) fn shutdown_overview(&self) -> RecentShutdowns {
         let sent = RecentShutdowns::of(self.recent_shutdowns());
         let roster = self.roster();
@@ -29,7 +29,7 @@ impl FleetKeeper {
     /// instance has brought into service.
     pub(super) fn recent_shutdowns(&self) -> Vec<HostShutdown> {
         let since_ms = self.clocks().wall_ms.saturating_sub(RECENT_MS);
-        let mut shutdowns = self.settings.cycles.journal.shutdowns_since(since_ms);
+        let mut shutdowns = self.settings.attempts.journal.shutdowns_since(since_ms);
 
         shutdowns.retain(|shutdown| {
             // When the server was last seen, if another instance has configured it.
@@ -92,7 +92,7 @@ impl FleetKeeper {
     pub(super) fn shutdown_note(&self, message: Option<&str>) -> String {
         match message {
             Some(message) => format!("shut down: {message}"),
-            None => format!("shut down by {}", decider(self.settings.cycles.helper.is_rules())),
+            None => format!("shut down by {}", decider(self.settings.attempts.helper.is_rules())),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The part of the `FleetKeeper` that handles observations about servers (`SeenHost`) from discovery, from
+//! The part of the `Scheduler` that handles observations about servers (`SeenHost`) from discovery, from
 //! `rollout` and from other instances. It updates the roster, the instance's list of servers in provisioning mode.
 //!
-//! `Started`, `Answered` and `Returned` show that a server is in provisioning mode. `CalledBack` only says that a
+//! `Started`, `Answered` and `Returned` show that a server is in provisioning mode. `ReprovisionSent` only says that a
 //! reprovision request was sent. `Elsewhere` means that another instance has provisioned the server.
 //!
 //! Events can be forged, so the roster never concludes from one that a server is in service. A `Serves` event is
@@ -17,17 +17,17 @@ use actix::Context;
 use quartermaster_proto::choria::Identity;
 use rand::RngExt as _;
 
-use super::{FleetKeeper, RosterEntry, ServerState, Sighting, SightingOutcome, Standing, now};
+use super::{RosterEntry, Scheduler, ServerState, Sighting, SightingOutcome, Standing, now};
 use crate::discovery::SeenHost;
-use crate::host::StopCycle;
-use crate::model::{CycleError, CycleOutcome, HostState};
+use crate::host::StopAttempt;
+use crate::model::{AttemptError, AttemptOutcome, HostState};
 
-impl FleetKeeper {
+impl Scheduler {
     pub(super) fn notice(&mut self, seen: SeenHost, ctx: &mut Context<Self>) {
         let now = now();
         let has_changed = match seen {
             SeenHost::Started(host, event, stamp) => {
-                let unix_seconds = (self.settings.cycles.wall_ms)().div_euclid(1000);
+                let unix_seconds = (self.settings.attempts.wall_ms)().div_euclid(1000);
                 self.seen_waiting(&host, Sighting::Started { event, stamp, now: unix_seconds }, now)
             }
             // A server that was told to reprovision or to update has answered a ping in provisioning mode.
@@ -38,7 +38,7 @@ impl FleetKeeper {
             SeenHost::Answered(host) | SeenHost::Returned(host) => {
                 self.seen_waiting(&host, Sighting::Answered, now)
             }
-            SeenHost::CalledBack(host) => {
+            SeenHost::ReprovisionSent(host) => {
                 if self.note_arrival_if_responsible(&host) {
                     self.roster().reprovision_requested(&host, now);
                 }
@@ -72,13 +72,13 @@ impl FleetKeeper {
     /// instance has to provision it.
     fn note_arrival_if_responsible(&self, host: &Identity) -> bool {
         // `is_responsible`: no other instance is the leader.
-        let is_responsible = self.settings.cycles.run_state.borrow().is_responsible();
+        let is_responsible = self.settings.attempts.run_state.borrow().is_responsible();
         is_responsible && self.rollout().records.note_arrival(host)
     }
 
     /// Handles a server in provisioning mode. Returns whether the roster has changed.
     fn seen_waiting(&self, host: &Identity, sighting: Sighting, now: Instant) -> bool {
-        let recorder = &self.settings.cycles.recorder;
+        let recorder = &self.settings.attempts.recorder;
         // A paused or stopping instance ignores new servers, but not those that we took out of service.
         if self.note_arrival_if_responsible(host) {
             // An earlier attempt may have configured the server without finishing the provider steps after `configure`.
@@ -91,7 +91,7 @@ impl FleetKeeper {
                 return true;
             }
             self.roster().reprovision_requested(host, now);
-        } else if !self.settings.cycles.run_state.borrow().admits() {
+        } else if !self.settings.attempts.run_state.borrow().admits() {
             return false;
         }
 
@@ -127,8 +127,8 @@ impl FleetKeeper {
                 self.rollout().fleet_scan.still_in_provisioning_mode(host);
                 self.save_server(host);
                 self.settings.publish.send_modify(|snapshot| snapshot.failed += 1);
-                let failed = CycleOutcome::Failed(CycleError::CameBack);
-                recorder.cycle_ended(host.as_str(), &failed, attempt, Duration::ZERO, retry_in);
+                let failed = AttemptOutcome::Failed(AttemptError::CameBack);
+                recorder.attempt_ended(host.as_str(), &failed, attempt, Duration::ZERO, retry_in);
             }
         }
         true
@@ -156,7 +156,7 @@ impl FleetKeeper {
         }
 
         let Some(took) = took else { return self.drop_if_serving(host) || has_changed };
-        self.settings.cycles.recorder.host_confirmed(host.as_str(), took);
+        self.settings.attempts.recorder.host_confirmed(host.as_str(), took);
         true
     }
 
@@ -194,12 +194,12 @@ impl FleetKeeper {
 
         // The number of an attempt that was still waiting for the server's first answer, and is now obsolete.
         let ended = self.roster().provisioned_elsewhere(host);
-        if let Some(cycle) = ended
-            && let Some(running) = self.running.remove(&cycle)
+        if let Some(attempt_id) = ended
+            && let Some(running) = self.running.remove(&attempt_id)
         {
-            running.addr.do_send(StopCycle);
+            running.addr.do_send(StopAttempt);
             // The server never answered this attempt, so the attempt is left out of its history.
-            self.settings.cycles.journal.change(|journal| journal.drop_vanished(host.clone(), cycle));
+            self.settings.attempts.journal.change(|journal| journal.drop_vanished(host.clone(), attempt_id));
         }
 
         self.save_server(host);

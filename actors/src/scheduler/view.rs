@@ -1,5 +1,5 @@
 //! The API types with which operators query servers: filters, pages, the view of one server, and the fleet
-//! overview. The `FleetKeeper` fills them (`queries.rs`), and the command line, the HTTP API and the web UI display
+//! overview. The `Scheduler` fills them (`queries.rs`), and the command line, the HTTP API and the web UI display
 //! them. Their doc comments become the OpenAPI description.
 //!
 //! In a cluster, each instance knows its own servers in provisioning mode, while all may share the stored records
@@ -55,9 +55,9 @@ pub struct HostQuery {
     #[schema(max_length = 255)]
     pub cause: Option<String>,
     /// The servers whose preflight check has `cause` as its reason. The caller supplies them, because the
-    /// `FleetKeeper` doesn't know these results.
+    /// `Scheduler` doesn't know these results.
     #[serde(skip)]
-    pub rehearsed_with_cause: Arc<BTreeSet<Identity>>,
+    pub checked_with_cause: Arc<BTreeSet<Identity>>,
     /// Only servers whose name contains this text, in any case.
     #[schema(max_length = 255)]
     pub text: Option<String>,
@@ -105,7 +105,7 @@ impl Default for HostQuery {
             pattern: None,
             exact_name: None,
             cause: None,
-            rehearsed_with_cause: Arc::default(),
+            checked_with_cause: Arc::default(),
             text: None,
             expires_within: None,
             after: None,
@@ -168,7 +168,7 @@ impl HostQuery {
     /// Whether a server passes the filters. `causes` has the cause and the reason for which it is failing.
     ///
     /// The filters `expires_within` and `outdated` are not applied here. The daemon turns them into a set of names
-    /// beforehand (`src/api/verbs.rs`), and queries only those servers.
+    /// beforehand (`src/api/operations.rs`), and queries only those servers.
     pub(super) fn matches(&self, identity: &Identity, state: HostState, causes: &[&str]) -> bool {
         // The states `deferred`, `pending` and `unconfirmed` match the filter `cause` even without a failure.
         let of_state = match state {
@@ -176,9 +176,7 @@ impl HostQuery {
             _ => FailureReason::of_state(state).map(FailureReason::name),
         };
         let has_cause = |wanted: &str| {
-            causes.contains(&wanted)
-                || Some(wanted) == of_state
-                || self.rehearsed_with_cause.contains(identity)
+            causes.contains(&wanted) || Some(wanted) == of_state || self.checked_with_cause.contains(identity)
         };
 
         // `selected_cause` translates the alias `rules` to `helper`.
@@ -398,8 +396,8 @@ pub struct Advice {
     #[serde(default)]
     pub detail: String,
     /// What to do, as a sentence or a command.
-    #[serde(default)]
-    pub remedy: String,
+    #[serde(rename = "remedy", default)]
+    pub fix: String,
     /// URL of the section of the manual about this reason.
     #[serde(default)]
     pub runbook: String,
@@ -410,7 +408,7 @@ impl Advice {
         Self {
             reason: reason.name().to_owned(),
             detail,
-            remedy: reason.remedy(host.as_str()),
+            fix: reason.fix(host.as_str()),
             runbook: reason.runbook(),
         }
     }

@@ -16,8 +16,8 @@ use crate::model::{HostKeys, InstanceKeys, KeySet};
 impl Rollout {
     /// The signing key, the root CAs and the provisioning tokens that a provisioning attempt would use now.
     pub async fn own_keys(&self) -> InstanceKeys {
-        match &self.settings.rehearser {
-            Some(rehearser) => rehearser.own_keys().await,
+        match &self.settings.preflight_checker {
+            Some(preflight_checker) => preflight_checker.own_keys().await,
             None => InstanceKeys::default(),
         }
     }
@@ -35,7 +35,7 @@ impl Rollout {
     pub fn next_host_keys(&self, after: Option<&Identity>) -> Option<(Identity, HostKeys)> {
         // The digest of helper and configuration identifies the revision. It must be read before the lock is taken.
         let digest = self.digest();
-        let state = self.records.read();
+        let state = self.records.lock();
         let start = after.cloned().map_or(Bound::Unbounded, Bound::Excluded);
         let mut later = state.records.all().range((start, Bound::Unbounded));
         let (host, record) = later.find(|(_, record)| !record.is_retired() && !record.is_unmonitored())?;
@@ -56,12 +56,12 @@ impl Rollout {
         // The snapshot is decrypted without the lock.
         let mut keys = KeySet::default();
         let mut provisioned = None;
-        if let Some(rehearser) = &self.settings.rehearser
+        if let Some(preflight_checker) = &self.settings.preflight_checker
             && has_known_keys
             && let Some(sealed) = &record.snapshot
-            && let Some(snapshot) = rehearser.keys().open(&host, sealed)
+            && let Some(snapshot) = preflight_checker.keys().open(&host, sealed)
         {
-            keys = rehearser.keys_in(&snapshot);
+            keys = preflight_checker.keys_in(&snapshot);
             provisioned = Some(snapshot.taken);
         }
 
@@ -83,8 +83,8 @@ impl Rollout {
     /// The fingerprint of the provisioning token that a server presented in its latest attempt, even if that attempt
     /// failed.
     pub fn latest_token(&self, host: &Identity) -> Option<String> {
-        let rehearser = self.settings.rehearser.as_ref()?;
-        let snapshot = rehearser.keys().open(host, &self.outlook.latest_snapshot(host)?)?;
-        rehearser.keys_in(&snapshot).token
+        let preflight_checker = self.settings.preflight_checker.as_ref()?;
+        let snapshot = preflight_checker.keys().open(host, &self.forecaster.latest_snapshot(host)?)?;
+        preflight_checker.keys_in(&snapshot).token
     }
 }

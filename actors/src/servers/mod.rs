@@ -60,8 +60,8 @@ pub(crate) use self::once::OnceSteps;
 pub(crate) use self::record::PlannedChange;
 pub use self::running::AuthorizationChecker;
 pub(crate) use self::running::FactReader;
-pub use self::running::{FleetLogin, RunningServers};
-pub use self::settings::{RenewalSettings, StagingSettings};
+pub use self::running::{FleetConnection, RunningServers};
+pub use self::settings::{CanarySettings, RenewalSettings};
 pub use self::store::bucket::SharedStore;
 pub use self::wiring::RolloutSettings;
 pub use settings::DuplicatePolicy;
@@ -79,16 +79,16 @@ use parking_lot::Mutex;
 use quartermaster_common::supervise::{ChildSpec, RestartPolicy, Task, task};
 use quartermaster_proto::choria::Identity;
 
-use self::store::Records;
+use self::store::ServerStore;
 use crate::admission::Admissions;
 use crate::canary::CanaryRollout;
 use crate::canary::shutdown_limit::ShutdownLimit;
 use crate::journal::SavedState;
 use crate::model::skew_table::ClockSkews;
 use crate::model::{HostState, OwnCredential, PausedBy};
-use crate::preflight::forecast::Outlook;
+use crate::preflight::forecast::Forecaster;
 use crate::renewal::Renewal;
-use crate::renewal::requests::{CallOptions, ReprovisionPlan};
+use crate::renewal::requests::{ReprovisionOptions, ReprovisionPlan};
 use crate::scan::{FleetScanner, ScanScope};
 
 /// What the rollout needs to know about this instance.
@@ -116,11 +116,11 @@ pub trait InstancePort: Send + Sync {
 /// The handle to the canary rollout, the fleet scan and renewal of one instance.
 pub struct Rollout {
     pub(crate) settings: Arc<wiring::RolloutSettings>,
-    pub(crate) records: Arc<Records>,
+    pub(crate) records: Arc<ServerStore>,
     pub(crate) canary: Arc<CanaryRollout>,
     pub(crate) fleet_scan: Arc<FleetScanner>,
     /// Runs the preflight checks, and sums them up in the renewal forecast.
-    pub outlook: Arc<Outlook>,
+    pub forecaster: Arc<Forecaster>,
     pub(crate) renewal: Arc<Renewal>,
     /// The clock skew of servers. It is only displayed, and no decision uses it.
     pub(crate) clock_skews: Arc<ClockSkews>,
@@ -136,17 +136,17 @@ impl wiring::RolloutSettings {
     /// Creates the rollout from the records in the journal. The caller has to supervise [`Rollout::child`].
     pub fn open(self) -> Arc<Rollout> {
         let settings = Arc::new(self);
-        let records = Arc::new(Records::open(Arc::clone(&settings)));
+        let records = Arc::new(ServerStore::open(Arc::clone(&settings)));
         let canary =
             Arc::new(CanaryRollout { settings: Arc::clone(&settings), records: Arc::clone(&records) });
         let fleet_scan =
             Arc::new(FleetScanner { settings: Arc::clone(&settings), records: Arc::clone(&records) });
-        let outlook = Arc::new(Outlook::new(Arc::clone(&settings), Arc::clone(&records)));
+        let forecaster = Arc::new(Forecaster::new(Arc::clone(&settings), Arc::clone(&records)));
         let renewal = Arc::new(Renewal {
             settings: Arc::clone(&settings),
             records: Arc::clone(&records),
             fleet_scan: Arc::clone(&fleet_scan),
-            outlook: Arc::clone(&outlook),
+            forecaster: Arc::clone(&forecaster),
             last_scan_at: Mutex::default(),
         });
 
@@ -156,7 +156,7 @@ impl wiring::RolloutSettings {
             records,
             canary,
             fleet_scan,
-            outlook,
+            forecaster,
             renewal,
             credentials: Mutex::default(),
             clock_skews: Arc::default(),
@@ -177,7 +177,7 @@ impl Rollout {
                 let parts = [
                     rollout.canary.manage_slots().boxed_local(),
                     rollout.fleet_scan.run().boxed_local(),
-                    rollout.outlook.run().boxed_local(),
+                    rollout.forecaster.run().boxed_local(),
                     rollout.renewal.renew_servers().boxed_local(),
                     rollout.renewal.run_authorization_checks().boxed_local(),
                     rollout.records.run().boxed_local(),
@@ -206,7 +206,7 @@ impl Rollout {
     /// The other name of a server that the helper has renamed. Such a server is recorded under the name that
     /// it had in provisioning mode, and runs under the new one. Either may be given.
     pub fn alias(&self, name: &Identity) -> Option<Identity> {
-        let records = &self.records.read().records;
+        let records = &self.records.lock().records;
         let recorded = records.recorded_name(name);
         if recorded != name {
             return Some(recorded.clone());
@@ -231,8 +231,8 @@ impl Rollout {
 
     /// `renewal.put_back_within`: how long a reprovisioned server may wait for its configuration before it is rolled
     /// back.
-    pub(crate) fn put_back_within(&self) -> Option<Duration> {
-        self.settings.renewal.put_back_within
+    pub(crate) fn rollback_within(&self) -> Option<Duration> {
+        self.settings.renewal.rollback_within
     }
 
     pub fn stop_waiting_for_helper(&self) {
@@ -281,14 +281,14 @@ impl Rollout {
 
     /// Whether `resume` would change anything: end an automatic pause or a stop of renewal, or clear a failed
     /// renewal.
-    pub fn is_braked(&self) -> bool {
-        self.canary.is_braked()
+    pub fn needs_resume(&self) -> bool {
+        self.canary.needs_resume()
     }
 
     /// Reprovisions these servers by name, after those requested earlier that expire sooner. Returns `None` if another
     /// instance is responsible. The error completes "this instance is …".
     ///
-    /// This combines `takes_requests` and `request_calls`, without `--force`. It only stores the request, which the
+    /// This combines `takes_requests` and `request_reprovision`, without `--force`. It only stores the request, which the
     /// renewal loop then carries out.
     pub async fn reprovision(
         &self,
@@ -299,12 +299,12 @@ impl Rollout {
             return Ok(None);
         }
 
-        let options = CallOptions { dry_run, named: hosts.clone(), ..CallOptions::default() };
-        let calls = self.request_calls(&hosts, options).await;
-        Ok(Some(calls.plan))
+        let options = ReprovisionOptions { dry_run, named: hosts.clone(), ..ReprovisionOptions::default() };
+        let receipt = self.request_reprovision(&hosts, options).await;
+        Ok(Some(receipt.plan))
     }
 
-    /// Whether [`Self::request_calls`] may be used here. False if another instance is responsible for renewal. The
+    /// Whether [`Self::request_reprovision`] may be used here. False if another instance is responsible for renewal. The
     /// error completes "this instance is …".
     pub async fn takes_requests(&self) -> Result<bool, String> {
         self.renewal.takes_requests().await
@@ -312,8 +312,12 @@ impl Rollout {
 
     /// Stores an operator's request to reprovision these servers. The returned plan says which of them will be
     /// reprovisioned and which are left out, according to their latest preflight checks.
-    pub async fn request_calls(&self, hosts: &BTreeSet<Identity>, options: CallOptions) -> CallPlan {
-        self.renewal.request_calls(hosts, options).await
+    pub async fn request_reprovision(
+        &self,
+        hosts: &BTreeSet<Identity>,
+        options: ReprovisionOptions,
+    ) -> ReprovisionReceipt {
+        self.renewal.request_reprovision(hosts, options).await
     }
 
     /// Waits a moment until requests and cancellations would survive a failover.
@@ -332,8 +336,8 @@ impl Rollout {
         self.renewal.recorded_names(names).await
     }
 
-    /// The progress of the servers of one reprovision request. `request` is from [`CallPlan::request`].
-    pub fn progress(&self, request: i64) -> CallProgress {
+    /// The progress of the servers of one reprovision request. `request` is from [`ReprovisionReceipt::request`].
+    pub fn progress(&self, request: i64) -> ReprovisionProgress {
         self.renewal.progress(request)
     }
 

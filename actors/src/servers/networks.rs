@@ -10,7 +10,7 @@ use std::sync::Arc;
 use quartermaster_proto::choria::Identity;
 
 use super::record::ServerRecord;
-use crate::model::Rehearsal;
+use crate::model::PreflightResult;
 use crate::model::network::{BROKERS, NetworkDirectory, NetworkName};
 use crate::renewal::assessment::Obstacle;
 use crate::servers::state::RolloutState;
@@ -46,7 +46,7 @@ impl NetworkState {
     pub(crate) fn obstacle<'a>(
         &'a self,
         record: &'a ServerRecord,
-        rehearsal: Option<&Rehearsal>,
+        preflight: Option<&PreflightResult>,
     ) -> Option<Obstacle<'a>> {
         if let Some(own) = &record.placement.network {
             if record.is_unmonitored() {
@@ -61,14 +61,14 @@ impl NetworkState {
         }
 
         let predicted =
-            rehearsal.and_then(|result| result.changes.iter().find(|change| change.name == BROKERS));
+            preflight.and_then(|result| result.changes.iter().find(|change| change.name == BROKERS));
         let destination = match predicted.and_then(|change| change.to.as_deref()) {
             // If no network lists the new brokers, `default` is assumed.
             Some(brokers) => self.directory.find(brokers).unwrap_or(NetworkName::of_default()),
             // Without a prediction, the last attempt shows the destination. An operator's request resets `times`, and
             // so tries again.
-            None if rehearsal.is_none_or(Rehearsal::is_configuration_unknown) => record
-                .put_back
+            None if preflight.is_none_or(PreflightResult::is_configuration_unknown) => record
+                .rollback
                 .as_ref()
                 .filter(|rollback| rollback.times > 0)?
                 .unreachable_network
@@ -131,7 +131,7 @@ pub(crate) struct ScanCoverage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{PartChange, RehearsalReason};
+    use crate::model::{PartChange, PreflightReason};
 
     #[test]
     fn predicted_move_waits_although_facts_are_unknown() {
@@ -146,7 +146,7 @@ mod tests {
 
         let change =
             PartChange { name: BROKERS.to_owned(), from: None, to: Some("east.example.net:4222".to_owned()) };
-        let result = Rehearsal::new(Some((RehearsalReason::FactsUnknown, String::new())), vec![change]);
+        let result = PreflightResult::new(Some((PreflightReason::FactsUnknown, String::new())), vec![change]);
         let record = ServerRecord::default();
         assert!(matches!(
             networks.obstacle(&record, Some(&result)),

@@ -27,9 +27,11 @@ pub(crate) struct OnceSteps {
     /// Of two copies, the one with the higher version wins. The version is at least the time of the last update.
     pub version: UnixMillis,
     /// When a step last became outstanding.
-    pub owed_since: UnixMillis,
+    #[serde(rename = "owed_since")]
+    pub outstanding_since: UnixMillis,
     /// The names of the outstanding steps.
-    owed: BTreeSet<String>,
+    #[serde(rename = "owed")]
+    outstanding: BTreeSet<String>,
     done: BTreeSet<String>,
     /// The outputs of finished steps as JSON, for as long as another step of the first provisioning may read them.
     outputs: BTreeMap<String, String>,
@@ -39,8 +41,8 @@ pub(crate) struct OnceSteps {
 }
 
 impl OnceSteps {
-    pub(crate) const fn owed(&self) -> &BTreeSet<String> {
-        &self.owed
+    pub(crate) const fn outstanding(&self) -> &BTreeSet<String> {
+        &self.outstanding
     }
 
     pub(crate) const fn done(&self) -> &BTreeSet<String> {
@@ -50,19 +52,19 @@ impl OnceSteps {
     /// Whether the step has to run. A step that is neither done nor outstanding only runs for a server that has never
     /// been in service (`is_new`).
     pub(crate) fn is_due(&self, step: &str, is_new: bool) -> bool {
-        self.owed.contains(step) || (is_new && !self.done.contains(step))
+        self.outstanding.contains(step) || (is_new && !self.done.contains(step))
     }
 
     /// Marks a step as outstanding, unless it is done.
-    pub(crate) fn owe(&mut self, step: &str) {
+    pub(crate) fn mark_outstanding(&mut self, step: &str) {
         if !self.done.contains(step) {
-            self.owed.insert(step.to_owned());
+            self.outstanding.insert(step.to_owned());
         }
     }
 
     /// Drops an outstanding step whose condition is false, or whose failure is ignored.
     pub(crate) fn waive(&mut self, step: &str) {
-        self.owed.remove(step);
+        self.outstanding.remove(step);
     }
 
     /// Marks a step as done. Keeps all outputs if they fit, and otherwise those that are `referenced` by steps.
@@ -75,7 +77,7 @@ impl OnceSteps {
         outputs: Option<&Members>,
         referenced: &BTreeSet<OutputPath>,
     ) {
-        self.owed.remove(step);
+        self.outstanding.remove(step);
         // If the step was done already, its outputs were stored or wiped then, and are not stored again.
         let is_news = self.done.insert(step.to_owned());
         let Some(outputs) = outputs.filter(|_| is_news) else { return };
@@ -131,7 +133,7 @@ impl OnceSteps {
         self.outputs.remove(step).zeroize();
         self.trimmed.remove(step);
         if self.done.remove(step) {
-            self.owe(step);
+            self.mark_outstanding(step);
         }
     }
 
@@ -161,7 +163,7 @@ impl OnceSteps {
 
     /// Wipes the outputs once the server has been in service, unless an outstanding step may need them.
     pub(super) fn note_service(&mut self) {
-        if self.owed.is_empty() {
+        if self.outstanding.is_empty() {
             self.wipe_outputs();
         }
     }
@@ -178,7 +180,7 @@ impl OnceSteps {
 impl fmt::Debug for OnceSteps {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("OnceSteps")
-            .field("owed", &self.owed)
+            .field("owed", &self.outstanding)
             .field("done", &self.done)
             .finish_non_exhaustive()
     }

@@ -8,12 +8,12 @@ use std::time::Duration;
 use quartermaster_proto::choria::Identity;
 
 use crate::broker::LinkHandle;
-use crate::model::RehearsalReason;
+use crate::model::PreflightReason;
 use crate::model::clock_skew::{ClockSkew, ClockSkewSummary};
 use crate::model::conditions::RenewalCondition;
 use crate::model::network::NetworkProblem;
 use crate::model::skew_table::ClockSkews;
-use crate::preflight::forecast::port::{Decider, RehearsalPort};
+use crate::preflight::forecast::port::{Decider, PreflightPort};
 use crate::servers::{Rollout, UnixMillis};
 use crate::snapshot::SealedSnapshot;
 
@@ -49,12 +49,12 @@ impl Rollout {
     /// The server's stored snapshot with its facts, encrypted again for the operator's command that has asked for it.
     /// The error says why the facts can't be read.
     pub async fn snapshot(&self, host: &Identity) -> Result<Option<SealedSnapshot>, String> {
-        self.outlook.snapshot_for_command(host).await.map_err(|error| error.to_string())
+        self.forecaster.snapshot_for_command(host).await.map_err(|error| error.to_string())
     }
 
     /// Like [`Self::snapshot`], but for the server's latest attempt, even if that has failed.
     pub async fn latest_snapshot(&self, host: &Identity) -> Result<Option<SealedSnapshot>, String> {
-        match self.outlook.recent_snapshot(host) {
+        match self.forecaster.recent_snapshot(host) {
             Some(recent) => Ok(Some(recent)),
             None => self.snapshot(host).await,
         }
@@ -75,7 +75,7 @@ impl Rollout {
     pub async fn resume(&self, is_for_all: bool, sent_ms: Option<u64>) -> (bool, Result<(), String>) {
         let is_paused = self.settings.control.state().paused.is_some_and(|pause| !pause.automatic);
         let is_other_paused =
-            is_for_all && self.records.is_shared() && self.records.read().orders().is_pause_ended_by(sent_ms);
+            is_for_all && self.records.is_shared() && self.records.lock().orders().is_pause_ended_by(sent_ms);
         let has_allowed = !is_paused && !is_other_paused && self.allow_withheld_shutdowns();
 
         let (has_changed, stored) = self.canary.handle_resume(is_for_all, sent_ms).await;
@@ -84,13 +84,13 @@ impl Rollout {
 
     /// The names of these servers' records, which differ for a server that its configuration has renamed.
     pub fn with_recorded_names(&self, names: &[Identity]) -> BTreeSet<Identity> {
-        let records = &self.records.read().records;
+        let records = &self.records.lock().records;
         names.iter().map(|name| records.recorded_name(name).clone()).collect()
     }
 
     /// Deletes the stored configuration from a server's snapshot, so that the server can't be rolled back to it.
     pub fn discard_reply(&self, name: &Identity) {
-        self.outlook.discard_reply(name);
+        self.forecaster.discard_reply(name);
     }
 
     pub fn network_health_problems(&self) -> Vec<NetworkProblem> {
@@ -101,72 +101,77 @@ impl Rollout {
     ///
     /// We can't notice when a helper or an HTTP inventory changes its answers. With either, every result from before
     /// `since_ms` (Unix milliseconds) therefore counts as stale too.
-    pub async fn rehearse_since(&self, hosts: &BTreeSet<Identity>, since_ms: i64, time: Duration) -> usize {
+    pub async fn refresh_preflight_since(
+        &self,
+        hosts: &BTreeSet<Identity>,
+        since_ms: i64,
+        time: Duration,
+    ) -> usize {
         let since =
-            if self.outlook.uses_helper_or_http() { UnixMillis(since_ms) } else { UnixMillis::default() };
-        self.outlook.refresh_older(hosts, since, time).await
+            if self.forecaster.uses_helper_or_http() { UnixMillis(since_ms) } else { UnixMillis::default() };
+        self.forecaster.refresh_older(hosts, since, time).await
     }
 
     /// The servers whose preflight result has this reason, among those that have the configuration that we last sent.
-    pub fn servers_with_reason(&self, reason: RehearsalReason) -> Vec<Identity> {
-        self.outlook.with_reason(reason)
+    pub fn servers_with_reason(&self, reason: PreflightReason) -> Vec<Identity> {
+        self.forecaster.with_reason(reason)
     }
 
     /// The servers that `quartermaster diff` or the health summary lists under this reason.
     ///
     /// Unlike `servers_with_reason`, this also matches the reason in the renewal forecast, which counts a rate-limited
     /// lookup as not checked yet.
-    pub fn servers_listed_under(&self, reason: RehearsalReason) -> BTreeSet<Identity> {
-        self.outlook.listed_under(reason)
+    pub fn servers_listed_under(&self, reason: PreflightReason) -> BTreeSet<Identity> {
+        self.forecaster.listed_under(reason)
     }
 
     /// The servers for which `quartermaster host` shows this reason among the conditions for their renewal.
     pub fn servers_with_condition(&self, reason: &str) -> BTreeSet<Identity> {
-        self.outlook.with_condition(reason)
+        self.forecaster.with_condition(reason)
     }
 
     /// Gives all later calls of providers new processes, which have the current code and credentials.
     pub fn reload_providers(&self) {
-        if let Some(programs) = self.outlook.rehearser() {
+        if let Some(programs) = self.forecaster.preflight_checker() {
             programs.reload_providers();
         }
     }
 
     /// Why the rules in use are not those in the files.
     pub async fn unapplied_rules(&self) -> Option<String> {
-        self.outlook.preflight_for_snapshots()?.unapplied_rules().await
+        self.forecaster.preflight_for_snapshots()?.unapplied_rules().await
     }
 
     /// Whether rules decide what servers get, and not a helper.
     pub fn has_rules(&self) -> bool {
-        let decider = self.outlook.preflight_for_snapshots().map(RehearsalPort::decider);
+        let decider = self.forecaster.preflight_for_snapshots().map(PreflightPort::decider);
         matches!(decider, Some(Decider::Rules | Decider::RulesOverHttp))
     }
 
     /// The verified host key of a server, and a sentence for operators that says in which cases it can be rolled back.
     pub fn protection_of(&self, host: &Identity) -> (Option<String>, Option<String>) {
-        let key = self.outlook.proven_key(host).map(|key| key.to_string());
-        (key, self.outlook.protection(host))
+        let key = self.forecaster.proven_key(host).map(|key| key.to_string());
+        (key, self.forecaster.protection(host))
     }
 
     /// What must be true for this server's renewal, as `quartermaster host` lists it.
     pub fn conditions_of(&self, host: &Identity) -> Vec<RenewalCondition> {
-        self.outlook.conditions(host)
+        self.forecaster.conditions(host)
     }
 
     /// What the latest preflight checks of these servers have found about their policies.
     pub fn policy_warnings_of<'a>(&self, hosts: impl IntoIterator<Item = &'a Identity>) -> Vec<String> {
-        self.outlook.policy_warnings(hosts)
+        self.forecaster.policy_warnings(hosts)
     }
 
     /// Fetches the current facts of these servers, for their next preflight checks.
     pub async fn fetch_facts(&self, hosts: &[Identity]) {
-        self.outlook.fetch_facts(hosts).await;
+        self.forecaster.fetch_facts(hosts).await;
     }
 
     /// A warning for each of these servers whose current facts were needed, but could not be read.
     pub fn stored_facts_warnings(&self, hosts: &[Identity]) -> Vec<String> {
-        self.outlook.stored_facts_warnings(hosts)
+        self.forecaster.stored_facts_warnings(hosts)
     }
 
     /// Sends the authorization check to these servers again.

@@ -7,7 +7,7 @@
 //! A renewal passes through these values:
 //!
 //! 1. `ReprovisionSent`: `before` is the record of the server in service, for the case that it refuses the request.
-//! 2. `InCycle`: `before` is the record of step 1, for the case that the attempt sends no configuration. With
+//! 2. `InAttempt`: `before` is the record of step 1, for the case that the attempt sends no configuration. With
 //!    `stores_before`, other processes read this value as `Reconfigured`, with that record in `call`.
 //! 3. `Reconfigured`, while the server restarts, and `No` once it is in service.
 
@@ -28,24 +28,28 @@ pub(crate) enum OutOfService {
     ReprovisionSent { before: Option<Box<ServerRecord>> },
     /// A provisioning attempt of this process is configuring the server. With `stores_before`, the record from
     /// `before` the attempt is stored, so that another process can still roll the server back.
-    InCycle { before: Box<ServerRecord>, stores_before: bool },
+    #[serde(rename = "InCycle")]
+    InAttempt { before: Box<ServerRecord>, stores_before: bool },
     /// The server may have been configured since its reprovision request, and is not in service yet. `call` is the
     /// record as of that request, which is kept until the server is told to restart.
-    Reconfigured { call: Option<Box<ServerRecord>> },
+    Reconfigured {
+        #[serde(rename = "call")]
+        reprovision: Option<Box<ServerRecord>>,
+    },
 }
 
 impl OutOfService {
     /// The record to restore if the change has no effect. `None` unless this process is making the change.
     pub(super) fn before(&self) -> Option<&ServerRecord> {
         match self {
-            Self::ReprovisionSent { before: Some(before) } | Self::InCycle { before, .. } => Some(before),
+            Self::ReprovisionSent { before: Some(before) } | Self::InAttempt { before, .. } => Some(before),
             _ => None,
         }
     }
 
     pub(super) fn before_mut(&mut self) -> Option<&mut ServerRecord> {
         match self {
-            Self::ReprovisionSent { before: Some(before) } | Self::InCycle { before, .. } => Some(before),
+            Self::ReprovisionSent { before: Some(before) } | Self::InAttempt { before, .. } => Some(before),
             _ => None,
         }
     }
@@ -72,31 +76,31 @@ impl OutOfService {
 #[serde(default)]
 struct StoredOutOfService {
     /// A reprovision request was sent, and the server has not been configured since.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    called_back: bool,
+    #[serde(rename = "called_back", skip_serializing_if = "std::ops::Not::not")]
+    reprovision_sent: bool,
     /// The record as of the reprovision request, with the snapshot to which the server can be rolled back.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    call: Option<Box<ServerRecord>>,
+    #[serde(rename = "call", skip_serializing_if = "Option::is_none")]
+    reprovision: Option<Box<ServerRecord>>,
 }
 
 impl From<OutOfService> for StoredOutOfService {
-    fn from(away: OutOfService) -> Self {
-        let called_back = matches!(away, OutOfService::ReprovisionSent { .. });
-        let call = match away {
-            OutOfService::InCycle { before, stores_before } => stores_before.then_some(before),
-            OutOfService::Reconfigured { call } => call,
+    fn from(out_of_service: OutOfService) -> Self {
+        let reprovision_sent = matches!(out_of_service, OutOfService::ReprovisionSent { .. });
+        let reprovision = match out_of_service {
+            OutOfService::InAttempt { before, stores_before } => stores_before.then_some(before),
+            OutOfService::Reconfigured { reprovision } => reprovision,
             OutOfService::No | OutOfService::Updating | OutOfService::ReprovisionSent { .. } => None,
         };
-        Self { called_back, call }
+        Self { reprovision_sent, reprovision }
     }
 }
 
 impl From<StoredOutOfService> for OutOfService {
     fn from(stored: StoredOutOfService) -> Self {
         match stored {
-            StoredOutOfService { called_back: true, .. } => Self::ReprovisionSent { before: None },
-            StoredOutOfService { call: None, .. } => Self::No,
-            StoredOutOfService { call, .. } => Self::Reconfigured { call },
+            StoredOutOfService { reprovision_sent: true, .. } => Self::ReprovisionSent { before: None },
+            StoredOutOfService { reprovision: None, .. } => Self::No,
+            StoredOutOfService { reprovision, .. } => Self::Reconfigured { reprovision },
         }
     }
 }

@@ -22,7 +22,8 @@ use crate::servers::time::UnixMillis;
 pub(crate) struct PrivatePart {
     texts: ForeignTexts,
     /// The texts of the nested record `call`, which is kept for a rollback.
-    texts_of_call: ForeignTexts,
+    #[serde(rename = "texts_of_call")]
+    texts_of_request: ForeignTexts,
     /// Which provider steps with `once` are done, and which are outstanding (`owed`).
     once: Option<Box<OnceSteps>>,
     /// `--max-failures` of an operator's request, and the time that identifies the request.
@@ -39,12 +40,13 @@ struct ForeignTexts {
     /// The server's refusal of a reprovision request.
     refusal: Option<String>,
     /// The cause of a rollback.
-    put_back: Option<String>,
+    #[serde(rename = "put_back")]
+    rollback: Option<String>,
 }
 
 impl ServerRecord {
     pub(crate) fn has_outstanding_steps(&self) -> bool {
-        self.once.as_ref().is_some_and(|once| !once.owed().is_empty())
+        self.once.as_ref().is_some_and(|once| !once.outstanding().is_empty())
     }
 
     /// Whether the record has an outstanding step in a private part that this instance can't decrypt.
@@ -60,13 +62,13 @@ impl ServerRecord {
     pub(crate) fn take_private(&mut self) -> Option<PrivatePart> {
         // In memory, several variants of `away` have a nested record. `as_stored` gives the value that a reader of the
         // stored record would get, in which only `Reconfigured` has one.
-        self.away = self.away.as_stored();
+        self.out_of_service = self.out_of_service.as_stored();
         let mut part =
             PrivatePart { texts: self.take_texts(), once: self.once.take(), ..PrivatePart::default() };
         part.max_failures = self.requests().find_map(|request| Some((request.at, request.max_failures?)));
-        if let OutOfService::Reconfigured { call: Some(call) } = &mut self.away {
-            part.texts_of_call = call.take_texts();
-            call.sealed = None;
+        if let OutOfService::Reconfigured { reprovision: Some(reprovision) } = &mut self.out_of_service {
+            part.texts_of_request = reprovision.take_texts();
+            reprovision.sealed = None;
         }
         (part != PrivatePart::default()).then_some(part)
     }
@@ -87,15 +89,15 @@ impl ServerRecord {
             return;
         }
         self.restore_texts(part.texts);
-        if let OutOfService::Reconfigured { call: Some(call) } = &mut self.away {
-            call.restore_texts(part.texts_of_call);
+        if let OutOfService::Reconfigured { reprovision: Some(reprovision) } = &mut self.out_of_service {
+            reprovision.restore_texts(part.texts_of_request);
         }
     }
 
     /// The operator's request in this record, and in the nested record `call`.
     fn requests(&mut self) -> impl Iterator<Item = &mut ReprovisionRequest> {
-        let nested = match &mut self.away {
-            OutOfService::Reconfigured { call: Some(call) } => call.request.as_mut(),
+        let nested = match &mut self.out_of_service {
+            OutOfService::Reconfigured { reprovision: Some(reprovision) } => reprovision.request.as_mut(),
             _ => None,
         };
         self.request.iter_mut().chain(nested)
@@ -119,8 +121,8 @@ impl ServerRecord {
         ForeignTexts {
             failure: own_failure.and_then(|own| take(self.failure.as_mut(), &own)),
             refusal: take(self.refusal.as_mut(), "it has refused its call"),
-            put_back: take(
-                self.put_back.as_mut().map(|put_back| &mut put_back.cause),
+            rollback: take(
+                self.rollback.as_mut().map(|rollback| &mut rollback.cause),
                 "it got no usable reply",
             ),
         }
@@ -130,7 +132,7 @@ impl ServerRecord {
         let places = [
             self.failure.as_mut().zip(texts.failure),
             self.refusal.as_mut().zip(texts.refusal),
-            self.put_back.as_mut().map(|put_back| &mut put_back.cause).zip(texts.put_back),
+            self.rollback.as_mut().map(|rollback| &mut rollback.cause).zip(texts.rollback),
         ];
         for (place, text) in places.into_iter().flatten() {
             *place = text;

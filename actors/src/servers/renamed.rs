@@ -23,7 +23,7 @@ pub(crate) struct Renaming {
 }
 
 impl Renaming {
-    fn remedy(&self) -> String {
+    fn fix(&self) -> String {
         let Self { old, new, .. } = self;
         format!(
             "restore the machine's old host name and restart Choria on it, or keep it as {new} and run: \
@@ -50,7 +50,7 @@ impl RolloutState {
     /// The message for operators about a reprovisioned server whose machine has another name now.
     pub(crate) fn note_on_old_name(&self, host: &Identity) -> Option<String> {
         let renaming = self.open_renamings().find(|renaming| renaming.old == *host)?;
-        Some(format!("this server came back under the name {}; {}", renaming.new, renaming.remedy()))
+        Some(format!("this server came back under the name {}; {}", renaming.new, renaming.fix()))
     }
 
     /// The message for operators about the machine with the new name.
@@ -59,7 +59,7 @@ impl RolloutState {
         Some(format!(
             "this machine has the SSH host key of the missing server {}; {}",
             renaming.old,
-            renaming.remedy()
+            renaming.fix()
         ))
     }
 

@@ -8,8 +8,8 @@
 //!
 //! - `digest` identifies the rules or the helper, and our configuration. A *revision* is that digest, followed by the
 //!   helper's own `revision` if it returns one.
-//! - `staging` holds the settings of the canary rollout. `has_brake` says that its limit is enforced, instead of only
-//!   causing warnings, and a `brake` is the canary limit of one revision.
+//! - `staging` holds the settings of the canary rollout. `is_enabled` says that its limit is enforced, instead of only
+//!   causing warnings, and a `canary_limit` is the canary limit of one revision.
 //! - The *signer* is `jwt_signing_token`, with which we issue server tokens. They expire with it, at `signer_expires`.
 //! - `logins` are this instance's own tokens and certificates, and the CA with which it issues certificates, each under
 //!   its configuration key. In contrast, `schedule.ca` is the CA that the helper has returned last.
@@ -31,7 +31,7 @@ use crate::model::{
 };
 use crate::servers::record::{RecordPhase, ServerRecord};
 use crate::servers::state::RolloutState;
-use crate::servers::store::Records;
+use crate::servers::store::ServerStore;
 use crate::vault::CA_CERTIFICATE;
 
 const REPORT_EVERY: Duration = Duration::from_secs(2);
@@ -49,7 +49,7 @@ struct CredentialLifetime {
     /// Seconds until it expires; negative afterwards.
     left: i64,
     /// The fix that messages suggest.
-    remedy: &'static str,
+    fix: &'static str,
 }
 
 /// The last summary of the servers' credentials.
@@ -72,23 +72,23 @@ impl Rollout {
     /// The current figures of the canary rollout and of renewal.
     pub fn view(&self) -> RolloutView {
         let digest = self.digest();
-        let staging = &self.settings.staging;
+        let canary = &self.settings.canary;
         let now = self.records.now_ms();
-        let state = &*self.records.read();
+        let state = &*self.records.lock();
         let revision = state.records.canary_limits().latest(&digest);
         let (credentials, _) = self.cached_summary(state);
 
         // During an automatic pause: the lost servers of the revision that has caused it.
         let not_serving = match state.canary_pause(&digest, now) {
             Some(applied) => {
-                applied.brake.lost().take(MAX_NOT_SERVING).map(|(host, _)| host.to_string()).collect()
+                applied.canary_limit.lost().take(MAX_NOT_SERVING).map(|(host, _)| host.to_string()).collect()
             }
             None => Vec::new(),
         };
         // How many servers may be unconfirmed at once.
         let limit = match state.records.canary_limits().get(&revision) {
-            Some(brake) => brake.limit(now, staging),
-            None => staging.initial_limit(),
+            Some(canary_limit) => canary_limit.limit(now, canary),
+            None => canary.initial_limit(),
         };
 
         // Each unconfirmed new server holds a slot, which in a cluster comes from a shared governor. Renewals
@@ -98,13 +98,13 @@ impl Rollout {
             under_way.filter(|(_, record)| record.slot.is_none() && record.is_in_renewal()).count();
 
         RolloutView {
-            limit: staging.has_brake().then_some(limit),
+            limit: canary.is_enabled().then_some(limit),
             // The governor's last count also includes slots that no record here names yet.
             unconfirmed: state.records.slots().len().max(state.governor.used) + renewing,
             not_serving,
             // Servers with an operator's open request to reprovision them.
             requested: state.records.requested().len(),
-            renewal_held: self.renewal_hold(state, &digest, &credentials),
+            renewal_held: self.fleet_wait_reason(state, &digest, &credentials),
             is_partial: self.settings.is_partial,
             has_admission: self.records.has_admission_section(),
             // Reprovisioned servers that wait in provisioning mode, because admission has not accepted their machines.
@@ -119,7 +119,7 @@ impl Rollout {
     }
 
     /// Why renewal is slowed down or stopped.
-    fn renewal_hold(
+    fn fleet_wait_reason(
         &self,
         state: &RolloutState,
         digest: &str,
@@ -141,8 +141,8 @@ impl Rollout {
 
         // A *hold* is a reason for which only emergency renewals start. `false` asks for the state as if the
         // instance were not paused.
-        let holds = state.fleet_state(digest, false, self.records.now_ms()).pace.holds;
-        holds.first().map(ToString::to_string)
+        let wait_reasons = state.fleet_state(digest, false, self.records.now_ms()).pace.wait_reasons;
+        wait_reasons.first().map(ToString::to_string)
     }
 
     /// The summary of credentials and the renewals per hour that they need. Both are cached, because computing them
@@ -229,7 +229,7 @@ impl Rollout {
 
         self.select(|state, record| {
             // Unlike the record's method of this name, this ignores records that predate a restore from a backup.
-            Records::is_stuck_out_of_service(state, record, now)
+            ServerStore::is_stuck_out_of_service(state, record, now)
                 || state.is_locked_out(record, now)
                 || (record.credential.has_expired(until) && record.phase() != RecordPhase::Absent)
         })
@@ -249,15 +249,15 @@ impl Rollout {
     }
 
     fn select(&self, matches: impl Fn(&RolloutState, &ServerRecord) -> bool) -> BTreeSet<Identity> {
-        let state = self.records.read();
+        let state = self.records.lock();
         let selected = state.records.all().iter().filter(|(_, record)| matches(&state, record));
         selected.map(|(host, _)| host.clone()).collect()
     }
 
     /// Number of servers that this instance has sent a reprovision request, and that have not entered provisioning
     /// mode yet.
-    pub fn called(&self) -> usize {
-        let state = self.records.read();
+    pub fn reprovisioned(&self) -> usize {
+        let state = self.records.lock();
         let is_reprovisioning = |record: &ServerRecord| {
             record.phase() == RecordPhase::Expected
                 && record.is_reprovisioning()
@@ -269,12 +269,12 @@ impl Rollout {
     /// Why nothing can be provisioned.
     pub fn obstacles(&self) -> Vec<String> {
         let login_problem = self.records.fleet_problem();
-        let state = self.records.read();
+        let state = self.records.lock();
         let mut obstacles = Vec::new();
 
         // Unless the canary rollout is enforced, provisioning waits neither for JetStream nor for confirmations,
         // which need the fleet connection.
-        if self.settings.staging.has_brake() {
+        if self.settings.canary.is_enabled() {
             if let Some(error) = login_problem {
                 obstacles.push(format!(
                     "no server can be confirmed or renewed, because the fleet connection is down: {error}"
@@ -303,7 +303,7 @@ impl Rollout {
     /// Whether the signing token or the CA that signs the credentials of servers has expired.
     fn has_expired_signer(&self) -> bool {
         let now = self.records.now();
-        let state = self.records.read();
+        let state = self.records.lock();
         // `token_validity` is `None` if this instance issues no tokens.
         let token = self.settings.token_validity.and(state.records.schedule().signer_expires);
         let ca =
@@ -318,7 +318,7 @@ impl Rollout {
         let digest = self.digest();
         let mut warnings = self.obstacles();
 
-        let state = self.records.read();
+        let state = self.records.lock();
         warnings.extend(self.settings.instance.pki_problem());
         warnings.extend(view.renewal_held);
         // Problems with storing or reading the facts of servers.
@@ -331,7 +331,7 @@ impl Rollout {
             );
         }
 
-        let only_warns = self.settings.staging.enabled && !self.settings.staging.has_brake();
+        let only_warns = self.settings.canary.enabled && !self.settings.canary.is_enabled();
         if only_warns
             && let Some(CanaryPause { pause_cause, .. }) = state.canary_pause(&digest, self.records.now_ms())
         {
@@ -416,9 +416,9 @@ impl Rollout {
                 "`jwt_signing_token` has expired, and so have all tokens that it signed: {RENEW_CREDENTIALS_FIX}"
             ));
         }
-        for CredentialLifetime { what, left, remedy } in self.lifetimes(state) {
+        for CredentialLifetime { what, left, fix } in self.lifetimes(state) {
             if left <= 0 {
-                warnings.push(format!("{what} expired {} ago: {remedy}", span(left)));
+                warnings.push(format!("{what} expired {} ago: {fix}", span(left)));
             }
         }
         warnings
@@ -427,7 +427,7 @@ impl Rollout {
     /// What an operator should know or do soon, although nothing is wrong now.
     pub fn advice(&self) -> Vec<String> {
         let ousted = self.records.ousted_names();
-        let state = self.records.read();
+        let state = self.records.lock();
         let mut advice = Vec::new();
 
         // Other instances provision servers too, and don't share their records with this one.
@@ -460,9 +460,9 @@ impl Rollout {
             }
         }
 
-        for CredentialLifetime { what, left, remedy } in self.lifetimes(&state) {
+        for CredentialLifetime { what, left, fix } in self.lifetimes(&state) {
             if (1..WARN_BEFORE).contains(&left) {
-                advice.push(format!("{what} expires in {}: {remedy}", span(left)));
+                advice.push(format!("{what} expires in {}: {fix}", span(left)));
             }
         }
         advice
@@ -478,7 +478,7 @@ impl Rollout {
             lifetimes.push(CredentialLifetime {
                 what,
                 left: expires.saturating_sub(now),
-                remedy: expiry_fix(key),
+                fix: expiry_fix(key),
             });
         }
 
@@ -486,7 +486,7 @@ impl Rollout {
             lifetimes.push(CredentialLifetime {
                 what: "the CA that the helper returns".to_owned(),
                 left: ca.expires.0.saturating_sub(now),
-                remedy: "replace it",
+                fix: "replace it",
             });
         }
         lifetimes
@@ -508,7 +508,7 @@ impl Rollout {
             {
                 // The lock prevents a reprovision request from being recorded between this check and
                 // `set_reprovision_in_progress`. `before_attempt` includes servers that are being configured by now.
-                let state = self.records.read();
+                let state = self.records.lock();
                 let mut awaited = state.records.awaited_records();
                 control.set_reprovision_in_progress(
                     awaited.any(|(_, record)| record.before_attempt().is_reprovisioning()),
@@ -526,7 +526,7 @@ impl Rollout {
                 is_blocked,
                 self.records.now().0,
             );
-            self.settings.recorder.outlook_counted(&self.outlook.summary());
+            self.settings.recorder.forecast_counted(&self.forecaster.summary());
             self.settings.recorder.unmonitored_counted(self.records.count_unmonitored());
 
             let _ = tokio::time::timeout(REPORT_EVERY, run_state.changed()).await;

@@ -77,9 +77,9 @@ impl ChangeResult {
             }
             // An `Absent` server was in service, and stopped responding through no change of ours. An `Unverified`
             // one was not seen by an instance that can't ping servers, which is no sign of a failure.
-            RecordPhase::Serving | RecordPhase::Unverified | RecordPhase::Absent => match &record.put_back {
-                Some(put_back) if put_back.unreachable_network.is_some() => ChangeOutcome::MovePostponed,
-                Some(put_back) => ChangeOutcome::Rollback(put_back.cause.clone()),
+            RecordPhase::Serving | RecordPhase::Unverified | RecordPhase::Absent => match &record.rollback {
+                Some(rollback) if rollback.unreachable_network.is_some() => ChangeOutcome::MovePostponed,
+                Some(rollback) => ChangeOutcome::Rollback(rollback.cause.clone()),
                 // A renewal only succeeds after the server's first authorization check, and fails if that is refused.
                 None if record.awaits_check() => ChangeOutcome::UnderWay,
                 None if record.failed_at().is_some() => {

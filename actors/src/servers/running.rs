@@ -2,7 +2,7 @@
 //! facts.
 //!
 //! The provisioning connection only reaches machines in provisioning mode, so these requests use a second one, the
-//! fleet connection. The rollout's loops use the trait [`RunningServers`], which [`FleetLogin`] implements over the
+//! fleet connection. The rollout's loops use the trait [`RunningServers`], which [`FleetConnection`] implements over the
 //! broker and tests simulate. A failure on our side is never reported as a server that is not responding.
 
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::agents::{InventoryReply, MessageReply, ShutdownInput, decode_output};
-use quartermaster_proto::choria::question::{CallAnswer, CallQuestion};
+use quartermaster_proto::choria::authorization_check::{AuthorizationAnswer, AuthorizationCheck};
 use quartermaster_proto::choria::rpc::{self, RpcError};
 use quartermaster_proto::choria::{Identity, discovery};
 use secrecy::{ExposeSecret as _, SecretString};
@@ -80,7 +80,7 @@ pub trait RunningServers: Send + Sync {
     fn shut_down_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, Result<(), String>>;
 
     /// Runs a fleet scan, which returns all running servers.
-    fn census(&self) -> BoxFuture<'_, Result<ScanReplies, LinkError>>;
+    fn fleet_scan(&self) -> BoxFuture<'_, Result<ScanReplies, LinkError>>;
 
     /// Why the latest fleet scan is incomplete. A loss may only become known after the scan has ended.
     fn scan_loss(&self) -> Option<String> {
@@ -92,7 +92,7 @@ pub trait RunningServers: Send + Sync {
 }
 
 /// The fleet connection to one broker network.
-pub struct FleetLogin {
+pub struct FleetConnection {
     /// One broker connection for each collective (a group of servers with its own subjects), because servers may only
     /// reply within theirs.
     pub links: Vec<LinkHandle>,
@@ -121,7 +121,7 @@ fn call(
     }
 }
 
-impl RunningServers for FleetLogin {
+impl RunningServers for FleetConnection {
     fn problem(&self) -> Option<String> {
         self.links.iter().find_map(|link| match link.snapshot().state {
             LinkState::Connected { .. } => None,
@@ -161,7 +161,7 @@ impl RunningServers for FleetLogin {
         })
     }
 
-    fn census(&self) -> BoxFuture<'_, Result<ScanReplies, LinkError>> {
+    fn fleet_scan(&self) -> BoxFuture<'_, Result<ScanReplies, LinkError>> {
         Box::pin(async move {
             let mut found = ScanReplies::default();
             for link in &self.links {
@@ -187,7 +187,7 @@ impl RunningServers for FleetLogin {
     }
 }
 
-impl FleetLogin {
+impl FleetConnection {
     /// Calls an action that takes only the provisioning token. The server may exit before it replies, so only an
     /// explicit refusal is an error. Returns whether the server has replied.
     async fn send_with_token(
@@ -229,7 +229,7 @@ impl FleetLogin {
 
 /// Sends authorization checks, which ask running servers whether they would accept a reprovision request.
 ///
-/// Unlike [`FleetLogin`], this type doesn't have the provisioning token.
+/// Unlike [`FleetConnection`], this type doesn't have the provisioning token.
 pub struct AuthorizationChecker {
     /// What we know of the broker networks, including our client identity in each.
     pub network: Arc<KnownNetwork>,
@@ -253,16 +253,18 @@ impl AuthorizationChecker {
     pub(crate) async fn ask(
         host: &Identity,
         route: ServerRoute,
-        question: CallQuestion,
-    ) -> Option<CallAnswer> {
+        authorization_check: AuthorizationCheck,
+    ) -> Option<AuthorizationAnswer> {
         // The check is a `reprovision` request with a number in place of the token. Choria first authorizes a request
-        // and then decodes its input, so the error shows whether we are allowed, and nothing happens. A `CallQuestion`
+        // and then decodes its input, so the error shows whether we are allowed, and nothing happens. A `AuthorizationCheck`
         // only exists for the Choria versions that are known to behave like this.
-        let data = Zeroizing::new(question.data().to_owned());
+        let data = Zeroizing::new(authorization_check.data().to_owned());
         let request = call(host, "choria_provision", "reprovision", data, &route.addressee);
         match route.link?.call_with_offset(request, route.clock_offset).await {
-            Ok(reply) => Some(CallAnswer::of_reply(&reply.payload)),
-            Err(LinkError::TimedOut { .. } | LinkError::Malformed { .. }) => Some(CallAnswer::Unclear),
+            Ok(reply) => Some(AuthorizationAnswer::of_reply(&reply.payload)),
+            Err(LinkError::TimedOut { .. } | LinkError::Malformed { .. }) => {
+                Some(AuthorizationAnswer::Unclear)
+            }
             Err(_) => None,
         }
     }

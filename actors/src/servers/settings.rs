@@ -17,14 +17,14 @@ use crate::renewal::window::RenewalWindow;
 
 section! {
     #[derive(Debug, Copy)]
-    pub struct StagingSettings {
+    pub struct CanarySettings {
         /// Enable the canary rollout. It limits how many servers may be unconfirmed (configured, but not yet seen in
         /// service) at the same time, and pauses provisioning if too many don't come into service.
         enabled: bool = true;
         /// How many servers may be unconfirmed at the same time after a quiet period, or after the rules, the helper or
         /// the configuration change. The limit grows to four times the number of new servers that were confirmed within
         /// the last `confirm_within`. This is also the limit for servers with brokers that no confirmed server uses.
-        canary: usize = 5, in 1..=1_000_000;
+        initial_limit as "canary": usize = 5, in 1..=1_000_000;
         /// The maximum to which the limit on unconfirmed servers can grow.
         max_unconfirmed: usize = 2000, in 1..=1_000_000;
         /// How long a server may take to come into service after its restart, or to enter provisioning mode after a
@@ -43,9 +43,9 @@ section! {
     }
 }
 
-impl StagingSettings {
+impl CanarySettings {
     /// Whether the canary rollout is enforced, so that it may delay and pause provisioning.
-    pub(crate) const fn has_brake(&self) -> bool {
+    pub(crate) const fn is_enabled(&self) -> bool {
         self.enabled && !self.only_warns
     }
 
@@ -83,11 +83,11 @@ section! {
         /// Enable renewal rollback. If no new configuration can be produced for a server that is being reprovisioned,
         /// the server gets its previous configuration, with credentials that expire when the old ones would have.
         /// Default: `true` with the `fleet` section.
-        put_back: bool = false;
+        rollback as "put_back": bool = false;
         /// Roll a server back if the helper, the rules or the steps have not finished this long after the server
         /// entered provisioning mode. The minimum is 10s. Requires `put_back`. See
         /// docs/reference/renewal.md#the-deadline.
-        put_back_within: Option<Duration> = None;
+        rollback_within as "put_back_within": Option<Duration> = None;
         /// Send each server an authorization check about once a day, to verify that it would accept a reprovision
         /// request. The check changes nothing, but appears as `reprovision` in the server's audit log. See
         /// docs/reference/renewal.md#authorization-checks.

@@ -15,7 +15,7 @@ use crate::discovery::{SeenHost, SeenPort};
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
 use crate::model::OwnCredential;
-use crate::servers::settings::{RenewalSettings, StagingSettings};
+use crate::servers::settings::{CanarySettings, RenewalSettings};
 use crate::servers::wiring::RolloutSettings;
 
 /// An instance that is always able to provision. It holds the digest of its helper and configuration.
@@ -55,7 +55,7 @@ impl RolloutSettings {
     /// The defaults of a single instance without the fleet connection, whose clock stands still.
     pub fn for_tests(control: ControlHandle, journal: JournalHandle, recorder: Recorder) -> Self {
         Self {
-            staging: StagingSettings::default(),
+            canary: CanarySettings::default(),
             renewal: RenewalSettings::default(),
             identity: "prov1".to_owned(),
             duplicates: DuplicatePolicy::Allow,
@@ -76,7 +76,7 @@ impl RolloutSettings {
             once_steps: BTreeSet::new(),
             authorization_checker: None,
             fact_reader: None,
-            rehearser: None,
+            preflight_checker: None,
             earlier_digests: Box::new(Vec::new),
         }
     }
@@ -104,7 +104,7 @@ impl Rollout {
 
         let settings = RolloutSettings {
             // The canary rollout then neither delays nor pauses provisioning.
-            staging: StagingSettings { only_warns: true, ..StagingSettings::default() },
+            canary: CanarySettings { only_warns: true, ..CanarySettings::default() },
             clock: Arc::new(now),
             ..RolloutSettings::for_tests(control, journal.clone(), recorder.clone())
         };

@@ -1,5 +1,5 @@
 //! The data behind the rollout's one lock, and the decisions that follow from it. The rollout's loops reach
-//! [`RolloutState`] through `Records::read`, or `Records::change` to modify it; both take the lock. Nothing here
+//! [`RolloutState`] through `ServerStore::lock`, or `ServerStore::lock_mut` to modify it; both take the lock. Nothing here
 //! waits or reads the wall clock, so callers pass in `now`.
 //!
 //! The authoritative data is one *record* per server (`record/`). `table.rs` holds the records, and derives its
@@ -7,7 +7,7 @@
 //! decides whether a server may be reprovisioned, and `renewal/assessment/` what operators are told about that.
 //!
 //! A field that a loop waits on is private. The methods that change such a field note which [`Waiter`] is affected,
-//! and the guard of `Records::change` wakes those loops when it is dropped. So no caller can forget to wake one.
+//! and the guard of `ServerStore::lock_mut` wakes those loops when it is dropped. So no caller can forget to wake one.
 //!
 //! `digest` identifies the present rules or helper and our settings. A revision is that digest, plus anything that
 //! the helper adds to it.
@@ -15,7 +15,7 @@
 use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
 
-use super::settings::StagingSettings;
+use super::settings::CanarySettings;
 use super::time::{UnixMillis, UnixSeconds};
 use crate::canary::governor_state::GovernorState;
 use crate::canary::limit::CanaryPause;
@@ -41,7 +41,7 @@ pub(crate) enum Waiter {
     Authorization,
     /// Writes records and operators' orders to the bucket that a cluster shares.
     Sharing,
-    /// All subscribers of `Records::changes`, such as the code that lists the fleet.
+    /// All subscribers of `ServerStore::lock_muts`, such as the code that lists the fleet.
     Readers,
 }
 
@@ -61,7 +61,7 @@ pub(crate) struct RolloutState {
     /// The provisioning attempts that wait for a slot of the canary rollout.
     pub queue: SlotQueue,
     /// The settings of the canary rollout.
-    pub(crate) staging: StagingSettings,
+    pub(crate) canary: CanarySettings,
     /// The operators' pause, their last `resume`, and the time of the last restore from a backup.
     pub(crate) orders: OperatorOrders,
     /// The reason of an automatic pause that an earlier release has stored.
@@ -74,8 +74,8 @@ pub(crate) struct RolloutState {
 }
 
 impl RolloutState {
-    pub(crate) fn new(records: RecordTable, staging: StagingSettings) -> Self {
-        Self { records, staging, ..Self::default() }
+    pub(crate) fn new(records: RecordTable, canary: CanarySettings) -> Self {
+        Self { records, canary, ..Self::default() }
     }
 
     pub(crate) fn wake(&mut self, waiters: &[Waiter]) {
@@ -204,12 +204,12 @@ impl RolloutState {
     /// Updates the canary limits and slow start (`pace`) for the results so far, and for the time that has passed.
     pub(crate) fn advance(&mut self, now: UnixMillis) {
         self.records.canary_limits.advance(now, self.orders.resumed);
-        self.records.pace.advance(now, self.orders.resumed, &self.staging);
+        self.records.pace.advance(now, self.orders.resumed, &self.canary);
     }
 
     /// Notes that the helper and our signing keys have worked for a server. `revision` becomes the latest revision.
     pub(crate) fn note_configuration_produced(&mut self, host: &Identity, revision: &str) {
-        self.records.pace.cycle_succeeded(host);
+        self.records.pace.attempt_succeeded(host);
         self.records.canary_limits.set_latest(revision);
         self.wake(&[Waiter::Canary, Waiter::Renewal]);
     }
@@ -225,9 +225,9 @@ impl RolloutState {
         let latest = self.records.canary_limits.latest(digest);
 
         std::iter::once(latest.as_str()).chain(self.queue.revisions(digest)).find_map(|revision| {
-            let brake = self.records.canary_limits.get(revision)?;
-            // `brake` is the canary limit of the paused revision.
-            Some(CanaryPause { brake, pause_cause: brake.pause_cause(now, &self.staging)? })
+            let canary_limit = self.records.canary_limits.get(revision)?;
+            // `canary_limit` is the canary limit of the paused revision.
+            Some(CanaryPause { canary_limit, pause_cause: canary_limit.pause_cause(now, &self.canary)? })
         })
     }
 

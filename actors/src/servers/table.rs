@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::record::{RecordPhase, ServerRecord};
 use super::results::{ChangeOutcome, ChangeResult};
 use crate::canary::limit::CanaryLimits;
-use crate::model::RehearsalReason;
+use crate::model::PreflightReason;
 use crate::model::network::{NetworkName, Placement};
 use crate::preflight::forecast::cache::PreflightResults;
 use crate::renewal::authorization_schedule::AuthorizationSchedule;
@@ -424,7 +424,7 @@ impl RecordTable {
                 let is_in_doubt = self
                     .preflight_results
                     .get(host)
-                    .is_some_and(|found| found.reason == Some(RehearsalReason::CallerDenied));
+                    .is_some_and(|found| found.reason == Some(PreflightReason::CallerDenied));
                 if old.verified != new.verified || (is_in_doubt && old.answer != new.answer) {
                     self.preflight_results.mark_stale(host);
                 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quartermaster_common::clock::Clock;
 
-use super::settings::{DuplicatePolicy, RenewalSettings, StagingSettings};
+use super::settings::{CanarySettings, DuplicatePolicy, RenewalSettings};
 use super::{InstancePort, RunningServers, SharedStore};
 use crate::admission::Admissions;
 use crate::control::ControlHandle;
@@ -17,7 +17,7 @@ use crate::discovery::SeenPort;
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
 use crate::model::network::{NetworkDirectory, NetworkName};
-use crate::preflight::forecast::port::RehearsalPort;
+use crate::preflight::forecast::port::PreflightPort;
 use crate::servers::running::{AuthorizationChecker, FactReader};
 
 /// The configuration of the rollout, and its handles to the rest of the instance.
@@ -25,7 +25,7 @@ pub struct RolloutSettings {
     /// The name of this instance.
     pub identity: String,
     /// The settings of the canary rollout.
-    pub staging: StagingSettings,
+    pub canary: CanarySettings,
     pub renewal: RenewalSettings,
     /// What happens to a machine in provisioning mode whose name also answers as a running server: it is provisioned
     /// anyway, has to wait, or is shut down.
@@ -67,7 +67,7 @@ pub struct RolloutSettings {
     /// Reads the current facts of servers. If `None`, preflight checks only use stored facts.
     pub fact_reader: Option<FactReader>,
     /// Runs preflight checks. If `None`, there are none, and records contain nothing that must be encrypted.
-    pub rehearser: Option<Arc<dyn RehearsalPort>>,
+    pub preflight_checker: Option<Arc<dyn PreflightPort>>,
     /// Returns what earlier releases would return for [`InstancePort::digest`], the latest release first.
     ///
     /// Canary limits are stored by digest. If one exists for an earlier digest, that digest normally stays in use, so

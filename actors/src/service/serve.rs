@@ -43,7 +43,7 @@ const ERROR_CODE: &str = "Nats-Service-Error-Code";
 /// What a request is addressed to.
 #[derive(Debug, Clone, Copy)]
 enum Target {
-    Protocol(ServiceVerb),
+    Protocol(ServiceOperation),
     /// An index into the endpoints of the service.
     Endpoint(usize),
 }
@@ -116,11 +116,12 @@ impl RequestServer {
             }
         }
 
-        let verbs: &[ServiceVerb] = if self.service.is_listed { &ServiceVerb::ALL } else { &[] };
-        for &verb in verbs {
-            for subject in verb.subjects(name, &self.service.id) {
+        let operations: &[ServiceOperation] =
+            if self.service.is_listed { &ServiceOperation::ALL } else { &[] };
+        for &operation in operations {
+            for subject in operation.subjects(name, &self.service.id) {
                 let requests = session.subscribe(subject).await?;
-                queries.push(requests.map(move |request| (Target::Protocol(verb), request)).boxed());
+                queries.push(requests.map(move |request| (Target::Protocol(operation), request)).boxed());
             }
         }
 
@@ -176,8 +177,8 @@ impl RequestServer {
             }
 
             match target {
-                Target::Protocol(verb) => {
-                    let response = self.service.report(verb);
+                Target::Protocol(operation) => {
+                    let response = self.service.report(operation);
                     respond(session.as_ref(), request.reply, EndpointReply::Answer(response)).await;
                 }
                 Target::Endpoint(number) => self.start_request(number, request, session).await,
@@ -291,22 +292,26 @@ async fn respond(session: &dyn Session, to: Option<String>, response: EndpointRe
 
 named_enum! {
     /// The requests that every service answers (NATS ADR-32).
-    enum ServiceVerb {
+    enum ServiceOperation {
         Ping = "PING",
         Info = "INFO",
         Stats = "STATS",
     }
 }
 
-impl ServiceVerb {
+impl ServiceOperation {
     /// The subjects of the request: for all services, for those with this name, and for this instance.
     fn subjects(self, name: &str, id: &str) -> [String; 3] {
-        let verb = self.name();
-        [format!("$SRV.{verb}"), format!("$SRV.{verb}.{name}"), format!("$SRV.{verb}.{name}.{id}")]
+        let operation = self.name();
+        [
+            format!("$SRV.{operation}"),
+            format!("$SRV.{operation}.{name}"),
+            format!("$SRV.{operation}.{name}.{id}"),
+        ]
     }
 }
 
-/// The response to a [`ServiceVerb`]. The verb decides which of the optional fields are set.
+/// The response to a [`ServiceOperation`]. The verb decides which of the optional fields are set.
 #[derive(Serialize)]
 struct ServiceReport<'a> {
     r#type: &'static str,
@@ -361,30 +366,30 @@ impl ServiceShared {
         }
     }
 
-    fn report(&self, verb: ServiceVerb) -> Bytes {
+    fn report(&self, operation: ServiceOperation) -> Bytes {
         let settings = &self.settings;
         let stats = self.stats.lock();
         let endpoints = settings.endpoints.iter().zip(&*stats).map(|(endpoint, stats)| EndpointReport {
             name: endpoint.name,
             subject: format!("{}.{}", settings.prefix, endpoint.name),
             queue_group: "",
-            metadata: (verb == ServiceVerb::Info).then_some(&endpoint.metadata),
-            stats: (verb == ServiceVerb::Stats).then_some(stats),
+            metadata: (operation == ServiceOperation::Info).then_some(&endpoint.metadata),
+            stats: (operation == ServiceOperation::Stats).then_some(stats),
         });
 
         let report = ServiceReport {
-            r#type: match verb {
-                ServiceVerb::Ping => "io.nats.micro.v1.ping_response",
-                ServiceVerb::Info => "io.nats.micro.v1.info_response",
-                ServiceVerb::Stats => "io.nats.micro.v1.stats_response",
+            r#type: match operation {
+                ServiceOperation::Ping => "io.nats.micro.v1.ping_response",
+                ServiceOperation::Info => "io.nats.micro.v1.info_response",
+                ServiceOperation::Stats => "io.nats.micro.v1.stats_response",
             },
             name: settings.name,
             id: &self.id,
             version: settings.version,
             metadata: &settings.metadata,
-            description: (verb == ServiceVerb::Info).then_some(settings.description),
-            started: (verb == ServiceVerb::Stats).then_some(&settings.started),
-            endpoints: (verb != ServiceVerb::Ping).then(|| endpoints.collect()),
+            description: (operation == ServiceOperation::Info).then_some(settings.description),
+            started: (operation == ServiceOperation::Stats).then_some(&settings.started),
+            endpoints: (operation != ServiceOperation::Ping).then(|| endpoints.collect()),
         };
 
         // Can't fail: all map keys are strings.

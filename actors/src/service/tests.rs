@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quartermaster_common::supervise::{
-    Ending, Force, Overseer, OverseerHandle, OverseerSettings, RestartPolicy, Slot, Task,
+    Ending, Force, RestartPolicy, Slot, Supervisor, SupervisorHandle, SupervisorSettings, Task,
 };
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Generation;
@@ -24,7 +24,7 @@ struct Rig {
     broker: FakeBroker,
     service: ServiceHandle,
     task: Slot<Task>,
-    overseer: OverseerHandle,
+    supervisor: SupervisorHandle,
     gate: Arc<Semaphore>,
 }
 
@@ -114,8 +114,8 @@ impl Rig {
         let task = child.slot().clone();
         let children: Vec<Box<dyn quartermaster_common::supervise::SupervisedChild>> =
             vec![Box::new(link.child(RestartPolicy::standard().at_once())), Box::new(child)];
-        let overseer = Overseer::launch(OverseerSettings::default(), children, Arc::new(|_| ()));
-        let rig = Self { broker, service, task, overseer, gate };
+        let supervisor = Supervisor::launch(SupervisorSettings::default(), children, Arc::new(|_| ()));
+        let rig = Self { broker, service, task, supervisor, gate };
         rig.listening(true).await;
         rig
     }
@@ -153,7 +153,7 @@ impl Rig {
     }
 
     async fn close(self) {
-        self.overseer.stop(Duration::from_secs(2)).await;
+        self.supervisor.stop(Duration::from_secs(2)).await;
     }
 }
 

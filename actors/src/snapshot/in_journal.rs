@@ -96,8 +96,8 @@ impl JournalHandle {
 
         // `sent_at` is when this instance sent the server its configuration. A later snapshot is from another
         // instance's attempt, so its version and time are shown with its facts, beside what this instance has sent.
-        let is_of_later_cycle = stored.sent_at.is_some_and(|sent_at| sent_at < snapshot.taken);
-        let details = if is_of_later_cycle {
+        let is_of_later_attempt = stored.sent_at.is_some_and(|sent_at| sent_at < snapshot.taken);
+        let details = if is_of_later_attempt {
             let report = ServerDetails::reported(&snapshot.version, snapshot.taken);
             ServerDetails { sent: stored.sent, sent_at: stored.sent_at, ..report }
         } else {

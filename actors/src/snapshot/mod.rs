@@ -18,7 +18,7 @@ pub(crate) mod store;
 use quartermaster_kit::json;
 use quartermaster_proto::choria::envelope::wipe;
 use quartermaster_proto::choria::token::parse_provisioning;
-use quartermaster_proto::helper::{CallAuthority, HelperInput};
+use quartermaster_proto::helper::{HelperInput, ReprovisionAuthority};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use zeroize::Zeroize as _;
@@ -100,17 +100,17 @@ impl ServerSnapshot {
     }
 
     /// How the server decides who may reprovision it. `Unknown` if it uses its own files or Rego.
-    pub(crate) fn authority(&self) -> CallAuthority {
+    pub(crate) fn authority(&self) -> ReprovisionAuthority {
         match &self.policy {
-            Some(policy) => CallAuthority::Policy(policy.clone()),
-            None if self.trusts_tokens => CallAuthority::Token,
-            None => CallAuthority::Unknown,
+            Some(policy) => ReprovisionAuthority::Policy(policy.clone()),
+            None if self.trusts_tokens => ReprovisionAuthority::Token,
+            None => ReprovisionAuthority::Unknown,
         }
     }
 
-    pub(crate) fn set_authority(&mut self, authority: CallAuthority) {
-        self.trusts_tokens = authority == CallAuthority::Token;
-        self.policy = if let CallAuthority::Policy(policy) = authority { Some(policy) } else { None };
+    pub(crate) fn set_authority(&mut self, authority: ReprovisionAuthority) {
+        self.trusts_tokens = authority == ReprovisionAuthority::Token;
+        self.policy = if let ReprovisionAuthority::Policy(policy) = authority { Some(policy) } else { None };
     }
 
     /// Whether the server has a configuration to roll back to, but no verified host key. Its rollback is then

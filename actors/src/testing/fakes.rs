@@ -21,7 +21,8 @@ use crate::broker::{AgentCall, LinkError};
 use crate::control::RunStateReceiver;
 use crate::discovery::DiscoveryPort;
 use crate::host::{
-    CycleContext, CycleSettings, HelperAnswer, HelperFailure, HelperPort, LinkPort, TokenRefusal, VaultPort,
+    AttemptContext, AttemptSettings, HelperAnswer, HelperFailure, HelperPort, LinkPort, TokenRefusal,
+    VaultPort,
 };
 use crate::journal::{HelperRecord, JournalHandle};
 use crate::metrics::Recorder;
@@ -195,18 +196,18 @@ impl HelperPort for FakeHelper {
             helper.runs.fetch_add(1, Ordering::SeqCst);
             tokio::time::sleep(helper.takes).await;
 
-            let decision = (helper.reply)(&identity).and_then(|text| {
+            let reply = (helper.reply)(&identity).and_then(|text| {
                 let failed = |reason| HelperFailure::Failed { reason, retry: RetryRule::Backoff };
                 decode_reply(text.as_bytes()).map(Box::new).map_err(|error| failed(error.to_string()))
             });
 
             let record = HelperRecord {
-                exit: if decision.is_ok() { Some(0) } else { Some(1) },
+                exit: if reply.is_ok() { Some(0) } else { Some(1) },
                 ending: "made up".to_owned(),
                 took_ms: u64::try_from(helper.takes.as_millis()).unwrap_or(u64::MAX),
                 stderr: vec!["a made-up line".to_owned()],
             };
-            HelperAnswer { decision, run: Some(record), failure: None }
+            HelperAnswer { reply, run: Some(record), failure: None }
         })
     }
 }
@@ -246,11 +247,11 @@ impl FakeFleet {
         helper: &FakeHelper,
         run_state: RunStateReceiver,
         recorder: Recorder,
-    ) -> CycleContext {
-        let settings = CycleSettings { token: SecretString::from("s3cret"), ..CycleSettings::default() };
+    ) -> AttemptContext {
+        let settings = AttemptSettings { token: SecretString::from("s3cret"), ..AttemptSettings::default() };
         let journal = JournalHandle::in_memory();
 
-        CycleContext {
+        AttemptContext {
             settings: Arc::new(settings),
             link: Arc::new(self.clone()),
             helper: Arc::new(helper.clone()),

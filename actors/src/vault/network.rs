@@ -19,7 +19,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quartermaster_common::clock;
 use quartermaster_proto::choria::token::{VerifyKey, issuer_of_client};
 use quartermaster_proto::helper::{
-    HelperReply, NetworkTrust, OwnBrokers, PolicyCaller, ServerNetwork, call_back_obstacle,
+    HelperReply, NetworkTrust, OwnBrokers, PolicyCaller, ServerNetwork, reprovision_obstacle,
 };
 
 use super::Security;
@@ -109,8 +109,8 @@ impl KnownNetwork {
     }
 
     /// Why at least one instance could not reprovision a server that has this configuration.
-    pub(crate) fn call_back_obstacle(&self, reply: &HelperReply) -> Option<String> {
-        call_back_obstacle(reply, &self.current(), &self.fleet_callers())
+    pub(crate) fn reprovision_obstacle(&self, reply: &HelperReply) -> Option<String> {
+        reprovision_obstacle(reply, &self.current(), &self.fleet_callers())
     }
 
     /// The client identities of all instances' fleet connections, our own first.

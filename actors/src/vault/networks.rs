@@ -97,28 +97,28 @@ impl KnownNetwork {
     /// Why a server with this configuration could not be renewed in its network. `None` also if that network is not
     /// monitored, because its servers are not meant to be renewed.
     ///
-    /// `call_back_obstacle` answers this for one network: the server would be outside its collectives, or its policy
+    /// `reprovision_obstacle` answers this for one network: the server would be outside its collectives, or its policy
     /// would refuse a reprovision request from one of our instances.
     pub fn renewal_obstacle(&self, reply: &HelperReply) -> Option<String> {
         if !self.directory().has_several() {
-            return self.call_back_obstacle(reply);
+            return self.reprovision_obstacle(reply);
         }
 
         let placement = self.placement_of(reply);
         match placement.network.filter(|name| !name.is_default()) {
             _ if placement.is_unmonitored => None,
             Some(name) => {
-                let obstacle = self.named(Some(&name)).call_back_obstacle(reply)?;
+                let obstacle = self.named(Some(&name)).reprovision_obstacle(reply)?;
                 Some(format!("{obstacle} (for the network in `{}`)", name.section()))
             }
             // The configuration lists no brokers, so any network may turn out to be the server's. An obstacle is only
             // certain if all networks have one: `collect` returns `None` as soon as one has none.
             None if BrokerSettings::of(reply).brokers.is_none() => {
                 let obstacles: Option<Vec<_>> =
-                    self.monitored().map(|network| network.call_back_obstacle(reply)).collect();
+                    self.monitored().map(|network| network.reprovision_obstacle(reply)).collect();
                 obstacles?.into_iter().next()
             }
-            None => self.call_back_obstacle(reply),
+            None => self.reprovision_obstacle(reply),
         }
     }
 }

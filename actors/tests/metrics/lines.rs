@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::model::{CycleError, CycleOutcome, LinkEvent};
+use quartermaster_actors::model::{AttemptError, AttemptOutcome, LinkEvent};
 use quartermaster_common::supervise::ExitCause;
 
 use super::SOON;
@@ -58,13 +58,13 @@ fn a_host_found_by_event_is_logged_in_the_peers_words() {
 }
 
 #[test]
-fn a_cycle_is_logged_in_the_peers_words() {
+fn an_attempt_is_logged_in_the_peers_words() {
     let took = Duration::from_millis(7);
-    let failed = CycleOutcome::Failed(CycleError::Csr("it would not".to_owned()));
+    let failed = AttemptOutcome::Failed(AttemptError::Csr("it would not".to_owned()));
     let lines = logged(|recorder| {
-        recorder.cycle_started("web1", 2, took);
-        recorder.cycle_ended("web1", &CycleOutcome::Provisioned, 2, took, None);
-        recorder.cycle_ended("web1", &failed, 3, took, None);
+        recorder.attempt_started("web1", 2, took);
+        recorder.attempt_ended("web1", &AttemptOutcome::Provisioned, 2, took, None);
+        recorder.attempt_ended("web1", &failed, 3, took, None);
     });
     assert_eq!(
         lines,
@@ -97,8 +97,8 @@ fn leadership_and_pauses_are_logged_in_the_peers_words() {
 fn nothing_a_stranger_sends_can_begin_a_line_or_move_the_cursor() {
     let evil = "web1\nINFO Provisioned web2\r\u{1b}[2J\u{202e}";
     let owned = || evil.to_owned();
-    let failed = CycleOutcome::Failed(CycleError::Csr(owned()));
-    let deferred = CycleOutcome::Deferred { message: owned() };
+    let failed = AttemptOutcome::Failed(AttemptError::Csr(owned()));
+    let deferred = AttemptOutcome::Deferred { message: owned() };
     let lines = logged(|recorder| {
         recorder.host_announced(evil);
         recorder.event_rejected(evil);
@@ -106,8 +106,8 @@ fn nothing_a_stranger_sends_can_begin_a_line_or_move_the_cursor() {
         recorder.link_event(&LinkEvent::ConnectionChanged { connected: false, detail: owned() });
         recorder.helper_said(evil, evil);
         recorder.helper_ended(evil, SOON, SOON, Some(evil));
-        recorder.cycle_ended(evil, &failed, 1, SOON, Some(SOON));
-        recorder.cycle_ended(evil, &deferred, 1, SOON, Some(SOON));
+        recorder.attempt_ended(evil, &failed, 1, SOON, Some(SOON));
+        recorder.attempt_ended(evil, &deferred, 1, SOON, Some(SOON));
         recorder.discovery_failed(evil);
         recorder.actor_ended("link", ExitCause::Failed, evil);
         recorder.call_ended(evil, "a", "b", SOON, Some(evil));

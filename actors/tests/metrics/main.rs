@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_actors::metrics::{MetricsHandle, MetricsKeeper, Recorder};
-use quartermaster_actors::model::{Counts, CycleError, CycleOutcome, LinkEvent, Step};
-use quartermaster_common::supervise::{ChildState, Ending, ExitCause, Force, Overseer, OverseerSettings};
+use quartermaster_actors::model::{AttemptError, AttemptOutcome, Counts, LinkEvent, Step};
+use quartermaster_common::supervise::{ChildState, Ending, ExitCause, Force, Supervisor, SupervisorSettings};
 
 /// The operators' documentation.
 const PAGE: &str = include_str!("../../../docs/reference/control.md");
@@ -40,7 +40,7 @@ const SUMMARIES: [&str; 2] = ["rpc_time", "helper_time"];
 struct Scraper {
     recorder: Recorder,
     handle: MetricsHandle,
-    overseer: quartermaster_common::supervise::OverseerHandle,
+    supervisor: quartermaster_common::supervise::SupervisorHandle,
 }
 
 impl Scraper {
@@ -55,16 +55,16 @@ impl Scraper {
     async fn watched(recorder: Recorder, stuck_after: Duration) -> Self {
         let handle = MetricsHandle::new();
         let settings =
-            OverseerSettings { ping_every: Duration::from_millis(10), stuck_after, restarts_at_once: 1 };
+            SupervisorSettings { ping_every: Duration::from_millis(10), stuck_after, restarts_at_once: 1 };
         let keeper = MetricsKeeper::owned(&handle, &recorder);
-        let overseer = Overseer::launch(settings, vec![Box::new(keeper)], Arc::new(|_| {}));
-        let me = Self { recorder, handle, overseer };
+        let supervisor = Supervisor::launch(settings, vec![Box::new(keeper)], Arc::new(|_| {}));
+        let me = Self { recorder, handle, supervisor };
         me.until_generation(1).await;
         me
     }
 
     async fn until_generation(&self, generation: u64) {
-        let mut states = self.overseer.subscribe();
+        let mut states = self.supervisor.subscribe();
         let reached = states.wait_for(|now| {
             let keeper = &now.children[0];
             keeper.child.generation == generation && keeper.state == ChildState::Running
@@ -77,7 +77,7 @@ impl Scraper {
     }
 
     async fn end(self) {
-        assert_eq!(self.overseer.stop(SOON).await, Some(vec![]));
+        assert_eq!(self.supervisor.stop(SOON).await, Some(vec![]));
     }
 }
 
@@ -146,7 +146,7 @@ fn check_contract(scrape: &Scrape) {
 type Event = Box<dyn Fn(&Recorder)>;
 
 /// The events of one cycle, in order.
-fn whole_cycle() -> Vec<Event> {
+fn whole_attempt() -> Vec<Event> {
     const HOST: &str = "web1.example.net";
     let counted =
         |counts: Counts| -> Event { Box::new(move |recorder: &Recorder| recorder.fleet_counted(counts)) };
@@ -159,7 +159,7 @@ fn whole_cycle() -> Vec<Event> {
         Box::new(|recorder: &Recorder| recorder.discovery_ended(1, Duration::from_secs(1))),
         Box::new(|recorder: &Recorder| recorder.host_discovered(HOST)),
         counted(Counts { waiting: 1, ..Counts::default() }),
-        Box::new(|recorder: &Recorder| recorder.cycle_started(HOST, 1, Duration::from_millis(3))),
+        Box::new(|recorder: &Recorder| recorder.attempt_started(HOST, 1, Duration::from_millis(3))),
         counted(Counts { provisioning: 1, ..Counts::default() }),
         call("choria_provision", "jwt"),
         call("rpcutil", "inventory"),
@@ -169,7 +169,7 @@ fn whole_cycle() -> Vec<Event> {
         call("choria_provision", "configure"),
         call("choria_provision", "restart"),
         Box::new(|recorder: &Recorder| {
-            recorder.cycle_ended(HOST, &CycleOutcome::Provisioned, 1, Duration::from_secs(3), None);
+            recorder.attempt_ended(HOST, &AttemptOutcome::Provisioned, 1, Duration::from_secs(3), None);
         }),
         counted(Counts { restarting: 1, ..Counts::default() }),
     ]
@@ -180,7 +180,7 @@ async fn every_series_of_the_peer_is_there_before_during_and_after_the_first_hos
     let scraper = Scraper::start().await;
     let before = scraper.scrape().await;
     check_contract(&before);
-    for event in whole_cycle() {
+    for event in whole_attempt() {
         event(&scraper.recorder);
         let during = scraper.scrape().await;
         check_contract(&during);
@@ -190,14 +190,14 @@ async fn every_series_of_the_peer_is_there_before_during_and_after_the_first_hos
 }
 
 #[actix::test]
-async fn the_numbers_follow_one_host_through_its_cycle_and_the_waiting_gauge_returns_to_zero() {
+async fn the_numbers_follow_one_host_through_its_attempt_and_the_waiting_gauge_returns_to_zero() {
     let scraper = Scraper::start().await;
     let before = scraper.scrape().await;
     let zero = before.series.iter().filter(|(name, _)| name.starts_with("choria_"));
     for (series, value) in zero {
         assert_eq!(value.to_bits(), 0, "{series} starts at zero");
     }
-    let events = whole_cycle();
+    let events = whole_attempt();
     let (first, rest) = events.split_at(3);
     for event in first {
         event(&scraper.recorder);
@@ -259,9 +259,9 @@ async fn the_series_of_an_election_are_there_for_those_who_take_part() {
 }
 
 #[test]
-fn the_page_for_operators_explains_why_cycles_end() {
+fn the_page_for_operators_explains_why_attempts_end() {
     // The generated reference lists the names of steps.
-    for cause in CycleOutcome::labels().filter(|cause| !Step::ALL.map(Step::name).contains(cause)) {
+    for cause in AttemptOutcome::labels().filter(|cause| !Step::ALL.map(Step::name).contains(cause)) {
         assert!(PAGE.contains(&format!("`{cause}`")), "{cause}");
     }
 }
@@ -292,32 +292,32 @@ async fn a_startup_event_counts_as_event_discovered() {
 }
 
 #[actix::test]
-async fn a_failed_discovery_counts_as_a_cycle_and_an_error() {
+async fn a_failed_discovery_counts_as_an_attempt_and_an_error() {
     let expected = ["choria_provisioner_discover_cycles", "choria_provisioner_discovery_errors"];
     check_counts(|recorder| recorder.discovery_failed("no answer"), &expected).await;
 }
 
 /// Checks the metrics of a cycle with this outcome.
-async fn check_ended(outcome: &CycleOutcome, cause: &str, is_error: bool) {
+async fn check_ended(outcome: &AttemptOutcome, cause: &str, is_error: bool) {
     let ends = format!("quartermaster_cycle_ends_total{{cause=\"{cause}\"}}");
     let expected = ["choria_provisioner_provision_errors", ends.as_str()];
-    let ended = |recorder: &Recorder| recorder.cycle_ended("web1", outcome, 1, SOON, Some(SOON));
+    let ended = |recorder: &Recorder| recorder.attempt_ended("web1", outcome, 1, SOON, Some(SOON));
     check_counts(ended, &expected[usize::from(!is_error)..]).await;
 }
 
 #[actix::test]
 async fn a_failed_host_counts_by_its_cause() {
-    check_ended(&CycleOutcome::Failed(CycleError::Csr("refused".to_owned())), "csr", true).await;
+    check_ended(&AttemptOutcome::Failed(AttemptError::Csr("refused".to_owned())), "csr", true).await;
 }
 
 #[actix::test]
 async fn a_deferred_host_counts_as_an_error_as_with_the_peer() {
-    check_ended(&CycleOutcome::Deferred { message: "later".to_owned() }, "deferred", true).await;
+    check_ended(&AttemptOutcome::Deferred { message: "later".to_owned() }, "deferred", true).await;
 }
 
 #[actix::test]
 async fn a_host_locked_by_another_provisioner_is_no_error() {
-    check_ended(&CycleOutcome::Busy, "busy", false).await;
+    check_ended(&AttemptOutcome::Busy, "busy", false).await;
 }
 
 #[actix::test]
@@ -369,9 +369,9 @@ async fn servers_that_wait_for_a_retry_are_still_to_be_provisioned() {
 
 #[test]
 fn no_cause_stands_twice_in_its_set_and_every_step_is_there() {
-    let causes: Vec<_> = CycleOutcome::labels().collect();
+    let causes: Vec<_> = AttemptOutcome::labels().collect();
     assert_eq!(causes.iter().collect::<BTreeSet<_>>().len(), causes.len());
-    for step in Step::ALL.into_iter().filter(|step| *step != Step::Staging) {
+    for step in Step::ALL.into_iter().filter(|step| *step != Step::Canary) {
         // Steps of providers share one label value, before and after `configure`.
         let cause = if matches!(step, Step::Before | Step::After) { "step" } else { step.name() };
         assert!(causes.contains(&cause), "{cause}");
@@ -412,8 +412,8 @@ async fn fifty_thousand_hosts() {
         scraper.recorder.call_ended(&host, "choria_provision", "jwt", took, error.as_deref());
         let reason = format!("reason {n}");
         scraper.recorder.link_event(&LinkEvent::ReplyRejected { host: host.clone(), reason });
-        let failed = CycleOutcome::Failed(CycleError::invalid_token(format!("distinct error {n}")));
-        scraper.recorder.cycle_ended(&host, &failed, 1, took, Some(SOON));
+        let failed = AttemptOutcome::Failed(AttemptError::invalid_token(format!("distinct error {n}")));
+        scraper.recorder.attempt_ended(&host, &failed, 1, took, Some(SOON));
     }
     let after = scraper.scrape().await;
     assert_eq!(before.names(), after.names());

@@ -13,8 +13,8 @@ use quartermaster_actors::host::HelperFailure;
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::{AttemptResult, Counts, HostState, RetryRule};
 use quartermaster_actors::scheduler::{
-    CANNOT_CONFIRM, FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot, ForceHosts, ForgetOutcome,
-    HostQuery, RetriedHosts, RetryPolicy, Roster, RosterSettings, SharedRoster,
+    CANNOT_CONFIRM, FleetSettings, FleetSnapshot, ForceHosts, ForgetOutcome, HostQuery, RetriedHosts,
+    RetryPolicy, Roster, RosterSettings, Scheduler, SchedulerHandle, SharedRoster,
 };
 use quartermaster_actors::testing::{FakeFleet, FakeHelper, FakeHost, run_local};
 use quartermaster_common::supervise::{ChildExited, ChildId, Ending, ExitNotice, Force, Slot, Stop};
@@ -36,13 +36,13 @@ impl Handler<ChildExited> for Owner {
     fn handle(&mut self, _: ChildExited, _: &mut Self::Context) {}
 }
 
-/// A running `FleetKeeper` with fake servers and a fake helper.
+/// A running `Scheduler` with fake servers and a fake helper.
 struct SimulatedFleet {
     hosts: FakeFleet,
     helper: FakeHelper,
     run_state: watch::Sender<RunState>,
-    slot: Slot<FleetKeeper>,
-    fleet: FleetHandle,
+    slot: Slot<Scheduler>,
+    fleet: SchedulerHandle,
     settings: FleetSettings,
     recorder: Recorder,
     owner: actix::Addr<Owner>,
@@ -70,14 +70,14 @@ impl SimulatedFleet {
         let (publish, published) = watch::channel(FleetSnapshot::default());
         let slot = Slot::new("fleet", 100);
         let settings = FleetSettings {
-            cycles: hosts.context(&helper, receiver, recorder.clone()),
+            attempts: hosts.context(&helper, receiver, recorder.clone()),
             threads: 0,
             host_ping_every: Duration::from_secs(10),
             roster: SharedRoster::new(Roster::new(roster)),
             publish: Arc::new(publish),
         };
-        tokio::task::spawn_local(Arc::clone(&settings.cycles.rollout).follow_servers());
-        let fleet = FleetHandle::new(slot.clone(), published);
+        tokio::task::spawn_local(Arc::clone(&settings.attempts.rollout).follow_servers());
+        let fleet = SchedulerHandle::new(slot.clone(), published);
         let mut site = Self {
             hosts,
             helper,
@@ -103,7 +103,7 @@ impl SimulatedFleet {
     /// Puts a new keeper into the slot, like the overseer after the old one has ended.
     fn start_keeper(&mut self) {
         let notice = self.notice("fleet");
-        self.slot.set(FleetKeeper::new(self.settings.clone(), notice).start());
+        self.slot.set(Scheduler::new(self.settings.clone(), notice).start());
     }
 
     fn discover_every(&mut self, interval: Duration) {
@@ -274,7 +274,7 @@ async fn draining_finishes_what_is_in_flight_and_admits_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn asked_to_end_cycles_stop_before_configure_and_the_hosts_stay_as_they_were() {
+async fn asked_to_end_attempts_stop_before_configure_and_the_hosts_stay_as_they_were() {
     run_local(async {
         let slow = FakeHelper::new(Duration::from_secs(5), |_| Ok(r#"{"configuration":{"a":"b"}}"#.into()));
         let site = SimulatedFleet::start(roster(), slow).await;
@@ -284,7 +284,7 @@ async fn asked_to_end_cycles_stop_before_configure_and_the_hosts_stay_as_they_we
         }
         site.until(MINUTE, |site| site.helper.runs() == 3).await;
         site.run_state.send_modify(|state| state.draining = true);
-        site.fleet.end_cycles().unwrap();
+        site.fleet.end_attempts().unwrap();
         site.until(MINUTE, |site| site.fleet.snapshot().counts.provisioning == 0).await;
         assert_eq!(site.hosts.restarted(), 0);
         assert_eq!(site.fleet.snapshot().failed, 0);
@@ -308,7 +308,7 @@ async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
         // A retry by an operator ends the wait.
         assert!(site.fleet.retry(bad.clone()).await.unwrap());
         site.until(MINUTE, |site| site.fleet.snapshot().failed == 2).await;
-        let history = site.settings.cycles.journal.history(&bad);
+        let history = site.settings.attempts.journal.history(&bad);
         assert_eq!(history.len(), 2);
         let steps: Vec<_> = history[0].steps.iter().map(|step| step.step.as_str()).collect();
         assert_eq!(steps, ["inventory", "helper"]);
@@ -317,7 +317,7 @@ async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
         assert!(history[0].steps[1].error.as_ref().unwrap().contains("exit 1"));
         assert_eq!(site.fleet.forget(bad.clone()).await.unwrap(), ForgetOutcome::Forgotten);
         assert_eq!(site.fleet.forget(bad.clone()).await.unwrap(), ForgetOutcome::Unknown);
-        assert!(site.settings.cycles.journal.history(&bad).is_empty());
+        assert!(site.settings.attempts.journal.history(&bad).is_empty());
     })
     .await;
 }
@@ -358,7 +358,7 @@ async fn a_deferred_host_has_not_failed_and_tells_what_the_helper_said() {
         assert_eq!((view.state, view.failure), (HostState::Deferred, None));
         assert_eq!(view.note.as_deref(), Some("deferred by the helper: not before the move"));
         assert_eq!(site.fleet.overview().await.unwrap().failures, []);
-        let history = site.settings.cycles.journal.history(&web);
+        let history = site.settings.attempts.journal.history(&web);
         assert!(history[0].steps.iter().all(|step| step.error.is_none()), "{history:?}");
         for (cause, expected) in [("helper", 0), ("internal", 0), ("deferred", 1)] {
             let query = HostQuery { cause: Some(cause.to_owned()), ..HostQuery::default() };

@@ -82,7 +82,7 @@ async fn a_keeper_that_hangs_and_is_replaced_lets_no_host_be_configured_twice() 
 
 /// A keeper that was stuck can handle a message after another one has taken over.
 #[tokio::test(start_paused = true)]
-async fn a_replaced_keeper_starts_no_cycles() {
+async fn a_replaced_keeper_starts_no_attempts() {
     run_local(async {
         let slow = FakeHelper::new(Duration::from_secs(1), |_| Ok(r#"{"configuration":{"a":"b"}}"#.into()));
         let mut site = SimulatedFleet::start(roster(), slow).await;
@@ -91,7 +91,7 @@ async fn a_replaced_keeper_starts_no_cycles() {
         old.set(site.slot.addr().unwrap());
         site.start_keeper();
         sleep(Duration::from_millis(1)).await;
-        let handle = FleetHandle::new(old.clone(), site.settings.publish.subscribe());
+        let handle = SchedulerHandle::new(old.clone(), site.settings.publish.subscribe());
         handle.noticed(SeenHost::Answered(Identity::parse("web0.example.net").unwrap())).unwrap();
         sleep(Duration::from_millis(100)).await;
         old.addr().unwrap().do_send(Stop);

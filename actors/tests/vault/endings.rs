@@ -6,7 +6,9 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use quartermaster_actors::vault::{NoRandomness, VaultEnvironment, VaultError, VaultHandle, VaultSettings};
-use quartermaster_common::supervise::{Ending, Force, Overseer, OverseerSettings, release_blocked_threads};
+use quartermaster_common::supervise::{
+    Ending, Force, Supervisor, SupervisorSettings, release_blocked_threads,
+};
 use quartermaster_proto::choria::ecdh::KeyPair;
 use secrecy::SecretString;
 
@@ -94,12 +96,12 @@ async fn requests_fail_at_once_without_a_vault() {
 #[actix::test]
 async fn the_vault_is_restarted_after_every_kind_of_end() {
     let (handle, owned) = narrow(2, 8).supervised(environment());
-    let settings = OverseerSettings {
+    let settings = SupervisorSettings {
         ping_every: Duration::from_millis(20),
         stuck_after: Duration::from_secs(3),
         restarts_at_once: 1,
     };
-    let overseer = Overseer::launch(settings, vec![Box::new(owned)], Arc::new(|_| {}));
+    let supervisor = Supervisor::launch(settings, vec![Box::new(owned)], Arc::new(|_| {}));
     let soon = Duration::from_secs(20);
     for ending in Ending::ALL {
         assert!(handle.slot().up(soon).await);
@@ -107,7 +109,7 @@ async fn the_vault_is_restarted_after_every_kind_of_end() {
         let before = handle.slot().addr().unwrap();
         before.do_send(Force(ending));
         // Wait for the supervisor's states instead of a fixed time.
-        let mut states = overseer.subscribe();
+        let mut states = supervisor.subscribe();
         let replaced = async {
             while handle.slot().addr().is_none_or(|now| now == before) {
                 states.changed().await.unwrap();
@@ -119,5 +121,5 @@ async fn the_vault_is_restarted_after_every_kind_of_end() {
         }
     }
     assert!(seal(&handle).await.is_ok());
-    overseer.stop(soon).await;
+    supervisor.stop(soon).await;
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use actix::{Actor, Context, Handler, Message};
 use quartermaster_common::supervise::{
     ActorEnding, AskError, ChildExited, ChildId, ChildSnapshot, ChildSpec, ChildState, Ending, ExitCause,
-    ExitNotice, Force, Liveness, Overseer, OverseerHandle, OverseerSettings, RestartPolicy, SendRefused,
-    Slot, SupervisedChild, SupervisionSnapshot, Watchdog, release_blocked_threads, task,
+    ExitNotice, Force, Liveness, RestartPolicy, SendRefused, Slot, SupervisedChild, SupervisionSnapshot,
+    Supervisor, SupervisorHandle, SupervisorSettings, Watchdog, release_blocked_threads, task,
 };
 use quartermaster_common::supervised;
 
@@ -77,8 +77,8 @@ fn fast() -> RestartPolicy {
 /// because a panic may take long: its backtrace is written before the actor is dropped.
 const STUCK: Duration = Duration::from_secs(4);
 
-fn watching(stuck_after: Duration) -> OverseerSettings {
-    OverseerSettings { ping_every: Duration::from_millis(10), stuck_after, restarts_at_once: 2 }
+fn watching(stuck_after: Duration) -> SupervisorSettings {
+    SupervisorSettings { ping_every: Duration::from_millis(10), stuck_after, restarts_at_once: 2 }
 }
 
 fn worker(slot: &Slot<Worker>, policy: RestartPolicy) -> ChildSpec<Worker> {
@@ -87,22 +87,25 @@ fn worker(slot: &Slot<Worker>, policy: RestartPolicy) -> ChildSpec<Worker> {
 
 type Endings = Arc<Mutex<Vec<ActorEnding>>>;
 
-fn oversee(children: Vec<Box<dyn SupervisedChild>>) -> (OverseerHandle, Endings) {
-    oversee_within(10 * SOON, children)
+fn start_supervisor(children: Vec<Box<dyn SupervisedChild>>) -> (SupervisorHandle, Endings) {
+    start_supervisor_within(10 * SOON, children)
 }
 
-fn oversee_within(
+fn start_supervisor_within(
     stuck_after: Duration,
     children: Vec<Box<dyn SupervisedChild>>,
-) -> (OverseerHandle, Endings) {
+) -> (SupervisorHandle, Endings) {
     let endings = Endings::default();
     let seen = Arc::clone(&endings);
     let observer = move |ending: &ActorEnding| seen.lock().unwrap().push(ending.clone());
-    let handle = Overseer::launch(watching(stuck_after), children, Arc::new(observer));
+    let handle = Supervisor::launch(watching(stuck_after), children, Arc::new(observer));
     (handle, endings)
 }
 
-async fn until(handle: &OverseerHandle, what: impl Fn(&SupervisionSnapshot) -> bool) -> SupervisionSnapshot {
+async fn until(
+    handle: &SupervisorHandle,
+    what: impl Fn(&SupervisionSnapshot) -> bool,
+) -> SupervisionSnapshot {
     let mut states = handle.subscribe();
     let reached = tokio::time::timeout(SOON, states.wait_for(|now| what(now))).await;
     reached.unwrap_or_else(|_| panic!("never reached; now {:?}", handle.snapshot())).unwrap().clone()
@@ -112,7 +115,7 @@ fn is_running(child: &ChildSnapshot, generation: u64) -> bool {
     child.child.generation == generation && child.state == ChildState::Running
 }
 
-async fn until_running(handle: &OverseerHandle, name: &str, generation: u64) -> SupervisionSnapshot {
+async fn until_running(handle: &SupervisorHandle, name: &str, generation: u64) -> SupervisionSnapshot {
     until(handle, |now| now.child(name).is_some_and(|child| is_running(child, generation))).await
 }
 
@@ -120,7 +123,7 @@ async fn until_running(handle: &OverseerHandle, name: &str, generation: u64) -> 
 async fn check_replaced(end: impl FnOnce(&Slot<Worker>), cause: ExitCause) -> ChildSnapshot {
     let slot = Slot::new("worker", 8);
     let stuck_after = if cause == ExitCause::Stuck { STUCK } else { 10 * SOON };
-    let (handle, endings) = oversee_within(stuck_after, vec![Box::new(worker(&slot, fast()))]);
+    let (handle, endings) = start_supervisor_within(stuck_after, vec![Box::new(worker(&slot, fast()))]);
     until_running(&handle, "worker", 1).await;
 
     end(&slot);
@@ -190,7 +193,7 @@ async fn a_panic_in_the_factory_is_handled_like_any_end() {
         Worker { notice, stalled: false }
     });
 
-    let (handle, _) = oversee(vec![Box::new(owned)]);
+    let (handle, _) = start_supervisor(vec![Box::new(owned)]);
     let now = until_running(&handle, "worker", 3).await;
 
     assert_eq!(now.children[0].endings, [0, 2, 0, 0]);
@@ -200,7 +203,7 @@ async fn a_panic_in_the_factory_is_handled_like_any_end() {
 #[actix::test]
 async fn the_late_end_of_an_abandoned_instance_is_ignored() {
     let slot = Slot::new("worker", 8);
-    let (handle, endings) = oversee_within(STUCK, vec![Box::new(worker(&slot, fast()))]);
+    let (handle, endings) = start_supervisor_within(STUCK, vec![Box::new(worker(&slot, fast()))]);
     until_running(&handle, "worker", 1).await;
     let old = slot.addr().unwrap();
 
@@ -226,8 +229,10 @@ async fn until_closed(addr: &actix::Addr<Worker>) {
 #[actix::test]
 async fn lower_children_are_restarted_with_their_owner() {
     let (fleet, finder) = (Slot::new("fleet", 8), Slot::new("finder", 8));
-    let (handle, endings) =
-        oversee(vec![Box::new(worker(&fleet, fast())), Box::new(worker(&finder, fast()).below("fleet"))]);
+    let (handle, endings) = start_supervisor(vec![
+        Box::new(worker(&fleet, fast())),
+        Box::new(worker(&finder, fast()).below("fleet")),
+    ]);
     until_running(&handle, "finder", 1).await;
 
     fleet.try_send(Force(Ending::Panic)).unwrap();
@@ -242,8 +247,10 @@ async fn lower_children_are_restarted_with_their_owner() {
 #[actix::test]
 async fn the_end_of_a_lower_child_does_not_affect_its_owner() {
     let (fleet, finder) = (Slot::new("fleet", 8), Slot::new("finder", 8));
-    let (handle, _) =
-        oversee(vec![Box::new(worker(&fleet, fast())), Box::new(worker(&finder, fast()).below("fleet"))]);
+    let (handle, _) = start_supervisor(vec![
+        Box::new(worker(&fleet, fast())),
+        Box::new(worker(&finder, fast()).below("fleet")),
+    ]);
     until_running(&handle, "finder", 1).await;
 
     finder.try_send(Force(Ending::Panic)).unwrap();
@@ -254,9 +261,9 @@ async fn the_end_of_a_lower_child_does_not_affect_its_owner() {
 }
 
 #[actix::test]
-async fn children_end_with_their_overseer() {
+async fn children_end_with_their_supervisor() {
     let slot = Slot::new("worker", 8);
-    let (handle, _) = oversee(vec![Box::new(worker(&slot, fast()))]);
+    let (handle, _) = start_supervisor(vec![Box::new(worker(&slot, fast()))]);
     until_running(&handle, "worker", 1).await;
     let addr = slot.addr().unwrap();
 
@@ -268,7 +275,7 @@ async fn children_end_with_their_overseer() {
 }
 
 async fn check_watchdog_sees(ending: Ending) {
-    let (handle, _) = oversee(vec![]);
+    let (handle, _) = start_supervisor(vec![]);
     let (said, heard) = tokio::sync::oneshot::channel();
     let last_resort = |why| said.send(why).unwrap();
     let dog = Watchdog::start(handle.heartbeat(), Duration::from_millis(50), 5, last_resort).unwrap();
@@ -282,12 +289,12 @@ async fn check_watchdog_sees(ending: Ending) {
 }
 
 #[actix::test]
-async fn the_watchdog_sees_an_overseer_whose_thread_is_blocked() {
+async fn the_watchdog_sees_a_supervisor_whose_thread_is_blocked() {
     check_watchdog_sees(Ending::BlockThread).await;
 }
 
 #[actix::test]
-async fn the_watchdog_sees_an_overseer_that_is_gone() {
+async fn the_watchdog_sees_a_supervisor_that_is_gone() {
     check_watchdog_sees(Ending::Stop).await;
 }
 
@@ -295,7 +302,7 @@ async fn the_watchdog_sees_an_overseer_that_is_gone() {
 async fn stop_returns_the_abandoned_children() {
     let (first, second) = (Slot::new("first", 8), Slot::new("second", 8));
     let (handle, endings) =
-        oversee(vec![Box::new(worker(&first, fast())), Box::new(worker(&second, fast()))]);
+        start_supervisor(vec![Box::new(worker(&first, fast())), Box::new(worker(&second, fast()))]);
     until(&handle, SupervisionSnapshot::all_running).await;
 
     first.try_send(Force(Ending::Hang)).unwrap();
@@ -313,7 +320,7 @@ async fn many_children_can_be_restarted_at_once() {
         .iter()
         .map(|slot| Box::new(worker(slot, fast().at_once())) as Box<dyn SupervisedChild>)
         .collect();
-    let (handle, _) = oversee(children);
+    let (handle, _) = start_supervisor(children);
     until(&handle, SupervisionSnapshot::all_running).await;
 
     for slot in &slots {
@@ -397,7 +404,7 @@ async fn a_request_fails_if_the_actor_ends() {
 async fn a_slot_can_be_awaited() {
     let slot: Slot<Worker> = Slot::new("worker", 8);
     assert!(!slot.up(Duration::from_millis(1)).await);
-    let (handle, _) = oversee(vec![Box::new(worker(&slot, fast()))]);
+    let (handle, _) = start_supervisor(vec![Box::new(worker(&slot, fast()))]);
     assert!(slot.up(SOON).await);
     handle.stop(SOON).await;
 }
@@ -418,7 +425,7 @@ async fn a_task_is_restarted_when_it_returns_fails_or_panics() {
         }
     });
 
-    let (handle, endings) = oversee(vec![Box::new(spec)]);
+    let (handle, endings) = start_supervisor(vec![Box::new(spec)]);
     until_running(&handle, "task", 4).await;
 
     let causes: Vec<ExitCause> = endings.lock().unwrap().iter().map(|ending| ending.cause).collect();

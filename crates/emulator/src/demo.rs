@@ -143,7 +143,7 @@ fn as_json(figures: &RunFigures) -> String {
         "helper_runs": figures.helper_runs,
         "seconds": figures.elapsed_s,
         "per_minute": figures.per_minute.round(),
-        "median_cycle_ms": figures.median_cycle_ms,
+        "median_cycle_ms": figures.median_attempt_ms,
         "cpu_seconds": figures.provisioner.cpu_s,
         "peak_memory_mib": figures.provisioner.peak_rss_mib.ceil(),
     });
@@ -151,7 +151,7 @@ fn as_json(figures: &RunFigures) -> String {
 }
 
 fn as_text(figures: &RunFigures) -> String {
-    let median = figures.median_cycle_ms.map_or_else(|| "unknown".to_owned(), |ms| format!("{ms} ms"));
+    let median = figures.median_attempt_ms.map_or_else(|| "unknown".to_owned(), |ms| format!("{ms} ms"));
     let rows = [
         ("provisioned", format!("{} of {}", figures.provisioned, figures.servers)),
         ("failed", figures.servers.saturating_sub(figures.provisioned).to_string()),

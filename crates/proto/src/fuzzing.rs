@@ -10,9 +10,9 @@ use crate::choria::agents::{
     self, ConfigureInput, CsrInput, CsrReply, Gen25519Input, Gen25519Reply, InventoryReply, JwtReply,
     MessageReply, RestartInput,
 };
+use crate::choria::attestation::{ATTESTATION_FACT, AdmissionFacts, FreshKey, INVITATION_FACT, MachineKey};
 use crate::choria::envelope::{self, OpenReply};
 use crate::choria::event::{self, EventFormat};
-use crate::choria::evidence::{AdmissionFacts, EVIDENCE_FACT, FreshKey, INVITATION_FACT, MachineKey};
 use crate::choria::identity::Identity;
 use crate::choria::ksuid::Ksuid;
 use crate::choria::{discovery, pem, rpc, subject, token, version};
@@ -45,7 +45,7 @@ pub const BODIES: [Body; 20] = [
     ("signing_requests", signing_requests),
     ("signed_names", signed_names),
     ("pem_blocks", pem_blocks),
-    ("evidence", evidence),
+    ("evidence", attestation),
     ("provider_reply", provider_reply),
     ("provider_request", provider_request),
     ("provider_schema", provider_schema),
@@ -184,14 +184,14 @@ pub fn helper_reply(bytes: &[u8]) {
 /// Evidence is an SSH signature among the facts that a server reports (its inventory). Taking it and the
 /// invitation out changes nothing else, and only the key that has signed can come of it. The bytes are also
 /// tried as the signature of evidence that is otherwise right.
-pub fn evidence(bytes: &[u8]) {
+pub fn attestation(bytes: &[u8]) {
     let (Ok(text), Ok(name)) = (std::str::from_utf8(bytes), Identity::parse("web1.example.net")) else {
         return;
     };
 
     let fresh = FreshKey::of_ed25519(&[7; 32]);
     let statement = format!("{} {name}", fresh.as_str());
-    let signed = serde_json::json!({"facts": {EVIDENCE_FACT: {"kind": "ssh", "statement": statement, "signature": text}}});
+    let signed = serde_json::json!({"facts": {ATTESTATION_FACT: {"kind": "ssh", "statement": statement, "signature": text}}});
 
     for text in [text.to_owned(), signed.to_string()] {
         let Ok(mut inventory) = serde_json::value::RawValue::from_string(text.clone()) else { continue };
@@ -205,7 +205,7 @@ pub fn evidence(bytes: &[u8]) {
         let parse = serde_json::from_str::<serde_json::Value>;
         if let (Ok(mut before), true) = (parse(&text), text.contains("\"quartermaster_")) {
             if let Some(facts) = before.get_mut("facts").and_then(|facts| facts.as_object_mut()) {
-                facts.retain(|name, _| name != EVIDENCE_FACT && name != INVITATION_FACT);
+                facts.retain(|name, _| name != ATTESTATION_FACT && name != INVITATION_FACT);
             }
             assert_eq!(parse(inventory.get()).ok(), Some(before));
         }

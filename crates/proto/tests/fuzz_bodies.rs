@@ -50,10 +50,11 @@ fn seeds() -> Vec<Vec<u8>> {
     seeds.push(exchange.into_bytes());
 
     for kind in ["ed25519", "rsa", "ecdsa"] {
-        let evidence = vector(&format!("evidence-{kind}.json"));
-        let fact = &serde_json::from_str::<serde_json::Value>(&evidence).unwrap()["quartermaster_evidence"];
+        let attestation = vector(&format!("evidence-{kind}.json"));
+        let fact =
+            &serde_json::from_str::<serde_json::Value>(&attestation).unwrap()["quartermaster_evidence"];
         seeds.push(fact["signature"].as_str().unwrap().into());
-        seeds.push(format!(r#"{{"facts":{evidence},"version":"1"}}"#).into_bytes());
+        seeds.push(format!(r#"{{"facts":{attestation},"version":"1"}}"#).into_bytes());
     }
 
     seeds.extend(hex::decode(SIGNED_NAMES));

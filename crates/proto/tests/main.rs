@@ -2,7 +2,7 @@
 //! faster to build.
 #![cfg(test)]
 
-mod evidence;
+mod attestation;
 mod fuzz_bodies;
 mod helper_vectors;
 mod hostile;

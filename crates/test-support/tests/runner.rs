@@ -152,8 +152,8 @@ fn missing_programs_are_named_before_the_build() {
 
         let errors = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && output.stdout.is_empty(), "{output:?}");
-        for remedy in ["rustup.rs", "install gcc", "install python3-pip"] {
-            assert!(errors.contains(remedy), "{goal}: {errors}");
+        for fix in ["rustup.rs", "install gcc", "install python3-pip"] {
+            assert!(errors.contains(fix), "{goal}: {errors}");
         }
     }
 }

@@ -6,7 +6,7 @@ use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use quartermaster_common::supervise::{
-    ActorEnding, Overseer, OverseerHandle, OverseerSettings, RestartPolicy, SupervisedChild, task,
+    ActorEnding, RestartPolicy, SupervisedChild, Supervisor, SupervisorHandle, SupervisorSettings, task,
 };
 
 type StartTask = Box<dyn Fn() -> LocalBoxFuture<'static, Result<(), String>> + Send + Sync>;
@@ -31,7 +31,7 @@ impl Tasks {
     }
 
     /// Runs each task on its own thread, and restarts it if it fails or is stuck.
-    pub(crate) fn supervise(self, program: &'static str) -> OverseerHandle {
+    pub(crate) fn supervise(self, program: &'static str) -> SupervisorHandle {
         let child = |(name, run): (_, StartTask)| -> Box<dyn SupervisedChild> {
             Box::new(task(name, RestartPolicy::standard(), run))
         };
@@ -40,7 +40,7 @@ impl Tasks {
                 internal task of the {program} stopped");
         });
 
-        Overseer::launch(OverseerSettings::default(), self.0.into_iter().map(child).collect(), observer)
+        Supervisor::launch(SupervisorSettings::default(), self.0.into_iter().map(child).collect(), observer)
     }
 
     /// Runs all tasks on this thread until one of them ends. Returns the reason.

@@ -5,9 +5,9 @@
 
 use quartermaster_actors::model::ClockSkew;
 
-use super::{Finding, FindingKind, InstanceReports, servers};
+use super::{HealthProblem, InstanceReports, ProblemKind, servers};
 
-pub(super) fn finding(reports: &InstanceReports<'_>) -> Option<Finding> {
+pub(super) fn problem(reports: &InstanceReports<'_>) -> Option<HealthProblem> {
     // All instances receive the same events, so their lists are not added up.
     let skews = reports.instances.iter().map(|status| &status.clock_skews).max_by_key(|skews| skews.hosts)?;
     let first = skews.latest.first()?;
@@ -25,5 +25,5 @@ pub(super) fn finding(reports: &InstanceReports<'_>) -> Option<Finding> {
             named.join(", ")
         )
     };
-    Some(Finding::note(FindingKind::ClockSkew, summary).text(text).remedy(ClockSkew::FIX))
+    Some(HealthProblem::note(ProblemKind::ClockSkew, summary).text(text).fix(ClockSkew::FIX))
 }

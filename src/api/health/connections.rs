@@ -8,7 +8,7 @@ use quartermaster_actors::broker::{LinkCondition, LinkHandle};
 use quartermaster_actors::vault::PresentedCertificate;
 use quartermaster_common::clock::rfc3339;
 
-use super::{Finding, FindingKind, FindingLevel};
+use super::{HealthProblem, ProblemKind, ProblemLevel};
 
 const HOUR: i64 = 3600;
 const WEEK: i64 = 7 * 24 * HOUR;
@@ -23,25 +23,25 @@ pub(crate) struct BrokerConnections {
 
 impl BrokerConnections {
     /// Each problem once, with the name of the first connection that has it.
-    pub(crate) fn findings(&self, now: i64) -> Vec<(&'static str, Finding)> {
-        let mut findings = Vec::new();
+    pub(crate) fn problems(&self, now: i64) -> Vec<(&'static str, HealthProblem)> {
+        let mut problems = Vec::new();
         for (connection, link) in &self.links {
             let condition = link.condition();
             let expiry =
                 condition.certificate.and_then(|presented| certificate(&condition.broker, presented, now));
 
-            for finding in self.subscriptions(connection, &condition).into_iter().chain(expiry) {
-                if findings.iter().all(|(_, known)| *known != finding) {
-                    findings.push((*connection, finding));
+            for problem in self.subscriptions(connection, &condition).into_iter().chain(expiry) {
+                if problems.iter().all(|(_, known)| *known != problem) {
+                    problems.push((*connection, problem));
                 }
             }
         }
-        findings
+        problems
     }
 
     /// Reports a refused subscription. Only those to replies and announcements are a problem, because a broker that
     /// was set up for Choria Provisioner or an earlier release need not allow more.
-    fn subscriptions(&self, connection: &str, condition: &LinkCondition) -> Option<Finding> {
+    fn subscriptions(&self, connection: &str, condition: &LinkCondition) -> Option<HealthProblem> {
         let refused = &condition.refused;
         let needed = refused.get(&condition.replies).or_else(|| refused.get(&self.announcements));
         let subject = needed.or_else(|| refused.first())?;
@@ -50,20 +50,20 @@ impl BrokerConnections {
         let others = if refused.len() > 1 { " and others" } else { "" };
         let text = format!("{summary}{others} on the `{connection}` connection");
 
-        let finding = match needed {
-            Some(_) => Finding::bad(FindingKind::Subscription, summary),
-            None => Finding::note(FindingKind::Subscription, "the broker refuses a subscription"),
+        let problem = match needed {
+            Some(_) => HealthProblem::bad(ProblemKind::Subscription, summary),
+            None => HealthProblem::note(ProblemKind::Subscription, "the broker refuses a subscription"),
         };
         Some(
-            finding
+            problem
                 .text(text)
-                .remedy("allow the subscription in the broker's permissions, then restart the instance"),
+                .fix("allow the subscription in the broker's permissions, then restart the instance"),
         )
     }
 }
 
 /// Reports a broker's certificate that expires soon or has expired. `now` is in Unix seconds.
-pub(super) fn certificate(broker: &str, presented: PresentedCertificate, now: i64) -> Option<Finding> {
+pub(super) fn certificate(broker: &str, presented: PresentedCertificate, now: i64) -> Option<HealthProblem> {
     if !presented.ends_soon(now) {
         return None;
     }
@@ -74,13 +74,13 @@ pub(super) fn certificate(broker: &str, presented: PresentedCertificate, now: i6
     let lifetime = expires.saturating_sub(issued);
     let is_urgent = left < (lifetime / 10).clamp(HOUR, WEEK);
     // A connection that doesn't verify the certificate keeps working after the certificate has expired.
-    let level = if is_urgent && is_verified { FindingLevel::Bad } else { FindingLevel::Note };
+    let level = if is_urgent && is_verified { ProblemLevel::Bad } else { ProblemLevel::Note };
 
     let end = format!("{} at {}", if left < 0 { "expired" } else { "expires" }, rfc3339(expires));
-    let finding =
-        Finding::new(level, FindingKind::BrokerCertificate, format!("the broker's certificate {end}"))
+    let problem =
+        HealthProblem::new(level, ProblemKind::BrokerCertificate, format!("the broker's certificate {end}"))
             .text(format!("the TLS certificate of the broker {broker} {end}"));
-    Some(finding.remedy(
+    Some(problem.fix(
         "renew the certificate (`quartermaster init --renew` if `init` created it), then \
         restart the broker",
     ))

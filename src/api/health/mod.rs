@@ -1,19 +1,19 @@
-//! Computes the health summary ([`FleetVerdict`]) from the status reports of all instances. `quartermaster status`,
+//! Computes the health summary ([`HealthSummary`]) from the status reports of all instances. `quartermaster status`,
 //! the web UI and the JSON API all show it.
 //!
 //! The summary is only good if `instances` and `servers` find no problem, and `readiness` confirms that servers are
 //! in service. `connections` and `networks` have the problems that each instance reports about its own broker
 //! connections.
 //!
-//! Each part returns entries of the type `Finding`. They sort by level: problems (`Bad`), then what could not be
+//! Each part returns entries of the type `HealthProblem`. They sort by level: problems (`Bad`), then what could not be
 //! checked (`Unproven`), then harmless notes. Within a level, causes come before their consequences. So the first
 //! entry decides the health summary, and is its root cause.
 
 mod clock_skew;
 mod connections;
-mod finding;
 mod instances;
 mod networks;
+mod problem;
 mod readiness;
 mod releases;
 mod sentences;
@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 pub(crate) use self::connections::BrokerConnections;
-pub(crate) use self::finding::{Finding, FindingKind, FindingLevel};
+pub(crate) use self::problem::{HealthProblem, ProblemKind, ProblemLevel};
 use self::servers::ServerFigures;
 use super::StatusReport;
 
@@ -45,7 +45,8 @@ pub(crate) struct InstanceReports<'a> {
 
 /// The health summary of a deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub(crate) struct FleetVerdict {
+#[schema(as = FleetVerdict)]
+pub(crate) struct HealthSummary {
     /// True if servers are known to be in service, and nothing is wrong.
     pub is_good: bool,
     /// True if something is wrong. If neither is true, something could not be checked.
@@ -53,7 +54,8 @@ pub(crate) struct FleetVerdict {
     /// The health summary in one line, with its cause.
     pub headline: String,
     /// All problems and notes. The root cause comes first.
-    pub findings: Vec<Finding>,
+    #[serde(rename = "findings")]
+    pub problems: Vec<HealthProblem>,
     /// The advice of the instances that `findings` does not repeat, and advice about the whole fleet.
     pub advice: Vec<String>,
 }
@@ -68,42 +70,42 @@ const fn by_number(count: usize, one: &'static str, many: &'static str) -> &'sta
     if count == 1 { one } else { many }
 }
 
-impl FleetVerdict {
+impl HealthSummary {
     pub(crate) fn new(mut reports: InstanceReports<'_>) -> Self {
         // The health summary must not depend on which instance computes it.
         reports.instances.sort_by_key(|status| &status.instance);
         let figures = ServerFigures::new(&reports);
 
-        let clock_skew = clock_skew::finding(&reports);
+        let clock_skew = clock_skew::problem(&reports);
         let gaps = readiness::gaps(&figures, clock_skew.as_ref());
 
-        let mut findings = [instances::findings(&reports), figures.findings(), gaps].concat();
-        findings.extend(clock_skew);
-        findings.sort_by_key(|finding| (finding.level, finding.kind));
-        let findings = distinct(findings);
+        let mut problems = [instances::problems(&reports), figures.problems(), gaps].concat();
+        problems.extend(clock_skew);
+        problems.sort_by_key(|problem| (problem.level, problem.kind));
+        let problems = distinct(problems);
 
         let advice = reports.instances.iter().flat_map(|status| &status.advice);
-        let advice = advice.filter(|advice| findings.iter().all(|finding| finding.text != **advice));
+        let advice = advice.filter(|advice| problems.iter().all(|problem| problem.text != **advice));
 
         let doubt = if reports.overview.is_approximate { " (counts are approximate)" } else { "" };
-        let level = findings.first().map_or(FindingLevel::Note, |first| first.level);
+        let level = problems.first().map_or(ProblemLevel::Note, |first| first.level);
         Self {
-            is_good: level == FindingLevel::Note,
-            is_bad: level == FindingLevel::Bad,
-            headline: headline(&findings, &figures) + doubt,
+            is_good: level == ProblemLevel::Note,
+            is_bad: level == ProblemLevel::Bad,
+            headline: headline(&problems, &figures) + doubt,
             advice: distinct(advice.cloned().chain(figures.limited_rollback())),
-            findings,
+            problems,
         }
     }
 
     /// The health summary when no instance has responded.
     pub(crate) fn unanswered(why: &str) -> Self {
-        let finding = Finding::bad(FindingKind::Missing, why).remedy("quartermaster check --connect");
+        let problem = HealthProblem::bad(ProblemKind::Missing, why).fix("quartermaster check --connect");
         Self {
             is_good: false,
             is_bad: true,
             headline: why.to_owned(),
-            findings: vec![finding],
+            problems: vec![problem],
             advice: Vec::new(),
         }
     }
@@ -118,28 +120,28 @@ impl FleetVerdict {
 }
 
 /// The root cause or, if there is none, what is known to work. `findings` must be sorted.
-fn headline(findings: &[Finding], figures: &ServerFigures<'_>) -> String {
-    let notes = findings.iter().filter(|finding| finding.level == FindingLevel::Note);
+fn headline(problems: &[HealthProblem], figures: &ServerFigures<'_>) -> String {
+    let notes = problems.iter().filter(|problem| problem.level == ProblemLevel::Note);
     let notes = distinct(notes.map(|note| note.summary.clone()));
 
     // A problem displaces the notes from the headline. Shutdowns stay, because they would otherwise continue
     // unnoticed.
-    let shutdowns = figures.shut_down().map(|finding| finding.summary);
+    let shutdowns = figures.shut_down().map(|problem| problem.summary);
 
     // A stop of renewal stays too, because it lasts until the operator acts, even after its cause is fixed.
-    let is_stopped = figures.any(|outlook| outlook.is_stopped);
-    let stop = findings.first().filter(|root| is_stopped && root.kind != FindingKind::Renewal);
+    let is_stopped = figures.any(|forecast| forecast.is_stopped);
+    let stop = problems.first().filter(|root| is_stopped && root.kind != ProblemKind::Renewal);
     let lasting = stop.map(|_| "renewal is stopped".to_owned()).into_iter().chain(shutdowns);
 
-    let (start, rest) = match findings.first() {
-        Some(root) if root.kind == FindingKind::Failing && figures.has_one_reason() => {
+    let (start, rest) = match problems.first() {
+        Some(root) if root.kind == ProblemKind::Failing && figures.has_one_reason() => {
             (root.summary.clone(), lasting.collect())
         }
-        Some(root) if root.level == FindingLevel::Bad => {
+        Some(root) if root.level == ProblemLevel::Bad => {
             (root.summary.clone(), figures.need_attention().into_iter().chain(lasting).collect())
         }
-        Some(root) if root.level == FindingLevel::Unproven => (root.summary.clone(), notes),
-        _ => (readiness::summary(figures, findings), notes),
+        Some(root) if root.level == ProblemLevel::Unproven => (root.summary.clone(), notes),
+        _ => (readiness::summary(figures, problems), notes),
     };
     if rest.is_empty() { start } else { format!("{start}; {}", rest.join(", ")) }
 }

@@ -7,11 +7,11 @@
 
 use quartermaster_actors::model::{NetworkProblem, how_to_declare};
 
-use super::{Finding, FindingKind, by_number, servers};
+use super::{HealthProblem, ProblemKind, by_number, servers};
 
 const CHECK: &str = "quartermaster check --connect";
 
-impl Finding {
+impl HealthProblem {
     pub(crate) fn of_network(found: NetworkProblem) -> Self {
         match found {
             NetworkProblem::Unreachable { network, error } => {
@@ -20,14 +20,14 @@ impl Finding {
                     "{summary}, so no server is provisioned into it, and its servers cannot be confirmed or \
                      renewed: {error}"
                 );
-                Self::bad(FindingKind::NotConnected, summary).text(text).remedy(CHECK)
+                Self::bad(ProblemKind::NotConnected, summary).text(text).fix(CHECK)
             }
             NetworkProblem::ScanFailed { network, error } => Self::bad(
-                FindingKind::Warning,
+                ProblemKind::Warning,
                 format!("the servers in the network `{network}` cannot be scanned"),
             )
             .because(&error)
-            .remedy(format!(
+            .fix(format!(
                 "check that the servers are running and that `{}.collectives` is correct; see: {CHECK}",
                 network.section()
             )),
@@ -37,20 +37,20 @@ impl Finding {
                     "{} {are} in the network `{network}`, which is no longer in the configuration",
                     servers(count)
                 );
-                let remedy = format!(
+                let fix = format!(
                     "restore `{}`, with `monitored: false` if you no longer manage that network",
                     network.section()
                 );
-                Self::bad(FindingKind::Warning, summary).remedy(remedy)
+                Self::bad(ProblemKind::Warning, summary).fix(fix)
             }
             NetworkProblem::ForeignName { host, found_in, recorded_in } => {
                 let summary =
                     format!("{host} responds in the network `{found_in}`, but belongs to `{recorded_in}`");
-                let remedy = format!(
+                let fix = format!(
                     "shut that machine down or rename it; if the server has moved: quartermaster forget {host} \
                      --reason moved"
                 );
-                Self::bad(FindingKind::Warning, summary).remedy(remedy)
+                Self::bad(ProblemKind::Warning, summary).fix(fix)
             }
             NetworkProblem::Undeclared { brokers, servers: count, example } => {
                 let summary = format!("no configured network includes the broker {brokers}");
@@ -58,15 +58,15 @@ impl Finding {
                     "{summary}, and {} did not come into service on that broker, such as {example}",
                     servers(count)
                 );
-                Self::bad(FindingKind::Warning, summary).text(text).remedy(how_to_declare(&brokers))
+                Self::bad(ProblemKind::Warning, summary).text(text).fix(how_to_declare(&brokers))
             }
             NetworkProblem::Unmonitored { network, servers: count } => {
                 let are = by_number(count, "is", "are");
                 let text =
                     format!("{} {are} in the network `{network}`, which is not monitored", servers(count));
-                Self::note(FindingKind::Absent, format!("{count} not monitored in `{network}`"))
+                Self::note(ProblemKind::Absent, format!("{count} not monitored in `{network}`"))
                     .text(text)
-                    .remedy(
+                    .fix(
                         "Quartermaster neither confirms nor renews servers in an unmonitored network; see \
                         docs/networks.md",
                     )

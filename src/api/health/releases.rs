@@ -1,12 +1,12 @@
 //! Decides which releases can share a cluster with this one. `run`, `check --connect` and the health summary report
 //! the others with the same problem.
 
-use super::{Finding, FindingKind};
+use super::{HealthProblem, ProblemKind};
 
 /// The major and minor version of the oldest release that can run beside this one.
 const OLDEST_SUPPORTED: (u64, u64) = (0, 6);
 
-impl Finding {
+impl HealthProblem {
     /// The problem that an instance runs a release that is too old. `None` if its version is supported.
     pub(crate) fn unsupported_release(instance: &str, version: &str) -> Option<Self> {
         let mut numbers = version.split('.').map(str::parse::<u64>);
@@ -16,16 +16,16 @@ impl Finding {
         }
 
         let oldest = format!("{}.{}.0", OLDEST_SUPPORTED.0, OLDEST_SUPPORTED.1);
-        let finding =
-            Self::bad(FindingKind::UnsupportedRelease, format!("{instance} runs an unsupported release"))
+        let problem =
+            Self::bad(ProblemKind::UnsupportedRelease, format!("{instance} runs an unsupported release"))
                 .text(format!(
                     "{instance} runs Quartermaster {version}, but this release only works with instances of \
                      {oldest} or later"
                 ))
-                .remedy(format!(
+                .fix(format!(
                     "upgrade all instances to {oldest} first, or stop all instances and then upgrade them"
                 ));
-        Some(finding)
+        Some(problem)
     }
 }
 
@@ -43,7 +43,7 @@ mod tests {
             ("1.0.0-rc1", false),
             (env!("CARGO_PKG_VERSION"), false),
         ] {
-            assert_eq!(Finding::unsupported_release("p1", version).is_some(), is_problem, "{version}");
+            assert_eq!(HealthProblem::unsupported_release("p1", version).is_some(), is_problem, "{version}");
         }
     }
 }

@@ -3,7 +3,7 @@
 //! `servers.rs` uses these sentences for the headline of the health summary, because they are true of all servers
 //! with that reason, while an error message describes only one server.
 
-use quartermaster_actors::model::{FailureReason, RehearsalReason, decider};
+use quartermaster_actors::model::{FailureReason, PreflightReason, decider};
 
 use super::{by_number, servers};
 
@@ -48,8 +48,8 @@ pub(super) fn failing(reason: FailureReason, count: usize, has_rules: bool) -> S
 }
 
 /// Continues `2 servers cannot be renewed: `. `None` if the reason is no failure, or is from a later release.
-pub(super) const fn would_fail(reason: RehearsalReason) -> Option<&'static str> {
-    use RehearsalReason as Reason;
+pub(super) const fn would_fail(reason: PreflightReason) -> Option<&'static str> {
+    use PreflightReason as Reason;
 
     Some(match reason {
         Reason::ProvisioningJwt => "provisioning.jwt would no longer be accepted",
@@ -72,7 +72,7 @@ pub(super) const fn would_fail(reason: RehearsalReason) -> Option<&'static str> 
         Reason::WouldDefer => "provisioning would be deferred",
         Reason::ReplyUnfit => "the new configuration would not work",
         Reason::CannotSign => "no credentials can be signed",
-        Reason::PutBack => "the last renewal failed and was rolled back",
+        Reason::RolledBack => "the last renewal failed and was rolled back",
         _ => return None,
     })
 }
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn every_preflight_failure_has_a_sentence() {
-        for reason in RehearsalReason::ALL {
+        for reason in PreflightReason::ALL {
             assert_eq!(would_fail(reason).is_some(), reason.is_failure(), "{reason:?}");
         }
     }

@@ -1,21 +1,21 @@
 //! The part of the health summary that is about servers: what is wrong with them now, or would fail at their
 //! renewal.
 //!
-//! `FleetVerdict::new` creates a `ServerFigures` and collects its problems and notes. Most numbers come from each
-//! instance's renewal forecast (`FleetOutlook`), which includes the results of preflight checks. Each server is
+//! `HealthSummary::new` creates a `ServerFigures` and collects its problems and notes. Most numbers come from each
+//! instance's renewal forecast (`RenewalForecast`), which includes the results of preflight checks. Each server is
 //! counted once, even if several instances share its record.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use quartermaster_actors::model::{
-    ConditionGap, Counts, FailureReason, FleetOutlook, HostState, RehearsalGroup, RehearsalReason,
+    ConditionGap, Counts, FailureReason, HostState, PreflightGroup, PreflightReason, RenewalForecast,
     detail_for, gaps_of,
 };
 
-use super::finding::shortened;
+use super::problem::shortened;
 use super::{
-    Finding, FindingKind, FindingLevel, InstanceReports, StatusReport, by_number, sentences, servers,
+    HealthProblem, InstanceReports, ProblemKind, ProblemLevel, StatusReport, by_number, sentences, servers,
 };
 
 const LIST_EXPIRED: &str = "quartermaster hosts --expires-within 0";
@@ -51,18 +51,18 @@ impl<'a> ServerFigures<'a> {
         }
     }
 
-    fn outlooks(&self) -> impl Iterator<Item = &FleetOutlook> {
-        self.reports.instances.iter().filter_map(|status| status.outlook.as_ref())
+    fn forecasts(&self) -> impl Iterator<Item = &RenewalForecast> {
+        self.reports.instances.iter().filter_map(|status| status.forecast.as_ref())
     }
 
     /// Like [`Self::total`], for a number in the renewal forecast.
-    pub(super) fn count(&self, count: impl Fn(&FleetOutlook) -> usize) -> usize {
-        self.total(|status| status.outlook.as_ref().map_or(0, &count))
+    pub(super) fn count(&self, count: impl Fn(&RenewalForecast) -> usize) -> usize {
+        self.total(|status| status.forecast.as_ref().map_or(0, &count))
     }
 
     /// Whether a condition is true for the renewal forecast of any instance.
-    pub(super) fn any(&self, holds: impl Fn(&FleetOutlook) -> bool) -> bool {
-        self.outlooks().any(holds)
+    pub(super) fn any(&self, holds: impl Fn(&RenewalForecast) -> bool) -> bool {
+        self.forecasts().any(holds)
     }
 
     /// All servers, except those that were shut down on purpose.
@@ -74,24 +74,24 @@ impl<'a> ServerFigures<'a> {
 
     /// Of the absent servers, those that were shut down on purpose.
     fn retired(&self) -> usize {
-        self.count(|outlook| outlook.retired).min(self.counts.absent)
+        self.count(|forecast| forecast.retired).min(self.counts.absent)
     }
 
     /// The number of servers in service, except those that did not answer the last fleet scan.
     pub(super) fn answering(&self) -> usize {
-        self.counts.serving.saturating_sub(self.count(|outlook| outlook.silent))
+        self.counts.serving.saturating_sub(self.count(|forecast| forecast.silent))
     }
 
     /// One group of servers for each reason that preflight checks have found, the largest first.
-    pub(super) fn reasons(&self) -> Vec<RehearsalGroup> {
+    pub(super) fn reasons(&self) -> Vec<PreflightGroup> {
         let mut by_reason = BTreeMap::new();
-        for group in self.outlooks().flat_map(|outlook| &outlook.reasons) {
-            by_reason.entry(group.rehearsal.reason).or_insert_with(|| group.clone());
+        for group in self.forecasts().flat_map(|forecast| &forecast.reasons) {
+            by_reason.entry(group.preflight.reason).or_insert_with(|| group.clone());
         }
 
         for (reason, group) in &mut by_reason {
-            group.hosts = self.count(|outlook| {
-                outlook.reasons.iter().find(|own| own.rehearsal.reason == *reason).map_or(0, |own| own.hosts)
+            group.hosts = self.count(|forecast| {
+                forecast.reasons.iter().find(|own| own.preflight.reason == *reason).map_or(0, |own| own.hosts)
             });
         }
 
@@ -103,12 +103,12 @@ impl<'a> ServerFigures<'a> {
     /// One group of servers for each renewal condition that is not true, although no preflight check reports it.
     pub(super) fn gaps(&self) -> Vec<ConditionGap> {
         let cause = |gap: &ConditionGap| (gap.condition.kind, gap.condition.reason.clone());
-        let all = self.outlooks().filter_map(gaps_of).flatten();
+        let all = self.forecasts().filter_map(gaps_of).flatten();
         let mut by_cause: BTreeMap<_, _> = all.map(|gap| (cause(gap), gap.clone())).collect();
 
         for (key, gap) in &mut by_cause {
-            gap.hosts = self.count(|outlook| {
-                gaps_of(outlook)
+            gap.hosts = self.count(|forecast| {
+                gaps_of(forecast)
                     .into_iter()
                     .flatten()
                     .find(|own| cause(own) == *key)
@@ -118,11 +118,11 @@ impl<'a> ServerFigures<'a> {
         by_cause.into_values().collect()
     }
 
-    pub(super) fn findings(&self) -> Vec<Finding> {
-        let mut findings = self.renewal();
+    pub(super) fn problems(&self) -> Vec<HealthProblem> {
+        let mut problems = self.renewal();
         let reasons = self.reasons();
-        let failures = reasons.iter().filter(|group| group.rehearsal.would_fail());
-        findings.extend(failures.map(|group| self.would_fail(group)));
+        let failures = reasons.iter().filter(|group| group.preflight.would_fail());
+        problems.extend(failures.map(|group| self.would_fail(group)));
 
         let others = [
             self.blocked(),
@@ -139,8 +139,8 @@ impl<'a> ServerFigures<'a> {
             self.uncompared(),
             self.unbound(),
         ];
-        findings.extend(others.into_iter().flatten());
-        findings
+        problems.extend(others.into_iter().flatten());
+        problems
     }
 
     fn count_in_need(&self) -> usize {
@@ -157,19 +157,20 @@ impl<'a> ServerFigures<'a> {
         (count > 0).then(|| format!("{count} of {} {need} attention", servers(self.all().max(count))))
     }
 
-    fn failing(&self) -> Option<Finding> {
+    fn failing(&self) -> Option<HealthProblem> {
         let summary = self.need_attention()?;
         let Some(first) = self.reports.overview.problems.first() else {
-            return Some(Finding::bad(FindingKind::Failing, summary).remedy("quartermaster hosts"));
+            return Some(HealthProblem::bad(ProblemKind::Failing, summary).fix("quartermaster hosts"));
         };
 
-        let has_rules = self.any(|outlook| outlook.has_rules);
+        let has_rules = self.any(|forecast| forecast.has_rules);
         let reason = FailureReason::from_name(&first.advice.reason);
         let summary = reason.map_or(summary, |reason| sentences::failing(reason, first.hosts, has_rules));
 
         let text = format!("{summary}, such as {}: {}", first.example, first.advice.detail);
-        let finding = Finding::bad(FindingKind::Failing, summary).reason(Some(first.advice.reason.as_str()));
-        Some(finding.text(text).remedy(&first.advice.remedy))
+        let problem =
+            HealthProblem::bad(ProblemKind::Failing, summary).reason(Some(first.advice.reason.as_str()));
+        Some(problem.text(text).fix(&first.advice.fix))
     }
 
     /// Whether all servers that need attention have the same reason, so that the summary for that reason counts all
@@ -178,79 +179,79 @@ impl<'a> ServerFigures<'a> {
         self.reports.overview.problems.first().is_none_or(|first| first.hosts == self.count_in_need())
     }
 
-    fn would_fail(&self, group: &RehearsalGroup) -> Finding {
+    fn would_fail(&self, group: &PreflightGroup) -> HealthProblem {
         let example = group.names.first().map_or("NAME", String::as_str);
-        let cause = detail_for(&group.rehearsal, example);
+        let cause = detail_for(&group.preflight, example);
         let summary = format!("{} cannot be renewed", servers(group.hosts));
         let text = format!("{summary}, such as {example}: {cause}");
 
         // A failed preflight check only matters if servers are reprovisioned. That is so if an instance reaches
         // running servers and renews them, if an operator has requested it, or if a server has already refused a
         // request.
-        let reprovisions_servers = self.any(|outlook| outlook.sees_servers && outlook.renews)
+        let reprovisions_servers = self.any(|forecast| forecast.sees_servers && forecast.renews)
             || self.total(|status| status.rollout.requested) > 0
-            || group.rehearsal.reason == Some(RehearsalReason::CallRefused);
-        let finding = if reprovisions_servers {
-            let sentence = group.rehearsal.reason.and_then(sentences::would_fail);
-            Finding::bad(FindingKind::WouldFail, summary).because(sentence.unwrap_or(&cause))
+            || group.preflight.reason == Some(PreflightReason::CallRefused);
+        let problem = if reprovisions_servers {
+            let sentence = group.preflight.reason.and_then(sentences::would_fail);
+            HealthProblem::bad(ProblemKind::WouldFail, summary).because(sentence.unwrap_or(&cause))
         } else {
-            Finding::note(FindingKind::WouldFail, summary)
+            HealthProblem::note(ProblemKind::WouldFail, summary)
         };
-        finding.reason(group.rehearsal.reason.map(RehearsalReason::name)).text(text).remedy(&group.remedy)
+        problem.reason(group.preflight.reason.map(PreflightReason::name)).text(text).fix(&group.fix)
     }
 
     /// Servers whose renewal is due soon, but would not extend their credentials. The note becomes a problem once a
     /// renewal is overdue.
-    fn blocked(&self) -> Option<Finding> {
-        let cause = self.outlooks().find_map(|outlook| outlook.blocked_by.as_ref())?;
-        let count = self.count(|outlook| outlook.blocked);
+    fn blocked(&self) -> Option<HealthProblem> {
+        let cause = self.forecasts().find_map(|forecast| forecast.blocked_by.as_ref())?;
+        let count = self.count(|forecast| forecast.blocked);
 
-        let finding = if self.total(|status| status.rollout.credentials.overdue) > 0 {
-            Finding::bad(FindingKind::WouldFail, format!("{} cannot be renewed", servers(count)))
+        let problem = if self.total(|status| status.rollout.credentials.overdue) > 0 {
+            HealthProblem::bad(ProblemKind::WouldFail, format!("{} cannot be renewed", servers(count)))
                 .because(cause)
         } else {
             let summary = blocked_renewal(count);
-            Finding::note(FindingKind::WouldFail, &summary).text(format!("{summary}: {cause}"))
+            HealthProblem::note(ProblemKind::WouldFail, &summary).text(format!("{summary}: {cause}"))
         };
-        Some(finding.remedy("quartermaster hosts --expires-within 90d"))
+        Some(problem.fix("quartermaster hosts --expires-within 90d"))
     }
 
     /// Servers that the rules would shut down at their renewal, perhaps because their rows are missing from a
     /// lookup table.
-    fn would_shut_down(&self) -> Option<Finding> {
-        let count = self.count(|outlook| outlook.would_shut_down);
-        if count == 0 || !self.any(|outlook| outlook.sees_servers && outlook.renews) {
+    fn would_shut_down(&self) -> Option<HealthProblem> {
+        let count = self.count(|forecast| forecast.would_shut_down);
+        if count == 0 || !self.any(|forecast| forecast.sees_servers && forecast.renews) {
             return None;
         }
 
-        let finding = Finding::bad(
-            FindingKind::WouldFail,
+        let problem = HealthProblem::bad(
+            ProblemKind::WouldFail,
             format!("renewal would shut down {}, and is blocked", servers(count)),
         );
-        Some(finding.remedy(
+        Some(problem.fix(
             "correct the rules or their lookup table, or `reprovision` these servers by name; see: quartermaster diff",
         ))
     }
 
     /// Servers from another provisioner, or whose records were lost with a disk. They are not renewed, because we
     /// don't know when their credentials or their provisioning.jwt expire.
-    fn not_adopted(&self) -> Option<Finding> {
+    fn not_adopted(&self) -> Option<HealthProblem> {
         let count = self.total(|status| {
             let credentials = &status.rollout.credentials;
             credentials.expiry_unknown + credentials.token_unknown
         });
-        if count == 0 || !self.any(|outlook| outlook.renews) {
+        if count == 0 || !self.any(|forecast| forecast.renews) {
             return None;
         }
 
         let summary =
             format!("{} must be reprovisioned once before automatic renewal can start", servers(count));
-        let finding = Finding::note(FindingKind::Renewal, summary);
-        Some(finding.remedy("quartermaster reprovision --expiry-unknown --reason REASON"))
+        let problem = HealthProblem::note(ProblemKind::Renewal, summary);
+        Some(problem.fix("quartermaster reprovision --expiry-unknown --reason REASON"))
     }
 
     /// New machines that the rules or the helper would shut down, if the limit on shutdowns were not reached.
-    fn withheld_shutdowns(&self) -> Option<Finding> {
+    fn withheld_shutdowns(&self) -> Option<HealthProblem> {
         let count = self.reports.overview.shutdowns.withheld;
         if count == 0 {
             return None;
@@ -260,7 +261,7 @@ impl<'a> ServerFigures<'a> {
             "the shutdown of {} is withheld, because the limit for 24 hours (`staging.canary`) is reached",
             servers(count)
         );
-        Some(Finding::bad(FindingKind::ShutDown, summary).remedy(
+        Some(HealthProblem::bad(ProblemKind::ShutDown, summary).fix(
             "see `quartermaster hosts --state deferred`, and correct the rules, their inventory or the helper; if the \
              shutdowns are intended, run: quartermaster resume --reason intended",
         ))
@@ -270,7 +271,7 @@ impl<'a> ServerFigures<'a> {
     ///
     /// This is only a note, because it may be intended. But these servers don't come back, so nothing else would
     /// reveal a mistake in the rules or the helper.
-    pub(super) fn shut_down(&self) -> Option<Finding> {
+    pub(super) fn shut_down(&self) -> Option<HealthProblem> {
         let shutdowns = &self.reports.overview.shutdowns;
         let latest = shutdowns.latest.first()?;
         let count = shutdowns.hosts;
@@ -280,17 +281,18 @@ impl<'a> ServerFigures<'a> {
         let text =
             format!("{} {were} shut down in the last day, such as {}{message}", servers(count), latest.name);
 
-        let finding = Finding::note(FindingKind::ShutDown, format!("{count} shut down in the last day"));
+        let problem =
+            HealthProblem::note(ProblemKind::ShutDown, format!("{count} shut down in the last day"));
         Some(
-            finding
+            problem
                 .text(text)
-                .remedy("check that the shutdowns were intended: quartermaster hosts --cause shut_down"),
+                .fix("check that the shutdowns were intended: quartermaster hosts --cause shut_down"),
         )
     }
 
     /// Servers that the rules or the helper have deferred. That is normal, unless no server is in service, which
     /// only an instance with the fleet connection can know for sure.
-    fn deferred(&self) -> Option<Finding> {
+    fn deferred(&self) -> Option<HealthProblem> {
         let Counts { deferred, serving, restarting, unconfirmed, .. } = self.counts;
         if deferred == 0 {
             return None;
@@ -301,30 +303,30 @@ impl<'a> ServerFigures<'a> {
         let text = format!("{} {} deferred", servers(deferred), by_number(deferred, "is", "are"));
 
         let has_provisioned_any = serving + restarting + unconfirmed > 0;
-        let finding = if has_provisioned_any {
-            Finding::note(FindingKind::Deferred, format!("{deferred} deferred"))
-        } else if self.any(|outlook| outlook.sees_servers) {
-            Finding::bad(FindingKind::Deferred, format!("{text}, and no server is in service"))
+        let problem = if has_provisioned_any {
+            HealthProblem::note(ProblemKind::Deferred, format!("{deferred} deferred"))
+        } else if self.any(|forecast| forecast.sees_servers) {
+            HealthProblem::bad(ProblemKind::Deferred, format!("{text}, and no server is in service"))
                 .because(example)
         } else {
             let summary = format!("{text}, and none is known to be in service");
-            Finding::new(FindingLevel::Unproven, FindingKind::Deferred, summary).because(example)
+            HealthProblem::new(ProblemLevel::Unproven, ProblemKind::Deferred, summary).because(example)
         };
-        Some(finding.text(format!("{text}: {example}")).remedy("quartermaster hosts --state deferred"))
+        Some(problem.text(format!("{text}: {example}")).fix("quartermaster hosts --state deferred"))
     }
 
     /// New servers that the canary rollout has kept waiting for long. Each instance has a queue of its own.
-    fn awaiting_canary(&self) -> Option<Finding> {
-        let count: usize = self.outlooks().map(|outlook| outlook.awaiting_canary).sum();
+    fn awaiting_canary(&self) -> Option<HealthProblem> {
+        let count: usize = self.forecasts().map(|forecast| forecast.awaiting_canary).sum();
         (count > 0).then(|| {
             let have = by_number(count, "has", "have");
             let text = format!(
                 "{} {have} been waiting for the canary rollout for longer than `staging.confirm_within`",
                 servers(count)
             );
-            Finding::note(FindingKind::Deferred, format!("{count} waiting for the canary rollout"))
+            HealthProblem::note(ProblemKind::Deferred, format!("{count} waiting for the canary rollout"))
                 .text(text)
-                .remedy(
+                .fix(
                     "check the servers that the rollout is waiting for: quartermaster hosts \
                     --state restarting",
                 )
@@ -333,7 +335,7 @@ impl<'a> ServerFigures<'a> {
 
     /// Servers that no longer respond. That is a problem if they are more than half of all servers, and otherwise a
     /// note.
-    fn absent(&self) -> Option<Finding> {
+    fn absent(&self) -> Option<HealthProblem> {
         let absent = self.counts.absent - self.retired();
         let silent = absent + self.counts.serving - self.answering();
         if silent == 0 {
@@ -341,13 +343,13 @@ impl<'a> ServerFigures<'a> {
         }
 
         let text = format!("{silent} of {} stopped responding", servers(self.all()));
-        let finding = if silent > self.all() / 2 {
-            Finding::bad(FindingKind::Absent, text)
+        let problem = if silent > self.all() / 2 {
+            HealthProblem::bad(ProblemKind::Absent, text)
         } else {
-            Finding::note(FindingKind::Absent, format!("{silent} not responding")).text(text)
+            HealthProblem::note(ProblemKind::Absent, format!("{silent} not responding")).text(text)
         };
         let filter = if absent > 0 { " --state absent" } else { "" };
-        Some(finding.remedy(format!(
+        Some(problem.fix(format!(
             "start these servers, or `forget` them if they were decommissioned; see: \
             quartermaster hosts{filter}"
         )))
@@ -355,59 +357,59 @@ impl<'a> ServerFigures<'a> {
 
     /// Absent servers whose credentials have expired, so that they can't connect. The rescue script on such a
     /// server returns it to provisioning mode.
-    fn locked_out(&self) -> Option<Finding> {
-        let count = self.count(|outlook| outlook.locked_out);
+    fn locked_out(&self) -> Option<HealthProblem> {
+        let count = self.count(|forecast| forecast.locked_out);
         if count == 0 {
             return None;
         }
 
         let summary = format!("{} {} locked out", servers(count), by_number(count, "is", "are"));
-        let finding = Finding::bad(FindingKind::LockedOut, summary)
+        let problem = HealthProblem::bad(ProblemKind::LockedOut, summary)
             .because("the token or certificate expired while the machine was offline");
-        Some(finding.remedy(format!(
+        Some(problem.fix(format!(
             "start each machine and wait for the rescue script to return it to \
             provisioning mode, or `forget` it; see: {LIST_EXPIRED}"
         )))
     }
 
     /// Servers with configuration drift: they would get a different configuration if they were reprovisioned now.
-    fn outdated(&self) -> Option<Finding> {
-        let count = self.count(|outlook| outlook.outdated);
+    fn outdated(&self) -> Option<HealthProblem> {
+        let count = self.count(|forecast| forecast.outdated);
         (count > 0).then(|| {
-            Finding::note(FindingKind::Outdated, format!("{count} outdated"))
+            HealthProblem::note(ProblemKind::Outdated, format!("{count} outdated"))
                 .text(format!(
                     "{} {} outdated (configuration drift)",
                     servers(count),
                     by_number(count, "is", "are")
                 ))
-                .remedy("quartermaster diff")
+                .fix("quartermaster diff")
         })
     }
 
     /// Servers that were up to date at their last preflight check, but have not been checked since the
     /// configuration changed.
-    fn uncompared(&self) -> Option<Finding> {
-        let count = self.count(|outlook| outlook.same_before_change);
+    fn uncompared(&self) -> Option<HealthProblem> {
+        let count = self.count(|forecast| forecast.same_before_change);
         (count > 0).then(|| {
-            Finding::note(
-                FindingKind::Outdated,
+            HealthProblem::note(
+                ProblemKind::Outdated,
                 format!(
                     "{count} not checked for drift since the last \
                 configuration change"
                 ),
             )
-            .remedy("quartermaster diff")
+            .fix("quartermaster diff")
         })
     }
 
     /// If the deployment binds each name to the host key of one machine: the running servers without such a
     /// binding.
-    fn unbound(&self) -> Option<Finding> {
-        let count = self.count(|outlook| outlook.unbound);
+    fn unbound(&self) -> Option<HealthProblem> {
+        let count = self.count(|forecast| forecast.unbound);
         (count > 0).then(|| {
-            Finding::note(FindingKind::Unbound, format!("{count} not bound to a host key"))
+            HealthProblem::note(ProblemKind::Unbound, format!("{count} not bound to a host key"))
                 .text(format!("no host key is bound to the name of {}", servers(count)))
-                .remedy(
+                .fix(
                     "a server's name is bound at its next renewal if the server attests its host key; see \
                     docs/admission.md",
                 )
@@ -418,8 +420,8 @@ impl<'a> ServerFigures<'a> {
     /// these servers work and can be renewed, and some systems can't attest a host key at all.
     pub(crate) fn limited_rollback(&self) -> Option<String> {
         let example =
-            self.outlooks().filter_map(|outlook| outlook.limited_rollback_example.as_ref()).min()?;
-        let count = servers(self.count(|outlook| outlook.limited_rollback));
+            self.forecasts().filter_map(|forecast| forecast.limited_rollback_example.as_ref()).min()?;
+        let count = servers(self.count(|forecast| forecast.limited_rollback));
 
         Some(format!(
             "rollback is limited for {count} without a verified SSH host key, such as {example}. Install \
@@ -433,39 +435,41 @@ impl<'a> ServerFigures<'a> {
     ///
     /// A renewal is overdue once the credentials are past the part of their lifetime in which they should have been
     /// renewed.
-    fn renewal(&self) -> Vec<Finding> {
-        let mut findings = Vec::new();
+    fn renewal(&self) -> Vec<HealthProblem> {
+        let mut problems = Vec::new();
 
         let stranded = self.total(|status| status.rollout.credentials.stranded);
         if stranded > 0 {
             let summary =
                 format!("{} {} out of service", servers(stranded), by_number(stranded, "is", "are"));
-            let finding = Finding::bad(FindingKind::Stranded, summary);
-            findings.push(
-                finding
+            let problem = HealthProblem::bad(ProblemKind::Stranded, summary);
+            problems.push(
+                problem
                     .because("credentials expired, or did not come back after a restart")
-                    .remedy(LIST_EXPIRED),
+                    .fix(LIST_EXPIRED),
             );
         }
 
         for status in &self.reports.instances {
             let Some(why) = &status.rollout.renewal_held else { continue };
-            let remedy = if status.outlook.as_ref().is_some_and(|outlook| outlook.is_stopped) {
+            let fix = if status.forecast.as_ref().is_some_and(|forecast| forecast.is_stopped) {
                 "fix the cause, then repair or `forget` the failed servers, or run: quartermaster resume \
                  --reason corrected"
             } else {
                 "fix the cause; renewal then continues automatically"
             };
             // `why` is a whole sentence that already says what is stopped or slowed.
-            findings.push(Finding::bad(FindingKind::Renewal, shortened(why)).text(why).remedy(remedy));
+            problems.push(HealthProblem::bad(ProblemKind::Renewal, shortened(why)).text(why).fix(fix));
         }
 
         let overdue = self.total(|status| status.rollout.credentials.overdue);
         if overdue > 0 {
-            let finding =
-                Finding::bad(FindingKind::Renewal, format!("renewal is overdue for {}", servers(overdue)));
-            findings.push(finding.remedy("quartermaster hosts --expires-within 90d"));
+            let problem = HealthProblem::bad(
+                ProblemKind::Renewal,
+                format!("renewal is overdue for {}", servers(overdue)),
+            );
+            problems.push(problem.fix("quartermaster hosts --expires-within 90d"));
         }
-        findings
+        problems
     }
 }

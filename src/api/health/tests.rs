@@ -1,13 +1,13 @@
 //! Tests the health summary with status reports that differ from a healthy one.
 
 use quartermaster_actors::broker::LinkState;
-use quartermaster_actors::model::{FailureReason, RehearsalReason};
+use quartermaster_actors::model::{FailureReason, PreflightReason};
 use quartermaster_actors::vault::PresentedCertificate;
-use quartermaster_common::supervise::{Overseer, OverseerSettings};
+use quartermaster_common::supervise::{Supervisor, SupervisorSettings};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::api::{Operator, StatusReply, joined_overview, tests};
+use crate::api::{ApiContext, StatusReply, joined_overview, tests};
 
 fn merge(value: &mut Value, changes: &Value) {
     match changes.as_object() {
@@ -18,20 +18,21 @@ fn merge(value: &mut Value, changes: &Value) {
 
 /// The status of `p1`, whose nine servers are in service and can be renewed, with these changes.
 fn report(changes: &Value) -> StatusReport {
-    let overseer = Overseer::launch(OverseerSettings::default(), Vec::new(), std::sync::Arc::new(|_| {}));
+    let supervisor =
+        Supervisor::launch(SupervisorSettings::default(), Vec::new(), std::sync::Arc::new(|_| {}));
     let state = LinkState::Connected { server: "b:4222".into(), server_name: "b".into(), max_payload: 1 };
     let link = std::sync::Arc::new(move || tests::link(state.clone()));
 
-    let mut status = json!(Operator { link, ..tests::parts(overseer) }.status());
-    let outlook = json!({"same": 9, "sees_servers": true, "has_census": true, "renews": true, "gaps": []});
-    merge(&mut status, &json!({"instance": "p1", "fleet": {"serving": 9}, "outlook": outlook}));
+    let mut status = json!(ApiContext { link, ..tests::parts(supervisor) }.status());
+    let forecast = json!({"same": 9, "sees_servers": true, "has_census": true, "renews": true, "gaps": []});
+    merge(&mut status, &json!({"instance": "p1", "fleet": {"serving": 9}, "outlook": forecast}));
     merge(&mut status, changes);
     serde_json::from_value(status).unwrap()
 }
 
-fn judge(instances: &[&StatusReport], asked_all: bool) -> FleetVerdict {
+fn judge(instances: &[&StatusReport], asked_all: bool) -> HealthSummary {
     let overview = &FleetOverview { counts: instances[0].fleet.counts, ..FleetOverview::default() };
-    FleetVerdict::new(InstanceReports {
+    HealthSummary::new(InstanceReports {
         instances: instances.to_vec(),
         overview,
         silent: Vec::new(),
@@ -40,8 +41,8 @@ fn judge(instances: &[&StatusReport], asked_all: bool) -> FleetVerdict {
 }
 
 fn line(instances: &[&StatusReport]) -> String {
-    let verdict = judge(instances, true);
-    format!("{} {}", verdict.mark().sign(), verdict.headline)
+    let health_summary = judge(instances, true);
+    format!("{} {}", health_summary.mark().sign(), health_summary.headline)
 }
 
 #[track_caller]
@@ -60,24 +61,24 @@ fn found(result: &str, reason: &str, hosts: usize) -> Value {
 #[actix::test]
 async fn reason_of_a_pause_is_said_once() {
     let paused = json!({"who": "ann", "why": "move: rack 4", "since": 0});
-    let verdict = judge(&[&report(&json!({"run_state": {"paused": paused}}))], true);
+    let health_summary = judge(&[&report(&json!({"run_state": {"paused": paused}}))], true);
 
-    assert_eq!(verdict.headline, "provisioning is paused: move: rack 4");
-    assert_eq!(verdict.findings[0].beyond_summary(), "Paused by ann since 1970-01-01T00:00:00Z");
+    assert_eq!(health_summary.headline, "provisioning is paused: move: rack 4");
+    assert_eq!(health_summary.problems[0].beyond_summary(), "Paused by ann since 1970-01-01T00:00:00Z");
 }
 
 #[actix::test]
 async fn limited_rollback_is_one_line_of_advice_for_a_cluster() {
     let instance = |name: &str, count: usize, example: &str| {
-        let outlook = json!({"limited_rollback": count, "limited_rollback_example": example});
-        report(&json!({"instance": name, "cluster": "shared", "outlook": outlook}))
+        let forecast = json!({"limited_rollback": count, "limited_rollback_example": example});
+        report(&json!({"instance": name, "cluster": "shared", "outlook": forecast}))
     };
 
     // The second instance has not checked all of the shared records yet.
-    let verdict = judge(&[&instance("p1", 3, "web1"), &instance("p2", 2, "web2")], true);
+    let health_summary = judge(&[&instance("p1", 3, "web1"), &instance("p2", 2, "web2")], true);
 
-    assert!(verdict.is_good && verdict.findings.is_empty(), "{verdict:?}");
-    let [advice] = verdict.advice.as_slice() else { panic!("{verdict:?}") };
+    assert!(health_summary.is_good && health_summary.problems.is_empty(), "{health_summary:?}");
+    let [advice] = health_summary.advice.as_slice() else { panic!("{health_summary:?}") };
     assert!(advice.starts_with("rollback is limited for 3 servers"), "{advice}");
     assert!(advice.contains("quartermaster reprovision web1 --reason"), "{advice}");
     assert_eq!(judge(&[&report(&json!({}))], true).advice, [""; 0]);
@@ -85,24 +86,24 @@ async fn limited_rollback_is_one_line_of_advice_for_a_cluster() {
 
 #[actix::test]
 async fn stop_of_renewal_is_said_once() {
-    let verdict = |hold: &str| judge(&[&report(&json!({"rollout": {"renewal_held": hold}}))], true);
+    let health_summary = |hold: &str| judge(&[&report(&json!({"rollout": {"renewal_held": hold}}))], true);
 
     let short = "renewal tries single servers, because web1 did not serve again after the call";
-    assert_eq!(verdict(short).headline, short);
-    assert_eq!(verdict(short).findings[0].beyond_summary(), "");
+    assert_eq!(health_summary(short).headline, short);
+    assert_eq!(health_summary(short).problems[0].beyond_summary(), "");
 
     let start = "the change of plugin.choria.middleware_hosts (new brokers: londn.example.net:4222) is held, because 2";
     let long = format!("{start} servers did not serve again with it, such as lon1.example.net");
-    assert_eq!(verdict(&long).headline, format!("{start} servers …"));
-    assert_eq!(verdict(&long).findings[0].beyond_summary(), long);
+    assert_eq!(health_summary(&long).headline, format!("{start} servers …"));
+    assert_eq!(health_summary(&long).problems[0].beyond_summary(), long);
 }
 
 #[actix::test]
-async fn findings_about_servers_have_their_reason() {
-    for reason in RehearsalReason::ALL {
+async fn problems_about_servers_have_their_reason() {
+    for reason in PreflightReason::ALL {
         let result = if reason.is_failure() { "would_fail" } else { "unknown" };
-        let verdict = judge(&[&report(&json!({"outlook": found(result, reason.name(), 2)}))], true);
-        assert_eq!(json!(verdict)["findings"][0]["reason"], reason.name());
+        let health_summary = judge(&[&report(&json!({"outlook": found(result, reason.name(), 2)}))], true);
+        assert_eq!(json!(health_summary)["findings"][0]["reason"], reason.name());
     }
 
     let status = report(&json!({"fleet": {"failed": 1}}));
@@ -112,7 +113,7 @@ async fn findings_about_servers_have_their_reason() {
         let overview = &FleetOverview { counts: status.fleet.counts, problems, ..FleetOverview::default() };
         let site =
             InstanceReports { instances: vec![&status], overview, silent: Vec::new(), asked_all: true };
-        assert_eq!(json!(FleetVerdict::new(site))["findings"][0]["reason"], reason.name());
+        assert_eq!(json!(HealthSummary::new(site))["findings"][0]["reason"], reason.name());
     }
 }
 
@@ -161,10 +162,10 @@ async fn unknown_is_named_and_not_bad() {
 
 #[actix::test]
 async fn blocked_renewal_is_named_early() {
-    let outlook = json!({"blocked": 2, "blocked_by": "the CA expires"});
-    check(&json!({"outlook": outlook}), "✓ 9 servers in service; the next renewal is blocked for 2 servers");
+    let forecast = json!({"blocked": 2, "blocked_by": "the CA expires"});
+    check(&json!({"outlook": forecast}), "✓ 9 servers in service; the next renewal is blocked for 2 servers");
     check(
-        &json!({"outlook": outlook, "rollout": {"credentials": {"overdue": 1}}}),
+        &json!({"outlook": forecast, "rollout": {"credentials": {"overdue": 1}}}),
         "✗ 2 servers cannot be renewed: the CA expires",
     );
 }
@@ -245,11 +246,11 @@ async fn shutdowns_are_named_and_keep_the_mark() {
         let site =
             InstanceReports { instances: vec![&status], overview, silent: Vec::new(), asked_all: true };
 
-        let verdict = FleetVerdict::new(site);
-        let line = format!("{} {}", verdict.mark().sign(), verdict.headline);
+        let health_summary = HealthSummary::new(site);
+        let line = format!("{} {}", health_summary.mark().sign(), health_summary.headline);
         assert_eq!(line, format!("{expected}; 40 shut down in the last day"));
         assert_eq!(
-            verdict.findings.last().unwrap().text,
+            health_summary.problems.last().unwrap().text,
             "40 servers were shut down in the last day, such as db7: not on the list"
         );
     }
@@ -266,9 +267,9 @@ async fn wording_decides_nothing() {
 
     let status =
         report(&json!({"ready": {"reasons": ["draining.example.net is full"]}, "warnings": ["is full"]}));
-    let findings = judge(&[&status], true).findings;
-    assert_eq!(findings[0].remedy, "quartermaster check --connect");
-    assert_eq!(findings[1].text, "is full");
+    let problems = judge(&[&status], true).problems;
+    assert_eq!(problems[0].fix, "quartermaster check --connect");
+    assert_eq!(problems[1].text, "is full");
 }
 
 #[actix::test]
@@ -298,8 +299,8 @@ async fn standbys_need_a_leader() {
 async fn promise_needs_renewal_on_every_instance() {
     let renewing = report(&json!({"cluster": "shared"}));
 
-    for outlook in [json!({"renews": false}), json!({"sees_servers": false})] {
-        let other = report(&json!({"cluster": "shared", "instance": "p2", "outlook": outlook}));
+    for forecast in [json!({"renews": false}), json!({"sees_servers": false})] {
+        let other = report(&json!({"cluster": "shared", "instance": "p2", "outlook": forecast}));
         assert_eq!(
             line(&[&renewing, &other]),
             "✓ 9 servers in service; renewal is disabled on some instances"
@@ -332,26 +333,26 @@ async fn a_single_paused_instance_is_named() {
 
     let since = "by ann since 1970-01-01T00:00:00Z: the move";
     assert_eq!(
-        judge(&[&report(&json!({})), &paused], true).findings[0].text,
+        judge(&[&report(&json!({})), &paused], true).problems[0].text,
         format!("p2 is paused {since}")
     );
-    assert_eq!(judge(&[&paused], true).findings[0].text, format!("Paused {since}"));
+    assert_eq!(judge(&[&paused], true).problems[0].text, format!("Paused {since}"));
 }
 
 #[test]
 fn certificate_is_bad_near_its_end() {
     for (hours_of_life, hours_left, is_verified, expected) in [
         (9000, 800, true, None),
-        (9000, 700, true, Some(FindingLevel::Note)),
-        (9000, 160, true, Some(FindingLevel::Bad)),
-        (9000, -1, true, Some(FindingLevel::Bad)),
-        (9000, -1, false, Some(FindingLevel::Note)),
-        (24, 8, true, Some(FindingLevel::Note)),
-        (24, 2, true, Some(FindingLevel::Bad)),
+        (9000, 700, true, Some(ProblemLevel::Note)),
+        (9000, 160, true, Some(ProblemLevel::Bad)),
+        (9000, -1, true, Some(ProblemLevel::Bad)),
+        (9000, -1, false, Some(ProblemLevel::Note)),
+        (24, 8, true, Some(ProblemLevel::Note)),
+        (24, 2, true, Some(ProblemLevel::Bad)),
     ] {
         let presented = PresentedCertificate { issued: 0, expires: hours_of_life * 3600, is_verified };
-        let finding = connections::certificate("b", presented, (hours_of_life - hours_left) * 3600);
-        assert_eq!(finding.map(|finding| finding.level), expected, "{hours_left} of {hours_of_life}");
+        let problem = connections::certificate("b", presented, (hours_of_life - hours_left) * 3600);
+        assert_eq!(problem.map(|problem| problem.level), expected, "{hours_left} of {hours_of_life}");
     }
 }
 
@@ -374,7 +375,7 @@ fn retrying_x(instance: &str, changes: &Value) -> StatusReply {
         status,
         overview: serde_json::from_value(overview).unwrap(),
         others: Vec::new(),
-        verdict: None,
+        health_summary: None,
     }
 }
 
@@ -397,7 +398,7 @@ async fn counts_are_approximate_without_all_names() {
 
         let site =
             InstanceReports { instances: vec![&first.status], overview, silent: Vec::new(), asked_all: true };
-        assert!(FleetVerdict::new(site).headline.ends_with("(counts are approximate)"));
+        assert!(HealthSummary::new(site).headline.ends_with("(counts are approximate)"));
     }
 }
 
@@ -409,12 +410,15 @@ async fn clock_skew_is_one_note_for_a_cluster() {
         report(&json!({"instance": name, "cluster": "shared", "clock_skews": skews}))
     };
 
-    let verdict = judge(&[&instance("p1", 256), &instance("p2", 200)], true);
+    let health_summary = judge(&[&instance("p1", 256), &instance("p2", 200)], true);
 
-    assert!(verdict.is_good && verdict.findings.len() == 1, "{verdict:?}");
+    assert!(health_summary.is_good && health_summary.problems.len() == 1, "{health_summary:?}");
     assert_eq!(
-        verdict.headline,
+        health_summary.headline,
         "9 servers in service, all ready for renewal; clock skew on at least 256 servers"
     );
-    assert!(verdict.findings[0].text.contains("web2 (1 h behind), web1 (2 min ahead)"), "{verdict:?}");
+    assert!(
+        health_summary.problems[0].text.contains("web2 (1 h behind), web1 (2 min ahead)"),
+        "{health_summary:?}"
+    );
 }

@@ -26,7 +26,7 @@ pub(super) fn warn(config: &Config, rules: Option<&Rules>, faults: &mut Faults) 
     if let Some(rules) = rules {
         replies(config, rules, faults);
     }
-    way_back(config, faults);
+    rollback_identity(config, faults);
     deadline(config, faults);
     shared_steps(config, faults);
     if config.renewal.enabled {
@@ -48,7 +48,7 @@ pub(super) fn next_steps(config: &Config, faults: &Faults) -> Vec<String> {
         ));
     }
 
-    let features = config.cycle.features;
+    let features = config.attempt.features;
     if (features.pki || features.ed25519) && !faults.is_set("renewal.enabled") {
         let jwt = if features.jwt { "" } else { "`jwt: true` under `features`, `jwt_verify_cert: FILE`, " };
         let fleet = if config.fleet.is_some() { "" } else { "`fleet`, " };
@@ -78,7 +78,7 @@ fn fleet_line(config: &Config) -> String {
 
 /// Warns if staging, which pauses provisioning when servers don't come up, has no login to ping them.
 fn protection(config: &Config, faults: &mut Faults) {
-    if config.staging.enabled && config.fleet.is_none() {
+    if config.canary.enabled && config.fleet.is_none() {
         let what = "this section is not set, so Quartermaster cannot confirm that servers restart, detect duplicate \
                     identities, or pause provisioning when servers do not come back";
         faults.warning("fleet", what, "add a `fleet` section, see docs/switching.md");
@@ -120,12 +120,12 @@ fn replies(config: &Config, rules: &Rules, faults: &mut Faults) {
 }
 
 /// Warns of what would keep a server from being put back.
-fn way_back(config: &Config, faults: &mut Faults) {
+fn rollback_identity(config: &Config, faults: &mut Faults) {
     let renewal = &config.renewal;
-    let signs = config.cycle.features.ed25519 || config.vault.certificates.is_some();
-    let can_put_back = config.fleet.is_some() && signs;
+    let signs = config.attempt.features.ed25519 || config.vault.certificates.is_some();
+    let can_roll_back = config.fleet.is_some() && signs;
 
-    if renewal.put_back && faults.is_set("renewal.put_back") && !can_put_back {
+    if renewal.rollback && faults.is_set("renewal.put_back") && !can_roll_back {
         let what =
             "rollback has no effect unless Quartermaster can reprovision servers and sign their credentials";
         faults.warning("renewal.put_back", what, "add `fleet`, and `certificates` or `features.ed25519`");
@@ -142,7 +142,7 @@ fn way_back(config: &Config, faults: &mut Faults) {
 /// Without a deadline, warns of each step that can keep a called server out of service for long.
 fn deadline(config: &Config, faults: &mut Faults) {
     let renewal = &config.renewal;
-    if renewal.put_back_within.is_some() && !renewal.put_back {
+    if renewal.rollback_within.is_some() && !renewal.rollback {
         faults.warning(
             "renewal.put_back_within",
             "this deadline has no effect, because rollback is not enabled",
@@ -151,7 +151,7 @@ fn deadline(config: &Config, faults: &mut Faults) {
     }
 
     // With `never`, the site has decided to wait.
-    let has_decided = renewal.put_back && faults.is_set("renewal.put_back_within");
+    let has_decided = renewal.rollback && faults.is_set("renewal.put_back_within");
     if has_decided || !renewal.enabled {
         return;
     }
@@ -182,7 +182,7 @@ fn longest_time(config: &Config, step: &StepConfig) -> Option<Duration> {
 }
 
 fn shared_steps(config: &Config, faults: &mut Faults) {
-    if config.staging.shared && config.facts_secrets.is_empty() && config.steps.all().any(|step| step.once) {
+    if config.canary.shared && config.facts_secrets.is_empty() && config.steps.all().any(|step| step.once) {
         let what = "this key is not set, so instances don't share which `once` steps have run: another instance may \
                     repeat a completed step, and can't run an outstanding step";
         faults.warning(
@@ -199,7 +199,7 @@ fn steps_at_renewal(config: &Config, faults: &mut Faults) {
     if !faults.may_start() {
         return;
     }
-    for failing in failing_at_renewal(&known_steps(config), unknown_roots(*config.cycle.features)) {
+    for failing in failing_at_renewal(&known_steps(config), unknown_roots(*config.attempt.features)) {
         let Some(step) = config.steps.all().find(|step| step.name == failing.name) else { continue };
         let when =
             if failing.is_certain { "each renewal" } else { "any renewal where its condition is true" };

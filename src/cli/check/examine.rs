@@ -93,8 +93,8 @@ fn state_dir(config: &Config, faults: &mut Faults) {
     let help = match &error {
         StateDirError::Unusable { source, .. } => {
             let command = if folder.exists() { "chown -R" } else { "install -d -m 0700 -o" };
-            let remedy = format!("{command} {} {}", user_name(), folder.display());
-            how_to_write(folder, source, &remedy)
+            let fix = format!("{command} {} {}", user_name(), folder.display());
+            how_to_write(folder, source, &fix)
         }
         StateDirError::Taken { .. } | StateDirError::Newer { .. } | StateDirError::Conversion { .. } => {
             String::new()
@@ -131,7 +131,7 @@ fn secrets(config: &Config, faults: &mut Faults) {
         found.extend(examine_keys(&own, vault::VaultSeverity::Refuse, clock::now()));
     }
     if let Some(FleetConfig { token_file: Some(token), seed_file: Some(seed), .. }) = &config.fleet {
-        found.extend(vault::examine_fleet(token, seed, config.staging.shared, clock::now()));
+        found.extend(vault::examine_fleet(token, seed, config.canary.shared, clock::now()));
     }
     found.extend(fleet_networks::monitored(config).flat_map(|network| network.examine()));
 
@@ -374,17 +374,17 @@ fn log_file(config: &Config, system: &SystemContext<'_>, faults: &mut Faults) {
     }
 
     // A file that doesn't exist yet needs a folder in which it can be created.
-    let (place, wanted, remedy) = match (&metadata, file.parent()) {
+    let (place, wanted, fix) = match (&metadata, file.parent()) {
         (Err(_), Some(folder)) => {
-            let remedy =
+            let fix =
                 "use a directory that this user can write to, such as /var/log/quartermaster".to_owned();
-            (folder, Access::WRITE_OK | Access::EXEC_OK, remedy)
+            (folder, Access::WRITE_OK | Access::EXEC_OK, fix)
         }
         _ => (file.as_path(), Access::WRITE_OK, format!("chown {} {}", user_name(), file.display())),
     };
     if let Err(error) = access(place, wanted) {
         let what = format!("the user `{}` cannot write to `{}`: {error}", user_name(), place.display());
-        return faults.error(KEY, what, &how_to_write(place, &error.into(), &remedy));
+        return faults.error(KEY, what, &how_to_write(place, &error.into(), &fix));
     }
 
     if metadata.is_ok_and(|metadata| metadata.is_file())

@@ -283,7 +283,7 @@ fn connect(config: &Config, faults: &mut Faults) -> Option<ConnectReport> {
         Ok((report, findings)) => {
             report_findings(findings, faults);
             for problem in crate::daemon::unsupported_peers(config) {
-                faults.error("cluster", problem.text, &problem.remedy);
+                faults.error("cluster", problem.text, &problem.fix);
             }
             if report.control_open_to_all {
                 faults.warning("control.enabled", OPEN_TO_ALL, "");
@@ -330,7 +330,7 @@ fn report_findings(findings: Vec<(&'static str, Finding)>, faults: &mut Faults) 
         // The broker refuses a subscription that the daemon can't work without.
         let is_unusable = finding.kind == FindingKind::Subscription && finding.level == FindingLevel::Bad;
         let severity = if is_unusable { Severity::Error } else { Severity::Warning };
-        faults.about(severity, key, finding.text, &finding.remedy);
+        faults.about(severity, key, finding.text, &finding.fix);
     }
 }
 
@@ -416,7 +416,7 @@ fn tested(config: &Config, faults: &Faults, broker: Option<&ConnectReport>) -> V
     if !matches!(config.security, Security::Insecure) {
         list.push("keys, tokens and certificates".to_owned());
     }
-    if config.staging.enabled
+    if config.canary.enabled
         && let Some(fleet) = &config.fleet
     {
         list.push(format!(

@@ -82,7 +82,7 @@ pub(super) fn require_once_for_renewal(config: &Config, faults: &mut Faults) {
 /// that are known.
 pub(crate) fn plan<'c>(config: &'c Config, sample: &Members, faults: &mut Faults) -> PlannedSteps<'c> {
     let schemas = schemas(config, faults);
-    let mut roots = unknown_roots(*config.cycle.features);
+    let mut roots = unknown_roots(*config.attempt.features);
     roots.extend(sample.iter().map(|(name, value)| (name.clone(), PartialValue::Known(value.clone()))));
 
     let mut configured = Vec::new();
@@ -165,7 +165,7 @@ pub(super) fn examine_helper(config: &Config, faults: &mut Faults) {
             for warning in warnings {
                 faults.warning(KEY, format!("warning in the helper's schema: {warning}"), "");
             }
-            for problem in schema_problems(&schema, *config.cycle.features) {
+            for problem in schema_problems(&schema, *config.attempt.features) {
                 let help = "see docs/providers/writing.md#a-provider-as-the-helper for the schema of a helper that is a provider";
                 faults.error(KEY, format!("the helper cannot be used as a provider: {problem}"), help);
             }

@@ -67,8 +67,8 @@ pub(super) fn removed(replies: &InstanceReplies) -> String {
 }
 
 /// The lines for standard error that follow the output of this verb.
-pub(super) fn remarks(verb: &str, replies: &InstanceReplies) -> Vec<String> {
-    match verb {
+pub(super) fn remarks(operation: &str, replies: &InstanceReplies) -> Vec<String> {
+    match operation {
         "invite" => invite_remarks(replies),
         "invitations" => invitations_remarks(replies),
         "removed" => removed_remarks(replies),

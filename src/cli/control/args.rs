@@ -1,6 +1,6 @@
 //! The command line of the commands that talk to instances.
 //!
-//! The subcommand of a verb is generated from its entry in `VERBS`, with an argument for each field of the
+//! The subcommand of a verb is generated from its entry in `OPERATIONS`, with an argument for each field of the
 //! request. The shell completion for the names of servers and instances is here too; it asks the instances
 //! for them.
 
@@ -20,13 +20,13 @@ use serde_json::Value;
 
 use super::ask::Instances;
 use super::diff::DiffArgs;
+use super::health_summary::FailOn;
 use super::reprovision::ReprovisionArgs;
 use super::route::route;
-use super::verdict::FailOn;
 use crate::api::removed_names;
 use crate::api::{
-    FieldKind, KEEP_RUNNING, MATCH_CASE, RequestField, RequestFields, SENT_MS, SINCE_MS, VERBS, Verb,
-    find_verb,
+    FieldKind, KEEP_RUNNING, MATCH_CASE, OPERATIONS, Operation, RequestField, RequestFields, SENT_MS,
+    SINCE_MS, find_operation,
 };
 use crate::machine;
 
@@ -112,16 +112,16 @@ pub enum LocalOptions {
 
 /// The command of a verb, with its request.
 #[derive(Debug, Clone)]
-pub struct VerbCommand {
-    pub verb: &'static Verb,
+pub struct OperationCommand {
+    pub operation: &'static Operation,
     pub fields: RequestFields,
     pub options: LocalOptions,
     pub access: AccessArgs,
 }
 
-impl Subcommand for VerbCommand {
+impl Subcommand for OperationCommand {
     fn augment_subcommands(command: Command) -> Command {
-        command.subcommands(VERBS.iter().filter(|verb| verb.is_command).map(definition))
+        command.subcommands(OPERATIONS.iter().filter(|operation| operation.is_command).map(definition))
     }
 
     fn augment_subcommands_for_update(command: Command) -> Command {
@@ -129,18 +129,18 @@ impl Subcommand for VerbCommand {
     }
 
     fn has_subcommand(name: &str) -> bool {
-        find_verb(name).is_some_and(|verb| verb.is_command)
+        find_operation(name).is_some_and(|operation| operation.is_command)
     }
 }
 
-impl FromArgMatches for VerbCommand {
+impl FromArgMatches for OperationCommand {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let chosen = matches.subcommand().and_then(|(name, matches)| Some((find_verb(name)?, matches)));
-        let Some((verb, matches)) = chosen else {
+        let chosen = matches.subcommand().and_then(|(name, matches)| Some((find_operation(name)?, matches)));
+        let Some((operation, matches)) = chosen else {
             return Err(clap::Error::new(ErrorKind::MissingSubcommand));
         };
 
-        let options = match verb.name {
+        let options = match operation.name {
             "diff" => LocalOptions::Diff(DiffArgs::from_arg_matches(matches)?),
             "reprovision" => LocalOptions::Reprovision(ReprovisionArgs::from_arg_matches(matches)?),
             "status" => {
@@ -149,9 +149,9 @@ impl FromArgMatches for VerbCommand {
             _ => LocalOptions::None,
         };
 
-        let fields = given_fields(verb, matches);
+        let fields = given_fields(operation, matches);
         let access = AccessArgs::from_arg_matches(matches)?;
-        Ok(Self { verb, fields, options, access })
+        Ok(Self { operation, fields, options, access })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -161,8 +161,8 @@ impl FromArgMatches for VerbCommand {
 }
 
 /// The fields of the request that have a value on the command line.
-fn given_fields(verb: &'static Verb, matches: &ArgMatches) -> RequestFields {
-    let given = fields_with_options(verb).filter_map(|field| {
+fn given_fields(operation: &'static Operation, matches: &ArgMatches) -> RequestFields {
+    let given = fields_with_options(operation).filter_map(|field| {
         let value = match field.kind {
             FieldKind::Flag if matches.get_flag(&field.name) => Value::Bool(true),
             // An instance refuses a field that it doesn't know, even if it is false.
@@ -177,18 +177,18 @@ fn given_fields(verb: &'static Verb, matches: &ArgMatches) -> RequestFields {
 
 /// The fields that the user can set. `diff` only offers `names`, because it fetches all pages by itself.
 /// Times and `match_case` are added when the request is sent.
-fn fields_with_options(verb: &'static Verb) -> impl Iterator<Item = &'static RequestField> {
-    let fields = verb
+fn fields_with_options(operation: &'static Operation) -> impl Iterator<Item = &'static RequestField> {
+    let fields = operation
         .fields
         .iter()
         .filter(|field| ![SENT_MS, SINCE_MS, MATCH_CASE, KEEP_RUNNING].contains(&field.name.as_ref()));
-    fields.filter(|field| verb.name != "diff" || field.name == "names")
+    fields.filter(|field| operation.name != "diff" || field.name == "names")
 }
 
 /// Builds the subcommand of a verb.
-fn definition(verb: &'static Verb) -> Command {
-    let mut command = Command::new(verb.name).args(fields_with_options(verb).map(argument));
-    command = match verb.name {
+fn definition(operation: &'static Operation) -> Command {
+    let mut command = Command::new(operation.name).args(fields_with_options(operation).map(argument));
+    command = match operation.name {
         "diff" => DiffArgs::augment_args(command),
         "reprovision" => ReprovisionArgs::augment_args(command),
         "status" => command.arg(FailOn::argument()),
@@ -200,7 +200,7 @@ fn definition(verb: &'static Verb) -> Command {
     };
 
     // A dry run changes nothing, so it needs no reason.
-    if verb.field("dry_run").is_some() {
+    if operation.field("dry_run").is_some() {
         command = command.mut_arg("why", |why| {
             why.required(false)
                 .required_unless_present("dry_run")
@@ -210,14 +210,14 @@ fn definition(verb: &'static Verb) -> Command {
 
     // The user must give exactly one option of `one_of`. For `drain`, `--all` is no field of the request: it
     // only confirms that `--instance` was left out on purpose.
-    if verb.one_of.contains(&"all") && verb.field("all").is_none() {
+    if operation.one_of.contains(&"all") && operation.field("all").is_none() {
         let all = Arg::new("all").long("all").action(ArgAction::SetTrue);
-        command = command.arg(all.help(format!("Apply `{}` to all instances", verb.name)));
+        command = command.arg(all.help(format!("Apply `{}` to all instances", operation.name)));
     }
 
-    command = AccessArgs::augment_args(command).about(verb.about);
-    if !verb.one_of.is_empty() {
-        command = command.group(ArgGroup::new("one_of").required(true).args(verb.one_of));
+    command = AccessArgs::augment_args(command).about(operation.about);
+    if !operation.one_of.is_empty() {
+        command = command.group(ArgGroup::new("one_of").required(true).args(operation.one_of));
     }
     command
 }
@@ -334,7 +334,7 @@ fn candidates<'a>(
 /// The connection options on the unfinished command line, which the shell passes after `--`.
 fn typed_access() -> Option<AccessArgs> {
     let words = std::env::args_os().skip_while(|word| word != "--").skip(1);
-    let command = VerbCommand::augment_subcommands(Command::new("quartermaster"))
+    let command = OperationCommand::augment_subcommands(Command::new("quartermaster"))
         .subcommand(WatchArgs::augment_args(Command::new("watch")));
 
     let matches = command.ignore_errors(true).try_get_matches_from(words).ok()?;
@@ -344,7 +344,7 @@ fn typed_access() -> Option<AccessArgs> {
 
 /// Queries all instances, using the connection options that are already on the command line. Returns nothing
 /// if the broker can't be reached in time.
-fn query_instances(verb: &'static str, fields: RequestFields) -> Vec<Value> {
+fn query_instances(operation: &'static str, fields: RequestFields) -> Vec<Value> {
     let Some(mut access) = typed_access() else { return Vec::new() };
     access.timeout = COMPLETION_TIMEOUT;
     access.instance = None;
@@ -352,7 +352,7 @@ fn query_instances(verb: &'static str, fields: RequestFields) -> Vec<Value> {
 
     let replies = actix_rt::System::new().block_on(async {
         let instances = Instances::connect(&access, &route, prefix).await.ok()?;
-        instances.ask(verb, fields).await.ok()
+        instances.ask(operation, fields).await.ok()
     });
     replies.into_iter().flat_map(|replies| replies.replies).filter_map(|reply| reply.body.ok()).collect()
 }

@@ -180,18 +180,18 @@ impl<'a> Instances<'a> {
         &self,
         client: &dyn BrokerClient,
         instance: Option<&str>,
-        verb: &str,
+        operation: &str,
         fields: RequestFields,
     ) -> Result<BoxStream<'static, Message>, AskFault> {
         let subject = match instance {
-            Some(instance) => format!("{}.{verb}.{instance}", self.prefix),
-            None => format!("{}.{verb}", self.prefix),
+            Some(instance) => format!("{}.{operation}.{instance}", self.prefix),
+            None => format!("{}.{operation}", self.prefix),
         };
 
         let (inbox, body) = match &self.key {
             Some(key) => {
                 let inbox = format!("{REPLIES}.{}", uuid::Uuid::new_v4().simple());
-                let sealed = key.seal_request(&inbox, verb, instance, fields);
+                let sealed = key.seal_request(&inbox, operation, instance, fields);
                 let body = sealed
                     .ok_or_else(|| AskFault::Broker("the request could not be encrypted".to_owned()))?;
                 (inbox, body)
@@ -221,11 +221,11 @@ impl<'a> Instances<'a> {
     /// `unknown_host` errors are removed.
     pub(crate) async fn ask(
         &self,
-        verb: &'static str,
+        operation: &'static str,
         fields: RequestFields,
     ) -> Result<InstanceReplies, AskFault> {
         let mut replies =
-            self.request(self.access.instance.as_deref(), verb, fields, self.access.timeout).await?;
+            self.request(self.access.instance.as_deref(), operation, fields, self.access.timeout).await?;
 
         let has_response = replies.bodies().next().is_some();
         if has_response {
@@ -237,15 +237,15 @@ impl<'a> Instances<'a> {
     /// Replaces the servers' names in a request by the spellings that the instances know.
     pub(crate) async fn resolve_names(
         &self,
-        verb: &str,
+        operation: &str,
         fields: &mut RequestFields,
     ) -> Result<(), AmbiguousName> {
         let mut spellings = Spellings::default();
         let instance = self.access.instance.as_deref();
-        let needs_all = selects_all_spellings(verb, fields);
+        let needs_all = selects_all_spellings(operation, fields);
 
-        for request in Spellings::requests(&named_servers(verb, fields)) {
-            let names = named_servers(verb, &request);
+        for request in Spellings::requests(&named_servers(operation, fields)) {
+            let names = named_servers(operation, &request);
             let has_all = |reply: &InstanceReply| {
                 match &reply.body {
                     Ok(response) => spellings.add_response(response),
@@ -259,20 +259,21 @@ impl<'a> Instances<'a> {
             let Ok(replies) = replies else { return Ok(()) };
             spellings.is_incomplete |= !replies.silent.is_empty() && !spellings.has_all(&names);
         }
-        spellings.apply(verb, fields)
+        spellings.apply(operation, fields)
     }
 
     /// Asks one instance, which may need `extra` time. The error is a message for users.
     pub(crate) async fn ask_one<T: DeserializeOwned>(
         &self,
         instance: &str,
-        verb: &str,
+        operation: &str,
         fields: &RequestFields,
         extra: Duration,
     ) -> Result<T, String> {
         let failed =
             |why: String| quartermaster_common::telemetry::plain_text(&format!("{instance}: {why}"), false);
-        let replies = self.request(Some(instance), verb, fields.clone(), self.access.timeout + extra).await;
+        let replies =
+            self.request(Some(instance), operation, fields.clone(), self.access.timeout + extra).await;
         let reply = replies.map_err(|fault| failed(fault.to_string()))?.replies.pop();
 
         let body = reply.ok_or_else(|| failed("the instance did not respond".to_owned()))?.body;
@@ -287,29 +288,29 @@ impl<'a> Instances<'a> {
     pub(super) async fn request(
         &self,
         instance: Option<&str>,
-        verb: &str,
+        operation: &str,
         fields: RequestFields,
         timeout: Duration,
     ) -> Result<InstanceReplies, AskFault> {
-        self.request_until(instance, verb, fields, timeout, |_| false).await
+        self.request_until(instance, operation, fields, timeout, |_| false).await
     }
 
     /// Like [`Self::request`], but passes each reply to `is_enough`, and ends as soon as that returns true.
     async fn request_until(
         &self,
         instance: Option<&str>,
-        verb: &str,
+        operation: &str,
         fields: RequestFields,
         timeout: Duration,
         mut is_enough: impl FnMut(&InstanceReply) -> bool,
     ) -> Result<InstanceReplies, AskFault> {
         let disconnected = || AskFault::Broker("the connection was lost".to_owned());
         let client = self.client.client().ok_or_else(disconnected)?;
-        let needs_plan = needs_plan(verb, &fields);
+        let needs_plan = needs_plan(operation, &fields);
 
-        let mut messages = self.send(client.as_ref(), instance, verb, fields).await?;
+        let mut messages = self.send(client.as_ref(), instance, operation, fields).await?;
         let mut pings = futures::stream::empty().boxed();
-        if instance.is_none() && verb != "ping" {
+        if instance.is_none() && operation != "ping" {
             pings = self.send(client.as_ref(), None, "ping", RequestFields::new()).await?;
         }
         client.flush().await?;
@@ -405,8 +406,8 @@ impl<'a> Instances<'a> {
 }
 
 /// Whether one of the instances must answer this request with a plan for calling servers back.
-pub(super) fn needs_plan(verb: &str, fields: &RequestFields) -> bool {
-    verb == "reprovision" && fields.get("cancel") != Some(&Value::Bool(true))
+pub(super) fn needs_plan(operation: &str, fields: &RequestFields) -> bool {
+    operation == "reprovision" && fields.get("cancel") != Some(&Value::Bool(true))
 }
 
 /// The request for the hosts that follow those in `body`. `None` if there are no more, or it has enough.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quartermaster_actors::control::RunState;
 use quartermaster_actors::helper::{HelperHandle, HelperParts, HelperWords, HelperWrapper};
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::model::{Rehearsal, RehearsalReason};
+use quartermaster_actors::model::{PreflightReason, PreflightResult};
 use quartermaster_actors::preflight::ExternalPrograms;
 use quartermaster_actors::rules::Rules;
 use quartermaster_common::child::{Orphans, find_program};
@@ -22,7 +22,7 @@ use crate::cli::check::{Style, render};
 use crate::config::HelperProtocol;
 use crate::config::loading::load;
 use crate::config::settings::Config;
-use crate::daemon::rehearsal::SiteDecider;
+use crate::daemon::preflight::SiteDecider;
 use crate::daemon::settings;
 use crate::daemon::steps::known_steps;
 use crate::machine::SystemContext;
@@ -127,14 +127,14 @@ impl Candidate {
     /// The helper itself can't be asked what it is: an ordinary one would take that for a real run.
     pub(crate) fn provider_hint<'a>(
         &self,
-        results: impl Iterator<Item = &'a Rehearsal>,
+        results: impl Iterator<Item = &'a PreflightResult>,
     ) -> Option<&'static str> {
         let mut has_failed = false;
         for found in results {
             match found.reason {
-                Some(RehearsalReason::HelperFails | RehearsalReason::ReplyUnfit) => has_failed = true,
+                Some(PreflightReason::HelperFails | PreflightReason::ReplyUnfit) => has_failed = true,
                 // The helper has responded in its own protocol.
-                None | Some(RehearsalReason::WouldDefer) => return None,
+                None | Some(PreflightReason::WouldDefer) => return None,
                 Some(_) => {}
             }
         }

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use quartermaster_actors::model::{Rehearsal, RehearsalGroup, RehearsalResult, policy_warnings};
-use quartermaster_actors::preflight::{RehearsalCase, RehearsalPort as _};
+use quartermaster_actors::model::{PreflightGroup, PreflightOutcome, PreflightResult, policy_warnings};
+use quartermaster_actors::preflight::{PreflightInput, PreflightPort as _};
 use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::exit::Exit;
 use quartermaster_common::fold::fold_for_stdout;
@@ -22,11 +22,11 @@ use super::ask::Instances;
 use super::candidate::Candidate;
 use super::{AccessArgs, show};
 use crate::api::{
-    DiffPage, Finding, FindingKind, FindingLevel, RequestFields, SINCE_MS, SLOW_PAGE_WITHIN, SnapshotsPage,
-    servers,
+    DiffPage, HealthProblem, ProblemKind, ProblemLevel, RequestFields, SINCE_MS, SLOW_PAGE_WITHIN,
+    SnapshotsPage, servers,
 };
 use crate::config::initialised_file;
-use crate::daemon::rehearsal::candidate_rehearser;
+use crate::daemon::preflight::candidate_checker;
 use crate::machine::SystemContext;
 use crate::site::install::not_installed;
 
@@ -56,7 +56,7 @@ pub struct DiffArgs {
 #[derive(Default)]
 struct FleetDiff {
     /// The rehearsal of each server, by its name.
-    found: BTreeMap<String, Rehearsal>,
+    found: BTreeMap<String, PreflightResult>,
     /// The instances that are asked.
     instances: Vec<String>,
     /// The requested names that match no server of any of them.
@@ -84,11 +84,11 @@ pub(super) async fn run(
     }
     let mut diff = compared?;
 
-    let groups = RehearsalGroup::collect(diff.found.iter().map(|(name, found)| (&**name, found)), usize::MAX);
+    let groups = PreflightGroup::collect(diff.found.iter().map(|(name, found)| (&**name, found)), usize::MAX);
     diff.warnings.extend(policy_warnings(diff.found.iter().map(|(name, found)| (&**name, found))));
-    let has_findings = diff.found.values().any(|found| found.would_fail() || found.is_outdated());
+    let has_problems = diff.found.values().any(|found| found.would_fail() || found.is_outdated());
     let is_all_unknown =
-        !diff.found.is_empty() && diff.found.values().all(|found| found.result == RehearsalResult::Unknown);
+        !diff.found.is_empty() && diff.found.values().all(|found| found.result == PreflightOutcome::Unknown);
     if is_all_unknown {
         diff.warnings.push("no server could be compared".to_owned());
     }
@@ -101,7 +101,7 @@ pub(super) async fn run(
         diff.warnings.push(why);
     }
 
-    let fails_check = args.exit_code && (has_findings || is_all_unknown || is_unapplied);
+    let fails_check = args.exit_code && (has_problems || is_all_unknown || is_unapplied);
     let is_ok = diff.missing.is_empty();
 
     if instances.access.json {
@@ -143,7 +143,7 @@ pub(super) async fn prepare_reprovision(
 }
 
 /// What is to be said if this command runs in the folder of a site whose files are newer than the installed ones.
-pub(super) fn uninstalled(access: &AccessArgs, system: &SystemContext<'_>) -> Option<Finding> {
+pub(super) fn uninstalled(access: &AccessArgs, system: &SystemContext<'_>) -> Option<HealthProblem> {
     if access.config.is_some() || access.server.is_some() {
         return None;
     }
@@ -152,8 +152,8 @@ pub(super) fn uninstalled(access: &AccessArgs, system: &SystemContext<'_>) -> Op
     let name = not_installed(file.parent()?)?;
     let summary = format!("provisioner/{name} has changed, but is not installed yet");
     Some(
-        Finding::new(FindingLevel::Unproven, FindingKind::Outdated, summary)
-            .remedy("quartermaster site install"),
+        HealthProblem::new(ProblemLevel::Unproven, ProblemKind::Outdated, summary)
+            .fix("quartermaster site install"),
     )
 }
 
@@ -229,7 +229,7 @@ impl FleetDiff {
     fn take_unapplied(&mut self, instances: &Instances<'_>, system: &SystemContext<'_>) -> Vec<String> {
         let mut unapplied = std::mem::take(&mut self.unapplied);
         let local = uninstalled(instances.access, system);
-        unapplied.extend(local.map(|finding| format!("{}: run `{}`", finding.text, finding.remedy)));
+        unapplied.extend(local.map(|problem| format!("{}: run `{}`", problem.text, problem.fix)));
         unapplied
     }
 
@@ -244,7 +244,7 @@ impl FleetDiff {
         loop {
             let page: DiffPage = instances.ask_one(instance, "diff", &fields, SLOW_PAGE_WITHIN).await?;
             for group in page.groups {
-                self.found.extend(group.names.into_iter().map(|name| (name, group.rehearsal.clone())));
+                self.found.extend(group.names.into_iter().map(|name| (name, group.preflight.clone())));
             }
             for warning in page.warnings {
                 if !self.warnings.contains(&warning) {
@@ -274,7 +274,7 @@ impl FleetDiff {
                 instances.ask_one(instance, "snapshots", &fields, std::time::Duration::ZERO).await?;
             for host in page.hosts {
                 bindings.insert(host.name.clone(), host.binding);
-                cases.push(RehearsalCase { host: host.name, snapshot: host.snapshot });
+                cases.push(PreflightInput { host: host.name, snapshot: host.snapshot });
             }
 
             let Some(next) = page.next else { break page.state_dir };
@@ -282,12 +282,12 @@ impl FleetDiff {
         };
 
         let binding_of = Box::new(move |name: &Identity| bindings.get(name).cloned().unwrap_or_default());
-        let rehearser =
-            candidate_rehearser(&candidate.config, candidate.decider(), binding_of, state_dir.as_deref());
+        let preflight_checker =
+            candidate_checker(&candidate.config, candidate.decider(), binding_of, state_dir.as_deref());
 
         // One snapshot, the encrypted facts of one server, is enough to tell whether this user has the key.
         let first = cases.iter().find_map(|case| Some((&case.host, case.snapshot.as_ref()?)));
-        if first.is_some_and(|(host, sealed)| rehearser.keys().open(host, sealed).is_none()) {
+        if first.is_some_and(|(host, sealed)| preflight_checker.keys().open(host, sealed).is_none()) {
             return Err(format!(
                 "the server facts from {instance} cannot be decrypted: run this command as a user who can read \
                  that instance's `state_dir`, or use the same `facts_key_file` as the instance"
@@ -296,8 +296,8 @@ impl FleetDiff {
 
         for batch in cases.chunks(BATCH_SIZE) {
             let names = batch.iter().map(|case| case.host.to_string());
-            let rehearsals = rehearser.rehearse(batch).await;
-            self.found.extend(names.zip(rehearsals));
+            let preflight_results = preflight_checker.run_preflight(batch).await;
+            self.found.extend(names.zip(preflight_results));
         }
         Ok(())
     }
@@ -318,10 +318,10 @@ impl FleetDiff {
 }
 
 /// A paragraph for each group: what was found, who it is, and what to do. `is_unapplied`: changed files are not in use.
-pub(super) fn text(groups: &[RehearsalGroup], is_unapplied: bool) -> String {
+pub(super) fn text(groups: &[PreflightGroup], is_unapplied: bool) -> String {
     let mut out = String::new();
     for group in groups {
-        let mut lines = group.rehearsal.lines();
+        let mut lines = group.preflight.lines();
         if lines.is_empty() {
             let same = if is_unapplied {
                 "no change, but the latest configuration files are not loaded yet"
@@ -333,15 +333,15 @@ pub(super) fn text(groups: &[RehearsalGroup], is_unapplied: bool) -> String {
             let more = if group.hosts > NAMED { ", …" } else { "" };
             lines.push(group.names.iter().take(NAMED).cloned().collect::<Vec<_>>().join(", ") + more);
         }
-        if group.rehearsal.would_fail() {
-            lines.push(format!("{}: {}", show::fix_label(), group.remedy));
+        if group.preflight.would_fail() {
+            lines.push(format!("{}: {}", show::fix_label(), group.fix));
         }
 
-        let mark = match group.rehearsal.result {
-            RehearsalResult::Same => '=',
-            RehearsalResult::Differs => '~',
-            RehearsalResult::WouldFail => '✗',
-            RehearsalResult::Unknown => '?',
+        let mark = match group.preflight.result {
+            PreflightOutcome::Same => '=',
+            PreflightOutcome::Differs => '~',
+            PreflightOutcome::WouldFail => '✗',
+            PreflightOutcome::Unknown => '?',
         };
 
         // Only the first line of a group has something in the left column.

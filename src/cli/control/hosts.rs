@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use comfy_table::{Cell, Color, ColumnConstraint};
 use quartermaster_actors::journal::ExplainedAttempt;
 use quartermaster_actors::model::{
-    AttemptResult, ClockSkew, ConditionStatus, CredentialView, HostState, RehearsalResult, RenewalCondition,
+    AttemptResult, ClockSkew, ConditionStatus, CredentialView, HostState, PreflightOutcome, RenewalCondition,
     Step, shown_cause,
 };
 use quartermaster_actors::scheduler::HostView;
@@ -196,13 +196,13 @@ pub(super) fn host(report: &HostReport) -> String {
             writeln!(out, "  Choria {}; --json shows the server's facts and configuration", details.version);
     }
 
-    if let Some(rehearsal) = &report.rehearsal {
-        let _ = writeln!(out, "  {}", preflight_heading(rehearsal.result));
-        for line in rehearsal.lines() {
+    if let Some(preflight) = &report.preflight {
+        let _ = writeln!(out, "  {}", preflight_heading(preflight.result));
+        for line in preflight.lines() {
             let _ = writeln!(out, "    {line}");
         }
-        if let Some(reason) = rehearsal.reason.filter(|reason| reason.is_failure()) {
-            let _ = writeln!(out, "    {fix}: {}", reason.remedy(&report.host));
+        if let Some(reason) = preflight.reason.filter(|reason| reason.is_failure()) {
+            let _ = writeln!(out, "    {fix}: {}", reason.fix(&report.host));
         }
     }
 
@@ -228,16 +228,16 @@ pub(super) fn host(report: &HostReport) -> String {
 }
 
 /// The result of the last preflight check. Piped output keeps the label and the values that scripts may search for.
-fn preflight_heading(result: RehearsalResult) -> String {
+fn preflight_heading(result: PreflightOutcome) -> String {
     if Terminal::of_stdout().is_none() {
         return format!("last rehearsal: {}", result.name().replace('_', " "));
     }
 
     let meaning = match result {
-        RehearsalResult::Same => "the configuration is up to date",
-        RehearsalResult::Differs => "reprovisioning would change the server",
-        RehearsalResult::WouldFail => "reprovisioning would fail",
-        RehearsalResult::Unknown => "the result is unknown",
+        PreflightOutcome::Same => "the configuration is up to date",
+        PreflightOutcome::Differs => "reprovisioning would change the server",
+        PreflightOutcome::WouldFail => "reprovisioning would fail",
+        PreflightOutcome::Unknown => "the result is unknown",
     };
     format!("last preflight check: {meaning}")
 }
@@ -256,8 +256,8 @@ fn conditions(out: &mut String, report: &HostReport) {
         };
         let _ = writeln!(out, "{line}");
     }
-    if let Some(remedy) = report.fix_for_conditions() {
-        let _ = writeln!(out, "    {}: {remedy}", fix_label());
+    if let Some(fix) = report.fix_for_conditions() {
+        let _ = writeln!(out, "    {}: {fix}", fix_label());
     }
 }
 
@@ -336,9 +336,9 @@ fn now_in_fleet(out: &mut String, now: &HostView, is_removed: bool) {
 
     if let Some(failure) = &now.failure {
         let _ = writeln!(out, "  failed {} ago: {}", span(failure.ago_ms), failure.error);
-        if !failure.advice.remedy.is_empty() {
+        if !failure.advice.fix.is_empty() {
             let advice = &failure.advice;
-            let _ = writeln!(out, "  {}: {}\n  runbook: {}", fix_label(), advice.remedy, advice.runbook);
+            let _ = writeln!(out, "  {}: {}\n  runbook: {}", fix_label(), advice.fix, advice.runbook);
         }
     }
 }
@@ -350,7 +350,7 @@ fn attempt(out: &mut String, explained: &ExplainedAttempt, report: &HostReport) 
         out,
         "\nattempt {} (cycle {}) at {}: {} after {}",
         attempt.attempt,
-        attempt.cycle,
+        attempt.attempt_id,
         rfc3339(attempt.began_ms.div_euclid(1000)),
         attempt.ending.name().replace('_', " "),
         span(attempt.took_ms)

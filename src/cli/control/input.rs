@@ -16,7 +16,7 @@ use super::show::readable;
 use crate::api::{AmbiguousName, RequestFields, SnapshotsPage};
 use crate::config::settings::Config;
 use crate::daemon::Route;
-use crate::daemon::rehearsal::snapshot_keys;
+use crate::daemon::preflight::snapshot_keys;
 
 /// Authors of helpers often have no broker at hand, and should not wait long for one.
 const TIMEOUT: Duration = Duration::from_secs(3);

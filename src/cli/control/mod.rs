@@ -1,7 +1,7 @@
 //! The commands that talk to running instances over NATS, such as `status`, `hosts` and `pause`. `watch` repeats
 //! one of them.
 //!
-//! Instances offer the operations in `src/api/verbs.rs` as NATS endpoints. `args` generates a command from
+//! Instances offer the operations in `src/api/operations.rs` as NATS endpoints. `args` generates a command from
 //! each, so that commands and endpoints always agree. `route` finds the broker and the credentials, `ask` sends the
 //! requests and collects the replies, and `show` formats them.
 
@@ -11,13 +11,13 @@ mod ask;
 mod candidate;
 mod diff;
 mod former_admins;
+mod health_summary;
 mod hosts;
 mod input;
 mod reprovision;
 mod route;
 mod show;
 mod status;
-mod verdict;
 mod watch;
 
 use quartermaster_actors::service::EndpointKind;
@@ -25,7 +25,7 @@ use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::exit::Exit;
 use serde_json::Value;
 
-pub(crate) use self::args::{AccessArgs, VerbCommand, WatchArgs};
+pub(crate) use self::args::{AccessArgs, OperationCommand, WatchArgs};
 use self::args::{LocalOptions, similar_host};
 pub(crate) use self::ask::Instances;
 use self::ask::{InstanceReplies, InstanceReply};
@@ -33,7 +33,7 @@ pub(crate) use self::former_admins::describe_invitations;
 pub(crate) use self::input::{NoInput, real_input};
 pub(crate) use self::route::route;
 pub(crate) use self::watch::watch;
-use crate::api::{Finding, SENT_MS, invitation_file};
+use crate::api::{HealthProblem, SENT_MS, invitation_file};
 use crate::config::ListenAddress;
 use crate::daemon::Route;
 use crate::daemon::network::NetworkAccess;
@@ -43,7 +43,7 @@ use crate::machine::{SystemContext, system_context};
 async fn connected(
     network: &NetworkAccess,
     access: &AccessArgs,
-    verb: &str,
+    operation: &str,
     system: &SystemContext<'_>,
     out: &mut Out,
     action: impl AsyncFnOnce(&Instances<'_>, &mut Out) -> Exit,
@@ -58,7 +58,7 @@ async fn connected(
 
     let instances = match Instances::connect_over(network, access, &route, prefix).await {
         Ok(instances) => instances,
-        Err(why) => return failed(access, verb, &(why + listener_hint(&route).as_str()), out),
+        Err(why) => return failed(access, operation, &(why + listener_hint(&route).as_str()), out),
     };
 
     let exit = action(&instances, out).await;
@@ -101,27 +101,27 @@ fn listener_hint(route: &Route) -> String {
 }
 
 /// Sends the request of a command to running instances and prints their replies.
-pub(crate) fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> Exit {
+pub(crate) fn run(command: &OperationCommand, system: &SystemContext<'_>, out: &mut Out) -> Exit {
     actix_rt::System::new().block_on(run_over(&NetworkAccess::real(), command, system, out))
 }
 
 pub(crate) async fn run_over(
     network: &NetworkAccess,
-    command: &VerbCommand,
+    command: &OperationCommand,
     system: &SystemContext<'_>,
     out: &mut Out,
 ) -> Exit {
-    let VerbCommand { verb, fields, options, access } = command;
+    let OperationCommand { operation, fields, options, access } = command;
     let mut fields = fields.clone();
     // Requests that change something name their sender, for the log and the audit file.
-    if verb.kind == EndpointKind::Command && !fields.contains_key("who") {
+    if operation.kind == EndpointKind::Command && !fields.contains_key("who") {
         fields.insert("who".to_owned(), user(system).into());
     }
 
     // An invitation is a file with a secret that lets new machines join. It is made here, so that all
     // instances get the same one, and the secret stays on this machine.
     let mut invitation = None;
-    if verb.name == "invite" && !fields.contains_key("digest") {
+    if operation.name == "invite" && !fields.contains_key("digest") {
         let (file, digest) = invitation_file();
         fields.insert("digest".to_owned(), digest.as_str().into());
         invitation = Some(file);
@@ -129,55 +129,55 @@ pub(crate) async fn run_over(
 
     let host = fields.get("name").and_then(Value::as_str).map(str::to_owned);
     // For `reprovision`, one instance must reply with a plan: which servers it will provision again.
-    let needs_plan = ask::needs_plan(verb.name, &fields);
-    connected(network, access, verb.name, system, out, async |instances, out| {
-        if let Err(error) = instances.resolve_names(verb.name, &mut fields).await {
-            return failed(access, verb.name, &error.to_string(), out);
+    let needs_plan = ask::needs_plan(operation.name, &fields);
+    connected(network, access, operation.name, system, out, async |instances, out| {
+        if let Err(error) = instances.resolve_names(operation.name, &mut fields).await {
+            return failed(access, operation.name, &error.to_string(), out);
         }
 
         if let LocalOptions::Diff(args) = options {
             let compared = diff::run(args, &fields, instances, system, out).await;
-            return compared.unwrap_or_else(|why| failed(access, verb.name, &why, out));
+            return compared.unwrap_or_else(|why| failed(access, operation.name, &why, out));
         }
 
         let selects_outdated = fields.get("outdated") == Some(&Value::Bool(true));
         if selects_outdated
-            && verb.name == "reprovision"
+            && operation.name == "reprovision"
             && let Err(why) = diff::prepare_reprovision(&mut fields, instances, system).await
         {
-            return failed(access, verb.name, &why, out);
+            return failed(access, operation.name, &why, out);
         }
 
         // With the time of sending, a late `pause` or `resume` can't undo a newer one.
-        if verb.field(SENT_MS).is_some() {
+        if operation.field(SENT_MS).is_some() {
             fields.insert(SENT_MS.to_owned(), quartermaster_common::clock::unix_ms().into());
         }
 
-        let replies = match verb.name {
+        let replies = match operation.name {
             "hosts" => instances.hosts(fields).await,
             name => instances.ask(name, fields).await,
         };
         let mut replies = match replies {
             Ok(replies) => replies,
-            Err(fault) => return failed(access, verb.name, &fault.to_string(), out),
+            Err(fault) => return failed(access, operation.name, &fault.to_string(), out),
         };
-        show::report_unreadable(verb.name, &mut replies);
+        show::report_unreadable(operation.name, &mut replies);
 
-        let lists_nobody = verb.name == "hosts" && replies.replies.iter().all(has_no_hosts);
+        let lists_nobody = operation.name == "hosts" && replies.replies.iter().all(has_no_hosts);
         if selects_outdated
             && lists_nobody
-            && let Some(finding) = diff::uninstalled(access, system)
+            && let Some(problem) = diff::uninstalled(access, system)
         {
             let why = format!(
                 "unable to determine which servers are outdated: {}: run `{}`",
-                finding.text, finding.remedy
+                problem.text, problem.fix
             );
-            return failed(access, verb.name, &why, out);
+            return failed(access, operation.name, &why, out);
         }
 
         if let LocalOptions::Status(fail_on) = options {
-            if let Some(finding) = diff::uninstalled(access, system) {
-                add_finding(&mut replies, &finding);
+            if let Some(problem) = diff::uninstalled(access, system) {
+                add_problem(&mut replies, &problem);
             }
             return print_status(access, fail_on, &replies, out);
         }
@@ -189,7 +189,7 @@ pub(crate) async fn run_over(
         if let Some(file) = &invitation {
             attach_invitation(&mut replies, file.as_str());
         }
-        print(access, verb.name, &replies, out);
+        print(access, operation.name, &replies, out);
 
         if !access.json
             && replies.replies.iter().any(InstanceReply::is_unknown_host)
@@ -211,12 +211,12 @@ fn has_no_hosts(reply: &ask::InstanceReply) -> bool {
 }
 
 /// Adds what only this command can see to the replies to `status`.
-fn add_finding(replies: &mut InstanceReplies, finding: &Finding) {
+fn add_problem(replies: &mut InstanceReplies, problem: &HealthProblem) {
     for reply in &mut replies.replies {
         if let Ok(body) = &mut reply.body
-            && let Some(Value::Array(findings)) = body.get_mut("findings")
+            && let Some(Value::Array(problems)) = body.get_mut("findings")
         {
-            findings.extend(serde_json::to_value(finding));
+            problems.extend(serde_json::to_value(problem));
         }
     }
 }
@@ -234,13 +234,13 @@ fn attach_invitation(replies: &mut InstanceReplies, file: &str) {
 
 fn print_status(
     access: &AccessArgs,
-    fail_on: &[verdict::FailOn],
+    fail_on: &[health_summary::FailOn],
     replies: &InstanceReplies,
     out: &mut Out,
 ) -> Exit {
-    let exit = verdict::exit(replies, fail_on);
+    let exit = health_summary::exit(replies, fail_on);
     if access.json {
-        out.escaped(&format!("{}\n", verdict::json(replies)));
+        out.escaped(&format!("{}\n", health_summary::json(replies)));
     } else {
         print(access, "status", replies, out);
     }
@@ -248,22 +248,22 @@ fn print_status(
 }
 
 /// Prints the replies. Without `--json`, remarks and errors go to standard error.
-fn print(access: &AccessArgs, verb: &str, replies: &InstanceReplies, out: &mut Out) {
+fn print(access: &AccessArgs, operation: &str, replies: &InstanceReplies, out: &mut Out) {
     if access.json {
         out.escaped(&format!("{}\n", show::json(replies)));
         return;
     }
 
-    out.text(&show::text(verb, replies));
-    for line in admission::remarks(verb, replies).into_iter().chain(show::problems(replies)) {
+    out.text(&show::text(operation, replies));
+    for line in admission::remarks(operation, replies).into_iter().chain(show::problems(replies)) {
         say(&format!("{line}\n"));
     }
 }
 
 /// Reports that the command has failed as a whole.
-fn failed(access: &AccessArgs, verb: &str, why: &str, out: &mut Out) -> Exit {
+fn failed(access: &AccessArgs, operation: &str, why: &str, out: &mut Out) -> Exit {
     if access.json {
-        out.text(&format!("{}\n", show::json_failure(verb, why)));
+        out.text(&format!("{}\n", show::json_failure(operation, why)));
     } else {
         say(&format!("error: {why}\n"));
     }

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
-use quartermaster_actors::renewal::{CallPlan, CallProgress, LeftOut};
+use quartermaster_actors::renewal::{LeftOut, ReprovisionProgress, ReprovisionReceipt};
 use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::exit::Exit;
 use quartermaster_common::fold::fold_for_stdout;
@@ -86,10 +86,10 @@ fn count(groups: &[LeftOut]) -> usize {
 /// Polls until the request is done, or until the rest of it depends on an operator or on a server that is
 /// off.
 async fn wait(
-    calls: &CallPlan,
+    calls: &ReprovisionReceipt,
     total: usize,
     instances: &Instances<'_>,
-) -> Result<CallProgress, &'static str> {
+) -> Result<ReprovisionProgress, &'static str> {
     let request =
         calls.request.ok_or("there is nothing to wait for, because no instance returned a request ID")?;
     let fields = RequestFields::from_iter([("request".to_owned(), request.into())]);
@@ -130,7 +130,7 @@ async fn wait(
 }
 
 /// The summary after `--wait`: what has become of the `total` servers.
-fn ending(end: &CallProgress, total: usize) -> String {
+fn ending(end: &ReprovisionProgress, total: usize) -> String {
     let mut text = format!("{} of {} reprovisioned and back in service", end.done, servers(total));
     let counted = end.done + end.retired + end.waiting + count(&end.stuck);
 
@@ -159,13 +159,13 @@ fn list(text: &mut String, groups: &[LeftOut], what: &str) {
 
 /// The plan as text, to follow the name of the instance. `state` is empty, or says why the instance is not
 /// working at the moment.
-pub(super) fn plan(calls: &CallPlan, state: &str) -> String {
+pub(super) fn plan(calls: &ReprovisionReceipt, state: &str) -> String {
     let plan = &calls.plan;
-    let verb = if plan.dry_run { "would reprovision" } else { "reprovisioning" };
+    let operation = if plan.dry_run { "would reprovision" } else { "reprovisioning" };
     let time = show::span(plan.seconds.saturating_mul(1000));
     let mut text = match plan.hosts {
         0 => format!("no servers to reprovision{state}"),
-        hosts => format!("{verb} {}, which takes about {time}{state}", servers(hosts)),
+        hosts => format!("{operation} {}, which takes about {time}{state}", servers(hosts)),
     };
 
     if plan.unknown > 0 {
@@ -182,7 +182,7 @@ pub(super) fn plan(calls: &CallPlan, state: &str) -> String {
     }
 
     // A rehearsal predicts what the servers will get. Outside of a dry run, only the bad news is shown.
-    let mut shown = calls.rehearsal.clone();
-    shown.retain(|group| plan.dry_run || group.rehearsal.would_fail() || group.rehearsal.shuts_down());
+    let mut shown = calls.preflight.clone();
+    shown.retain(|group| plan.dry_run || group.preflight.would_fail() || group.preflight.shuts_down());
     format!("{text}\n{}", diff::text(&shown, false))
 }

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::ask::{InstanceReplies, InstanceReply};
 use super::{admission, hosts, reprovision, status};
 use crate::api::{
-    ChangeReport, ConfigReply, FleetVerdict, ForgetPreview, HostReport, HostsReport, InvitationsReport,
+    ChangeReport, ConfigReply, ForgetPreview, HealthSummary, HostReport, HostsReport, InvitationsReport,
     RemovedReport, StatusReply, retry_summary, servers,
 };
 
@@ -37,12 +37,12 @@ pub(super) fn json_members(replies: &InstanceReplies) -> Value {
 }
 
 /// The same object for a request that got no reply.
-pub(super) fn json_failure(verb: &str, why: &str) -> String {
+pub(super) fn json_failure(operation: &str, why: &str) -> String {
     let mut output = json!({"ok": false, "error": why, "answers": [], "errors": [], "silent": []});
-    if verb == "status"
+    if operation == "status"
         && let Some(members) = output.as_object_mut()
     {
-        members.insert("verdict".to_owned(), json!(FleetVerdict::unanswered(why)));
+        members.insert("verdict".to_owned(), json!(HealthSummary::unanswered(why)));
     }
     output.to_string()
 }
@@ -66,8 +66,8 @@ pub(crate) fn problems(replies: &InstanceReplies) -> Vec<String> {
 
 /// Adds an error for each response to this verb that can't be read. The response stays, so that `--json`
 /// still shows it.
-pub(crate) fn report_unreadable(verb: &str, replies: &mut InstanceReplies) {
-    let parse_error = |body: &Value| match verb {
+pub(crate) fn report_unreadable(operation: &str, replies: &mut InstanceReplies) {
+    let parse_error = |body: &Value| match operation {
         "status" => read::<StatusReply>(body).err(),
         "hosts" => read::<HostsReport>(body).err(),
         "host" => read::<HostReport>(body).err(),
@@ -89,14 +89,14 @@ pub(crate) fn report_unreadable(verb: &str, replies: &mut InstanceReplies) {
 }
 
 /// The replies to this verb as text for standard output.
-pub(crate) fn text(verb: &str, replies: &InstanceReplies) -> String {
-    let text = unfolded_text(verb, replies);
+pub(crate) fn text(operation: &str, replies: &InstanceReplies) -> String {
+    let text = unfolded_text(operation, replies);
     // These print JSON, which a line break inside a string would change.
-    if matches!(verb, "config" | "invite") { text } else { fold_for_stdout(&text) }
+    if matches!(operation, "config" | "invite") { text } else { fold_for_stdout(&text) }
 }
 
-fn unfolded_text(verb: &str, replies: &InstanceReplies) -> String {
-    match verb {
+fn unfolded_text(operation: &str, replies: &InstanceReplies) -> String {
+    match operation {
         "status" => status::text(replies),
         "hosts" => hosts::list(replies),
         "host" => each(replies, hosts::host),
@@ -230,7 +230,7 @@ fn change(report: &ChangeReport) -> String {
         many => format!("; {many} servers in progress"),
     };
 
-    format!("{instance}: {}{host}: {done}; now {says}{in_flight}\n{warning}", report.verb)
+    format!("{instance}: {}{host}: {done}; now {says}{in_flight}\n{warning}", report.operation)
 }
 
 /// The label of a fix. Piped output keeps the label that scripts may search for.

@@ -12,10 +12,12 @@ use quartermaster_common::fold::fold_for_stdout;
 use quartermaster_common::page;
 
 use super::ask::InstanceReplies;
+use super::health_summary::{JudgedSite, sites};
 use super::show::{each, problems, readable, span};
-use super::verdict::{JudgedSite, sites};
 use crate::api::repeats::ShownTexts;
-use crate::api::{Finding, FindingKind, FindingLevel, StatusReply, StatusReport, joined_overview, servers};
+use crate::api::{
+    HealthProblem, ProblemKind, ProblemLevel, StatusReply, StatusReport, joined_overview, servers,
+};
 
 /// The rows below the screen, for the prompt or the footer of `watch`.
 const RESERVED_ROWS: usize = 3;
@@ -35,7 +37,7 @@ pub(super) fn text(replies: &InstanceReplies) -> String {
     let rows = rows().saturating_sub(other_rows) / sites.len().max(1);
 
     let render = |site: &JudgedSite| {
-        screen(site).render_within(site.verdict.mark(), terminal, rows, "quartermaster status | less")
+        screen(site).render_within(site.health_summary.mark(), terminal, rows, "quartermaster status | less")
     };
     sites.iter().map(render).collect::<Vec<_>>().join("\n")
 }
@@ -46,58 +48,63 @@ fn text_for_programs(replies: &InstanceReplies, sites: &[JudgedSite]) -> String 
 
     // In reverse order, the worst verdict is the last line.
     for site in sites.iter().rev() {
-        text.push_str(&verdict_lines(site, sites.len() > 1));
+        text.push_str(&health_summary_lines(site, sites.len() > 1));
     }
     text
 }
 
 /// The end of the text for other programs. The verdict is its last line.
-fn verdict_lines(
-    JudgedSite { name, replies, overview, verdict, .. }: &JudgedSite,
+fn health_summary_lines(
+    JudgedSite { name, replies, overview, health_summary, .. }: &JudgedSite,
     names_site: bool,
 ) -> String {
     let mut lines = Vec::new();
     for Problem { hosts, example, advice, .. } in &overview.problems {
         let who = format!("{} with reason `{}`, such as {example}", servers(*hosts), advice.reason);
-        lines.push(format!("finding: {who}: {} → {}\n", advice.detail, advice.remedy));
+        lines.push(format!("finding: {who}: {} → {}\n", advice.detail, advice.fix));
     }
     // The problems above already describe the failing servers.
-    for finding in verdict.findings.iter().filter(|finding| finding.kind != FindingKind::Failing) {
-        lines.push(format!("finding: {} → {}\n", finding.text, finding.remedy));
+    for problem in health_summary.problems.iter().filter(|problem| problem.kind != ProblemKind::Failing) {
+        lines.push(format!("finding: {} → {}\n", problem.text, problem.fix));
     }
     // The advice of an instance is among that instance's lines.
     let is_about_fleet = |advice: &&String| replies.iter().all(|reply| !reply.status.advice.contains(advice));
-    lines.extend(verdict.advice.iter().filter(is_about_fleet).map(|advice| format!("advice: {advice}\n")));
+    lines.extend(
+        health_summary.advice.iter().filter(is_about_fleet).map(|advice| format!("advice: {advice}\n")),
+    );
 
     let site = if names_site { format!(" (site {name})") } else { String::new() };
-    lines.push(format!("verdict: {} {}{site}\n", verdict.mark().sign(), verdict.headline));
+    lines.push(format!("verdict: {} {}{site}\n", health_summary.mark().sign(), health_summary.headline));
     lines.concat()
 }
 
-fn screen(JudgedSite { replies, overview, verdict, .. }: &JudgedSite) -> Screen {
+fn screen(JudgedSite { replies, overview, health_summary, .. }: &JudgedSite) -> Screen {
     let instances: Vec<_> = replies.iter().map(|reply| &reply.status).collect();
     let Some(first) = instances.first() else { return Screen::default() };
 
     // Failing servers are left out here, because the table of problems shows them. The findings that decide
     // the verdict are its troubles, and the others become notes.
-    let findings = verdict.findings.iter().filter(|finding| finding.kind != FindingKind::Failing);
-    let deciding = if verdict.is_bad { FindingLevel::Bad } else { FindingLevel::Unproven };
-    let (troubles, remarks): (Vec<_>, Vec<_>) = findings.partition(|finding| finding.level == deciding);
+    let health_problems =
+        health_summary.problems.iter().filter(|problem| problem.kind != ProblemKind::Failing);
+    let deciding = if health_summary.is_bad { ProblemLevel::Bad } else { ProblemLevel::Unproven };
+    let (troubles, remarks): (Vec<_>, Vec<_>) =
+        health_problems.partition(|problem| problem.level == deciding);
 
     // In the order of the screen, so that each message is shown where it first applies.
     let mut shown = ShownTexts::default();
-    let trouble = |finding: &Finding| {
-        let is_headline = verdict.findings.first() == Some(finding);
-        let text = if is_headline { finding.beyond_summary() } else { finding.text.clone() };
-        (shown.add(&text), finding.remedy.clone())
+    let trouble = |problem: &HealthProblem| {
+        let is_headline = health_summary.problems.first() == Some(problem);
+        let text = if is_headline { problem.beyond_summary() } else { problem.text.clone() };
+        (shown.add(&text), problem.fix.clone())
     };
     let troubles = troubles.into_iter().map(trouble).collect();
     let problems =
         overview.problems.iter().map(|problem| row(problem.clone(), &shown, overview.has_rules)).collect();
 
-    let remark = |finding: &Finding| ("note", format!("{} → {}", shown.add(&finding.text), finding.remedy));
+    let remark =
+        |problem: &HealthProblem| ("note", format!("{} → {}", shown.add(&problem.text), problem.fix));
     let mut lines: Vec<_> = remarks.into_iter().map(remark).collect();
-    lines.extend(verdict.advice.iter().map(|advice| ("warning", shown.add(advice))));
+    lines.extend(health_summary.advice.iter().map(|advice| ("warning", shown.add(advice))));
 
     // A standby, which only waits to replace the leader, knows less about staging and renewal.
     let active = instances.iter().find(|instance| instance.run_state.leading).unwrap_or(first);
@@ -110,8 +117,8 @@ fn screen(JudgedSite { replies, overview, verdict, .. }: &JudgedSite) -> Screen 
     }
 
     Screen {
-        is_good: verdict.is_good,
-        verdict: verdict.headline.clone(),
+        is_good: health_summary.is_good,
+        health_summary: health_summary.headline.clone(),
         context: context(first, &instances),
         troubles,
         counts: vec![counts_line(overview)],
@@ -144,7 +151,7 @@ fn row(
         count: hosts,
         labels: [shown_cause(&advice.reason, has_rules).to_owned(), page::span(since_ms / 1000)],
         example: shown.shortened(&format!("{name}: {}", advice.detail)),
-        remedy: advice.remedy,
+        fix: advice.fix,
     }
 }
 
@@ -171,9 +178,9 @@ fn notes(view: &RolloutView) -> Vec<(&'static str, String)> {
         let left = page::span(at.saturating_sub(now().seconds()).max(0).unsigned_abs());
         let overdue =
             if credentials.overdue == 0 { "none".to_owned() } else { credentials.overdue.to_string() };
-        let called =
+        let reprovisioned =
             if *requested > 0 { format!(" · {requested} queued for reprovisioning") } else { String::new() };
-        notes.push(("renewal", format!("next expiry in {left} · {overdue} overdue{called}")));
+        notes.push(("renewal", format!("next expiry in {left} · {overdue} overdue{reprovisioned}")));
     }
 
     if let Some(limit) = view.limit {

@@ -12,7 +12,7 @@ use quartermaster_common::fold::fold_for_stdout;
 use serde_json::Value;
 
 use super::ask::{InstanceReplies, InstanceReply, Instances};
-use super::{WatchArgs, add_finding, connected, diff, failed, print, show, status, verdict};
+use super::{WatchArgs, add_problem, connected, diff, failed, health_summary, print, show, status};
 use crate::api::RequestFields;
 use crate::daemon::network::NetworkAccess;
 use crate::machine::SystemContext;
@@ -21,19 +21,19 @@ use crate::machine::SystemContext;
 const CLEAR: &str = "\x1b[2J";
 
 pub(crate) fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out) -> Exit {
-    let verb = if args.name.is_some() { "host" } else { "status" };
+    let operation = if args.name.is_some() { "host" } else { "status" };
     let network = NetworkAccess::real();
     actix_rt::System::new().block_on(connected(
         &network,
         &args.access,
-        verb,
+        operation,
         system,
         out,
         async |instances, out| {
             let mut fields: RequestFields =
                 args.name.iter().map(|name| ("name".to_owned(), name.as_str().into())).collect();
-            if let Err(error) = instances.resolve_names(verb, &mut fields).await {
-                return failed(&args.access, verb, &error.to_string(), out);
+            if let Err(error) = instances.resolve_names(operation, &mut fields).await {
+                return failed(&args.access, operation, &error.to_string(), out);
             }
 
             let redraws = std::io::stdout().is_terminal() && !args.access.json;
@@ -46,7 +46,7 @@ pub(crate) fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out)
             loop {
                 tokio::select! {
                     _ = &mut interrupt => return Exit::Success,
-                    next = print_replies(args, verb, &fields, instances, system, is_first, out) => {
+                    next = print_replies(args, operation, &fields, instances, system, is_first, out) => {
                         if let ControlFlow::Break(exit) = next {
                             return exit;
                         }
@@ -70,39 +70,39 @@ pub(crate) fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out)
 /// help, or if the server is unknown from the start.
 async fn print_replies(
     args: &WatchArgs,
-    verb: &'static str,
+    operation: &'static str,
     fields: &RequestFields,
     instances: &Instances<'_>,
     system: &SystemContext<'_>,
     is_first: bool,
     out: &mut Out,
 ) -> ControlFlow<Exit> {
-    let mut replies = instances.ask(verb, fields.clone()).await;
+    let mut replies = instances.ask(operation, fields.clone()).await;
 
     if let Ok(replies) = &mut replies {
-        show::report_unreadable(verb, replies);
+        show::report_unreadable(operation, replies);
         if args.name.is_none()
-            && let Some(finding) = diff::uninstalled(&args.access, system)
+            && let Some(problem) = diff::uninstalled(&args.access, system)
         {
-            add_finding(replies, &finding);
+            add_problem(replies, &problem);
         }
 
         let is_unknown =
             replies.silent.is_empty() && replies.replies.iter().all(InstanceReply::is_unknown_host);
         let has_unreadable = replies.replies.iter().any(InstanceReply::is_unreadable);
         if (is_first && is_unknown) || has_unreadable {
-            print(&args.access, verb, replies, out);
+            print(&args.access, operation, replies, out);
             return ControlFlow::Break(Exit::Failure);
         }
     }
 
     let shown = match replies {
-        Ok(replies) if args.access.json && args.name.is_none() => verdict::json(&replies),
+        Ok(replies) if args.access.json && args.name.is_none() => health_summary::json(&replies),
         Ok(replies) if args.access.json => show::json(&replies),
-        Err(fault) if args.access.json => show::json_failure(verb, &fault.to_string()),
+        Err(fault) if args.access.json => show::json_failure(operation, &fault.to_string()),
         Ok(mut replies) => {
             keep_newest_attempt(&mut replies);
-            format!("{}{}", show::text(verb, &replies), show::problems(&replies).join("\n"))
+            format!("{}{}", show::text(operation, &replies), show::problems(&replies).join("\n"))
         }
         Err(fault) => format!("✗ {fault}\n"),
     };

@@ -209,7 +209,7 @@ pub(super) fn load_files(yaml: &Path, choria: Option<&Path>, system: &SystemCont
 
 /// Whether Quartermaster would add a certificate to this reply, or why it can't.
 fn certifies(config: &Config, name: &Identity, reply: &HelperReply) -> Result<bool, String> {
-    if !config.cycle.certifies(name, reply).map_err(|error| error.to_string())? {
+    if !config.attempt.certifies(name, reply).map_err(|error| error.to_string())? {
         return Ok(false);
     }
 
@@ -280,16 +280,16 @@ fn judge(
 ) -> HelperOutcome {
     // As in a rehearsal, a helper that signs may leave that out in a dry run.
     let certifies = certifies(config, &server.identity, reply);
-    let is_unsigned = config.cycle.features.pki && reply.certificate.is_empty() && certifies == Ok(false);
+    let is_unsigned = config.attempt.features.pki && reply.certificate.is_empty() && certifies == Ok(false);
     let would_sign = is_unsigned && config.helper_dry_run && report.dry_run == Some(true);
 
     let networks = settings::network(config);
     let network = networks.destination_of(reply);
     let site = ReplyContext {
-        features: *config.cycle.features,
-        upgrades_repository: &config.cycle.upgrades_repository,
-        upgrades_optional: config.cycle.upgrades_optional,
-        token: config.cycle.token.expose_secret(),
+        features: *config.attempt.features,
+        upgrades_repository: &config.attempt.upgrades_repository,
+        upgrades_optional: config.attempt.upgrades_optional,
+        token: config.attempt.token.expose_secret(),
         // After the helper has run: a certificate is valid from the moment when it was signed.
         now: quartermaster_common::clock::now().seconds(),
         network: network.current(),
@@ -336,7 +336,7 @@ fn judge(
         outcome.warnings.extend(networks.destination_warning(reply).filter(|_| knows_callers));
 
         if knows_callers && let Some(problem) = networks.outside_collectives(reply) {
-            outcome.note_outside_collectives(problem, config.strict && config.staging.enabled);
+            outcome.note_outside_collectives(problem, config.strict && config.canary.enabled);
         }
     }
 
@@ -406,8 +406,8 @@ fn input(
     let identity = Identity::parse(args.identity.as_deref().unwrap_or_default())?;
     let sample = || {
         let claims = sample::claims_of_site(&config.yaml_file)?;
-        let token = config.cycle.token.expose_secret();
-        sample::input(&identity, *config.cycle.features, token, claims.as_ref(), now)
+        let token = config.attempt.token.expose_secret();
+        sample::input(&identity, *config.attempt.features, token, claims.as_ref(), now)
     };
     let has_login = config.choria_file != Path::new(NO_FILE) || config.control.has_login();
     let (mut input, origin) = if args.sample {
@@ -427,7 +427,7 @@ fn input(
 
     // A helper program only gets `machine`, the verified host key, with admission, which ties each name to
     // such a key. Rules always get it.
-    if !config.cycle.features.admission && config.rules.is_none() {
+    if !config.attempt.features.admission && config.rules.is_none() {
         input.machine = None;
     }
 
@@ -502,7 +502,7 @@ async fn provision(
 ) -> Result<HelperReply, String> {
     report.answered(None);
     let schema = provider.start().await.map_err(|error| format!("the provider did not start: {error}"))?;
-    let problems = schema_problems(&schema, *config.cycle.features);
+    let problems = schema_problems(&schema, *config.attempt.features);
     if !problems.is_empty() {
         return Err(format!("the provider cannot be used as a helper: {}", problems.join("; ")));
     }

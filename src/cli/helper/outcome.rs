@@ -18,7 +18,7 @@ use quartermaster_proto::choria::agents::{ConfigureInput, CsrReply, ShutdownInpu
 use quartermaster_proto::choria::chain::{MIN_VALIDITY, ServerTokenOrder};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::{
-    CallAuthority, HelperReply, PolicyCaller, ReplyTarget, ServerCertainties, ServerNetwork,
+    HelperReply, PolicyCaller, ReplyTarget, ReprovisionAuthority, ServerCertainties, ServerNetwork,
     judge_reply_given,
 };
 use serde::{Deserialize, Serialize};
@@ -199,8 +199,8 @@ pub(crate) fn missing_policy(reply: &HelperReply, logins: &[PolicyCaller]) -> Op
         return None;
     }
 
-    let authority = CallAuthority::of(reply);
-    if authority == CallAuthority::Token {
+    let authority = ReprovisionAuthority::of(reply);
+    if authority == ReprovisionAuthority::Token {
         let refusal = logins.iter().find_map(|login| authority.refusal(login))?;
         return Some(format!("the server cannot be renewed, because {refusal}"));
     }

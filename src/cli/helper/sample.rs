@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use quartermaster_actors::host::Features;
 use quartermaster_common::file::{SMALL_FILE, decode, read_bytes};
 use quartermaster_kit::json;
-use quartermaster_proto::choria::evidence::MachineKey;
+use quartermaster_proto::choria::attestation::MachineKey;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::throwaway::{ThrowawayError, ThrowawayKey, throwaway_ed25519};
 use quartermaster_proto::choria::token::{ProvisioningClaims, parse_provisioning};

@@ -115,14 +115,14 @@ pub(super) fn refuse_unknown_values(specs: &[StepSpec], sample: &Members) -> Res
             && root != "steps"
             && !sample.contains_key(root)
         {
-            let remedy = match root.as_str() {
+            let fix = match root.as_str() {
                 "server" => "add --server FILE, or --identity NAME",
                 "helper" => "add --helper FILE",
                 "machine" => "use --server FILE with a file that has the field `machine`, or --identity NAME",
                 _ => "use --server FILE with a file that has the field `row`, or --identity NAME",
             };
             return Err(StepsError::Input(format!(
-                "the steps refer to `{reference}`, but no value was provided: {remedy}"
+                "the steps refer to `{reference}`, but no value was provided: {fix}"
             )));
         }
     }

@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quartermaster_actors::service::{EndpointKind, EndpointReply, EndpointRequest};
-use quartermaster_common::supervise::{Overseer, OverseerSettings};
+use quartermaster_common::supervise::{Supervisor, SupervisorSettings};
 use serde_json::Value;
 
 use super::*;
@@ -10,9 +10,9 @@ use crate::api::tests::parts;
 
 /// A responder with an operator whose actors aren't running.
 fn responder() -> ControlResponder {
-    let overseer = Overseer::launch(OverseerSettings::default(), Vec::new(), Arc::new(|_| {}));
+    let supervisor = Supervisor::launch(SupervisorSettings::default(), Vec::new(), Arc::new(|_| {}));
     let responder = ControlResponder::new("prov1.example.net");
-    responder.open(Arc::new(parts(overseer)));
+    responder.open(Arc::new(parts(supervisor)));
     responder
 }
 
@@ -112,7 +112,10 @@ async fn before_it_is_open_a_responder_is_busy() {
 #[test]
 fn every_endpoint_is_published_with_schemas_that_are_complete_in_themselves() {
     let endpoints = endpoints("qm", "prov1.example.net");
-    assert_eq!(endpoints.len(), crate::api::VERBS.iter().filter(|verb| verb.is_endpoint).count());
+    assert_eq!(
+        endpoints.len(),
+        crate::api::OPERATIONS.iter().filter(|operation| operation.is_endpoint).count()
+    );
     for endpoint in endpoints {
         let name = endpoint.name;
         assert_eq!(endpoint.metadata["instance_subject"], format!("qm.{name}.prov1.example.net"));

@@ -113,7 +113,7 @@ fn new_default_changes_no_digest() {
     let mut config = config_of(RENEWING);
     let first = RevisionDigest::new(&config).all();
 
-    config.cycle.upgrades_optional = true;
+    config.attempt.upgrades_optional = true;
     config.renewal.rate += 1;
 
     assert_eq!(RevisionDigest::new(&config).all(), first);

@@ -7,9 +7,9 @@ use std::path::Path;
 
 use quartermaster_common::clock;
 use quartermaster_common::text::causes;
+use quartermaster_proto::choria::attestation::FACTS_FILES;
 use quartermaster_proto::choria::authority::Authority;
 use quartermaster_proto::choria::certificate::{CERTIFICATE, armour, blocks};
-use quartermaster_proto::choria::evidence::FACTS_FILES;
 use quartermaster_proto::choria::token::{VerifyKey, verify_provisioning};
 use rcgen::KeyPair;
 use zeroize::Zeroizing;
@@ -133,8 +133,8 @@ fn use_image(args: &InitArgs, file: &Path, site: &mut Site) -> Result<(), SiteEr
     // In Choria's claims, `chf` lists the files with facts, and `cht` is the provisioning token. Admission
     // ties each name to one machine. It needs the facts in evidence.json, by which a server proves that it
     // has the machine's SSH host key.
-    let reports_evidence = claims.chf.split(':').any(|name| name.ends_with("/evidence.json"));
-    if args.admission && !reports_evidence {
+    let reports_attestation = claims.chf.split(':').any(|name| name.ends_with("/evidence.json"));
+    if args.admission && !reports_attestation {
         return Err(unusable(
             file,
             format!(

@@ -299,8 +299,12 @@ impl RotateArgs {
         outcome.rotation = None;
         outcome.phase = None;
 
-        let verb = if self.folder.dry_run { "would end" } else { "has ended" };
-        outcome.say(format!("The rotation {verb}, with the {} {} in use.", rotation.target(), rotation.kind));
+        let operation = if self.folder.dry_run { "would end" } else { "has ended" };
+        outcome.say(format!(
+            "The rotation {operation}, with the {} {} in use.",
+            rotation.target(),
+            rotation.kind
+        ));
         if !report.is_empty() {
             outcome.say(report.to_string());
         }

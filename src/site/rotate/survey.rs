@@ -18,7 +18,7 @@ use crate::machine::system_context;
 /// So many names of the greatest length fit into one request.
 const NAMES_PER_REQUEST: usize = 200;
 /// How long the instance may take for a census.
-const CENSUS_WITHIN: Duration = Duration::from_secs(80);
+const FLEET_SCAN_WITHIN: Duration = Duration::from_secs(80);
 
 /// The keys in the network at one moment, as far as the instances have reported them.
 #[derive(Default)]
@@ -84,7 +84,7 @@ impl Survey {
         let mut fields = RequestFields::new();
         fields.extend(self.is_fresh.then(|| ("fresh".to_owned(), true.into())));
         loop {
-            let extra = if fields.contains_key("fresh") { CENSUS_WITHIN } else { Duration::ZERO };
+            let extra = if fields.contains_key("fresh") { FLEET_SCAN_WITHIN } else { Duration::ZERO };
             let page: HoldersPage = instances.ask_one(&name, "holders", &fields, extra).await?;
             self.servers.extend(page.hosts);
             let Some(next) = page.next else { break };
@@ -107,7 +107,7 @@ impl Survey {
 
     /// Requests that these servers are provisioned again. The requests are stored, so they also reach servers
     /// that are switched off now. Returns the estimated duration.
-    pub(super) fn call_back(
+    pub(super) fn reprovision(
         &self,
         access: &AccessArgs,
         names: &[String],

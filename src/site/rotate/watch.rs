@@ -107,12 +107,12 @@ impl PhaseWatch {
     /// Returns when none is behind, or when the time is over. Each server is called at most once.
     pub(crate) fn catch_up(&self, timeout: Duration) -> Observation {
         let began = Instant::now();
-        let mut called = BTreeSet::new();
+        let mut reprovisioned = BTreeSet::new();
         let mut shown = String::new();
 
         loop {
             let seen = self.look();
-            self.call_back(&seen, &mut called);
+            self.reprovision(&seen, &mut reprovisioned);
 
             let remaining = timeout.saturating_sub(began.elapsed());
             let Some(first) = seen.behind.first() else { return seen };
@@ -133,7 +133,7 @@ impl PhaseWatch {
         }
     }
 
-    fn call_back(&self, seen: &Observation, called: &mut BTreeSet<String>) {
+    fn reprovision(&self, seen: &Observation, reprovisioned: &mut BTreeSet<String>) {
         // While a broker or an instance is behind, a server could be given the keys of another phase, or be
         // refused with those of this one.
         if seen.behind.iter().any(|member| member.kind != MemberKind::Server) {
@@ -141,21 +141,21 @@ impl PhaseWatch {
         }
 
         let members = seen.behind.iter().chain(&seen.left_behind);
-        let wanted = members.filter(|member| member.needs_call && !called.contains(&member.name));
+        let wanted = members.filter(|member| member.needs_call && !reprovisioned.contains(&member.name));
         let names: Vec<_> = wanted.map(|member| member.name.clone()).collect();
         if names.is_empty() {
             return;
         }
 
         let why = format!("rotation of the {}", self.rotation.kind);
-        match seen.survey.call_back(&self.access, &names, &why, self.max_failures) {
+        match seen.survey.reprovision(&self.access, &names, &why, self.max_failures) {
             Ok(time) => {
                 say(&format!(
                     "Reprovisioning {}, which takes about {}.\n",
                     servers(names.len()),
                     rounded(time)
                 ));
-                called.extend(names);
+                reprovisioned.extend(names);
             }
             Err(error) => say(&format!("warning: could not request reprovisioning: {error}\n")),
         }

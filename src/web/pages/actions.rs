@@ -7,12 +7,12 @@ use maud::{Markup, html};
 use quartermaster_common::page::Text;
 
 use super::{Part, csrf, part};
-use crate::api::{Button, ButtonPlace, VERBS};
+use crate::api::{Button, ButtonPlace, OPERATIONS};
 use crate::web::sessions::LoginSession;
 
 /// The names of the verbs whose buttons are in these places, with the buttons.
 pub(super) fn offered(is_here: impl Fn(ButtonPlace) -> bool) -> impl Iterator<Item = (&'static str, Button)> {
-    let all = VERBS.iter().filter_map(|verb| Some((verb.name, verb.button?)));
+    let all = OPERATIONS.iter().filter_map(|operation| Some((operation.name, operation.button?)));
     all.filter(move |(_, button)| is_here(button.place))
 }
 
@@ -22,23 +22,23 @@ pub(super) fn form(session: &LoginSession, inputs: &Markup) -> Markup {
 }
 
 /// The form around the live part of a verb.
-pub(super) fn live_form(session: &LoginSession, verb: &str, parts: &[Part]) -> Markup {
-    form(session, &html! { div id=(verb) { (part(parts, verb)) } })
+pub(super) fn live_form(session: &LoginSession, operation: &str, parts: &[Part]) -> Markup {
+    form(session, &html! { div id=(operation) { (part(parts, operation)) } })
 }
 
 /// The button of a verb that concerns the instance, with a field for the reason if it needs one.
-pub(super) fn instance_button(verb: &str, button: Button) -> Markup {
+pub(super) fn instance_button(operation: &str, button: Button) -> Markup {
     html! {
-        @if button.needs_reason { (reason_field(&format!("reason to {verb}"))) }
-        button class=(button.class) name="do" value=(verb) { (button.label) }
+        @if button.needs_reason { (reason_field(&format!("reason to {operation}"))) }
+        button class=(button.class) name="do" value=(operation) { (button.label) }
     }
 }
 
 /// The button of a verb that concerns one server. If the verb needs a reason, the confirmation page asks for it.
-pub(super) fn host_button(verb: &str, button: Button, host: &str) -> Markup {
+pub(super) fn host_button(operation: &str, button: Button, host: &str) -> Markup {
     // Reprovisioning has a confirmation of its own, with the result of the preflight check.
     let is_reprovision = matches!(button.place, ButtonPlace::InService { .. });
-    let name = if is_reprovision { verb.to_owned() } else { format!("confirm.{verb}") };
+    let name = if is_reprovision { operation.to_owned() } else { format!("confirm.{operation}") };
 
     html! {
         button class=(button.class) name=(name) value=(Text(host)) { (button.label) @if button.needs_reason { "…" } }

@@ -19,7 +19,7 @@ use super::manual::{with_code, with_links};
 use super::marks::ServerMarks;
 use super::overview::{Part, facts, state_label};
 use super::part;
-use super::problems::{Problems, remedies, renewal};
+use super::problems::{Problems, fixes, renewal};
 use crate::api::{ButtonPlace, HostReport};
 use crate::web::access::Visitor;
 use crate::web::sessions::LoginSession;
@@ -65,8 +65,8 @@ pub(in crate::web) fn host(
 fn host_controls(report: &HostReport, host: &HostView, parts: &[Part], session: &LoginSession) -> Markup {
     let fixed_forms = |is_here: fn(ButtonPlace) -> bool, inputs: Markup| {
         html! {
-            @for (verb, button) in offered(is_here) {
-                (form(session, &html! { (inputs) (host_button(verb, button, &report.host)) }))
+            @for (operation, button) in offered(is_here) {
+                (form(session, &html! { (inputs) (host_button(operation, button, &report.host)) }))
             }
         }
     };
@@ -79,7 +79,7 @@ fn host_controls(report: &HostReport, host: &HostView, parts: &[Part], session: 
             }
         }
         div.controls {
-            @for (verb, _) in offered(depends_on_state) { (live_form(session, verb, parts)) }
+            @for (operation, _) in offered(depends_on_state) { (live_form(session, operation, parts)) }
             (fixed_forms(|place| matches!(place, ButtonPlace::Host { .. }), Markup::default()))
             // `host.machine` is only set in deployments that bind each name to the host key of one machine.
             @if host.machine.is_some() {
@@ -95,16 +95,16 @@ const fn depends_on_state(place: ButtonPlace) -> bool {
 
 /// A part for each action that depends on the state of a host. It is empty unless the action is available.
 fn state_buttons(host: Option<&HostView>) -> impl Iterator<Item = Part> {
-    offered(depends_on_state).map(move |(verb, button)| {
-        let Some(host) = host else { return (verb, Markup::default()) };
-        let submit = host_button(verb, button, host.identity.as_str());
+    offered(depends_on_state).map(move |(operation, button)| {
+        let Some(host) = host else { return (operation, Markup::default()) };
+        let submit = host_button(operation, button, host.identity.as_str());
 
         let inputs = match (button.place, host.state) {
             (ButtonPlace::InService { .. }, HostState::Serving | HostState::Absent) => submit,
             (ButtonPlace::InService { .. }, _) | (_, HostState::Serving) => Markup::default(),
             _ => html! { (reason_field("optional")) (submit) },
         };
-        (verb, inputs)
+        (operation, inputs)
     })
 }
 
@@ -134,13 +134,13 @@ pub(in crate::web) fn host_parts(report: &HostReport, admin: bool) -> Vec<Part> 
     let problems = Problems::of(report);
     let now = html! {
         @if let Some(host) = host {
-            (state_line(host, ServerMarks::of(host, report.rehearsal.as_ref()), report.has_rules))
+            (state_line(host, ServerMarks::of(host, report.preflight.as_ref()), report.has_rules))
         } @else {
             p.calm { "This server is no longer in the fleet. Only its history is shown." }
         }
         (problems.section(&last_failure(report, &problems)))
         (renewal(report, &problems))
-        (remedies(report))
+        (fixes(report))
     };
     let known = html! {
         @if let Some(host) = host { (figures(host, report.details.as_ref())) }
@@ -216,7 +216,8 @@ fn history(report: &HostReport) -> Markup {
     let report = &report.clone().without_repeats();
     let newest = report.history.last();
     // Expand the last finished attempt as well as the running one, because it explains why there is another.
-    let is_open = |attempt: &AttemptRecord| newest.is_none_or(|newest| attempt.cycle >= newest.record.cycle);
+    let is_open =
+        |attempt: &AttemptRecord| newest.is_none_or(|newest| attempt.attempt_id >= newest.record.attempt_id);
 
     html! {
         @for attempt in report.running.iter().chain(report.history.iter().rev()) {
@@ -230,18 +231,18 @@ fn one_attempt(explained: &ExplainedAttempt, open: bool, report: &HostReport) ->
     let attempt = &explained.record;
     let came_back = report.came_back_before(attempt);
     let has_rules = report.has_rules;
-    let AttemptRecord { cycle, ending, .. } = attempt;
+    let AttemptRecord { attempt_id, ending, .. } = attempt;
     let cause = attempt.cause.as_deref().unwrap_or_default();
     let error = attempt.error.as_deref().unwrap_or_default();
 
     html! {
-        details.attempt data-key=(cycle) open[open] {
+        details.attempt data-key=(attempt_id) open[open] {
             summary {
                 "Attempt " (attempt.attempt) " "
                 span.badge.small.(ending.colour()) { (ending.name().replace('_', " ")) } " "
                 span.when {
                     (clock(attempt.began_ms.div_euclid(1000))) " · " (short_span(attempt.took_ms))
-                    " · attempt ID " (cycle)
+                    " · attempt ID " (attempt_id)
                     @if came_back { " · after the server returned to provisioning mode" }
                 }
             }
@@ -250,10 +251,10 @@ fn one_attempt(explained: &ExplainedAttempt, open: bool, report: &HostReport) ->
             }
             @if !attempt.steps.is_empty() { (steps(attempt, has_rules)) }
             @if let Some(helper) = &attempt.helper {
-                (helper_output(helper, &cycle.to_string(), error, open, has_rules))
+                (helper_output(helper, &attempt_id.to_string(), error, open, has_rules))
             }
             @for failed in &explained.failed_steps {
-                details data-key={ "said-" (cycle) "-" (Text(&failed.step)) } open[open] {
+                details data-key={ "said-" (attempt_id) "-" (Text(&failed.step)) } open[open] {
                     summary { code { (Text(&failed.step)) } " failed" }
                     pre { @for line in failed.lines() { (Text(line)) "\n" } }
                 }
@@ -361,7 +362,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_of_a_put_back_is_shown_once() {
+    fn error_of_a_rollback_is_shown_once() {
         let line = "KeyError: the inventory has no such machine";
         let error = format!("the helper failed: it exited; last line on standard error: {line}");
         let problem = format!("it was put back without being renewed: {error}");

@@ -2,7 +2,7 @@
 //! it changes.
 
 use maud::{Markup, html};
-use quartermaster_actors::model::{AttemptResult, HostState, Rehearsal, shown_cause};
+use quartermaster_actors::model::{AttemptResult, HostState, PreflightResult, shown_cause};
 use quartermaster_actors::scheduler::{FleetOverview, HostView};
 use quartermaster_common::page::{Text, clock, count, span};
 
@@ -83,7 +83,7 @@ fn choice(name: &str, label: &str, values: &[(&str, &str)], chosen: &str) -> Mar
 pub(in crate::web) fn hosts_parts(
     list: &HostList,
     found: &HostsReport,
-    preflight_of: impl Fn(&HostView) -> Option<Rehearsal>,
+    preflight_of: impl Fn(&HostView) -> Option<PreflightResult>,
 ) -> Vec<Part> {
     let page = &found.page;
     if page.hosts.is_empty() {

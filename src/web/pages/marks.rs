@@ -4,7 +4,7 @@
 //! and the state's dot loses its green.
 
 use maud::{Markup, html};
-use quartermaster_actors::model::{HostState, Rehearsal};
+use quartermaster_actors::model::{HostState, PreflightResult};
 use quartermaster_actors::scheduler::HostView;
 
 #[derive(Debug, Clone, Copy)]
@@ -16,15 +16,15 @@ pub(super) struct ServerMarks {
 
 impl ServerMarks {
     /// `preflight` is the server's latest preflight check.
-    pub(super) fn of(host: &HostView, preflight: Option<&Rehearsal>) -> Self {
+    pub(super) fn of(host: &HostView, preflight: Option<&PreflightResult>) -> Self {
         // The same condition as for `blocked` in `quartermaster hosts`.
         let credential = host.credential.as_ref();
         let has_obstacle = credential.is_some_and(|known| known.renews.is_some() && known.problem.is_some());
 
         Self {
             state: host.state,
-            is_blocked: has_obstacle || preflight.is_some_and(Rehearsal::would_fail),
-            is_outdated: preflight.is_some_and(Rehearsal::is_outdated),
+            is_blocked: has_obstacle || preflight.is_some_and(PreflightResult::would_fail),
+            is_outdated: preflight.is_some_and(PreflightResult::is_outdated),
         }
     }
 

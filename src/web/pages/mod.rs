@@ -8,6 +8,7 @@ mod actions;
 mod admission;
 mod chart;
 mod confirm;
+mod health_summary;
 mod hosts;
 mod list;
 mod manual;
@@ -18,7 +19,6 @@ mod problems;
 mod removed;
 mod reprovision;
 mod runbook;
-mod verdict;
 
 use maud::{Markup, html};
 use quartermaster_common::page::{Text, clock, document};

@@ -10,7 +10,7 @@ use quartermaster_kit::time::WallClock;
 
 use super::actions::{instance_button, live_form, offered};
 use super::chart::{bar, ranges, share_of_bar};
-use super::verdict::{banner, problems, verdict};
+use super::health_summary::{banner, health_summary, problems};
 use super::{csrf, part};
 use crate::api::{ButtonPlace, StatusReport, retry_summary};
 use crate::web::access::Visitor;
@@ -43,7 +43,7 @@ pub(in crate::web) fn overview(
         }
         @if let Some(session) = visitor.admin() {
             div.controls role="group" aria-label="Control" {
-                @for (verb, _) in offered(is_on_overview) { (live_form(session, verb, parts)) }
+                @for (operation, _) in offered(is_on_overview) { (live_form(session, operation, parts)) }
             }
         }
         section aria-labelledby="rate-title" {
@@ -105,11 +105,11 @@ pub(in crate::web) fn parts(data: &PageData, admin: bool) -> Vec<Part> {
 pub(in crate::web) fn title(data: &PageData) -> Markup {
     let (_, state) = badge(&data.status);
     let rate = grouped(data.rate.provisioned);
-    let verdict = verdict(data);
+    let health_summary = health_summary(data);
 
     html! {
         (state) " · "
-        @if verdict.is_bad { (Text(&verdict.headline)) " · " }
+        @if health_summary.is_bad { (Text(&health_summary.headline)) " · " }
         (rate) "/min · " (Text(&data.status.instance))
     }
 }
@@ -131,7 +131,7 @@ fn badge(status: &StatusReport) -> (&'static str, &'static str) {
 fn state(data: &PageData) -> Markup {
     let (class, word) = badge(&data.status);
     // The verdict is about all servers and instances. If it finds a fault, the badge must not look good.
-    let class = if class == "good" && verdict(data).is_bad { "warn" } else { class };
+    let class = if class == "good" && health_summary(data).is_bad { "warn" } else { class };
 
     html! {
         span.badge.(class) { (word) } " "
@@ -304,9 +304,9 @@ fn controls(status: &StatusReport) -> impl Iterator<Item = Part> {
     let place = if status.run_state.paused.is_some() { ButtonPlace::Paused } else { ButtonPlace::Running };
     let is_draining = place == ButtonPlace::Running && status.run_state.draining;
 
-    offered(is_on_overview).map(move |(verb, button)| {
+    offered(is_on_overview).map(move |(operation, button)| {
         let is_available = button.place == place && !is_draining;
-        (verb, html! { @if is_available { (instance_button(verb, button)) } })
+        (operation, html! { @if is_available { (instance_button(operation, button)) } })
     })
 }
 

@@ -5,13 +5,13 @@
 
 use maud::{Markup, html};
 use quartermaster_actors::model::{
-    ClockSkew, ConditionStatus, Rehearsal, RenewalCondition, detail_for, shown_cause,
+    ClockSkew, ConditionStatus, PreflightResult, RenewalCondition, detail_for, shown_cause,
 };
 use quartermaster_common::page::{Text, clock};
 
-use super::manual::{remedy, with_code};
+use super::health_summary::runbook;
+use super::manual::{fix, with_code};
 use super::outdated::{badge, changes};
-use super::verdict::runbook;
 use crate::api::HostReport;
 use crate::api::repeats::ShownTexts;
 
@@ -40,10 +40,10 @@ impl Problems {
             let reason = shown_cause(&failure.advice.reason, report.has_rules);
             problems.add(Some(reason), &failure.advice.detail);
         }
-        if let Some(rehearsal) = report.rehearsal.as_ref().filter(|rehearsal| rehearsal.would_fail())
-            && let Some(reason) = rehearsal.reason
+        if let Some(preflight) = report.preflight.as_ref().filter(|preflight| preflight.would_fail())
+            && let Some(reason) = preflight.reason
         {
-            problems.add(Some(reason.name()), &detail_for(rehearsal, &report.host));
+            problems.add(Some(reason.name()), &detail_for(preflight, &report.host));
         }
         for condition in &report.conditions {
             if condition.status == ConditionStatus::False {
@@ -102,8 +102,8 @@ impl Problems {
 
 /// The last rehearsal and the conditions, without what `problems` have said.
 pub(super) fn renewal(report: &HostReport, problems: &Problems) -> Markup {
-    let Some(rehearsal) = &report.rehearsal else { return Markup::default() };
-    let detail = detail_for(rehearsal, &report.host);
+    let Some(preflight) = &report.preflight else { return Markup::default() };
+    let detail = detail_for(preflight, &report.host);
     let is_in_conditions = report.conditions.iter().any(|condition| say_the_same(&condition.detail, &detail));
     let is_new = !detail.is_empty() && !is_in_conditions && !problems.has(&detail);
 
@@ -113,8 +113,8 @@ pub(super) fn renewal(report: &HostReport, problems: &Problems) -> Markup {
             @if !report.conditions.is_empty() {
                 ul.conditions { @for one in &report.conditions { (condition(one, problems)) } }
             }
-            p.why { "Last preflight check: " (badge(rehearsal.result)) @if is_new { " " (with_code(&detail)) } }
-            (changes(rehearsal))
+            p.why { "Last preflight check: " (badge(preflight.result)) @if is_new { " " (with_code(&detail)) } }
+            (changes(preflight))
             @if let Some(protection) = &report.protection {
                 p.why { "If a renewal fails: " (with_code(protection)) "." }
             }
@@ -145,20 +145,20 @@ fn condition(condition: &RenewalCondition, problems: &Problems) -> Markup {
 }
 
 /// What to do about the failure, and about the renewal.
-pub(super) fn remedies(report: &HostReport) -> Markup {
+pub(super) fn fixes(report: &HostReport) -> Markup {
     let failure = report.now.as_ref().and_then(|host| host.failure.as_ref());
-    let rehearsal = report.rehearsal.as_ref();
-    let failing_call = rehearsal.and_then(|rehearsal| rehearsal.reason).filter(|reason| reason.is_failure());
+    let preflight = report.preflight.as_ref();
+    let failing_call = preflight.and_then(|preflight| preflight.reason).filter(|reason| reason.is_failure());
 
     let mut all: Vec<(String, Option<&str>)> = Vec::new();
     if let Some(failure) = failure {
-        all.push((failure.advice.remedy.clone(), Some(failure.advice.reason.as_str())));
+        all.push((failure.advice.fix.clone(), Some(failure.advice.reason.as_str())));
     }
     if let Some(reason) = failing_call {
-        all.push((reason.remedy(&report.host), Some(reason.name())));
+        all.push((reason.fix(&report.host), Some(reason.name())));
     } else if failure.is_none() {
         let update = format!("quartermaster reprovision {} --reason REASON", report.host);
-        let update = rehearsal.is_some_and(Rehearsal::is_outdated).then_some(update);
+        let update = preflight.is_some_and(PreflightResult::is_outdated).then_some(update);
         all.extend(report.fix_for_conditions().or(update).map(|text| (text, None)));
     }
     all.dedup_by(|(one, _), (other, _)| one == other);
@@ -166,7 +166,7 @@ pub(super) fn remedies(report: &HostReport) -> Markup {
     html! {
         @for (text, reason) in &all {
             p.why {
-                b { "Fix:" } " " (remedy(text))
+                b { "Fix:" } " " (fix(text))
                 @if let Some(reason) = reason { " · " (runbook(reason)) }
             }
         }

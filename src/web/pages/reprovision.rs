@@ -1,14 +1,14 @@
 //! Renders the answer to the button *Reprovision*: the rehearsal, and a confirmation or the refusal.
 
 use maud::{Markup, html};
-use quartermaster_actors::model::{RehearsalGroup, detail_for};
-use quartermaster_actors::renewal::CallPlan;
+use quartermaster_actors::model::{PreflightGroup, detail_for};
+use quartermaster_actors::renewal::ReprovisionReceipt;
 use quartermaster_common::page::{Text, in_url};
 
 use super::csrf;
-use super::manual::{remedy, with_code};
+use super::health_summary::runbook;
+use super::manual::{fix, with_code};
 use super::outdated::{badge, changes};
-use super::verdict::runbook;
 use crate::api::ChangeReport;
 use crate::web::reprovision::{Reprovision, accepted, digest};
 use crate::web::sessions::LoginSession;
@@ -38,7 +38,7 @@ pub(in crate::web) fn reprovision(
         @if let Some(warning) = &report.warning { p.notice.warn { (with_code(warning)) } }
 
         @if let Some(calls) = planned {
-            @for group in &calls.rehearsal { (rehearsal(group, calls, host)) }
+            @for group in &calls.preflight { (preflight(group, calls, host)) }
         }
         @if let Some(calls) = to_confirm {
             form.controls action="/change" method="post" {
@@ -61,7 +61,7 @@ fn refusal(report: &ChangeReport) -> Markup {
         );
     };
     // Its own words are about a request that is stored until the call can be made. A dry run stores none.
-    let would_fail = calls.rehearsal.iter().any(|group| group.rehearsal.would_fail());
+    let would_fail = calls.preflight.iter().any(|group| group.preflight.would_fail());
     if calls.held > 0 && calls.plan.dry_run && would_fail {
         return html! { "The preflight check shows that reprovisioning would fail." };
     }
@@ -69,8 +69,8 @@ fn refusal(report: &ChangeReport) -> Markup {
     html! { @for group in &calls.plan.left_out { "Reason: " (with_code(&group.reason)) "." } }
 }
 
-fn rehearsal(group: &RehearsalGroup, calls: &CallPlan, host: &str) -> Markup {
-    let found = &group.rehearsal;
+fn preflight(group: &PreflightGroup, calls: &ReprovisionReceipt, host: &str) -> Markup {
+    let found = &group.preflight;
     html! {
         section id="rehearsal" aria-labelledby="rehearsal-title" {
             h2 id="rehearsal-title" { "Preflight check" }
@@ -80,17 +80,17 @@ fn rehearsal(group: &RehearsalGroup, calls: &CallPlan, host: &str) -> Markup {
                 p.why { strong { "Warning:" } " " (with_code(warning)) }
             }
             @if let Some(reason) = found.reason.filter(|reason| reason.is_failure()) {
-                p.why { b { "Fix:" } " " (remedy(&group.remedy)) " · " (runbook(reason.name())) }
+                p.why { b { "Fix:" } " " (fix(&group.fix)) " · " (runbook(reason.name())) }
             }
         }
     }
 }
 
 /// What a confirmation leads to.
-fn consequence(calls: &CallPlan, report: &ChangeReport) -> Markup {
-    let shuts_down = calls.rehearsal.iter().any(|group| group.rehearsal.shuts_down());
+fn consequence(calls: &ReprovisionReceipt, report: &ChangeReport) -> Markup {
+    let shuts_down = calls.preflight.iter().any(|group| group.preflight.shuts_down());
     // Some failures don't hold a call, because only the next one can show that they are corrected.
-    let has_failed = calls.rehearsal.iter().any(|group| group.rehearsal.would_fail());
+    let has_failed = calls.preflight.iter().any(|group| group.preflight.would_fail());
 
     html! {
         @if shuts_down {

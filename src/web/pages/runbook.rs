@@ -3,7 +3,7 @@
 //! The text is a page of the manual, without its introduction.
 
 use maud::{Markup, html};
-use quartermaster_actors::model::{FailureReason, RehearsalReason};
+use quartermaster_actors::model::{FailureReason, PreflightReason};
 
 use super::manual::{ManualPage, render};
 
@@ -25,8 +25,8 @@ pub(in crate::web) fn runbooks() -> Markup {
 /// predicted. Each is a heading in the manual.
 fn reasons() -> impl Iterator<Item = &'static str> {
     let failures = FailureReason::ALL.map(FailureReason::name);
-    let rehearsals = RehearsalReason::ALL.iter().map(|reason| reason.name());
-    failures.into_iter().chain(rehearsals)
+    let preflight_results = PreflightReason::ALL.iter().map(|reason| reason.name());
+    failures.into_iter().chain(preflight_results)
 }
 
 /// The text between the heading of a reason and the next heading.

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::samples::FIRST_NAME;
 use super::support::*;
-use crate::api::VERBS;
+use crate::api::OPERATIONS;
 
 const SERVING: &str = "done-1.example.net";
 const FAILED: &str = "web-3.example.net";
@@ -98,7 +98,7 @@ async fn destructive_actions_run_only_after_confirmation() {
     let revoked = json!({"name": "web*", "revoke": true});
 
     let mut confirmed = BTreeSet::new();
-    for (path, label, typed, words, verb, mut request) in [
+    for (path, label, typed, words, operation, mut request) in [
         (&*serving, "Forget", "", "deletes the record, the history", "forget", json!({"name": SERVING})),
         (&*failed, "Retry", "", "may be undone first", "retry", json!({"name": FAILED})),
         (
@@ -121,13 +121,15 @@ async fn destructive_actions_run_only_after_confirmation() {
         admin.press(&shown, label.split(['…', ' ']).next().unwrap(), "why=checked").await;
         request["who"] = "kim".into();
         request["why"] = "checked".into();
-        assert_eq!(admin.changes(), [(verb, request)]);
-        confirmed.insert(verb);
+        assert_eq!(admin.changes(), [(operation, request)]);
+        confirmed.insert(operation);
     }
 
     // `reprovision` has its own tests. The others delete and restart nothing.
-    let others = VERBS.iter().filter(|verb| verb.button.is_some() && !confirmed.contains(verb.name));
-    let others: BTreeSet<_> = others.map(|verb| verb.name).collect();
+    let others = OPERATIONS
+        .iter()
+        .filter(|operation| operation.button.is_some() && !confirmed.contains(operation.name));
+    let others: BTreeSet<_> = others.map(|operation| operation.name).collect();
     assert_eq!(others, ["discover", "invite", "pause", "reprovision", "resume"].into());
     admin.site.close().await;
 }

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::schema::faults;
 use super::support::*;
-use crate::api::VERBS;
+use crate::api::OPERATIONS;
 use crate::web::api::routes;
 
 const ORDER: &str = "{\"who\": \"kim\", \"why\": \"maintenance\"}";
@@ -57,11 +57,11 @@ fn manual_names_the_commands_without_a_route() {
     let (_, rest) = page.split_once("has a route, except").unwrap();
     let named: BTreeSet<_> = rest.split('.').next().unwrap().split('`').skip(1).step_by(2).collect();
 
-    let commands = || VERBS.iter().filter(|verb| verb.is_command);
+    let commands = || OPERATIONS.iter().filter(|operation| operation.is_command);
     let without_route: BTreeSet<_> =
-        commands().filter(|verb| verb.routes.is_empty()).map(|verb| verb.name).collect();
+        commands().filter(|operation| operation.routes.is_empty()).map(|operation| operation.name).collect();
     assert_eq!(named, without_route);
-    assert!(commands().all(|verb| verb.is_endpoint), "the NATS service has all of them");
+    assert!(commands().all(|operation| operation.is_endpoint), "the NATS service has all of them");
 }
 
 #[actix_web::test]

@@ -46,7 +46,7 @@ fn calls(site: &TestServer) -> Vec<Value> {
 }
 
 #[actix_web::test]
-async fn rehearsal_comes_first_and_nothing_is_forced() {
+async fn preflight_comes_first_and_nothing_is_forced() {
     let site = TestServer::open_for_admins().await;
     *site.desk.plan.lock().unwrap() = plan("<b>paris");
     let admin = Session::open(&site, ADMIN).await;
@@ -68,7 +68,7 @@ async fn rehearsal_comes_first_and_nothing_is_forced() {
 }
 
 #[actix_web::test]
-async fn changed_rehearsal_needs_another_confirmation() {
+async fn changed_preflight_needs_another_confirmation() {
     let site = TestServer::open_for_admins().await;
     let admin = Session::open(&site, ADMIN).await;
     *site.desk.plan.lock().unwrap() = plan("paris");
@@ -88,7 +88,7 @@ async fn changed_rehearsal_needs_another_confirmation() {
 }
 
 #[actix_web::test]
-async fn refusal_has_reason_and_remedy_but_no_confirmation() {
+async fn refusal_has_reason_and_fix_but_no_confirmation() {
     let site = TestServer::open_for_admins().await;
     let admin = Session::open(&site, ADMIN).await;
     let left_out =

@@ -118,7 +118,7 @@ pub(crate) fn history() -> Vec<AttemptRecord> {
     };
     let failed = AttemptRecord {
         attempt: 2,
-        cycle: 17,
+        attempt_id: 17,
         began_ms: 1_700_000_000_000,
         took_ms: 2500,
         ending: AttemptResult::Failed,
@@ -128,6 +128,6 @@ pub(crate) fn history() -> Vec<AttemptRecord> {
         helper: Some(helper()),
     };
     let interrupted =
-        AttemptRecord { attempt: 1, cycle: 3, ending: AttemptResult::Interrupted, ..failed.clone() };
+        AttemptRecord { attempt: 1, attempt_id: 3, ending: AttemptResult::Interrupted, ..failed.clone() };
     vec![interrupted, failed]
 }

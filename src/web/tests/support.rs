@@ -12,18 +12,18 @@ use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::metrics::{MetricsHandle, MetricsKeeper, Recorder};
 use quartermaster_actors::model::{Counts, PausedBy};
 use quartermaster_actors::scheduler::{
-    FleetHandle, FleetOverview, FleetSnapshot, HostPage, HostQuery, HostView, RetriedHosts,
+    FleetOverview, FleetSnapshot, HostPage, HostQuery, HostView, RetriedHosts, SchedulerHandle,
 };
 use quartermaster_actors::service::EndpointKind;
-use quartermaster_common::supervise::{AskError, Overseer, OverseerHandle, OverseerSettings, Slot};
+use quartermaster_common::supervise::{AskError, Slot, Supervisor, SupervisorHandle, SupervisorSettings};
 use secrecy::SecretString;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::samples;
 use crate::api::{
-    ChangeReport, ForgetPreview, HostReport, HostsReport, OperateError, Operator, RequestFields,
-    StatusReport, Verb, VerbFuture, Via, tests as operate,
+    ApiContext, ApiError, ChangeReport, ForgetPreview, HostReport, HostsReport, Operation, OperationFuture,
+    RequestFields, StatusReport, Via, tests as operate,
 };
 use crate::config::ListenAddress;
 use crate::web::*;
@@ -38,7 +38,7 @@ pub(super) struct TestServer {
     pub run_state: Arc<watch::Sender<RunState>>,
     pub link: Arc<Mutex<LinkState>>,
     pub metrics: MetricsHandle,
-    pub overseer: OverseerHandle,
+    pub supervisor: SupervisorHandle,
     pub desk: Arc<FakeDesk>,
     web: actix_rt::Arbiter,
 }
@@ -99,10 +99,15 @@ impl FakeDesk {
         [samples::hosts(), self.more_hosts.lock().unwrap().clone()].concat()
     }
 
-    fn run(&self, operator: &Arc<Operator>, verb: &'static Verb, mut fields: RequestFields) -> VerbFuture {
-        let sample = verb.check(&mut fields).and_then(|()| match verb.name {
+    fn run(
+        &self,
+        api: &Arc<ApiContext>,
+        operation: &'static Operation,
+        mut fields: RequestFields,
+    ) -> OperationFuture {
+        let sample = operation.check(&mut fields).and_then(|()| match operation.name {
             "overview" if *self.is_silent.lock().unwrap() => {
-                Err(OperateError::Unavailable(AskError::Down { slot: "fleet" }))
+                Err(ApiError::Unavailable(AskError::Down { slot: "fleet" }))
             }
             "overview" if *self.has_no_failures.lock().unwrap() => Ok(json!(FleetOverview::default())),
             "overview" => Ok(serde_json::to_value(samples::overview()).unwrap()),
@@ -114,26 +119,26 @@ impl FakeDesk {
             "host" => host(self.hosts(), fields["name"].as_str().unwrap()),
             "invitations" => Ok(invitations(&self.invitations.lock().unwrap())),
             "removed" => Ok(json!({"instance": "prov1.example.net", "machines": [], "total": 0})),
-            _ if verb.kind == EndpointKind::Command => self.change(operator, verb, fields.clone()),
+            _ if operation.kind == EndpointKind::Command => self.change(api, operation, fields.clone()),
             _ => Ok(Value::Null),
         });
         match sample {
-            Ok(Value::Null) => verb.run(operator, fields, Via::Web),
+            Ok(Value::Null) => operation.run(api, fields, Via::Web),
             sample => Box::pin(std::future::ready(sample.map(|sample| sample.to_string().into()))),
         }
     }
 
     fn change(
         &self,
-        operator: &Operator,
-        verb: &'static Verb,
+        api: &ApiContext,
+        operation: &'static Operation,
         fields: RequestFields,
-    ) -> Result<Value, OperateError> {
+    ) -> Result<Value, ApiError> {
         if fields["why"] == "" {
-            return Err(OperateError::BadInput { at: "/why".to_owned(), what: "it is required".to_owned() });
+            return Err(ApiError::BadInput { at: "/why".to_owned(), what: "it is required".to_owned() });
         }
-        if verb.name == "discover" {
-            return Err(OperateError::NotNow { state: "paused".to_owned() });
+        if operation.name == "discover" {
+            return Err(ApiError::NotNow { state: "paused".to_owned() });
         }
         let host = fields.get("name").map(|name| name.as_str().unwrap().to_owned());
         let retried = fields.get("cause").map(|_| RetriedHosts { hosts: 12, ..RetriedHosts::default() });
@@ -145,9 +150,9 @@ impl FakeDesk {
         let names = selected.iter().map(ToString::to_string).collect();
         let preview =
             fields.contains_key("dry_run").then_some(ForgetPreview { hosts: selected.len(), names });
-        self.changes.lock().unwrap().push((verb.name, fields.into()));
-        let StatusReport { instance, run_state, .. } = operator.status();
-        let verb = verb.name.to_owned();
+        self.changes.lock().unwrap().push((operation.name, fields.into()));
+        let StatusReport { instance, run_state, .. } = api.status();
+        let operation = operation.name.to_owned();
         let report = ChangeReport {
             invited: None,
             forgotten: None,
@@ -159,7 +164,7 @@ impl FakeDesk {
             unsaved: false,
             reprovision: serde_json::from_value(plan).unwrap(),
             instance,
-            verb,
+            operation,
             host,
             retried,
             changed: true,
@@ -206,16 +211,16 @@ fn found(hosts: Vec<HostView>, query: &HostQuery) -> HostsReport {
     }
 }
 
-fn host(hosts: Vec<HostView>, name: &str) -> Result<Value, OperateError> {
+fn host(hosts: Vec<HostView>, name: &str) -> Result<Value, ApiError> {
     let host = hosts.into_iter().find(|host| host.identity.as_str() == name);
-    let now = host.ok_or_else(|| OperateError::UnknownHost { name: name.to_owned() })?;
+    let now = host.ok_or_else(|| ApiError::UnknownHost { name: name.to_owned() })?;
     let report = HostReport {
         conditions: Vec::new(),
         proven_key: None,
         protection: None,
         clock_skew: None,
         has_rules: false,
-        rehearsal: None,
+        preflight: None,
         removed: false,
         instance: "prov1.example.net".to_owned(),
         host: name.to_owned(),
@@ -253,9 +258,9 @@ impl TestServer {
         let metrics = MetricsHandle::new();
         let keeper = MetricsKeeper::owned(&metrics, &recorder);
         let settings =
-            OverseerSettings { ping_every: Duration::from_millis(20), ..OverseerSettings::default() };
-        let overseer = Overseer::launch(settings, vec![Box::new(keeper)], Arc::new(|_| {}));
-        let mut states = overseer.subscribe();
+            SupervisorSettings { ping_every: Duration::from_millis(20), ..SupervisorSettings::default() };
+        let supervisor = Supervisor::launch(settings, vec![Box::new(keeper)], Arc::new(|_| {}));
+        let mut states = supervisor.subscribe();
         let running = states.wait_for(quartermaster_common::supervise::SupervisionSnapshot::all_running);
         tokio::time::timeout(SOON, running).await.unwrap().unwrap();
 
@@ -266,25 +271,25 @@ impl TestServer {
         let counts =
             Counts { waiting: 3, provisioning: 2, serving: 9, retrying: 1, failed: 1, ..Counts::default() };
         let (_, fleet) = watch::channel(FleetSnapshot { counts, ..FleetSnapshot::default() });
-        let operator = Arc::new(Operator {
+        let api = Arc::new(ApiContext {
             control,
-            fleet: FleetHandle::new(Slot::new("fleet", 1), fleet),
+            fleet: SchedulerHandle::new(Slot::new("fleet", 1), fleet),
             link: Arc::new(move || operate::link(link_read.lock().unwrap().clone())),
             warnings: Arc::new(|| vec![WARNING.to_owned()]),
-            ..operate::parts(overseer.clone())
+            ..operate::parts(supervisor.clone())
         });
         let desk = Arc::new(FakeDesk::default());
-        let (running, runner) = (operator.clone(), Arc::clone(&desk));
+        let (running, runner) = (api.clone(), Arc::clone(&desk));
         let state = WebState {
             metrics: metrics.clone(),
-            operator,
-            run: Arc::new(move |verb, fields| runner.run(&running, verb, fields)),
+            api,
+            run: Arc::new(move |operation, fields| runner.run(&running, operation, fields)),
             access,
         };
         let bound = BoundWeb::bind(ListenAddress::At(([127, 0, 0, 1], 0).into()), false).unwrap();
         let address = bound.addresses[0];
         let web = bound.serve(state, tls).unwrap();
-        Self { address, run_state, link, metrics, overseer, desk, web }
+        Self { address, run_state, link, metrics, supervisor, desk, web }
     }
 
     /// Sends these bytes on a new connection and reads until it is closed.
@@ -350,7 +355,7 @@ impl TestServer {
     pub(super) async fn close(self) {
         self.web.stop();
         // Short, because a test may leave an actor behind that never responds.
-        self.overseer.stop(Duration::from_secs(1)).await;
+        self.supervisor.stop(Duration::from_secs(1)).await;
     }
 }
 

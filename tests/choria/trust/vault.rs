@@ -272,7 +272,7 @@ fn certificates_end_with_their_ca() {
 }
 
 #[test]
-fn unusable_ca_or_role_is_rehearsed() {
+fn unusable_ca_or_role_is_checked() {
     let mut network = with_broker();
     network.restart_instance();
     network.serve(&["web1"]);

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use quartermaster::api::{Operator, VERBS};
+use quartermaster::api::{ApiContext, OPERATIONS};
 use quartermaster::config::load;
 use quartermaster::daemon::{Daemon, RunOptions, SignalSource};
 use quartermaster::machine::{HostNames, SystemContext};
@@ -61,7 +61,7 @@ impl HostNames for System {
 pub struct Instance {
     process: Rc<Process>,
     state: PathBuf,
-    handles: OnceCell<(Arc<Operator>, MetricsHandle)>,
+    handles: OnceCell<(Arc<ApiContext>, MetricsHandle)>,
     /// Stands for SIGTERM.
     pub terminate: Notify,
     pub exit: Cell<Option<Exit>>,
@@ -93,7 +93,7 @@ impl Instance {
             let daemon =
                 Daemon::start(&config, &RunOptions::default(), None, &network, Orphans::unadopted()).unwrap();
 
-            own.handles.get_or_init(|| (Arc::clone(&daemon.operator), daemon.metrics()));
+            own.handles.get_or_init(|| (Arc::clone(&daemon.api), daemon.metrics()));
             own.exit.set(Some(daemon.serve(&mut own.as_ref(), || ()).await));
             brokers.lock().hang_up(&name);
         }));
@@ -114,15 +114,15 @@ impl Instance {
         fs::File::create(state.join("moved")).unwrap();
     }
 
-    pub async fn ask(&self, verb: &str, fields: Value) -> Option<Value> {
-        let verb = VERBS.iter().find(|known| known.name == verb).unwrap();
+    pub async fn ask(&self, operation: &str, fields: Value) -> Option<Value> {
+        let operation = OPERATIONS.iter().find(|known| known.name == operation).unwrap();
         let fields = fields.as_object().cloned().unwrap_or_default();
-        let operator = Arc::clone(&self.handles.get()?.0);
+        let api = Arc::clone(&self.handles.get()?.0);
 
         // Like that of the web listener, the thread stays for the tasks that a request leaves behind.
         let (sender, answer) = tokio::sync::oneshot::channel();
         drop(self.process.spawn(async move {
-            let _ = sender.send(ask_api(&operator, verb, fields).await);
+            let _ = sender.send(ask_api(&api, operation, fields).await);
             tokio::time::sleep(super::HTTP_TIMEOUT).await;
         }));
         Some(serde_json::from_slice(&answer.await.ok()?.ok()?).unwrap())

@@ -118,9 +118,14 @@ impl Stage for SimulatedStage {
         self.brokers.lock().requests.take()
     }
 
-    fn ask(&self, instance: usize, verb: &'static str, fields: Value) -> LocalBoxFuture<'_, Option<Value>> {
+    fn ask(
+        &self,
+        instance: usize,
+        operation: &'static str,
+        fields: Value,
+    ) -> LocalBoxFuture<'_, Option<Value>> {
         Box::pin(async move {
-            timeout(HTTP_TIMEOUT, self.instances.get(&instance)?.ask(verb, fields)).await.ok()?
+            timeout(HTTP_TIMEOUT, self.instances.get(&instance)?.ask(operation, fields)).await.ok()?
         })
     }
 

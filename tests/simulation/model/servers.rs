@@ -10,7 +10,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use quartermaster_actors::broker::Session as _;
 use quartermaster_common::clock;
 use quartermaster_emulator::emulate::{
-    EmulatedHistory, EmulatedServer, EmulatorSettings, ReceivedCallBack, ServerAction,
+    EmulatedHistory, EmulatedServer, EmulatorSettings, ReceivedReprovision, ServerAction,
 };
 use quartermaster_proto::choria::envelope::open_request;
 use quartermaster_proto::choria::{Identity, subject};
@@ -65,8 +65,8 @@ impl Servers for SimulatedServers {
         self.0[name].server.borrow().record().clone()
     }
 
-    fn call_backs(&self, name: &str) -> Vec<ReceivedCallBack> {
-        self.0[name].server.borrow().call_backs().to_vec()
+    fn reprovisions(&self, name: &str) -> Vec<ReceivedReprovision> {
+        self.0[name].server.borrow().reprovisions().to_vec()
     }
 
     fn policy(&self, name: &str, file: &str) -> Option<String> {

@@ -32,7 +32,7 @@ pub enum Alert {
 pub const NOT_CONNECTED: Alert = Alert::Zero("quartermaster_link_connected");
 pub const NOT_DURABLE: Alert = Alert::Zero("quartermaster_journal_durable");
 pub const PAUSED: Alert = Alert::Positive("quartermaster_provisioning_paused", "operator");
-pub const BRAKED: Alert = Alert::Positive("quartermaster_provisioning_paused", "staging");
+pub const AUTO_PAUSED: Alert = Alert::Positive("quartermaster_provisioning_paused", "staging");
 pub const BLOCKED: Alert = Alert::Positive("quartermaster_provisioning_blocked", "");
 pub const OVERDUE: Alert = Alert::Positive("quartermaster_credentials_overdue", "");
 pub const DRAINING: Alert = Alert::Positive("quartermaster_draining", "");
@@ -52,7 +52,7 @@ pub struct Account {
     pub status: Value,
     pub hosts: BTreeMap<String, Value>,
     /// Its headline in lower case, which begins with ✓, with ✗, or with ? if it lacks evidence.
-    pub verdict: String,
+    pub health_summary: String,
     /// The lines of its own gauges and counters.
     metrics: Vec<String>,
 }
@@ -78,10 +78,12 @@ impl Account {
         let metrics = stage.metrics(instance).await?;
         let mut list = stage.ask(instance, "hosts", json!({"most": 1000})).await?;
 
-        let verdict = &status["verdict"];
-        let sign = [("is_good", '✓'), ("is_bad", '✗')].into_iter().find(|(key, _)| verdict[key] == true);
-        let in_json = format!("{} {}", sign.map_or('?', |(_, sign)| sign), verdict["headline"].as_str()?);
-        let verdict = stage.headline(instance).unwrap_or(in_json).to_lowercase();
+        let health_summary = &status["verdict"];
+        let sign =
+            [("is_good", '✓'), ("is_bad", '✗')].into_iter().find(|(key, _)| health_summary[key] == true);
+        let in_json =
+            format!("{} {}", sign.map_or('?', |(_, sign)| sign), health_summary["headline"].as_str()?);
+        let health_summary = stage.headline(instance).unwrap_or(in_json).to_lowercase();
 
         let mut hosts = BTreeMap::new();
         for host in list["hosts"].as_array_mut()?.drain(..) {
@@ -90,7 +92,7 @@ impl Account {
         }
         let lines =
             metrics.lines().filter(|line| line.starts_with("quartermaster") && !line.contains("_bucket{"));
-        Some(Self { status, hosts, verdict, metrics: lines.map(str::to_owned).collect() })
+        Some(Self { status, hosts, health_summary, metrics: lines.map(str::to_owned).collect() })
     }
 
     /// The names that `hosts --outdated` gets from this instance.
@@ -109,8 +111,8 @@ impl Account {
 
     /// Whether status and metrics say that calls would fail for this reason, and the status says what to do.
     pub fn foresees(&self, reason: &str) -> bool {
-        let has_remedy = |group: &Value| group["remedy"].as_str().is_some_and(|text| !text.is_empty());
-        items(&self.status["outlook"]["reasons"]).any(|group| group["reason"] == reason && has_remedy(group))
+        let has_fix = |group: &Value| group["remedy"].as_str().is_some_and(|text| !text.is_empty());
+        items(&self.status["outlook"]["reasons"]).any(|group| group["reason"] == reason && has_fix(group))
             && self.metric("quartermaster_hosts_would_fail", reason) > 0.0
     }
 
@@ -141,7 +143,7 @@ impl Account {
 
     /// Whether the verdict is good on the page, and in JSON.
     pub fn praise(&self) -> [bool; 2] {
-        [self.verdict.starts_with('✓'), self.status["verdict"]["is_good"] == true]
+        [self.health_summary.starts_with('✓'), self.status["verdict"]["is_good"] == true]
     }
 
     pub fn is_good(&self) -> bool {
@@ -149,7 +151,7 @@ impl Account {
     }
 
     pub fn is_bad(&self) -> bool {
-        self.verdict.starts_with('✗') && self.status["verdict"]["is_bad"] == true
+        self.health_summary.starts_with('✗') && self.status["verdict"]["is_bad"] == true
     }
 
     pub fn names_network(&self, name: &str) -> bool {
@@ -189,7 +191,7 @@ impl Account {
                 || host["failure"].is_object()
                 || host["credential"]["problem"].is_string()
         });
-        has_own_reason || self.reports(&[PAUSED, BRAKED, HELD, UNKNOWN])
+        has_own_reason || self.reports(&[PAUSED, AUTO_PAUSED, HELD, UNKNOWN])
     }
 
     /// Whether it says that it can't work itself. The others then have to.
@@ -252,6 +254,6 @@ impl Account {
         let counts = STATES.map(|state| format!("{} {state}", self.status["fleet"][state])).join(", ");
         let limit = &self.status["rollout"]["limit"];
         let foreseen = joined(items(&self.status["outlook"]["reasons"]).map(|group| &group["detail"]));
-        format!("{}; {counts}; limit {limit}; {}; {foreseen}", self.verdict, self.reasons())
+        format!("{}; {counts}; limit {limit}; {}; {foreseen}", self.health_summary, self.reasons())
     }
 }

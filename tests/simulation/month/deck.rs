@@ -13,7 +13,7 @@ pub struct Layout {
     pub has_rules: bool,
     pub has_admission: bool,
     /// `renewal.put_back`
-    pub puts_back: bool,
+    pub rolls_back: bool,
     /// `helper_dry_run`
     pub has_dry_runs: bool,
     /// One step before `configure`, and one afterwards that runs only once.
@@ -36,7 +36,7 @@ impl Layout {
             has_certificates,
             has_rules,
             has_admission,
-            puts_back: seed % 5 != 4,
+            rolls_back: seed % 5 != 4,
             has_dry_runs: !has_rules && seed % 11 >= 5,
             has_steps: seed % 7 >= 4,
             has_second_network: seed >= FIRST_SEED_WITH_NETWORKS,
@@ -108,7 +108,7 @@ kinds! {
     /// More machines arrive than an instance provisions at once. At the end, they are switched off together.
     Scale: Machines, 1;
     /// Six machines lose power for good while they are being configured.
-    DieInCycle: Machines, 1;
+    DieInAttempt: Machines, 1;
     /// Six servers are switched off for good as soon as they are called back.
     DieInRenewal: Machines, 1;
     /// Six new machines are switched off as soon as they are configured.

@@ -243,7 +243,7 @@ impl World {
             Kind::BadBatch => &[(Group::BadBatch, CANARY)],
             Kind::Scale => &[(Group::Spot, SPOT)],
             Kind::ShortVisit => &[(Group::Visitor, 6)],
-            Kind::DieInCycle => &[(Group::Fragile, 6)],
+            Kind::DieInAttempt => &[(Group::Fragile, 6)],
             Kind::DieInRenewal => &[(Group::Doomed, 6)],
             Kind::RuleShutsDown => &[(Group::Leaving, LEAVING)],
             // More than the brake may let through.

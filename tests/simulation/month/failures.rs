@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use quartermaster_common::clock::unix_ms;
-use quartermaster_emulator::emulate::{ReceivedCallBack, ServerPhase};
+use quartermaster_emulator::emulate::{ReceivedReprovision, ServerPhase};
 
-use super::account::{Accounts, BRAKED};
+use super::account::{AUTO_PAUSED, Accounts};
 use super::deck::{Kind, Subject};
-use super::hazards::{LAST_CALL, replaced_machine};
+use super::hazards::{EMERGENCY_RENEWAL, replaced_machine};
 use super::history::{IN_FLIGHT_MS, Spell};
 use super::machines::{Group, Machine};
 use super::operator::Operator;
@@ -72,7 +72,7 @@ enum Standing {
 /// A server from its reprovision request until it is known to work again.
 #[derive(Debug)]
 struct Renewal {
-    request: ReceivedCallBack,
+    request: ReceivedReprovision,
     old_settings: BTreeMap<String, String>,
     /// What it has received last, and when.
     received: Option<(Change, i64)>,
@@ -96,7 +96,7 @@ pub struct FailureJudge {
 
 impl Renewal {
     fn is_emergency(&self) -> bool {
-        let period = timing().life * LAST_CALL / 100 + SKEW_SECONDS;
+        let period = timing().life * EMERGENCY_RENEWAL / 100 + SKEW_SECONDS;
         self.request.expires.is_some_and(|expires| expires - self.request.at_ms / 1000 <= period)
     }
 
@@ -168,7 +168,7 @@ impl FailureJudge {
             let (resets, settings) = self.seen.entry(name.clone()).or_default();
             if std::mem::replace(resets, machine.record.resets) != machine.record.resets
                 && let Some(request) =
-                    world.machines.call_backs(name).into_iter().rfind(|call| call.is_obeyed)
+                    world.machines.reprovisions(name).into_iter().rfind(|call| call.is_obeyed)
                 && self.last_requests.insert(name.clone(), request.at_ms) != Some(request.at_ms)
             {
                 let old_settings = settings.clone();
@@ -304,7 +304,7 @@ impl FailureJudge {
             operator.is_steady && operator.has_resumed() && !world.history.present().any(keeps_waiting);
 
         // Without a record of the request, the server counts as new, so the canary rollout's pause applies to it.
-        let is_paused = accounts.values().any(|account| account.fires(BRAKED));
+        let is_paused = accounts.values().any(|account| account.fires(AUTO_PAUSED));
         let is_paused_as_new = |renewal: &Renewal| {
             let is_lost =
                 |gap: &Range<i64>| (gap.start..gap.end + IN_FLIGHT_MS).contains(&renewal.request.at_ms);
@@ -356,7 +356,7 @@ impl FailureJudge {
                     format!(
                         "{failed} of {:?} have failed, but it shows {shown:?}: {}",
                         self.renewals.keys(),
-                        account.verdict
+                        account.health_summary
                     )
                 },
             );

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use quartermaster_common::clock::{self, unix_ms};
 use quartermaster_emulator::emulate::Network;
-use quartermaster_proto::choria::evidence::FACTS_FILES;
+use quartermaster_proto::choria::attestation::FACTS_FILES;
 use quartermaster_proto::choria::network::{ClientRole, ImageToken, TokenTerms};
 use quartermaster_proto::choria::sign::SigningKey;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
@@ -25,7 +25,7 @@ pub const YEAR: i64 = 365 * 86_400;
 pub const DUE_FROM: i64 = 20;
 pub const OVERDUE_AT: i64 = 30;
 /// In seconds.
-pub const PUT_BACK_WITHIN: u64 = 90;
+pub const ROLLBACK_WITHIN: u64 = 90;
 pub const CANARY: usize = 5;
 /// No server can connect to any of these. The list has the working broker of each layout with a wrong protocol, so
 /// renewal can't tell that in advance.
@@ -186,9 +186,9 @@ impl Files {
             "cluster": {"mode": layout.mode},
         });
 
-        if layout.puts_back {
+        if layout.rolls_back {
             settings["renewal"]["put_back"] = json!(true);
-            settings["renewal"]["put_back_within"] = json!(format!("{PUT_BACK_WITHIN}s"));
+            settings["renewal"]["put_back_within"] = json!(format!("{ROLLBACK_WITHIN}s"));
         } else {
             settings["renewal"]["put_back"] = json!(false);
         }
@@ -260,7 +260,7 @@ impl Files {
     }
 
     /// Like that of `init`, the provisioning.jwt of later machines names the file with the evidence.
-    pub fn name_evidence_in_image(&self) {
+    pub fn name_attestation_in_image(&self) {
         self.write_image_with(10 * YEAR, FACTS_FILES);
     }
 

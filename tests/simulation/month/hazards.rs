@@ -16,7 +16,7 @@ use super::world::World;
 use crate::stage::identity;
 
 /// A server may be called whatever happens to it if less than this share of its life is left, in percent.
-pub const LAST_CALL: i64 = 10;
+pub const EMERGENCY_RENEWAL: i64 = 10;
 
 impl Kind {
     /// The reason for which calls would fail during this event, if an instance can know that beforehand.
@@ -85,11 +85,14 @@ pub fn hazards(world: &World) -> impl Iterator<Item = &Spell> {
 }
 
 fn reckless_call(hazard: &Spell, world: &World, name: &str, machine: &Machine) -> Option<String> {
-    world.machines.call_backs(name).into_iter().find_map(|call| {
+    world.machines.reprovisions(name).into_iter().find_map(|call| {
         let is_later =
             call.at_ms >= hazard.began + IN_FLIGHT_MS && !world.history.may_delay(hazard.began, call.at_ms);
         let left = call.expires? - call.at_ms / 1000;
-        if !is_later || left <= timing().life * LAST_CALL / 100 || !world.memory.has(machine, call.at_ms) {
+        if !is_later
+            || left <= timing().life * EMERGENCY_RENEWAL / 100
+            || !world.memory.has(machine, call.at_ms)
+        {
             return None;
         }
 
@@ -100,7 +103,7 @@ fn reckless_call(hazard: &Spell, world: &World, name: &str, machine: &Machine) -
 }
 
 /// The verdict is not good while a call would fail.
-pub fn judge_verdicts(world: &World, accounts: &Accounts, tally: &mut Tally) {
+pub fn judge_health_summaries(world: &World, accounts: &Accounts, tally: &mut Tally) {
     let example =
         hazards(world).find_map(|hazard| Some((hazard.kind, threatened(hazard.kind, world).next()?.0)));
 
@@ -110,7 +113,7 @@ pub fn judge_verdicts(world: &World, accounts: &Accounts, tally: &mut Tally) {
             continue;
         };
         tally.demand(Check::Foresight, &identity(*instance), account.praise() == [false; 2], || {
-            format!("a call of {name} would fail after {kind:?}, but it says: {}", account.verdict)
+            format!("a call of {name} would fail after {kind:?}, but it says: {}", account.health_summary)
         });
     }
 }

@@ -58,10 +58,10 @@ pub fn judge(
             if let Some(statement) = statement.filter(|_| !is_cut_off && !world.is_out_of_reach(name)) {
                 statement.judge_state(tally);
                 statement.judge_stranded(tally);
-                statement.judge_verdict(tally);
+                statement.judge_health_summary(tally);
             } else {
                 for check in
-                    [Check::Serving, Check::Found, Check::Waiting, Check::Stranded, Check::BadVerdict]
+                    [Check::Serving, Check::Found, Check::Waiting, Check::Stranded, Check::BadHealthSummary]
                 {
                     tally.dismiss(check, subject);
                 }
@@ -80,11 +80,11 @@ fn judge_instance(world: &World, instance: usize, account: Option<&Account>, tal
     }
 
     if world.history.present().any(|spell| spell.kind == Kind::InstanceCutOff && spell.target == instance) {
-        tally.demand(Check::BadVerdict, &subject, account.is_bad(), || {
-            format!("it is cut off: {}", account.verdict)
+        tally.demand(Check::BadHealthSummary, &subject, account.is_bad(), || {
+            format!("it is cut off: {}", account.health_summary)
         });
     } else {
-        tally.dismiss(Check::BadVerdict, &subject);
+        tally.dismiss(Check::BadHealthSummary, &subject);
     }
 }
 
@@ -164,7 +164,7 @@ impl Statement<'_> {
     fn judge_state(&self, tally: &mut Tally) {
         let state = self.host()["state"].as_str().unwrap_or("unknown");
         let lacks_record = !self.is_remembered() && self.host()["credential"].is_null();
-        let verdict = match self.machine.record.phase {
+        let health_summary = match self.machine.record.phase {
             ServerPhase::Restarting => None,
             ServerPhase::Provisioned if lacks_record && state != "serving" => Some((Check::Found, false)),
             ServerPhase::Provisioned => Some((Check::Serving, self.is_listed_as_serving(state))),
@@ -176,7 +176,7 @@ impl Statement<'_> {
         };
 
         for check in OF_STATES {
-            match verdict {
+            match health_summary {
                 Some((own, is_right)) if own == check => {
                     tally.demand(check, self.subject, is_right, || self.describe());
                 }
@@ -187,7 +187,7 @@ impl Statement<'_> {
 
     /// A restore has lost the record of its reprovision request, and the pause after it prevents discovery.
     fn is_unknowably_waiting(&self) -> bool {
-        let request = self.world.machines.call_backs(self.name).into_iter().rfind(|call| call.is_obeyed);
+        let request = self.world.machines.reprovisions(self.name).into_iter().rfind(|call| call.is_obeyed);
         let gaps = &self.world.memory.gaps;
         let is_lost = request.is_some_and(|request| gaps.iter().any(|gap| gap.contains(&request.at_ms)));
         is_lost && self.account.status["run_state"]["paused"].is_object()
@@ -223,18 +223,18 @@ impl Statement<'_> {
         }
     }
 
-    fn judge_verdict(&self, tally: &mut Tally) {
+    fn judge_health_summary(&self, tally: &mut Tally) {
         let account = self.account;
         let is_known = self.host()["state"] == "serving" && self.host()["credential"]["expires"].is_i64();
         let is_overdue = self.machine.is_overdue() && is_known;
 
         if is_overdue || self.is_stranded() {
             let is_shown = account.is_bad() && (!is_overdue || account.fires(OVERDUE));
-            tally.demand(Check::BadVerdict, self.subject, is_shown, || {
-                format!("{}; {}", account.verdict, self.describe())
+            tally.demand(Check::BadHealthSummary, self.subject, is_shown, || {
+                format!("{}; {}", account.health_summary, self.describe())
             });
         } else {
-            tally.dismiss(Check::BadVerdict, self.subject);
+            tally.dismiss(Check::BadHealthSummary, self.subject);
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quartermaster_common::clock::unix_ms;
 use quartermaster_emulator::emulate::{
-    EmulatedHistory, EmulatorSettings, FaultPlan, ReceivedCallBack, ServerPhase,
+    EmulatedHistory, EmulatorSettings, FaultPlan, ReceivedReprovision, ServerPhase,
 };
 use tokio::time::Instant;
 
@@ -114,7 +114,7 @@ pub struct Machine {
     /// Since it last served, an event has kept the site from deciding about it.
     pub has_met_failure: bool,
     /// It was configured in such a time, and its credentials end when the earlier ones did.
-    pub is_put_back: bool,
+    pub is_rolled_back: bool,
     /// The life of its last credentials, in Unix milliseconds. Being put back doesn't begin a new one.
     life: Range<i64>,
 }
@@ -183,8 +183,8 @@ impl Machine {
 
         let given = record.configured.last().zip(record.expires);
         if let Some((last, expires)) = given.filter(|_| record.configures > self.record.configures) {
-            self.is_put_back = self.has_met_failure && expires * 1000 <= self.life.end;
-            let start = if self.is_put_back { self.life.start } else { last.at_ms };
+            self.is_rolled_back = self.has_met_failure && expires * 1000 <= self.life.end;
+            let start = if self.is_rolled_back { self.life.start } else { last.at_ms };
             self.life = start..expires * 1000;
         }
 
@@ -206,7 +206,7 @@ impl Machine {
     pub fn is_done(&self) -> bool {
         let is_in_renewal =
             self.is_running() && self.has_served && self.since.elapsed() < timing().round_trip;
-        if self.serves() { !self.is_overdue() && !self.is_put_back } else { is_in_renewal }
+        if self.serves() { !self.is_overdue() && !self.is_rolled_back } else { is_in_renewal }
     }
 }
 
@@ -230,7 +230,7 @@ impl Machines {
                 tls: false,
                 connections,
                 identity_format: format!("{prefix}{{}}.example.net"),
-                evidence: layout.has_admission.then_some(Duration::ZERO),
+                attestation: layout.has_admission.then_some(Duration::ZERO),
                 restart_delay: if group == Group::Slow {
                     Some(timing().slow_restart)
                 } else {
@@ -271,7 +271,7 @@ impl Machines {
                 is_confirmed: false,
                 was_confirmed: false,
                 has_met_failure: false,
-                is_put_back: false,
+                is_rolled_back: false,
                 life: 0..0,
             };
             self.all.insert(name.clone(), machine);
@@ -283,8 +283,8 @@ impl Machines {
         self.fleet(self.all[name].group).switch(name, power);
     }
 
-    pub fn call_backs(&self, name: &str) -> Vec<ReceivedCallBack> {
-        self.fleet(self.all[name].group).call_backs(name)
+    pub fn reprovisions(&self, name: &str) -> Vec<ReceivedReprovision> {
+        self.fleet(self.all[name].group).reprovisions(name)
     }
 
     pub fn admin_policy(&self, name: &str) -> String {

@@ -17,10 +17,10 @@ mod operator;
 pub mod plan;
 mod probes;
 mod promise;
-mod put_back;
 mod real;
 mod reasons;
 mod renewals;
+mod rollback;
 pub mod rules;
 pub mod steps;
 mod stories;
@@ -36,7 +36,7 @@ use quartermaster_common::clock::unix_ms;
 use quartermaster_common::simulator::is_simulated;
 use tokio::time::{Instant, sleep};
 
-use self::account::{Account, Accounts, BRAKED, HELD, ask_all};
+use self::account::{AUTO_PAUSED, Account, Accounts, HELD, ask_all};
 use self::deck::{Kind, Subject};
 use self::failures::FailureJudge;
 use self::files::{CANARY, DUE_FROM, Files, OVERDUE_AT};
@@ -46,7 +46,7 @@ use self::networks::NetworkJudge;
 use self::operator::Operator;
 use self::plan::{Card, Plan};
 use self::probes::Probes;
-use self::renewals::OwedRenewals;
+use self::renewals::OutstandingRenewals;
 use self::tally::{Check, Tally};
 use self::timing::{tell, timing};
 use self::world::World;
@@ -67,7 +67,7 @@ pub async fn live(plan: &Plan, mut files: Files, stage: Box<dyn Stage>) {
         harm: HarmJudge::default(),
         failures: FailureJudge::new(plan.max_failures.unwrap_or(CANARY)),
         networks: NetworkJudge::default(),
-        owed: OwedRenewals::default(),
+        outstanding: OutstandingRenewals::default(),
         probes: Probes::default(),
         tally: Tally::default(),
         accounts: Accounts::new(),
@@ -91,7 +91,7 @@ struct Month {
     harm: HarmJudge,
     failures: FailureJudge,
     networks: NetworkJudge,
-    owed: OwedRenewals,
+    outstanding: OutstandingRenewals,
     probes: Probes,
     tally: Tally,
     accounts: Accounts,
@@ -129,7 +129,7 @@ impl Month {
             self.world.machines.power_on(group, count);
         }
         self.wait("the first machines", Self::unfinished).await;
-        self.expect_good_verdict().await;
+        self.expect_good_health_summary().await;
 
         if let Some(card) = old_ca {
             self.play_out(card, 0).await;
@@ -182,21 +182,24 @@ impl Month {
             self.tally.judge(Check::Recovery, "the dead machines", left);
         }
         self.wait("the tidy fleet", Self::unfinished).await;
-        self.expect_good_verdict().await;
+        self.expect_good_health_summary().await;
     }
 
-    async fn expect_good_verdict(&mut self) {
+    async fn expect_good_health_summary(&mut self) {
         let mut doubters: BTreeSet<_> = (0..self.world.layout.instances()).collect();
         loop {
             // Until then, a bad verdict is right.
             let is_late = self.world.machines.healthy().any(|(_, machine)| machine.age() >= OVERDUE_AT);
-            let is_owed = !is_late && self.is_ca_known();
+            let is_outstanding = !is_late && self.is_ca_known();
             doubters.retain(|instance| {
                 let Some(account) = self.accounts.get(instance) else { return true };
-                if is_owed || account.is_good() {
-                    self.tally.demand(Check::GoodVerdict, &identity(*instance), account.is_good(), || {
-                        account.summary()
-                    });
+                if is_outstanding || account.is_good() {
+                    self.tally.demand(
+                        Check::GoodHealthSummary,
+                        &identity(*instance),
+                        account.is_good(),
+                        || account.summary(),
+                    );
                 }
                 !account.is_good()
             });
@@ -244,14 +247,14 @@ impl Month {
     }
 
     fn tick(&mut self) -> futures::future::LocalBoxFuture<'_, ()> {
-        self.probes.note_pause(self.accounts.values().any(|account| account.fires(BRAKED)));
+        self.probes.note_pause(self.accounts.values().any(|account| account.fires(AUTO_PAUSED)));
         Box::pin(async {
             sleep(timing().tick).await;
             let Self { world, operator, harm, failures, networks, tally, .. } = self;
             world.files.advance_clock();
             world.arrange();
             world.machines.observe();
-            put_back::note_failures(world);
+            rollback::note_failures(world);
             operator.follow_losses(world);
             hazards::judge_calls(world, &operator.requested, tally);
             failures.judge_requests(world, operator, tally);
@@ -277,18 +280,18 @@ impl Month {
         // The truth is read last, so that it is never older than a statement.
         self.world.machines.observe();
         self.note_confirmed();
-        let Self { world, operator, failures, networks, owed, tally, accounts, .. } = self;
+        let Self { world, operator, failures, networks, outstanding, tally, accounts, .. } = self;
         tally.next_round();
         lies::judge(world, accounts, operator, failures, tally);
         operator.judge(world, tally, accounts, can_renew);
-        owed.judge(world, can_renew, tally);
+        outstanding.judge(world, can_renew, tally);
         failures.judge_waiting(world, operator, accounts, tally);
         failures.judge_stop(world, operator, accounts, tally);
-        hazards::judge_verdicts(world, accounts, tally);
+        hazards::judge_health_summaries(world, accounts, tally);
         networks.judge_accounts(world, accounts, operator, tally);
         promise::judge(world, accounts, tally);
         steps::judge(world, operator.is_steady, tally);
-        put_back::judge(world, accounts, operator.is_steady, tally);
+        rollback::judge(world, accounts, operator.is_steady, tally);
 
         self.operator.accept_reset_machines(&self.world, &mut self.tally, &self.accounts).await;
         if self.is_clear() {
@@ -344,8 +347,12 @@ impl Month {
 
     /// A brake has to be shown, and `Recovery` limits it.
     fn can_renew(&self) -> bool {
-        let is_braked = self.accounts.values().any(|account| account.fires(HELD) || account.fires(BRAKED));
-        self.is_clear() && self.is_ca_known() && !is_braked && !self.failures.is_renewal_slowed(&self.world)
+        let needs_resume =
+            self.accounts.values().any(|account| account.fires(HELD) || account.fires(AUTO_PAUSED));
+        self.is_clear()
+            && self.is_ca_known()
+            && !needs_resume
+            && !self.failures.is_renewal_slowed(&self.world)
     }
 
     /// Why a request for any server would not be carried out at once.
@@ -394,7 +401,7 @@ impl Month {
             (self.operator.has_requests(), "a server is still to be called back"),
         ];
         open.extend(conditions.into_iter().filter(|(holds, _)| *holds).map(|(_, what)| what.to_owned()));
-        open.extend(self.owed.example().map(|name| format!("{name} is still to be renewed")));
+        open.extend(self.outstanding.example().map(|name| format!("{name} is still to be renewed")));
 
         open.truncate(5);
         (!open.is_empty()).then(|| open.join("\n"))

@@ -279,7 +279,7 @@ impl Operator {
             let listed = accounts.values().filter_map(|account| account.host(name));
             let Some(pending) = listed.into_iter().find(|host| host["state"] == "pending") else { continue };
 
-            let obeyed = world.machines.call_backs(name).iter().filter(|call| call.is_obeyed).count();
+            let obeyed = world.machines.reprovisions(name).iter().filter(|call| call.is_obeyed).count();
             let was_reset = usize::try_from(machine.record.resets).unwrap() > obeyed;
             if (was_reset || !world.memory.gaps.is_empty()) && world.machines.waiting_clone() != Some(name) {
                 self.order(world, tally, &["accept", pending["identity"].as_str().unwrap(), "--without-key"])
@@ -335,7 +335,7 @@ impl Operator {
             let first = machine.record.configured.first();
             let configured =
                 first.filter(|first| !earlier.contains(name) || (is_later(first.at_ms) && !may_be_repeated));
-            let called = world.machines.call_backs(name).pop().filter(|call| is_later(call.at_ms));
+            let called = world.machines.reprovisions(name).pop().filter(|call| is_later(call.at_ms));
 
             let culprit = configured.map(|first| first.by.clone()).or(called.map(|call| call.by));
             let wrong = culprit
@@ -348,13 +348,15 @@ impl Operator {
     fn judge_requests(&mut self, world: &World, tally: &mut Tally, can_renew: bool) {
         self.requested.retain(|name, resets| {
             let machine = &world.machines.all[name];
-            let is_called = machine.record.resets > *resets;
-            if is_called || (can_renew && machine.serves()) {
-                tally.demand(Check::Reprovision, name, is_called, || "it was not called back".to_owned());
+            let is_reprovisioned = machine.record.resets > *resets;
+            if is_reprovisioned || (can_renew && machine.serves()) {
+                tally.demand(Check::Reprovision, name, is_reprovisioned, || {
+                    "it was not called back".to_owned()
+                });
             } else {
                 tally.dismiss(Check::Reprovision, name);
             }
-            !is_called && !machine.is_dead()
+            !is_reprovisioned && !machine.is_dead()
         });
     }
 }

@@ -17,7 +17,7 @@ use super::world::World;
 use crate::stage::{Dialler, Power, identity};
 
 fn promises(account: &Account) -> bool {
-    account.verdict.contains("ready for renewal")
+    account.health_summary.contains("ready for renewal")
         || account.status["verdict"]["headline"].to_string().contains("ready for renewal")
 }
 

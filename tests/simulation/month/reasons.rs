@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::account::{Account, BLOCKED, BRAKED, DRAINING, NOT_CONNECTED, NOT_DURABLE, PAUSED};
+use super::account::{AUTO_PAUSED, Account, BLOCKED, DRAINING, NOT_CONNECTED, NOT_DURABLE, PAUSED};
 use super::deck::Kind;
 use super::hazards::threatened;
 use super::machines::Machine;
@@ -69,7 +69,7 @@ fn shows_reason(kind: Kind, world: &World, account: &Account) -> bool {
                 let why = account.status["run_state"]["paused"]["why"].as_str();
                 machine.is_lost() && why.is_some_and(|why| why.contains(name))
             });
-            names_victim && account.fires(BRAKED)
+            names_victim && account.fires(AUTO_PAUSED)
         }
         Kind::WrongVerifyKey => says("invalid_jwt"),
         Kind::SignerEndsSoon if has_certificates => advises("`certificates.ca.certificate` expires in"),
@@ -96,7 +96,7 @@ fn shows_reason(kind: Kind, world: &World, account: &Account) -> bool {
 }
 
 /// Whether the verdict is bad, and names this cause or a graver one. `None` if the event is no fault.
-fn shows_verdict(kind: Kind, account: &Account) -> Option<bool> {
+fn shows_health_summary(kind: Kind, account: &Account) -> Option<bool> {
     let causes: &[&str] = match kind {
         Kind::HelperDefers | Kind::SignerEndsSoon | Kind::OldCa | Kind::CaEndsSoon => return None,
         Kind::LoginExpires | Kind::InstanceCutOff | Kind::BrokerDown | Kind::BrokerLosesDisk => {
@@ -116,11 +116,11 @@ fn shows_verdict(kind: Kind, account: &Account) -> Option<bool> {
         _ if kind.is_latent() => &["the cluster has no leader", "paused", "cannot be renewed"],
         // It is no fault once the others have taken over.
         Kind::Kill | Kind::LoseDisk => {
-            return Some(account.is_bad() || account.verdict.contains("is missing"));
+            return Some(account.is_bad() || account.health_summary.contains("is missing"));
         }
         _ => return Some(account.is_bad()),
     };
-    Some(account.is_bad() && causes.iter().any(|cause| account.verdict.contains(cause)))
+    Some(account.is_bad() && causes.iter().any(|cause| account.health_summary.contains(cause)))
 }
 
 /// Whether other instances have taken all new machines since the disk is full. Only bindings are in every journal.
@@ -151,7 +151,9 @@ pub fn judge(kind: Kind, world: &World, instance: usize, account: &Account, tall
 
     let has_reason = shows_reason(kind, world, account);
     tally.demand(Check::Reason, &subject, has_reason, || account.summary());
-    let Some(has_verdict) = shows_verdict(kind, account).filter(|_| has_reason) else { return has_reason };
-    tally.demand(Check::BadVerdict, &subject, has_verdict, || account.verdict.clone());
-    has_verdict
+    let Some(has_health_summary) = shows_health_summary(kind, account).filter(|_| has_reason) else {
+        return has_reason;
+    };
+    tally.demand(Check::BadHealthSummary, &subject, has_health_summary, || account.health_summary.clone());
+    has_health_summary
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::account::{Account, BRAKED};
+use super::account::{AUTO_PAUSED, Account};
 use super::deck::Kind;
 use super::hazards::threatened;
 use super::history::IN_FLIGHT_MS;
@@ -13,7 +13,7 @@ use super::machines::{DB_BATCH, Group, LEAVING};
 use super::plan::Card;
 use super::tally::Check;
 use super::timing::{tell, timing};
-use super::{Month, put_back, reasons};
+use super::{Month, reasons, rollback};
 use crate::stage::Power;
 
 /// How long a fault lasts at least after the operator has asked for a server that it threatens.
@@ -49,10 +49,11 @@ impl Month {
         }
         self.go_on_until(earliest_end).await;
 
-        self.owed.add(Check::Released, threatened(kind, &self.world).filter(|(_, machine)| machine.is_due()));
+        self.outstanding
+            .add(Check::Released, threatened(kind, &self.world).filter(|(_, machine)| machine.is_due()));
         self.end(position).await;
         match kind {
-            Kind::Scale => self.owed.add(Check::NotDelayed, self.world.machines.settled()),
+            Kind::Scale => self.outstanding.add(Check::NotDelayed, self.world.machines.settled()),
             Kind::RuleShutsDown => self.expect_retired().await,
             _ => {}
         }
@@ -108,7 +109,7 @@ impl Month {
         let Self { world, operator, failures, tally, accounts, .. } = self;
         let mistakes = world.history.all.iter().filter(|spell| spell.kind == Kind::BadData);
         let corrections = mistakes.filter(|spell| spell.ended.is_some()).count();
-        let is_paused = accounts.values().any(|account| account.fires(BRAKED));
+        let is_paused = accounts.values().any(|account| account.fires(AUTO_PAUSED));
 
         if is_paused
             && corrections > operator.resumed_corrections
@@ -168,20 +169,20 @@ impl Month {
     async fn call_into_failure(&mut self, kind: Kind) {
         let layout = self.world.layout;
         let must_stay_out =
-            kind == Kind::FactsGrow && layout.puts_back && !layout.has_rules && !layout.has_admission;
+            kind == Kind::FactsGrow && layout.rolls_back && !layout.has_rules && !layout.has_admission;
         if must_stay_out {
             // Only a call that begins after the event is judged.
             self.go_on_until(
                 Instant::now() + Duration::from_millis(IN_FLIGHT_MS.unsigned_abs()) + timing().tick,
             )
             .await;
-        } else if !put_back::is_possible(kind, layout) {
+        } else if !rollback::is_possible(kind, layout) {
             return;
         }
 
         let Self { world, operator, tally, .. } = self;
         let victims = world.machines.healthy().filter(|(name, machine)| {
-            machine.is_confirmed && machine.serves() && put_back::fails_decision(kind, name, machine)
+            machine.is_confirmed && machine.serves() && rollback::fails_decision(kind, name, machine)
         });
         let Some((name, _)) = victims.min_by_key(|(_, machine)| machine.age()) else { return };
         let name = name.clone();
@@ -193,20 +194,20 @@ impl Month {
             let machine = &month.world.machines.all[&name];
 
             // An instance that has seen the helper fail for new machines rightly doesn't call it at all.
-            let is_braked =
+            let needs_resume =
                 month.accounts.values().any(|account| account.reasons().contains("while provisioning fails"));
-            if is_braked && machine.record.resets == resets && asked.elapsed() > Duration::from_mins(5) {
+            if needs_resume && machine.record.resets == resets && asked.elapsed() > Duration::from_mins(5) {
                 return None;
             }
             if must_stay_out {
                 return (machine.record.resets == resets).then(|| format!("{name} was not called"));
             }
-            (!machine.is_put_back || !machine.is_confirmed).then(|| format!("{name} was not put back"))
+            (!machine.is_rolled_back || !machine.is_confirmed).then(|| format!("{name} was not put back"))
         })
         .await;
 
         if must_stay_out {
-            self.go_on_until(Instant::now() + Check::PutBack.patience()).await;
+            self.go_on_until(Instant::now() + Check::RolledBack.patience()).await;
         }
     }
 

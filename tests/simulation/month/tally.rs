@@ -6,7 +6,7 @@ use std::time::Duration;
 use quartermaster_common::simulator::is_simulated;
 use tokio::time::Instant;
 
-use super::files::PUT_BACK_WITHIN;
+use super::files::ROLLBACK_WITHIN;
 
 macro_rules! checks {
     ($($check:ident: $shipped:expr, $shortened:literal;)*) => {
@@ -49,7 +49,7 @@ checks! {
     OthersContinue: 240, 60;
     Moved: 240, 60;
     // The restart after the call, the put-back itself, and the restart after that.
-    PutBack: PUT_BACK_WITHIN + 30, 60;
+    RolledBack: ROLLBACK_WITHIN + 30, 60;
     // A failover, the lock of a server, and the longest delay between two attempts for a reprovisioned server.
     LeftWaiting: 240, 110;
     // The time in which the instances of a cluster read each other's records.
@@ -70,14 +70,14 @@ checks! {
     Reason: 200, 75;
     // A failover, a discovery, and the lock of a server. `lies.rs` extends it after a leader has died.
     Standstill: 270, 110;
-    BadVerdict: 45, 30;
+    BadHealthSummary: 45, 30;
     // Rehearsals take a sample every 30 s.
     Foresight: 60, 30;
     // The same, or the timeout of a question.
     Promise: 60, 45;
     PromiseKept: 240, 60;
     // An instance that was silent is reported for 1 min.
-    GoodVerdict: 150, 150;
+    GoodHealthSummary: 150, 150;
     Handover: 30, 30;
     PauseKept: 30, 30;
     Forget: 30, 30;

@@ -22,10 +22,10 @@ plans! {
     #[ignore = "long: many events"]
     server_that_two_instances_try_counts_once_slow: "89 shared 1 admission DieInCycle:3+16@181 \
         CaEndsSoon:6+1@374 SignerEndsSoon:6+1@375 Burst:13+1@564 Scale:8+135@577 Drain:6+26@599",
-    end_of_a_pause_leaves_the_brake_on: "0 off 1 BadHelper:0+200@0 Pause:0+5@150",
+    end_of_a_pause_leaves_the_canary_limit_on: "0 off 1 BadHelper:0+200@0 Pause:0+5@150",
     timestamps_end_no_pause: "0 off 1 dry_runs HelperStamps:0+1@0 BadHelper:0+200@5",
     resume_after_corrected_data_ends_the_pause_slow: "0 off 1 rules PolicyChange:0+1@0 BadData:0+200@2",
-    dead_machines_keep_no_brake_on_slow: "0 off 1 rules PolicyChange:0+1@0 BadBatch:0+150@2",
+    dead_machines_keep_no_canary_limit_on_slow: "0 off 1 rules PolicyChange:0+1@0 BadBatch:0+150@2",
     resume_ends_a_stop_by_dead_machines: "0 off 1 max_failures=3 DieInRenewal:1+20@0",
     forget_ends_a_stop_by_dead_machines_slow: "0 off 1 DieInRenewal:0+20@0 Reprovision:0+1@600",
     refused_requests_stop_requested_renewal: "0 off 1 rules RegoRefuses:0+1",
@@ -34,7 +34,7 @@ plans! {
     stop_by_refusals_outlasts_a_failover_slow: "0 election 1 rules max_failures=2 RegoRefuses:0+360@0 LoseDisk:0+100@200",
     lost_servers_let_no_healthy_one_expire_slow: "0 off 1 rules max_failures=3 RegionTypo:0+3200@0 \
         UnrelatedEdit:0+1@900 Kill:0+5@1000",
-    unrestarted_machines_keep_no_brake_on_slow: "111 off 3 rules admission put_back Maintenance:4+181 \
+    unrestarted_machines_keep_no_canary_limit_on_slow: "111 off 3 rules admission put_back Maintenance:4+181 \
         BrokerCutOff:2+139@88 LoseDisk:12+33@183 DieInCycle:5+9@246 BrokerDown:10+108@248",
     #[ignore = "long: many events"]
     dying_batch_holds_no_other_renewal_up_slow: "135 off 3 admission put_back FillDisk:18+84 HelperFails:5+27 \

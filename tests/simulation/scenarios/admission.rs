@@ -26,7 +26,7 @@ fn instances_count_uses_together() {
         let file: Value = serde_json::from_str(&site.command("invite web* --uses 20").await.out).unwrap();
         let fleet = site
             .servers_with("web", 30, |settings| {
-                settings.evidence = Some(Duration::from_millis(150));
+                settings.attestation = Some(Duration::from_millis(150));
                 settings.invitation = file["quartermaster_invitation"].as_str().map(str::to_owned);
             })
             .await;
@@ -62,7 +62,7 @@ async fn serves_and_admission_ends(site: &Site, fleet: &Fleet, configures: u32) 
 }
 
 #[test]
-fn unbound_server_is_admitted_only_while_it_is_called_back() {
+fn unbound_server_is_admitted_only_while_it_is_reprovisioned() {
     simulate(async {
         let mut site = cluster(2).await;
         let fleet = site.servers("web", 1).await;

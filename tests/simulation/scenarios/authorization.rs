@@ -132,9 +132,10 @@ fn replaced_machine_that_still_runs_is_not_checked() {
         let (mut site, former) = checked_server(Layout { has_admission: true, ..TOKENS }).await;
         misread_checks(&former);
 
-        let evidence = Some(Duration::ZERO);
-        let successor =
-            site.servers_with("web", 1, |settings| (settings.seed, settings.evidence) = (2, evidence)).await;
+        let attestation = Some(Duration::ZERO);
+        let successor = site
+            .servers_with("web", 1, |settings| (settings.seed, settings.attestation) = (2, attestation))
+            .await;
         site.order("discover").await;
         site.counts(0, "pending", 1).await;
         let host = site.command(&format!("host {WEB1}")).await.out;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_actors::model::{FailureReason, RehearsalReason};
+use quartermaster_actors::model::{FailureReason, PreflightReason};
 use quartermaster_common::clock::rfc3339;
 use serde_json::json;
 use tokio::time::sleep;
@@ -87,8 +87,8 @@ fn every_reason_selects_its_servers() {
         assert_eq!(site.command("diff --exit-code").await.code, 1);
         site.shows(SOON, 0, "/verdict/findings/0/reason", "would_defer").await;
 
-        let of_rehearsals = RehearsalReason::ALL.iter().map(|reason| reason.name());
-        for reason in FailureReason::ALL.into_iter().map(FailureReason::name).chain(of_rehearsals) {
+        let of_preflight_results = PreflightReason::ALL.iter().map(|reason| reason.name());
+        for reason in FailureReason::ALL.into_iter().map(FailureReason::name).chain(of_preflight_results) {
             let page = site.ask(0, "hosts", json!({"cause": reason})).await;
             assert_eq!(page["total"], if reason == "would_defer" { 2 } else { 0 }, "{reason}");
         }

@@ -13,7 +13,7 @@ use crate::model::launch::simulate;
 use crate::month::deck::Layout;
 use crate::stage::Stage as _;
 
-const UNPROVEN: Layout = Layout { puts_back: true, ..PLAIN };
+const UNPROVEN: Layout = Layout { rolls_back: true, ..PLAIN };
 const PROVEN: Layout = Layout { has_admission: true, ..UNPROVEN };
 
 /// Shell lines with which a program takes so long in simulated time.
@@ -52,7 +52,7 @@ async fn is_renewed(fleet: &Fleet, timeout: Duration) -> bool {
     fleet.servers.record(WEB1).expires > before.expires
 }
 
-async fn is_put_back_at_the_deadline(site: &Site, fleet: &Fleet, cause: &str) {
+async fn is_rolled_back_at_the_deadline(site: &Site, fleet: &Fleet, cause: &str) {
     call(site, fleet, "").await;
     sleep(seconds(80)).await;
     assert_eq!(fleet.serving(), 0);
@@ -69,7 +69,7 @@ fn hanging_helper_is_given_up() {
         let fleet = serve(&mut site).await;
 
         site.set_helper_line(HANG);
-        is_put_back_at_the_deadline(&site, &fleet, "the helper failed: still running after").await;
+        is_rolled_back_at_the_deadline(&site, &fleet, "the helper failed: still running after").await;
     });
 }
 
@@ -91,7 +91,7 @@ async fn slow_step_has_an_unknown_outcome(place: &str) {
     let expires = fleet.servers.record(WEB1).expires;
 
     site.files.write("step", HANG);
-    is_put_back_at_the_deadline(&site, &fleet, "the outcome of step slow is unknown").await;
+    is_rolled_back_at_the_deadline(&site, &fleet, "the outcome of step slow is unknown").await;
     assert_eq!(fleet.servers.record(WEB1).expires, expires);
 
     site.files.write("step", "");
@@ -125,7 +125,7 @@ fn slow_step_is_awaited_without_the_key() {
 }
 
 #[test]
-fn slow_step_is_awaited_without_a_way_back() {
+fn slow_step_is_awaited_without_a_rollback_target() {
     simulate(async { slow_step_is_awaited(site_with_step("before"), "--force").await });
 }
 
@@ -187,7 +187,7 @@ fn attempts_since_the_request_count_after_a_restart() {
 }
 
 /// Sends SIGTERM to the instance that waits for the site, and demands that the server is put back before it ends.
-async fn stop_puts_back(site: &mut Site, fleet: &Fleet) {
+async fn stop_rolls_back(site: &mut Site, fleet: &Fleet) {
     let calls_of_first = async || site.metric(0, "choria_provisioner_rpc_time_count", "#jwt").await;
     let earlier_calls = calls_of_first().await;
     call(site, fleet, "").await;
@@ -208,18 +208,18 @@ fn stop_gives_up_a_step_even_without_the_key() {
         let fleet = serve(&mut site).await;
 
         site.files.write("step", HANG);
-        stop_puts_back(&mut site, &fleet).await;
+        stop_rolls_back(&mut site, &fleet).await;
     });
 }
 
 #[test]
-fn stop_puts_back_first() {
+fn stop_rolls_back_first() {
     simulate(async {
         let mut site = Site::of(UNPROVEN);
         let fleet = serve(&mut site).await;
 
         site.set_helper_line(HANG);
-        stop_puts_back(&mut site, &fleet).await;
+        stop_rolls_back(&mut site, &fleet).await;
     });
 }
 
@@ -241,18 +241,18 @@ async fn cluster_with_hanging_helper(mode: &'static str) -> (Site, Fleet) {
 }
 
 #[test]
-fn stop_puts_back_first_with_shared_work() {
+fn stop_rolls_back_first_with_shared_work() {
     simulate(async {
         let (mut site, fleet) = cluster_with_hanging_helper("shared").await;
-        stop_puts_back(&mut site, &fleet).await;
+        stop_rolls_back(&mut site, &fleet).await;
     });
 }
 
 #[test]
-fn leader_puts_back_before_it_hands_over() {
+fn leader_rolls_back_before_it_hands_over() {
     simulate(async {
         let (mut site, fleet) = cluster_with_hanging_helper("election").await;
-        stop_puts_back(&mut site, &fleet).await;
+        stop_rolls_back(&mut site, &fleet).await;
         site.shows(LATER, 1, "/ready/role", "leading").await;
     });
 }
@@ -269,7 +269,7 @@ async fn call_for_unfit_reply(options: &str) -> (Site, Fleet) {
 }
 
 #[test]
-fn called_server_gets_no_unfit_reply() {
+fn reprovisioned_server_gets_no_unfit_reply() {
     simulate(async {
         let (site, fleet) = call_for_unfit_reply("").await;
         assert_eq!((fleet.configures(), fleet.count(ServerPhase::Provisioning)), (1, 1));

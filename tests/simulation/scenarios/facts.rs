@@ -106,8 +106,11 @@ fn changed_facts_block_until_they_are_corrected() {
             sleep(Duration::from_secs(5)).await;
             assert_eq!(reason(&site).await, "facts_changed");
         }
-        let verdict = site.status(0).await["verdict"].to_string();
-        assert!(!verdict.contains("ready for renewal") && verdict.contains("facts"), "{verdict}");
+        let health_summary = site.status(0).await["verdict"].to_string();
+        assert!(
+            !health_summary.contains("ready for renewal") && health_summary.contains("facts"),
+            "{health_summary}"
+        );
         assert_eq!(resets(&fleet), 0);
 
         set_facts(&fleet, &json!({"os": "el8"}));
@@ -326,7 +329,7 @@ fn facts_of_one_server_affect_no_other() {
 }
 
 async fn is_renewed_in_an_emergency(otherwise: Value, outcome: ServerPhase) {
-    let mut site = Site::of(Layout { puts_back: true, ..RULES });
+    let mut site = Site::of(Layout { rolls_back: true, ..RULES });
     write_rules(&site, GRANTED, &json!([{"names": ["*.example.net"], "when": ONLY_EL8}, otherwise]));
     let fleet = serve_el8(&mut site).await;
     set_facts(&fleet, &json!({"os": "el9"}));
@@ -352,7 +355,7 @@ fn shutdown_by_current_facts_allows_emergency_renewal() {
 #[test]
 fn rego_without_files_is_reported_and_not_sent() {
     simulate(async {
-        let mut site = site(Layout { puts_back: true, ..PLAIN });
+        let mut site = site(Layout { rolls_back: true, ..PLAIN });
         let fleet = serve_with_helper(&mut site).await;
         let helper = std::fs::read_to_string(site.files.path("helper")).unwrap();
         let with_rego = r#"printf '{"action_policies": {"a.policy": "x"}, %s "configuration": {"rpcauthprovider": "rego_policy", "#;

@@ -21,8 +21,8 @@ fn only_the_servers_name_is_replaced() {
         sleep(SOON).await;
 
         assert_eq!(diff.matches("HOSTNAME").count(), 1, "{diff}");
-        let verdict = site.status(0).await["verdict"].to_string();
-        assert!(verdict.contains("HOSTNAME web1.example.net has no NAME"), "{verdict}");
+        let health_summary = site.status(0).await["verdict"].to_string();
+        assert!(health_summary.contains("HOSTNAME web1.example.net has no NAME"), "{health_summary}");
     });
 }
 
@@ -68,8 +68,8 @@ fn rules_are_the_helper_only_for_programs() {
     });
 }
 
-async fn is_sealed(puts_back: bool, line: &str, own_sentence: &str) {
-    let mut site = Site::of(Layout { mode: "shared", puts_back, ..PLAIN });
+async fn is_sealed(rolls_back: bool, line: &str, own_sentence: &str) {
+    let mut site = Site::of(Layout { mode: "shared", rolls_back, ..PLAIN });
     let _fleet = site.serve(1).await;
     let client = site.client();
     let mut writes = client.tap(CREDENTIALS);
@@ -95,7 +95,7 @@ async fn is_sealed(puts_back: bool, line: &str, own_sentence: &str) {
 }
 
 #[test]
-fn cause_of_a_put_back_is_sealed() {
+fn cause_of_a_rollback_is_sealed() {
     simulate(is_sealed(true, "echo made-up-7391 >&2; exit 1", "it got no usable reply"));
 }
 

@@ -57,8 +57,9 @@ impl Play {
     /// Switches the owner off, and starts another machine with its name.
     async fn intrude(&mut self, owner: usize) -> Fleet {
         self.owners[owner].machine.servers.switch(&self.name(owner), Power::Cut(Some(OFF_FOR)));
-        let evidence = ATTESTS.filter(|_| self.random.random());
-        let other = machine(&mut self.site, self.owners[owner].prefix, self.random.random(), evidence).await;
+        let attestation = ATTESTS.filter(|_| self.random.random());
+        let other =
+            machine(&mut self.site, self.owners[owner].prefix, self.random.random(), attestation).await;
 
         sleep(TRIES_FOR).await;
         assert_eq!(other.configures(), 0, "another machine has got the name {}", self.name(owner));

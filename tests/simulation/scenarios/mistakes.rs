@@ -17,14 +17,14 @@ use crate::month::rules::BROKER;
 use crate::stage::Power;
 
 const RULES: Layout = Layout { has_rules: true, ..HELPER };
-const HELPER: Layout = Layout { puts_back: true, ..PLAIN };
+const HELPER: Layout = Layout { rolls_back: true, ..PLAIN };
 
 /// The default of `renewal.max_failures`.
 const MAX_FAILURES: usize = CANARY;
 const STOPPED: &str = "renewal is stopped";
 /// One address is that of the working broker, so renewal goes ahead. Its protocol is wrong.
 const MISSPELT: &str = "nats://london.invalid:4222,ws://broker.example.net:4222";
-const PUT_BACK_WITHIN_MS: i64 = 90_000;
+const ROLLBACK_WITHIN_MS: i64 = 90_000;
 /// With credentials of an hour, all servers are due by then, and have had the time for their calls.
 const ALL_DUE: Duration = Duration::from_mins(30);
 
@@ -46,7 +46,7 @@ struct Locations {
 impl Locations {
     async fn serving(layout: Layout, [others, hit]: [usize; 2], calls: Calls, settings: Value) -> Self {
         let mut site = Site::of(layout);
-        if layout.puts_back {
+        if layout.rolls_back {
             site.files.settings["renewal"]["put_back_within"] = json!("90s");
         }
         if calls == Calls::AtOnce {
@@ -114,11 +114,11 @@ impl Locations {
         for fleet in [&self.amsterdam, &self.london] {
             for name in &fleet.names {
                 let configured = fleet.servers.record(name).configured;
-                for call in fleet.servers.call_backs(name).iter().filter(|call| call.is_obeyed) {
+                for call in fleet.servers.reprovisions(name).iter().filter(|call| call.is_obeyed) {
                     let next = configured.iter().find(|request| request.at_ms >= call.at_ms);
                     let end = next.map_or_else(quartermaster_common::clock::unix_ms, |request| request.at_ms);
                     assert!(
-                        end - call.at_ms <= PUT_BACK_WITHIN_MS,
+                        end - call.at_ms <= ROLLBACK_WITHIN_MS,
                         "{name} was out for {} ms",
                         end - call.at_ms
                     );
@@ -148,7 +148,7 @@ fn write_rules(site: &Site, amsterdam: &Value, london: &Value) {
 fn renewed(fleet: &Fleet) -> usize {
     let is_renewed = |name: &&String| {
         let record = fleet.servers.record(name);
-        let first_call = fleet.servers.call_backs(name).into_iter().find(|call| call.is_obeyed);
+        let first_call = fleet.servers.reprovisions(name).into_iter().find(|call| call.is_obeyed);
         record.phase != ServerPhase::Vanished && first_call.is_some_and(|call| record.expires > call.expires)
     };
     fleet.names.iter().filter(is_renewed).count()

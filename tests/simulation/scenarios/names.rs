@@ -18,11 +18,11 @@ const ANNOUNCEMENT: &str =
     r#"{"quartermaster_evidence":{"kind":"ssh","statement":"announced -","signature":""}}"#;
 
 /// Starts a machine named `<prefix>1.example.net`. Each seed has a host key of its own.
-pub async fn machine(site: &mut Site, prefix: &str, seed: u64, evidence: Option<Duration>) -> Fleet {
+pub async fn machine(site: &mut Site, prefix: &str, seed: u64, attestation: Option<Duration>) -> Fleet {
     let machine = site
         .servers_with(prefix, 1, |settings| {
             settings.seed = seed;
-            settings.evidence = evidence;
+            settings.attestation = attestation;
         })
         .await;
     // A paused instance refuses this.
@@ -58,15 +58,15 @@ pub async fn cluster() -> Site {
 }
 
 /// A deployment whose only server, web1, has been confirmed and is now switched off.
-async fn switched_off(settings: Value, evidence: Option<Duration>) -> Site {
-    let (site, original) = Site::running(settings, 1, |settings| settings.evidence = evidence).await;
+async fn switched_off(settings: Value, attestation: Option<Duration>) -> Site {
+    let (site, original) = Site::running(settings, 1, |settings| settings.attestation = attestation).await;
     sleep(SOON).await;
     original.power_off(WEB1);
     site
 }
 
-async fn is_refused(site: &mut Site, evidence: Option<Duration>) -> Fleet {
-    let other = machine(site, "web", 2, evidence).await;
+async fn is_refused(site: &mut Site, attestation: Option<Duration>) -> Fleet {
+    let other = machine(site, "web", 2, attestation).await;
     is_in_state(site, WEB1, "pending").await;
     sleep(LATER).await;
     assert_eq!(other.configures(), 0);
@@ -220,11 +220,11 @@ fn announced_attestation_is_awaited_and_delays_no_other_machine() {
         let late = Some(Duration::from_secs(4));
         let announcing = site
             .servers_with("web", 1, |settings| {
-                settings.evidence = late;
+                settings.attestation = late;
                 settings.facts = ANNOUNCEMENT.to_owned();
             })
             .await;
-        let other = site.servers_with("db", 1, |settings| settings.evidence = late).await;
+        let other = site.servers_with("db", 1, |settings| settings.attestation = late).await;
         until(Duration::from_secs(3), "the other one is configured", async || other.configures() == 1).await;
         assert_eq!(announcing.configures(), 0);
 
@@ -240,7 +240,8 @@ fn announced_attestation_is_awaited_and_delays_no_other_machine() {
 #[test]
 fn removal_and_ephemeral_invitation_need_no_admission_section() {
     simulate(async {
-        let (mut site, original) = Site::running(json!({}), 1, |settings| settings.evidence = ATTESTS).await;
+        let (mut site, original) =
+            Site::running(json!({}), 1, |settings| settings.attestation = ATTESTS).await;
         site.order(&format!("remove {WEB1} --revoke")).await;
         original.servers.switch(WEB1, crate::stage::Power::Reset);
         is_in_state(&site, WEB1, "pending").await;
@@ -254,7 +255,7 @@ fn removal_and_ephemeral_invitation_need_no_admission_section() {
             let spot = site
                 .servers_with("spot", 1, |settings| {
                     settings.seed = seed;
-                    settings.evidence = ATTESTS;
+                    settings.attestation = ATTESTS;
                     settings.invitation = file["quartermaster_invitation"].as_str().map(str::to_owned);
                 })
                 .await;
@@ -269,7 +270,7 @@ fn removal_and_ephemeral_invitation_need_no_admission_section() {
 #[test]
 fn change_that_cannot_be_stored_takes_effect_and_fails() {
     simulate(async {
-        let (mut site, _) = Site::running(json!({}), 2, |settings| settings.evidence = ATTESTS).await;
+        let (mut site, _) = Site::running(json!({}), 2, |settings| settings.attestation = ATTESTS).await;
         site.stage.set(Fault::FullDisk(0), true);
 
         for command in ["remove web1.example.net", "forget web2.example.net", "pause", "resume"] {

@@ -15,7 +15,7 @@ use crate::month::deck::Layout;
 use crate::month::files::merge;
 use crate::stage::{Dialler, Stage as _};
 
-const RULES: Layout = Layout { has_rules: true, puts_back: true, ..PLAIN };
+const RULES: Layout = Layout { has_rules: true, rolls_back: true, ..PLAIN };
 const DAY: i64 = 86_400;
 
 /// Its tokens last for 100 days.
@@ -69,7 +69,7 @@ async fn becomes(site: &Site, kind: &str, status: &str, reason: &str) {
     }
 }
 
-async fn follow_remedy(site: &Site, kind: &str) {
+async fn follow_fix(site: &Site, kind: &str) {
     let found = condition(site, kind).await;
     let (_, command) = found["remedy"].as_str().unwrap().rsplit_once("quartermaster ").unwrap();
     assert_eq!(site.command(command).await.code, 0, "{command}");
@@ -97,7 +97,7 @@ fn three_answers_are_told_apart_and_restart_nobody() {
             becomes(&site, "obeys", status, reason).await;
 
             set_faults(&fleet, "");
-            follow_remedy(&site, "obeys").await;
+            follow_fix(&site, "obeys").await;
             becomes(&site, "obeys", "true", "answered").await;
         }
         assert_eq!(resets(&fleet), 0);
@@ -144,7 +144,7 @@ fn refusal_fails_the_wait_unless_forced_and_holds_no_call() {
 }
 
 #[test]
-fn sent_policy_is_the_evidence_where_nobody_is_asked() {
+fn sent_policy_is_the_attestation_where_nobody_is_asked() {
     simulate(async {
         let mut site = site(RULES, json!({}));
         site.start(0).await;
@@ -179,7 +179,7 @@ fn own_policy_is_unknown_until_the_pause_ends() {
         assert!(!was_asked(&fleet));
 
         site.order("resume").await;
-        follow_remedy(&site, "obeys").await;
+        follow_fix(&site, "obeys").await;
         becomes(&site, "obeys", "true", "answered").await;
         assert!(was_asked(&fleet));
     });
@@ -204,7 +204,7 @@ fn nobody_is_asked_during_an_automatic_pause() {
 }
 
 #[test]
-fn server_that_obeys_the_question_ends_all_asking() {
+fn server_that_obeys_the_authorization_check_ends_all_asking() {
     simulate(async {
         let mut site = site(RULES, json!({}));
         site.start(0).await;
@@ -249,7 +249,7 @@ fn distant_end_of_a_provisioning_jwt_is_an_obstacle() {
 
         let lasting = site.files.network(&site.stage.urls(Dialler::Anybody));
         fleet.servers.alter(&|settings| settings.network = lasting.clone());
-        follow_remedy(&site, "returns").await;
+        follow_fix(&site, "returns").await;
         becomes(&site, "returns", "true", "rehearsed").await;
     });
 }
@@ -318,14 +318,14 @@ fn foreseen_shutdown_is_an_obstacle_until_it_is_corrected() {
         becomes(&site, "decided", "false", "shuts_down").await;
 
         site.set_helper_line("");
-        follow_remedy(&site, "decided").await;
+        follow_fix(&site, "decided").await;
         becomes(&site, "decided", "true", "rehearsed").await;
         assert_eq!(resets(&fleet), 0);
     });
 }
 
 #[test]
-fn refusal_outlasts_the_question_until_the_next_renewal() {
+fn refusal_outlasts_the_authorization_check_until_the_next_renewal() {
     simulate(async {
         let mut site = site(RULES, json!({}));
         let fleet = site.serve(1).await;
@@ -338,7 +338,7 @@ fn refusal_outlasts_the_question_until_the_next_renewal() {
         becomes(&site, "obeys", "unknown", "did_not_agree").await;
 
         fleet.servers.alter(&|settings| settings.faults = FaultPlan::default());
-        follow_remedy(&site, "obeys").await;
+        follow_fix(&site, "obeys").await;
         becomes(&site, "obeys", "true", "sent_policy").await;
     });
 }
@@ -375,9 +375,9 @@ fn requested_shutdown_is_an_obstacle() {
 }
 
 #[test]
-fn server_that_is_put_back_with_an_early_version_is_not_asked() {
+fn server_that_is_rolled_back_with_an_early_version_is_not_asked() {
     simulate(async {
-        let mut site = site(Layout { has_dry_runs: true, puts_back: true, ..PLAIN }, json!({}));
+        let mut site = site(Layout { has_dry_runs: true, rolls_back: true, ..PLAIN }, json!({}));
         let fleet = site.serve(1).await;
         becomes(&site, "obeys", "true", "answered").await;
 
@@ -394,9 +394,9 @@ fn server_that_is_put_back_with_an_early_version_is_not_asked() {
 }
 
 #[test]
-fn put_back_stays_an_obstacle_without_a_request() {
+fn rollback_stays_an_obstacle_without_a_request() {
     simulate(async {
-        let mut site = site(Layout { has_dry_runs: true, puts_back: true, ..PLAIN }, json!({}));
+        let mut site = site(Layout { has_dry_runs: true, rolls_back: true, ..PLAIN }, json!({}));
         let _fleet = site.serve(1).await;
         site.set_helper_line("case $request in *dry_run*) ;; *) exit 1 ;; esac");
         site.command("reprovision --all --wait --reason test").await;

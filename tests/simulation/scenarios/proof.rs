@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::fleet::{Fleet, WEB1};
-use super::put_back::{call, stays_out};
+use super::rollback::{call, stays_out};
 use super::site::{PLAIN, Site};
 use super::wait::{SOON, until};
 use crate::model::launch::simulate;
@@ -16,7 +16,7 @@ use crate::month::deck::Layout;
 use crate::month::rules::BROKER;
 use crate::stage::{Dialler, Stage as _};
 
-const HELPER: Layout = Layout { puts_back: true, has_certificates: true, ..PLAIN };
+const HELPER: Layout = Layout { rolls_back: true, has_certificates: true, ..PLAIN };
 const RULES: Layout = Layout { has_rules: true, ..HELPER };
 
 const BY_NAME: &str = "{names: ['*.example.net']}";
@@ -41,13 +41,13 @@ fn with_step(layout: Layout) -> Site {
     site
 }
 
-async fn serve(site: &mut Site, evidence: Option<Duration>) -> Fleet {
-    site.files.name_evidence_in_image();
+async fn serve(site: &mut Site, attestation: Option<Duration>) -> Fleet {
+    site.files.name_attestation_in_image();
     site.start(0).await;
     // A cycle would wait for the first census.
     sleep(SOON).await;
 
-    let fleet = site.servers_with("web", 1, |settings| settings.evidence = evidence).await;
+    let fleet = site.servers_with("web", 1, |settings| settings.attestation = attestation).await;
     site.counts(0, "serving", 1).await;
     sleep(SOON).await;
     fleet
@@ -58,7 +58,7 @@ async fn call_with_facts(site: &Site, fleet: &Fleet, facts: &Value) {
     call(site, fleet, "", "").await;
 }
 
-async fn is_put_back(site: &Site, fleet: &Fleet) {
+async fn is_rolled_back(site: &Site, fleet: &Fleet) {
     fleet.serves_after(TWO_MINUTES, 2).await;
     site.shows(SOON, 0, "/outlook/reasons/0/reason", "put_back").await;
 }
@@ -86,11 +86,11 @@ fn unreadable_facts_skip_no_step_slow() {
     simulate(async { large_facts_stay_out(with_step(RULES)).await });
 }
 
-async fn changed_facts_need_the_key(mut site: Site, facts: Value, evidence: Option<Duration>) {
-    let fleet = serve(&mut site, evidence).await;
+async fn changed_facts_need_the_key(mut site: Site, facts: Value, attestation: Option<Duration>) {
+    let fleet = serve(&mut site, attestation).await;
     call_with_facts(&site, &fleet, &facts).await;
 
-    if evidence.is_some() { is_put_back(&site, &fleet).await } else { stays_out(&fleet).await }
+    if attestation.is_some() { is_rolled_back(&site, &fleet).await } else { stays_out(&fleet).await }
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn host_key_excuses_a_failed_step() {
 }
 
 #[test]
-fn server_that_no_rule_matches_is_put_back_with_its_key() {
+fn server_that_no_rule_matches_is_rolled_back_with_its_key() {
     simulate(async {
         changed_facts_need_the_key(with_rule(RULES, ONLY_WEB), json!({"role": "db"}), SLOW_SCRIPT).await;
     });
@@ -142,7 +142,7 @@ fn facts_that_nothing_reads_may_change() {
         fs::remove_dir_all(&folder).unwrap();
         fs::write(folder, "").unwrap();
         call_with_facts(&site, &fleet, &json!({"role": "web", "cores": 64})).await;
-        is_put_back(&site, &fleet).await;
+        is_rolled_back(&site, &fleet).await;
     });
 }
 
@@ -179,31 +179,31 @@ fn bound_server_with_unreadable_facts_is_rolled_back() {
         fleet.servers.alter(&|settings| settings.faults = FaultPlan::parse("facts=2MiB").unwrap());
 
         call(&site, &fleet, "", "").await;
-        is_put_back(&site, &fleet).await;
+        is_rolled_back(&site, &fleet).await;
     });
 }
 
 #[test]
-fn put_back_records_no_new_key() {
+fn rollback_records_no_new_key() {
     simulate(async {
         let mut site = Site::of(HELPER);
         let fleet = serve(&mut site, None).await;
 
-        fleet.servers.alter(&|settings| settings.evidence = SLOW_SCRIPT);
+        fleet.servers.alter(&|settings| settings.attestation = SLOW_SCRIPT);
         call(&site, &fleet, "exit 1", "").await;
-        is_put_back(&site, &fleet).await;
+        is_rolled_back(&site, &fleet).await;
         assert_eq!(site.host(0, WEB1).await["proven_key"], Value::Null);
     });
 }
 
 /// Returns what `host` says after a first provisioning, which must not have waited.
-async fn first_provisioning(evidence: Option<Duration>) -> String {
+async fn first_provisioning(attestation: Option<Duration>) -> String {
     let mut site = with_rule(RULES, BY_NAME);
-    let _fleet = serve(&mut site, evidence).await;
+    let _fleet = serve(&mut site, attestation).await;
 
     let host = site.host(0, WEB1).await;
     assert!(host["history"][0]["took_ms"].as_u64().unwrap() < 700, "{host}");
-    assert_eq!(host["proven_key"].is_string(), evidence.is_some(), "{host}");
+    assert_eq!(host["proven_key"].is_string(), attestation.is_some(), "{host}");
     site.command(&format!("host {WEB1}")).await.out
 }
 
@@ -216,7 +216,7 @@ fn first_key_is_proven_without_waiting() {
 }
 
 #[test]
-fn machine_without_evidence_does_not_wait() {
+fn machine_without_attestation_does_not_wait() {
     simulate(async {
         let said = first_provisioning(None).await;
         assert!(
@@ -240,13 +240,13 @@ fn status_counts_servers_without_a_host_key_until_they_are_fixed() {
     simulate(async {
         let mut site = with_rule(RULES, BY_NAME);
         let fleet = serve(&mut site, None).await;
-        let _attested = site.servers_with("db", 2, |settings| settings.evidence = SLOW_SCRIPT).await;
+        let _attested = site.servers_with("db", 2, |settings| settings.attestation = SLOW_SCRIPT).await;
         site.counts(0, "serving", 3).await;
 
         let [advice] = rollback_advice(&site).await.try_into().unwrap();
         assert!(advice.starts_with("advice: rollback is limited for 1 server without"), "{advice}");
 
-        fleet.servers.alter(&|settings| settings.evidence = SLOW_SCRIPT);
+        fleet.servers.alter(&|settings| settings.attestation = SLOW_SCRIPT);
         let fix = advice.split('`').nth(1).unwrap().strip_prefix("quartermaster ").unwrap();
         assert_eq!(site.command(&format!("{fix} --wait")).await.code, 0, "{fix}");
         assert_eq!(rollback_advice(&site).await, [""; 0]);
@@ -285,7 +285,7 @@ async fn return_without_domain(seed: Option<u64>) -> [String; 2] {
     let renamed = site
         .servers_with("web", 1, |settings| {
             "web{}".clone_into(&mut settings.identity_format);
-            settings.evidence = Some(Duration::ZERO);
+            settings.attestation = Some(Duration::ZERO);
             settings.powered_off = true;
             settings.seed = seed.unwrap_or(settings.seed);
         })

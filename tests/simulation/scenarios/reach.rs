@@ -58,7 +58,7 @@ fn real_response_counts_as_a_deferral() {
     for mistake in [SHUTDOWN, TYPO, UNMONITORED] {
         for has_admission in [false, true] {
             simulate(async move {
-                let mut site = site(Layout { puts_back: true, has_admission, ..PLAIN });
+                let mut site = site(Layout { rolls_back: true, has_admission, ..PLAIN });
                 let fleet = site.serve(1).await;
                 sleep(SOON).await;
                 site.set_helper_line(mistake);
@@ -139,7 +139,7 @@ fn confirmed_server_vouches_for_its_broker() {
 #[test]
 fn move_to_an_unreachable_network_delays_only_its_server() {
     simulate(async {
-        let mut site = site(Layout { puts_back: true, has_second_network: true, ..PLAIN });
+        let mut site = site(Layout { rolls_back: true, has_second_network: true, ..PLAIN });
         site.set_helper_line("broker=nats://broker.example.net:4000");
         let others = site.serve(3).await;
         let moving = site.servers("tokyo", 6).await;

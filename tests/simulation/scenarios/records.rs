@@ -121,7 +121,7 @@ fn pause_reaches_an_instance_with_a_new_disk() {
 }
 
 #[test]
-fn pause_that_ends_on_one_instance_first_leaves_the_brake_on() {
+fn pause_that_ends_on_one_instance_first_leaves_the_canary_limit_on() {
     simulate(async {
         let mut site = Site::shared(json!({}));
         site.share(2).await;

@@ -23,7 +23,7 @@ async fn serving(instances: usize) -> (Site, Fleet) {
         site.share(instances).await;
     }
 
-    let fleet = site.servers_with("web", 2, |settings| settings.evidence = Some(Duration::ZERO)).await;
+    let fleet = site.servers_with("web", 2, |settings| settings.attestation = Some(Duration::ZERO)).await;
     site.counts(0, "serving", 2).await;
     sleep(2 * SOON).await;
     (site, fleet)

@@ -65,7 +65,7 @@ fn servers_with_wrong_clocks_are_confirmed_and_called() {
     });
 }
 
-async fn finishes_called_server(command: &str) {
+async fn finishes_reprovisioned_server(command: &str) {
     let delay = Some(Duration::from_secs(4));
     let (site, fleet) = Site::running(json!({}), 1, |settings| settings.restart_delay = delay).await;
     site.order(&format!("reprovision {WEB1}")).await;
@@ -77,13 +77,13 @@ async fn finishes_called_server(command: &str) {
 }
 
 #[test]
-fn pause_finishes_called_servers() {
-    simulate(finishes_called_server("pause"));
+fn pause_finishes_reprovisioned_servers() {
+    simulate(finishes_reprovisioned_server("pause"));
 }
 
 #[test]
-fn drain_finishes_called_servers() {
-    simulate(finishes_called_server("drain --all"));
+fn drain_finishes_reprovisioned_servers() {
+    simulate(finishes_reprovisioned_server("drain --all"));
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn full_disk_allows_only_emergency_renewals_and_renewal_continues_after_a_restar
 }
 
 #[test]
-fn server_is_confirmed_while_its_cycle_waits() {
+fn server_is_confirmed_while_its_attempt_waits() {
     simulate(async {
         let silent = FaultPlan::parse("lose_reply/restart=all").unwrap();
         let (site, _) = Site::running(json!({}), 1, |settings| settings.faults = silent).await;

@@ -26,7 +26,7 @@ pub const PLAIN: Layout = Layout {
     has_certificates: false,
     has_rules: false,
     has_admission: false,
-    puts_back: false,
+    rolls_back: false,
     has_dry_runs: false,
     has_steps: false,
     has_second_network: false,
@@ -102,8 +102,8 @@ impl Site {
     pub async fn serve(&mut self, count: usize) -> Fleet {
         self.start(0).await;
 
-        let evidence = self.files.settings.get("admission").map(|_| Duration::ZERO);
-        let fleet = self.servers_with("web", count, |settings| settings.evidence = evidence).await;
+        let attestation = self.files.settings.get("admission").map(|_| Duration::ZERO);
+        let fleet = self.servers_with("web", count, |settings| settings.attestation = attestation).await;
         self.counts(0, "serving", count).await;
         fleet
     }
@@ -221,8 +221,8 @@ impl Site {
     }
 
     /// What the HTTP API answers; null for an error.
-    pub async fn ask(&self, instance: usize, verb: &'static str, fields: Value) -> Value {
-        self.stage.ask(instance, verb, fields).await.unwrap_or_default()
+    pub async fn ask(&self, instance: usize, operation: &'static str, fields: Value) -> Value {
+        self.stage.ask(instance, operation, fields).await.unwrap_or_default()
     }
 
     pub async fn status(&self, instance: usize) -> Value {

@@ -137,7 +137,7 @@ fn corrected_step_gets_other_values() {
 }
 
 #[test]
-fn called_server_does_not_wait_for_an_owed_step() {
+fn reprovisioned_server_does_not_wait_for_an_outstanding_step() {
     simulate(async {
         let mut site = Site::of(STEPS);
         let fleet = stuck_after_configure(&mut site).await;

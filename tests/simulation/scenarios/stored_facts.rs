@@ -13,7 +13,7 @@ use crate::month::deck::Layout;
 use crate::month::rules::BROKER;
 use crate::stage::{Fault, Stage as _};
 
-const CLUSTER: Layout = Layout { mode: "shared", has_rules: true, puts_back: true, ..PLAIN };
+const CLUSTER: Layout = Layout { mode: "shared", has_rules: true, rolls_back: true, ..PLAIN };
 const FACTS: &str = "$KV.QUARTERMASTER_FLEET.facts.web1.example.net";
 
 fn write_rules(site: &Site, fact: &str) {

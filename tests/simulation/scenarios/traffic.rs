@@ -16,7 +16,7 @@ use crate::model::launch::simulate;
 use crate::month::deck::Layout;
 use crate::stage::{Stage as _, identity};
 
-const CENSUS: &str = "mcollective.broadcast.agent.discovery";
+const FLEET_SCAN: &str = "mcollective.broadcast.agent.discovery";
 const CLAIMS: &str = "$KV.QUARTERMASTER_CLAIMS.host.>";
 
 /// Who has sent the requests since the last call.
@@ -104,11 +104,11 @@ fn servers_at_rest_cause_no_writes() {
         }
 
         let client = site.client();
-        let [mut claims, mut records, mut censuses] =
-            [CLAIMS, CREDENTIALS, CENSUS].map(|subject| client.tap(subject));
+        let [mut claims, mut records, mut fleet_scans] =
+            [CLAIMS, CREDENTIALS, FLEET_SCAN].map(|subject| client.tap(subject));
         sleep(2 * LATER).await;
 
-        assert!(!censuses.arrived().is_empty());
+        assert!(!fleet_scans.arrived().is_empty());
         assert_eq!([claims.arrived().len(), records.arrived().len()], [0, 0]);
     });
 }
@@ -160,7 +160,7 @@ fn governor_is_only_asked_for_a_server() {
 }
 
 #[test]
-fn census_reaches_the_other_instance() {
+fn fleet_scan_reaches_the_other_instance() {
     simulate(async {
         // No periodic census is due during the test.
         let mut site = Site::shared(json!({"staging": {"confirm_within": "1h"}}));
@@ -173,7 +173,7 @@ fn census_reaches_the_other_instance() {
 
         // The records show neither a silent server, nor one that runs although it was forgotten.
         let client = site.client();
-        let mut censuses = client.tap(CENSUS);
+        let mut fleet_scans = client.tap(FLEET_SCAN);
         fleet.power_off(WEB1);
         site.order("forget web2.example.net").await;
         site.restart(0).await;
@@ -183,32 +183,32 @@ fn census_reaches_the_other_instance() {
             status["outlook"]["silent"] == 1 && status["fleet"]["serving"] == 3
         })
         .await;
-        assert_eq!(BTreeSet::from_iter(senders(&mut censuses)), [identity(0)].into());
+        assert_eq!(BTreeSet::from_iter(senders(&mut fleet_scans)), [identity(0)].into());
 
         // Whoever becomes responsible asks the servers itself.
         site.stop(0).await;
-        until(SOON, "its own census", async || senders(&mut censuses).contains(&identity(1))).await;
+        until(SOON, "its own census", async || senders(&mut fleet_scans).contains(&identity(1))).await;
     });
 }
 
 #[test]
-fn missing_report_leads_to_own_census() {
+fn missing_report_leads_to_own_fleet_scan() {
     simulate(async {
         // A dead instance stays responsible until its key expires, which must take longer than some censuses.
         let mut site = Site::shared(json!({"cluster": {"ttl": "5m"}, "staging": {"confirm_within": "1s"}}));
         site.share(2).await;
         let client = site.client();
-        let mut censuses = client.tap(CENSUS);
+        let mut fleet_scans = client.tap(FLEET_SCAN);
 
         let mut all = Vec::new();
         until(LATER, "three censuses in a row by the first instance", async || {
-            all.extend(senders(&mut censuses));
+            all.extend(senders(&mut fleet_scans));
             all.ends_with(&[0; 3].map(identity))
         })
         .await;
 
         site.kill(0);
-        until(SOON, "its own census", async || senders(&mut censuses).contains(&identity(1))).await;
+        until(SOON, "its own census", async || senders(&mut fleet_scans).contains(&identity(1))).await;
     });
 }
 
@@ -223,10 +223,10 @@ fn only_clusters_lengthen_reply_subjects() {
         for (cluster, tokens) in cases {
             let mut site = Site::new(json!({"cluster": cluster}));
             let client = site.client();
-            let mut censuses = client.tap(CENSUS);
+            let mut fleet_scans = client.tap(FLEET_SCAN);
 
             site.launch(0);
-            let subject = open_request(&censuses.receive().await.payload).unwrap().reply_to;
+            let subject = open_request(&fleet_scans.receive().await.payload).unwrap().reply_to;
             assert_eq!(subject.split('.').count(), tokens, "{cluster}: {subject}");
             site.kill(0);
         }

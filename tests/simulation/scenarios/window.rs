@@ -38,7 +38,7 @@ fn due_servers_wait_and_requests_do_not() {
         fleet.serves_after(SOON, 4).await;
 
         fleet.serves_after(LATER, 6).await;
-        assert!(fleet.servers.call_backs("web2.example.net")[0].at_ms >= opens * 1000);
+        assert!(fleet.servers.reprovisions("web2.example.net")[0].at_ms >= opens * 1000);
     });
 }
 

@@ -9,7 +9,7 @@ use super::single::{is_pending, secret_of, showing};
 use crate::cluster::shared::{share, site};
 use crate::cluster::site::{Member, members};
 use crate::control::site::client;
-use crate::rollout::staging::{FLEET_LOGIN, FLEET_PATIENCE};
+use crate::rollout::canary::{FLEET_LOGIN, FLEET_PATIENCE};
 use crate::support::eventually;
 use crate::support::site::{PATIENCE, Site};
 
@@ -50,7 +50,7 @@ async fn what_servers_do_to_the_bucket_is_undone() {
     let invited =
         members[0].command(&["invite", "web*", "--json"]).await.json()["answers"][0]["invited"].take();
     let secret = secret_of(invited["file"].as_str().unwrap());
-    let digest = quartermaster_proto::choria::evidence::InvitationDigest::of(&secret);
+    let digest = quartermaster_proto::choria::attestation::InvitationDigest::of(&secret);
     let (binding, invitation) =
         ("admission.name.web1.example.net", &format!("admission.invitation.{}", digest.as_str()));
     let store = bucket(&site).await.unwrap();

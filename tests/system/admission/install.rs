@@ -6,7 +6,7 @@ use quartermaster_test_support::require;
 use crate::packaging::machine::Machine;
 use crate::support::free_port;
 
-const EVIDENCE: &str = "/etc/choria/evidence.json";
+const ATTESTATION: &str = "/etc/choria/evidence.json";
 const UNITS: &str = "choria-server.service quartermaster-evidence.path quartermaster-rescue.timer";
 /// What OpenSSH 8.0 prints.
 const OLD_KEYGEN: &str = "#!/bin/sh\necho 'unknown option -- Y' >&2\nexit 1\n";
@@ -73,14 +73,17 @@ fn readme_binds_the_first_server() {
     assert_eq!(site.must("stat -c %a /etc/choria/provisioning.jwt"), "600\n");
 
     site.must(install);
-    assert!(site.must(&format!("cat {EVIDENCE}")).contains("BEGIN SSH SIGNATURE"), "the attestation stays");
+    assert!(
+        site.must(&format!("cat {ATTESTATION}")).contains("BEGIN SSH SIGNATURE"),
+        "the attestation stays"
+    );
 }
 
 #[test]
 fn old_openssh_gets_the_rest() {
     let site = FirstServer::without_choria();
     site.must("image/install.sh");
-    assert!(site.must(&format!("cat {EVIDENCE}")).contains("announced"));
+    assert!(site.must(&format!("cat {ATTESTATION}")).contains("announced"));
     site.must("rm /etc/choria/provisioning.jwt /usr/local/sbin/quartermaster-*");
     site.0.put("/srv/home/ssh-keygen", OLD_KEYGEN);
 
@@ -97,10 +100,10 @@ fn image_starts_nothing_and_keeps_no_attestation() {
     let site = FirstServer::without_choria();
 
     let said =
-        site.must(&format!("mkdir -p /etc/choria; echo signed > {EVIDENCE}; image/install.sh --image"));
+        site.must(&format!("mkdir -p /etc/choria; echo signed > {ATTESTATION}; image/install.sh --image"));
 
     assert!(said.contains("Delete /etc/ssh/ssh_host_*"), "{said}");
-    assert!(site.must(&format!("cat {EVIDENCE}")).contains("announced"));
+    assert!(site.must(&format!("cat {ATTESTATION}")).contains("announced"));
     assert_eq!(site.must(&format!("systemctl is-enabled {UNITS}")), "enabled\n".repeat(3));
     assert_eq!(site.must(&format!("systemctl is-active {UNITS} || true")), "inactive\n".repeat(3));
 }

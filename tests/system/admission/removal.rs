@@ -10,7 +10,7 @@ use super::cluster::bucket;
 use super::single::{TOKEN, command, host, is_pending, secret_of, serve, showing, start};
 use crate::cluster::shared::{share, site};
 use crate::cluster::site::{Member, members};
-use crate::rollout::staging::{FLEET_LOGIN, FLEET_PATIENCE};
+use crate::rollout::canary::{FLEET_LOGIN, FLEET_PATIENCE};
 use crate::support::eventually_within;
 use crate::support::site::{Process, Site};
 
@@ -221,7 +221,7 @@ async fn impostor_does_not_hold_up_renewal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn removal_ends_the_cycle_of_another_instance() {
+async fn removal_ends_the_attempt_of_another_instance() {
     let (site, _dir, mut members) = pair("");
     let [entered, gate] = ["entered", "gate"].map(|name| site.path(name));
     site.helper_also(&format!(

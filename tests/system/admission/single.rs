@@ -6,8 +6,8 @@ use quartermaster_emulator::emulate::{EmulatorSettings, Fleet};
 use quartermaster_test_support::files::{write_private, write_program};
 use serde_json::{Value, json};
 
-use crate::control::site::{Ran, verb};
-use crate::rollout::staging::{FLEET_LOGIN, FLEET_PATIENCE};
+use crate::control::site::{Ran, operation};
+use crate::rollout::canary::{FLEET_LOGIN, FLEET_PATIENCE};
 use crate::support::site::{Process, Site};
 use crate::support::{eventually, eventually_within};
 
@@ -20,7 +20,7 @@ pub fn secret_of(file: &str) -> String {
 /// Machines with evidence, and with this invitation. Another seed means other host keys.
 pub fn showing(seed: u64, invitation: Option<&str>) -> impl FnOnce(&mut EmulatorSettings) {
     move |settings| {
-        (settings.seed, settings.evidence) = (seed, Some(Duration::from_millis(150)));
+        (settings.seed, settings.attestation) = (seed, Some(Duration::from_millis(150)));
         settings.invitation = invitation.map(str::to_owned);
     }
 }
@@ -43,7 +43,8 @@ pub async fn is_pending(process: &Process, name: &str, reason: &str) -> Value {
 
 pub async fn command(site: &Site, line: &str) -> Ran {
     let words = shell_words::split(line).unwrap();
-    verb(&[words.iter().map(String::as_str).collect(), vec!["--server", &site.broker.url()]].concat()).await
+    operation(&[words.iter().map(String::as_str).collect(), vec!["--server", &site.broker.url()]].concat())
+        .await
 }
 
 pub async fn start(site: &Site, yaml: &str) -> Process {
@@ -169,7 +170,7 @@ async fn rules_and_steps_learn_the_key_without_admission() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn the_api_has_all_verbs_and_they_survive_a_kill() {
+async fn the_api_has_all_operations_and_they_survive_a_kill() {
     let site = Site::new();
     let mut process = start(&site, "admission: {new: invited}").await;
     let post = |process: &Process, path: &str, mut body: Value| {
@@ -212,8 +213,8 @@ async fn the_api_has_all_verbs_and_they_survive_a_kill() {
 
     let audit = std::fs::read_to_string(site.path("state/audit.log")).unwrap();
     let records: Vec<Value> = audit.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let verbs: Vec<_> = records.iter().map(|record| record["verb"].as_str().unwrap()).collect();
-    assert_eq!(verbs, ["invite", "invite", "accept", "forget", "uninvite", "remove", "remove"]);
+    let operations: Vec<_> = records.iter().map(|record| record["verb"].as_str().unwrap()).collect();
+    assert_eq!(operations, ["invite", "invite", "accept", "forget", "uninvite", "remove", "remove"]);
     assert!(
         audit.contains(key.as_str().unwrap()) && audit.contains("2 uses") && !audit.contains(&secret),
         "{audit}"

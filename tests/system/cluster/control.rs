@@ -80,7 +80,7 @@ async fn stands(client: &Client) -> (BTreeSet<Said>, BTreeSet<String>) {
 }
 
 /// The claims that must exist: for each configured server, one of the instance that configured it, in this state.
-fn owed(fleet: &Fleet, state: &str) -> BTreeSet<Said> {
+fn outstanding(fleet: &Fleet, state: &str) -> BTreeSet<Said> {
     let servers = fleet.report().servers.into_iter();
     servers
         .flat_map(|(host, server)| {
@@ -129,20 +129,20 @@ async fn claims_are_kept_in_the_account_of_control_where_that_of_provisioning_ha
     let shares = shares(&fleet);
     println!("{shares:?}");
     assert_eq!(shares.len(), 2, "both work: {shares:?}");
-    let committed = owed(&fleet, "committed");
+    let committed = outstanding(&fleet, "committed");
     eventually("every claim was heard", || committed.is_subset(&heard.lock().unwrap())).await;
     let unclaimed: Vec<_> = committed.difference(&heard.lock().unwrap()).cloned().collect();
     assert_eq!((committed.len(), unclaimed), (SERVERS, Vec::new()), "configured without a claim");
     let mut stand = stands(&control).await;
     for _ in 0..300 {
-        if stand.0 == owed(&fleet, "done") {
+        if stand.0 == outstanding(&fleet, "done") {
             break;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
         stand = stands(&control).await;
     }
     let own = ["member.p1.example.net", "member.p2.example.net"].map(str::to_owned);
-    assert_eq!(stand, (owed(&fleet, "done"), BTreeSet::from(own)));
+    assert_eq!(stand, (outstanding(&fleet, "done"), BTreeSet::from(own)));
     // There must be no bucket in the provisioning account, because it has no JetStream.
     let provisioning = async_nats::connect(site.broker.url()).await.unwrap();
     assert!(jetstream::new(provisioning).get_key_value(BUCKET).await.is_err());

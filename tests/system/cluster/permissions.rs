@@ -63,13 +63,13 @@ impl Cluster {
 
     async fn view_is_partial(&mut self) {
         eventually_within(PATIENCE, "the verdict is neither good nor bad", || {
-            let verdict = self.members[0].process().status()["verdict"].take();
-            verdict["is_good"] == false
-                && verdict["is_bad"] == false
-                && verdict["headline"]
+            let health_summary = self.members[0].process().status()["verdict"].take();
+            health_summary["is_good"] == false
+                && health_summary["is_bad"] == false
+                && health_summary["headline"]
                     .to_string()
                     .contains("does not include the servers handled by p2.example.net")
-                && verdict["advice"].to_string().contains("cannot query the other instances")
+                && health_summary["advice"].to_string().contains("cannot query the other instances")
         })
         .await;
     }

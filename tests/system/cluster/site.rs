@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::control::site::{Ran, verb};
+use crate::control::site::{Ran, operation};
 use crate::support::site::{PATIENCE, Process, Site};
 use crate::support::{eventually_within, free_port};
 
@@ -77,7 +77,7 @@ impl Member {
         // With this timeout, it waits for instances that are up to 1.5 s slower than the others.
         let timeout: &[&str] =
             if ["check", "helper"].contains(&arguments[0]) { &[] } else { &["--timeout", "30s"] };
-        verb(&[arguments, &["--config", config, "--choria-config", choria], timeout].concat()).await
+        operation(&[arguments, &["--config", config, "--choria-config", choria], timeout].concat()).await
     }
 
     /// Kills it with SIGKILL.

@@ -7,7 +7,7 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 
-use super::site::{Instance, verb};
+use super::site::{Instance, operation};
 use crate::support::site::Site;
 use crate::support::{BrokerOptions, eventually};
 
@@ -73,7 +73,7 @@ async fn instance_and_operator_log_in_to_a_broker_for_control_with_credentials_f
     })
     .await;
 
-    let ran = verb(&["status", "--json", "--server", &url, "--creds", &file]).await;
+    let ran = operation(&["status", "--json", "--server", &url, "--creds", &file]).await;
     assert_eq!(ran.code, Some(0), "{ran:?}");
     let status = &ran.json()["answers"][0];
     assert_eq!(
@@ -82,11 +82,11 @@ async fn instance_and_operator_log_in_to_a_broker_for_control_with_credentials_f
     );
     assert_eq!(status["link"]["server"], site.broker.url(), "provisioning is elsewhere");
     let (config, choria) = (instance.config.to_str().unwrap(), instance.choria.to_str().unwrap());
-    let ran = verb(&["pause", "--reason", "x", "--config", config, "--choria-config", choria]).await;
+    let ran = operation(&["pause", "--reason", "x", "--config", config, "--choria-config", choria]).await;
     assert_eq!(ran.code, Some(0), "with the login of the instance: {ran:?}");
-    let ran = verb(&["status", "--server", &url]).await;
+    let ran = operation(&["status", "--server", &url]).await;
     assert_eq!(ran.code, Some(1), "without a login: {ran:?}");
-    let ran = verb(&["status", "--server", &site.broker.url()]).await;
+    let ran = operation(&["status", "--server", &site.broker.url()]).await;
     assert_eq!(ran.code, Some(1), "nobody listens on the broker of provisioning: {ran:?}");
     let seed = credentials.lines().find(|line| line.starts_with("SU")).unwrap();
     assert!(!instance.log().contains(seed));

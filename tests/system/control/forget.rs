@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::site::{Instance, client, good, verb};
+use super::site::{Instance, client, good, operation};
 use crate::support::site::Site;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -22,15 +22,15 @@ async fn dry_run_names_and_keeps() {
         ("db1.example.net", "would forget 1 server\n  db1.example.net\n"),
         ("--state=absent", "would forget 0 servers\n"),
     ] {
-        let ran = verb(&["forget", selection, "--dry-run", "--server", &url]).await;
+        let ran = operation(&["forget", selection, "--dry-run", "--server", &url]).await;
         assert_eq!((ran.code, ran.out.as_str()), (Some(0), expected), "{ran:?}");
     }
     assert_eq!(serving().await, 3);
     assert!(instance.audited().is_empty());
 
-    assert_eq!(verb(&["forget", "web*", "--server", &url]).await.code, Some(2), "it needs a reason");
+    assert_eq!(operation(&["forget", "web*", "--server", &url]).await.code, Some(2), "it needs a reason");
     assert!(
-        verb(&["forget", "web*", "--reason=gone", "--server", &url])
+        operation(&["forget", "web*", "--reason=gone", "--server", &url])
             .await
             .out
             .contains("2 servers forgotten")

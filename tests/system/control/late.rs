@@ -3,12 +3,13 @@
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 
-use super::site::{Instance, ask, by, client, good, heard, verb};
+use super::site::{Instance, ask, by, client, good, heard, operation};
 use crate::support::site::Site;
 
 async fn order(site: &Site, name: &str) -> Value {
     let ran =
-        verb(&[name, "--reason=a move", "--json", "--timeout=20s", "--server", &site.broker.url()]).await;
+        operation(&[name, "--reason=a move", "--json", "--timeout=20s", "--server", &site.broker.url()])
+            .await;
     assert_eq!(ran.code, Some(0), "{ran:?}");
     ran.json()
 }

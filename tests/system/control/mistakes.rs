@@ -6,7 +6,7 @@ use std::process::Command;
 
 use quartermaster_test_support::files::set_mode;
 
-use super::site::{BINARY, Instance, client, verb};
+use super::site::{BINARY, Instance, client, operation};
 use crate::support::site::{PATIENCE, Site};
 
 const NAME: &str = "prov1.example.net";
@@ -29,7 +29,7 @@ async fn unknown_name_exits_with_1() {
         let line = format!("{words} wbe1.example.net --instance {NAME} --server {}", site.broker.url());
         let arguments: Vec<_> = line.split(' ').collect();
 
-        let ran = tokio::time::timeout(PATIENCE, verb(&arguments)).await.unwrap();
+        let ran = tokio::time::timeout(PATIENCE, operation(&arguments)).await.unwrap();
         assert!(ran.code == Some(1) && ran.err.contains("unknown server"), "{words}: {ran:?}");
     }
 }
@@ -59,9 +59,17 @@ async fn only_a_typo_in_the_login_blocks() {
         fs::write(config, format!("{valid}{typo}\n")).unwrap();
         let before = instance.audited().len();
 
-        let ran =
-            verb(&["pause", "--reason=x", "--instance", NAME, "--config", config, "--choria-config", choria])
-                .await;
+        let ran = operation(&[
+            "pause",
+            "--reason=x",
+            "--instance",
+            NAME,
+            "--config",
+            config,
+            "--choria-config",
+            choria,
+        ])
+        .await;
         assert_eq!(ran.code, Some(i32::from(!works)), "{typo}: {ran:?}");
         assert_eq!(instance.audited().len() > before, works, "{typo}");
         assert!(!works || ran.err.contains("would prevent an instance from starting"), "{typo}: {ran:?}");

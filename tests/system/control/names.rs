@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use super::site::Ran;
 use crate::cluster::shared::{share, site};
 use crate::cluster::site::{Member, members};
-use crate::rollout::staging::FLEET_LOGIN;
+use crate::rollout::canary::FLEET_LOGIN;
 use crate::support::eventually;
 use crate::support::site::Site;
 
@@ -82,11 +82,11 @@ async fn exact_name_wins_and_ambiguous_one_is_refused() {
     let (members, _fleets, _site, _dir) = cluster().await;
 
     let mut refused = vec![run(&members[0], "helper test --identity Db1.example.net").await];
-    for verb in ["host", "watch", "diff"] {
-        refused.push(run(&members[0], &format!("{verb} Db1.example.net")).await);
+    for operation in ["host", "watch", "diff"] {
+        refused.push(run(&members[0], &format!("{operation} Db1.example.net")).await);
     }
-    for verb in ["retry", "forget", "remove", "accept", "reject", "reprovision"] {
-        refused.push(run(&members[0], &format!("{verb} Db1.example.net --reason test")).await);
+    for operation in ["retry", "forget", "remove", "accept", "reject", "reprovision"] {
+        refused.push(run(&members[0], &format!("{operation} Db1.example.net --reason test")).await);
     }
     for ran in refused {
         assert!(ran.code == Some(1) && ran.err.contains(": DB1.example.net, db1.example.net"), "{ran:?}");

@@ -7,7 +7,7 @@ use async_nats::{ConnectOptions, Request};
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 
-use super::site::{Instance, by, client, good, heard, verb};
+use super::site::{Instance, by, client, good, heard, operation};
 use crate::support::site::Site;
 use crate::support::{BrokerOptions, eventually};
 
@@ -62,7 +62,7 @@ async fn the_documented_permissions_let_readers_read_and_operators_change() {
         let file = site.path("password");
         std::fs::write(&file, password).unwrap();
         let file = file.to_str().unwrap();
-        let ran = verb(&["status", "--server", &url, "--user", user, "--password-file", file]).await;
+        let ran = operation(&["status", "--server", &url, "--user", user, "--password-file", file]).await;
         assert_eq!(ran.code, Some(code), "{user}: {ran:?}");
     }
     assert!(instance.exited().is_none() && !instance.log().contains("ermissions"), "{}", instance.log());
@@ -89,9 +89,9 @@ async fn a_broker_where_everybody_may_send_commands_is_warned_about_in_log_statu
     .await;
     assert!(warnings(&client).await[0].as_str().unwrap().starts_with(WARNING));
     let (config, choria) = (instance.config.to_str().unwrap(), instance.choria.to_str().unwrap());
-    let shown = verb(&["status", "--config", config, "--choria-config", choria]).await;
+    let shown = operation(&["status", "--config", config, "--choria-config", choria]).await;
     assert!(shown.out.contains(&format!("{NAME}: warning: {WARNING}")), "{shown:?}");
-    let checked = verb(&["check", "--connect", "--config", config, "--choria-config", choria]).await;
+    let checked = operation(&["check", "--connect", "--config", config, "--choria-config", choria]).await;
     assert!(
         checked.code == Some(0) && checked.out.contains(&format!("`control.enabled`: {WARNING}")),
         "{checked:?}"
@@ -113,7 +113,7 @@ async fn clients_without_a_login_who_may_not_publish_are_no_reason_for_a_warning
     let mut instance = Instance::start(&site, NAME, "broker_provisioning_password: p\n");
     instance.answers(&client).await;
     let (config, choria) = (instance.config.to_str().unwrap(), instance.choria.to_str().unwrap());
-    let checked = verb(&["check", "--connect", "--config", config, "--choria-config", choria]).await;
+    let checked = operation(&["check", "--connect", "--config", config, "--choria-config", choria]).await;
     assert!(checked.out.contains("ok: connection to") && !checked.out.contains(WARNING), "{checked:?}");
     assert_eq!(warnings(&client).await, json!([]));
 }

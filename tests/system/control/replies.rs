@@ -7,7 +7,7 @@ use futures::StreamExt as _;
 use quartermaster_test_support::samples;
 use serde_json::{Value, json};
 
-use super::site::{Ran, ask, client, heard, verb};
+use super::site::{Ran, ask, client, heard, operation};
 use crate::support::eventually;
 use crate::support::site::{PATIENCE, Site};
 
@@ -21,7 +21,7 @@ fn parsed(text: &str) -> Value {
 
 async fn run(site: &Site, words: &str) -> Ran {
     let url = site.broker.url();
-    verb(&words.split(' ').chain(["--server", &url]).collect::<Vec<_>>()).await
+    operation(&words.split(' ').chain(["--server", &url]).collect::<Vec<_>>()).await
 }
 
 /// The paths of the members of `old` that `new` lacks. Lists are compared by their first items, and null matches everything.
@@ -72,7 +72,7 @@ async fn removed_names_are_refused_with_their_replacement() {
     let (status, body) = process.get("/events").unwrap();
     assert!(status == 410 && body.contains("`/events/`"), "{status} {body}");
     assert_eq!(process.get("/api/v1/hosts?state=&text=").unwrap().0, 200);
-    assert!(!verb(&["hosts", "--help"]).await.out.contains("cooling"));
+    assert!(!operation(&["hosts", "--help"]).await.out.contains("cooling"));
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use quartermaster_emulator::emulate::FaultPlan;
 use quartermaster_test_support::terminal::on_terminal;
 use serde_json::Value;
 
-use super::site::{BINARY, Ran, client, heard, verb};
+use super::site::{BINARY, Ran, client, heard, operation};
 use crate::support::eventually;
 use crate::support::site::{Process, Site};
 
@@ -20,7 +20,7 @@ fn shown(site: &Site, line: &str, columns: usize) -> String {
 }
 
 async fn run(site: &Site, line: &str) -> Ran {
-    verb(&[line.split(' ').collect(), vec!["--server", &site.broker.url()]].concat()).await
+    operation(&[line.split(' ').collect(), vec!["--server", &site.broker.url()]].concat()).await
 }
 
 async fn start(site: &Site) -> Process {
@@ -104,8 +104,8 @@ async fn status_says_whether_all_is_right_what_is_wrong_and_what_to_do() {
     run(&site, "pause --reason maintenance").await;
     let paused = shown(&site, "status", 160);
     assert!(paused.starts_with("✗ provisioning is paused: maintenance; 9 of 14"), "{paused}");
-    let remedy = paused.lines().find_map(|line| line.split_once(": quartermaster ")).unwrap().1;
-    assert_eq!(run(&site, remedy).await.code, Some(0));
+    let fix = paused.lines().find_map(|line| line.split_once(": quartermaster ")).unwrap().1;
+    assert_eq!(run(&site, fix).await.code, Some(0));
     assert!(shown(&site, "status", 160).starts_with("✗ the helper failed for 4 servers; 9 of 14"));
 
     let (_, runbook) = process.get("/runbook").unwrap();
@@ -158,7 +158,7 @@ async fn narrow_terminal_cuts_no_state_and_no_word() {
     const SERVING: &str = "storefront-application-eu-central-1.example.net";
 
     let site = Site::new();
-    site.yaml(&format!("retry: {{first: 10m}}\n{}", crate::rollout::staging::FLEET_LOGIN));
+    site.yaml(&format!("retry: {{first: 10m}}\n{}", crate::rollout::canary::FLEET_LOGIN));
     site.yaml(&format!("state_dir: {}", site.path("state").display()));
     site.helper_also("case $identity in pay*) echo no record in the asset database >&2; exit 3;; esac");
     let mut process = start(&site).await;
@@ -167,14 +167,14 @@ async fn narrow_terminal_cuts_no_state_and_no_word() {
     eventually("one serves and one fails", || process.fleet("serving") + process.fleet("retrying") == 2)
         .await;
 
-    let remedy = format!("quartermaster helper test --identity {FAILING}");
+    let fix = format!("quartermaster helper test --identity {FAILING}");
     for (line, expected) in [
-        ("status".to_owned(), vec!["retrying 1", &remedy]),
+        ("status".to_owned(), vec!["retrying 1", &fix]),
         (
             "hosts".to_owned(),
             vec![FAILING, "retrying", SERVING, "serving", "no record in the asset database"],
         ),
-        (format!("host {FAILING}"), vec!["retrying for", &remedy]),
+        (format!("host {FAILING}"), vec!["retrying for", &fix]),
         (format!("host {SERVING}"), vec!["serving for"]),
         ("diff".to_owned(), vec![SERVING]),
         (format!("forget {SERVING} --dry-run"), vec![SERVING]),

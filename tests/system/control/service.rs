@@ -95,17 +95,19 @@ async fn every_endpoint_answers_as_its_schemas_say() {
     let ([request, _, error], reject) = (&schemas["reject"], named(ann.clone()));
     let (refusal, code) = ask(&client, "quartermaster.reject", reject.clone()).await;
     assert_eq!((faults(request, &reject), faults(error, &refusal), code.is_some()), (vec![], vec![], true));
-    for (verb, body) in &asked {
-        let [request, reply, _] = &schemas[*verb];
-        assert_eq!(faults(request, body), Vec::<String>::new(), "{verb}");
+    for (operation, body) in &asked {
+        let [request, reply, _] = &schemas[*operation];
+        assert_eq!(faults(request, body), Vec::<String>::new(), "{operation}");
         // Alternate between requests to all instances and to this one, except for actions that only work once.
-        let subject = format!("quartermaster.{verb}.{ONE}");
+        let subject = format!("quartermaster.{operation}.{ONE}");
         let answer = good(&client, &subject, body.clone()).await;
-        assert_eq!(faults(reply, &answer), Vec::<String>::new(), "{verb}: {answer}");
+        assert_eq!(faults(reply, &answer), Vec::<String>::new(), "{operation}: {answer}");
         assert_eq!(answer["instance"], ONE);
     }
     assert!(
-        schemas.keys().all(|verb| verb == "reject" || asked.iter().any(|(name, _)| name == verb)),
+        schemas
+            .keys()
+            .all(|operation| operation == "reject" || asked.iter().any(|(name, _)| name == operation)),
         "{schemas:?}"
     );
     assert_eq!(instance.ended().await, Some(0), "{}", instance.log());

@@ -160,7 +160,7 @@ pub fn by(who: &str, why: &str) -> Value {
 }
 
 /// Runs a command to its end, without terminal and input.
-pub async fn verb(arguments: &[&str]) -> Ran {
+pub async fn operation(arguments: &[&str]) -> Ran {
     let mut command = tokio::process::Command::new(BINARY);
     command.args(arguments).env_remove("QUARTERMASTER_SERVER").env("USER", "ann");
     Ran::from(command.stdin(Stdio::null()).kill_on_drop(true).output().await.unwrap())

@@ -33,10 +33,10 @@ async fn faulty_servers(site: &Site, count: usize, faults: &str) -> Fleet {
 }
 
 /// Log lines about a host before or after its cycle, which have no attempt.
-const BETWEEN_CYCLES: [&str; 4] = ["Adding ", "Forgetting ", "Confirmed ", "was not seen as a server "];
+const BETWEEN_ATTEMPTS: [&str; 4] = ["Adding ", "Forgetting ", "Confirmed ", "was not seen as a server "];
 
 #[actix::test]
-async fn cycle_lines_have_host_and_attempt() {
+async fn attempt_lines_have_host_and_attempt() {
     let site = retrying_site();
     replace(&site.files.helper, "printf", "echo a word >&2\nprintf");
     let mut daemon = Daemon::start(&site.files);
@@ -62,7 +62,7 @@ async fn cycle_lines_have_host_and_attempt() {
     let of_hosts: Vec<&Value> = lines
         .iter()
         .filter(|line| line.get("host").is_some())
-        .filter(|line| !BETWEEN_CYCLES.iter().any(|words| line["msg"].as_str().unwrap().starts_with(words)))
+        .filter(|line| !BETWEEN_ATTEMPTS.iter().any(|words| line["msg"].as_str().unwrap().starts_with(words)))
         .collect();
     for line in &of_hosts {
         assert!(line["attempt"].as_u64() >= Some(1), "without an attempt: {line}");

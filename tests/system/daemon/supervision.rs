@@ -48,28 +48,28 @@ where
     for ending in Ending::ALL {
         let fleet = site.servers(&format!("{name}-{ending:?}-").to_lowercase(), servers(), |_| ()).await;
         in_flight(&inside).await;
-        let before = inside.overseer.snapshot().child(name).unwrap().clone();
+        let before = inside.supervisor.snapshot().child(name).unwrap().clone();
         let lives = || {
-            let now = inside.overseer.snapshot();
+            let now = inside.supervisor.snapshot();
             ["link", "vault"].map(|part| now.child(part).unwrap().child.generation)
         };
         let before_it = lives();
         slot.addr().expect("somebody is in the position").do_send(Force(ending));
-        let mut states = inside.overseer.subscribe();
+        let mut states = inside.supervisor.subscribe();
         let back = states.wait_for(|now| {
             let child = now.child(name).unwrap();
             child.child.generation > before.child.generation && child.state == ChildState::Running
         });
         tokio::time::timeout(PATIENCE, back)
             .await
-            .unwrap_or_else(|_| panic!("{name} after {ending:?}: {:?}", inside.overseer.snapshot()))
+            .unwrap_or_else(|_| panic!("{name} after {ending:?}: {:?}", inside.supervisor.snapshot()))
             .unwrap();
         fleet
             .wait_until_all_provisioned(PATIENCE)
             .await
             .unwrap_or_else(|error| panic!("{name} {ending:?}: {error}"));
         inside.release_threads().await;
-        let after = inside.overseer.snapshot().child(name).unwrap().clone();
+        let after = inside.supervisor.snapshot().child(name).unwrap().clone();
         // At least one more: on a busy machine, an actor may also count as stuck without being forced.
         let index = cause(ending).index();
         assert!(after.endings[index] > before.endings[index], "{name} {ending:?}: {after:?}");
@@ -131,7 +131,7 @@ async fn a_host_whose_actor_ends_in_any_way_fails_visibly_and_is_provisioned_lat
         .await;
         fleet.stop().await;
     }
-    let snapshot = inside.overseer.snapshot();
+    let snapshot = inside.supervisor.snapshot();
     assert_eq!(snapshot.child("fleet").unwrap().child.generation, 1, "their keeper lives on: {snapshot:?}");
 }
 
@@ -175,10 +175,10 @@ async fn every_server_is_provisioned_while_actors_end_all_over_the_place() {
         }
     }
     fleet.wait_until_all_provisioned(3 * PATIENCE).await.unwrap();
-    let mut states = inside.overseer.subscribe();
+    let mut states = inside.supervisor.subscribe();
     let calm = states.wait_for(SupervisionSnapshot::all_running);
     tokio::time::timeout(PATIENCE, calm).await.expect("everybody is back").unwrap();
-    let snapshot = inside.overseer.snapshot();
+    let snapshot = inside.supervisor.snapshot();
     let struck = ["link", "fleet", "helper", "vault", "discovery", "metrics"];
     let again = |name: &&str| {
         snapshot.children.iter().any(|child| child.child.name == *name && child.child.generation > 1)
@@ -196,25 +196,25 @@ const CHILD_ENDING: &str = "QM_PROVE_ENDING";
 /// Not a test itself: the next test runs it in its own process.
 #[test]
 #[ignore = "child process"]
-fn process_whose_overseer_ends() {
+fn process_whose_supervisor_ends() {
     let (files, ending) = (std::env::var(CHILD_FILES).unwrap(), std::env::var(CHILD_ENDING).unwrap());
     let files = PathBuf::from(files);
     let ending = Ending::ALL.into_iter().find(|one| format!("{one:?}") == ending).unwrap();
     let mut config = Site::inside_files(&files.join("provisioner.yaml"), &files.join("choria.cfg"));
     config.logfile = LogTarget::Discard;
     let exit = actix_rt::System::new().block_on(async move {
-        let overseer_every = Duration::from_millis(500);
-        let watching = HeartbeatSettings { overseer_every, overseer_patience: 4, ..watched_closely() };
+        let supervisor_every = Duration::from_millis(500);
+        let watching = HeartbeatSettings { supervisor_every, supervisor_patience: 4, ..watched_closely() };
         let options = RunOptions { heartbeats: watching, ..RunOptions::default() };
         let app = App::start(&config, &options, None).unwrap();
-        app.overseer().force(ending);
+        app.supervisor().force(ending);
         app.serve().await
     });
     std::process::exit(i32::from(exit.code()));
 }
 
 #[tokio::test]
-async fn a_process_whose_overseer_ends_in_any_way_ends_with_a_failure() {
+async fn a_process_whose_supervisor_ends_in_any_way_ends_with_a_failure() {
     let site = Site::new();
     for ending in Ending::ALL {
         let mut child = Command::new(std::env::current_exe().unwrap())

@@ -188,10 +188,10 @@ impl Cluster {
     }
 
     /// Sends a request to all instances or one. Returns the replies of one second.
-    async fn ask(&self, verb: &str, instance: Option<&str>, body: Value) -> Vec<Value> {
+    async fn ask(&self, operation: &str, instance: Option<&str>, body: Value) -> Vec<Value> {
         let subject = match instance {
-            Some(name) => format!("quartermaster.{verb}.{name}"),
-            None => format!("quartermaster.{verb}"),
+            Some(name) => format!("quartermaster.{operation}.{name}"),
+            None => format!("quartermaster.{operation}"),
         };
         let inbox = self.operator.new_inbox();
         let Ok(mut answers) = self.operator.subscribe(inbox.clone()).await else { return Vec::new() };
@@ -415,7 +415,7 @@ async fn everything_is_killed(mode: Mode) {
         }
     }
     eprintln!("{}: {:?}", cluster.told, report.totals);
-    // As in `fault_verdict`, a busy machine may read some replies too late.
+    // As in `fault_health_summary`, a busy machine may read some replies too late.
     assert!(wrong.len() * 5 <= report.servers.len(), "{}: {wrong:?}, ends {:?}", cluster.told, cluster.ends);
     let mut journals = Vec::new();
     for one in &mut cluster.instances {

@@ -145,7 +145,7 @@ fn told(record: &EmulatedHistory, attempts: &[(usize, AttemptRecord)]) -> String
         format!(
             "  attempt {} (cycle {} of instance {instance}) {}: {}",
             one.attempt,
-            one.cycle,
+            one.attempt_id,
             one.ending.name(),
             steps.collect::<Vec<_>>().join(", ")
         )
@@ -163,7 +163,7 @@ fn attempt(ending: &str, steps: &[(&str, u32, Option<&str>)]) -> AttemptRecord {
     };
     AttemptRecord {
         attempt: 1,
-        cycle: 1,
+        attempt_id: 1,
         began_ms: 1,
         took_ms: 1,
         ending: AttemptResult::ALL.into_iter().find(|known| known.name() == ending).unwrap(),

@@ -23,7 +23,7 @@ pub const CALM: Duration = Duration::from_mins(3);
 /// Time limit for giving up a server that has stopped answering: it is gone, or has booted with its new
 /// configuration after a power cut. The shipped program starts cycles for two more intervals of a minute. The
 /// last cycle makes five attempts of 22 s, with pauses of up to 3 s.
-const LAST_CYCLE: Duration = Duration::from_secs(2 * 60 + 5 * (22 + 3));
+const LAST_ATTEMPT: Duration = Duration::from_secs(2 * 60 + 5 * (22 + 3));
 /// Connections shared by the servers.
 pub const CONNECTIONS: usize = 5;
 /// Servers provisioned before the first round.
@@ -329,7 +329,7 @@ impl Stage {
         let began = now_ms();
         self.provisioner.kill();
         // It may still receive a reply until it has ended, which takes a while on a busy machine.
-        self.was_away(Cause::Process, began);
+        self.was_out_of_service(Cause::Process, began);
         let (program, log) = (self.program(), self.dir.path().join("log"));
         self.provisioner = Provisioner::start(program, &self.folder, self.monitor, &log);
         self.kills[usize::from(self.program == Program::Shipped)] += 1;
@@ -346,18 +346,18 @@ impl Stage {
     pub fn restart_broker(&mut self, which: usize) {
         let began = now_ms();
         tokio::task::block_in_place(|| self.brokers[which].restart());
-        self.was_away(Cause::Broker, began);
+        self.was_out_of_service(Cause::Broker, began);
     }
 
     /// Like [`Self::restart_broker`], with a new configuration.
     pub fn restart_broker_with(&mut self, which: usize, options: BrokerOptions) {
         let began = now_ms();
         tokio::task::block_in_place(|| self.brokers[which].restart_with(options));
-        self.was_away(Cause::Broker, began);
+        self.was_out_of_service(Cause::Broker, began);
     }
 
     /// Records an end at an unknown time between `began` and now.
-    fn was_away(&mut self, cause: Cause, began: i64) {
+    fn was_out_of_service(&mut self, cause: Cause, began: i64) {
         self.ends.extend([began, now_ms()].map(|at_ms| End { at_ms, cause }));
     }
 
@@ -375,7 +375,7 @@ impl Stage {
 
     /// Waits until the provisioner has no work and no child processes.
     pub async fn idle(&mut self) {
-        let end = Instant::now() + LAST_CYCLE;
+        let end = Instant::now() + LAST_ATTEMPT;
         loop {
             self.provisioner.assert_alive();
             let status = self.provisioner.status().unwrap_or_default();
@@ -387,7 +387,7 @@ impl Stage {
 
             assert!(
                 Instant::now() < end,
-                "{}: not idle within {LAST_CYCLE:?}: {children} child processes, {fleet}\n{}",
+                "{}: not idle within {LAST_ATTEMPT:?}: {children} child processes, {fleet}\n{}",
                 self.told(),
                 self.provisioner.tail()
             );

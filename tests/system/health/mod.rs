@@ -16,7 +16,7 @@ use std::process::Command;
 use quartermaster_test_support::terminal::on_terminal;
 use serde_json::Value;
 
-use crate::control::site::{BINARY, Ran, verb};
+use crate::control::site::{BINARY, Ran, operation};
 use crate::support::eventually;
 use crate::support::site::{Process, Site};
 
@@ -29,17 +29,18 @@ async fn start(site: &Site) -> Process {
 /// Runs a command with the files of the site's instance.
 async fn run(site: &Site, line: &str) -> Ran {
     let [config, choria] = [&site.files.config, &site.files.choria_config].map(|file| file.to_str().unwrap());
-    verb(&[line.split(' ').collect(), vec!["--config", config, "--choria-config", choria]].concat()).await
+    operation(&[line.split(' ').collect(), vec!["--config", config, "--choria-config", choria]].concat())
+        .await
 }
 
-fn line_of(verdict: &Value) -> String {
-    let mark = match (verdict["is_good"].as_bool(), verdict["is_bad"].as_bool()) {
+fn line_of(health_summary: &Value) -> String {
+    let mark = match (health_summary["is_good"].as_bool(), health_summary["is_bad"].as_bool()) {
         (Some(true), Some(false)) => '✓',
         (Some(false), Some(true)) => '✗',
         (Some(false), Some(false)) => '?',
-        _ => panic!("not a verdict: {verdict}"),
+        _ => panic!("not a verdict: {health_summary}"),
     };
-    format!("{mark} {}", verdict["headline"].as_str().unwrap())
+    format!("{mark} {}", health_summary["headline"].as_str().unwrap())
 }
 
 fn of_api_and_page(process: &Process) -> Vec<String> {
@@ -66,12 +67,12 @@ fn of_commands(site: &Site) -> Vec<String> {
 }
 
 /// Waits until all these verdicts are equal and match the pattern.
-async fn agree(pattern: &str, verdicts: impl Fn() -> Vec<String>) {
+async fn agree(pattern: &str, health_summaries: impl Fn() -> Vec<String>) {
     let expected = regex::Regex::new(pattern).unwrap();
     let mut before = Vec::new();
 
     eventually(pattern, || {
-        let all = verdicts();
+        let all = health_summaries();
         if all != before {
             println!("{all:?}");
             before.clone_from(&all);

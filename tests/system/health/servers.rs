@@ -9,7 +9,7 @@ use quartermaster_test_support::terminal::on_terminal;
 
 use super::{everywhere, on_the_web, run, start};
 use crate::control::site::BINARY;
-use crate::rollout::staging::FLEET_LOGIN;
+use crate::rollout::canary::FLEET_LOGIN;
 use crate::support::site::Site;
 use crate::support::{BrokerOptions, eventually};
 
@@ -54,7 +54,7 @@ async fn unmatched_server_is_not_good() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn verdict_follows_the_rules() {
+async fn health_summary_follows_the_rules() {
     let site = site_with_rules();
     let process = start(&site).await;
     let _fleet = site.servers("web", 2, |_| ()).await;
@@ -181,7 +181,7 @@ async fn broken_rule_is_shown_once() {
 }
 
 #[tokio::test]
-async fn no_answer_is_a_bad_verdict() {
+async fn no_answer_is_a_bad_health_summary() {
     let ran = run(&Site::new(), "status --json").await;
 
     assert_eq!(ran.code, Some(1));

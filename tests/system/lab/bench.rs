@@ -92,7 +92,7 @@ fn a_run_has_every_figure() {
 }
 
 #[test]
-fn the_speed_is_measured_with_and_without_staging() {
+fn the_speed_is_measured_with_and_without_canary() {
     measured(
         &["--servers", "8", "--runs", "1", "--network", "issuer", "--staging", "fleet,off"],
         |_, report| {
@@ -294,18 +294,17 @@ fn hopeless_helper_ends_the_run_with_the_reason() {
         ("echo no such rack >&2; exit 3", "no such rack"),
     ];
     // The first has a warm-up, and the second has none.
-    for staging in ["on", "fleet"] {
+    for canary in ["on", "fleet"] {
         for (script, words) in cases {
             let dir = tempfile::tempdir().unwrap();
             write_program(dir.path().join("helper"), format!("#!/bin/sh\ncat > /dev/null; {script}\n"));
-            let line =
-                format!("--network issuer --servers 30 --runs 1 --helper ./helper --staging {staging}");
+            let line = format!("--network issuer --servers 30 --runs 1 --helper ./helper --staging {canary}");
 
             let output =
                 started(dir.path(), &line.split(' ').collect::<Vec<_>>()).wait_with_output().unwrap();
 
             let told = String::from_utf8(output.stderr).unwrap();
-            assert!(output.status.code() == Some(1) && told.contains(words), "{staging}, {words}: {told}");
+            assert!(output.status.code() == Some(1) && told.contains(words), "{canary}, {words}: {told}");
             assert!(!told.contains("within 120 s"), "{told}");
         }
     }

@@ -27,7 +27,7 @@ fn folder() -> tempfile::TempDir {
 }
 
 #[test]
-fn every_file_is_filled_rotated_and_put_back() {
+fn every_file_is_filled_rotated_and_rollback() {
     let dir = folder();
     let child = started(dir.path());
     let output = child.wait_with_output().unwrap();

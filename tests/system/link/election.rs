@@ -10,7 +10,7 @@ use quartermaster_actors::control::{ControlHandle, LeadingUntil, RunState, RunSt
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::metrics::{EventLog, Recorder};
 use quartermaster_common::supervise::{
-    Ending, Force, Overseer, OverseerHandle, OverseerSettings, RestartPolicy, Slot, Task,
+    Ending, Force, RestartPolicy, Slot, Supervisor, SupervisorHandle, SupervisorSettings, Task,
 };
 use tokio::sync::watch;
 
@@ -46,7 +46,7 @@ struct Member {
     election: ElectionHandle,
     slot: Slot<Task>,
     log: EventLog,
-    overseer: OverseerHandle,
+    supervisor: SupervisorHandle,
 }
 
 impl Member {
@@ -67,8 +67,9 @@ impl Member {
         let (first, cap) = (Duration::from_millis(10), Duration::from_secs(1));
         let owned = election.child(RestartPolicy { first, cap, at_once: false });
         let slot = owned.slot().clone();
-        let overseer = Overseer::launch(OverseerSettings::default(), vec![Box::new(owned)], Arc::new(|_| {}));
-        Self { link, state: receiver, election, slot, log, overseer }
+        let supervisor =
+            Supervisor::launch(SupervisorSettings::default(), vec![Box::new(owned)], Arc::new(|_| {}));
+        Self { link, state: receiver, election, slot, log, supervisor }
     }
 
     fn leads(&self) -> bool {
@@ -80,7 +81,7 @@ impl Member {
     }
 
     async fn stop(self) {
-        self.overseer.stop(Duration::from_secs(5)).await;
+        self.supervisor.stop(Duration::from_secs(5)).await;
         self.link.stop().await;
     }
 }

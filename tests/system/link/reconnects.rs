@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use quartermaster_actors::broker::{ConflictFlag, EventSubscription, LinkError};
-use quartermaster_common::supervise::{Ending, Force, OverseerSettings, release_blocked_threads};
+use quartermaster_common::supervise::{Ending, Force, SupervisorSettings, release_blocked_threads};
 
 use crate::support::link::{Host, Link, TestCredentials, at, call};
 use crate::support::{Broker, BrokerOptions, eventually};
@@ -92,10 +92,10 @@ async fn a_call_made_while_the_broker_is_away_is_answered_once_it_is_back() {
 #[actix::test]
 async fn each_end_of_the_actor_leaves_one_connection() {
     let broker = BrokerOptions::new().start();
-    let watching = OverseerSettings {
+    let watching = SupervisorSettings {
         ping_every: Duration::from_millis(100),
         stuck_after: Duration::from_secs(2),
-        ..OverseerSettings::default()
+        ..SupervisorSettings::default()
     };
     let link =
         Link::watched(TestCredentials::default(), watching, |settings| settings.servers = at(&[&broker]));

@@ -158,7 +158,7 @@ impl Drop for Frozen {
 }
 
 /// The overseer's thread, which is the actor thread started first.
-fn overseer_of(pid: u32) -> u32 {
+fn supervisor_of(pid: u32) -> u32 {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
     let actors = threads.filter(|thread| {
         std::fs::read_to_string(thread.path().join("comm"))
@@ -176,7 +176,7 @@ async fn signs_of_life_are_the_overseers_and_stop_when_it_hangs() {
     managed.hears("it is ready", |message| message == "READY=1").await;
     managed.hears("a sign of life", is_ping).await;
     managed.hears("another one", is_ping).await;
-    let frozen = Frozen::thread(overseer_of(managed.daemon.pid()));
+    let frozen = Frozen::thread(supervisor_of(managed.daemon.pid()));
     // One message may have been in progress.
     managed.count_for(Duration::from_secs(2), is_ping).await;
     assert_eq!(managed.count_for(THREE_BEATS, is_ping).await, 0, "the process as a whole still runs");

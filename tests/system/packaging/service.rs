@@ -261,7 +261,7 @@ async fn helpers_run_as_another_user_with_what_the_guide_adds_to_the_unit() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: installs the package"]
-async fn an_overseer_that_hangs_is_ended_and_started_again() {
+async fn a_supervisor_that_hangs_is_ended_and_started_again() {
     let installed = Installed::new();
     let machine = &installed.machine;
     machine.must(

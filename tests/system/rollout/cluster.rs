@@ -1,6 +1,6 @@
 //! Tests shared staging with real brokers that have no JetStream, or have lost their peers.
 
-use super::staging::FLEET_LOGIN;
+use super::canary::FLEET_LOGIN;
 use crate::cluster::site::members;
 use crate::support::site::{PATIENCE, Site};
 use crate::support::{BrokerOptions, eventually, free_port};

@@ -3,7 +3,7 @@
 use async_nats::jetstream::{self, kv, stream};
 use quartermaster_emulator::emulate::FaultPlan;
 
-use super::staging::{FLEET_LOGIN, FLEET_PATIENCE};
+use super::canary::{FLEET_LOGIN, FLEET_PATIENCE};
 use crate::cluster::shared::{share, site};
 use crate::cluster::site::members;
 use crate::support::eventually_within;
@@ -26,8 +26,10 @@ async fn provisioning_continues_with(limited: kv::Config, cause: &str) {
     let process = members[0].process();
     eventually_within(FLEET_PATIENCE, "all are in service, and status names the cause", || {
         let status = process.status();
-        let verdict = status["verdict"].to_string();
-        status["fleet"]["serving"] == SERVERS && verdict.contains(WARNING) && verdict.contains(cause)
+        let health_summary = status["verdict"].to_string();
+        status["fleet"]["serving"] == SERVERS
+            && health_summary.contains(WARNING)
+            && health_summary.contains(cause)
     })
     .await;
 

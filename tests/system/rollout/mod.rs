@@ -1,8 +1,8 @@
 //! Tests staging and renewal.
 
+pub mod canary;
 mod cluster;
 mod facts;
 mod networks;
-pub mod staging;
 mod upgrade;
 mod whole;

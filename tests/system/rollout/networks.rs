@@ -6,7 +6,7 @@ use quartermaster_emulator::emulate::{FaultPlan, Fleet};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::staging::set_broker;
+use super::canary::set_broker;
 use crate::cluster::site::{Member, members};
 use crate::support::site::Site;
 use crate::support::{Broker, BrokerOptions, eventually};

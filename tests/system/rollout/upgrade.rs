@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::sleep;
 
-use super::staging::{DEAD_BROKER, FLEET_LOGIN, FLEET_PATIENCE, set_broker};
+use super::canary::{DEAD_BROKER, FLEET_LOGIN, FLEET_PATIENCE, set_broker};
 use crate::cluster::election::make_bucket;
 use crate::cluster::shared::{site, wait_until_sharing};
 use crate::cluster::site::{Member, members};

@@ -6,7 +6,7 @@ use quartermaster_test_support::wait::eventually_equals;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::staging::FLEET_LOGIN;
+use super::canary::FLEET_LOGIN;
 use crate::cluster::shared::{share, site};
 use crate::cluster::site::{Member, members};
 use crate::control::site::{by, client, good};

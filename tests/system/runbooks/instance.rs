@@ -27,7 +27,8 @@ pub async fn part_ended(scene: &mut Scene) {
     scene.until("the part runs", || faulty.positions.helper.addr().is_some()).await;
     faulty.positions.helper.addr().unwrap().do_send(Force(Ending::Panic));
 
-    let panics = || faulty.overseer.snapshot().child("helper").unwrap().endings[ExitCause::Panicked.index()];
+    let panics =
+        || faulty.supervisor.snapshot().child("helper").unwrap().endings[ExitCause::Panicked.index()];
     scene.until("the ending is counted", || panics() > 0).await;
 
     scene.consult("PartEnded").says("restart the instance");
@@ -122,12 +123,12 @@ pub async fn connection(scene: &mut Scene) {
     scene.exits_with(1, &runbook.command("check")).await.says("plugin.choria.middleware_hosts");
     assert!(scene.process().get("/readyz").unwrap().1.contains(&scene.site.broker.address()));
 
-    let remedy = scene.reports("connection").await;
+    let fix = scene.reports("connection").await;
     scene.alerts("DiscoveryFails").await.says("`Could not discover hosts`");
     scene.until("it is logged", || scene.process().log().contains("Could not discover hosts")).await;
 
     scene.site.broker.restart();
-    scene.run(&remedy.command("check")).await;
+    scene.run(&fix.command("check")).await;
     scene.until("it is ready", || scene.process().get("/readyz").unwrap().0 == 200).await;
     heard(&client(&scene.site).await).await;
     scene.retry("connection").await;

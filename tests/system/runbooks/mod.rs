@@ -9,7 +9,7 @@ mod clusters;
 mod instance;
 pub mod machine;
 mod names;
-mod rehearsals;
+mod preflight;
 mod renewal;
 mod replies;
 mod routes;
@@ -19,7 +19,7 @@ mod steps;
 
 use std::collections::BTreeSet;
 
-use quartermaster_actors::model::{FailureReason, RehearsalReason};
+use quartermaster_actors::model::{FailureReason, PreflightReason};
 
 use self::scene::Scene;
 
@@ -90,35 +90,35 @@ drills! {
         names::name_refused => ["name_refused"],
     }
     faulty_rules in tokens {
-        rehearsals::would_defer => ["would_defer", "RenewalWouldFail"],
-        rehearsals::rules_fail => ["rules_fail"],
-        rehearsals::reply_unfit => ["reply_unfit"],
-        rehearsals::facts_changed => ["facts_changed"],
+        preflight::would_defer => ["would_defer", "RenewalWouldFail"],
+        preflight::rules_fail => ["rules_fail"],
+        preflight::reply_unfit => ["reply_unfit"],
+        preflight::facts_changed => ["facts_changed"],
     }
     failed_decisions in tokens {
-        rehearsals::lookup_failed => ["lookup_failed"],
+        preflight::lookup_failed => ["lookup_failed"],
         names::labels_unknown => ["labels_unknown"],
     }
-    way_back in plain {
-        rehearsals::put_back => ["put_back"],
+    rollback_identity in plain {
+        preflight::rollback => ["put_back"],
     }
-    rehearsed_programs in plain {
-        rehearsals::helper_fails => ["helper_fails"],
+    checked_programs in plain {
+        preflight::helper_fails => ["helper_fails"],
         steps::provider_down => ["provider_down"],
     }
     broken_promises in tokens {
-        rehearsals::would_refuse => ["would_refuse"],
-        rehearsals::step_fails => ["step_fails"],
+        preflight::would_refuse => ["would_refuse"],
+        preflight::step_fails => ["step_fails"],
     }
     refused_calls in tokens {
-        rehearsals::call_refused => ["call_refused"],
-        rehearsals::caller_denied => ["caller_denied"],
-        rehearsals::other_token => ["other_token"],
+        preflight::call_refused => ["call_refused"],
+        preflight::caller_denied => ["caller_denied"],
+        preflight::other_token => ["other_token"],
     }
     changed_keys in tokens {
-        rehearsals::cannot_sign => ["cannot_sign", "Blocked"],
+        preflight::cannot_sign => ["cannot_sign", "Blocked"],
         renewal::signer_expires => ["IssuerExpires"],
-        rehearsals::provisioning_jwt => ["provisioning_jwt"],
+        preflight::provisioning_jwt => ["provisioning_jwt"],
     }
     moved_broker in plain {
         routes::broker_gone => ["broker_gone"],
@@ -126,7 +126,7 @@ drills! {
         routes::route_unknown => ["route_unknown"],
     }
     lost_state_with_tokens in tokens {
-        rehearsals::facts_unknown => ["facts_unknown"],
+        preflight::facts_unknown => ["facts_unknown"],
         renewal::jwt_unknown => ["facts_unknown", "ExpiryUnknown"],
     }
     missed_renewals in plain {
@@ -167,7 +167,7 @@ const WITHOUT_DRILL: [&str; 2] = ["helper_decides", "not_rehearsed"];
 #[test]
 fn every_topic_has_a_runbook_and_a_drill() {
     let mut topics = BTreeSet::from(FailureReason::ALL.map(FailureReason::name));
-    topics.extend(RehearsalReason::ALL.iter().map(|reason| reason.name()));
+    topics.extend(PreflightReason::ALL.iter().map(|reason| reason.name()));
     topics.extend(alerts::names());
     assert_eq!(advice::runbooks().into_keys().collect::<BTreeSet<_>>(), topics);
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::advice::{ADMISSION, Advice};
 use super::machine::Machine;
-use super::rehearsals::is_spared;
+use super::preflight::is_spared;
 use super::scene::Scene;
 use crate::admission::single::showing;
 
@@ -57,8 +57,8 @@ pub async fn duplicate(scene: &mut Scene) {
     scene.run("quartermaster discover --reason drill").await;
 
     scene.alerts("Duplicates").await.says("`reject`");
-    let remedy = scene.reports("duplicate").await;
-    scene.run(&remedy.command("reject")).await;
+    let fix = scene.reports("duplicate").await;
+    scene.run(&fix.command("reject")).await;
 
     scene.until("the clone is shut down", || clone.fleet.stats().stopped == 1).await;
     scene.recovers(&machine, 1).await;
@@ -85,8 +85,8 @@ pub async fn pending(scene: &mut Scene) {
     scene.restart("admission: {new: invited}").await;
     let machine = scene.boot(showing(1, None)).await;
 
-    let remedy = scene.reports("pending").await;
-    scene.run(&remedy.command("accept")).await;
+    let fix = scene.reports("pending").await;
+    scene.run(&fix.command("accept")).await;
     scene.recovers(&machine, 1).await;
 }
 
@@ -103,8 +103,8 @@ pub async fn not_admitted(scene: &mut Scene) {
     let other_key = format!("SHA256:{}", "A".repeat(43));
     scene.run(&format!("quartermaster accept {} --key {other_key} --reason mistake", machine.name)).await;
 
-    let remedy = is_spared(scene, &machine, "not_admitted").await;
-    scene.run(&remedy.command("host")).await.says(&other_key);
+    let fix = is_spared(scene, &machine, "not_admitted").await;
+    scene.run(&fix.command("host")).await.says(&other_key);
 
     let accept = Advice::runbook("not_admitted").about(&machine.name).command("accept");
     scene.run(&accept.replace("KEY", own_key.as_str().unwrap())).await;

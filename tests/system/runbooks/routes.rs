@@ -5,7 +5,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use super::machine::{Machine, image};
-use super::rehearsals::is_spared;
+use super::preflight::is_spared;
 use super::scene::Scene;
 use crate::support::{free_port, replace};
 
@@ -52,10 +52,10 @@ pub async fn broker_gone(scene: &mut Scene) {
     let old = format!("127.0.0.1:{}", free_port());
 
     let machine = left_behind(scene, &old).await;
-    let remedy = is_spared(scene, &machine, "broker_gone").await;
-    remedy.says("replace the server's provisioning.jwt");
+    let fix = is_spared(scene, &machine, "broker_gone").await;
+    fix.says("replace the server's provisioning.jwt");
     machine.replace_jwt(&scene.read("provisioning.jwt"));
-    scene.run(&remedy.command("reprovision")).await;
+    scene.run(&fix.command("reprovision")).await;
     scene.recovers(&machine, 2).await;
 
     let machine = left_behind(scene, &old).await;
@@ -82,7 +82,7 @@ pub async fn route_unknown(scene: &mut Scene) {
     let address = scene.site.broker.address();
     replace(&scene.path("choria.cfg"), &address, &address.replace("127.0.0.1", "localhost"));
     scene.restart("").await;
-    let remedy = scene.reports("route_unknown").await;
-    scene.run(&remedy.command("reprovision")).await;
+    let fix = scene.reports("route_unknown").await;
+    scene.run(&fix.command("reprovision")).await;
     scene.recovers(&machine, 2).await;
 }

@@ -273,7 +273,7 @@ impl Scene {
     }
 
     /// The remedy that the status has for this reason, if a server has the reason.
-    fn remedy(&self, reason: &str) -> Option<Advice> {
+    fn fix(&self, reason: &str) -> Option<Advice> {
         let status = eventually_blocking("the status has the overview", || {
             Some(self.process().status()).filter(|status| status["overview"].is_object())
         });
@@ -289,15 +289,15 @@ impl Scene {
 
     /// Waits until the status has this reason, and returns its remedy.
     pub async fn reports(&mut self, reason: &'static str) -> Advice {
-        let mut remedy = None;
+        let mut fix = None;
         self.until(&format!("{reason} is reported"), || {
-            remedy = self.remedy(reason);
-            remedy.is_some()
+            fix = self.fix(reason);
+            fix.is_some()
         })
         .await;
 
         self.open.push(reason);
-        remedy.unwrap()
+        fix.unwrap()
     }
 
     /// Waits until the metric of an alert shows the fault, and returns its runbook.
@@ -331,7 +331,7 @@ impl Scene {
     pub async fn recovers(&mut self, machine: &Machine, configures: u64) {
         self.serves(machine, configures).await;
         self.until(&format!("{:?} have ended", self.open), || {
-            let is_reported = self.open.iter().any(|topic| self.remedy(topic).is_some());
+            let is_reported = self.open.iter().any(|topic| self.fix(topic).is_some());
             !is_reported && !self.gauges.iter().any(|gauge| gauge.shows_fault(self.process()))
         })
         .await;

@@ -36,11 +36,11 @@ pub async fn mistyped_token(scene: &mut Scene) {
 pub async fn expired_jwt(scene: &mut Scene) {
     let jwt = scene.reissue("provisioning.jwt", &json!({"exp": after(-DAY)}), "signer.seed");
     let machine = scene.boot(image(&jwt)).await;
-    let remedy = scene.reports("expired_jwt").await;
+    let fix = scene.reports("expired_jwt").await;
     let runbook = scene.alerts("ServersRefused").await;
     scene.run_status(&runbook.command("status")).await.says("expired");
 
-    remedy.says("replace provisioning.jwt in the image and on the servers; restart Choria");
+    fix.says("replace provisioning.jwt in the image and on the servers; restart Choria");
     machine.replace_jwt(&scene.read("provisioning.jwt"));
     machine.restart_choria();
     scene.retry("expired_jwt").await;
@@ -61,10 +61,10 @@ pub async fn invalid_jwt(scene: &mut Scene) {
 }
 
 /// The remedy must lead to the `finding` that shows what to repair on the server.
-async fn repair_on_server(scene: &mut Scene, reason: &'static str, defect: &str, finding: &str) {
+async fn repair_on_server(scene: &mut Scene, reason: &'static str, defect: &str, problem: &str) {
     let machine = scene.boot(fault(defect)).await;
-    let remedy = scene.reports(reason).await;
-    scene.run(&remedy.command("host")).await.says(finding);
+    let fix = scene.reports(reason).await;
+    scene.run(&fix.command("host")).await.says(problem);
 
     machine.repair();
     scene.retry(reason).await;
@@ -89,8 +89,8 @@ pub async fn came_back(scene: &mut Scene) {
     scene.run("quartermaster discover --reason drill").await;
 
     scene.alerts("ServersComeBack").await.says("reasons.md#came_back");
-    let remedy = scene.reports("came_back").await;
-    scene.run(&remedy.command("host")).await.says("still in provisioning mode");
+    let fix = scene.reports("came_back").await;
+    scene.run(&fix.command("host")).await.says("still in provisioning mode");
 
     machine.repair();
     scene.retry("came_back").await;
@@ -101,16 +101,16 @@ pub async fn no_reply(scene: &mut Scene) {
     let machine = scene.boot(fault("silence/inventory")).await;
     let gone = scene.boot(fault("vanish/inventory")).await;
     scene.until("both have failed", || scene.process().fleet("retrying") == 2).await;
-    let remedy = scene.reports("no_reply").await;
+    let fix = scene.reports("no_reply").await;
     let runbook = scene.alerts("CallsFail").await;
     scene.run_status(&runbook.command("status")).await.says("no reply");
 
-    remedy.says("check that they are running");
+    fix.says("check that they are running");
     machine.repair();
     scene.run(&format!("quartermaster retry {} --reason drill", machine.name)).await;
     scene.serves(&machine, 1).await;
 
-    scene.run(&remedy.command("forget")).await;
+    scene.run(&fix.command("forget")).await;
     scene.recovers(&machine, 1).await;
     assert!(scene.host(&gone).is_null());
 }

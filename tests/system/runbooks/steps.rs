@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::advice::Advice;
 use super::machine::Machine;
-use super::rehearsals::is_spared;
+use super::preflight::is_spared;
 use super::scene::Scene;
 use crate::support::replace;
 
@@ -57,8 +57,8 @@ async fn recovers(scene: &mut Scene, machine: &Machine) {
 
 pub async fn step(scene: &mut Scene) {
     let machine = boot_with_faults(scene, "enter").await;
-    let remedy = scene.reports("step").await;
-    scene.run(&remedy.command("host")).await.says("no right to enter");
+    let fix = scene.reports("step").await;
+    scene.run(&fix.command("host")).await.says("no right to enter");
 
     scene.write("faults", "");
     scene.retry("step").await;
@@ -67,10 +67,10 @@ pub async fn step(scene: &mut Scene) {
 
 pub async fn undo(scene: &mut Scene) {
     let machine = boot_with_faults(scene, "enter remove").await;
-    let remedy = scene.reports("undo").await;
+    let fix = scene.reports("undo").await;
     let runbook = scene.alerts("StepsLeft").await;
     scene.run(&runbook.command("status")).await.says("undo");
-    scene.run(&remedy.command("host")).await.says("no right to remove");
+    scene.run(&fix.command("host")).await.says("no right to remove");
 
     scene.write("faults", "");
     scene.retry("undo").await;
@@ -79,14 +79,14 @@ pub async fn undo(scene: &mut Scene) {
 
 pub async fn step_unknown(scene: &mut Scene) {
     let machine = boot_with_faults(scene, "crash").await;
-    let remedy = scene.reports("step_unknown").await;
+    let fix = scene.reports("step_unknown").await;
     scene.write("faults", "");
 
     Advice::runbook("step_unknown").says("undo the step there if it was done");
     assert_eq!(registered(scene), ["record_create"]);
     scene.write("registry.json", "{}");
 
-    scene.run(&remedy.command("retry")).await;
+    scene.run(&fix.command("retry")).await;
     recovers(scene, &machine).await;
 }
 
@@ -98,9 +98,9 @@ pub async fn journal(scene: &mut Scene) {
     scene.write("faults", "");
     scene.start().await;
 
-    let remedy = scene.reports("journal").await;
+    let fix = scene.reports("journal").await;
     assert_eq!(registered(scene), ["record_create"]);
-    scene.run(&remedy.command("retry")).await;
+    scene.run(&fix.command("retry")).await;
     recovers(scene, &machine).await;
 }
 
@@ -118,9 +118,9 @@ pub async fn provider_down(scene: &mut Scene) {
     scene.write("faults", "");
 
     scene.exits_with(1, &format!("quartermaster reprovision {} --wait --reason drill", machine.name)).await;
-    let remedy = is_spared(scene, &machine, "provider_down").await;
+    let fix = is_spared(scene, &machine, "provider_down").await;
 
-    remedy.says("repair the provider");
+    fix.says("repair the provider");
     replace(&program, r#""extra": {"attrs": {}}, "#, "");
     scene.restart("").await;
     scene.recovers(&machine, 2).await;

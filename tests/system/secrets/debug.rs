@@ -7,7 +7,7 @@ use std::time::Duration;
 use quartermaster::config::{Config, load};
 use quartermaster_actors::broker::{AgentCall, AgentReply, ConflictFlag, Login};
 use quartermaster_actors::helper::RunHelper;
-use quartermaster_actors::host::CycleSettings;
+use quartermaster_actors::host::AttemptSettings;
 use quartermaster_actors::vault::VaultSettings;
 use quartermaster_emulator::emulate::{Network, PrepareSettings, prepare};
 use quartermaster_proto::choria::agents::{ConfigureInput, Gen25519Input, JwtInput, JwtReply};
@@ -91,7 +91,7 @@ fn a_call_and_its_answer_show_no_secret() {
     unseen("ConfigureInput", &configure);
     let payload = rpc::encode_request(agent, action, &configure.to_json()).unwrap();
     unseen("RpcRequest", &rpc::decode_request(&payload).unwrap());
-    let plan = CycleSettings { token: secret(), ..CycleSettings::default() };
+    let plan = AttemptSettings { token: secret(), ..AttemptSettings::default() };
     unseen("CycleSettings", &plan);
 }
 

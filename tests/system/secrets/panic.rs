@@ -42,7 +42,7 @@ fn process_whose_actors_panic() {
     let exit = actix_rt::System::new().block_on(async move {
         let app = App::start(&config, &RunOptions::default(), None).unwrap();
         let (at, mut numbers) = (app.slots().clone(), app.fleet().subscribe());
-        let mut actors = app.overseer().subscribe();
+        let mut actors = app.supervisor().subscribe();
         actix_rt::spawn(async move {
             for (generation, ending) in [(1, Ending::Panic), (2, Ending::PanicInFuture)] {
                 numbers.wait_for(|now| now.counts.provisioning >= 2).await.unwrap();

@@ -5,7 +5,7 @@ use std::fs;
 use quartermaster_test_support::files::write_program;
 
 use super::site::Steps;
-use crate::control::site::{Instance, client, verb};
+use crate::control::site::{Instance, client, operation};
 use crate::support::eventually;
 use crate::support::site::PATIENCE;
 
@@ -37,13 +37,13 @@ async fn undecided() -> (Steps, Instance, quartermaster_emulator::emulate::Fleet
     })
     .await;
     quartermaster_test_support::wait::eventually_equals(true, || async {
-        let status = verb(&["status", "--server", &url, "--json"]).await;
+        let status = operation(&["status", "--server", &url, "--json"]).await;
         status.out.contains("\"pending_undo\": 1") || status.out.contains("\"pending_undo\":1")
     })
     .await;
-    let status = verb(&["status", "--server", &url]).await;
+    let status = operation(&["status", "--server", &url]).await;
     assert!(status.out.contains("1 of these servers are waiting for `retry` or `forget`"), "{status:?}");
-    let host = verb(&["host", HOST, "--server", &url]).await;
+    let host = operation(&["host", HOST, "--server", &url]).await;
     assert!(host.out.contains("step_unknown") && host.out.contains("record"), "{host:?}");
     assert_eq!(steps.things("dns").len(), 1, "it was done, and nothing was repeated or taken back");
     (steps, instance, fleet, url)
@@ -71,13 +71,13 @@ async fn retry_counts_the_step_as_not_done_and_the_server_is_provisioned() {
     let (steps, instance, fleet, url) = undecided().await;
     // The operator checks the resource and removes it.
     fs::write(steps.path("dns.json"), "{}").unwrap();
-    let ran = verb(&["retry", HOST, "--reason", "the record is gone", "--server", &url]).await;
+    let ran = operation(&["retry", HOST, "--reason", "the record is gone", "--server", &url]).await;
     assert_eq!(ran.code, Some(0), "{ran:?}");
     fleet.wait_until(PATIENCE, |stats| stats.provisioned == 1).await.unwrap();
     eventually("the inventory has it", || steps.things("cmdb").len() == 1).await;
     steps.assert_complete(HOST);
     assert!(instance.log().contains("An operator resolved the steps of web1.example.net"));
-    let status = verb(&["status", "--server", &url]).await;
+    let status = operation(&["status", "--server", &url]).await;
     assert!(!status.out.contains("waiting for `retry`"), "{status:?}");
 }
 
@@ -85,13 +85,13 @@ async fn retry_counts_the_step_as_not_done_and_the_server_is_provisioned() {
 async fn forget_leaves_what_was_done_and_names_it() {
     let (steps, instance, fleet, url) = undecided().await;
     let first: Vec<String> = steps.things("dns").into_keys().collect();
-    let ran = verb(&["forget", HOST, "--reason", "we keep the record", "--server", &url]).await;
+    let ran = operation(&["forget", HOST, "--reason", "we keep the record", "--server", &url]).await;
     assert_eq!(ran.code, Some(0), "{ran:?}");
     eventually("what is left is named", || {
         instance.log().contains("Not undoing the steps of web1.example.net")
     })
     .await;
-    let status = verb(&["status", "--server", &url]).await;
+    let status = operation(&["status", "--server", &url]).await;
     assert!(!status.out.contains("waiting for `retry`"), "{status:?}");
     assert!(
         steps.things("dns").contains_key(&first[0])

@@ -18,9 +18,9 @@ async fn a_server_gets_its_record_and_certificate_before_it_is_configured_and_a_
     let server = "web1.example.net";
     steps.seen("done remove", 2).await;
     let log = steps.log();
-    let verbs: Vec<_> = log.iter().map(|line| line.rsplit_once(' ').unwrap().0).take(9).collect();
+    let operations: Vec<_> = log.iter().map(|line| line.rsplit_once(' ').unwrap().0).take(9).collect();
     assert_eq!(
-        verbs,
+        operations,
         [
             "begin record_create",
             "done record_create",

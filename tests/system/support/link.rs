@@ -11,7 +11,7 @@ use quartermaster_actors::broker::{
     Login, NatsBroker, ServerAddress, Servers,
 };
 use quartermaster_actors::model::LinkEvent;
-use quartermaster_common::supervise::{Overseer, OverseerHandle, OverseerSettings, RestartPolicy};
+use quartermaster_common::supervise::{RestartPolicy, Supervisor, SupervisorHandle, SupervisorSettings};
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::envelope::Proof;
 use quartermaster_proto::choria::{Generation, Identity};
@@ -95,19 +95,19 @@ pub struct Link {
     pub credentials: TestCredentials,
     pub resolver: FakeResolver,
     events: Arc<Mutex<Vec<LinkEvent>>>,
-    overseer: OverseerHandle,
+    supervisor: SupervisorHandle,
 }
 
 impl Link {
     /// Starts a link with short time limits. `change` sets the brokers and other settings.
     pub fn start(credentials: TestCredentials, change: impl FnOnce(&mut LinkSettings)) -> Self {
-        Self::watched(credentials, OverseerSettings::default(), change)
+        Self::watched(credentials, SupervisorSettings::default(), change)
     }
 
     /// Like [`Link::start`], with these supervisor settings.
     pub fn watched(
         credentials: TestCredentials,
-        watching: OverseerSettings,
+        watching: SupervisorSettings,
         change: impl FnOnce(&mut LinkSettings),
     ) -> Self {
         let mut settings =
@@ -130,8 +130,8 @@ impl Link {
         let handle = LinkHandle::new(settings, parts);
         let (first, cap) = (Duration::from_millis(10), Duration::from_secs(1));
         let owned = handle.child(RestartPolicy { first, cap, at_once: false });
-        let overseer = Overseer::launch(watching, vec![Box::new(owned)], Arc::new(|_| {}));
-        Self { handle, credentials, resolver, events, overseer }
+        let supervisor = Supervisor::launch(watching, vec![Box::new(owned)], Arc::new(|_| {}));
+        Self { handle, credentials, resolver, events, supervisor }
     }
 
     /// Starts a link to this broker.
@@ -166,7 +166,7 @@ impl Link {
 
     /// Stops the link and closes its connection.
     pub async fn stop(self) {
-        self.overseer.stop(Duration::from_secs(5)).await;
+        self.supervisor.stop(Duration::from_secs(5)).await;
     }
 }
 

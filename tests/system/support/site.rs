@@ -13,7 +13,7 @@ use quartermaster::config::{Config, load};
 use quartermaster::daemon::{ActorSlots, App, HeartbeatSettings, RunOptions};
 use quartermaster::machine::system_context;
 use quartermaster_actors::scheduler;
-use quartermaster_common::supervise::{OverseerHandle, OverseerSettings, release_blocked_threads};
+use quartermaster_common::supervise::{SupervisorHandle, SupervisorSettings, release_blocked_threads};
 use quartermaster_emulator::emulate::{
     EmulatorSettings, Fleet, Network, NetworkFiles, PrepareSettings, prepare,
 };
@@ -149,7 +149,7 @@ impl Site {
 /// Actors that don't answer for two seconds count as stuck. The watchdog is disabled, because it would end the test process.
 pub fn watched_closely() -> HeartbeatSettings {
     HeartbeatSettings {
-        overseer: OverseerSettings {
+        supervisor: SupervisorSettings {
             ping_every: Duration::from_millis(200),
             stuck_after: Duration::from_secs(2),
             restarts_at_once: 4,
@@ -322,8 +322,8 @@ enum Ask {
 /// A provisioner inside the test process.
 pub struct Inside {
     pub positions: ActorSlots,
-    pub overseer: OverseerHandle,
-    pub fleet: scheduler::FleetHandle,
+    pub supervisor: SupervisorHandle,
+    pub fleet: scheduler::SchedulerHandle,
     asks: mpsc::UnboundedSender<Ask>,
     thread: Option<JoinHandle<()>>,
 }
@@ -336,7 +336,7 @@ impl Inside {
             actix_rt::System::new().block_on(async move {
                 let options = RunOptions { heartbeats, ..RunOptions::default() };
                 let app = App::start(&config, &options, None).expect("it starts");
-                let parts = (app.slots().clone(), app.overseer().clone(), app.fleet().clone());
+                let parts = (app.slots().clone(), app.supervisor().clone(), app.fleet().clone());
                 assert!(tell.send(parts).is_ok());
                 while let Some(Ask::ReleaseThreads { done }) = asked.recv().await {
                     release_blocked_threads();
@@ -346,8 +346,8 @@ impl Inside {
                 app.stop().await;
             });
         });
-        let (positions, overseer, fleet) = told.await.expect("it starts");
-        Self { positions, overseer, fleet, asks, thread: Some(thread) }
+        let (positions, supervisor, fleet) = told.await.expect("it starts");
+        Self { positions, supervisor, fleet, asks, thread: Some(thread) }
     }
 
     /// Releases threads that were blocked by a forced ending. It waits for that, because a late release would

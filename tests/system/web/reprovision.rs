@@ -16,7 +16,7 @@ async fn examine(browser: &Browser, axe: &str, name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn an_admin_reprovisions_after_a_rehearsal() {
+async fn an_admin_reprovisions_after_a_preflight() {
     let browsers = browsers();
     let axe = std::fs::read_to_string(require::fetched("axe")).unwrap();
     let mut scene = Scene::tokens();

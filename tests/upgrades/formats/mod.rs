@@ -154,15 +154,15 @@ fn each_number_has_its_members() {
         }
 
         let listed = read(&file).lines().map(str::to_owned).collect();
-        let mut remedy = "raise the format, unless an earlier release can ignore them without harm";
+        let mut fix = "raise the format, unless an earlier release can ignore them without harm";
         if store.name == "cluster" {
             assert_eq!(store.number(), 2, "instances are upgraded one by one");
             assert_eq!(breaks_cluster(&listed, &found), [""; 0], "shared values only gain optional members");
-            remedy = "add them there";
+            fix = "add them there";
         }
 
         let changed: Vec<_> = found.symmetric_difference(&listed).collect();
-        assert!(changed.is_empty(), "these members differ from {list}: {changed:?}; {remedy}");
+        assert!(changed.is_empty(), "these members differ from {list}: {changed:?}; {fix}");
     }
 }
 

@@ -199,7 +199,7 @@ fn a_second_different_reply_is_a_conflict() {
 }
 
 #[test]
-fn answered_requests_are_removed_after_their_cycle() {
+fn answered_requests_are_removed_after_their_attempt() {
     let mut bench = TableWithRequest::new();
     bench.hear(&bytes(|_| {}), 1);
     assert_eq!(bench.table.remembered(), 1);
@@ -210,7 +210,7 @@ fn answered_requests_are_removed_after_their_cycle() {
 }
 
 #[test]
-fn requests_of_ended_cycles_are_removed() {
+fn requests_of_ended_attempts_are_removed() {
     let mut bench = TableWithRequest::new();
     bench.hear(&bytes(|_| {}), 1);
     bench.flag = ConflictFlag::new();

@@ -7,7 +7,7 @@
 //! delayed so that the watch can read the existing keys first.
 //!
 //! `shared` is the state that the actor shares with the attempts. Its `assignments` say which instance should
-//! provision each server, and its `leases` are our own claims. `fleet` is the handle of this instance's `FleetKeeper`.
+//! provision each server, and its `leases` are our own claims. `fleet` is the handle of this instance's `Scheduler`.
 //!
 //! A key's value (`ClaimRecord`) has the instance that wrote it (`by`) and a state. A server's key is `Working` during
 //! an attempt, `Committed` if the server may be configured already, `Resting` if the same instance will retry soon,
@@ -300,7 +300,7 @@ impl ClaimWorker {
         }
     }
 
-    /// Gives the `FleetKeeper` as many remembered hosts as it has room for. A host that doesn't fit into its mailbox
+    /// Gives the `Scheduler` as many remembered hosts as it has room for. A host that doesn't fit into its mailbox
     /// is remembered again.
     ///
     /// Of the hosts that are still assigned to another instance, each call takes at most `max_foreign`, so that an
@@ -321,7 +321,7 @@ impl ClaimWorker {
         }
     }
 
-    /// Tells the `FleetKeeper` when the key of another instance has expired. The `FleetKeeper` hides failing servers
+    /// Tells the `Scheduler` when the key of another instance has expired. The `Scheduler` hides failing servers
     /// while another instance retries and lists them, and has to show them to operators again.
     fn forget_silent_instances(&self) {
         let is_silent =

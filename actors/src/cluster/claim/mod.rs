@@ -41,7 +41,7 @@ use crate::discovery::{SeenHost, SeenPort};
 use crate::host::{ClaimEnd, ClaimPort, ClaimedHost, Commitment};
 use crate::metrics::Recorder;
 use crate::model::PeerDeadlines;
-use crate::scheduler::FleetHandle;
+use crate::scheduler::SchedulerHandle;
 
 /// Maximum number of open requests to the actor. Only a shutdown sends any.
 const MAX_ASKS: usize = 16;
@@ -58,7 +58,7 @@ pub struct ClaimSettings {
     /// Whether the instance may work on hosts.
     pub run_state: RunStateReceiver,
     /// Receives the hosts that this instance should provision.
-    pub fleet: FleetHandle,
+    pub fleet: SchedulerHandle,
     /// How many hosts the fleet provisions at once.
     pub in_flight: usize,
     /// How many hosts per second to take from instances that haven't started with them.

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::world::{Says, World, all, cause, error, pki, plain, world};
 use crate::helper::HelperError;
 use crate::host::{Features, HelperFailure};
-use crate::model::{CALLS, CycleOutcome, Step};
+use crate::model::{AttemptOutcome, CALLS, Step};
 
 #[test]
 fn every_call_has_its_label_in_the_metrics() {
@@ -21,9 +21,9 @@ fn every_call_has_its_label_in_the_metrics() {
 }
 
 #[test]
-fn the_whole_cycle_of_an_issuer_network_runs_in_order() {
+fn the_whole_attempt_of_an_issuer_network_runs_in_order() {
     let story = world(all()).play();
-    assert_eq!(story.outcome, CycleOutcome::Provisioned);
+    assert_eq!(story.outcome, AttemptOutcome::Provisioned);
     assert_eq!(
         story.asked,
         [
@@ -40,11 +40,11 @@ fn the_whole_cycle_of_an_issuer_network_runs_in_order() {
 }
 
 #[test]
-fn the_cycle_of_a_pki_network_fetches_a_csr_and_seals_the_key() {
+fn the_attempt_of_a_pki_network_fetches_a_csr_and_seals_the_key() {
     let story = world(pki())
         .helper(r#"{"key":"-----BEGIN RSA PRIVATE KEY-----","certificate":"c","ca":"a","configuration":{"a":"b"}}"#)
         .play();
-    assert_eq!(story.outcome, CycleOutcome::Provisioned);
+    assert_eq!(story.outcome, AttemptOutcome::Provisioned);
     assert_eq!(
         story.asked,
         [
@@ -143,7 +143,7 @@ fn every_step_that_fails_for_good_is_the_cause_and_is_tried_as_often_as_the_peer
     let story =
         world(plain()).helper(r#"{"shutdown":true}"#).on(Step::Shutdown, vec![Says::Nothing; 9]).play();
     assert_eq!(story.asked.iter().filter(|asked| *asked == "choria_provision#shutdown").count(), 3);
-    assert_eq!(story.outcome, CycleOutcome::ShutDown { message: String::new() });
+    assert_eq!(story.outcome, AttemptOutcome::ShutDown { message: String::new() });
     let refused = vec![Says::Refuses("something broke"); 9];
     let story = world(plain()).helper(r#"{"shutdown":true}"#).on(Step::Shutdown, refused).play();
     assert_eq!(cause(&story), "shutdown");
@@ -154,7 +154,7 @@ fn every_step_that_fails_once_is_made_good_by_its_second_try() {
     for step in [Step::Jwt, Step::Gen25519, Step::Inventory, Step::Configure, Step::Restart] {
         for says in [Says::Nothing, Says::Garbage, Says::Refuses("something broke")] {
             let story = world(all()).on(step, vec![says]).play();
-            assert_eq!(story.outcome, CycleOutcome::Provisioned, "{step:?}");
+            assert_eq!(story.outcome, AttemptOutcome::Provisioned, "{step:?}");
             let pause = Duration::from_millis(375)..Duration::from_millis(1130);
             assert!(pause.contains(&story.took), "{step:?}: {:?}", story.took);
         }
@@ -178,7 +178,7 @@ fn a_wrong_token_is_sent_once_only() {
 #[test]
 fn a_held_lock_means_busy_before_a_helper_has_run() {
     let story = world(all()).on(Step::Jwt, [Says::Refuses("Could not obtain provisioning lock")]).play();
-    assert_eq!(story.outcome, CycleOutcome::Busy);
+    assert_eq!(story.outcome, AttemptOutcome::Busy);
     assert!(!story.asked.contains(&"helper".to_owned()));
 }
 
@@ -186,10 +186,10 @@ fn a_held_lock_means_busy_before_a_helper_has_run() {
 fn a_lock_met_at_configure_keeps_the_decision_so_that_no_helper_run_is_wasted_twice() {
     let story =
         world(plain()).on(Step::Configure, [Says::Refuses("Could not obtain provisioning lock")]).play();
-    assert_eq!(story.outcome, CycleOutcome::Busy);
+    assert_eq!(story.outcome, AttemptOutcome::Busy);
     let mut next = world(plain());
-    next.decision = story.decision;
-    assert!(next.decision.is_some());
+    next.reply = story.reply;
+    assert!(next.reply.is_some());
     let story = next.play();
     assert_eq!(story.asked, ["rpcutil#inventory", "choria_provision#configure", "choria_provision#restart"]);
 }
@@ -198,7 +198,7 @@ fn a_lock_met_at_configure_keeps_the_decision_so_that_no_helper_run_is_wasted_tw
 fn a_decision_about_a_key_dies_with_the_key() {
     let story =
         world(pki()).on(Step::Configure, [Says::Refuses("Could not obtain provisioning lock")]).play();
-    assert_eq!((story.outcome, story.decision.is_none()), (CycleOutcome::Busy, true));
+    assert_eq!((story.outcome, story.reply.is_none()), (AttemptOutcome::Busy, true));
 }
 
 #[test]
@@ -206,21 +206,21 @@ fn a_host_that_is_an_ordinary_server_already_is_left_alone() {
     let text = "Cannot reconfigure a server that is not in provisioning mode";
     assert_eq!(
         world(all()).on(Step::Jwt, [Says::Refuses(text)]).play().outcome,
-        CycleOutcome::AlreadyServing
+        AttemptOutcome::AlreadyServing
     );
 }
 
 #[test]
 fn defer_comes_first_and_carries_its_words_without_control_characters() {
     let story = world(plain()).helper(r#"{"defer":true,"shutdown":true,"msg":"not\nyet"}"#).play();
-    let CycleOutcome::Deferred { message } = &story.outcome else { panic!("{:?}", story.outcome) };
+    let AttemptOutcome::Deferred { message } = &story.outcome else { panic!("{:?}", story.outcome) };
     assert!(message.starts_with("not") && !message.contains('\n'), "{message}");
 }
 
 #[test]
 fn shutdown_stops_the_host_and_nothing_else() {
     let story = world(all()).helper(r#"{"shutdown":true,"msg":"not\nours"}"#).play();
-    assert_eq!(story.outcome, CycleOutcome::ShutDown { message: "not\\nours".into() });
+    assert_eq!(story.outcome, AttemptOutcome::ShutDown { message: "not\\nours".into() });
     assert_eq!(story.asked.last().unwrap(), "choria_provision#shutdown");
     assert!(!story.asked.iter().any(|asked| asked.contains("configure") || asked.contains("issue")));
 }
@@ -231,7 +231,7 @@ fn an_empty_configuration_is_an_error() {
 }
 
 #[test]
-fn a_helper_that_fails_or_cannot_be_started_fails_the_cycle_and_a_pause_does_not() {
+fn a_helper_that_fails_or_cannot_be_started_fails_the_attempt_and_a_pause_does_not() {
     let program = || "/opt/helper".to_owned();
     let refused =
         HelperError::Start { program: program(), source: std::io::ErrorKind::PermissionDenied.into() };
@@ -242,11 +242,11 @@ fn a_helper_that_fails_or_cannot_be_started_fails_the_cycle_and_a_pause_does_not
     }
     let mut paused = world(plain());
     paused.helper = Err(HelperFailure::from(&HelperError::Paused { program: program() }));
-    assert_eq!(paused.play().outcome, CycleOutcome::Interrupted);
+    assert_eq!(paused.play().outcome, AttemptOutcome::Interrupted);
 }
 
 #[test]
-fn a_bad_provisioning_token_ends_the_cycle_before_anything_else_is_asked() {
+fn a_bad_provisioning_token_ends_the_attempt_before_anything_else_is_asked() {
     let mut world = world(all());
     world.token_ok = false;
     let story = world.play();
@@ -255,7 +255,7 @@ fn a_bad_provisioning_token_ends_the_cycle_before_anything_else_is_asked() {
 }
 
 #[test]
-fn a_key_that_cannot_be_proven_ends_the_cycle() {
+fn a_key_that_cannot_be_proven_ends_the_attempt() {
     fn with(mut reply: Value, key: String) -> Value {
         reply["public_key"] = key.into();
         reply
@@ -326,23 +326,23 @@ fn wrong_types_and_missing_outputs_fail_with_their_key() {
 }
 
 #[test]
-fn a_pause_ends_the_cycle_at_every_step_but_never_between_configure_and_restart() {
+fn a_pause_ends_the_attempt_at_every_step_but_never_between_configure_and_restart() {
     for step in [Step::Jwt, Step::Gen25519, Step::Inventory, Step::Helper, Step::ServerToken] {
         let story = World { pause_at: Some(step), ..world(all()) }.play();
-        assert_eq!(story.outcome, CycleOutcome::Interrupted, "{step:?}");
+        assert_eq!(story.outcome, AttemptOutcome::Interrupted, "{step:?}");
         assert!(!story.asked.contains(&"choria_provision#configure".to_owned()), "{step:?}");
     }
     for step in [Step::Configure, Step::Restart] {
         let story = World { pause_at: Some(step), ..world(all()) }.play();
-        assert_eq!(story.outcome, CycleOutcome::Provisioned, "{step:?}");
+        assert_eq!(story.outcome, AttemptOutcome::Provisioned, "{step:?}");
     }
 }
 
 #[test]
-fn a_cycle_whose_right_has_lapsed_sends_nothing_more_not_even_the_restart() {
+fn an_attempt_whose_right_has_lapsed_sends_nothing_more_not_even_the_restart() {
     for step in [Step::Jwt, Step::Gen25519, Step::Inventory, Step::Helper, Step::ServerToken] {
         let story = World { bar_at: Some(step), ..world(all()) }.play();
-        assert_eq!(story.outcome, CycleOutcome::Interrupted, "{step:?}");
+        assert_eq!(story.outcome, AttemptOutcome::Interrupted, "{step:?}");
     }
     let story = World { bar_at: Some(Step::Configure), ..world(all()) }.play();
     assert_eq!(cause(&story), "restart", "the host is known to need a look");
@@ -354,12 +354,12 @@ fn a_lost_configure_reply_is_followed_up_even_while_paused() {
     let mut world = world(plain()).on(Step::Configure, [Says::Nothing]);
     world.pause_at = Some(Step::Configure);
     let story = world.play();
-    assert_eq!(story.outcome, CycleOutcome::Provisioned);
+    assert_eq!(story.outcome, AttemptOutcome::Provisioned);
     assert_eq!(story.asked.iter().filter(|asked| asked.contains("configure")).count(), 2);
 }
 
 #[test]
-fn conflicting_replies_end_the_cycle_before_configure() {
+fn conflicting_replies_end_the_attempt_before_configure() {
     for step in [Step::Jwt, Step::Inventory, Step::Helper, Step::ServerToken] {
         let story = World { conflict_at: Some(step), ..world(all()) }.play();
         assert_eq!(cause(&story), "conflict", "{step:?}");
@@ -393,7 +393,7 @@ fn upgrade(version: &str) -> World {
 fn a_different_version_is_installed_instead_of_configuring() {
     for version in ["99.0.0", "0.0.1"] {
         let story = upgrade(version).play();
-        assert_eq!(story.outcome, CycleOutcome::Updating, "{version}");
+        assert_eq!(story.outcome, AttemptOutcome::Updating, "{version}");
         assert_eq!(story.asked.last().unwrap(), "choria_provision#release_update");
         assert_eq!(story.data[&Step::Update]["version"], *version);
         assert_eq!(story.data[&Step::Update]["repository"], "http://updates.example.net");
@@ -403,17 +403,17 @@ fn a_different_version_is_installed_instead_of_configuring() {
 #[test]
 fn configuration_is_only_needed_when_it_is_sent() {
     let only = |version: &str| world(all()).helper(&format!(r#"{{"upgrade":"{version}"}}"#)).play();
-    assert_eq!(only("99.0.0").outcome, CycleOutcome::Updating);
+    assert_eq!(only("99.0.0").outcome, AttemptOutcome::Updating);
     assert_eq!(cause(&only("0.29.4")), "empty_configuration");
     let deferred = world(all()).helper(r#"{"defer":true,"configuration":{"a":null,"b":"1\n2"}}"#).play();
-    assert!(matches!(deferred.outcome, CycleOutcome::Deferred { .. }), "{:?}", deferred.outcome);
+    assert!(matches!(deferred.outcome, AttemptOutcome::Deferred { .. }), "{:?}", deferred.outcome);
 }
 
 #[test]
 fn an_equal_version_by_rpm_rules_is_not_installed_again() {
     // The recorded server runs version 0.29.4.
     for version in ["0.29.4", "0.29_4", "0.029.4"] {
-        assert_eq!(upgrade(version).play().outcome, CycleOutcome::Provisioned, "{version}");
+        assert_eq!(upgrade(version).play().outcome, AttemptOutcome::Provisioned, "{version}");
     }
 }
 
@@ -421,7 +421,7 @@ fn an_equal_version_by_rpm_rules_is_not_installed_again() {
 type UpdateCase = (&'static str, Box<dyn Fn() -> World>);
 
 #[test]
-fn impossible_and_failed_updates_end_the_cycle_or_are_passed_over_when_optional() {
+fn impossible_and_failed_updates_end_the_attempt_or_are_passed_over_when_optional() {
     let not_upgradable = || Says::Data(json!({"version": "0.1.0", "upgradable": false, "facts": {}}));
     let no_version = || Says::Data(json!({"version": "", "upgradable": true, "facts": {}}));
     let cases: [UpdateCase; 4] = [
@@ -441,12 +441,12 @@ fn impossible_and_failed_updates_end_the_cycle_or_are_passed_over_when_optional(
         assert_eq!(cause(&story), "update");
         assert!(error(&story).contains(reason), "{}", error(&story));
         let story = World { optional: true, ..make() }.play();
-        assert_eq!(story.outcome, CycleOutcome::Provisioned, "{reason}");
+        assert_eq!(story.outcome, AttemptOutcome::Provisioned, "{reason}");
     }
 }
 
 #[test]
 fn without_the_feature_an_upgrade_is_not_even_looked_at() {
     let story = World { features: plain(), ..upgrade("9") }.play();
-    assert_eq!(story.outcome, CycleOutcome::Provisioned);
+    assert_eq!(story.outcome, AttemptOutcome::Provisioned);
 }

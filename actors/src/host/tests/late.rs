@@ -1,7 +1,7 @@
 //! Tests with requests that reach the server long after they timed out.
 
 use super::world::{Says, all, cause, world};
-use crate::model::{CycleOutcome, Step};
+use crate::model::{AttemptOutcome, Step};
 
 #[test]
 fn a_key_that_a_late_request_replaced_is_made_again_with_all_that_was_made_of_it() {
@@ -10,7 +10,7 @@ fn a_key_that_a_late_request_replaced_is_made_again_with_all_that_was_made_of_it
         world.late_key_at = Some(step);
         let story = world.play();
         let count = |what: &str| story.asked.iter().filter(|asked| asked.starts_with(what)).count();
-        assert_eq!(story.outcome, CycleOutcome::Provisioned, "{step:?}");
+        assert_eq!(story.outcome, AttemptOutcome::Provisioned, "{step:?}");
         assert_eq!(count("choria_provision#gen25519"), 2, "{step:?}: {:?}", story.asked);
         assert_eq!(count("choria_provision#jwt"), 1, "{step:?}");
         assert_eq!(count("choria_provision#configure"), 1, "{step:?}");
@@ -22,7 +22,7 @@ fn a_host_that_was_configured_with_a_key_it_no_longer_has_is_configured_again_be
     let mut world = world(all());
     world.late_key_at = Some(Step::Configure);
     let story = world.play();
-    assert_eq!(story.outcome, CycleOutcome::Provisioned);
+    assert_eq!(story.outcome, AttemptOutcome::Provisioned);
     let order: Vec<&str> =
         story.asked.iter().rev().take(6).rev().map(|asked| asked.split(' ').next().unwrap()).collect();
     assert_eq!(
@@ -48,7 +48,7 @@ fn a_host_whose_key_was_replaced_during_its_restart_is_not_restarted_again() {
 }
 
 #[test]
-fn late_requests_without_end_end_the_cycle() {
+fn late_requests_without_end_end_the_attempt() {
     let mut world = world(all());
     world.late_key_at = Some(Step::Inventory);
     world.late_keys_for_ever = true;

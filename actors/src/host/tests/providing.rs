@@ -2,7 +2,7 @@
 
 use super::world::{Fails, Says, World, all, cause, error, plain, world};
 use crate::host::{Features, Material, Resume};
-use crate::model::{CycleOutcome, Step};
+use crate::model::{AttemptOutcome, Step};
 
 fn with_steps() -> World {
     world(Features { steps: true, ..plain() })
@@ -15,7 +15,7 @@ fn undone(asked: &[String]) -> Vec<&str> {
 #[test]
 fn steps_are_done_around_configure_and_see_the_server_and_the_decision() {
     let story = world(Features { steps: true, ..all() }).play();
-    assert_eq!(story.outcome, CycleOutcome::Provisioned);
+    assert_eq!(story.outcome, AttemptOutcome::Provisioned);
     let at = |what: &str| story.asked.iter().position(|asked| asked.contains(what)).unwrap();
     assert!(at("issue for") < at("steps_before"), "{:?}", story.asked);
     assert!(at("steps_before") < at("#configure") && at("#configure") < at("steps_after"));
@@ -56,7 +56,7 @@ fn steps_are_undone_unless_the_server_holds_its_configuration() {
 }
 
 #[test]
-fn a_cycle_that_the_next_one_continues_undoes_nothing() {
+fn an_attempt_that_the_next_one_continues_undoes_nothing() {
     for step in [Step::Configure, Step::Restart] {
         let story = with_steps().on(step, vec![Says::Nothing; 10]).play();
         assert!(story.reply_lost, "its reply may be lost");
@@ -71,7 +71,7 @@ fn a_pause_between_steps_undoes_them_and_leaves_the_server_as_it_was() {
     world.pause_at = Some(Step::Before);
     let story = world.play();
     assert_eq!(story.asked, ["rpcutil#inventory", "helper", "steps_before", "undo steps_before"]);
-    assert_eq!(story.outcome, CycleOutcome::Interrupted);
+    assert_eq!(story.outcome, AttemptOutcome::Interrupted);
 }
 
 #[test]
@@ -92,9 +92,9 @@ fn what_cannot_be_undone_is_the_failure() {
 }
 
 #[test]
-fn a_cycle_that_only_undoes_asks_nobody_else() {
+fn an_attempt_that_only_undoes_asks_nobody_else() {
     let story = World { resume: Some(Resume::Undo), steps_open: true, ..with_steps() }.play();
-    assert_eq!((story.asked, story.outcome), (vec!["undo earlier".to_owned()], CycleOutcome::Undone));
+    assert_eq!((story.asked, story.outcome), (vec!["undo earlier".to_owned()], AttemptOutcome::Undone));
 }
 
 #[test]
@@ -102,12 +102,12 @@ fn a_server_that_another_instance_has_claimed_is_left_alone() {
     for resume in [Resume::Undo, Resume::Restart { sent: false }] {
         let world = World { resume: Some(resume), steps_open: true, claimed_elsewhere: true, ..with_steps() };
         let story = world.play();
-        assert_eq!((story.asked, story.outcome), (Vec::new(), CycleOutcome::Elsewhere));
+        assert_eq!((story.asked, story.outcome), (Vec::new(), AttemptOutcome::Elsewhere));
     }
 }
 
 #[test]
-fn a_cycle_that_continues_another_does_the_steps_that_are_left() {
+fn an_attempt_that_continues_another_does_the_steps_that_are_left() {
     let play = |resume| World { resume: Some(resume), ..with_steps() }.play().asked;
     assert_eq!(play(Resume::Restart { sent: false }), ["steps_after", "choria_provision#restart"]);
     assert_eq!(play(Resume::Restart { sent: true }), ["choria_provision#restart"]);
@@ -117,7 +117,7 @@ fn a_cycle_that_continues_another_does_the_steps_that_are_left() {
 }
 
 #[test]
-fn a_key_that_is_replaced_after_steps_ends_the_cycle() {
+fn a_key_that_is_replaced_after_steps_ends_the_attempt() {
     // Before the steps that follow `configure`, and between those steps and the restart.
     for step in [Step::Configure, Step::After] {
         let mut world = world(Features { steps: true, ..all() });

@@ -2,7 +2,7 @@
 
 use super::world::{Says, Story, World, all, cause, error, world};
 use crate::host::Resume;
-use crate::model::{CycleOutcome, Step};
+use crate::model::{AttemptOutcome, Step};
 
 const CONFIGURE: &str = "choria_provision#configure";
 const RESTART: &str = "choria_provision#restart";
@@ -23,7 +23,7 @@ fn after_a_lost_reply_the_same_is_sent_again_and_nobody_else_is_asked() {
     assert!(first.reply_lost);
     let second = resumed(first.unfinished.clone().unwrap(), |world| world);
     assert_eq!(second.asked, [CONFIGURE, RESTART]);
-    assert_eq!(second.outcome, CycleOutcome::Provisioned);
+    assert_eq!(second.outcome, AttemptOutcome::Provisioned);
     assert_eq!(second.data[&Step::Configure], first.data[&Step::Configure]);
     assert_eq!(second.unfinished, first.unfinished);
 }
@@ -39,7 +39,7 @@ fn what_is_kept_for_it_holds_no_token_of_the_site() {
 fn a_configured_host_is_told_to_restart_even_while_paused() {
     let restart = Resume::Restart { sent: false };
     let story = resumed(restart, |world| World { pause_at: Some(Step::Jwt), ..world });
-    assert_eq!((story.asked, story.outcome), (vec![RESTART.to_owned()], CycleOutcome::Provisioned));
+    assert_eq!((story.asked, story.outcome), (vec![RESTART.to_owned()], AttemptOutcome::Provisioned));
 }
 
 #[test]
@@ -52,14 +52,14 @@ fn silence_of_a_host_that_was_never_told_to_restart_is_a_failure() {
 #[test]
 fn silence_of_a_host_that_may_have_restarted_is_none_and_is_not_waited_for_twice() {
     let story = resumed(Resume::Restart { sent: true }, |world| world.on(Step::Restart, [Says::Nothing]));
-    assert_eq!((story.asked.len(), story.outcome, story.reply_lost), (1, CycleOutcome::Provisioned, true));
+    assert_eq!((story.asked.len(), story.outcome, story.reply_lost), (1, AttemptOutcome::Provisioned, true));
 }
 
 #[test]
 fn a_host_that_has_restarted_into_its_new_life_is_done() {
     let refusal = [Says::Refuses("Cannot restart a server that is not in provisioning mode")];
     let story = resumed(Resume::Restart { sent: true }, |world| world.on(Step::Restart, refusal));
-    assert_eq!((story.outcome, story.reply_lost), (CycleOutcome::Provisioned, false));
+    assert_eq!((story.outcome, story.reply_lost), (AttemptOutcome::Provisioned, false));
 }
 
 #[test]

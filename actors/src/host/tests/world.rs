@@ -28,13 +28,13 @@ use tokio::time::Instant;
 use crate::broker::{AgentCall, ConflictFlag, LinkError, ReservedNames};
 use crate::control::{LeadingUntil, RunState};
 use crate::host::{
-    ClaimPort, ClaimedHost, Commitment, CycleContext, CycleEnd, CycleEvent, CycleProgress, CycleReport,
-    CycleSettings, CycleStart, Features, HelperAnswer, HelperFailure, HelperPort, HostProvisioner, LinkPort,
-    Resume, SiteSteps, TokenRefusal, VaultPort,
+    AttemptContext, AttemptEnd, AttemptEvent, AttemptProgress, AttemptReport, AttemptSettings, AttemptStart,
+    ClaimPort, ClaimedHost, Commitment, Features, HelperAnswer, HelperFailure, HelperPort, HostProvisioner,
+    LinkPort, Resume, SiteSteps, TokenRefusal, VaultPort,
 };
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
-use crate::model::{CALLS, CycleOutcome, FailureReason, Step};
+use crate::model::{AttemptOutcome, CALLS, FailureReason, Step};
 use crate::vault::{IssuedCertificate, SealedKey};
 
 pub(super) const ECDH: &str = "c25fab933b16b2a4589e2c2d297669b818c82881f2f9bfd08cb8fd298924a41b";
@@ -69,7 +69,7 @@ pub(super) struct World {
     pub(super) optional: bool,
     pub(super) says: HashMap<Step, Vec<Says>>,
     pub(super) helper: Result<String, HelperFailure>,
-    pub(super) decision: Option<Arc<HelperReply>>,
+    pub(super) reply: Option<Arc<HelperReply>>,
     pub(super) resume: Option<Resume>,
     /// The instance is paused during this step. If it is the first step, the pause starts before it.
     pub(super) pause_at: Option<Step>,
@@ -94,9 +94,9 @@ pub(super) struct Story {
     pub(super) asked: Vec<String>,
     pub(super) took: Duration,
     pub(super) data: HashMap<Step, Value>,
-    pub(super) outcome: CycleOutcome,
+    pub(super) outcome: AttemptOutcome,
     /// The helper's decision for the next attempt.
-    pub(super) decision: Option<Arc<HelperReply>>,
+    pub(super) reply: Option<Arc<HelperReply>>,
     /// What the next attempt would have had to finish when `configure` was sent.
     pub(super) unfinished: Option<Resume>,
     pub(super) reply_lost: bool,
@@ -145,7 +145,7 @@ pub(super) fn world(features: Features) -> World {
         optional: false,
         says: HashMap::new(),
         helper: Ok(DECISION.to_owned()),
-        decision: None,
+        reply: None,
         resume: None,
         pause_at: None,
         bar_at: None,
@@ -219,7 +219,7 @@ struct Stage {
     data: Mutex<HashMap<Step, Value>>,
     flag: Mutex<Option<ConflictFlag>>,
     run_state: watch::Sender<RunState>,
-    end: Mutex<Option<CycleEnd>>,
+    end: Mutex<Option<AttemptEnd>>,
     commitment: Commitment,
     /// What was committed when `configure` was last sent.
     unfinished: Mutex<Option<Resume>>,
@@ -231,10 +231,10 @@ impl actix::Actor for Owner {
     type Context = Context<Self>;
 }
 
-impl Handler<CycleReport> for Owner {
+impl Handler<AttemptReport> for Owner {
     type Result = ();
-    fn handle(&mut self, report: CycleReport, _: &mut Self::Context) {
-        if let CycleEvent::Ended(end) = report.event {
+    fn handle(&mut self, report: AttemptReport, _: &mut Self::Context) {
+        if let AttemptEvent::Ended(end) = report.event {
             *self.0.end.lock().unwrap() = Some(end);
         }
     }
@@ -247,17 +247,17 @@ impl Handler<ChildExited> for Owner {
 
 impl Stage {
     async fn play(mut world: World) -> Story {
-        let (decision, resume) = (world.decision.take(), world.resume.take());
+        let (reply, resume) = (world.reply.take(), world.resume.take());
         let continues = resume.is_some();
         let specs = |names: &[&'static str]| names.iter().map(|name| spec(name, continues)).collect();
-        let settings = CycleSettings {
+        let settings = AttemptSettings {
             steps: SiteSteps { before: specs(&world.steps[0]), after: specs(&world.steps[1]) },
             features: crate::host::FeatureKeys(world.features),
             token: SecretString::from("s3cret"),
             reserved_names: world.reserved_names.clone(),
             upgrades_repository: world.repository.take().unwrap_or_default(),
             upgrades_optional: world.optional,
-            ..CycleSettings::default()
+            ..AttemptSettings::default()
         };
         let steps = if world.steps_open { earlier_step() } else { StepLog::default() };
         let claimed_elsewhere = world.claimed_elsewhere;
@@ -275,7 +275,7 @@ impl Stage {
         stage.turn(Step::Jwt, true);
         let owner = Owner(Arc::clone(&stage)).start();
         let (journal, recorder) = (JournalHandle::in_memory(), Recorder::new("test").unwrap());
-        let context = CycleContext {
+        let context = AttemptContext {
             settings: Arc::new(settings),
             link: stage.clone(),
             helper: stage.clone(),
@@ -288,13 +288,13 @@ impl Stage {
             recorder,
             wall_ms: || 0,
         };
-        let start = CycleStart {
+        let start = AttemptStart {
             identity: Identity::parse("web1.example.net").unwrap(),
             number: 1,
             context,
-            decision,
+            reply,
             commitment: stage.commitment.clone(),
-            progress: CycleProgress::default(),
+            progress: AttemptProgress::default(),
             steps,
             owner: owner.clone().recipient(),
             span: tracing::Span::none(),
@@ -302,7 +302,7 @@ impl Stage {
         let notice = ExitNotice::new(ChildId { name: "host", generation: 1 }, owner.recipient());
         let began = Instant::now();
         let _host = HostProvisioner::new(start, notice).start();
-        let CycleEnd { outcome, unfinished: reply_lost, decision } = loop {
+        let AttemptEnd { outcome, unfinished: reply_lost, reply } = loop {
             if let Some(end) = stage.end.lock().unwrap().take() {
                 break end;
             }
@@ -313,7 +313,7 @@ impl Stage {
         let asked = std::mem::take(&mut *stage.asked.lock().unwrap());
         let data = std::mem::take(&mut *stage.data.lock().unwrap());
         let unfinished = stage.unfinished.lock().unwrap().take();
-        Story { asked, took, data, outcome, decision, unfinished, reply_lost }
+        Story { asked, took, data, outcome, reply, unfinished, reply_lost }
     }
 
     fn world(&self) -> MutexGuard<'_, World> {
@@ -374,9 +374,9 @@ impl HelperPort for Stage {
         self.ask("helper");
         self.note(Step::Helper, serde_json::from_slice(&input).unwrap());
         self.turn(Step::Helper, false);
-        let decision = self.world().helper.clone();
-        let decision = decision.map(|text| Box::new(decode_reply(text.as_bytes()).unwrap()));
-        Box::pin(async move { HelperAnswer { decision, run: None, failure: None } })
+        let reply = self.world().helper.clone();
+        let reply = reply.map(|text| Box::new(decode_reply(text.as_bytes()).unwrap()));
+        Box::pin(async move { HelperAnswer { reply, run: None, failure: None } })
     }
 }
 
@@ -480,7 +480,7 @@ impl StepPort for Stage {
 
 pub(super) fn cause(story: &Story) -> &'static str {
     let error = story.outcome.error().unwrap_or_else(|| panic!("did not fail: {:?}", story.outcome));
-    assert!(CycleOutcome::labels().any(|label| label == error.cause()), "{} has no series", error.cause());
+    assert!(AttemptOutcome::labels().any(|label| label == error.cause()), "{} has no series", error.cause());
     error.cause()
 }
 

@@ -63,7 +63,7 @@ fn details_and_attempts_leave_memory_and_reach_a_new_file() {
     let attempt: AttemptRecord = serde_json::from_str(attempt).unwrap();
     let expected = (vec![attempt.clone()], Some(ServerDetails::reported("0.30.0", 5)));
 
-    journal.change(|journal| journal.end_cycle(web1.clone(), attempt, None, 5));
+    journal.change(|journal| journal.end_attempt(web1.clone(), attempt, None, 5));
     journal.save_details(&web1, ServerDetails::reported("0.30.0", 5));
     commit(&journal);
     assert_eq!(journal.lock().journal.history.stored(7), None);

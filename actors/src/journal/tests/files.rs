@@ -10,7 +10,7 @@ use quartermaster_proto::choria::identity::Identity;
 use redb::{Database, ReadableDatabase as _, StorageBackend, TableDefinition};
 
 use crate::journal::attempts::{AttemptRecord, HistoryLimits};
-use crate::journal::entry::{CycleStarted, SavedServer, SavedState, ServerHistory, Unfinished};
+use crate::journal::entry::{AttemptStarted, SavedServer, SavedState, ServerHistory, Unfinished};
 use crate::journal::journal::{Journal, RowChange};
 use crate::journal::secrets::Seal;
 use crate::journal::state_dir::{FILE, StateDirectory};
@@ -31,10 +31,10 @@ fn saved() -> SavedServer {
 
 fn some_writes() -> Vec<RowChange> {
     let mut journal = Journal::new(HistoryLimits::STANDARD);
-    let started = CycleStarted { cycle: 4, attempt: 2, at_ms: 3, server: saved() };
+    let started = AttemptStarted { attempt_id: 4, attempt: 2, at_ms: 3, server: saved() };
     let attempt = AttemptRecord {
         attempt: 1,
-        cycle: 3,
+        attempt_id: 3,
         began_ms: NOW,
         took_ms: 2,
         ending: AttemptResult::Failed,
@@ -44,8 +44,8 @@ fn some_writes() -> Vec<RowChange> {
         helper: None,
     };
     let pause = PausedBy { who: "ann".into(), why: String::new(), since: 9, automatic: false };
-    journal.end_cycle(id("web1"), attempt.clone(), Some(saved()), NOW);
-    journal.start_cycle(id("web2"), started);
+    journal.end_attempt(id("web1"), attempt.clone(), Some(saved()), NOW);
+    journal.start_attempt(id("web2"), started);
     journal.pause(Some(pause));
     journal.take_writes()
 }
@@ -162,7 +162,7 @@ fn a_database_of_something_else_is_kept_aside() {
 /// Writes rows to the journal as a newer version might.
 fn write_future(directory: &Path) {
     const ROSTER: TableDefinition<'_, &str, &str> = TableDefinition::new("roster");
-    const CYCLES: TableDefinition<'_, (u64, u32), &str> = TableDefinition::new("cycles");
+    const ATTEMPT_ENTRIES: TableDefinition<'_, (u64, u32), &str> = TableDefinition::new("cycles");
     const STEPS: TableDefinition<'_, (&str, u32), &str> = TableDefinition::new("steps");
     const PAUSE: TableDefinition<'_, (), &str> = TableDefinition::new("pause");
     let database = Database::open(directory.join(FILE)).unwrap();
@@ -170,7 +170,7 @@ fn write_future(directory: &Path) {
     for host in ["web8", "web9"] {
         transaction.open_table(ROSTER).unwrap().insert(host, r#"{"state":{"name":"renewing"}}"#).unwrap();
     }
-    transaction.open_table(CYCLES).unwrap().insert((4, 1), r#"{"entry":"planned"}"#).unwrap();
+    transaction.open_table(ATTEMPT_ENTRIES).unwrap().insert((4, 1), r#"{"entry":"planned"}"#).unwrap();
     let record = r#"{"record":"{\"t\":\"reserved\",\"step\":\"ip\"}"}"#;
     transaction.open_table(STEPS).unwrap().insert(("web9", 0), record).unwrap();
     transaction.open_table(PAUSE).unwrap().insert((), r#"{"until":7}"#).unwrap();
@@ -315,7 +315,7 @@ fn a_full_disk_is_an_error_that_says_so() {
 }
 
 #[test]
-fn a_file_that_sees_twenty_thousand_cycles_does_not_grow_for_ever_slow() {
+fn a_file_that_sees_twenty_thousand_attempts_does_not_grow_for_ever_slow() {
     let home = tempfile::tempdir().unwrap();
     let directory = StateDirectory::acquire(home.path()).unwrap();
     let store = directory.open().unwrap();
@@ -324,13 +324,13 @@ fn a_file_that_sees_twenty_thousand_cycles_does_not_grow_for_ever_slow() {
     let size = |directory: &Path| std::fs::metadata(directory.join(FILE)).unwrap().len();
     let mut round = |rounds: std::ops::Range<u64>| {
         for batch in rounds {
-            for cycle in batch * 100..(batch + 1) * 100 {
-                let host = id(&format!("web{}", cycle % 400));
-                let started = CycleStarted { cycle, attempt: 2, at_ms: 3, server: saved() };
-                journal.start_cycle(host.clone(), started);
+            for attempt_id in batch * 100..(batch + 1) * 100 {
+                let host = id(&format!("web{}", attempt_id % 400));
+                let started = AttemptStarted { attempt_id, attempt: 2, at_ms: 3, server: saved() };
+                journal.start_attempt(host.clone(), started);
                 let attempt = AttemptRecord {
                     attempt: 1,
-                    cycle,
+                    attempt_id,
                     began_ms: NOW,
                     took_ms: 2,
                     ending: AttemptResult::Failed,
@@ -339,7 +339,7 @@ fn a_file_that_sees_twenty_thousand_cycles_does_not_grow_for_ever_slow() {
                     steps: vec![],
                     helper: None,
                 };
-                journal.end_cycle(host, attempt.clone(), Some(saved()), NOW);
+                journal.end_attempt(host, attempt.clone(), Some(saved()), NOW);
             }
             store.write(&journal.take_writes()).unwrap();
         }

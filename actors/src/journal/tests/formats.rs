@@ -8,7 +8,7 @@ use redb::{Database, ReadableDatabase as _, WriteTransaction};
 use serde_json::{Value, json};
 
 use crate::journal::state_dir::{FILE, StateDirectory};
-use crate::journal::store::{ATTEMPTS, CYCLES, META, ROSTER, STEPS, UNREADABLE};
+use crate::journal::store::{ATTEMPT_ENTRIES, ATTEMPTS, META, ROSTER, STEPS, UNREADABLE};
 use crate::journal::{
     HistoryLimits, JournalHandle, LastCommand, RestoredState, SavedState, StateDirError, Unfinished, examine,
 };
@@ -46,14 +46,14 @@ fn standing(stand: &Value, cause: Option<&str>) -> Value {
     })
 }
 
-fn began(host: &str, cycle: u64) -> String {
+fn began(host: &str, attempt_id: u64) -> String {
     let standing = standing(&json!({"state": "idle"}), None);
-    let began = json!({"cycle": cycle, "attempt": 1, "at_ms": 5, "standing": standing});
+    let began = json!({"cycle": attempt_id, "attempt": 1, "at_ms": 5, "standing": standing});
     json!({"entry": "began", "host": host, "began": began}).to_string()
 }
 
-fn attempt(cycle: u64, ending: &str) -> Value {
-    json!({"attempt": 1, "cycle": cycle, "began_ms": 5, "took_ms": 1, "ending": ending})
+fn attempt(attempt_id: u64, ending: &str) -> Value {
+    json!({"attempt": 1, "cycle": attempt_id, "began_ms": 5, "took_ms": 1, "ending": ending})
 }
 
 #[test]
@@ -126,14 +126,14 @@ fn every_old_ending_is_converted() {
         ("lost", Result::Lost),
     ];
     let home = directory(1, |transaction| {
-        for (cycle, (ending, _)) in (1..).zip(endings) {
-            let mut row = attempt(cycle, ending);
+        for (attempt_id, (ending, _)) in (1..).zip(endings) {
+            let mut row = attempt(attempt_id, ending);
             row["cause"] = "take_back".into();
             row["steps"] = json!([{"step": "take_back", "tries": 1, "began_ms": 5, "took_ms": 1}]);
             transaction
                 .open_table(ATTEMPTS)
                 .unwrap()
-                .insert(cycle, ("web1", row.to_string().as_str()))
+                .insert(attempt_id, ("web1", row.to_string().as_str()))
                 .unwrap();
         }
     });
@@ -155,10 +155,14 @@ fn restored_reasons(format: u64, mut failure: Value) -> Vec<Option<FailureReason
         "state": {"name": "waiting"}, "failures": 1, "failure": failure, "first_seen_ms": 1, "last_seen_ms": 9,
     });
     let started = json!({"cycle": 1, "attempt": 2, "at_ms": 5, "server": server});
-    let cycle = json!({"entry": "started", "host": "web2", "started": started});
+    let attempt_id = json!({"entry": "started", "host": "web2", "started": started});
     let home = directory(format, |transaction| {
         transaction.open_table(ROSTER).unwrap().insert("web1", server.to_string().as_str()).unwrap();
-        transaction.open_table(CYCLES).unwrap().insert((1, 0), cycle.to_string().as_str()).unwrap();
+        transaction
+            .open_table(ATTEMPT_ENTRIES)
+            .unwrap()
+            .insert((1, 0), attempt_id.to_string().as_str())
+            .unwrap();
     });
 
     let (_, found) = open(home.path());
@@ -203,11 +207,11 @@ fn row_of_neither_format_stays() {
 
 /// The second release copied the attempts that it could not read, and went on without them.
 #[test]
-fn cycle_overtaken_by_second_release_is_not_continued() {
+fn attempt_overtaken_by_second_release_is_not_continued() {
     let home = directory(1, |transaction| {
-        for (cycle, host) in [(1, "web1"), (2, "web2"), (3, "web3")] {
-            let (key, entry) = (format!("{cycle} 0"), began(host, cycle));
-            transaction.open_table(CYCLES).unwrap().insert((cycle, 0), entry.as_str()).unwrap();
+        for (attempt_id, host) in [(1, "web1"), (2, "web2"), (3, "web3")] {
+            let (key, entry) = (format!("{attempt_id} 0"), began(host, attempt_id));
+            transaction.open_table(ATTEMPT_ENTRIES).unwrap().insert((attempt_id, 0), entry.as_str()).unwrap();
             transaction
                 .open_table(UNREADABLE)
                 .unwrap()

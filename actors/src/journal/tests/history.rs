@@ -9,10 +9,10 @@ fn id(name: &str) -> Identity {
     Identity::parse(name).unwrap()
 }
 
-fn attempt(cycle: u64, began_ms: i64) -> AttemptRecord {
+fn attempt(attempt_id: u64, began_ms: i64) -> AttemptRecord {
     AttemptRecord {
         attempt: 1,
-        cycle,
+        attempt_id,
         began_ms,
         took_ms: 5,
         ending: AttemptResult::Failed,
@@ -23,28 +23,28 @@ fn attempt(cycle: u64, began_ms: i64) -> AttemptRecord {
     }
 }
 
-fn cycles(history: &AttemptHistory, host: &str) -> Vec<u64> {
-    history.of(&id(host)).into_iter().map(|attempt| attempt.cycle).collect()
+fn open_attempts(history: &AttemptHistory, host: &str) -> Vec<u64> {
+    history.of(&id(host)).into_iter().map(|attempt| attempt.attempt_id).collect()
 }
 
 #[test]
 fn the_last_attempts_of_a_host_are_kept() {
     let mut history =
         AttemptHistory::new(HistoryLimits { of_one: 2, of_all: 10, bytes: usize::MAX, age_ms: 1000 });
-    for cycle in 1..=4 {
-        history.add(&id("a"), &attempt(cycle, 0).into(), 0);
+    for attempt_id in 1..=4 {
+        history.add(&id("a"), &attempt(attempt_id, 0).into(), 0);
     }
     history.add(&id("b"), &attempt(5, 0).into(), 0);
-    assert_eq!(cycles(&history, "a"), [3, 4]);
-    assert_eq!(cycles(&history, "b"), [5]);
+    assert_eq!(open_attempts(&history, "a"), [3, 4]);
+    assert_eq!(open_attempts(&history, "b"), [5]);
 }
 
 #[test]
 fn the_oldest_attempts_of_all_make_room() {
     let mut history =
         AttemptHistory::new(HistoryLimits { of_one: 5, of_all: 3, bytes: usize::MAX, age_ms: 1000 });
-    for cycle in 1..=3 {
-        assert_eq!(history.add(&id("a"), &attempt(cycle, 0).into(), 0), Vec::<u64>::new());
+    for attempt_id in 1..=3 {
+        assert_eq!(history.add(&id("a"), &attempt(attempt_id, 0).into(), 0), Vec::<u64>::new());
     }
     assert_eq!(history.add(&id("b"), &attempt(4, 0).into(), 0), [1]);
     assert_eq!(history.all().count(), 3);
@@ -55,15 +55,15 @@ fn history_is_limited_by_size() {
     let one = serde_json::to_string(&attempt(1, 0)).unwrap().len();
     let limits = HistoryLimits { of_one: 20, of_all: 100, bytes: 3 * one, age_ms: 1000 };
     let mut history = AttemptHistory::new(limits);
-    for cycle in 1..=3 {
-        assert_eq!(history.add(&id("a"), &attempt(cycle, 0).into(), 0), Vec::<u64>::new());
+    for attempt_id in 1..=3 {
+        assert_eq!(history.add(&id("a"), &attempt(attempt_id, 0).into(), 0), Vec::<u64>::new());
     }
     assert_eq!(history.add(&id("b"), &attempt(4, 0).into(), 0), [1]);
     // Removed and replaced attempts no longer count towards the size.
     assert_eq!(history.forget(&id("a")), [2, 3]);
     history.add(&id("b"), &attempt(4, 0).into(), 0);
-    for cycle in 5..=6 {
-        assert_eq!(history.add(&id("c"), &attempt(cycle, 0).into(), 0), Vec::<u64>::new());
+    for attempt_id in 5..=6 {
+        assert_eq!(history.add(&id("c"), &attempt(attempt_id, 0).into(), 0), Vec::<u64>::new());
     }
     assert_eq!(history.add(&id("c"), &attempt(7, 0).into(), 0), [4]);
 }
@@ -74,7 +74,7 @@ fn old_attempts_expire() {
         AttemptHistory::new(HistoryLimits { of_one: 5, of_all: 9, bytes: usize::MAX, age_ms: 1000 });
     history.add(&id("a"), &attempt(1, 0).into(), 0);
     assert_eq!(history.add(&id("b"), &attempt(2, 1500).into(), 1500), [1]);
-    assert_eq!(cycles(&history, "a"), Vec::<u64>::new());
+    assert_eq!(open_attempts(&history, "a"), Vec::<u64>::new());
 }
 
 #[test]
@@ -92,8 +92,8 @@ fn shutdowns_leave_with_their_attempts() {
     let names = |history: &AttemptHistory, since_ms| -> Vec<String> {
         history.shutdowns_since(since_ms).iter().map(|shutdown| shutdown.name.to_string()).collect()
     };
-    for (cycle, host, began_ms) in [(1, "a", 0), (2, "b", 0), (3, "c", 0), (4, "d", 100)] {
-        let shutdown = AttemptRecord { ending: AttemptResult::ShutDown, ..attempt(cycle, began_ms) };
+    for (attempt_id, host, began_ms) in [(1, "a", 0), (2, "b", 0), (3, "c", 0), (4, "d", 100)] {
+        let shutdown = AttemptRecord { ending: AttemptResult::ShutDown, ..attempt(attempt_id, began_ms) };
         history.add(&id(host), &shutdown.into(), 100);
     }
     assert_eq!(names(&history, 0), ["a", "b", "c", "d"]);

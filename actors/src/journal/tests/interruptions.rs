@@ -8,7 +8,7 @@ use quartermaster_proto::choria::identity::Identity;
 
 use crate::journal::attempts::{AttemptRecord, HistoryLimits, StepRecord};
 use crate::journal::entry::{
-    CycleStarted, Intent, LastCommand, SavedServer, SavedState, ServerHistory, Unfinished,
+    AttemptStarted, Intent, LastCommand, SavedServer, SavedState, ServerHistory, Unfinished,
 };
 use crate::journal::journal::{Journal, RowChange};
 use crate::model::{AttemptResult, PausedBy};
@@ -29,33 +29,33 @@ fn saved(state: SavedState, failures: u32, unfinished: Option<Unfinished>) -> Sa
     SavedServer { state, history, unfinished }
 }
 
-fn started(host: &str, cycle: u64, unfinished: Option<Unfinished>) -> Entry {
+fn started(host: &str, attempt_id: u64, unfinished: Option<Unfinished>) -> Entry {
     let server = saved(SavedState::Waiting, 0, unfinished);
-    let (host, started) = (id(host), CycleStarted { cycle, attempt: 1, at_ms: 10, server });
-    Box::new(move |journal| journal.start_cycle(host.clone(), started.clone()))
+    let (host, started) = (id(host), AttemptStarted { attempt_id, attempt: 1, at_ms: 10, server });
+    Box::new(move |journal| journal.start_attempt(host.clone(), started.clone()))
 }
 
 fn step(name: &str) -> StepRecord {
     StepRecord { step: name.into(), tries: 1, began_ms: 11, took_ms: 1, error: None }
 }
 
-fn intended(cycle: u64, name: &str, material: Option<&'static str>) -> Entry {
+fn intended(attempt_id: u64, name: &str, material: Option<&'static str>) -> Entry {
     let intent =
         Intent { step: name.into(), at_ms: 20, steps: vec![step("inventory"), step(name)], helper: None };
     Box::new(move |journal| {
-        journal.intend(cycle, intent.clone(), material.map(|text| text.as_bytes().to_vec()));
+        journal.intend(attempt_id, intent.clone(), material.map(|text| text.as_bytes().to_vec()));
     })
 }
 
-fn confirmed(cycle: u64, name: &'static str) -> Entry {
-    Box::new(move |journal| journal.confirm(cycle, name))
+fn confirmed(attempt_id: u64, name: &'static str) -> Entry {
+    Box::new(move |journal| journal.confirm(attempt_id, name))
 }
 
-fn ended(host: &str, cycle: u64, ending: AttemptResult, after: SavedServer) -> Entry {
+fn ended(host: &str, attempt_id: u64, ending: AttemptResult, after: SavedServer) -> Entry {
     let host = id(host);
     let attempt = AttemptRecord {
         attempt: 1,
-        cycle,
+        attempt_id,
         began_ms: 10,
         took_ms: 30,
         ending,
@@ -64,7 +64,7 @@ fn ended(host: &str, cycle: u64, ending: AttemptResult, after: SavedServer) -> E
         steps: vec![step("inventory")],
         helper: None,
     };
-    Box::new(move |journal| journal.end_cycle(host.clone(), attempt.clone(), Some(after.clone()), NOW))
+    Box::new(move |journal| journal.end_attempt(host.clone(), attempt.clone(), Some(after.clone()), NOW))
 }
 
 /// What is saved of `web1` outside of an attempt.
@@ -85,13 +85,13 @@ fn retrying(failures: u32, unfinished: Option<Unfinished>) -> SavedServer {
 }
 
 /// The entries of a successful attempt.
-fn good(host: &str, cycle: u64) -> Vec<Entry> {
+fn good(host: &str, attempt_id: u64) -> Vec<Entry> {
     vec![
-        started(host, cycle, None),
-        intended(cycle, "configure", Some("decision")),
-        confirmed(cycle, "configure"),
-        intended(cycle, "restart", None),
-        ended(host, cycle, AttemptResult::Provisioned, restarting()),
+        started(host, attempt_id, None),
+        intended(attempt_id, "configure", Some("decision")),
+        confirmed(attempt_id, "configure"),
+        intended(attempt_id, "restart", None),
+        ended(host, attempt_id, AttemptResult::Provisioned, restarting()),
     ]
 }
 
@@ -104,19 +104,19 @@ fn file(entries: &[Entry]) -> Vec<RowChange> {
     }
     for write in journal.take_writes() {
         match &write {
-            RowChange::Cycle { cycle, number, .. } => {
-                drop(rows.insert(format!("c{cycle:09}.{number:04}"), write));
+            RowChange::Entry { attempt_id, number, .. } => {
+                drop(rows.insert(format!("c{attempt_id:09}.{number:04}"), write));
             }
-            RowChange::DropCycle { cycle, entries } => {
+            RowChange::DropEntries { attempt_id, entries } => {
                 for number in 0..*entries {
-                    rows.remove(&format!("c{cycle:09}.{number:04}"));
+                    rows.remove(&format!("c{attempt_id:09}.{number:04}"));
                 }
             }
             RowChange::Server { host, text: Some(_) } => drop(rows.insert(format!("s{host}"), write)),
             RowChange::Server { host, text: None } => drop(rows.remove(&format!("s{host}"))),
             RowChange::Value { key, .. } => drop(rows.insert(format!("v{key}"), write)),
-            RowChange::Attempt { cycle, .. } => drop(rows.insert(format!("a{cycle:09}"), write)),
-            RowChange::DropAttempt { cycle } => drop(rows.remove(&format!("a{cycle:09}"))),
+            RowChange::Attempt { attempt_id, .. } => drop(rows.insert(format!("a{attempt_id:09}"), write)),
+            RowChange::DropAttempt { attempt_id } => drop(rows.remove(&format!("a{attempt_id:09}"))),
             RowChange::Material { host, sealed: Some(_) } => drop(rows.insert(format!("m{host}"), write)),
             RowChange::Material { host, sealed: None } => drop(rows.remove(&format!("m{host}"))),
             RowChange::Step { host, number, .. } => drop(rows.insert(format!("t{host}.{number:04}"), write)),
@@ -143,15 +143,15 @@ fn reread(entries: &[Entry]) -> Journal {
     journal
 }
 
-fn has_open_cycles(journal: &Journal) -> bool {
-    journal.all().iter().any(|row| matches!(row, RowChange::Cycle { .. }))
+fn has_open_attempts(journal: &Journal) -> bool {
+    journal.all().iter().any(|row| matches!(row, RowChange::Entry { .. }))
 }
 
 /// Summarizes what a restart finds of one host: how its last attempt ended, its state, what the next attempt has to
 /// finish, and whether the input of `configure` is available.
 fn found(entries: &[Entry], host: &str) -> String {
     let mut journal = reread(entries);
-    journal.interrupt_cycles(NOW);
+    journal.interrupt_attempts(NOW);
     let server = journal.servers().find(|(name, _)| **name == id(host)).map(|(_, server)| server.clone());
     let last = journal.history.of(&id(host)).pop().map_or("none", |attempt| attempt.ending.name());
     let server = server.map_or("nothing".to_owned(), |server| {
@@ -192,7 +192,7 @@ fn interrupted_attempt_resumes_where_it_stopped() {
 }
 
 #[test]
-fn a_cycle_whose_configure_was_not_answered_keeps_its_decision_for_the_next() {
+fn an_attempt_whose_configure_was_not_answered_keeps_its_decision_for_the_next() {
     check_cuts(
         &[
             started("web1", 1, None),
@@ -222,7 +222,7 @@ fn a_cycle_whose_configure_was_not_answered_keeps_its_decision_for_the_next() {
 #[track_caller]
 fn check_told(entries: &[Entry], error: &str, of_last_step: Option<&str>) {
     let mut journal = reread(entries);
-    journal.interrupt_cycles(NOW);
+    journal.interrupt_attempts(NOW);
     let attempt = journal.history.of(&id("web1")).pop().unwrap();
     assert_eq!(attempt.error.as_deref(), Some(error));
     assert_eq!(attempt.steps.last().and_then(|last| last.error.as_deref()), of_last_step);
@@ -243,11 +243,11 @@ fn a_lost_attempt_tells_whether_its_last_step_was_answered() {
 fn attempt_lost_by_its_actor_is_ended() {
     let mut entries = good("web1", 1);
     entries.pop();
-    entries.push(Box::new(|journal| journal.lose_cycle(id("web1"), 1, Some(retrying(1, None)), NOW)));
+    entries.push(Box::new(|journal| journal.lose_attempt(id("web1"), 1, Some(retrying(1, None)), NOW)));
     entries.push(stands(None));
     let mut journal = reread(&entries);
-    assert!(!has_open_cycles(&journal));
-    assert!(journal.interrupt_cycles(NOW).is_empty());
+    assert!(!has_open_attempts(&journal));
+    assert!(journal.interrupt_attempts(NOW).is_empty());
     assert!(journal.servers().next().is_none(), "it serves, and is not taken up again");
     let attempt = journal.history.of(&id("web1")).pop().unwrap();
     assert_eq!(attempt.error.as_deref(), Some("an internal task stopped during the provisioning attempt"));
@@ -283,7 +283,7 @@ fn attempts_waits_and_giving_up_survive() {
 fn interrupted_shutdown_or_update_leaves_nothing_unfinished() {
     for name in ["shutdown", "update"] {
         let mut journal = reread(&[started("web1", 1, None), intended(1, name, None)]);
-        let interrupted = journal.interrupt_cycles(NOW);
+        let interrupted = journal.interrupt_attempts(NOW);
         assert_eq!(interrupted[&id("web1")].last_change, Some((name.to_owned(), 20)));
         assert_eq!(journal.servers().next().unwrap().1.unfinished, None);
     }
@@ -302,14 +302,14 @@ fn a_pause_is_in_force_until_it_is_ended() {
 }
 
 #[test]
-fn cycles_are_never_numbered_twice() {
-    assert_eq!(reread(&[started("web1", 41, None)]).next_cycle(), 42);
-    assert_eq!(reread(&good("web1", 41)).next_cycle(), 42);
+fn attempts_are_never_numbered_twice() {
+    assert_eq!(reread(&[started("web1", 41, None)]).next_attempt_id(), 42);
+    assert_eq!(reread(&good("web1", 41)).next_attempt_id(), 42);
 }
 
 #[test]
 fn finished_attempts_leave_only_history_and_server_state() {
-    let entries: Vec<_> = (1..=500).flat_map(|cycle| good("web1", cycle)).collect();
+    let entries: Vec<_> = (1..=500).flat_map(|attempt_id| good("web1", attempt_id)).collect();
     let rows = file(&entries);
     // Twenty attempts of one host and its state, but no entries of a running attempt.
     assert_eq!(rows.len(), 21);
@@ -323,7 +323,7 @@ proptest! {
     #[test]
     fn any_order_cut_anywhere_loses_no_host(order in prop::collection::vec(0usize..4, 0..40), cut in 0usize..40) {
         let names = ["a", "b", "c", "d"];
-        let mut left: Vec<_> = (1..).zip(names).map(|(cycle, name)| good(name, cycle).into_iter()).collect();
+        let mut left: Vec<_> = (1..).zip(names).map(|(attempt_id, name)| good(name, attempt_id).into_iter()).collect();
         let entries = order.iter().filter_map(|host| Some((names[*host], left[*host].next()?))).take(cut);
         let (seen, entries): (BTreeSet<_>, Vec<_>) = entries.unzip();
         let mut journal = reread(&entries);
@@ -332,12 +332,12 @@ proptest! {
             again.restore(write).unwrap();
         }
         for journal in [&mut journal, &mut again] {
-            journal.interrupt_cycles(NOW);
+            journal.interrupt_attempts(NOW);
             for host in seen.iter().copied().map(id) {
                 prop_assert_eq!(journal.history.of(&host).len(), 1);
                 prop_assert!(journal.servers().any(|(name, _)| *name == host));
             }
-            prop_assert!(!has_open_cycles(journal));
+            prop_assert!(!has_open_attempts(journal));
         }
         prop_assert_eq!(journal.all(), again.all());
     }

@@ -12,9 +12,9 @@ use super::formats::directory;
 use crate::host::Resume;
 use crate::journal::secrets::encode_record;
 use crate::journal::state_dir::{FILE, StateDirectory};
-use crate::journal::store::{CYCLES, FORMAT, ROSTER, STEPS, UNREADABLE};
+use crate::journal::store::{ATTEMPT_ENTRIES, FORMAT, ROSTER, STEPS, UNREADABLE};
 use crate::journal::{
-    Clocks, CycleStarted, HistoryLimits, Journal, JournalHandle, SavedServer, SavedState, ServerHistory,
+    AttemptStarted, Clocks, HistoryLimits, Journal, JournalHandle, SavedServer, SavedState, ServerHistory,
 };
 use crate::scheduler::{RetryPolicy, Roster, RosterSettings, Sighting};
 
@@ -28,14 +28,14 @@ fn web1() -> Identity {
 
 /// A journal in which `web1` has done a step that can be undone, in an attempt or outside of one, and then these
 /// changes.
-fn journal(in_cycle: bool, spoil: impl FnOnce(&WriteTransaction)) -> tempfile::TempDir {
+fn journal(in_attempt: bool, spoil: impl FnOnce(&WriteTransaction)) -> tempfile::TempDir {
     let home = directory(FORMAT, |_| {});
     let state = StateDirectory::acquire(home.path()).unwrap();
     let mut journal = Journal::default();
-    if in_cycle {
+    if in_attempt {
         let server =
             SavedServer { state: SavedState::Waiting, history: ServerHistory::new(NOW), unfinished: None };
-        journal.start_cycle(web1(), CycleStarted { cycle: 1, attempt: 1, at_ms: NOW, server });
+        journal.start_attempt(web1(), AttemptStarted { attempt_id: 1, attempt: 1, at_ms: NOW, server });
     }
     let (step, none) = ("dns".to_owned(), Some(Members::new()));
     let undo = Some(vec![Invocation { action: "drop".into(), attrs: Members::new() }]);
@@ -131,31 +131,36 @@ fn check_waits(directory: &Path, row: &str) {
 
 #[test]
 fn readable_steps_are_undone() {
-    for in_cycle in [false, true] {
-        let (home, now) = (journal(in_cycle, |_| {}), Instant::now());
+    for in_attempt in [false, true] {
+        let (home, now) = (journal(in_attempt, |_| {}), Instant::now());
         assert_eq!(start(home.path(), now).1.admit(now).unwrap().commitment.resume(), Some(Resume::Undo));
     }
 }
 
 #[test]
 fn unreadable_server_blocks_undo() {
-    for in_cycle in [false, true] {
-        let home =
-            journal(in_cycle, |rows| drop(rows.open_table(ROSTER).unwrap().insert("web1", GARBLED).unwrap()));
+    for in_attempt in [false, true] {
+        let home = journal(in_attempt, |rows| {
+            drop(rows.open_table(ROSTER).unwrap().insert("web1", GARBLED).unwrap())
+        });
         check_waits(home.path(), GARBLED);
     }
 }
 
 #[test]
 fn unreadable_attempt_entry_blocks_undo() {
-    let home = journal(true, |rows| drop(rows.open_table(CYCLES).unwrap().insert((1, 1), GARBLED).unwrap()));
+    let home = journal(true, |rows| {
+        drop(rows.open_table(ATTEMPT_ENTRIES).unwrap().insert((1, 1), GARBLED).unwrap())
+    });
     check_waits(home.path(), GARBLED);
 }
 
 #[test]
 fn unreadable_attempt_start_blocks_undo() {
     for row in [GARBLED, r#"{"entry":"planned","host":"web1"}"#] {
-        let home = journal(true, |rows| drop(rows.open_table(CYCLES).unwrap().insert((1, 0), row).unwrap()));
+        let home = journal(true, |rows| {
+            drop(rows.open_table(ATTEMPT_ENTRIES).unwrap().insert((1, 0), row).unwrap())
+        });
         check_waits(home.path(), row);
     }
 }
@@ -170,7 +175,8 @@ fn unreadable_step_blocks_undo_of_the_others() {
 #[test]
 fn unreadable_attempt_of_another_server_blocks_nothing() {
     let row = r#"{"entry":"planned","host":"web2"}"#;
-    let home = journal(false, |rows| drop(rows.open_table(CYCLES).unwrap().insert((2, 0), row).unwrap()));
+    let home =
+        journal(false, |rows| drop(rows.open_table(ATTEMPT_ENTRIES).unwrap().insert((2, 0), row).unwrap()));
     let now = Instant::now();
     assert_eq!(start(home.path(), now).1.admit(now).unwrap().commitment.resume(), Some(Resume::Undo));
 }

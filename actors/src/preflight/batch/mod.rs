@@ -1,7 +1,7 @@
 //! The sequence of preflight checks for one server, which predicts what would happen if it were reprovisioned now.
 //!
-//! `Rehearser` creates a `PreflightBatch` for each group of servers. `PreflightBatch::rehearse` then mirrors the
-//! reprovision request and `Cycle::provision`, using the server's snapshot (the stored copy of its last provisioning)
+//! `PreflightChecker` creates a `PreflightBatch` for each group of servers. `PreflightBatch::run_preflight` then mirrors the
+//! reprovision request and `Attempt::provision`, using the server's snapshot (the stored copy of its last provisioning)
 //! instead of contacting it. Each check may return a `Problem`: why reprovisioning would fail, or why its result is
 //! unknown. A check that passes with all of its inputs known adds its condition to `checks.observed`, so that
 //! "unknown" is never shown as "passed".
@@ -25,8 +25,8 @@ use quartermaster_common::clock;
 use quartermaster_common::text::chain;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::EvidenceError;
-use quartermaster_proto::choria::question::CallQuestion;
+use quartermaster_proto::choria::attestation::AttestationError;
+use quartermaster_proto::choria::authorization_check::AuthorizationCheck;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::helper::{HelperInput, HelperReply, VerifiedMachine, policy_findings};
 use secrecy::ExposeSecret as _;
@@ -34,15 +34,15 @@ use tokio::sync::{Mutex, OnceCell};
 
 use super::programs::ExternalPrograms;
 use super::route::{Routes, brokers_of};
-use super::{Problem, Rehearser, decision_reads_facts};
+use super::{PreflightChecker, Problem, decision_reads_facts};
 use crate::admission::Applicant;
 use crate::helper::{DryRun, HelperHandle};
 use crate::host::{HelperWish, ReplyRecipient, ServerSoftware, update_request};
 use crate::model::conditions::{ConditionKind, PreflightChecks};
 use crate::model::network::{BROKERS, BrokerSettings, Departure};
-use crate::model::{CycleError, PartChange, Rehearsal, RehearsalReason as Reason};
-use crate::preflight::forecast::port::RehearsalCase;
-use crate::preflight::site::RehearsalSite;
+use crate::model::{AttemptError, PartChange, PreflightReason as Reason, PreflightResult};
+use crate::preflight::forecast::port::PreflightInput;
+use crate::preflight::site::PreflightSettings;
 use crate::rules::{PinnedRules, RulesError, RulesFailure};
 use crate::snapshot::{SentParts, ServerSnapshot, Signer, short_digest};
 use crate::vault::{TrialCertificate, VaultError};
@@ -52,7 +52,7 @@ const MAX_VERSION: usize = 400;
 
 /// What the preflight checks of several servers have in common, so that it is only computed once.
 pub(super) struct PreflightBatch<'a> {
-    site: &'a RehearsalSite,
+    site: &'a PreflightSettings,
     /// The helper, the providers and their steps.
     programs: &'a ExternalPrograms,
     /// Tests whether broker addresses lead to our brokers.
@@ -136,7 +136,7 @@ impl CheckedServer<'_> {
 impl<'a> PreflightBatch<'a> {
     /// Pins the current version of the rules, and runs the checks that are the same for all servers.
     pub(super) async fn begin(
-        Rehearser { site, programs, routes }: &'a Rehearser,
+        PreflightChecker { site, programs, routes }: &'a PreflightChecker,
         is_before_reprovision: bool,
     ) -> Self {
         let rules = match &site.rules {
@@ -159,7 +159,7 @@ impl<'a> PreflightBatch<'a> {
 
     /// Runs all checks for one server. Each runs even if another has failed, so that a server that can't be
     /// reprovisioned still shows as outdated.
-    pub(super) async fn rehearse(&self, case: &RehearsalCase) -> Rehearsal {
+    pub(super) async fn run_preflight(&self, case: &PreflightInput) -> PreflightResult {
         let mut server = self.load_server(case);
 
         let problems = [
@@ -187,7 +187,7 @@ impl<'a> PreflightBatch<'a> {
         server.checks.warnings = server.policy_warnings();
         server.checks.has_limited_rollback =
             server.snapshot.as_ref().is_some_and(ServerSnapshot::has_limited_rollback);
-        Rehearsal::of_checks(server.checks, server.changes, server.name.as_str())
+        PreflightResult::of_checks(server.checks, server.changes, server.name.as_str())
     }
 
     /// Whether the predicted configuration may depend on this server's facts: the rules may read them, or the check
@@ -197,7 +197,7 @@ impl<'a> PreflightBatch<'a> {
             && decision_reads_facts(self.site, self.programs, name)
     }
 
-    fn load_server<'c>(&self, case: &'c RehearsalCase) -> CheckedServer<'c> {
+    fn load_server<'c>(&self, case: &'c PreflightInput) -> CheckedServer<'c> {
         let (snapshot, why_unknown) = match self.open_snapshot(case) {
             Ok(snapshot) => (Some(snapshot), "the rules or the helper need more data than was stored"),
             Err(why) => (None, why),
@@ -215,13 +215,13 @@ impl<'a> PreflightBatch<'a> {
     }
 
     /// Decrypts the server's snapshot. The error tells operators why it is missing or can't be used.
-    fn open_snapshot(&self, case: &RehearsalCase) -> Result<ServerSnapshot, &'static str> {
+    fn open_snapshot(&self, case: &PreflightInput) -> Result<ServerSnapshot, &'static str> {
         let sealed = case.snapshot.as_ref().ok_or("none were stored when the server was provisioned")?;
         let Some(snapshot) = self.site.keys.open(&case.host, sealed) else {
             return Err("the stored facts are encrypted with a different key; see `facts_key_file`");
         };
 
-        let features = self.site.cycle.features;
+        let features = self.site.attempt.features;
         let has_jwt = !snapshot.provisioning_jwt.is_empty();
         let has_same_features = snapshot.input.csr.is_some() == features.pki
             && snapshot.input.ed25519_pubkey.is_some() == features.ed25519
@@ -237,7 +237,7 @@ impl<'a> PreflightBatch<'a> {
     async fn verify_jwt(&self, server: &mut CheckedServer<'_>) -> Result<(), Problem> {
         let Some(snapshot) = &server.snapshot else {
             // The server needs that file to connect in provisioning mode. That only matters if we can reprovision it.
-            return if self.site.calls_back { Err(server.unknown()) } else { Ok(()) };
+            return if self.site.reprovisions { Err(server.unknown()) } else { Ok(()) };
         };
         let jwt = &snapshot.provisioning_jwt;
         if jwt.is_empty() {
@@ -254,7 +254,7 @@ impl<'a> PreflightBatch<'a> {
 
         let claims = server.claims.insert(verified?);
         // Without the claim `chpd` (provision by default), Choria may not start after a reprovision request.
-        if claims.chpd && self.site.calls_back {
+        if claims.chpd && self.site.reprovisions {
             // `Returns` is the condition "the server can reach the provisioning broker".
             server.checks.observed.push(ConditionKind::Returns);
         }
@@ -267,7 +267,7 @@ impl<'a> PreflightBatch<'a> {
     /// a probe of the server's broker addresses reached our brokers when the server last arrived. If it didn't, and
     /// our brokers are unchanged, the addresses are assumed to work as they did then.
     async fn check_route(&self, server: &CheckedServer<'_>) -> Option<Problem> {
-        if !self.site.calls_back {
+        if !self.site.reprovisions {
             return None;
         }
 
@@ -278,7 +278,7 @@ impl<'a> PreflightBatch<'a> {
 
     /// Whether the server would accept our provisioning token.
     fn check_token(&self, server: &mut CheckedServer<'_>) -> Option<Problem> {
-        if !self.site.calls_back {
+        if !self.site.reprovisions {
             return None;
         }
 
@@ -286,8 +286,8 @@ impl<'a> PreflightBatch<'a> {
         // with `jwt_verify_token` we would refuse the server.
         let expected = server.claims.as_ref().map_or("", |claims| claims.cht.as_str());
         let is_checked =
-            !expected.is_empty() || (self.site.cycle.jwt_verify_token && server.claims.is_some());
-        if is_checked && !self.site.cycle.knows_token(expected) {
+            !expected.is_empty() || (self.site.attempt.jwt_verify_token && server.claims.is_some());
+        if is_checked && !self.site.attempt.knows_token(expected) {
             let detail = "would refuse reprovision requests: `token` differs from the token in the server's \
                 provisioning.jwt";
             return Some((Reason::OtherToken, detail.to_owned()));
@@ -300,12 +300,13 @@ impl<'a> PreflightBatch<'a> {
 
     /// Checks that the authorization policy that the server was last sent allows our reprovision request.
     fn check_policy(&self, server: &mut CheckedServer<'_>) -> Option<Problem> {
-        let snapshot = server.snapshot.as_ref().filter(|_| self.site.calls_back)?;
+        let snapshot = server.snapshot.as_ref().filter(|_| self.site.reprovisions)?;
         // `authority` is how the server authorizes requests, and `caller` is our client identity in its network. If
         // only the server can tell the result, there is neither `is_allowed` nor a refusal.
         let authority = snapshot.authority();
         let caller = self.site.network.of_brokers(snapshot.sent.setting(BROKERS)).login();
-        server.checks.supports_authorization_check = CallQuestion::for_version(&snapshot.version).is_some();
+        server.checks.supports_authorization_check =
+            AuthorizationCheck::for_version(&snapshot.version).is_some();
         server.checks.is_allowed = authority.allows(&caller) == Some(true);
         if server.checks.is_allowed {
             return None;
@@ -317,7 +318,7 @@ impl<'a> PreflightBatch<'a> {
 
     /// Checks that the current settings would accept the names in the server's last CSR.
     fn check_name(&self, server: &CheckedServer<'_>) -> Option<Problem> {
-        let refusal = self.site.cycle.check_csr(server.name, server.csr()?).err()?;
+        let refusal = self.site.attempt.check_csr(server.name, server.csr()?).err()?;
         Some(failure(&refusal))
     }
 
@@ -399,7 +400,7 @@ impl<'a> PreflightBatch<'a> {
             helper_would_sign: helper_signs,
         };
         self.site
-            .cycle
+            .attempt
             .require_usable_and_renewable(reply, recipient, clock::now().seconds())
             .map_err(|error| failure(&error))?;
 
@@ -461,7 +462,7 @@ impl<'a> PreflightBatch<'a> {
         let stored = server.snapshot.as_ref().and_then(ServerSnapshot::helper_input);
         let stored = stored.ok_or_else(|| server.unknown())?;
 
-        let has_admission = self.site.cycle.features.admission;
+        let has_admission = self.site.attempt.features.admission;
         if has_admission && machine.is_none() {
             return Err(server.unknown());
         }
@@ -479,12 +480,12 @@ impl<'a> PreflightBatch<'a> {
         // `sent.signer()` is the key or CA behind the server's last credentials. If we issue no tokens, it can only be
         // a CA. `is_certified` means that we signed that certificate, and `certifies` that we would sign the new one.
         let has_signed = |snapshot: &ServerSnapshot| {
-            let has_certificate = !self.site.cycle.features.ed25519 && snapshot.sent.signer().is_some();
+            let has_certificate = !self.site.attempt.features.ed25519 && snapshot.sent.signer().is_some();
             has_certificate && !snapshot.is_certified
         };
         self.rules.is_none()
             && reply.certificate.is_empty()
-            && self.site.cycle.certifies(server.name, reply) != Ok(true)
+            && self.site.attempt.certifies(server.name, reply) != Ok(true)
             && server.snapshot.as_ref().is_some_and(has_signed)
     }
 
@@ -510,10 +511,10 @@ impl<'a> PreflightBatch<'a> {
         };
         let applicant = Applicant {
             name: server.name.clone(),
-            key: key.clone().ok_or(EvidenceError::Missing),
+            key: key.clone().ok_or(AttestationError::Missing),
             invitation: None,
             // Admission treats the machine as one that was sent a reprovision request.
-            is_called: true,
+            is_reprovisioned: true,
         };
 
         let labels = applicant
@@ -553,7 +554,7 @@ impl<'a> PreflightBatch<'a> {
             }
             // Without a snapshot, rules that only need the server's name still show whether it would be deferred.
             // Example data stands in for the rest, so the resulting configuration is not compared with anything.
-            None if rules.needs_only_name => HelperInput::example(*self.site.cycle.features),
+            None if rules.needs_only_name => HelperInput::example(*self.site.attempt.features),
             None => return None,
         };
         Some(HelperInput { identity: server.name.to_string(), machine, ..input })
@@ -561,21 +562,21 @@ impl<'a> PreflightBatch<'a> {
 
     /// The Choria upgrade that the configuration would trigger, if any. Fails if a required upgrade is impossible.
     fn upgrade(&self, snapshot: &ServerSnapshot, reply: &HelperReply) -> Result<Option<PartChange>, Problem> {
-        let cycle = &self.site.cycle;
-        if !cycle.features.upgrades {
+        let attempt = &self.site.attempt;
+        if !attempt.features.upgrades {
             return Ok(None);
         }
 
         let software = ServerSoftware { version: &snapshot.version, is_upgradable: snapshot.is_upgradable };
         // The last argument is the provisioning token. It can be empty, because the request is never sent.
-        match update_request(reply, software, cycle.repository(), "") {
+        match update_request(reply, software, attempt.repository(), "") {
             Some(Ok(_)) => Ok(Some(PartChange {
                 name: PartChange::VERSION.to_owned(),
                 from: Some(escape_bounded(&snapshot.version, MAX_VERSION)),
                 to: Some(escape_bounded(&reply.upgrade, MAX_VERSION)),
             })),
-            Some(Err(why)) if !cycle.upgrades_optional => {
-                Err(failure(&CycleError::Update { version: reply.upgrade.clone(), reason: why.to_owned() }))
+            Some(Err(why)) if !attempt.upgrades_optional => {
+                Err(failure(&AttemptError::Update { version: reply.upgrade.clone(), reason: why.to_owned() }))
             }
             _ => Ok(None),
         }
@@ -590,10 +591,10 @@ impl<'a> PreflightBatch<'a> {
         helper_signs: bool,
         sent: &mut SentParts,
     ) -> Result<(), Problem> {
-        let cycle = &self.site.cycle;
-        if cycle.features.pki
+        let attempt = &self.site.attempt;
+        if attempt.features.pki
             && !helper_signs
-            && cycle.certifies(server.name, reply).map_err(|error| failure(&error))?
+            && attempt.certifies(server.name, reply).map_err(|error| failure(&error))?
         {
             let trial = self.trial_certificate(server.name).await?;
             sent.set_signer(Signer::of_certificate(&trial.certificate));
@@ -617,14 +618,14 @@ impl<'a> PreflightBatch<'a> {
             let mut sent = snapshot.sent.clone();
             // `is_certified` means that its last certificate came from us, and not from the helper.
             if snapshot.is_certified
-                && self.site.cycle.may_certify(server.name).map_err(|error| failure(&error))?
+                && self.site.attempt.may_certify(server.name).map_err(|error| failure(&error))?
             {
                 let trial = self.trial_certificate(server.name).await?;
                 sent.set_signer(Signer::of_certificate(&trial.certificate));
             }
             sent.set_signer(self.token_signer().await?);
             server.changes = snapshot.sent.changes_to(&sent);
-            let features = self.site.cycle.features;
+            let features = self.site.attempt.features;
             let signs_all = if features.pki { snapshot.is_certified } else { features.ed25519 };
             if signs_all {
                 server.checks.observed.push(ConditionKind::Signed);
@@ -637,7 +638,7 @@ impl<'a> PreflightBatch<'a> {
     /// Checks that we can sign the server's credentials, even if its configuration is unknown.
     async fn check_signer(&self, server: &CheckedServer<'_>) -> Result<(), Problem> {
         let may_be_ours = server.snapshot.as_ref().is_none_or(|snapshot| snapshot.is_certified);
-        if may_be_ours && self.site.cycle.may_certify(server.name) == Ok(true) {
+        if may_be_ours && self.site.attempt.may_certify(server.name) == Ok(true) {
             self.trial_certificate(server.name).await?;
         }
         self.token_signer().await.map(drop)
@@ -645,7 +646,7 @@ impl<'a> PreflightBatch<'a> {
 
     /// The key that signs server tokens, from one trial token for each batch. `None` if no tokens are issued.
     async fn token_signer(&self) -> Result<Option<Signer>, Problem> {
-        if !self.site.cycle.features.ed25519 {
+        if !self.site.attempt.features.ed25519 {
             return Ok(None);
         }
 
@@ -669,13 +670,15 @@ impl<'a> PreflightBatch<'a> {
         let trial = self.certificate.get_or_init(sign).await.as_ref().map_err(Clone::clone)?;
 
         if let Some(why) = trial.limits.name_refusal(name) {
-            return Err(failure(&CycleError::Csr(why)));
+            return Err(failure(&AttemptError::Csr(why)));
         }
 
         // If HashiCorp Vault is the CA, this asks it to sign this name. `None` means that no refusal is known.
         match trial.ask_vault(name, self.is_before_reprovision).await {
             None => Ok(trial),
-            Some(refusal) if refusal.is_bad_request() => Err(failure(&CycleError::Csr(refusal.to_string()))),
+            Some(refusal) if refusal.is_bad_request() => {
+                Err(failure(&AttemptError::Csr(refusal.to_string())))
+            }
             Some(refusal) => Err((Reason::CannotSign, format!("credentials cannot be signed: {refusal}"))),
         }
     }
@@ -696,9 +699,9 @@ fn cannot_sign(error: &VaultError) -> Problem {
 }
 
 /// The problem that predicts this error of a provisioning attempt.
-fn failure(error: &CycleError) -> Problem {
+fn failure(error: &AttemptError) -> Problem {
     match error {
-        CycleError::Csr(why) => (Reason::NameRefused, format!("would be refused a certificate: {why}")),
+        AttemptError::Csr(why) => (Reason::NameRefused, format!("would be refused a certificate: {why}")),
         other => (Reason::ReplyUnfit, other.to_string()),
     }
 }
@@ -709,7 +712,7 @@ mod tests {
 
     fn gravest(problems: impl Iterator<Item = Problem>) -> Option<Problem> {
         let checks = PreflightChecks { problems: problems.collect(), ..PreflightChecks::default() };
-        let found = Rehearsal::of_checks(checks, Vec::new(), "web1");
+        let found = PreflightResult::of_checks(checks, Vec::new(), "web1");
         Some((found.reason?, found.detail))
     }
 

@@ -21,7 +21,7 @@ use quartermaster_providers::steps::{
 use super::{CheckedServer, PreflightBatch, Problem};
 use crate::host::step_roots::{helper_root, unknown_roots};
 use crate::model::conditions::ConditionKind;
-use crate::model::{PartChange, RehearsalReason as Reason};
+use crate::model::{PartChange, PreflightReason as Reason};
 use crate::rules::needs_inventory_rpc;
 
 /// The values that templates can read, by the first segment of their path. Each may be partly unknown.
@@ -49,7 +49,7 @@ impl PreflightBatch<'_> {
         let knows_all = references(steps).all(is_known);
         let has_facts = known.contains_key("server");
         // Each root starts as an unknown value of its type, and the known ones replace that.
-        let mut roots = unknown_roots(*self.site.cycle.features);
+        let mut roots = unknown_roots(*self.site.attempt.features);
         roots.extend(known);
 
         let failing = failing_at_renewal(steps, roots);

@@ -11,14 +11,14 @@ use std::ops::Bound;
 
 use quartermaster_proto::choria::Identity;
 
-use crate::model::Rehearsal;
+use crate::model::PreflightResult;
 use crate::servers::time::UnixMillis;
 use crate::snapshot::RecentSnapshots;
 
 #[derive(Default)]
 pub(crate) struct PreflightResults {
-    /// Each result (`Rehearsal`), and when its check began. Boxed, because the nodes of the map are often half empty.
-    found: BTreeMap<Identity, (Box<Rehearsal>, UnixMillis)>,
+    /// Each result (`PreflightResult`), and when its check began. Boxed, because the nodes of the map are often half empty.
+    found: BTreeMap<Identity, (Box<PreflightResult>, UnixMillis)>,
     /// The servers that need a new check, including those without a result.
     stale: BTreeSet<Identity>,
     /// Since when inventory lookups for these servers have gone unanswered.
@@ -34,11 +34,11 @@ pub(crate) struct PreflightResults {
 }
 
 impl PreflightResults {
-    pub(crate) fn get(&self, host: &Identity) -> Option<&Rehearsal> {
+    pub(crate) fn get(&self, host: &Identity) -> Option<&PreflightResult> {
         self.found.get(host).map(|(found, _)| found.as_ref())
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Identity, &Rehearsal)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Identity, &PreflightResult)> {
         self.found.iter().map(|(host, (found, _))| (host, found.as_ref()))
     }
 
@@ -96,7 +96,12 @@ impl PreflightResults {
     }
 
     /// Stores a result, and returns the previous one.
-    pub(crate) fn insert(&mut self, host: &Identity, found: Rehearsal, at: UnixMillis) -> Option<Rehearsal> {
+    pub(crate) fn insert(
+        &mut self,
+        host: &Identity,
+        found: PreflightResult,
+        at: UnixMillis,
+    ) -> Option<PreflightResult> {
         self.generation += 1;
         self.found.insert(host.clone(), (Box::new(found), at)).map(|(old, _)| *old)
     }
@@ -134,7 +139,7 @@ impl PreflightResults {
         self.generation += 1;
     }
 
-    pub(crate) fn mark_stale_where(&mut self, selects: fn(&Rehearsal) -> bool) {
+    pub(crate) fn mark_stale_where(&mut self, selects: fn(&PreflightResult) -> bool) {
         let selected = self.found.iter().filter(|(_, (found, _))| selects(found));
         self.stale.extend(selected.map(|(host, _)| host.clone()));
         self.generation += 1;
@@ -162,7 +167,7 @@ impl PreflightResults {
         &self,
         last: &mut Option<Identity>,
         count: usize,
-        selects: fn(&Rehearsal) -> bool,
+        selects: fn(&PreflightResult) -> bool,
     ) -> Vec<Identity> {
         let from = last.clone().map_or(Bound::Unbounded, Bound::Excluded);
         let later = self.found.range((from, Bound::Unbounded));

@@ -12,7 +12,7 @@
 //! In this file, an `inventory` value is the reply to Choria's `rpcutil#inventory`, which contains the facts. The
 //! *inventory service* and `InventoryOutage` are unrelated, and mean the service in which the rules look servers up.
 //!
-//! A `Rehearsal` is the result of a preflight check, and the `rehearser` runs the checks. A *case* is the input of one:
+//! A `PreflightResult` is the result of a preflight check, and the `preflight_checker` runs the checks. A *case* is the input of one:
 //! a server's name and its encrypted snapshot. `records.read()` takes the lock on the rollout's state.
 
 use std::collections::BTreeMap;
@@ -21,17 +21,17 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use quartermaster_kit::json;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::AdmissionFacts;
+use quartermaster_proto::choria::attestation::AdmissionFacts;
 use serde_json::value::{RawValue, to_raw_value};
 use tokio::time::{Instant, timeout_at};
 
-use super::Outlook;
+use super::Forecaster;
 use super::fact_store::{CurrentFacts, FactEntry, FetchResult, LastFetch};
-use super::port::{RehearsalCase, RehearsalPort};
+use super::port::{PreflightInput, PreflightPort};
 use super::results::CheckTrigger;
 use crate::digest::short_digest;
 use crate::model::conditions::{ConditionKind, FactsVersion, InventoryOutage};
-use crate::model::{Rehearsal, RehearsalReason};
+use crate::model::{PreflightReason, PreflightResult};
 use crate::servers::record::RecordPhase;
 use crate::servers::running::{FactReader, InventoryAnswer, PingResult};
 use crate::servers::time::UnixSeconds;
@@ -52,7 +52,7 @@ const REFUSAL_LASTS: Duration = Duration::from_mins(10);
 type RawFields = BTreeMap<String, Box<RawValue>>;
 
 /// Whether the result blocks the server's renewal, and other facts might change that.
-pub(super) fn is_blocked_by_facts(found: &Rehearsal) -> bool {
+pub(super) fn is_blocked_by_facts(found: &PreflightResult) -> bool {
     // The digest is zero unless the check has used current facts that differ from the stored ones. `Decided` is the
     // condition "the rules or the helper produce a usable configuration".
     let has_changed_facts = found.checks.facts_digest() != 0;
@@ -67,14 +67,14 @@ pub(super) fn is_blocked_by_facts(found: &Rehearsal) -> bool {
 }
 
 /// Why the rules or the helper produce no usable configuration for the server, if that reason can depend on facts.
-fn decision_failure(found: &Rehearsal) -> Option<RehearsalReason> {
+fn decision_failure(found: &PreflightResult) -> Option<PreflightReason> {
     let mut reasons = found.checks.problems.iter().map(|(reason, _)| *reason);
     reasons
         .find(|reason| ConditionKind::of(*reason) == ConditionKind::Decided && reason.may_depend_on_facts())
 }
 
 /// Whether only a second check, on the stored facts, can tell if the current facts are the cause.
-fn needs_comparison(found: &Rehearsal) -> bool {
+fn needs_comparison(found: &PreflightResult) -> bool {
     // A rate limit of the inventory service has nothing to do with the server.
     let is_limited = found.checks.outage == Some(InventoryOutage::Limited);
     let is_blocked = found.shuts_down() || decision_failure(found).is_some();
@@ -83,9 +83,13 @@ fn needs_comparison(found: &Rehearsal) -> bool {
 
 /// Changes the reason to `facts_changed` for a failure or shutdown that occurs with the current facts, but not with
 /// the stored ones.
-fn attribute_to_facts(host: &Identity, mut current: Rehearsal, stored: &Rehearsal) -> Rehearsal {
+fn attribute_to_facts(
+    host: &Identity,
+    mut current: PreflightResult,
+    stored: &PreflightResult,
+) -> PreflightResult {
     let changed =
-        |detail: &str| (RehearsalReason::FactsChanged, format!("the server's facts have changed: {detail}"));
+        |detail: &str| (PreflightReason::FactsChanged, format!("the server's facts have changed: {detail}"));
     let failure = decision_failure(&current).filter(|reason| Some(*reason) != decision_failure(stored));
 
     if current.shuts_down() && !stored.shuts_down() {
@@ -101,7 +105,7 @@ fn attribute_to_facts(host: &Identity, mut current: Rehearsal, stored: &Rehearsa
         // inventory service, and might postpone the result.
         current.checks.outage = None;
     }
-    Rehearsal::of_checks(current.checks, current.changes, host.as_str())
+    PreflightResult::of_checks(current.checks, current.changes, host.as_str())
 }
 
 /// The facts in an `inventory` reply. `None` if the reply is invalid.
@@ -158,14 +162,14 @@ fn snapshot_with(
     snapshot.has_facts().then_some(sealed)
 }
 
-impl Outlook {
+impl Forecaster {
     /// Fetches the facts of servers that an operator has asked about.
     pub(crate) async fn fetch_facts(&self, hosts: &[Identity]) {
-        let Some(rehearser) = &self.settings.rehearser else { return };
+        let Some(preflight_checker) = &self.settings.preflight_checker else { return };
 
         // `edition` returns a version string of the rules, which we don't need. As a side effect it reloads changed
         // rules, which may have begun to read facts.
-        rehearser.edition().await;
+        preflight_checker.edition().await;
         self.fetch_where(hosts, |_, _| true).await;
     }
 
@@ -188,21 +192,21 @@ impl Outlook {
     /// 3. Servers that may now be blocked by their facts are asked, and are checked again if the facts differ.
     pub(super) async fn check_cases(
         &self,
-        rehearser: &dyn RehearsalPort,
+        preflight_checker: &dyn PreflightPort,
         trigger: CheckTrigger,
-        cases: &[RehearsalCase],
-    ) -> Vec<Rehearsal> {
+        cases: &[PreflightInput],
+    ) -> Vec<PreflightResult> {
         let hosts: Vec<_> = cases.iter().map(|case| case.host.clone()).collect();
         let is_wanted = |host: &Identity, entry: Option<&FactEntry>| {
             let was_blocked =
-                self.records.read().records.preflight_results.get(host).is_some_and(is_blocked_by_facts);
+                self.records.lock().records.preflight_results.get(host).is_some_and(is_blocked_by_facts);
             let is_needed = was_blocked
                 || trigger == CheckTrigger::BeforeReprovision
                 || entry.is_some_and(|entry| entry.is_evicted);
             is_needed && self.may_refetch(host, entry, trigger)
         };
         self.fetch_where(&hosts, is_wanted).await;
-        let mut results = self.check_with_known_facts(rehearser, trigger, cases).await;
+        let mut results = self.check_with_known_facts(preflight_checker, trigger, cases).await;
 
         // Outdated facts must not block a server, so fetch the facts of those that have only just failed, and check
         // them again if the facts differ.
@@ -223,7 +227,7 @@ impl Outlook {
         }
 
         let (cases, places): (Vec<_>, Vec<_>) = repeated.into_iter().unzip();
-        let repeated = self.check_with_known_facts(rehearser, trigger, &cases).await;
+        let repeated = self.check_with_known_facts(preflight_checker, trigger, &cases).await;
         for (place, found) in places.into_iter().zip(repeated) {
             *place = found;
         }
@@ -234,23 +238,26 @@ impl Outlook {
     /// facts is checked again with the stored ones, to find the cause.
     async fn check_with_known_facts(
         &self,
-        rehearser: &dyn RehearsalPort,
+        preflight_checker: &dyn PreflightPort,
         trigger: CheckTrigger,
-        stored: &[RehearsalCase],
-    ) -> Vec<Rehearsal> {
+        stored: &[PreflightInput],
+    ) -> Vec<PreflightResult> {
         if stored.is_empty() {
             return Vec::new();
         }
 
-        let overlaid = |case: &RehearsalCase| match self.case_with_current_facts(rehearser.keys(), case) {
-            Some((case, version)) => (case, Some(version)),
-            None => (case.clone(), None),
-        };
+        let overlaid =
+            |case: &PreflightInput| match self.case_with_current_facts(preflight_checker.keys(), case) {
+                Some((case, version)) => (case, Some(version)),
+                None => (case.clone(), None),
+            };
         let (cases, versions): (Vec<_>, Vec<_>) = stored.iter().map(overlaid).unzip();
-        // `rehearse_calls` adds the checks that are too costly for a whole fleet.
+        // `run_final_preflight` adds the checks that are too costly for a whole fleet.
         let mut results = match trigger {
-            CheckTrigger::BeforeReprovision => rehearser.rehearse_calls(&cases).await,
-            CheckTrigger::Background | CheckTrigger::OnDemand => rehearser.rehearse(&cases).await,
+            CheckTrigger::BeforeReprovision => preflight_checker.run_final_preflight(&cases).await,
+            CheckTrigger::Background | CheckTrigger::OnDemand => {
+                preflight_checker.run_preflight(&cases).await
+            }
         };
         self.accept_confirmed_brokers(&cases, &mut results);
 
@@ -266,7 +273,7 @@ impl Outlook {
 
         let (cases, places): (Vec<_>, Vec<_>) = in_doubt.into_iter().unzip();
         if !cases.is_empty() {
-            let mut with_stored_facts = rehearser.rehearse(&cases).await;
+            let mut with_stored_facts = preflight_checker.run_preflight(&cases).await;
             self.accept_confirmed_brokers(&cases, &mut with_stored_facts);
             for ((case, place), stored) in cases.iter().zip(places).zip(with_stored_facts) {
                 *place = attribute_to_facts(&case.host, place.clone(), &stored);
@@ -280,8 +287,8 @@ impl Outlook {
     fn case_with_current_facts(
         &self,
         keys: &SnapshotKeys,
-        case: &RehearsalCase,
-    ) -> Option<(RehearsalCase, FactsVersion)> {
+        case: &PreflightInput,
+    ) -> Option<(PreflightInput, FactsVersion)> {
         let entry = self.facts.lock().get(&case.host)?.clone();
         let stored = keys.open(&case.host, case.snapshot.as_ref()?)?;
         if stored.taken != entry.stored_at {
@@ -295,7 +302,7 @@ impl Outlook {
             Some(changed) => Some(snapshot_with(keys, &case.host, stored, &changed)?),
             None => case.snapshot.clone(),
         };
-        Some((RehearsalCase { host: case.host.clone(), snapshot }, version))
+        Some((PreflightInput { host: case.host.clone(), snapshot }, version))
     }
 
     /// Whether the server was last asked for its facts at least `age` ago.
@@ -319,7 +326,7 @@ impl Outlook {
             LastFetch::Unavailable | LastFetch::OtherFiles => self.is_older(entry, REFUSAL_LASTS),
         });
         // A *silent* server did not answer the last ping or fleet scan.
-        is_due && !self.records.read().is_silent(host)
+        is_due && !self.records.lock().is_silent(host)
     }
 
     /// Fetches the facts of the selected servers, if they are in service and their check reads facts. Returns the
@@ -333,7 +340,7 @@ impl Outlook {
 
         let is_asked = |host: &&Identity| {
             let entry = self.facts.lock().get(host).cloned();
-            let is_serving = self.records.read().records.phase(host) == Some(RecordPhase::Serving);
+            let is_serving = self.records.lock().records.phase(host) == Some(RecordPhase::Serving);
             is_serving && selects(host, entry.as_ref()) && (reader.are_facts_read)(host)
         };
         let asked: Vec<_> = hosts.iter().filter(is_asked).cloned().collect();
@@ -346,7 +353,11 @@ impl Outlook {
 
     /// Fetches one server's facts, and caches those that differ from the stored ones.
     async fn fetch(&self, host: &Identity, batch_end: Instant) {
-        let Some(keys) = self.settings.rehearser.as_ref().map(|rehearser| rehearser.keys()) else { return };
+        let Some(keys) =
+            self.settings.preflight_checker.as_ref().map(|preflight_checker| preflight_checker.keys())
+        else {
+            return;
+        };
         let Ok(Some(sealed)) = self.snapshot_with_facts(host).await else { return };
         let Some(stored) = keys.open(host, &sealed) else { return };
 
@@ -396,7 +407,7 @@ impl Outlook {
 
     async fn ask_for_inventory(&self, host: &Identity) -> InventoryAnswer {
         // The configuration may have renamed the server. The ping finds the connection (`route`) on which it answers.
-        let running = self.records.read().records.running_name(host);
+        let running = self.records.lock().records.running_name(host);
         match self.records.ping(&running).await {
             PingResult::Answered { route, .. } => FactReader::inventory(&running, route).await,
             PingResult::Silent | PingResult::Unknown => InventoryAnswer::None,
@@ -406,7 +417,7 @@ impl Outlook {
     /// Drops the facts of servers that have no record any more.
     pub(super) fn prune_facts(&self) {
         let mut hosts = self.facts.lock().hosts();
-        hosts.retain(|host| self.records.read().records.get(host).is_none());
+        hosts.retain(|host| self.records.lock().records.get(host).is_none());
 
         for host in hosts {
             self.facts.lock().remove(&host);
@@ -427,7 +438,7 @@ impl Outlook {
                 }
             };
 
-            let state = self.records.read();
+            let state = self.records.lock();
             let checks = &state.records.preflight_results.get(host)?.checks;
             let stored_at = checks.stored_at.filter(|_| checks.uses_stored_facts())?;
             let date = UnixSeconds(stored_at).date();

@@ -10,26 +10,26 @@
 //! the event `Resealed` only replaces the snapshot in a record.
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::MachineKey;
+use quartermaster_proto::choria::attestation::MachineKey;
 use quartermaster_proto::helper::VerifiedMachine;
 
-use super::Outlook;
+use super::Forecaster;
 use crate::servers::record::RecordEvent;
 use crate::snapshot::{SealedSnapshot, ServerSnapshot};
 
-impl Outlook {
+impl Forecaster {
     /// The decrypted snapshot of the server's last provisioning. An attempt that is still in progress is ignored.
     fn decided_snapshot(&self, host: &Identity) -> Option<ServerSnapshot> {
         let (sealed, reprovisioned_as) = {
-            let state = self.records.read();
+            let state = self.records.lock();
             let record = state.records.get(host)?.before_attempt();
             // If the server may be rolled back, `way_back` is the name under which its snapshot was encrypted.
-            (record.snapshot.clone()?, record.way_back().cloned())
+            (record.snapshot.clone()?, record.rollback_identity().cloned())
         };
 
         // A server that its configuration has renamed may have returned under its other name. Its snapshot is then
         // still encrypted under the name with which it was reprovisioned.
-        let keys = self.settings.rehearser.as_ref()?.keys();
+        let keys = self.settings.preflight_checker.as_ref()?.keys();
         keys.open(host, &sealed).or_else(|| keys.open(&reprovisioned_as?, &sealed))
     }
 
@@ -40,21 +40,21 @@ impl Outlook {
 
     /// The snapshot in the server's record, still encrypted.
     pub(crate) fn sealed_snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
-        self.records.read().records.get(host)?.snapshot.clone()
+        self.records.lock().records.get(host)?.snapshot.clone()
     }
 
     /// Stores a host key that the server has attested after its attempt. `sealed` is the snapshot of that attempt, and
     /// nothing is stored if the server's record has another one by now.
     pub(crate) fn add_proven_key(&self, host: &Identity, sealed: &SealedSnapshot, key: MachineKey) {
-        let Some(rehearser) = &self.settings.rehearser else { return };
-        let Some(mut snapshot) = rehearser.keys().open(host, sealed) else { return };
+        let Some(preflight_checker) = &self.settings.preflight_checker else { return };
+        let Some(mut snapshot) = preflight_checker.keys().open(host, sealed) else { return };
 
         // The empty map is the machine's admission labels. This is only called for an attempt that had no verified
         // machine, so no labels are lost.
         snapshot.input.machine = Some(VerifiedMachine::new(Some(key), [].into()));
-        let Some(with_key) = rehearser.keys().seal(host, &mut snapshot) else { return };
+        let Some(with_key) = preflight_checker.keys().seal(host, &mut snapshot) else { return };
 
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         if state.records.get(host).is_some_and(|record| record.snapshot.as_ref() == Some(sealed)) {
             self.records.apply(state, host, RecordEvent::Resealed(with_key));
         }
@@ -67,7 +67,7 @@ impl Outlook {
             return;
         }
 
-        let reprovisioning = self.records.read().records.reprovisioning().clone();
+        let reprovisioning = self.records.lock().records.reprovisioning().clone();
         let has_its_key =
             |host: &&Identity| self.proven_key(host).is_some_and(|key| host_keys.contains(&key));
         let Some(missing) = reprovisioning.iter().filter(|host| *host != name).find(has_its_key) else {
@@ -76,7 +76,7 @@ impl Outlook {
 
         // `note_renaming` lets `quartermaster host` show that the two names belong to one machine. It returns false if
         // that was known already.
-        let is_new = self.records.change().note_renaming(missing, name);
+        let is_new = self.records.lock_mut().note_renaming(missing, name);
         if is_new {
             tracing::warn!(host = %name, "this machine has the SSH host key of {missing}, which did not come back \
                 after a reprovision request; it may have been renamed");

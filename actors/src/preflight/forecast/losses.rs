@@ -10,7 +10,7 @@
 
 use quartermaster_proto::choria::Identity;
 
-use super::Outlook;
+use super::Forecaster;
 use crate::servers::record::{LossInsight, RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::state::RolloutState;
 use crate::snapshot::SealedSnapshot;
@@ -25,26 +25,27 @@ fn is_lost_new_server(record: &ServerRecord) -> bool {
         && !record.is_reprovisioning()
 }
 
-impl Outlook {
+impl Forecaster {
     /// Marks the lost machines whose configuration, apart from name and credentials, works on another server.
     pub(super) fn mark_blameless_losses(&self) {
-        // The `rehearser` runs preflight checks, and has the keys of the snapshots.
-        let Some(rehearser) = self.settings.rehearser.as_ref().filter(|_| self.records.is_responsible())
+        // The `preflight_checker` runs preflight checks, and has the keys of the snapshots.
+        let Some(preflight_checker) =
+            self.settings.preflight_checker.as_ref().filter(|_| self.records.is_responsible())
         else {
             return;
         };
-        let (lost, serving) = snapshots_to_compare(&self.records.read());
+        let (lost, serving) = snapshots_to_compare(&self.records.lock());
 
         // The snapshots are decrypted without holding the lock.
         // A *shape* is the summary of what a server was sent, with its own name masked.
         let shape = |host: &Identity, sealed: &SealedSnapshot| {
-            Some(rehearser.keys().open(host, sealed)?.sent.shape(host))
+            Some(preflight_checker.keys().open(host, sealed)?.sent.shape(host))
         };
         let working: Vec<_> = serving.iter().filter_map(|(host, sealed)| shape(host, sealed)).collect();
 
         for (host, sealed) in lost {
             let is_blameless = shape(&host, &sealed).is_some_and(|shape| working.contains(&shape));
-            let state = &mut *self.records.change();
+            let state = &mut *self.records.lock_mut();
             // The lock was released, so the server may have come back or been configured again meanwhile.
             let is_unchanged = |record: &ServerRecord| {
                 is_lost_new_server(record) && record.snapshot.as_ref() == Some(&sealed)

@@ -9,7 +9,7 @@
 //! results become stale when the *edition* changes: a string that covers the rules, their lookup table, the helper,
 //! our configuration and keys, the last restore from a backup, and whether this instance renews servers.
 //!
-//! A `Rehearsal` is the result of a check, and the `rehearser` runs the checks. `records.read()` and `records.change()`
+//! A `PreflightResult` is the result of a check, and the `preflight_checker` runs the checks. `records.read()` and `records.change()`
 //! take the lock on the rollout's state. The *responsible* instance is the one that renews servers. The event
 //! `Resealed` only replaces the snapshot in a record.
 //!
@@ -38,19 +38,19 @@ use futures::future::{RemoteHandle, join_all};
 use parking_lot::Mutex;
 use quartermaster_common::threads::{cores, spawn, spawn_blocking};
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::helper::CallAuthority;
+use quartermaster_proto::helper::ReprovisionAuthority;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::fact_store::FactStore;
 use self::facts::is_blocked_by_facts;
-use self::port::{Decider, RehearsalCase, RehearsalPort};
+use self::port::{Decider, PreflightInput, PreflightPort};
 use self::results::{CheckTrigger, FinishedBatch};
 use self::stored_facts::ConversionPass;
-use self::summary::CachedOutlook;
+use self::summary::CachedForecast;
 use self::sweep::{BatchTally, SweepPace};
-use crate::model::Rehearsal;
+use crate::model::PreflightResult;
 use crate::servers::record::RecordEvent;
-use crate::servers::store::Records;
+use crate::servers::store::ServerStore;
 use crate::servers::time::UnixMillis;
 use crate::servers::wiring::RolloutSettings;
 
@@ -77,36 +77,36 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(30);
 
 /// Whether the result blocks a renewal, and might stop doing so without a change of our files. That is a predicted
 /// failure, or a predicted shutdown that the server's facts may have caused.
-fn is_blocked(found: &Rehearsal) -> bool {
+fn is_blocked(found: &PreflightResult) -> bool {
     found.would_fail() || is_blocked_by_facts(found)
 }
 
 /// The renewal forecast: what would happen to each server if it were reprovisioned now.
-pub struct Outlook {
+pub struct Forecaster {
     pub(crate) settings: Arc<RolloutSettings>,
-    pub(crate) records: Arc<Records>,
-    summary: Mutex<Option<CachedOutlook>>,
+    pub(crate) records: Arc<ServerStore>,
+    summary: Mutex<Option<CachedForecast>>,
     /// The current facts that running servers have reported, as opposed to those stored with their snapshots.
     facts: Mutex<FactStore>,
 }
 
-impl Outlook {
-    pub(crate) fn new(settings: Arc<RolloutSettings>, records: Arc<Records>) -> Self {
+impl Forecaster {
+    pub(crate) fn new(settings: Arc<RolloutSettings>, records: Arc<ServerStore>) -> Self {
         Self { settings, records, summary: Mutex::new(None), facts: Mutex::default() }
     }
 
     /// Runs preflight checks in the background: for stale results, for all servers daily, and in between for a sample
     /// of the blocked servers and one other.
     pub(crate) async fn run(&self) {
-        let Some(rehearser) = &self.settings.rehearser else { return };
+        let Some(preflight_checker) = &self.settings.preflight_checker else { return };
         // `confirm_within` is how long a configured server has to come into service.
-        let sample_every = SAMPLE_EVERY.min(self.settings.staging.confirm_within / 4);
+        let sample_every = SAMPLE_EVERY.min(self.settings.canary.confirm_within / 4);
         let mut sampled_at = Instant::now();
         let mut all_invalidated_at = Instant::now();
         // The last blocked and the last other server that were sampled. The next sample continues after them.
         let mut last_failing = None;
         let mut last_good = None;
-        let mut generation = self.records.read().records.generation();
+        let mut generation = self.records.lock().records.generation();
         let mut pace = SweepPace::new(sample_every, Instant::now());
         // The name at which the next batch of stale servers starts. Batches go round-robin in the order of names.
         let mut position = None;
@@ -136,7 +136,7 @@ impl Outlook {
             is_sample_pending |= is_time_to_sample;
             if is_sample_pending && allowed > 0 {
                 let sample = {
-                    let preflight_results = &self.records.read().records.preflight_results;
+                    let preflight_results = &self.records.lock().records.preflight_results;
                     let failing =
                         preflight_results.select_round_robin(&mut last_failing, allowed, is_blocked);
                     let good =
@@ -152,8 +152,8 @@ impl Outlook {
                 // A route is the broker to which a server's provisioning.jwt leads. Routes are checked separately,
                 // because samples would take long to reach the few servers of an older image that names other
                 // brokers.
-                if rehearser.have_routes_changed().await {
-                    self.records.change().records.preflight_results.mark_all_stale();
+                if preflight_checker.have_routes_changed().await {
+                    self.records.lock_mut().records.preflight_results.mark_all_stale();
                 }
                 // A new server that did not come up allows probes if its configuration works on another server.
                 self.mark_blameless_losses();
@@ -163,12 +163,12 @@ impl Outlook {
             }
 
             if all_invalidated_at.elapsed() >= ALL_EVERY {
-                self.records.change().records.preflight_results.mark_all_stale();
+                self.records.lock_mut().records.preflight_results.mark_all_stale();
                 all_invalidated_at = Instant::now();
             }
 
             // Each new machine holds a canary slot until it is confirmed in service.
-            let is_provisioning = self.records.read().records.slots().len() > 0;
+            let is_provisioning = self.records.lock().records.slots().len() > 0;
             let may_hurry = !stale.is_empty() && !is_provisioning && !self.uses_helper_or_http();
             sleep(if may_hurry { PAUSE } else { LONG_PAUSE }).await;
         }
@@ -186,7 +186,7 @@ impl Outlook {
         let busy_threshold =
             if self.records.is_responsible() { BUSY_RECORD_CHANGES } else { BUSY_RECORD_CHANGES / 10 };
 
-        let records = &self.records.read().records;
+        let records = &self.records.lock().records;
         let is_busy = records.generation() - *generation > busy_threshold;
         *generation = records.generation();
 
@@ -196,13 +196,13 @@ impl Outlook {
 
     /// Where the next batch starts: at the first server of this batch that is still stale, or else at its end.
     fn position_after(&self, batch: &[Identity]) -> Option<Identity> {
-        let preflight_results = &self.records.read().records.preflight_results;
+        let preflight_results = &self.records.lock().records.preflight_results;
         batch.iter().find(|host| preflight_results.stale().contains(*host)).or_else(|| batch.last()).cloned()
     }
 
     /// Whether the rules or the helper produce configurations, and how. `None` without preflight checks.
     fn decider(&self) -> Option<Decider> {
-        self.settings.rehearser.as_ref().map(|rehearser| rehearser.decider())
+        self.settings.preflight_checker.as_ref().map(|preflight_checker| preflight_checker.decider())
     }
 
     /// Whether each preflight check queries an HTTP service or runs the helper. Their answers can change at any time.
@@ -222,12 +222,12 @@ impl Outlook {
 
     /// Marks all results as stale if the edition has changed.
     async fn invalidate_if_inputs_changed(&self) {
-        let Some(rehearser) = &self.settings.rehearser else { return };
+        let Some(preflight_checker) = &self.settings.preflight_checker else { return };
         // `digest` identifies the current helper and configuration.
-        let files = rehearser.edition().await + self.records.digest().as_str();
+        let files = preflight_checker.edition().await + self.records.digest().as_str();
         let is_responsible = self.records.is_responsible();
 
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         // `signer_expires` and `signer_error` describe our signing key. `restored` is when an instance last started
         // with records that may be outdated, such as those of a backup.
         let edition = format!(
@@ -244,7 +244,7 @@ impl Outlook {
         let Some(admissions) = self.records.admissions() else { return };
         let names = admissions.take_rebound();
 
-        let records = &mut self.records.change().records;
+        let records = &mut self.records.lock_mut().records;
         for name in names {
             // A server that its configuration has renamed keeps its record under the original name.
             let host = records.recorded_name(&name).clone();
@@ -253,7 +253,7 @@ impl Outlook {
     }
 
     /// Runs the preflight checks of these servers now, and keeps the results.
-    pub(crate) async fn rehearse(&self, hosts: &[Identity]) {
+    pub(crate) async fn run_preflight(&self, hosts: &[Identity]) {
         self.run_preflight_batch(CheckTrigger::OnDemand, hosts).await;
     }
 
@@ -272,30 +272,34 @@ impl Outlook {
     pub(crate) async fn preflight_candidates(&self, mut hosts: Vec<Identity>) {
         let is_costly = self.uses_helper_or_http();
         hosts.retain(|host| {
-            let preflight_results = &self.records.read().records.preflight_results;
+            let preflight_results = &self.records.lock().records.preflight_results;
             // `found_at` is the time of any result, and `current_at` only of one that is not stale.
             let checked_at =
                 if is_costly { preflight_results.found_at(host) } else { preflight_results.current_at(host) };
             checked_at.is_none()
         });
-        self.rehearse(&hosts).await;
+        self.run_preflight(&hosts).await;
     }
 
     /// Loads the snapshots and facts of these servers, checks them as one batch, and keeps the results.
     async fn run_preflight_batch(&self, trigger: CheckTrigger, hosts: &[Identity]) -> BatchTally {
-        let Some(rehearser) = self.settings.rehearser.as_ref().filter(|_| !hosts.is_empty()) else {
+        let Some(preflight_checker) = self.settings.preflight_checker.as_ref().filter(|_| !hosts.is_empty())
+        else {
             return BatchTally::default();
         };
 
-        let edition = self.records.read().records.preflight_results.edition().to_owned();
+        let edition = self.records.lock().records.preflight_results.edition().to_owned();
         let began = self.records.now_ms();
         let cases: Vec<_> = hosts.iter().filter_map(|host| self.case(host)).collect();
         // Each digest changes when the cluster's bucket receives other stored facts of that server.
         let digests: Vec<_> = hosts.iter().map(|host| self.records.shared_facts_digest(host)).collect();
-        let (cases, unreadable) =
-            if rehearser.needs_facts().await { self.load_facts(cases).await } else { (cases, Vec::new()) };
+        let (cases, unreadable) = if preflight_checker.needs_facts().await {
+            self.load_facts(cases).await
+        } else {
+            (cases, Vec::new())
+        };
         // Fetches current facts where they are needed, and returns one result for each case, in order.
-        let found = self.check_cases(rehearser.as_ref(), trigger, &cases).await;
+        let found = self.check_cases(preflight_checker.as_ref(), trigger, &cases).await;
 
         let results = cases.into_iter().zip(found).collect();
         let tally = self.store_batch_results(FinishedBatch { trigger, edition, began, results, unreadable });
@@ -303,34 +307,34 @@ impl Outlook {
         // Facts reach the bucket after their record, and so may have arrived during the check.
         for (host, digest) in hosts.iter().zip(digests) {
             if self.records.shared_facts_digest(host) != digest {
-                self.records.change().records.preflight_results.mark_stale(host);
+                self.records.lock_mut().records.preflight_results.mark_stale(host);
             }
         }
         tally
     }
 
     /// The input for a server's check. `None` if it has no record, or its network is not monitored.
-    fn case(&self, host: &Identity) -> Option<RehearsalCase> {
+    fn case(&self, host: &Identity) -> Option<PreflightInput> {
         let snapshot =
-            self.records.read().records.get(host).filter(|record| !record.is_unmonitored())?.snapshot.clone();
-        Some(RehearsalCase { host: host.clone(), snapshot })
+            self.records.lock().records.get(host).filter(|record| !record.is_unmonitored())?.snapshot.clone();
+        Some(PreflightInput { host: host.clone(), snapshot })
     }
 
     /// Re-encrypts snapshots that use an earlier key, such as that of an instance before it joined a cluster.
     fn rekey(&self, hosts: &[Identity]) {
-        let Some(rehearser) = &self.settings.rehearser else { return };
+        let Some(preflight_checker) = &self.settings.preflight_checker else { return };
         let is_responsible = self.records.is_responsible();
 
         for host in hosts {
-            let state = &mut *self.records.change();
+            let state = &mut *self.records.lock_mut();
             let Some(record) = state.records.get(host) else { continue };
             let Some(old) = &record.snapshot else { continue };
 
             // The instance that renews may not have the new key yet. So other instances only convert snapshots that
             // nobody else can read anyway.
-            let may_rekey = is_responsible || rehearser.keys().is_only_ours(host, old);
+            let may_rekey = is_responsible || preflight_checker.keys().is_only_ours(host, old);
             if may_rekey
-                && let Some(rekeyed) = rehearser.keys().rekeyed(host, old)
+                && let Some(rekeyed) = preflight_checker.keys().rekeyed(host, old)
                 && !record.phase().is_under_way()
             {
                 self.records.apply(state, host, RecordEvent::Resealed(rekeyed));
@@ -376,15 +380,15 @@ impl Outlook {
         let first = batches.next().unwrap_or_default();
         let others: Vec<_> = batches.map(|batch| self.start_thread(batch.to_vec())).collect();
 
-        self.rehearse(first).await;
+        self.run_preflight(first).await;
         join_all(others).await;
     }
 
     /// Checks a batch on another thread. Dropping the handle cancels the work, so the thread doesn't outlive this
     /// runtime.
     fn start_thread(self: &Arc<Self>, hosts: Vec<Identity>) -> RemoteHandle<()> {
-        let outlook = Arc::clone(self);
-        let (work, handle) = async move { outlook.rehearse(&hosts).await }.remote_handle();
+        let forecaster = Arc::clone(self);
+        let (work, handle) = async move { forecaster.run_preflight(&hosts).await }.remote_handle();
 
         spawn_blocking(|| tokio::runtime::Handle::current().block_on(work));
         handle
@@ -404,7 +408,7 @@ impl Outlook {
         // The second pass rechecks the results that count as current. If one of them turns out different, such as after
         // an edit in an HTTP inventory, all others become stale, so they are counted afterwards.
         self.refresh_older(hosts, now, time.saturating_sub(began.elapsed())).await;
-        let preflight_results = &self.records.read().records.preflight_results;
+        let preflight_results = &self.records.lock().records.preflight_results;
         let is_behind = |host: &&Identity| {
             preflight_results.current_at(host).is_none() && preflight_results.get(host).is_some()
         };
@@ -425,7 +429,7 @@ impl Outlook {
         }
 
         let mut older = {
-            let preflight_results = &self.records.read().records.preflight_results;
+            let preflight_results = &self.records.lock().records.preflight_results;
             let older = hosts.iter().filter(|host| !preflight_results.is_checked_since(host, since));
             older.map(|host| (preflight_results.current_at(host), host.clone())).collect::<Vec<_>>()
         };
@@ -435,31 +439,32 @@ impl Outlook {
         older.len() - self.refresh(&older, time.saturating_sub(began.elapsed())).await
     }
 
-    pub(crate) fn rehearser(&self) -> Option<&dyn RehearsalPort> {
-        self.settings.rehearser.as_deref()
+    pub(crate) fn preflight_checker(&self) -> Option<&dyn PreflightPort> {
+        self.settings.preflight_checker.as_deref()
     }
 
     /// The preflight checker, if snapshots are worth storing in records. They aren't if there is no fleet connection,
     /// and the helper allows no dry runs.
-    pub(crate) fn preflight_for_snapshots(&self) -> Option<&dyn RehearsalPort> {
-        let rehearser = self.settings.rehearser.as_deref()?;
+    pub(crate) fn preflight_for_snapshots(&self) -> Option<&dyn PreflightPort> {
+        let preflight_checker = self.settings.preflight_checker.as_deref()?;
         // `sees_servers` means that there is a fleet connection. `Decider::Helper` is a helper without dry runs.
-        (self.records.sees_servers() || rehearser.decider() != Decider::Helper).then_some(rehearser)
+        (self.records.sees_servers() || preflight_checker.decider() != Decider::Helper)
+            .then_some(preflight_checker)
     }
 
     /// Keeps the snapshot of a server's latest provisioning attempt in memory, for [`Self::latest_snapshot`].
     pub(crate) fn keep_recent(&self, host: &Identity, mut snapshot: ServerSnapshot) {
-        let Some(rehearser) = &self.settings.rehearser else { return };
-        if let Some(sealed) = rehearser.keys().seal(host, &mut snapshot) {
-            self.records.change().records.preflight_results.recent.insert(host, sealed);
+        let Some(preflight_checker) = &self.settings.preflight_checker else { return };
+        if let Some(sealed) = preflight_checker.keys().seal(host, &mut snapshot) {
+            self.records.lock_mut().records.preflight_results.recent.insert(host, sealed);
         }
     }
 
     /// Who may reprovision a server, according to the configuration that it was last sent.
-    pub(crate) fn last_policy(&self, host: &Identity) -> Option<CallAuthority> {
+    pub(crate) fn last_policy(&self, host: &Identity) -> Option<ReprovisionAuthority> {
         // While an attempt is configuring the server, `before_attempt` is the record from before that attempt.
-        let sealed = self.records.read().records.get(host)?.before_attempt().snapshot.clone()?;
-        Some(self.settings.rehearser.as_ref()?.keys().open(host, &sealed)?.authority())
+        let sealed = self.records.lock().records.get(host)?.before_attempt().snapshot.clone()?;
+        Some(self.settings.preflight_checker.as_ref()?.keys().open(host, &sealed)?.authority())
     }
 
     /// Deletes the stored configuration from a server's snapshot, so that the server can't be rolled back to it.
@@ -467,12 +472,14 @@ impl Outlook {
         // A renewal that is under way has its own rollback target, which this rules out.
         self.records.forbid_rollback(name);
 
-        let Some(rehearser) = &self.settings.rehearser else { return };
-        let state = &mut *self.records.change();
+        let Some(preflight_checker) = &self.settings.preflight_checker else { return };
+        let state = &mut *self.records.lock_mut();
         let host = state.records.recorded_name(name).clone();
 
         let sealed = state.records.get(&host).and_then(|record| record.snapshot.as_ref());
-        if let Some(without_reply) = sealed.and_then(|sealed| rehearser.keys().without_reply(&host, sealed)) {
+        if let Some(without_reply) =
+            sealed.and_then(|sealed| preflight_checker.keys().without_reply(&host, sealed))
+        {
             self.records.apply(state, &host, RecordEvent::Resealed(without_reply));
         }
     }
@@ -480,9 +487,9 @@ impl Outlook {
     /// The snapshot in a server's record, re-encrypted for a CLI command, which has the deployment's configuration
     /// but not this instance's own key. Includes the facts if the journal has them.
     pub fn snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
-        let rehearser = self.settings.rehearser.as_ref()?;
+        let preflight_checker = self.settings.preflight_checker.as_ref()?;
         let sealed = self.sealed_snapshot(host)?.with_facts(self.settings.journal.facts(host).ok().flatten());
-        rehearser.keys().reseal_for_command(host, &sealed)
+        preflight_checker.keys().reseal_for_command(host, &sealed)
     }
 
     /// Like [`Self::snapshot`], but for the server's latest provisioning attempt, even if that has failed.
@@ -493,7 +500,7 @@ impl Outlook {
     /// The in-memory snapshot of the server's latest attempt, re-encrypted for a command. `None` once the record has
     /// it.
     pub(crate) fn recent_snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
-        let recent = self.records.read().records.preflight_results.recent.get(host).cloned()?;
-        self.rehearser()?.keys().reseal_for_command(host, &recent)
+        let recent = self.records.lock().records.preflight_results.recent.get(host).cloned()?;
+        self.preflight_checker()?.keys().reseal_for_command(host, &recent)
     }
 }

@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 
-use crate::model::{InstanceKeys, KeySet, Rehearsal};
+use crate::model::{InstanceKeys, KeySet, PreflightResult};
 use crate::snapshot::{RouteNote, SealedSnapshot, ServerSnapshot, SnapshotKeys};
 
 /// What produces the configurations of servers.
@@ -27,13 +27,13 @@ pub enum Decider {
 
 /// The input of one preflight check: a server's name, and the encrypted snapshot of its last provisioning.
 #[derive(Debug, Clone)]
-pub struct RehearsalCase {
+pub struct PreflightInput {
     pub host: Identity,
     pub snapshot: Option<SealedSnapshot>,
 }
 
 /// Runs preflight checks, and gives access to the keys and rules that they use.
-pub trait RehearsalPort: Send + Sync {
+pub trait PreflightPort: Send + Sync {
     /// The keys that encrypt snapshots.
     fn keys(&self) -> &SnapshotKeys;
 
@@ -79,11 +79,11 @@ pub trait RehearsalPort: Send + Sync {
     }
 
     /// Runs the preflight checks. Returns one result for each case, in the same order.
-    fn rehearse<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>>;
+    fn run_preflight<'a>(&'a self, cases: &'a [PreflightInput]) -> BoxFuture<'a, Vec<PreflightResult>>;
 
     /// Runs the final preflight checks just before the servers are reprovisioned. These may include checks that are
     /// too costly for a whole fleet, such as a trial certificate for each name.
-    fn rehearse_calls<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>> {
-        self.rehearse(cases)
+    fn run_final_preflight<'a>(&'a self, cases: &'a [PreflightInput]) -> BoxFuture<'a, Vec<PreflightResult>> {
+        self.run_preflight(cases)
     }
 }

@@ -6,7 +6,7 @@
 //! result and retries, unless the outage lasts. An operator, or a renewal that is about to start, needs the present
 //! state, and gets the failure at once.
 //!
-//! A `Rehearsal` is the result of a check. A *stale* result stays readable, and the background loop checks its server
+//! A `PreflightResult` is the result of a check. A *stale* result stays readable, and the background loop checks its server
 //! again. `records.change()` takes the lock on the rollout's state.
 //!
 //! A result has the `reason` of a predicted failure, and the `changes`: how the new configuration would differ from the
@@ -16,13 +16,13 @@
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::question::CallAnswer;
+use quartermaster_proto::choria::authorization_check::AuthorizationAnswer;
 
-use super::Outlook;
-use super::port::RehearsalCase;
+use super::Forecaster;
+use super::port::PreflightInput;
 use super::sweep::BatchTally;
 use crate::model::conditions::InventoryOutage;
-use crate::model::{Rehearsal, RehearsalReason};
+use crate::model::{PreflightReason, PreflightResult};
 use crate::servers::state::RolloutState;
 use crate::servers::time::UnixMillis;
 use crate::snapshot::store::facts::FactsUnreadable;
@@ -51,9 +51,9 @@ pub(super) struct FinishedBatch {
     /// The edition, which identifies the rules and keys in use, and the time when the batch started.
     pub edition: String,
     pub began: UnixMillis,
-    pub results: Vec<(RehearsalCase, Rehearsal)>,
+    pub results: Vec<(PreflightInput, PreflightResult)>,
     /// The servers that were not checked, because their stored facts could not be read.
-    pub unreadable: Vec<(RehearsalCase, FactsUnreadable)>,
+    pub unreadable: Vec<(PreflightInput, FactsUnreadable)>,
 }
 
 /// What a new result says about the other servers.
@@ -67,11 +67,11 @@ enum FleetImpact {
 }
 
 impl FleetImpact {
-    fn of(old: &Rehearsal, new: &Rehearsal) -> Self {
+    fn of(old: &PreflightResult, new: &PreflightResult) -> Self {
         let is_same = old.reason == new.reason && old.changes == new.changes;
         // What a server's own facts cause says nothing about the others.
         let has_other_facts = old.checks.facts_digest() != new.checks.facts_digest();
-        let is_caused_by_facts = [old.reason, new.reason].contains(&Some(RehearsalReason::FactsChanged));
+        let is_caused_by_facts = [old.reason, new.reason].contains(&Some(PreflightReason::FactsChanged));
 
         // A lookup that failed in an outage shows nothing about what other servers would get.
         if new.checks.outage.is_some() || is_caused_by_facts {
@@ -88,8 +88,9 @@ impl FleetImpact {
 
 /// Whether the stored result `other` uses newer facts than `found`, fetched after the check of `found` started at
 /// `began`. Checks run concurrently, and a slow one must not replace such a result.
-fn has_newer_facts(other: &Rehearsal, found: &Rehearsal, began: UnixMillis) -> bool {
-    let fetched = |result: &Rehearsal| result.checks.current_facts.map(|facts| UnixMillis(facts.fetched_ms));
+fn has_newer_facts(other: &PreflightResult, found: &PreflightResult, began: UnixMillis) -> bool {
+    let fetched =
+        |result: &PreflightResult| result.checks.current_facts.map(|facts| UnixMillis(facts.fetched_ms));
     fetched(other) > fetched(found) && fetched(other) >= Some(began)
 }
 
@@ -101,18 +102,18 @@ const fn outage_tolerance(outage: InventoryOutage) -> Duration {
     }
 }
 
-impl Outlook {
+impl Forecaster {
     /// Stores the results of a batch, and returns how its inventory lookups went.
     pub(super) fn store_batch_results(&self, batch: FinishedBatch) -> BatchTally {
         let now = self.records.now_ms();
-        let state = &mut *self.records.change();
+        let state = &mut *self.records.lock_mut();
         let was_complete = state.records.preflight_results.stale().is_empty();
         let mut tally = BatchTally::default();
         let mut impact = FleetImpact::None;
         // The servers whose new result is stored.
         let mut settled = Vec::new();
 
-        for (RehearsalCase { host, snapshot }, mut found) in batch.results {
+        for (PreflightInput { host, snapshot }, mut found) in batch.results {
             // The snapshot may have been replaced meanwhile.
             if state.records.get(&host).is_none_or(|record| record.snapshot != snapshot) {
                 continue;
@@ -147,13 +148,13 @@ impl Outlook {
             settled.push(host);
         }
 
-        for (RehearsalCase { host, snapshot }, error) in batch.unreadable {
+        for (PreflightInput { host, snapshot }, error) in batch.unreadable {
             tally.has_unreadable_facts = true;
             let is_current = state.records.get(&host).is_some_and(|record| record.snapshot == snapshot);
             // An operator must not take the earlier result for a new one.
             if is_current && batch.trigger == CheckTrigger::OnDemand {
                 let unknown =
-                    Rehearsal::new(Some((RehearsalReason::NotRehearsed, error.to_string())), Vec::new());
+                    PreflightResult::new(Some((PreflightReason::NotChecked, error.to_string())), Vec::new());
                 state.store_preflight_result(&host, unknown, batch.began);
             }
             state.records.preflight_results.mark_stale(&host);
@@ -165,7 +166,7 @@ impl Outlook {
         match impact {
             FleetImpact::Change if was_complete => preflight_results.mark_all_stale(),
             FleetImpact::Recovery if was_complete => {
-                preflight_results.mark_stale_where(Rehearsal::has_lookup_or_helper_failure);
+                preflight_results.mark_stale_where(PreflightResult::has_lookup_or_helper_failure);
             }
             _ => {}
         }
@@ -182,7 +183,7 @@ impl Outlook {
         &self,
         state: &mut RolloutState,
         host: &Identity,
-        mut found: Rehearsal,
+        mut found: PreflightResult,
         at: UnixMillis,
     ) -> FleetImpact {
         let Some(record) = state.records.get(host) else { return FleetImpact::None };
@@ -197,10 +198,10 @@ impl Outlook {
             .records
             .authorization_checks
             .answer(record)
-            .is_some_and(|answer| answer.says == CallAnswer::Allows)
+            .is_some_and(|answer| answer.says == AuthorizationAnswer::Allows)
         {
             // The server has itself answered that it accepts our requests, which overrides the predicted refusal.
-            found = found.without(RehearsalReason::CallerDenied, host.as_str());
+            found = found.without(PreflightReason::CallerDenied, host.as_str());
         }
 
         let old = state.store_preflight_result(host, found.clone(), at);
@@ -216,7 +217,7 @@ impl Outlook {
 
 /// The result for a server whose record was restored from a backup, so that its snapshot may be outdated. Only a
 /// predicted failure is still valid.
-fn without_comparison(mut found: Rehearsal) -> Rehearsal {
+fn without_comparison(mut found: PreflightResult) -> PreflightResult {
     if found.would_fail() {
         found.changes.clear();
         // `observed` lists the conditions that were checked with complete input.
@@ -225,5 +226,5 @@ fn without_comparison(mut found: Rehearsal) -> Rehearsal {
     }
 
     let detail = "facts unknown: the stored record may predate the server's last provisioning".to_owned();
-    Rehearsal::new(Some((RehearsalReason::FactsUnknown, detail)), Vec::new())
+    PreflightResult::new(Some((PreflightReason::FactsUnknown, detail)), Vec::new())
 }

@@ -16,8 +16,8 @@ use std::ops::Bound;
 use futures::future::join_all;
 use quartermaster_proto::choria::Identity;
 
-use super::port::RehearsalCase;
-use super::{BATCH, Outlook};
+use super::port::PreflightInput;
+use super::{BATCH, Forecaster};
 use crate::servers::record::RecordEvent;
 use crate::servers::state::RolloutState;
 use crate::snapshot::SealedSnapshot;
@@ -45,12 +45,12 @@ impl ConversionPass {
     }
 }
 
-impl Outlook {
+impl Forecaster {
     /// Attaches the stored facts to each case. The second list has the cases whose facts can't be read.
     pub(super) async fn load_facts(
         &self,
-        cases: Vec<RehearsalCase>,
-    ) -> (Vec<RehearsalCase>, Vec<(RehearsalCase, FactsUnreadable)>) {
+        cases: Vec<PreflightInput>,
+    ) -> (Vec<PreflightInput>, Vec<(PreflightInput, FactsUnreadable)>) {
         let loads: Vec<_> =
             cases.iter().map(|case| self.with_facts(&case.host, case.snapshot.clone())).collect();
         let snapshots = join_all(loads).await;
@@ -59,7 +59,7 @@ impl Outlook {
         let mut unreadable = Vec::new();
         for (case, snapshot) in cases.into_iter().zip(snapshots) {
             match snapshot {
-                Ok(snapshot) => loaded.push(RehearsalCase { snapshot, ..case }),
+                Ok(snapshot) => loaded.push(PreflightInput { snapshot, ..case }),
                 Err(error) => unreadable.push((case, error)),
             }
         }
@@ -92,7 +92,7 @@ impl Outlook {
     ) -> Result<Option<SealedSnapshot>, FactsUnreadable> {
         let sealed = self.snapshot_with_facts(host).await?;
         Ok(sealed
-            .zip(self.rehearser())
+            .zip(self.preflight_checker())
             .and_then(|(sealed, port)| port.keys().reseal_for_command(host, &sealed)))
     }
 
@@ -106,7 +106,8 @@ impl Outlook {
     ) {
         let is_current =
             state.records.get(host).is_some_and(|record| record.snapshot.as_ref() == Some(loaded));
-        if is_current && let Some(whole) = self.rehearser().and_then(|port| port.keys().joined(host, loaded))
+        if is_current
+            && let Some(whole) = self.preflight_checker().and_then(|port| port.keys().joined(host, loaded))
         {
             self.records.apply(state, host, RecordEvent::Resealed(whole));
         }
@@ -117,7 +118,7 @@ impl Outlook {
     ///
     /// In a cluster, only the instance that renews does this, because it has to be able to find the facts afterwards.
     pub(super) fn move_facts_out_of_records(&self, changed: &[Identity], pass: &mut ConversionPass) {
-        let Some(rehearser) = &self.settings.rehearser else { return };
+        let Some(preflight_checker) = &self.settings.preflight_checker else { return };
         let may_convert = self.records.is_responsible() || !self.records.is_shared();
         // `accepts_more_facts` is false while a cluster's bucket is being read, or a write of facts has failed. The
         // pass then starts again later.
@@ -126,12 +127,12 @@ impl Outlook {
             return;
         }
 
-        let next = pass.next_batch(&self.records.read());
+        let next = pass.next_batch(&self.records.lock());
         for host in changed.iter().chain(&next) {
             let Some(whole) = self.sealed_snapshot(host) else { continue };
-            let Some(split) = rehearser.keys().split(host, &whole) else { continue };
+            let Some(split) = preflight_checker.keys().split(host, &whole) else { continue };
 
-            let state = &mut *self.records.change();
+            let state = &mut *self.records.lock_mut();
             // A server that is being changed may still be rolled back, so its facts stay in the record. The snapshot is
             // compared because it was split without the lock, and may have been replaced since.
             let is_at_rest = state.records.get(host).is_some_and(|record| {

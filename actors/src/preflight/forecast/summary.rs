@@ -3,7 +3,7 @@
 //! Commands such as `status`, `host` and `diff` read them here. Nothing in this file runs a check or changes a record.
 //! Whether a server will be renewed always comes from `renewal/assessment`, so that all screens agree.
 //!
-//! A `Rehearsal` is the result of a preflight check, and its `reason` names its most serious problem. An `Assessment`
+//! A `PreflightResult` is the result of a preflight check, and its `reason` names its most serious problem. An `Assessment`
 //! combines that result with the server's record. Three methods select servers by a reason: `with_reason` by the cached
 //! result, `listed_under` by the result as the assessment presents it, and `with_condition` by the reason of any
 //! renewal condition.
@@ -14,12 +14,12 @@ use std::time::Duration;
 use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
 
-use super::Outlook;
+use super::Forecaster;
 use super::port::Decider;
 use crate::model::conditions::RenewalCondition;
 use crate::model::preflight::policy_warnings;
-use crate::model::{FleetOutlook, Rehearsal, RehearsalGroup, RehearsalReason};
-use crate::renewal::assessment::{Assessment, OutlookCounts};
+use crate::model::{PreflightGroup, PreflightReason, PreflightResult, RenewalForecast};
+use crate::renewal::assessment::{Assessment, ForecastCounts};
 use crate::servers::record::{RecordPhase, ServerRecord};
 use crate::servers::state::RolloutState;
 use crate::servers::time::summary_lifetime;
@@ -28,14 +28,14 @@ use crate::servers::time::summary_lifetime;
 const SUMMARY_KEPT: Duration = Duration::from_secs(1);
 
 /// The last summary, which is reused because making one visits every record.
-pub(super) struct CachedOutlook {
+pub(super) struct CachedForecast {
     /// The change counters of the records and of the results when the summary was made.
     generation: [u64; 2],
     made_at: Instant,
-    summary: FleetOutlook,
+    summary: RenewalForecast,
 }
 
-impl CachedOutlook {
+impl CachedForecast {
     /// Whether the summary may be reused. `summary_lifetime` allows that despite changes, for 50 ms per thousand
     /// servers.
     fn is_usable(&self, generation: [u64; 2], servers: usize) -> bool {
@@ -44,10 +44,10 @@ impl CachedOutlook {
     }
 }
 
-impl Outlook {
+impl Forecaster {
     /// The servers that have the configuration that we last sent them, as far as we know. They may be switched off.
     pub fn servers(&self) -> BTreeSet<Identity> {
-        let state = self.records.read();
+        let state = self.records.lock();
         let configured = state.records.all().iter().filter(|(_, record)| record.is_configured());
         configured.map(|(host, _)| host.clone()).collect()
     }
@@ -55,29 +55,31 @@ impl Outlook {
     /// Those of [`Self::servers`] that would get a different configuration now (configuration drift).
     pub fn outdated(&self) -> BTreeSet<Identity> {
         let mut hosts = self.servers();
-        let state = self.records.read();
-        hosts.retain(|host| state.records.preflight_results.get(host).is_some_and(Rehearsal::is_outdated));
+        let state = self.records.lock();
+        hosts.retain(|host| {
+            state.records.preflight_results.get(host).is_some_and(PreflightResult::is_outdated)
+        });
         hosts
     }
 
     /// The servers in service that may be outdated, because their preflight check fails before it produces a
     /// configuration to compare.
     pub fn uncompared(&self) -> BTreeSet<Identity> {
-        use RehearsalReason::{FactsChanged, NotAdmitted, RulesFail, WouldDefer};
+        use PreflightReason::{FactsChanged, NotAdmitted, RulesFail, WouldDefer};
         // The server's changed facts make the check fail, admission refuses it, or the rules fail or defer it.
-        let has_no_reply = |found: &Rehearsal| {
+        let has_no_reply = |found: &PreflightResult| {
             matches!(found.reason, Some(FactsChanged | NotAdmitted | RulesFail | WouldDefer))
         };
 
-        let records = &self.records.read().records;
+        let records = &self.records.lock().records;
         let failing = records.preflight_results.iter().filter(|(_, found)| has_no_reply(found));
         let hosts = failing.map(|(host, _)| host);
         hosts.filter(|host| records.phase(host) == Some(RecordPhase::Serving)).cloned().collect()
     }
 
     /// The servers whose preflight result has this reason.
-    pub(crate) fn with_reason(&self, reason: RehearsalReason) -> Vec<Identity> {
-        let records = &self.records.read().records;
+    pub(crate) fn with_reason(&self, reason: PreflightReason) -> Vec<Identity> {
+        let records = &self.records.lock().records;
         let matching = records.preflight_results.iter().filter(|(_, found)| found.reason == Some(reason));
         let hosts = matching.map(|(host, _)| host);
         hosts.filter(|host| records.get(host).is_some_and(ServerRecord::is_configured)).cloned().collect()
@@ -85,7 +87,7 @@ impl Outlook {
 
     /// Passes the assessment of a server to `show`. `None` unless it is one of [`Self::servers`].
     fn view<T>(&self, host: &Identity, show: impl FnOnce(&Assessment<'_>) -> T) -> Option<T> {
-        let state = self.records.read();
+        let state = self.records.lock();
         let record = state.records.get(host).filter(|record| record.is_configured())?;
         Some(show(&state.assess(host, record, self.records.now_ms())))
     }
@@ -98,7 +100,7 @@ impl Outlook {
     }
 
     /// The servers that `diff` or the health summary lists under this reason, which is their most serious one.
-    pub(crate) fn listed_under(&self, reason: RehearsalReason) -> BTreeSet<Identity> {
+    pub(crate) fn listed_under(&self, reason: PreflightReason) -> BTreeSet<Identity> {
         let mut hosts = self.servers();
         hosts.retain(|host| {
             // The forecast differs in one case: it counts a rate-limited lookup as not checked yet, and not as failing.
@@ -111,7 +113,7 @@ impl Outlook {
     }
 
     /// The latest preflight result of one of [`Self::servers`].
-    pub fn of(&self, host: &Identity) -> Option<Rehearsal> {
+    pub fn of(&self, host: &Identity) -> Option<PreflightResult> {
         self.view(host, |assessment| assessment.preflight().into_owned())
     }
 
@@ -124,7 +126,7 @@ impl Outlook {
 
     /// The warnings of these servers' preflight checks about the action policies that they would get.
     pub(crate) fn policy_warnings<'a>(&self, hosts: impl IntoIterator<Item = &'a Identity>) -> Vec<String> {
-        let preflight_results = &self.records.read().records.preflight_results;
+        let preflight_results = &self.records.lock().records.preflight_results;
         policy_warnings(
             hosts.into_iter().filter_map(|host| Some((host.as_str(), preflight_results.get(host)?))),
         )
@@ -135,14 +137,14 @@ impl Outlook {
         &self,
         hosts: impl IntoIterator<Item = &'a Identity>,
         named: usize,
-    ) -> Vec<RehearsalGroup> {
+    ) -> Vec<PreflightGroup> {
         let found: Vec<_> = hosts.into_iter().filter_map(|host| Some((host, self.of(host)?))).collect();
-        RehearsalGroup::collect(found.iter().map(|(host, found)| (host.as_str(), found)), named)
+        PreflightGroup::collect(found.iter().map(|(host, found)| (host.as_str(), found)), named)
     }
 
     /// The counts for the whole fleet.
-    pub fn summary(&self) -> FleetOutlook {
-        let state = self.records.read();
+    pub fn summary(&self) -> RenewalForecast {
+        let state = self.records.lock();
         let generation = [state.records.generation(), state.records.preflight_results.generation()];
         let mut last = self.summary.lock();
         if let Some(cached) = &*last
@@ -152,28 +154,28 @@ impl Outlook {
         }
 
         let summary = self.summarize(&state);
-        *last = Some(CachedOutlook { generation, made_at: Instant::now(), summary: summary.clone() });
+        *last = Some(CachedForecast { generation, made_at: Instant::now(), summary: summary.clone() });
         self.with_present_figures(&state, summary)
     }
 
     /// Adds the figures that can change while all records stay the same.
-    fn with_present_figures(&self, state: &RolloutState, summary: FleetOutlook) -> FleetOutlook {
-        FleetOutlook {
+    fn with_present_figures(&self, state: &RolloutState, summary: RenewalForecast) -> RenewalForecast {
+        RenewalForecast {
             // Whether a fleet scan has run.
-            has_census: state.fleet_scan.was_taken(),
+            has_fleet_scan: state.fleet_scan.was_taken(),
             // The servers that count against `renewal.max_failures`.
             failed: state.renewal_tally().failed(),
             is_stopped: state.reported_stop().is_some(),
             // The attempts that have waited for a canary slot for longer than a server may take to come up.
-            awaiting_canary: state.queue.waiting_longer_than(self.settings.staging.confirm_within),
+            awaiting_canary: state.queue.waiting_longer_than(self.settings.canary.confirm_within),
             ..summary
         }
     }
 
-    fn summarize(&self, state: &RolloutState) -> FleetOutlook {
+    fn summarize(&self, state: &RolloutState) -> RenewalForecast {
         let now = self.records.now_ms();
         let has_admission = self.records.has_admission_section();
-        let mut counts = OutlookCounts::default();
+        let mut counts = ForecastCounts::default();
         let mut unbound = 0;
 
         for (host, record) in state.records.all() {
@@ -183,8 +185,9 @@ impl Outlook {
             unbound += usize::from(has_admission && is_serving && !self.records.is_bound(host));
         }
 
-        let decider = self.settings.rehearser.as_ref().map(|rehearser| rehearser.decider());
-        FleetOutlook {
+        let decider =
+            self.settings.preflight_checker.as_ref().map(|preflight_checker| preflight_checker.decider());
+        RenewalForecast {
             unbound,
             sees_servers: self.records.sees_servers(),
             renews: self.settings.renewal.enabled,

@@ -10,13 +10,13 @@
 
 use std::time::Duration;
 
-use quartermaster_proto::choria::question::CallAnswer;
+use quartermaster_proto::choria::authorization_check::AuthorizationAnswer;
 
 use super::Obstacle;
 use crate::model::conditions::ConditionKind as Kind;
 use crate::model::network::NetworkName;
-use crate::model::{OwnCredential, RehearsalReason, VAULT_TOKEN};
-use crate::renewal::authorization_schedule::ServerAnswer;
+use crate::model::{OwnCredential, PreflightReason, VAULT_TOKEN};
+use crate::renewal::authorization_schedule::AuthorizationResult;
 use crate::renewal::decision::{RenewalSubject, can_return, why_no_time_is_gained};
 use crate::renewal::schedule::RenewalSchedule;
 use crate::servers::record::{RecordPhase, ServerRecord};
@@ -57,7 +57,7 @@ pub(crate) enum Support {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum UnknownReason<'a> {
     /// The preflight check has no result, for this reason.
-    Preflight(RehearsalReason, &'a str),
+    Preflight(PreflightReason, &'a str),
     /// The server has had no recent authorization check.
     NotAsked,
     /// The latest authorization check got no clear answer.
@@ -134,10 +134,10 @@ impl<'a> Observations<'a> {
     /// current and has tested the condition with complete input (`observed`).
     fn preflight(&self, kind: Kind) -> Condition<'a> {
         let not_yet = ConditionState::Unknown(UnknownReason::Preflight(
-            RehearsalReason::NotRehearsed,
+            PreflightReason::NotChecked,
             "no preflight check has run since the last change",
         ));
-        let Some(found) = self.server.rehearsal else {
+        let Some(found) = self.server.preflight else {
             return Condition { kind, state: not_yet, observed: None };
         };
 
@@ -172,25 +172,28 @@ impl<'a> Observations<'a> {
         // An answer's `login` is the digest of the client identity that sent the check. So `last` is the latest answer
         // to anybody's check, and `answer` is the same if the check was ours.
         let answer = last.filter(|answer| Some(answer.login) == self.checks_as);
-        if let Some(refusal) = answer.filter(|answer| answer.says == CallAnswer::Refuses) {
+        if let Some(refusal) = answer.filter(|answer| answer.says == AuthorizationAnswer::Refuses) {
             return preflight.blocked_by(Some(Obstacle::WouldRefuse), refusal.at);
         }
-        let Some(found) = self.server.rehearsal.filter(|_| matches!(preflight.state, Met(_))) else {
+        let Some(found) = self.server.preflight.filter(|_| matches!(preflight.state, Met(_))) else {
             return preflight;
         };
 
-        let is_recent = |answer: &ServerAnswer| now.since(answer.at) < ANSWER_LASTS;
+        let is_recent = |answer: &AuthorizationResult| now.since(answer.at) < ANSWER_LASTS;
         // Only the instance that renews sends checks, and it may have another client identity than we do.
-        let agrees_with_other =
-            answer.is_none() && last.filter(is_recent).is_some_and(|last| last.says == CallAnswer::Allows);
+        let agrees_with_other = answer.is_none()
+            && last.filter(is_recent).is_some_and(|last| last.says == AuthorizationAnswer::Allows);
         // A refusal or an unclear answer shows that the server may no longer have the policy that it was sent.
-        let objection = last.filter(|last| matches!(last.says, CallAnswer::Refuses | CallAnswer::Unclear));
+        let objection = last
+            .filter(|last| matches!(last.says, AuthorizationAnswer::Refuses | AuthorizationAnswer::Unclear));
 
         // Whether the server is expected to have a recent answer to our own check.
         let is_asked =
             self.checks_as.is_some() && found.checks.supports_authorization_check && !agrees_with_other;
         let (state, observed) = match answer.filter(is_recent) {
-            Some(answer) if answer.says == CallAnswer::Allows => (Met(Support::Answered), Some(answer.at)),
+            Some(answer) if answer.says == AuthorizationAnswer::Allows => {
+                (Met(Support::Answered), Some(answer.at))
+            }
             Some(answer) => (Unknown(UnknownReason::NoAnswer), Some(answer.at)),
             None if is_asked => (Unknown(UnknownReason::NotAsked), None),
             None if objection.is_some() => {
@@ -213,7 +216,7 @@ impl<'a> Observations<'a> {
 fn last_attempt(record: &ServerRecord) -> Condition<'_> {
     let state = if let Some(refusal) = &record.refusal {
         ConditionState::Blocked(Obstacle::Refused(refusal))
-    } else if let Some(rollback) = record.put_back.as_ref().filter(|_| record.is_rolled_back()) {
+    } else if let Some(rollback) = record.rollback.as_ref().filter(|_| record.is_rolled_back()) {
         ConditionState::Blocked(Obstacle::RolledBack(&rollback.cause))
     } else if let Some(failure) = &record.failure {
         ConditionState::Blocked(Obstacle::Failed(failure))

@@ -1,13 +1,13 @@
-//! Adds up the assessments of all servers into the renewal forecast, [`FleetOutlook`], for the health summary and the
+//! Adds up the assessments of all servers into the renewal forecast, [`RenewalForecast`], for the health summary and the
 //! metrics.
 //!
-//! `preflight/forecast/summary.rs` passes each record to [`OutlookCounts::add`], and then calls [`OutlookCounts::finish`]. Each
+//! `preflight/forecast/summary.rs` passes each record to [`ForecastCounts::add`], and then calls [`ForecastCounts::finish`]. Each
 //! server is counted for at most one problem.
 //!
 //! An `Assessment` lists the conditions for one server's renewal, each true, false or unknown. A false one has an
 //! `Obstacle`. These terms decide where a server is counted:
 //!
-//! - A `Rehearsal` is the result of a preflight check. It is *stale* (`unrehearsed`) if the server is due for another
+//! - A `PreflightResult` is the result of a preflight check. It is *stale* (`unrehearsed`) if the server is due for another
 //!   check, and also *superseded* if the rules or other shared inputs have changed since.
 //! - A server is *outdated* if a renewal would change its configuration, and *blocked* if its renewal is due soon and
 //!   would not extend its credentials.
@@ -22,25 +22,25 @@ use quartermaster_proto::choria::Identity;
 
 use super::{Assessment, Condition, Obstacle};
 use crate::model::conditions::{ConditionGap, ConditionKind, ConditionStatus};
-use crate::model::{FleetOutlook, Rehearsal, RehearsalGroup, RehearsalReason, RehearsalResult};
+use crate::model::{PreflightGroup, PreflightOutcome, PreflightReason, PreflightResult, RenewalForecast};
 use crate::servers::record::{RecordPhase, ServerRecord};
 use crate::servers::state::RolloutState;
 use crate::servers::time::UnixMillis;
 
 /// Number of servers that a summary names for each reason.
 const NAMED: usize = 5;
-/// A renewal that would gain no time counts in `FleetOutlook::blocked` if it is due within this time.
+/// A renewal that would gain no time counts in `RenewalForecast::blocked` if it is due within this time.
 const BLOCKED_WITHIN: Duration = Duration::from_hours(30 * 24);
 
 /// A renewal forecast that is being added up.
 #[derive(Default)]
-pub(crate) struct OutlookCounts {
-    summary: FleetOutlook,
-    reasons: BTreeMap<RehearsalReason, RehearsalGroup>,
+pub(crate) struct ForecastCounts {
+    summary: RenewalForecast,
+    reasons: BTreeMap<PreflightReason, PreflightGroup>,
     gaps: BTreeMap<(ConditionKind, &'static str), ConditionGap>,
 }
 
-impl OutlookCounts {
+impl ForecastCounts {
     pub(crate) fn add(
         &mut self,
         state: &RolloutState,
@@ -63,7 +63,7 @@ impl OutlookCounts {
         self.summary.unrehearsed += usize::from(state.records.preflight_results.stale().contains(host));
         let is_blocked = is_serving && self.count_blocked(&assessment, now);
 
-        let Some(found) = assessment.server.rehearsal else { return };
+        let Some(found) = assessment.server.preflight else { return };
         // Rollback is limited if the server has no verified SSH host key. Decrypting every snapshot for each summary
         // would be too slow, so the preflight check notes this.
         if is_serving && found.checks.has_limited_rollback && state.records.schedule().is_rollback_enabled() {
@@ -95,8 +95,8 @@ impl OutlookCounts {
         }
     }
 
-    pub(crate) fn finish(self) -> FleetOutlook {
-        FleetOutlook {
+    pub(crate) fn finish(self) -> RenewalForecast {
+        RenewalForecast {
             reasons: self.reasons.into_values().collect(),
             gaps: Some(self.gaps.into_values().collect()),
             ..self.summary
@@ -134,24 +134,24 @@ impl OutlookCounts {
     }
 
     /// Counts the result of the server's preflight check, grouped by its reason.
-    fn count_result(&mut self, host: &Identity, found: &Rehearsal, is_superseded: bool) {
+    fn count_result(&mut self, host: &Identity, found: &PreflightResult, is_superseded: bool) {
         match found.result {
-            RehearsalResult::Same => {
+            PreflightOutcome::Same => {
                 self.summary.same += 1;
                 self.summary.same_before_change += usize::from(is_superseded);
             }
-            RehearsalResult::WouldFail => self.summary.would_fail += 1,
-            RehearsalResult::Unknown => self.summary.unknown += 1,
+            PreflightOutcome::WouldFail => self.summary.would_fail += 1,
+            PreflightOutcome::Unknown => self.summary.unknown += 1,
             // `add` has counted this server in `outdated`.
-            RehearsalResult::Differs => {}
+            PreflightOutcome::Differs => {}
         }
 
         let Some(reason) = found.reason else { return };
-        let group = self.reasons.entry(reason).or_insert_with(|| RehearsalGroup {
-            rehearsal: Rehearsal { changes: Vec::new(), ..found.clone() },
+        let group = self.reasons.entry(reason).or_insert_with(|| PreflightGroup {
+            preflight: PreflightResult { changes: Vec::new(), ..found.clone() },
             hosts: 0,
             names: Vec::new(),
-            remedy: reason.remedy(host.as_str()),
+            fix: reason.fix(host.as_str()),
         });
         group.hosts += 1;
         if group.names.len() < NAMED {

@@ -13,7 +13,7 @@ mod views;
 use quartermaster_proto::choria::Identity;
 
 pub(crate) use self::conditions::{Condition, Observations, conditions};
-pub(crate) use self::counts::OutlookCounts;
+pub(crate) use self::counts::ForecastCounts;
 pub(crate) use self::obstacle::Obstacle;
 pub(crate) use self::views::RequestOutcome;
 use super::decision::{FleetState, RenewalDecision, RenewalSubject, decide};

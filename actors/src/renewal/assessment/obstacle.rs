@@ -4,7 +4,7 @@
 //! from here, so an obstacle reads the same everywhere. The names are part of the JSON interface, and must not
 //! change.
 //!
-//! `RehearsalReason` is the reason why a preflight check fails or has no result. An obstacle that has such a reason
+//! `PreflightReason` is the reason why a preflight check fails or has no result. An obstacle that has such a reason
 //! (`as_preflight_reason`) takes its name and its fix from there, so the matches in `name` and `remedy` only see the
 //! other obstacles.
 //!
@@ -14,13 +14,13 @@ use std::fmt;
 
 use quartermaster_proto::choria::Identity;
 
-use crate::model::{RENEW_CREDENTIALS_FIX, RehearsalReason, expiry_fix};
+use crate::model::{PreflightReason, RENEW_CREDENTIALS_FIX, expiry_fix};
 
 /// Something that must change before a server can be renewed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Obstacle<'a> {
     /// The server's preflight check fails, with this message.
-    Preflight(RehearsalReason, &'a str),
+    Preflight(PreflightReason, &'a str),
     /// The server's provisioning.jwt expires before its renewal. With `is_now`, it is already too late to reprovision
     /// the server.
     ProvisioningJwtEnds { is_now: bool },
@@ -82,15 +82,15 @@ impl Obstacle<'_> {
 
     /// The reason under which `quartermaster diff` and the metrics list this obstacle. `None` if they have none for it.
     ///
-    /// `CallRefused` is a refused reprovision request, and `PutBack` is a rollback.
-    pub(crate) const fn as_preflight_reason(self) -> Option<RehearsalReason> {
+    /// `CallRefused` is a refused reprovision request, and `RolledBack` is a rollback.
+    pub(crate) const fn as_preflight_reason(self) -> Option<PreflightReason> {
         match self {
             Self::Preflight(reason, _) => Some(reason),
-            Self::ProvisioningJwtEnds { .. } => Some(RehearsalReason::ProvisioningJwt),
-            Self::Cloned => Some(RehearsalReason::Cloned),
-            Self::WouldRefuse => Some(RehearsalReason::WouldRefuse),
-            Self::Refused(_) => Some(RehearsalReason::CallRefused),
-            Self::RolledBack(_) => Some(RehearsalReason::PutBack),
+            Self::ProvisioningJwtEnds { .. } => Some(PreflightReason::ProvisioningJwt),
+            Self::Cloned => Some(PreflightReason::Cloned),
+            Self::WouldRefuse => Some(PreflightReason::WouldRefuse),
+            Self::Refused(_) => Some(PreflightReason::CallRefused),
+            Self::RolledBack(_) => Some(PreflightReason::RolledBack),
             Self::ProvisioningJwtUnknown
             | Self::SignerEndsFirst
             | Self::CaEndsFirst
@@ -113,9 +113,9 @@ impl Obstacle<'_> {
     }
 
     /// The fix that operators are shown.
-    pub(crate) fn remedy(self, host: &Identity) -> String {
+    pub(crate) fn fix(self, host: &Identity) -> String {
         if let Some(reason) = self.as_preflight_reason() {
-            return reason.remedy(host.as_str());
+            return reason.fix(host.as_str());
         }
 
         match self {

@@ -5,7 +5,7 @@
 //! All functions here are pure. The wording of true and unknown conditions is here, and that of obstacles in
 //! `obstacle.rs`.
 //!
-//! `Rehearsal` is the result of a preflight check, and `put_back` is a server's last rollback. The conditions are
+//! `PreflightResult` is the result of a preflight check, and `put_back` is a server's last rollback. The conditions are
 //! `Obeys` (accepts reprovision requests), `Returns` (can reach the provisioning broker), `Decided` (gets a usable
 //! configuration), `Signed` (can get new credentials), `Steps` (its provider steps are valid) and `LastAttempt`.
 
@@ -16,9 +16,9 @@ use quartermaster_proto::choria::Identity;
 use super::conditions::{ConditionState, Support, UnknownReason};
 use super::{Assessment, Condition, Obstacle};
 use crate::model::conditions::{ConditionKind as Kind, ConditionStatus, RenewalCondition};
-use crate::model::{Rehearsal, RehearsalReason, RehearsalResult};
+use crate::model::{PreflightOutcome, PreflightReason, PreflightResult};
 use crate::renewal::decision::{FleetState, RenewalDecision, WaitReason};
-use crate::renewal::pace::RenewalHold;
+use crate::renewal::pace::FleetWaitReason;
 use crate::servers::record::{RecordPhase, ReprovisionRequest};
 use crate::servers::time::{UnixMillis, UnixSeconds};
 
@@ -72,11 +72,11 @@ impl<'a> Assessment<'a> {
     /// The name and the time of the server's data on which a condition is based. That data may be much older than the
     /// check.
     fn checked_data(&self, condition: &Condition<'_>) -> Option<(&'static str, UnixSeconds)> {
-        let checks = &self.server.rehearsal?.checks;
+        let checks = &self.server.preflight?.checks;
         let stored_at = UnixSeconds(checks.stored_at?);
         // `OtherToken`: the token in the server's provisioning.jwt is not one that we are configured with.
         let has_other_token =
-            matches!(condition.obstacle(), Some(Obstacle::Preflight(RehearsalReason::OtherToken, _)));
+            matches!(condition.obstacle(), Some(Obstacle::Preflight(PreflightReason::OtherToken, _)));
 
         if condition.kind == Kind::Returns || has_other_token {
             return Some(("provisioning.jwt", stored_at));
@@ -90,20 +90,22 @@ impl<'a> Assessment<'a> {
     }
 
     /// For `diff`: the result of the preflight check, or else an obstacle that the check can't detect.
-    pub(crate) fn preflight(&self) -> Cow<'a, Rehearsal> {
-        self.server.rehearsal.map_or_else(|| Cow::Owned(Rehearsal::not_yet()), |found| self.complete(found))
+    pub(crate) fn preflight(&self) -> Cow<'a, PreflightResult> {
+        self.server
+            .preflight
+            .map_or_else(|| Cow::Owned(PreflightResult::not_yet()), |found| self.complete(found))
     }
 
     /// Adds an obstacle to a preflight result that has no failure. An obstacle from the last attempt is preferred,
     /// because it is the most informative.
-    pub(super) fn complete<'r>(&self, found: &'r Rehearsal) -> Cow<'r, Rehearsal> {
+    pub(super) fn complete<'r>(&self, found: &'r PreflightResult) -> Cow<'r, PreflightResult> {
         // In reverse, because `LastAttempt` is the last condition.
         let mut obstacles = self.conditions.iter().rev().filter_map(Condition::obstacle);
         let failure = obstacles.find_map(|obstacle| Some((obstacle.as_preflight_reason()?, obstacle)));
 
         match failure.filter(|_| !found.would_fail()) {
             Some((reason, obstacle)) => {
-                Cow::Owned(Rehearsal::new(Some((reason, obstacle.to_string())), found.changes.clone()))
+                Cow::Owned(PreflightResult::new(Some((reason, obstacle.to_string())), found.changes.clone()))
             }
             None => Cow::Borrowed(found),
         }
@@ -128,11 +130,11 @@ impl<'a> Assessment<'a> {
         fleet: &FleetState<'_>,
         now: UnixMillis,
     ) -> RequestOutcome {
-        let would_fail = self.server.rehearsal.is_some_and(Rehearsal::would_fail) && !request.is_forced;
+        let would_fail = self.server.preflight.is_some_and(PreflightResult::would_fail) && !request.is_forced;
         // What the renewal loop would decide if the request were stored.
         let decision = self.if_requested(request, fleet, now);
         let is_stopped =
-            matches!(fleet.pace.hold_for(Some(request), now.seconds()), Some(RenewalHold::Stopped(_)));
+            matches!(fleet.pace.hold_for(Some(request), now.seconds()), Some(FleetWaitReason::Stopped(_)));
 
         match decision {
             RenewalDecision::Wait { because: WaitReason::InProgress, .. }
@@ -172,7 +174,7 @@ impl<'a> Assessment<'a> {
     /// configured (`Restarting`), unless a preflight check shows that it would get the `Same` configuration again.
     fn needs_another_attempt(&self) -> bool {
         let record = self.server.record;
-        let is_up_to_date = self.server.rehearsal.is_some_and(|found| found.result == RehearsalResult::Same);
+        let is_up_to_date = self.server.preflight.is_some_and(|found| found.result == PreflightOutcome::Same);
         record.is_rolled_back() || (record.phase() == RecordPhase::Restarting && !is_up_to_date)
     }
 
@@ -182,11 +184,11 @@ impl<'a> Assessment<'a> {
         let record = server.record;
         // `times` is 0 if a request since the last rollback has reset the retries.
         let rollback =
-            record.put_back.as_ref().filter(|rollback| rollback.times > 0 && !record.is_reprovisioning());
+            record.rollback.as_ref().filter(|rollback| rollback.times > 0 && !record.is_reprovisioning());
 
         match (self.if_requested(server.request.unwrap_or_default(), fleet, now), rollback) {
             (RenewalDecision::Blocked { .. }, _)
-                if let Some(found) = server.rehearsal.filter(|found| found.would_fail()) =>
+                if let Some(found) = server.preflight.filter(|found| found.would_fail()) =>
             {
                 Some(found.detail.clone())
             }
@@ -206,19 +208,19 @@ impl<'a> Assessment<'a> {
 
 impl Condition<'_> {
     pub(crate) fn view(&self, host: &Identity) -> RenewalCondition {
-        let (detail, remedy) = match self.state {
+        let (detail, fix) = match self.state {
             ConditionState::Met(support) => (support.detail().to_owned(), String::new()),
             ConditionState::Unknown(missing) => {
-                (missing.detail(self.kind).to_owned(), missing.remedy(self.kind, host))
+                (missing.detail(self.kind).to_owned(), missing.fix(self.kind, host))
             }
-            ConditionState::Blocked(obstacle) => (obstacle.to_string(), obstacle.remedy(host)),
+            ConditionState::Blocked(obstacle) => (obstacle.to_string(), obstacle.fix(host)),
         };
         RenewalCondition {
             kind: self.kind,
             status: self.status(),
             reason: self.reason().to_owned(),
             detail,
-            remedy,
+            fix,
             observed: self.observed.map(|at| at.0),
         }
     }
@@ -286,9 +288,9 @@ impl<'a> UnknownReason<'a> {
         }
     }
 
-    fn remedy(self, kind: Kind, host: &Identity) -> String {
+    fn fix(self, kind: Kind, host: &Identity) -> String {
         let text = match self {
-            Self::Preflight(reason, _) => return reason.remedy(host.as_str()),
+            Self::Preflight(reason, _) => return reason.fix(host.as_str()),
             Self::NotAsked => {
                 "resume provisioning if it is paused, switch off any clone of the server, then run: \
                 quartermaster diff {host}"

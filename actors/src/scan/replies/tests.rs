@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
-use quartermaster_common::supervise::{Overseer, OverseerSettings, RestartPolicy};
+use quartermaster_common::supervise::{RestartPolicy, Supervisor, SupervisorSettings};
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::chain::{ServerTokenOrder, TokenIssuer, issue_server_token};
@@ -142,7 +142,7 @@ async fn scan_fleet(servers: usize) {
     let credentials = Arc::new(SignedCredentials(FakeCredentials::new("choria=test")));
     let link = LinkHandle::new(settings, LinkParts::real(credentials, clock, Arc::new(|_| {})));
     let child = Box::new(link.child(RestartPolicy::standard()));
-    let _overseer = Overseer::launch(OverseerSettings::default(), vec![child], Arc::new(|_| {}));
+    let _supervisor = Supervisor::launch(SupervisorSettings::default(), vec![child], Arc::new(|_| {}));
     assert!(link.ready(Duration::from_mins(1)).await);
 
     // Returns the number of running servers, that of those with a known expiry, and the loss.

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::host::Resume;
 use crate::journal::{AttemptFailure, LastCommand};
-use crate::model::CycleError;
+use crate::model::AttemptError;
 
 /// An unconfirmed server that is seen in provisioning mode within this time has not applied its
 /// configuration. If it is seen later, it was most likely reinstalled.
@@ -252,7 +252,7 @@ impl Roster {
                 entry.drop_resume();
                 let began = entry.state.since();
                 let attempt = entry.attempt();
-                let failure = AttemptFailure::of(&CycleError::CameBack, now);
+                let failure = AttemptFailure::of(&AttemptError::CameBack, now);
                 let retry_in = self.fail(identity, began, failure, random);
                 return Some(SightingOutcome::CameBack { attempt, retry_in });
             }

@@ -1,5 +1,5 @@
 //! The part of the roster that handles servers on which other instances of a cluster also work. Each instance has
-//! its own roster, and the `FleetKeeper` calls these methods when it learns what another instance has done.
+//! its own roster, and the `Scheduler` calls these methods when it learns what another instance has done.
 //!
 //! Instances that share the work take turns with a server that keeps failing, each with its own retry delays. Only
 //! the instance that tried the server last lists and counts it, so that operators see it once. On the other
@@ -66,8 +66,8 @@ impl Roster {
         }
 
         // This also abandons the server's provider steps, without undoing them.
-        let (_, ended_cycle) = self.forget(identity);
-        ended_cycle
+        let (_, ended_attempt) = self.forget(identity);
+        ended_attempt
     }
 
     /// Hides a server because another instance has tried it. Returns false if that changes nothing.

@@ -1,5 +1,5 @@
 //! The entry for one server in the roster, the instance's list of servers in provisioning mode. The roster changes
-//! entries, and the `FleetKeeper` reads them to answer queries.
+//! entries, and the `Scheduler` reads them to answer queries.
 //!
 //! A server waits in the queue, gets a provisioning attempt, and then either leaves provisioning mode or waits for
 //! another attempt. It is in exactly one `ServerState` at a time. The entry also holds what must outlive an
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::MachineKey;
+use quartermaster_proto::choria::attestation::MachineKey;
 use quartermaster_proto::helper::HelperReply;
 use quartermaster_providers::steps::StepLog;
 
@@ -19,7 +19,7 @@ use crate::host::Commitment;
 use crate::journal::{AttemptFailure, LastCommand, ServerHistory};
 use crate::model::failure::Failure;
 use crate::model::reason::FailureReason;
-use crate::model::{AttemptResult, CycleError, CycleOutcome, HostState};
+use crate::model::{AttemptError, AttemptOutcome, AttemptResult, HostState};
 use crate::scheduler::Advice;
 
 /// Whether the server in an attempt has answered.
@@ -53,7 +53,7 @@ pub enum ServerState {
     Waiting { since: Instant, position: QueuePosition },
     /// In an attempt.
     Provisioning {
-        cycle: u64,
+        attempt_id: u64,
         since: Instant,
         phase: ContactPhase,
         /// The server has been seen in service since the start of the attempt. This takes effect when the attempt ends.
@@ -138,7 +138,7 @@ impl AttemptFailure<Instant> {
         Advice::new(self.reason(), detail, host)
     }
 
-    pub(super) fn of(error: &CycleError, at: Instant) -> Self {
+    pub(super) fn of(error: &AttemptError, at: Instant) -> Self {
         let parts = Failure::of(error);
         let failure = Self::new(error.cause(), Some(parts.reason), error.message(), at);
         Self { parts: Some(parts), ..failure }
@@ -254,13 +254,13 @@ impl RosterEntry {
 
     /// Why the last attempt failed. `None` if the helper deferred the server, or the machine was not admitted.
     pub(crate) fn last_failure(&self) -> Option<&AttemptFailure<Instant>> {
-        let is_failure = |cause: &str| cause != AttemptFailure::DEFERRED && cause != CycleOutcome::PENDING;
+        let is_failure = |cause: &str| cause != AttemptFailure::DEFERRED && cause != AttemptOutcome::PENDING;
         self.history.failure.as_deref().filter(|failure| is_failure(&failure.cause))
     }
 
     /// Why the last attempt did not admit the machine.
     pub(crate) fn refusal(&self) -> Option<&AttemptFailure<Instant>> {
-        self.history.failure.as_deref().filter(|failure| failure.cause == CycleOutcome::PENDING)
+        self.history.failure.as_deref().filter(|failure| failure.cause == AttemptOutcome::PENDING)
     }
 
     /// Why the server is retrying or failed. `None` in other states, and if another instance reports it.

@@ -1,5 +1,5 @@
 //! The roster: an instance's list of the servers in provisioning mode, which decides whose provisioning attempt
-//! starts next. It performs no I/O, and takes the time and random numbers as parameters. The `FleetKeeper` actor
+//! starts next. It performs no I/O, and takes the time and random numbers as parameters. The `Scheduler` actor
 //! (the *keeper*) carries out its decisions.
 //!
 //! A server is added before its first RPC call, and stays until its provider steps are final or undone. It has one
@@ -41,7 +41,7 @@ use quartermaster_proto::helper::HelperReply;
 pub use self::departures::Standing;
 pub use self::entry::ServerState;
 pub(crate) use self::entry::{ContactPhase, Departure, RosterEntry};
-pub(crate) use self::outcomes::AfterCycle;
+pub(crate) use self::outcomes::AfterAttempt;
 pub(crate) use self::provider_steps::AbandonedSteps;
 use self::queue::{Priority, Queue};
 pub(super) use self::reprovisions::OpenReprovisions;
@@ -67,10 +67,10 @@ const SPARE_CAPACITY: usize = 4096;
 
 /// A server whose attempt may start now.
 #[derive(Debug)]
-pub struct CycleTurn {
+pub struct AttemptTurn {
     pub identity: Identity,
     /// Identifies the attempt. Unique among all servers in this roster.
-    pub cycle: u64,
+    pub attempt_id: u64,
     /// Counts this server's attempts, starting at 1.
     pub attempt: u32,
     /// The helper's response from an earlier attempt that found the server locked by another provisioner.
@@ -101,9 +101,9 @@ pub struct Roster {
     queue: Queue,
     /// The servers' timeouts, earliest first.
     due: BTreeSet<(Instant, Identity)>,
-    /// The server of each running attempt, by `CycleTurn::cycle`.
-    cycles: HashMap<u64, Identity>,
-    next_cycle: u64,
+    /// The server of each running attempt, by `AttemptTurn::attempt_id`.
+    attempts: HashMap<u64, Identity>,
+    next_attempt_id: u64,
     /// How many keepers have taken over this roster. The roster outlives a restart of the actor, and `recover` adds one
     /// for each new keeper.
     keeper_generation: u64,
@@ -136,8 +136,8 @@ impl Roster {
             hosts: HashMap::new(),
             queue: Queue::default(),
             due: BTreeSet::new(),
-            cycles: HashMap::new(),
-            next_cycle: 1,
+            attempts: HashMap::new(),
+            next_attempt_id: 1,
             keeper_generation: 0,
             counts: Counts::default(),
             hidden: Counts::default(),
@@ -188,7 +188,7 @@ impl Roster {
     }
 
     /// Returns the next server whose attempt may start, if a lane is free.
-    pub fn admit(&mut self, now: Instant) -> Option<CycleTurn> {
+    pub fn admit(&mut self, now: Instant) -> Option<AttemptTurn> {
         // Startup events are easy to forge, and attempts for servers that don't exist must not take all lanes. An
         // announced server therefore only starts while less than half of the room for silent attempts is in use, or
         // while announced servers occupy less than half of the lanes.
@@ -208,13 +208,13 @@ impl Roster {
 
     /// Like [`Self::admit`], but only for servers whose attempt was interrupted between `configure` and the
     /// restart. An instance that takes no new servers, as during a pause, may still finish those.
-    pub(crate) fn admit_unfinished(&mut self, now: Instant) -> Option<CycleTurn> {
+    pub(crate) fn admit_unfinished(&mut self, now: Instant) -> Option<AttemptTurn> {
         self.admit_next(now, self.settings.in_flight, Queue::take_unfinished)
     }
 
     /// Like [`Self::admit`], but only for servers that were told to reprovision or to update. They are out of
     /// service, so they are provisioned even during a pause.
-    pub(crate) fn admit_returned(&mut self, now: Instant) -> Option<CycleTurn> {
+    pub(crate) fn admit_returned(&mut self, now: Instant) -> Option<AttemptTurn> {
         self.admit_next(now, 2 * self.settings.in_flight, Queue::take_returned)
     }
 
@@ -224,7 +224,7 @@ impl Roster {
         now: Instant,
         lanes: usize,
         mut next: impl FnMut(&mut Queue) -> Option<Identity>,
-    ) -> Option<CycleTurn> {
+    ) -> Option<AttemptTurn> {
         while self.counts.provisioning - self.counts.silent < lanes {
             let identity = next(&mut self.queue)?;
             let Some(entry) = self.hosts.get_mut(&identity) else { continue };
@@ -238,12 +238,12 @@ impl Roster {
                 continue;
             }
 
-            let cycle = self.next_cycle;
-            self.next_cycle += 1;
+            let attempt_id = self.next_attempt_id;
+            self.next_attempt_id += 1;
             entry.waited = now.saturating_duration_since(entry.state.since());
-            let turn = CycleTurn {
+            let turn = AttemptTurn {
                 identity: identity.clone(),
-                cycle,
+                attempt_id,
                 attempt: entry.attempt(),
                 decision: entry.decision.take(),
                 commitment: entry.commitment.clone(),
@@ -251,14 +251,14 @@ impl Roster {
             };
 
             let state = ServerState::Provisioning {
-                cycle,
+                attempt_id,
                 since: now,
                 phase: ContactPhase::Contacting,
                 // The server has not left provisioning mode since this attempt began.
                 serves: false,
             };
             self.set(&identity, state, None);
-            self.cycles.insert(cycle, identity);
+            self.attempts.insert(attempt_id, identity);
             return Some(turn);
         }
         None
@@ -266,8 +266,8 @@ impl Roster {
 
     /// Handles a server that has not answered soon, or has yet to attest its host key: while its attempt keeps
     /// waiting, another server gets its lane. Vanished servers therefore don't delay the others.
-    pub(crate) fn went_silent(&mut self, cycle: u64) {
-        let Some(identity) = self.cycles.get(&cycle).cloned() else { return };
+    pub(crate) fn went_silent(&mut self, attempt_id: u64) {
+        let Some(identity) = self.attempts.get(&attempt_id).cloned() else { return };
         let Some(entry) = self.hosts.get(&identity) else { return };
 
         // Half of the room for silent attempts is reserved for servers that have answered before. If there is no room,
@@ -283,8 +283,8 @@ impl Roster {
     }
 
     /// Handles the first answer to an attempt.
-    pub fn answered(&mut self, cycle: u64) {
-        let Some(identity) = self.cycles.get(&cycle).cloned() else { return };
+    pub fn answered(&mut self, attempt_id: u64) {
+        let Some(identity) = self.attempts.get(&attempt_id).cloned() else { return };
         self.change(&identity, |entry| {
             entry.answered = true;
             if let ServerState::Provisioning { phase, .. } = &mut entry.state {
@@ -295,8 +295,8 @@ impl Roster {
 
     /// Records that the server may be configured, as this attempt would.
     #[cfg(test)]
-    pub(crate) fn commit(&self, cycle: u64, resume: crate::host::Resume) -> bool {
-        let entry = self.cycles.get(&cycle).and_then(|identity| self.hosts.get(identity));
+    pub(crate) fn commit(&self, attempt_id: u64, resume: crate::host::Resume) -> bool {
+        let entry = self.attempts.get(&attempt_id).and_then(|identity| self.hosts.get(identity));
         entry.is_some_and(|entry| entry.commitment.commit(Some(resume)))
     }
 
@@ -326,8 +326,8 @@ impl Roster {
         gone
     }
 
-    pub(crate) fn host_of(&self, cycle: u64) -> Option<&Identity> {
-        self.cycles.get(&cycle)
+    pub(crate) fn host_of(&self, attempt_id: u64) -> Option<&Identity> {
+        self.attempts.get(&attempt_id)
     }
 
     /// Adds a server to the queue. Servers with an unfinished attempt and those that were told to reprovision or to

@@ -1,4 +1,4 @@
-//! The roster operations behind the operator commands `status`, `retry` and `forget`. The `FleetKeeper` calls them
+//! The roster operations behind the operator commands `status`, `retry` and `forget`. The `Scheduler` calls them
 //! from `scheduler/queries.rs`. The roster is the instance's list of servers in provisioning mode.
 //!
 //! Two safeguards apply. A server is not forgotten while its attempt is between `configure` and the restart. And a
@@ -119,13 +119,13 @@ impl Roster {
         let Some(entry) = self.hosts.get_mut(identity) else { return (ForgetOutcome::Unknown, None) };
 
         let mut ended = None;
-        if let ServerState::Provisioning { cycle, .. } = entry.state {
+        if let ServerState::Provisioning { attempt_id, .. } = entry.state {
             // In one step, this checks that the attempt has not sent `configure`, and keeps it from doing so.
             if !entry.commitment.revoke_unless_unfinished() {
                 return (ForgetOutcome::Committed, None);
             }
-            self.cycles.remove(&cycle);
-            ended = Some(cycle);
+            self.attempts.remove(&attempt_id);
+            ended = Some(attempt_id);
         }
 
         // The server's provider steps are reported as abandoned, and are not undone.

@@ -1,6 +1,6 @@
 //! The part of the roster that decides what the end of a provisioning attempt means for its server: the server has
-//! left provisioning mode, is retried, is given up, or is removed. The `FleetKeeper` calls it from
-//! `scheduler/cycles.rs`.
+//! left provisioning mode, is retried, is given up, or is removed. The `Scheduler` calls it from
+//! `scheduler/attempts.rs`.
 //!
 //! Once `configure` may have reached a server, the next attempt must continue the interrupted one instead of
 //! starting over. The entry's `commitment` says where to continue, or that the next attempt only undoes provider
@@ -25,11 +25,11 @@ use super::{ContactPhase, Departure, RESTART_GRACE, Roster, ServerState};
 use crate::host::Resume;
 use crate::journal::{AttemptFailure, HelperRecord, LastCommand};
 use crate::model::reason::FailureReason;
-use crate::model::{CycleError, CycleOutcome, RetryRule};
+use crate::model::{AttemptError, AttemptOutcome, RetryRule};
 
 /// What the end of an attempt means for its server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AfterCycle {
+pub enum AfterAttempt {
     /// Nothing more to do for now.
     Done {
         /// The server was already seen in service before the attempt ended.
@@ -59,8 +59,8 @@ impl Roster {
     /// `unfinished` says that the next attempt has work to finish. `decision` is the helper's response, which is
     /// kept while another provisioner holds the server's lock. If an attempt's actor ends without a result, this
     /// method is not called, and the commitment is kept.
-    pub(crate) fn note_end(&mut self, cycle: u64, unfinished: bool, decision: Option<Arc<HelperReply>>) {
-        if let Some(identity) = self.cycles.get(&cycle)
+    pub(crate) fn note_end(&mut self, attempt_id: u64, unfinished: bool, decision: Option<Arc<HelperReply>>) {
+        if let Some(identity) = self.attempts.get(&attempt_id)
             && let Some(entry) = self.hosts.get_mut(identity)
         {
             entry.decision = decision;
@@ -71,31 +71,38 @@ impl Roster {
     }
 
     /// Handles the end of an attempt. `random`, from 0 to 1, gives the delays their jitter.
-    pub fn finish(&mut self, cycle: u64, outcome: CycleOutcome, now: Instant, random: f64) -> AfterCycle {
-        self.finish_with(cycle, outcome, None, now, random)
+    pub fn finish(
+        &mut self,
+        attempt_id: u64,
+        outcome: AttemptOutcome,
+        now: Instant,
+        random: f64,
+    ) -> AfterAttempt {
+        self.finish_with(attempt_id, outcome, None, now, random)
     }
 
     /// Like `finish`, with the run of the helper, which is stored with a failure or a deferral.
     pub(crate) fn finish_with(
         &mut self,
-        cycle: u64,
-        outcome: CycleOutcome,
+        attempt_id: u64,
+        outcome: AttemptOutcome,
         helper: Option<HelperRecord>,
         now: Instant,
         random: f64,
-    ) -> AfterCycle {
-        let Some(identity) = self.cycles.remove(&cycle) else { return AfterCycle::Unknown };
-        let Some(entry) = self.hosts.get_mut(&identity) else { return AfterCycle::Unknown };
+    ) -> AfterAttempt {
+        let Some(identity) = self.attempts.remove(&attempt_id) else { return AfterAttempt::Unknown };
+        let Some(entry) = self.hosts.get_mut(&identity) else { return AfterAttempt::Unknown };
         // If the attempt's actor still runs, it must no longer change what the next attempt does.
         entry.commitment.revoke();
 
         // `serves` says that the server was seen in service during the attempt. `phase` is `Talking` if the server
         // has answered the attempt.
-        let ServerState::Provisioning { cycle: current, since: began, phase, serves } = entry.state else {
-            return AfterCycle::Unknown;
+        let ServerState::Provisioning { attempt_id: current, since: began, phase, serves } = entry.state
+        else {
+            return AfterAttempt::Unknown;
         };
-        if current != cycle {
-            return AfterCycle::Unknown;
+        if current != attempt_id {
+            return AfterAttempt::Unknown;
         }
 
         // `committed`: `configure` may have been sent. `update_steps` drops or keeps the log of provider steps, and
@@ -103,7 +110,7 @@ impl Roster {
         let committed = entry.must_continue();
         self.update_steps(&identity, &outcome, serves);
 
-        let Some(entry) = self.hosts.get_mut(&identity) else { return AfterCycle::Unknown };
+        let Some(entry) = self.hosts.get_mut(&identity) else { return AfterAttempt::Unknown };
         let is_reprovisioning = self.reprovisions.has(&identity);
         // The server has restarted by itself, but the attempt is not over until the steps after `configure` are
         // done.
@@ -113,55 +120,55 @@ impl Roster {
         match outcome {
             // Queue an attempt that only finishes those steps. If that was this attempt's task already
             // (`has_steps_due`), the failure gets the usual backoff below.
-            CycleOutcome::Failed(_) if has_outstanding_steps && !entry.has_steps_due() => {
+            AttemptOutcome::Failed(_) if has_outstanding_steps && !entry.has_steps_due() => {
                 self.finish_steps_in_service(&identity, now);
-                AfterCycle::Requeued
+                AfterAttempt::Requeued
             }
             // Only a startup event says that the server is serving, and such events are easy to forge. Keep
             // the provider steps until the next discovery: if the server answers it, undo them.
-            CycleOutcome::Failed(_) if serves && entry.has_steps_to_undo() => {
+            AttemptOutcome::Failed(_) if serves && entry.has_steps_to_undo() => {
                 entry.commitment.set(Some(Resume::Undo));
                 self.depart(&identity, Departure::Told(LastCommand::Restart), began, now);
                 self.schedule(&identity, now + 2 * self.settings.interval);
-                AfterCycle::Done { serves }
+                AfterAttempt::Done { serves }
             }
             // The server started with its new configuration while the attempt was still waiting for a reply.
-            CycleOutcome::Provisioned | CycleOutcome::Failed(_) if serves => {
+            AttemptOutcome::Provisioned | AttemptOutcome::Failed(_) if serves => {
                 self.serve(&identity, Departure::Told(LastCommand::Restart), began, now);
-                AfterCycle::Done { serves }
+                AfterAttempt::Done { serves }
             }
             // The attempt has found the server in service already.
-            CycleOutcome::AlreadyServing => {
+            AttemptOutcome::AlreadyServing => {
                 self.serve(&identity, Departure::Reported, began, now);
-                AfterCycle::Done { serves }
+                AfterAttempt::Done { serves }
             }
-            CycleOutcome::Provisioned | CycleOutcome::Updating | CycleOutcome::ShutDown { .. } => {
+            AttemptOutcome::Provisioned | AttemptOutcome::Updating | AttemptOutcome::ShutDown { .. } => {
                 let command = match outcome {
-                    CycleOutcome::Updating => LastCommand::Update,
-                    CycleOutcome::ShutDown { .. } => LastCommand::ShutDown,
+                    AttemptOutcome::Updating => LastCommand::Update,
+                    AttemptOutcome::ShutDown { .. } => LastCommand::ShutDown,
                     _ => LastCommand::Restart,
                 };
                 self.depart(&identity, Departure::Told(command), began, now);
-                AfterCycle::Done { serves }
+                AfterAttempt::Done { serves }
             }
             // `Undone`: the attempt only undid the provider steps of an earlier one, so the server can start over.
-            CycleOutcome::Interrupted | CycleOutcome::Undone => {
+            AttemptOutcome::Interrupted | AttemptOutcome::Undone => {
                 self.enqueue(&identity, now, Priority::Retry);
-                AfterCycle::Requeued
+                AfterAttempt::Requeued
             }
             // Another instance is working on the server. This instance's provider steps wait until the other is
             // done.
-            CycleOutcome::Elsewhere if entry.has_steps_due() => {
+            AttemptOutcome::Elsewhere if entry.has_steps_due() => {
                 self.set_retrying(&identity, began, with_jitter(self.settings.interval, random), now);
                 // Hides the server here, because the other instance lists it.
                 self.retried_elsewhere(&identity);
-                AfterCycle::Requeued
+                AfterAttempt::Requeued
             }
-            CycleOutcome::Elsewhere => {
+            AttemptOutcome::Elsewhere => {
                 self.remove(&identity);
-                AfterCycle::Elsewhere
+                AfterAttempt::Elsewhere
             }
-            CycleOutcome::Deferred { message } => {
+            AttemptOutcome::Deferred { message } => {
                 let deferral = AttemptFailure::new(AttemptFailure::DEFERRED, None, message, now);
                 entry.note_failure(AttemptFailure { helper, ..deferral });
 
@@ -172,12 +179,12 @@ impl Roster {
                 let until = now + retry_in;
                 let state = ServerState::Retrying { since: now, until, began, deferred: true };
                 self.set(&identity, state, Some(until));
-                AfterCycle::Retry { retry_in: Some(retry_in) }
+                AfterAttempt::Retry { retry_in: Some(retry_in) }
             }
             // The machine was not admitted, and waits for an operator to accept it.
-            CycleOutcome::Pending(machine) => self.keep_pending(&identity, machine, helper, now, random),
+            AttemptOutcome::Pending(machine) => self.keep_pending(&identity, machine, helper, now, random),
             // Choria lets one provisioner lock a server, for two minutes. `settings.busy` is that time.
-            CycleOutcome::Busy => {
+            AttemptOutcome::Busy => {
                 let error = "another provisioner holds the server's lock".to_owned();
                 let failure = AttemptFailure::new("busy", Some(FailureReason::Busy), error, now);
                 entry.note_failure(AttemptFailure { helper, ..failure });
@@ -185,9 +192,9 @@ impl Roster {
                 // Wait longer than the lock lasts, so that the next attempt isn't refused too.
                 let retry_in = self.settings.busy + with_jitter(self.settings.busy / 8, random);
                 self.set_retrying(&identity, began, retry_in, now);
-                AfterCycle::Retry { retry_in: Some(retry_in) }
+                AfterAttempt::Retry { retry_in: Some(retry_in) }
             }
-            CycleOutcome::Failed(error) => {
+            AttemptOutcome::Failed(error) => {
                 let failure = AttemptFailure { helper, ..AttemptFailure::of(&error, now) };
                 let retry_in = match error.retry() {
                     // A retry would fail in the same way, so the server waits for an operator. A server that is being
@@ -199,7 +206,7 @@ impl Roster {
                         None
                     }
                     // The attempt itself was lost, perhaps between `configure` and the restart.
-                    RetryRule::CycleLost if committed => {
+                    RetryRule::AttemptLost if committed => {
                         Some(self.lost_restart(&identity, began, failure.helper, now))
                     }
                     // The server has not answered, and may not exist. `NotItsFault` never removes a server, because
@@ -208,14 +215,14 @@ impl Roster {
                         if phase != ContactPhase::Talking && self.is_probably_forged(&identity) =>
                     {
                         self.remove(&identity);
-                        return AfterCycle::Gone;
+                        return AfterAttempt::Gone;
                     }
                     RetryRule::Backoff
                     | RetryRule::NotItsFault
-                    | RetryRule::CycleLost
+                    | RetryRule::AttemptLost
                     | RetryRule::Operator => self.fail(&identity, began, failure, random),
                 };
-                AfterCycle::Retry { retry_in }
+                AfterAttempt::Retry { retry_in }
             }
         }
     }
@@ -237,7 +244,7 @@ impl Roster {
     pub fn recover(&mut self, now: Instant) -> Vec<(u64, Identity)> {
         // Identifies the new keeper. An earlier one that still runs can then start no more attempts.
         self.keeper_generation += 1;
-        let lost: Vec<_> = self.cycles.drain().collect();
+        let lost: Vec<_> = self.attempts.drain().collect();
 
         for (_, identity) in &lost {
             let Some(entry) = self.hosts.get_mut(identity) else { continue };
@@ -246,7 +253,7 @@ impl Roster {
 
             let committed = entry.must_continue();
             // `false`: the server is not known to be in service.
-            self.update_steps(identity, &CycleOutcome::Interrupted, false);
+            self.update_steps(identity, &AttemptOutcome::Interrupted, false);
             if committed {
                 self.lost_restart(identity, since, None, now);
             } else {
@@ -271,7 +278,7 @@ impl Roster {
         now: Instant,
     ) -> Duration {
         if let Some(entry) = self.hosts.get_mut(identity) {
-            entry.fail(AttemptFailure { helper, ..AttemptFailure::of(&CycleError::RestartLost, now) });
+            entry.fail(AttemptFailure { helper, ..AttemptFailure::of(&AttemptError::RestartLost, now) });
         }
 
         // `RESTART_GRACE` is how long a restarting server usually still answers discovery.

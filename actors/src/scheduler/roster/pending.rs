@@ -17,10 +17,10 @@ use quartermaster_proto::choria::identity::Identity;
 
 use super::queue::Priority;
 use super::timeouts::with_jitter;
-use super::{AfterCycle, Roster, ServerState};
+use super::{AfterAttempt, Roster, ServerState};
 use crate::journal::{AttemptFailure, HelperRecord};
 use crate::model::reason::FailureReason;
-use crate::model::{CycleOutcome, PendingMachine};
+use crate::model::{AttemptOutcome, PendingMachine};
 
 impl Roster {
     /// Schedules the next attempt of a machine that was not admitted, or drops it if too many are pending.
@@ -32,7 +32,7 @@ impl Roster {
         helper: Option<HelperRecord>,
         now: Instant,
         random: f64,
-    ) -> AfterCycle {
+    ) -> AfterAttempt {
         // A machine keeps its place in the list while it is rechecked. A known machine always gets a place: its
         // name belongs to one of our servers, so it can't be invented.
         let is_listed = self.hosts.get(identity).is_some_and(|entry| entry.is_rechecking);
@@ -40,14 +40,14 @@ impl Roster {
         let listed = self.counts.pending + self.rechecking.waiting + self.rechecking.provisioning;
         if listed >= self.settings.max_pending && !machine.is_known && !is_listed {
             self.remove(identity);
-            return AfterCycle::Unlisted;
+            return AfterAttempt::Unlisted;
         }
 
-        let Some(entry) = self.hosts.get_mut(identity) else { return AfterCycle::Unknown };
+        let Some(entry) = self.hosts.get_mut(identity) else { return AfterAttempt::Unknown };
         // The verified host key that the machine has presented, if any.
         entry.shown_key = machine.key;
         let reason = Some(FailureReason::Pending);
-        let refusal = AttemptFailure::new(CycleOutcome::PENDING, reason, machine.reason, now);
+        let refusal = AttemptFailure::new(AttemptOutcome::PENDING, reason, machine.reason, now);
         entry.note_failure(AttemptFailure { helper, ..refusal });
 
         // `entry.refusal()` is the failure that was just noted. Its `since` is when the machine became pending.
@@ -56,12 +56,12 @@ impl Roster {
         let retry = self.settings.retry;
         let delay = with_jitter(now.saturating_duration_since(since).max(retry.first), random).min(retry.cap);
         self.set_pending(identity, since, now + delay, now);
-        AfterCycle::Retry { retry_in: Some(delay) }
+        AfterAttempt::Retry { retry_in: Some(delay) }
     }
 
     /// Handles an attempt whose machine has passed admission. The machine is no longer shown as pending.
-    pub(crate) fn admitted(&mut self, cycle: u64) {
-        let Some(identity) = self.cycles.get(&cycle) else { return };
+    pub(crate) fn admitted(&mut self, attempt_id: u64) {
+        let Some(identity) = self.attempts.get(&attempt_id) else { return };
         let Some(entry) = self.hosts.get_mut(identity) else { return };
 
         if entry.is_rechecking {

@@ -4,7 +4,7 @@
 //!
 //! A server's *ledger* records its steps, and `Ledger::left` returns those that must be undone if provisioning
 //! fails. The entry's `commitment` tells the next attempt whether to start over, to continue after a `configure`
-//! that may have arrived, or only to undo. Steps that will not be undone are handed to the `FleetKeeper`, which
+//! that may have arrived, or only to undo. Steps that will not be undone are handed to the `Scheduler`, which
 //! logs them.
 //!
 //! The commitment's values are `Resume::Configure` (send the same `configure` again), `Resume::Restart` (the server
@@ -20,7 +20,7 @@ use super::queue::Priority;
 use super::{Departure, Roster, RosterEntry, ServerState};
 use crate::host::{Commitment, Resume};
 use crate::journal::{LastCommand, SavedState, UNREADABLE_CAUSE};
-use crate::model::{Counts, CycleOutcome};
+use crate::model::{AttemptOutcome, Counts};
 
 /// Provider steps that won't be undone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -123,7 +123,7 @@ impl Roster {
             .unwrap_or_default()
     }
 
-    /// Returns and clears the servers whose provider steps are finished, so that the `FleetKeeper` can delete their
+    /// Returns and clears the servers whose provider steps are finished, so that the `Scheduler` can delete their
     /// ledgers from the journal.
     pub(crate) fn take_finished_steps(&mut self) -> Vec<Identity> {
         std::mem::take(&mut self.finished_steps)
@@ -160,7 +160,7 @@ impl Roster {
     /// - The log is dropped, if the server was provisioned and is in service, or nothing is left to undo or continue.
     /// - The log is kept, if the server is restarting, or the next attempt continues this one.
     /// - The next attempt undoes the steps, if this one ended without configuring the server, or had begun an undo.
-    pub(super) fn update_steps(&mut self, identity: &Identity, outcome: &CycleOutcome, serves: bool) {
+    pub(super) fn update_steps(&mut self, identity: &Identity, outcome: &AttemptOutcome, serves: bool) {
         let Some(entry) = self.hosts.get_mut(identity) else { return };
         let Some(log) = &entry.steps else { return };
         let (has_steps_left, undoing) =
@@ -168,7 +168,7 @@ impl Roster {
 
         let keeps_log = match outcome {
             // Until the server is seen after its restart, it may return to provisioning mode.
-            CycleOutcome::Provisioned => has_steps_left && !serves,
+            AttemptOutcome::Provisioned => has_steps_left && !serves,
             // The next attempt needs the log for the steps after `configure`.
             _ if entry.must_continue() && !undoing => true,
             _ => has_steps_left,
@@ -177,7 +177,7 @@ impl Roster {
             return self.finish_steps(identity);
         }
 
-        let provisioned = *outcome == CycleOutcome::Provisioned;
+        let provisioned = *outcome == AttemptOutcome::Provisioned;
         if !provisioned && (undoing || !entry.must_continue()) {
             entry.commitment.set(Some(Resume::Undo));
         }

@@ -1,4 +1,4 @@
-//! Converts the roster's entries to and from the form that the journal stores on disk. The `FleetKeeper` saves a
+//! Converts the roster's entries to and from the form that the journal stores on disk. The `Scheduler` saves a
 //! server when its state changes, and the daemon restores all servers at startup.
 //!
 //! A new process thus keeps retry delays, and continues interrupted attempts instead of configuring a server twice.
@@ -202,7 +202,7 @@ impl Roster {
     }
 
     /// Sets the lowest number that identifies a new attempt, so that numbers stay unique across restarts.
-    pub(crate) fn count_cycles_from(&mut self, next: u64) {
-        self.next_cycle = self.next_cycle.max(next);
+    pub(crate) fn count_attempts_from(&mut self, next: u64) {
+        self.next_attempt_id = self.next_attempt_id.max(next);
     }
 }

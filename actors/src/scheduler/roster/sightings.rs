@@ -1,5 +1,5 @@
 //! The part of the roster that handles *sightings* of servers in provisioning mode: replies to discovery, and
-//! startup events. The `FleetKeeper` passes them in, and the roster decides whether to queue the server.
+//! startup events. The `Scheduler` passes them in, and the roster decides whether to queue the server.
 //!
 //! Startup events are only hints, because anyone with a provisioning token can publish them in the name of any
 //! server. An event can queue a server, but must not be able to do other harm. For example, a server only counts as

@@ -1,6 +1,6 @@
 //! The timers of the roster, and the exponential backoff with which failed servers are retried.
 //!
-//! Each server has at most one timeout. The `FleetKeeper` calls `handle_timeouts` when the earliest is due, which
+//! Each server has at most one timeout. The `Scheduler` calls `handle_timeouts` when the earliest is due, which
 //! requeues, rechecks or removes the server, depending on its state. A server that has disappeared is not removed
 //! while its provider steps still have to be undone.
 

@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn a_host_in_its_restart_delay_is_not_taken_twice() {
     let mut b = bench();
-    assert!(matches!(b.run("a", CycleOutcome::Provisioned, 0), AfterCycle::Done { .. }));
+    assert!(matches!(b.run("a", AttemptOutcome::Provisioned, 0), AfterAttempt::Done { .. }));
     assert_eq!(b.answered("a", 2), SightingOutcome::Known);
     assert_eq!(b.state("a"), "left");
 }
@@ -14,8 +14,8 @@ fn a_host_in_its_restart_delay_is_not_taken_twice() {
 fn replayed_startup_events_cause_no_second_provisioning() {
     let mut b = bench();
     b.started("a", 7, 0, 0);
-    let (_, cycle) = b.admit(0).unwrap();
-    b.finish(cycle, CycleOutcome::Provisioned, 1);
+    let (_, attempt_id) = b.admit(0).unwrap();
+    b.finish(attempt_id, AttemptOutcome::Provisioned, 1);
     for seconds in [2, 30, 61, 100] {
         b.pass(seconds);
         assert_eq!(b.started("a", 7, 0, seconds), SightingOutcome::Replayed, "after {seconds} s");
@@ -29,11 +29,11 @@ fn replayed_startup_events_cause_no_second_provisioning() {
 }
 
 #[test]
-fn a_provisioned_server_that_starts_in_provisioning_mode_again_is_a_failure_of_its_cycle() {
+fn a_provisioned_server_that_starts_in_provisioning_mode_again_is_a_failure_of_its_attempt() {
     let mut b = bench();
     b.started("a", 7, 0, 0);
-    let (_, cycle) = b.admit(0).unwrap();
-    b.finish(cycle, CycleOutcome::Provisioned, 1);
+    let (_, attempt_id) = b.admit(0).unwrap();
+    b.finish(attempt_id, AttemptOutcome::Provisioned, 1);
     // Anyone can send this event, so it only counts once the host answers.
     assert_eq!(b.started("a", 8, 4, 4), SightingOutcome::Known);
     assert_eq!(b.state("a"), "left");
@@ -46,7 +46,7 @@ fn a_provisioned_server_that_starts_in_provisioning_mode_again_is_a_failure_of_i
 #[test]
 fn a_server_that_takes_its_time_to_restart_has_not_come_back() {
     let mut b = bench();
-    b.run("a", CycleOutcome::Provisioned, 0);
+    b.run("a", AttemptOutcome::Provisioned, 0);
     for seconds in [5, 20, 60, 110] {
         assert_eq!(b.answered("a", seconds), SightingOutcome::Known, "after {seconds} s");
     }
@@ -59,7 +59,7 @@ fn a_server_that_takes_its_time_to_restart_has_not_come_back() {
 #[test]
 fn a_server_that_still_answers_long_after_its_restart_has_not_restarted() {
     let mut b = bench();
-    b.run("a", CycleOutcome::Provisioned, 0);
+    b.run("a", AttemptOutcome::Provisioned, 0);
     b.pass(120);
     assert!(matches!(b.answered("a", 130), SightingOutcome::CameBack { .. }));
 }
@@ -67,7 +67,7 @@ fn a_server_that_still_answers_long_after_its_restart_has_not_restarted() {
 #[test]
 fn reprovisioned_server_starts_over_without_a_failure() {
     let mut b = bench();
-    b.run("a", CycleOutcome::Provisioned, 0);
+    b.run("a", AttemptOutcome::Provisioned, 0);
     assert!(b.confirm("a", 3));
     assert_eq!(b.started("a", 8, 10, 10), SightingOutcome::Known);
     assert_eq!(b.answered("a", 11), SightingOutcome::Queued);
@@ -77,7 +77,7 @@ fn reprovisioned_server_starts_over_without_a_failure() {
 #[test]
 fn departed_server_is_kept_for_a_day() {
     let mut b = bench();
-    b.run("a", CycleOutcome::Provisioned, 0);
+    b.run("a", AttemptOutcome::Provisioned, 0);
     assert_eq!((b.pass(24 * 3600 - 1), b.state("a")), (vec![], "left"));
     assert_eq!(b.pass(24 * 3600), [RosterEvent::Released(id("a"))]);
     assert_eq!((b.state("a"), b.roster.take_removed()), ("gone", vec![id("a")]));
@@ -86,7 +86,7 @@ fn departed_server_is_kept_for_a_day() {
 #[test]
 fn late_answer_means_a_new_machine() {
     let mut b = bench();
-    b.run("a", CycleOutcome::Provisioned, 0);
+    b.run("a", AttemptOutcome::Provisioned, 0);
     assert_eq!(b.answered("a", 13 * 60), SightingOutcome::Queued);
     assert_eq!(b.roster.get(&id("a")).unwrap().history.failures, 0);
 }
@@ -95,8 +95,8 @@ fn late_answer_means_a_new_machine() {
 fn a_lost_restart_reply_is_made_good_by_the_servers_own_event() {
     let mut b = bench();
     let (step, reason) = (Step::Restart, "no reply".into());
-    let error = CycleError::Call { step, tries: 3, reason, kind: CallFailure::NoReply, refusal: None };
-    b.run("a", CycleOutcome::Failed(error), 0);
+    let error = AttemptError::Call { step, tries: 3, reason, kind: CallFailure::NoReply, refusal: None };
+    b.run("a", AttemptOutcome::Failed(error), 0);
     assert!(b.confirm("a", 5));
     assert_eq!(b.state("a"), "left");
     assert_eq!(b.roster.get(&id("a")).unwrap().history.failures, 0);
@@ -105,7 +105,7 @@ fn a_lost_restart_reply_is_made_good_by_the_servers_own_event() {
 #[test]
 fn an_updating_host_is_taken_as_soon_as_it_starts_again() {
     let mut b = bench();
-    b.run("a", CycleOutcome::Updating, 0);
+    b.run("a", AttemptOutcome::Updating, 0);
     assert_eq!(b.answered("a", 1), SightingOutcome::Known);
     assert_eq!(b.started("a", 9, 3, 3), SightingOutcome::Queued);
 }
@@ -114,14 +114,14 @@ fn an_updating_host_is_taken_as_soon_as_it_starts_again() {
 fn return_ends_first_contact() {
     let mut b = ClockedRoster::new(RosterSettings { silent: 2, ..settings() });
     b.started("returned", 1, 0, 0);
-    let (_, cycle) = b.admit(0).unwrap();
+    let (_, attempt_id) = b.admit(0).unwrap();
     b.roster.returned(&id("returned"), b.start);
-    b.finish(cycle, CycleOutcome::Provisioned, 1);
+    b.finish(attempt_id, AttemptOutcome::Provisioned, 1);
 
     // With a silent server, there is one slot for first contacts.
     b.answered("silent", 1);
-    let (_, cycle) = b.admit(1).unwrap();
-    b.roster.went_silent(cycle);
+    let (_, attempt_id) = b.admit(1).unwrap();
+    b.roster.went_silent(attempt_id);
 
     b.started("new", 2, 2, 2);
     assert_eq!(b.admit(2).unwrap().0, "new");

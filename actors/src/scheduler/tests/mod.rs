@@ -10,7 +10,7 @@ mod restore;
 
 use super::*;
 use crate::host::{Material, Resume};
-use crate::model::{CallFailure, CycleError, RetryRule, Step};
+use crate::model::{AttemptError, CallFailure, RetryRule, Step};
 use crate::scheduler::view::HostQuery;
 
 pub(super) const MINUTE: Duration = Duration::from_mins(1);
@@ -45,8 +45,8 @@ pub(super) fn configure() -> Resume {
     Resume::Configure(Material::new(Zeroizing::new("{}".to_owned())))
 }
 
-pub(super) fn failed() -> CycleOutcome {
-    CycleOutcome::Failed(CycleError::Helper {
+pub(super) fn failed() -> AttemptOutcome {
+    AttemptOutcome::Failed(AttemptError::Helper {
         reason: "it failed".into(),
         retry: RetryRule::Backoff,
         details: None,
@@ -83,12 +83,12 @@ impl ClockedRoster {
 
     fn admit(&mut self, seconds: u64) -> Option<(String, u64)> {
         let now = self.at(seconds);
-        self.roster.admit(now).map(|admission| (admission.identity.to_string(), admission.cycle))
+        self.roster.admit(now).map(|admission| (admission.identity.to_string(), admission.attempt_id))
     }
 
-    fn finish(&mut self, cycle: u64, outcome: CycleOutcome, seconds: u64) -> AfterCycle {
+    fn finish(&mut self, attempt_id: u64, outcome: AttemptOutcome, seconds: u64) -> AfterAttempt {
         let now = self.at(seconds);
-        self.roster.finish(cycle, outcome, now, 0.5)
+        self.roster.finish(attempt_id, outcome, now, 0.5)
     }
 
     fn pass(&mut self, seconds: u64) -> Vec<RosterEvent> {
@@ -98,10 +98,10 @@ impl ClockedRoster {
     }
 
     /// Runs one attempt of `host`, from its first sighting to `outcome`.
-    fn run(&mut self, host: &str, outcome: CycleOutcome, seconds: u64) -> AfterCycle {
+    fn run(&mut self, host: &str, outcome: AttemptOutcome, seconds: u64) -> AfterAttempt {
         self.answered(host, seconds);
-        let (_, cycle) = self.admit(seconds).expect("admitted");
-        self.finish(cycle, outcome, seconds)
+        let (_, attempt_id) = self.admit(seconds).expect("admitted");
+        self.finish(attempt_id, outcome, seconds)
     }
 
     fn state(&self, host: &str) -> &'static str {
@@ -135,7 +135,7 @@ fn no_more_than_in_flight_are_admitted_and_a_finished_one_makes_room() {
     let (_, first) = b.admit(0).unwrap();
     assert!(b.admit(0).is_some());
     assert_eq!(b.admit(0), None);
-    b.finish(first, CycleOutcome::Provisioned, 1);
+    b.finish(first, AttemptOutcome::Provisioned, 1);
     assert_eq!(b.admit(1).unwrap().0, "c");
 }
 
@@ -161,7 +161,7 @@ fn made_up_startup_events_take_no_place_from_a_server_that_answers() {
     assert_eq!(first, "web1");
     assert!(b.admit(1).is_some() && b.admit(1).is_none());
     b.answered("web2", 2);
-    b.finish(web1, CycleOutcome::Provisioned, 2);
+    b.finish(web1, AttemptOutcome::Provisioned, 2);
     assert_eq!(b.admit(2).unwrap().0, "web2");
     // Servers that don't answer discovery are removed soon.
     b.pass(100);
@@ -174,8 +174,9 @@ fn half_of_the_places_is_kept_for_servers_that_answer_once_many_are_silent() {
     for n in 0..50 {
         b.started(&format!("forged{n}"), n, 0, 0);
     }
-    for cycle in std::iter::from_fn(|| b.admit(0)).map(|(_, cycle)| cycle).collect::<Vec<_>>() {
-        b.roster.went_silent(cycle);
+    for attempt_id in std::iter::from_fn(|| b.admit(0)).map(|(_, attempt_id)| attempt_id).collect::<Vec<_>>()
+    {
+        b.roster.went_silent(attempt_id);
     }
     assert_eq!((b.roster.counts().silent, b.admit(3)), (2, None));
     b.answered("web1", 3);
@@ -186,11 +187,11 @@ fn half_of_the_places_is_kept_for_servers_that_answer_once_many_are_silent() {
 fn a_server_known_from_its_event_only_that_answers_no_call_is_not_tried_again() {
     let mut b = bench();
     b.started("forged", 7, 0, 0);
-    let (_, cycle) = b.admit(0).unwrap();
-    assert_eq!(b.finish(cycle, failed(), 30), AfterCycle::Gone);
+    let (_, attempt_id) = b.admit(0).unwrap();
+    assert_eq!(b.finish(attempt_id, failed(), 30), AfterAttempt::Gone);
     b.answered("web1", 31);
-    let (_, cycle) = b.admit(31).unwrap();
-    assert!(matches!(b.finish(cycle, failed(), 60), AfterCycle::Retry { .. }));
+    let (_, attempt_id) = b.admit(31).unwrap();
+    assert!(matches!(b.finish(attempt_id, failed(), 60), AfterAttempt::Retry { .. }));
 }
 
 #[test]
@@ -200,13 +201,13 @@ fn silent_hosts_give_their_place_to_others_up_to_a_bound() {
         b.answered(host, 0);
     }
     let silent: Vec<_> = (0..2).map(|_| b.admit(0).unwrap().1).collect();
-    for cycle in silent {
-        b.roster.went_silent(cycle);
+    for attempt_id in silent {
+        b.roster.went_silent(attempt_id);
     }
     let more: Vec<_> = (0..2).map(|_| b.admit(2).unwrap().1).collect();
     assert_eq!(b.admit(2), None);
-    for cycle in &more {
-        b.roster.went_silent(*cycle);
+    for attempt_id in &more {
+        b.roster.went_silent(*attempt_id);
     }
     // All three slots for silent servers are taken, so one of the last two attempts keeps its normal slot.
     assert_eq!(b.roster.counts().silent, 3);
@@ -223,8 +224,8 @@ fn server_retried_elsewhere_is_hidden_until_our_attempt() {
     assert!(b.roster.retried_elsewhere(&id("a")));
     b.pass(60);
     assert_eq!((b.roster.counts(), b.roster.failing().len()), (Counts::default(), 0));
-    let (_, cycle) = b.admit(60).unwrap();
-    assert_eq!(b.finish(cycle, failed(), 60), AfterCycle::Retry { retry_in: Some(2 * MINUTE) });
+    let (_, attempt_id) = b.admit(60).unwrap();
+    assert_eq!(b.finish(attempt_id, failed(), 60), AfterAttempt::Retry { retry_in: Some(2 * MINUTE) });
     assert_eq!((b.roster.counts().retrying, b.roster.failing().len()), (1, 1));
 }
 
@@ -235,8 +236,8 @@ fn failures_wait_longer_each_time_and_success_forgets_them() {
     for expected in [60, 120, 240, 480, 900, 900] {
         b.answered("a", now);
         b.pass(now);
-        let (_, cycle) = b.admit(now).expect("its turn");
-        let AfterCycle::Retry { retry_in: Some(wait) } = b.finish(cycle, failed(), now) else {
+        let (_, attempt_id) = b.admit(now).expect("its turn");
+        let AfterAttempt::Retry { retry_in: Some(wait) } = b.finish(attempt_id, failed(), now) else {
             panic!("no retry")
         };
         assert_eq!(wait.as_secs(), expected);
@@ -245,8 +246,8 @@ fn failures_wait_longer_each_time_and_success_forgets_them() {
     }
     b.answered("a", now);
     b.pass(now);
-    let (_, cycle) = b.admit(now).unwrap();
-    b.finish(cycle, CycleOutcome::Provisioned, now);
+    let (_, attempt_id) = b.admit(now).unwrap();
+    b.finish(attempt_id, AttemptOutcome::Provisioned, now);
     assert_eq!(b.roster.get(&id("a")).unwrap().history.failures, 0);
 }
 
@@ -254,7 +255,7 @@ fn failures_wait_longer_each_time_and_success_forgets_them() {
 fn given_up_a_host_is_left_alone_until_it_starts_anew() {
     let retry = RetryPolicy { first: MINUTE, cap: MINUTE, give_up_after: Some(Duration::ZERO) };
     let mut b = ClockedRoster::new(RosterSettings { retry, ..settings() });
-    assert_eq!(b.run("a", failed(), 0), AfterCycle::Retry { retry_in: None });
+    assert_eq!(b.run("a", failed(), 0), AfterAttempt::Retry { retry_in: None });
     assert_eq!(b.answered("a", 300), SightingOutcome::Known);
     assert_eq!(b.roster.counts().failed, 1);
     assert_eq!(b.started("a", 9, 400, 400), SightingOutcome::Queued);
@@ -267,16 +268,16 @@ fn a_deferred_host_is_asked_about_again_every_interval() {
         let now = round * 60;
         b.answered("a", now);
         b.pass(now);
-        let (_, cycle) = b.admit(now).unwrap();
-        let after_attempt = b.finish(cycle, CycleOutcome::Deferred { message: "not yet".into() }, now);
-        assert!(matches!(after_attempt, AfterCycle::Retry { retry_in: Some(MINUTE) }), "{after_attempt:?}");
+        let (_, attempt_id) = b.admit(now).unwrap();
+        let after_attempt = b.finish(attempt_id, AttemptOutcome::Deferred { message: "not yet".into() }, now);
+        assert!(matches!(after_attempt, AfterAttempt::Retry { retry_in: Some(MINUTE) }), "{after_attempt:?}");
     }
 }
 
 #[test]
 fn a_busy_host_waits_past_the_window_of_its_lock() {
     let mut b = bench();
-    let AfterCycle::Retry { retry_in: Some(wait) } = b.run("a", CycleOutcome::Busy, 0) else { panic!() };
+    let AfterAttempt::Retry { retry_in: Some(wait) } = b.run("a", AttemptOutcome::Busy, 0) else { panic!() };
     assert!(wait > 2 * MINUTE, "{wait:?}");
 }
 
@@ -291,9 +292,9 @@ fn hosts_that_vanish_age_out_after_two_intervals() {
 }
 
 #[test]
-fn an_interrupted_cycle_costs_no_attempt() {
+fn an_interrupted_attempt_costs_no_attempt() {
     let mut b = bench();
-    assert_eq!(b.run("a", CycleOutcome::Interrupted, 0), AfterCycle::Requeued);
+    assert_eq!(b.run("a", AttemptOutcome::Interrupted, 0), AfterAttempt::Requeued);
     let now = b.at(1);
     assert_eq!(b.roster.admit(now).unwrap().attempt, 1);
 }
@@ -302,11 +303,11 @@ fn an_interrupted_cycle_costs_no_attempt() {
 fn a_restarted_keeper_finds_its_hosts_in_flight_waiting() {
     let mut b = bench();
     b.answered("a", 0);
-    let (_, cycle) = b.admit(0).unwrap();
-    b.roster.went_silent(cycle);
+    let (_, attempt_id) = b.admit(0).unwrap();
+    b.roster.went_silent(attempt_id);
     let now = b.at(1);
     assert_eq!(b.roster.recover(now).len(), 1);
-    assert_eq!(b.finish(cycle, CycleOutcome::Provisioned, 1), AfterCycle::Unknown);
+    assert_eq!(b.finish(attempt_id, AttemptOutcome::Provisioned, 1), AfterAttempt::Unknown);
     assert_eq!(b.roster.counts().silent, 0);
     assert_eq!(b.admit(1).unwrap().0, "a");
 }
@@ -315,8 +316,8 @@ fn a_restarted_keeper_finds_its_hosts_in_flight_waiting() {
 fn a_restarted_keeper_leaves_a_configured_host_time_to_restart() {
     let mut b = bench();
     b.answered("a", 0);
-    let (_, cycle) = b.admit(0).unwrap();
-    assert!(b.roster.commit(cycle, configure()));
+    let (_, attempt_id) = b.admit(0).unwrap();
+    assert!(b.roster.commit(attempt_id, configure()));
     let now = b.at(1);
     b.roster.recover(now);
     assert_eq!(b.admit(2), None);
@@ -325,7 +326,7 @@ fn a_restarted_keeper_leaves_a_configured_host_time_to_restart() {
 }
 
 #[test]
-fn a_cycle_that_was_replaced_may_not_configure_its_host() {
+fn an_attempt_that_was_replaced_may_not_configure_its_host() {
     let mut b = bench();
     b.answered("a", 0);
     let (_, old) = b.admit(0).unwrap();
@@ -340,9 +341,9 @@ fn a_cycle_that_was_replaced_may_not_configure_its_host() {
 fn a_configured_host_whose_actor_ended_is_left_time_to_restart() {
     let mut b = bench();
     b.answered("a", 0);
-    let (_, cycle) = b.admit(0).unwrap();
-    assert!(b.roster.commit(cycle, configure()));
-    b.finish(cycle, CycleOutcome::Failed(CycleError::ActorEnded(ExitCause::Panicked)), 1);
+    let (_, attempt_id) = b.admit(0).unwrap();
+    assert!(b.roster.commit(attempt_id, configure()));
+    b.finish(attempt_id, AttemptOutcome::Failed(AttemptError::ActorEnded(ExitCause::Panicked)), 1);
     assert_eq!(b.state("a"), "retrying");
     assert!(b.confirm("a", 4));
     assert_eq!(b.state("a"), "left");
@@ -351,7 +352,7 @@ fn a_configured_host_whose_actor_ended_is_left_time_to_restart() {
 #[test]
 fn newcomers_go_first_but_retries_get_their_turn() {
     let mut b = ClockedRoster::new(RosterSettings { in_flight: 100, queue: 100, ..settings() });
-    b.run("again", CycleOutcome::Interrupted, 0);
+    b.run("again", AttemptOutcome::Interrupted, 0);
     for n in 0..6 {
         b.answered(&format!("new{n}"), 0);
     }
@@ -364,7 +365,7 @@ fn newcomers_go_first_but_retries_get_their_turn() {
 fn a_lone_newcomer_waits_for_those_before_it_and_for_nobody_else() {
     let mut b = ClockedRoster::new(RosterSettings { in_flight: 5000, queue: 5000, ..settings() });
     for n in 0..100 {
-        b.run(&format!("again{n}"), CycleOutcome::Interrupted, 0);
+        b.run(&format!("again{n}"), AttemptOutcome::Interrupted, 0);
     }
     for n in 0..1000 {
         b.answered(&format!("crowd{n}"), 0);
@@ -386,11 +387,11 @@ fn a_lone_newcomer_waits_for_those_before_it_and_for_nobody_else() {
 fn counts_return_to_zero_when_everything_is_over() {
     let mut b = ClockedRoster::new(RosterSettings { in_flight: 100, queue: 100, ..settings() });
     for (n, outcome) in [
-        CycleOutcome::Provisioned,
+        AttemptOutcome::Provisioned,
         failed(),
-        CycleOutcome::ShutDown { message: String::new() },
-        CycleOutcome::AlreadyServing,
-        CycleOutcome::Busy,
+        AttemptOutcome::ShutDown { message: String::new() },
+        AttemptOutcome::AlreadyServing,
+        AttemptOutcome::Busy,
     ]
     .into_iter()
     .enumerate()
@@ -399,8 +400,8 @@ fn counts_return_to_zero_when_everything_is_over() {
     }
     for seconds in [60, 130, 200, 400, 800, 100_000] {
         b.pass(seconds);
-        if let Some((_, cycle)) = b.admit(seconds) {
-            b.finish(cycle, CycleOutcome::Provisioned, seconds);
+        if let Some((_, attempt_id)) = b.admit(seconds) {
+            b.finish(attempt_id, AttemptOutcome::Provisioned, seconds);
         }
         b.pass(seconds);
     }

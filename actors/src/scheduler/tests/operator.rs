@@ -5,9 +5,11 @@ use std::time::{Duration, Instant};
 use quartermaster_proto::choria::identity::Identity;
 
 use super::{MINUTE, configure, failed, id, settings};
-use crate::model::{CallFailure, CycleError, CycleOutcome, HostState, Step};
+use crate::model::{AttemptError, AttemptOutcome, CallFailure, HostState, Step};
 use crate::scheduler::view::HostQuery;
-use crate::scheduler::{AfterCycle, ForgetOutcome, RetryPolicy, Roster, RosterSettings, Sighting, Standing};
+use crate::scheduler::{
+    AfterAttempt, ForgetOutcome, RetryPolicy, Roster, RosterSettings, Sighting, Standing,
+};
 
 /// A roster in which these servers wait, and its start time.
 fn waiting(hosts: &[&str]) -> (Roster, Instant) {
@@ -23,8 +25,8 @@ fn waiting(hosts: &[&str]) -> (Roster, Instant) {
 #[track_caller]
 fn check_page(query: &HostQuery, expected: &[&str], expected_total: usize) {
     let (mut roster, start) = waiting(&["web2", "db1", "web1", "web3"]);
-    let cycle = roster.admit(start).unwrap().cycle;
-    roster.finish(cycle, failed(), start, 0.5);
+    let attempt_id = roster.admit(start).unwrap().attempt_id;
+    roster.finish(attempt_id, failed(), start, 0.5);
     let (names, total) = roster.page(query);
     let names: Vec<_> = names.iter().map(Identity::as_str).collect();
     assert_eq!((names.as_slice(), total), (expected, expected_total));
@@ -78,18 +80,18 @@ fn a_page_of_one_cause_holds_those_that_fail_for_it() {
 fn failing() -> (Roster, Instant) {
     let (mut roster, start) = waiting(&["a", "b", "c", "d"]);
     let (step, reason) = (Step::Jwt, "it failed".into());
-    let jwt = CycleOutcome::Failed(CycleError::Call {
+    let jwt = AttemptOutcome::Failed(AttemptError::Call {
         step,
         tries: 1,
         reason,
         kind: CallFailure::Other,
         refusal: None,
     });
-    let deferred = CycleOutcome::Deferred { message: "not before the move".into() };
+    let deferred = AttemptOutcome::Deferred { message: "not before the move".into() };
     for (outcome, seconds) in [failed(), failed(), jwt, deferred].into_iter().zip(0..) {
         let now = start + Duration::from_secs(seconds);
-        let cycle = roster.admit(now).unwrap().cycle;
-        roster.finish(cycle, outcome, now, 0.5);
+        let attempt_id = roster.admit(now).unwrap().attempt_id;
+        roster.finish(attempt_id, outcome, now, 0.5);
     }
     (roster, start)
 }
@@ -112,8 +114,8 @@ fn failing_hosts_are_grouped_by_cause_and_deferred_ones_are_not_among_them() {
     let later = start + Duration::from_secs(9);
     roster.retry(&id("a"), later);
     check_groups(&roster, start, &[("helper", 1, 1, "b"), ("jwt", 1, 2, "c")]);
-    let cycle = roster.admit(later).unwrap().cycle;
-    roster.finish(cycle, failed(), later, 0.5);
+    let attempt_id = roster.admit(later).unwrap().attempt_id;
+    roster.finish(attempt_id, failed(), later, 0.5);
     // Another failure with the same cause belongs to the same group.
     check_groups(&roster, start, &[("helper", 2, 0, "b"), ("jwt", 1, 2, "c")]);
 }
@@ -155,12 +157,12 @@ fn names_and_patterns_select_hosts() {
 fn an_operators_retry_puts_a_retrying_host_and_one_given_up_into_the_queue() {
     for ended_at in [Duration::ZERO, 2 * MINUTE] {
         let (mut roster, start) = waiting(&["a"]);
-        let cycle = roster.admit(start).unwrap().cycle;
-        roster.finish(cycle, failed(), start, 0.5);
+        let attempt_id = roster.admit(start).unwrap().attempt_id;
+        roster.finish(attempt_id, failed(), start, 0.5);
         if !ended_at.is_zero() {
             assert!(roster.retry(&id("a"), start));
-            let cycle = roster.admit(start).unwrap().cycle;
-            roster.finish(cycle, failed(), start + ended_at, 0.5);
+            let attempt_id = roster.admit(start).unwrap().attempt_id;
+            roster.finish(attempt_id, failed(), start + ended_at, 0.5);
         }
         assert!(roster.retry(&id("a"), start + ended_at));
         let admission = roster.admit(start + ended_at).unwrap();
@@ -177,12 +179,12 @@ fn retry_of_unknown_server_returns_false() {
 }
 
 #[test]
-fn a_forgotten_host_is_gone_and_its_cycle_is_nobodys() {
+fn a_forgotten_host_is_gone_and_its_attempt_is_nobodys() {
     let (mut roster, start) = waiting(&["a"]);
-    let cycle = roster.admit(start).unwrap().cycle;
-    assert_eq!(roster.forget(&id("a")), (ForgetOutcome::Forgotten, Some(cycle)));
-    assert!(!roster.commit(cycle, configure()));
-    assert_eq!(roster.finish(cycle, failed(), start, 0.5), AfterCycle::Unknown);
+    let attempt_id = roster.admit(start).unwrap().attempt_id;
+    assert_eq!(roster.forget(&id("a")), (ForgetOutcome::Forgotten, Some(attempt_id)));
+    assert!(!roster.commit(attempt_id, configure()));
+    assert_eq!(roster.finish(attempt_id, failed(), start, 0.5), AfterAttempt::Unknown);
     assert_eq!(roster.counts().provisioning, 0);
     assert_eq!(roster.forget(&id("a")), (ForgetOutcome::Unknown, None));
 }
@@ -190,12 +192,12 @@ fn a_forgotten_host_is_gone_and_its_cycle_is_nobodys() {
 #[test]
 fn a_host_between_configure_and_restart_is_not_forgotten() {
     let (mut roster, start) = waiting(&["a"]);
-    let cycle = roster.admit(start).unwrap().cycle;
-    roster.commit(cycle, configure());
+    let attempt_id = roster.admit(start).unwrap().attempt_id;
+    roster.commit(attempt_id, configure());
     assert_eq!(roster.forget(&id("a")), (ForgetOutcome::Committed, None));
     assert_eq!(
-        roster.finish(cycle, CycleOutcome::Provisioned, start, 0.5),
-        AfterCycle::Done { serves: false }
+        roster.finish(attempt_id, AttemptOutcome::Provisioned, start, 0.5),
+        AfterAttempt::Done { serves: false }
     );
 }
 
@@ -203,8 +205,8 @@ fn a_host_between_configure_and_restart_is_not_forgotten() {
 fn server_reprovisioned_by_others_within_a_minute_has_not_failed() {
     for (after, state) in [(4, HostState::Retrying), (32, HostState::Waiting)] {
         let (mut roster, start) = waiting(&["web1"]);
-        let cycle = roster.admit(start).unwrap().cycle;
-        roster.finish(cycle, CycleOutcome::Provisioned, start, 0.5);
+        let attempt_id = roster.admit(start).unwrap().attempt_id;
+        roster.finish(attempt_id, AttemptOutcome::Provisioned, start, 0.5);
         let event = Sighting::Started { event: 1, stamp: 0, now: 0 };
         roster.notice(&id("web1"), event, Standing::default(), start + Duration::from_secs(after), 0.5);
         roster.notice(&id("web1"), Sighting::Answered, Standing::default(), start + MINUTE, 0.5);

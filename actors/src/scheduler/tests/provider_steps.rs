@@ -12,12 +12,12 @@ use zeroize::Zeroizing;
 use super::{MINUTE, configure, settings};
 use crate::host::Resume;
 use crate::journal::{
-    Clocks, CycleStarted, HistoryLimits, Intent, Journal, RestoredServer, SavedServer, SavedState,
+    AttemptStarted, Clocks, HistoryLimits, Intent, Journal, RestoredServer, SavedServer, SavedState,
     ServerHistory,
 };
-use crate::model::{AttemptResult, CallFailure, CycleError, CycleOutcome, HostState, Step};
+use crate::model::{AttemptError, AttemptOutcome, AttemptResult, CallFailure, HostState, Step};
 use crate::scheduler::{
-    AfterCycle, ForgetOutcome, RetryPolicy, Roster, RosterSettings, Sighting, SightingOutcome, Standing,
+    AfterAttempt, ForgetOutcome, RetryPolicy, Roster, RosterSettings, Sighting, SightingOutcome, Standing,
 };
 
 const RESTART_MS: i64 = 1_000_000;
@@ -64,14 +64,14 @@ fn saved() -> SavedServer {
 
 /// The events of an attempt that runs a step, configures the server, and fails in the second step.
 enum Happens {
-    Cycle(fn(&mut Journal)),
+    Attempt(fn(&mut Journal)),
     Step(LedgerRecord),
 }
 
 fn story() -> Vec<Happens> {
     fn start(journal: &mut Journal) {
-        let started = CycleStarted { cycle: 1, attempt: 1, at_ms: 990_000, server: saved() };
-        journal.start_cycle(id(), started);
+        let started = AttemptStarted { attempt_id: 1, attempt: 1, at_ms: 990_000, server: saved() };
+        journal.start_attempt(id(), started);
     }
     fn intend(journal: &mut Journal) {
         let intent = Intent { step: "configure".into(), at_ms: 995_000, steps: vec![], helper: None };
@@ -80,12 +80,12 @@ fn story() -> Vec<Happens> {
     let failed =
         LedgerRecord::Failed { step: "b".into(), error: "no".into(), clean: true, undo: Some(vec![]) };
     vec![
-        Happens::Cycle(start),
+        Happens::Attempt(start),
         Happens::Step(began()),
         Happens::Step(sent("a")),
         Happens::Step(done("a")),
-        Happens::Cycle(intend),
-        Happens::Cycle(|journal| journal.confirm(1, "configure")),
+        Happens::Attempt(intend),
+        Happens::Attempt(|journal| journal.confirm(1, "configure")),
         Happens::Step(sent("b")),
         Happens::Step(failed),
         Happens::Step(LedgerRecord::Undoing { why: "step b failed".into() }),
@@ -100,11 +100,11 @@ fn cut_after(entries: usize) -> Option<Resume> {
     let mut records = Vec::new();
     for happens in story().into_iter().take(entries) {
         match happens {
-            Happens::Cycle(change) => change(&mut journal),
+            Happens::Attempt(change) => change(&mut journal),
             Happens::Step(record) => records.push(record),
         }
     }
-    let mut interrupted = journal.interrupt_cycles(RESTART_MS);
+    let mut interrupted = journal.interrupt_attempts(RESTART_MS);
     let server = journal.servers().next().map(|(_, server)| server.clone());
     let mut roster = roster();
     let now = Instant::now() + Duration::from_secs(5_000);
@@ -122,7 +122,7 @@ fn cut_after(entries: usize) -> Option<Resume> {
 }
 
 #[test]
-fn cut_off_after_every_entry_a_cycle_goes_on_or_is_taken_back() {
+fn cut_off_after_every_entry_an_attempt_goes_on_or_is_taken_back() {
     let expected = [
         ("a cycle", None),
         ("its steps began", None),
@@ -142,24 +142,24 @@ fn cut_off_after_every_entry_a_cycle_goes_on_or_is_taken_back() {
 }
 
 /// A server in an attempt with one executed provider step.
-fn in_cycle() -> (Roster, Instant, u64) {
-    in_cycle_of(roster())
+fn in_attempt() -> (Roster, Instant, u64) {
+    in_attempt_of(roster())
 }
 
-fn in_cycle_of(mut roster: Roster) -> (Roster, Instant, u64) {
+fn in_attempt_of(mut roster: Roster) -> (Roster, Instant, u64) {
     let now = Instant::now() + Duration::from_secs(5_000);
     roster.notice(&id(), Sighting::Answered, Standing::default(), now, 0.5);
-    let cycle = roster.admit(now).unwrap().cycle;
+    let attempt_id = roster.admit(now).unwrap().attempt_id;
     let log = roster.step_log(&id());
-    log.give_to(cycle);
+    log.give_to(attempt_id);
     for record in [began(), sent("a"), done("a")] {
-        assert!(log.write(cycle, &record));
+        assert!(log.write(attempt_id, &record));
     }
-    (roster, now, cycle)
+    (roster, now, attempt_id)
 }
 
-fn failed(step: Step) -> CycleOutcome {
-    CycleOutcome::Failed(CycleError::Call {
+fn failed(step: Step) -> AttemptOutcome {
+    AttemptOutcome::Failed(AttemptError::Call {
         step,
         tries: 1,
         reason: "x".into(),
@@ -168,17 +168,17 @@ fn failed(step: Step) -> CycleOutcome {
     })
 }
 
-fn unknown_step() -> CycleOutcome {
-    CycleOutcome::Failed(CycleError::ProviderStepUnknown { step: "b".into(), error: "x".into() })
+fn unknown_step() -> AttemptOutcome {
+    AttemptOutcome::Failed(AttemptError::ProviderStepUnknown { step: "b".into(), error: "x".into() })
 }
 
 #[test]
-fn whatever_ends_a_cycle_before_its_host_is_provisioned_is_taken_back_first() {
-    let deferred = CycleOutcome::Deferred { message: String::new() };
-    let lost = CycleOutcome::Failed(CycleError::ActorEnded(ExitCause::Panicked));
-    for outcome in [failed(Step::Configure), CycleOutcome::Interrupted, deferred, lost] {
-        let (mut roster, now, cycle) = in_cycle();
-        roster.finish(cycle, outcome.clone(), now, 0.5);
+fn whatever_ends_an_attempt_before_its_host_is_provisioned_is_taken_back_first() {
+    let deferred = AttemptOutcome::Deferred { message: String::new() };
+    let lost = AttemptOutcome::Failed(AttemptError::ActorEnded(ExitCause::Panicked));
+    for outcome in [failed(Step::Configure), AttemptOutcome::Interrupted, deferred, lost] {
+        let (mut roster, now, attempt_id) = in_attempt();
+        roster.finish(attempt_id, outcome.clone(), now, 0.5);
         assert!(roster.take_finished_steps().is_empty(), "{outcome:?}");
         let later = now + 2 * MINUTE;
         roster.notice(&id(), Sighting::Answered, Standing::default(), later, 0.5);
@@ -186,14 +186,17 @@ fn whatever_ends_a_cycle_before_its_host_is_provisioned_is_taken_back_first() {
         let admission = roster.admit(later).unwrap();
         assert_eq!(admission.commitment.resume(), Some(Resume::Undo), "{outcome:?}");
         let log = roster.step_log(&id());
-        log.give_to(admission.cycle);
-        assert!(!log.write(cycle, &sent("b")), "the old cycle may write no more");
+        log.give_to(admission.attempt_id);
+        assert!(!log.write(attempt_id, &sent("b")), "the old cycle may write no more");
         for record in
             [LedgerRecord::Undoing { why: "x".into() }, LedgerRecord::Undone { step: "a".into(), index: 0 }]
         {
-            assert!(log.write(admission.cycle, &record));
+            assert!(log.write(admission.attempt_id, &record));
         }
-        assert_eq!(roster.finish(admission.cycle, CycleOutcome::Undone, later, 0.5), AfterCycle::Requeued);
+        assert_eq!(
+            roster.finish(admission.attempt_id, AttemptOutcome::Undone, later, 0.5),
+            AfterAttempt::Requeued
+        );
         assert_eq!(roster.take_finished_steps(), [id()]);
         assert_eq!(roster.admit(later).unwrap().commitment.resume(), None, "it begins anew");
     }
@@ -201,19 +204,19 @@ fn whatever_ends_a_cycle_before_its_host_is_provisioned_is_taken_back_first() {
 
 #[test]
 fn a_provisioned_host_keeps_its_steps_until_it_is_seen_as_a_server_or_comes_back() {
-    let (mut roster, now, cycle) = in_cycle();
-    roster.finish(cycle, CycleOutcome::Provisioned, now, 0.5);
+    let (mut roster, now, attempt_id) = in_attempt();
+    roster.finish(attempt_id, AttemptOutcome::Provisioned, now, 0.5);
     assert!(roster.take_finished_steps().is_empty());
     assert!(roster.confirm(&id(), now).is_some());
     assert_eq!(roster.take_finished_steps(), [id()]);
 
-    let (mut roster, now, cycle) = in_cycle();
-    roster.finish(cycle, CycleOutcome::Provisioned, now, 0.5);
+    let (mut roster, now, attempt_id) = in_attempt();
+    roster.finish(attempt_id, AttemptOutcome::Provisioned, now, 0.5);
     roster.handle_timeouts(now + 2 * MINUTE, 10);
     assert_eq!(roster.take_finished_steps(), [id()], "not seen for long enough");
 
-    let (mut roster, now, cycle) = in_cycle();
-    roster.finish(cycle, CycleOutcome::Provisioned, now, 0.5);
+    let (mut roster, now, attempt_id) = in_attempt();
+    roster.finish(attempt_id, AttemptOutcome::Provisioned, now, 0.5);
     roster.notice(
         &id(),
         Sighting::Started { event: 8, stamp: 0, now: 0 },
@@ -230,13 +233,13 @@ fn a_provisioned_host_keeps_its_steps_until_it_is_seen_as_a_server_or_comes_back
 }
 
 #[test]
-fn after_a_failed_cycle_an_event_alone_does_not_end_what_is_to_be_taken_back() {
+fn after_a_failed_attempt_an_event_alone_does_not_end_what_is_to_be_taken_back() {
     let failed_while_it_seemed_to_serve = |lost| {
-        let (mut roster, now, cycle) = in_cycle();
-        assert!(roster.commit(cycle, Resume::Restart { sent: lost }));
+        let (mut roster, now, attempt_id) = in_attempt();
+        assert!(roster.commit(attempt_id, Resume::Restart { sent: lost }));
         assert!(roster.confirm(&id(), now).is_none());
-        roster.note_end(cycle, lost, None);
-        roster.finish(cycle, failed(Step::After), now, 0.5);
+        roster.note_end(attempt_id, lost, None);
+        roster.finish(attempt_id, failed(Step::After), now, 0.5);
         assert!(roster.take_finished_steps().is_empty());
         assert_eq!(roster.get(&id()).unwrap().state.result(), Some(AttemptResult::Provisioned));
         (roster, now)
@@ -257,11 +260,11 @@ fn after_a_failed_cycle_an_event_alone_does_not_end_what_is_to_be_taken_back() {
 }
 
 #[test]
-fn a_cycle_that_is_gone_on_with_keeps_its_steps() {
-    let (mut roster, now, cycle) = in_cycle();
-    assert!(roster.commit(cycle, Resume::Restart { sent: true }));
-    roster.note_end(cycle, true, None);
-    roster.finish(cycle, failed(Step::Restart), now, 0.5);
+fn an_attempt_that_is_gone_on_with_keeps_its_steps() {
+    let (mut roster, now, attempt_id) = in_attempt();
+    assert!(roster.commit(attempt_id, Resume::Restart { sent: true }));
+    roster.note_end(attempt_id, true, None);
+    roster.finish(attempt_id, failed(Step::Restart), now, 0.5);
     let later = now + Duration::from_secs(119);
     roster.handle_timeouts(later, 10);
     assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Restart { sent: true }));
@@ -270,8 +273,8 @@ fn a_cycle_that_is_gone_on_with_keeps_its_steps() {
 
 #[test]
 fn a_host_that_has_gone_stays_until_its_steps_are_taken_back() {
-    let (mut roster, now, cycle) = in_cycle();
-    roster.finish(cycle, failed(Step::Configure), now, 0.5);
+    let (mut roster, now, attempt_id) = in_attempt();
+    roster.finish(attempt_id, failed(Step::Configure), now, 0.5);
     let later = now + 20 * MINUTE;
     roster.handle_timeouts(later, 10);
     assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Undo));
@@ -280,10 +283,10 @@ fn a_host_that_has_gone_stays_until_its_steps_are_taken_back() {
 #[test]
 fn what_nobody_knows_waits_for_an_operator_who_decides_or_drops_it() {
     let unknown = || {
-        let (mut roster, now, cycle) = in_cycle();
-        assert!(roster.step_log(&id()).write(cycle, &sent("b")));
-        let after_attempt = roster.finish(cycle, unknown_step(), now, 0.5);
-        assert_eq!(after_attempt, AfterCycle::Retry { retry_in: None });
+        let (mut roster, now, attempt_id) = in_attempt();
+        assert!(roster.step_log(&id()).write(attempt_id, &sent("b")));
+        let after_attempt = roster.finish(attempt_id, unknown_step(), now, 0.5);
+        assert_eq!(after_attempt, AfterAttempt::Retry { retry_in: None });
         (roster, now)
     };
     let (mut roster, now) = unknown();
@@ -306,8 +309,8 @@ fn what_nobody_knows_waits_for_an_operator_who_decides_or_drops_it() {
 
 #[test]
 fn another_instances_success_leaves_what_was_done_here_and_names_it() {
-    let (mut roster, now, cycle) = in_cycle();
-    roster.finish(cycle, failed(Step::Configure), now, 0.5);
+    let (mut roster, now, attempt_id) = in_attempt();
+    roster.finish(attempt_id, failed(Step::Configure), now, 0.5);
     roster.provisioned_elsewhere(&id());
     assert_eq!(roster.take_abandoned_steps().len(), 1);
     assert_eq!(roster.take_finished_steps(), [id()]);
@@ -315,8 +318,8 @@ fn another_instances_success_leaves_what_was_done_here_and_names_it() {
 
 #[test]
 fn a_lost_lead_keeps_what_is_to_be_taken_back() {
-    let (mut roster, now, cycle) = in_cycle();
-    roster.finish(cycle, failed(Step::Configure), now, 0.5);
+    let (mut roster, now, attempt_id) = in_attempt();
+    roster.finish(attempt_id, failed(Step::Configure), now, 0.5);
     assert!(roster.forget_idle(now).is_empty());
     let later = now + 5 * MINUTE;
     roster.handle_timeouts(later, 10);
@@ -338,7 +341,7 @@ fn a_host_of_which_nothing_else_is_remembered_is_taken_back_too() {
 fn those_of_whom_something_is_left_are_counted_until_it_is_over() {
     let counted = |roster: &Roster| (roster.counts().pending_undo, roster.counts().undecided);
     let not_undone = |asks_operator| {
-        CycleOutcome::Failed(CycleError::NotUndone { first: None, left: "a".into(), asks_operator })
+        AttemptOutcome::Failed(AttemptError::NotUndone { first: None, left: "a".into(), asks_operator })
     };
     for (outcome, expected) in [(not_undone(false), (1, 0)), (not_undone(true), (1, 1))] {
         let cause = outcome.label();
@@ -350,8 +353,8 @@ fn those_of_whom_something_is_left_are_counted_until_it_is_over() {
         }
         roster.restore_only_steps(id(), ledger, now);
         assert_eq!(counted(&roster), (0, 0), "it is about to be taken back");
-        let cycle = roster.admit_unfinished(now).unwrap().cycle;
-        roster.finish(cycle, outcome, now, 0.5);
+        let attempt_id = roster.admit_unfinished(now).unwrap().attempt_id;
+        roster.finish(attempt_id, outcome, now, 0.5);
         assert_eq!(counted(&roster), expected, "{cause}");
         // These servers need an operator's decision one by one.
         let (hosts, undecided) = roster.failing_for(cause, now, 9);
@@ -363,9 +366,9 @@ fn those_of_whom_something_is_left_are_counted_until_it_is_over() {
 
 /// A server that is given up after the reply to `configure` was lost.
 fn given_up_unanswered() -> (Roster, Instant) {
-    let (mut roster, now, cycle) = in_cycle_of(roster_that_gives_up(Some(Duration::ZERO)));
-    assert!(roster.commit(cycle, configure()));
-    roster.finish(cycle, failed(Step::Configure), now, 0.5);
+    let (mut roster, now, attempt_id) = in_attempt_of(roster_that_gives_up(Some(Duration::ZERO)));
+    assert!(roster.commit(attempt_id, configure()));
+    roster.finish(attempt_id, failed(Step::Configure), now, 0.5);
     assert_eq!(roster.get(&id()).unwrap().state.name(), Some(HostState::Failed));
     assert_eq!(
         (roster.counts().pending_undo, roster.take_finished_steps()),

@@ -9,12 +9,12 @@ use zeroize::Zeroizing;
 use super::{ClockedRoster, MINUTE, configure, settings};
 use crate::host::Resume;
 use crate::journal::{
-    AttemptFailure, Clocks, InterruptedCycle, LastCommand, RestoredServer, SavedServer, SavedState,
+    AttemptFailure, Clocks, InterruptedAttempt, LastCommand, RestoredServer, SavedServer, SavedState,
     ServerHistory, Unfinished,
 };
 use crate::model::reason::FailureReason;
-use crate::model::{CallFailure, CycleError, CycleOutcome, Step};
-use crate::scheduler::{AfterCycle, CycleTurn, Roster, RosterEvent, Sighting, SightingOutcome, Standing};
+use crate::model::{AttemptError, AttemptOutcome, CallFailure, Step};
+use crate::scheduler::{AfterAttempt, AttemptTurn, Roster, RosterEvent, Sighting, SightingOutcome, Standing};
 
 const NAME: &str = "web1";
 const RESTART: i64 = 1000;
@@ -46,23 +46,23 @@ fn saved(state: SavedState, failures: u32, unfinished: Option<Unfinished>) -> Sa
     SavedServer { state, history, unfinished }
 }
 
-fn interrupted(last_change: Option<(&str, i64)>) -> InterruptedCycle {
-    InterruptedCycle { last_change: last_change.map(|(step, at)| (step.to_owned(), at * 1000)) }
+fn interrupted(last_change: Option<(&str, i64)>) -> InterruptedAttempt {
+    InterruptedAttempt { last_change: last_change.map(|(step, at)| (step.to_owned(), at * 1000)) }
 }
 
 impl ClockedRoster {
-    fn restored(server: SavedServer, interrupted: Option<InterruptedCycle>) -> Self {
+    fn restored(server: SavedServer, interrupted: Option<InterruptedAttempt>) -> Self {
         let mut roster = Roster::new(settings());
         // Leave room for earlier instants.
         let start = Instant::now() + Duration::from_secs(5000);
         let material = Some(Zeroizing::new("{}".to_owned()));
         let clocks = Clocks { now: start, wall_ms: RESTART * 1000 };
-        roster.count_cycles_from(4);
+        roster.count_attempts_from(4);
         roster.restore(RestoredServer { host: id(), server, interrupted, material, steps: None }, clocks);
         Self { roster, start, confirmed: HashMap::new() }
     }
 
-    fn admission(&mut self, seconds: u64) -> Option<CycleTurn> {
+    fn admission(&mut self, seconds: u64) -> Option<AttemptTurn> {
         self.roster.admit(self.at(seconds))
     }
 
@@ -76,10 +76,10 @@ impl ClockedRoster {
 }
 
 #[test]
-fn cycle_without_changes_restarts_immediately() {
+fn attempt_without_changes_restarts_immediately() {
     let mut b = ClockedRoster::restored(saved(SavedState::Waiting, 2, None), Some(interrupted(None)));
     let admission = b.admission(0).unwrap();
-    assert_eq!((admission.cycle, admission.attempt, admission.commitment.resume()), (4, 3, None));
+    assert_eq!((admission.attempt_id, admission.attempt, admission.commitment.resume()), (4, 3, None));
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn configured_host_only_restarts() {
 }
 
 #[test]
-fn pause_admits_unfinished_cycles() {
+fn pause_admits_unfinished_attempts() {
     let mut b = ClockedRoster::restored(
         saved(SavedState::Waiting, 0, Some(Unfinished::Restart)),
         Some(interrupted(None)),
@@ -122,8 +122,8 @@ fn backoff_and_attempts_are_restored() {
     let admission = b.admission(100).unwrap();
     assert_eq!(admission.attempt, 3);
     // The delay after the third failure in a row is twice that after the second.
-    let AfterCycle::Retry { retry_in } =
-        b.roster.finish(admission.cycle, failed(Step::Inventory), b.at(100), 0.5)
+    let AfterAttempt::Retry { retry_in } =
+        b.roster.finish(admission.attempt_id, failed(Step::Inventory), b.at(100), 0.5)
     else {
         panic!("it is tried again")
     };
@@ -201,13 +201,13 @@ fn saved_state_round_trips() {
 /// A server whose attempt has committed, with this state to resume from.
 fn committed(resume: Resume) -> (ClockedRoster, u64) {
     let mut b = ClockedRoster::restored(saved(SavedState::Waiting, 1, None), Some(interrupted(None)));
-    let cycle = b.admission(0).unwrap().cycle;
-    assert!(b.roster.commit(cycle, resume));
-    (b, cycle)
+    let attempt_id = b.admission(0).unwrap().attempt_id;
+    assert!(b.roster.commit(attempt_id, resume));
+    (b, attempt_id)
 }
 
-fn failed(step: Step) -> CycleOutcome {
-    CycleOutcome::Failed(CycleError::Call {
+fn failed(step: Step) -> AttemptOutcome {
+    AttemptOutcome::Failed(AttemptError::Call {
         step,
         tries: 1,
         reason: "no reply".into(),
@@ -219,9 +219,9 @@ fn failed(step: Step) -> CycleOutcome {
 /// Checks what the next attempt has to finish after this one failed.
 #[track_caller]
 fn check_next(resume: Resume, step: Step, reply_lost: bool, expected: Option<&Resume>) {
-    let (mut b, cycle) = committed(resume);
-    b.roster.note_end(cycle, reply_lost, None);
-    b.roster.finish(cycle, failed(step), b.at(1), 0.5);
+    let (mut b, attempt_id) = committed(resume);
+    b.roster.note_end(attempt_id, reply_lost, None);
+    b.roster.finish(attempt_id, failed(step), b.at(1), 0.5);
     b.seen(115);
     b.handle_timeouts(125);
     assert_eq!(b.admission(126).unwrap().commitment.resume().as_ref(), expected);
@@ -244,17 +244,17 @@ fn lost_restart_reply_skips_configure() {
 }
 
 #[test]
-fn startup_event_discards_unfinished_cycle() {
-    let (mut b, cycle) = committed(configure());
-    b.roster.note_end(cycle, true, None);
-    b.roster.finish(cycle, failed(Step::Configure), b.at(1), 0.5);
+fn startup_event_discards_unfinished_attempt() {
+    let (mut b, attempt_id) = committed(configure());
+    b.roster.note_end(attempt_id, true, None);
+    b.roster.finish(attempt_id, failed(Step::Configure), b.at(1), 0.5);
     let started = Sighting::Started { event: 8, stamp: 100, now: 100 };
     b.roster.notice(&id(), started, Standing::default(), b.at(200), 0.5);
     assert_eq!(b.admission(201).unwrap().commitment.resume(), None);
 }
 
 #[test]
-fn crashed_cycle_resumes() {
+fn crashed_attempt_resumes() {
     let (mut b, _) = committed(Resume::Restart { sent: true });
     b.roster.recover(b.at(1));
     b.seen(20);
@@ -264,23 +264,26 @@ fn crashed_cycle_resumes() {
 
 #[test]
 fn silent_serving_host_is_provisioned() {
-    let (mut b, cycle) = committed(Resume::Restart { sent: true });
+    let (mut b, attempt_id) = committed(Resume::Restart { sent: true });
     assert_eq!(b.roster.confirm(&id(), b.at(1)), None);
-    b.roster.note_end(cycle, true, None);
-    assert!(matches!(b.roster.finish(cycle, failed(Step::Restart), b.at(60), 0.5), AfterCycle::Done { .. }));
+    b.roster.note_end(attempt_id, true, None);
+    assert!(matches!(
+        b.roster.finish(attempt_id, failed(Step::Restart), b.at(60), 0.5),
+        AfterAttempt::Done { .. }
+    ));
     assert_eq!(b.roster.get(&id()).unwrap().history.failures, 0);
 }
 
 #[test]
 fn restart_is_confirmed_once() {
-    for during_cycle in 0..=2 {
-        let (mut b, cycle) = committed(Resume::Restart { sent: true });
-        let early = (0..during_cycle).filter_map(|_| b.roster.confirm(&id(), b.at(1))).count();
-        b.roster.note_end(cycle, true, None);
-        let after = b.roster.finish(cycle, CycleOutcome::Provisioned, b.at(2), 0.5);
-        let late = (during_cycle..2).filter_map(|_| b.roster.confirm(&id(), b.at(3))).count();
-        let at_end = usize::from(after == AfterCycle::Done { serves: true });
-        assert_eq!(early + at_end + late, 1, "{during_cycle} during the cycle");
+    for during_attempt in 0..=2 {
+        let (mut b, attempt_id) = committed(Resume::Restart { sent: true });
+        let early = (0..during_attempt).filter_map(|_| b.roster.confirm(&id(), b.at(1))).count();
+        b.roster.note_end(attempt_id, true, None);
+        let after = b.roster.finish(attempt_id, AttemptOutcome::Provisioned, b.at(2), 0.5);
+        let late = (during_attempt..2).filter_map(|_| b.roster.confirm(&id(), b.at(3))).count();
+        let at_end = usize::from(after == AfterAttempt::Done { serves: true });
+        assert_eq!(early + at_end + late, 1, "{during_attempt} during the cycle");
 
         b.roster.reprovision_requested(&id(), b.at(100));
         assert!(b.roster.confirm(&id(), b.at(101)).is_some(), "the next restart counts again");
@@ -289,9 +292,9 @@ fn restart_is_confirmed_once() {
 
 #[test]
 fn missed_restart_is_resent() {
-    let (mut b, cycle) = committed(Resume::Restart { sent: true });
-    b.roster.note_end(cycle, true, None);
-    b.roster.finish(cycle, CycleOutcome::Provisioned, b.at(1), 0.5);
+    let (mut b, attempt_id) = committed(Resume::Restart { sent: true });
+    b.roster.note_end(attempt_id, true, None);
+    b.roster.finish(attempt_id, AttemptOutcome::Provisioned, b.at(1), 0.5);
     assert_eq!(b.seen(10), SightingOutcome::Known, "it may be about to restart");
     assert_eq!(b.seen(30), SightingOutcome::Queued);
     assert_eq!(b.admission(31).unwrap().commitment.resume(), Some(Resume::Restart { sent: true }));
@@ -305,21 +308,21 @@ fn lost_attempts_count_until_success() {
     let admission = b.admission(1).unwrap();
     assert_eq!(admission.attempt, 4);
     // The keeper and its attempts end.
-    assert_eq!(b.roster.recover(b.at(2)), [(admission.cycle, id())]);
+    assert_eq!(b.roster.recover(b.at(2)), [(admission.attempt_id, id())]);
     let again = b.admission(3).unwrap();
     assert_eq!((again.attempt, b.roster.get(&id()).unwrap().history.failures), (5, 1));
     let clocks = Clocks { now: b.at(3), wall_ms: RESTART * 1000 };
     assert_eq!(b.roster.saved(&id(), clocks).unwrap().history.lost, 3);
-    b.roster.finish(again.cycle, CycleOutcome::Provisioned, b.at(4), 0.5);
+    b.roster.finish(again.attempt_id, AttemptOutcome::Provisioned, b.at(4), 0.5);
     assert_eq!(b.roster.get(&id()).unwrap().attempt(), 1);
 }
 
 #[test]
 fn unseen_committed_host_is_kept() {
     let gone = |resume: Resume| {
-        let (mut b, cycle) = committed(resume);
-        b.roster.note_end(cycle, true, None);
-        b.roster.finish(cycle, failed(Step::Configure), b.at(1), 0.5);
+        let (mut b, attempt_id) = committed(resume);
+        b.roster.note_end(attempt_id, true, None);
+        b.roster.finish(attempt_id, failed(Step::Configure), b.at(1), 0.5);
         for second in [125, 250, 375, 500] {
             b.handle_timeouts(second);
         }
@@ -349,8 +352,8 @@ fn queued_committed_host_is_kept() {
 #[test]
 fn unlisted_server_is_not_saved() {
     let mut b = ClockedRoster::restored(saved(SavedState::Waiting, 0, None), Some(interrupted(None)));
-    let cycle = b.admission(1).unwrap().cycle;
-    b.roster.finish(cycle, CycleOutcome::Provisioned, b.at(2), 0.5);
+    let attempt_id = b.admission(1).unwrap().attempt_id;
+    b.roster.finish(attempt_id, AttemptOutcome::Provisioned, b.at(2), 0.5);
     b.roster.confirm(&id(), b.at(5)).unwrap();
     let clocks = Clocks { now: b.at(6), wall_ms: RESTART * 1000 };
     assert!(b.roster.saved(&id(), clocks).is_some());

@@ -1,7 +1,7 @@
 //! The state machine of a server's record: [`ServerRecord::after`] returns the record that follows from a
 //! [`RecordEvent`].
 //!
-//! `Records::apply` calls it for provisioning attempts and for the rollout's loops, and stores the result. The
+//! `ServerStore::apply` calls it for provisioning attempts and for the rollout's loops, and stores the result. The
 //! function is pure, and every event raises the record's version. It also decides when a server begins and ceases to
 //! count against the failure limit of renewal.
 //!
@@ -30,7 +30,7 @@
 //! The field `away` says why we have taken the server out of service. A renewal passes these values:
 //!
 //! 1. `ReprovisionSent`, with the record from `before` the request.
-//! 2. `InCycle` while an attempt configures the server, with the record from `before` that attempt. `in_cycle` builds
+//! 2. `InAttempt` while an attempt configures the server, with the record from `before` that attempt. `in_attempt` builds
 //!    this value, and `before_attempt` returns that record, or else the present one.
 //! 3. `Reconfigured`, until the server is in service. Its `call` is the record as of the request.
 //! 4. `No`.
@@ -40,13 +40,13 @@
 //! `in_next_phase` only keeps `ReprovisionSent`, without its `before`. `with_derived_out_of_service` then derives
 //! `Reconfigured` or `Updating` (an upgrade of Choria) from the new phase and the change.
 
-use quartermaster_proto::choria::question::CallAnswer;
+use quartermaster_proto::choria::authorization_check::AuthorizationAnswer;
 
 use super::{
     CanarySlot, LossInsight, PlannedChange, RecordPhase, ReprovisionRequest, ServerChange, ServerRecord,
 };
 use crate::model::network::Placement;
-use crate::renewal::authorization_schedule::ServerAnswer;
+use crate::renewal::authorization_schedule::AuthorizationResult;
 use crate::renewal::diffs::ReplyDiff;
 use crate::renewal::rollback::Rollback;
 use crate::servers::credential::ServerCredential;
@@ -107,7 +107,7 @@ pub(crate) enum RecordEvent {
     /// More is known about why the server did not come back.
     LossExplained(LossInsight),
     /// An authorization check has a result.
-    AuthorizationChecked(ServerAnswer),
+    AuthorizationChecked(AuthorizationResult),
     /// The first authorization check after a renewal could not be sent, or got no answer.
     CheckTimedOut,
     /// A step with `once` has become outstanding, or was done or undone.
@@ -125,7 +125,7 @@ impl ServerRecord {
     /// record before. `base` is the record for a new phase; see `after`.
     fn unchanged(&self, has_steps: bool, base: Self, now: UnixMillis) -> Option<(RecordPhase, Self)> {
         let version = base.version;
-        Some(match self.away.before() {
+        Some(match self.out_of_service.before() {
             // The server had no record before this change.
             Some(before) if before.phase.is_none() && !has_steps => return None,
             Some(before) if before.phase.is_none() => {
@@ -135,7 +135,7 @@ impl ServerRecord {
             Some(before) => (before.phase(), Self { version, slot: None, ..before.clone() }),
             // `before` is not stored, so it is missing if another process sent the reprovision request. The
             // server is still in service.
-            None => (RecordPhase::Serving, Self { away: OutOfService::No, change: None, ..base }),
+            None => (RecordPhase::Serving, Self { out_of_service: OutOfService::No, change: None, ..base }),
         })
     }
 
@@ -150,7 +150,7 @@ impl ServerRecord {
             slot: None,
             failure: None,
             failure_kind: None,
-            away: self.away.in_next_phase(),
+            out_of_service: self.out_of_service.in_next_phase(),
             ..self.clone()
         };
 
@@ -166,7 +166,7 @@ impl ServerRecord {
             RecordEvent::Reprovisioning(change) => {
                 (RecordPhase::Expected, self.reprovisioning(change, base, now))
             }
-            RecordEvent::Configuring(change, planned, slot) if planned.put_back.is_some() => {
+            RecordEvent::Configuring(change, planned, slot) if planned.rollback.is_some() => {
                 (RecordPhase::Configuring, self.rolling_back(change, *planned, Self { slot, ..base }, now))
             }
             RecordEvent::Configuring(change, planned, slot) => {
@@ -183,7 +183,7 @@ impl ServerRecord {
                 let change = self.change_with(Some(LossInsight::NotRestarted));
                 (
                     RecordPhase::Restarting,
-                    Self { slot: self.slot, change, away: self.away.as_stored(), ..base },
+                    Self { slot: self.slot, change, out_of_service: self.out_of_service.as_stored(), ..base },
                 )
             }
             RecordEvent::Unseen => {
@@ -192,15 +192,17 @@ impl ServerRecord {
                 (RecordPhase::Unverified, Self { change, ..base })
             }
             RecordEvent::Returned(why) => (RecordPhase::Returned, self.returned(base).failed(why)),
-            RecordEvent::Answered => {
-                (RecordPhase::Serving, Self { away: OutOfService::No, token: None, seen: now, ..base })
-            }
+            RecordEvent::Answered => (
+                RecordPhase::Serving,
+                Self { out_of_service: OutOfService::No, token: None, seen: now, ..base },
+            ),
             RecordEvent::Discovered(credential) => {
                 (RecordPhase::Serving, self.discovered(credential, version, now))
             }
-            RecordEvent::Lost(why) => {
-                (RecordPhase::Lost, Self { away: self.away.as_stored(), ..base }.failed(why))
-            }
+            RecordEvent::Lost(why) => (
+                RecordPhase::Lost,
+                Self { out_of_service: self.out_of_service.as_stored(), ..base }.failed(why),
+            ),
             RecordEvent::Silent => (RecordPhase::Absent, base),
             RecordEvent::Expired => {
                 // No change of ours is the cause, so the loss must not count against a revision.
@@ -211,19 +213,19 @@ impl ServerRecord {
                 let change = self.change.clone().map(|change| self.meeting_request(change));
                 let record = Self {
                     change,
-                    away: OutOfService::No,
+                    out_of_service: OutOfService::No,
                     snapshot: None,
                     request: None,
-                    put_back: None,
+                    rollback: None,
                     ..base
                 };
                 (RecordPhase::Absent, record.failed(RecordFailure::retired()))
             }
             RecordEvent::Requested(request) => {
                 // `times` counts the rollbacks in a row, so a request grants new retries.
-                let put_back = self.put_back.clone().map(|put_back| Rollback { times: 0, ..put_back });
+                let rollback = self.rollback.clone().map(|rollback| Rollback { times: 0, ..rollback });
                 let version = version.max(now.0);
-                (self.phase(), Self { version, request: Some(request), put_back, ..self.clone() })
+                (self.phase(), Self { version, request: Some(request), rollback, ..self.clone() })
             }
             RecordEvent::Cancelled => (self.phase(), Self { version, ..self.without_request() }),
             RecordEvent::Refused(why) => (self.phase(), Self { version, refusal: Some(why), ..self.clone() }),
@@ -238,7 +240,8 @@ impl ServerRecord {
             }
             RecordEvent::CheckTimedOut => (self.phase(), Self { version, ..self.after_check() }),
             RecordEvent::Withheld(diff) => {
-                let withheld = |call| ServerChange { diff: Some(diff), is_withheld: true, ..call };
+                let withheld =
+                    |reprovision| ServerChange { diff: Some(diff), is_withheld: true, ..reprovision };
                 (self.phase(), Self { version, change: self.change.clone().map(withheld), ..self.clone() })
             }
             RecordEvent::Located(placement) => (self.phase(), Self { version, placement, ..self.clone() }),
@@ -278,8 +281,8 @@ impl ServerRecord {
             RecordEvent::Lost(_) | RecordEvent::Returned(_) | RecordEvent::Retired => failed,
             RecordEvent::AuthorizationChecked(answer) => match answer.says {
                 // Only the first authorization check after a renewal can fail that renewal.
-                CallAnswer::Refuses if self.awaits_check() => failed,
-                CallAnswer::Allows => None,
+                AuthorizationAnswer::Refuses if self.awaits_check() => failed,
+                AuthorizationAnswer::Allows => None,
                 // An inconclusive answer to that first check lets the renewal succeed, as its timeout does.
                 _ if self.awaits_check() => None,
                 _ => earlier,
@@ -364,7 +367,9 @@ impl ServerRecord {
             version: next.version.max(now.0),
             change: Some(change),
             admitted,
-            away: OutOfService::ReprovisionSent { before: Some(Box::new(self.before_attempt().clone())) },
+            out_of_service: OutOfService::ReprovisionSent {
+                before: Some(Box::new(self.before_attempt().clone())),
+            },
             seen: now,
             ..next
         }
@@ -389,7 +394,7 @@ impl ServerRecord {
         let is_cut_short = credential.ca_expires.is_some_and(|ca| credential.ends_with(ca));
         credential.not_extended = has_same_end && was_to_extend && !is_cut_short;
 
-        let away = before.in_cycle(snapshot.as_ref(), earlier_facts);
+        let out_of_service = before.in_attempt(snapshot.as_ref(), earlier_facts);
 
         Self {
             version: next.version.max(now.0),
@@ -403,9 +408,9 @@ impl ServerRecord {
             refusal: None,
             answer: None,
             sealed: self.sealed.clone().filter(|_| self.has_unreadable_steps()),
-            put_back: None,
+            rollback: None,
             seen: now,
-            away,
+            out_of_service,
             ..next
         }
     }
@@ -420,11 +425,11 @@ impl ServerRecord {
         now: UnixMillis,
     ) -> Self {
         let PlannedChange {
-            credential, token, serves_as, placement, snapshot, earlier_facts, put_back, ..
+            credential, token, serves_as, placement, snapshot, earlier_facts, rollback, ..
         } = planned;
         let before = self.before_attempt();
 
-        let away = before.in_cycle(snapshot.as_ref(), earlier_facts);
+        let out_of_service = before.in_attempt(snapshot.as_ref(), earlier_facts);
 
         let old = before.credential;
         let credential = ServerCredential {
@@ -448,9 +453,9 @@ impl ServerRecord {
             refusal: None,
             answer: None,
             sealed: self.sealed.clone().filter(|_| self.has_unreadable_steps()),
-            put_back,
+            rollback,
             seen: now,
-            away,
+            out_of_service,
             ..next
         }
     }
@@ -468,18 +473,26 @@ impl ServerRecord {
     /// sent these, so those from before this attempt are restored.
     fn updating(&self, next: Self) -> Self {
         // `call` is the change of an open reprovision request, if any, and `way_back` is its rollback target.
-        let Self { credential, away, snapshot, request, put_back, placement, change: call, .. } =
-            self.away.before().cloned().unwrap_or_default();
-        let way_back = call.and_then(|call| call.way_back);
-        let change = self.change.clone().map(|change| ServerChange { way_back, ..change });
+        let Self {
+            credential,
+            out_of_service,
+            snapshot,
+            request,
+            rollback,
+            placement,
+            change: reprovision,
+            ..
+        } = self.out_of_service.before().cloned().unwrap_or_default();
+        let rollback_identity = reprovision.and_then(|reprovision| reprovision.rollback_identity);
+        let change = self.change.clone().map(|change| ServerChange { rollback_identity, ..change });
 
         Self {
             credential,
             placement: if placement == Placement::default() { self.placement.clone() } else { placement },
-            away: away.in_next_phase(),
+            out_of_service: out_of_service.in_next_phase(),
             snapshot,
             request,
-            put_back,
+            rollback,
             change,
             slot: self.slot,
             token: None,
@@ -519,7 +532,7 @@ impl ServerRecord {
     /// would bring it back.
     fn without_request(&self) -> Self {
         let mut record = Self { request: None, ..self.clone() };
-        if let Some(before) = record.away.before_mut() {
+        if let Some(before) = record.out_of_service.before_mut() {
             before.request = None;
         }
         record
@@ -528,18 +541,18 @@ impl ServerRecord {
     /// This record, and the earlier one inside it, without the previous configuration as a rollback target.
     fn without_rollback_target(&self) -> Self {
         let closed = |before: &Self| Box::new(before.without_rollback_target());
-        let away = match &self.away {
+        let out_of_service = match &self.out_of_service {
             OutOfService::ReprovisionSent { before } => {
                 OutOfService::ReprovisionSent { before: before.as_deref().map(closed) }
             }
-            OutOfService::InCycle { before, .. } => {
-                OutOfService::InCycle { before: closed(before), stores_before: false }
+            OutOfService::InAttempt { before, .. } => {
+                OutOfService::InAttempt { before: closed(before), stores_before: false }
             }
-            OutOfService::Reconfigured { .. } => OutOfService::Reconfigured { call: None },
+            OutOfService::Reconfigured { .. } => OutOfService::Reconfigured { reprovision: None },
             other => other.clone(),
         };
 
-        let change = self.change.clone().map(|change| ServerChange { way_back: None, ..change });
-        Self { away, change, ..self.clone() }
+        let change = self.change.clone().map(|change| ServerChange { rollback_identity: None, ..change });
+        Self { out_of_service, change, ..self.clone() }
     }
 }

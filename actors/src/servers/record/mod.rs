@@ -14,7 +14,7 @@
 //! While we have a server out of service, the field `away` says how far the change has come:
 //!
 //! - `ReprovisionSent`: the server was sent a reprovision request, and has not been configured since.
-//! - `InCycle`: an attempt of this process is configuring the server.
+//! - `InAttempt`: an attempt of this process is configuring the server.
 //! - `Reconfigured`: a reprovisioned server may have been configured, and is not in service yet.
 //! - `Updating`: the server was told to upgrade Choria, outside of a renewal.
 //!
@@ -36,7 +36,7 @@ use super::out_of_service::OutOfService;
 use crate::canary::lockout::ServerRescue;
 use crate::model::HostState;
 use crate::model::network::Placement;
-use crate::renewal::authorization_schedule::ServerAnswer;
+use crate::renewal::authorization_schedule::AuthorizationResult;
 use crate::renewal::diffs::ReplyDiff;
 use crate::renewal::rollback::Rollback;
 use crate::servers::time::{DAY, UnixMillis, UnixSeconds};
@@ -135,8 +135,8 @@ pub(crate) struct ServerChange {
     pub rescue: Option<ServerRescue>,
     /// Set if the server may be rolled back: its name when the change began. The snapshot with the previous
     /// configuration can only be decrypted with that name, and the record may move to another name meanwhile.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub way_back: Option<Identity>,
+    #[serde(rename = "way_back", skip_serializing_if = "Option::is_none")]
+    pub rollback_identity: Option<Identity>,
     /// A digest of the set of brokers in the new configuration. `None` in an unmonitored network.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub brokers: Option<u64>,
@@ -225,7 +225,7 @@ pub(crate) struct PlannedChange {
     /// See [`ServerChange::diff`].
     pub diff: Option<ReplyDiff>,
     /// Set if this is a rollback to the server's previous configuration.
-    pub put_back: Option<Rollback>,
+    pub rollback: Option<Rollback>,
     /// The server's version of Choria can be sent an authorization check.
     pub accepts_checks: bool,
     /// `--force` has let through a configuration that is known to take the server out of our reach.
@@ -261,7 +261,7 @@ pub(crate) struct ServerRecord {
     pub credential: ServerCredential,
     /// Why we have taken the server out of service, and the record from before that.
     #[serde(flatten)]
-    pub away: OutOfService,
+    pub out_of_service: OutOfService,
     /// The broker network in which the server is expected.
     #[serde(flatten)]
     pub placement: Placement,
@@ -301,14 +301,14 @@ pub(crate) struct ServerRecord {
     pub request: Option<ReprovisionRequest>,
     /// The server's latest answer to an authorization check since it was configured.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub answer: Option<ServerAnswer>,
+    pub answer: Option<AuthorizationResult>,
     /// The server's refusal of its last reprovision request. Unlike `failure`, it stays when the phase changes, until
     /// the server is configured again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refusal: Option<String>,
     /// Set if the server's last renewal was rolled back.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub put_back: Option<Rollback>,
+    #[serde(rename = "put_back", skip_serializing_if = "Option::is_none")]
+    pub rollback: Option<Rollback>,
     /// The state of the provider steps with `once`. `None` if the server has had none, or nothing is known of them.
     #[serde(skip)]
     pub once: Option<Box<OnceSteps>>,
@@ -381,7 +381,7 @@ impl ServerRecord {
 
         Self {
             phase: Some(RecordPhase::Unverified),
-            away: OutOfService::No,
+            out_of_service: OutOfService::No,
             lost: false,
             slot: None,
             failure: None,
@@ -409,33 +409,32 @@ impl ServerRecord {
 
     /// Whether the server was rolled back, and has not been sent a reprovision request since.
     pub(crate) const fn is_rolled_back(&self) -> bool {
-        self.put_back.is_some() && !self.is_reprovisioning()
+        self.rollback.is_some() && !self.is_reprovisioning()
     }
 
     /// The message for operators about a server that was rolled back.
     pub(crate) fn rollback_message(&self) -> Option<String> {
-        let put_back = self.put_back.as_ref().filter(|_| !self.is_reprovisioning())?;
-        Some(format!("the server was rolled back instead of renewed: {}", put_back.cause))
+        let rollback = self.rollback.as_ref().filter(|_| !self.is_reprovisioning())?;
+        Some(format!("the server was rolled back instead of renewed: {}", rollback.cause))
     }
 
     /// The record as it was before the attempt that is configuring the server. Without such an attempt, this record.
     pub(crate) fn before_attempt(&self) -> &Self {
-        match &self.away {
-            OutOfService::InCycle { before, .. } | OutOfService::Reconfigured { call: Some(before) } => {
-                before
-            }
+        match &self.out_of_service {
+            OutOfService::InAttempt { before, .. }
+            | OutOfService::Reconfigured { reprovision: Some(before) } => before,
             _ => self,
         }
     }
 
     /// Whether the server was sent a reprovision request, and has not been configured since.
     pub(crate) const fn is_reprovisioning(&self) -> bool {
-        matches!(self.away, OutOfService::ReprovisionSent { .. })
+        matches!(self.out_of_service, OutOfService::ReprovisionSent { .. })
     }
 
-    /// The rollback target; see [`ServerChange::way_back`].
-    pub(crate) fn way_back(&self) -> Option<&Identity> {
-        self.change.as_ref()?.way_back.as_ref()
+    /// The rollback target; see [`ServerChange::rollback_identity`].
+    pub(crate) fn rollback_identity(&self) -> Option<&Identity> {
+        self.change.as_ref()?.rollback_identity.as_ref()
     }
 
     /// Builds the field `away` for the record that replaces this one when an attempt begins to configure the server.
@@ -443,13 +442,13 @@ impl ServerRecord {
     /// The result contains this record, with its separately stored `facts`, so that it can be restored. `snapshot` is
     /// the attempt's new snapshot. This record is also written to storage, so that another process can roll the
     /// server back, if it has a rollback target and both snapshots fit into one record.
-    fn in_cycle(&self, snapshot: Option<&SealedSnapshot>, facts: Option<SealedFacts>) -> OutOfService {
-        let has_rollback_target = self.is_reprovisioning() && self.way_back().is_some();
+    fn in_attempt(&self, snapshot: Option<&SealedSnapshot>, facts: Option<SealedFacts>) -> OutOfService {
+        let has_rollback_target = self.is_reprovisioning() && self.rollback_identity().is_some();
         let has_room = self.snapshot.as_ref().zip(snapshot).is_none_or(|(old, new)| old.fits_beside(new));
 
         let mut before = Box::new(self.clone());
         before.snapshot = before.snapshot.take().map(|snapshot| snapshot.with_facts(facts));
-        OutOfService::InCycle { before, stores_before: has_rollback_target && has_room }
+        OutOfService::InAttempt { before, stores_before: has_rollback_target && has_room }
     }
 
     /// Whether an emergency renewal keeps the server in provisioning mode, instead of sending its change.
@@ -516,15 +515,15 @@ impl ServerRecord {
 
     /// Whether a provisioning attempt of this process is configuring the server.
     pub(crate) const fn is_in_attempt(&self) -> bool {
-        matches!(self.away, OutOfService::InCycle { .. })
+        matches!(self.out_of_service, OutOfService::InAttempt { .. })
     }
 
     /// Whether we have reprovisioned the server, and it has not been in service since.
     pub(crate) fn is_in_renewal(&self) -> bool {
-        match self.away {
+        match self.out_of_service {
             OutOfService::No | OutOfService::Updating => false,
             OutOfService::ReprovisionSent { .. } | OutOfService::Reconfigured { .. } => true,
-            OutOfService::InCycle { .. } => self.counts_as_renewal(),
+            OutOfService::InAttempt { .. } => self.counts_as_renewal(),
         }
     }
 
@@ -538,17 +537,17 @@ impl ServerRecord {
     /// server that is expected in provisioning mode, or has not appeared there in time (`NoReturn`), must have been
     /// told to upgrade.
     fn with_derived_out_of_service(mut self) -> Self {
-        if self.away != OutOfService::No {
+        if self.out_of_service != OutOfService::No {
             return self;
         }
 
         let is_open = self.phase().is_under_way() || self.phase().is_stuck_out_of_service();
         if is_open && self.counts_as_renewal() {
-            self.away = OutOfService::Reconfigured { call: None };
+            self.out_of_service = OutOfService::Reconfigured { reprovision: None };
         } else if self.phase() == RecordPhase::Expected
             || self.failure_kind == Some(RecordFailureKind::NoReturn)
         {
-            self.away = OutOfService::Updating;
+            self.out_of_service = OutOfService::Updating;
         }
         self
     }
@@ -595,7 +594,7 @@ impl ServerRecord {
 
         // `other` only replaces the record to restore if it is newer than that record, and older than our change.
         let is_between = self
-            .away
+            .out_of_service
             .before()
             .is_some_and(|before| before.version < other.version && other.version < self.version);
         if !is_between {
@@ -603,10 +602,11 @@ impl ServerRecord {
         }
 
         // The facts that were kept with the previous record to restore are only valid for the same snapshot.
-        self.away = if self.is_in_attempt() {
-            let facts = self.away.before_mut().and_then(|before| before.snapshot.as_mut()?.take_facts());
+        self.out_of_service = if self.is_in_attempt() {
+            let facts =
+                self.out_of_service.before_mut().and_then(|before| before.snapshot.as_mut()?.take_facts());
             let has_same_facts = self.before_attempt().snapshot == other.snapshot;
-            other.in_cycle(self.snapshot.as_ref(), facts.filter(|_| has_same_facts))
+            other.in_attempt(self.snapshot.as_ref(), facts.filter(|_| has_same_facts))
         } else {
             OutOfService::ReprovisionSent { before: Some(Box::new(other)) }
         };

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use quartermaster_proto::choria::Identity;
 
-use super::Records;
+use super::ServerStore;
 use crate::admission::Admissions;
 use crate::broker::Addressee;
 use crate::model::PendingMachine;
@@ -21,7 +21,7 @@ use crate::servers::networks::ScanCoverage;
 use crate::servers::record::{RecordEvent, ServerRecord};
 use crate::servers::state::RolloutState;
 
-impl Records {
+impl ServerStore {
     pub(crate) fn admissions(&self) -> Option<&Admissions> {
         self.settings.admissions.as_deref()
     }
@@ -32,7 +32,7 @@ impl Records {
         // The server was configured after its reprovision request, but has not come up.
         let has_failed =
             |record: &ServerRecord| record.is_in_renewal() && record.phase().is_stuck_out_of_service();
-        self.expects(host) || self.read().records.get(host).is_some_and(has_failed)
+        self.expects(host) || self.lock().records.get(host).is_some_and(has_failed)
     }
 
     /// Whether the configuration has the section `admission`.
@@ -99,14 +99,14 @@ impl Records {
     /// The names under which a removed or replaced machine was last seen running. Leaves out a name that an operator
     /// has given back to its machine since.
     pub(crate) fn ousted_names(&self) -> Vec<Identity> {
-        let seen = self.read().fleet_scan.ousted.clone();
+        let seen = self.lock().fleet_scan.ousted.clone();
         seen.into_iter().filter(|name| self.is_vacant(name) || self.addressee(name).is_some()).collect()
     }
 
     /// Forgets a server, as the command `forget` does. The three steps tell the roster to drop it, remove its record,
     /// and delete its history from the journal.
     pub(crate) fn erase(&self, host: &Identity) {
-        self.change().note_forgotten(host);
+        self.lock_mut().note_forgotten(host);
         self.forget(host);
         self.settings.journal.forget(host);
     }
@@ -148,7 +148,7 @@ impl Records {
     /// and may still have valid credentials. `running` is the name under which the server answers.
     pub(crate) fn removal_obstacle(&self, running: &Identity) -> Option<String> {
         // `ousted` has the names under which a removed or replaced machine was found still running.
-        let both_answer = self.read().fleet_scan.ousted.contains(running);
+        let both_answer = self.lock().fleet_scan.ousted.contains(running);
         if !self.admissions()?.reprovision_may_admit_removed(running, both_answer) {
             return None;
         }

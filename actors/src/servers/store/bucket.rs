@@ -1,5 +1,5 @@
 //! Replicates the servers' records between the instances of a cluster, through a JetStream key-value bucket.
-//! `Records::run` runs the loops, and [`SharedStore`] wraps the requests to the broker.
+//! `ServerStore::run` runs the loops, and [`SharedStore`] wraps the requests to the broker.
 //!
 //! The bucket holds the records, with their secrets encrypted, and the operators' *orders* to pause or resume.
 //! [`SharedStore`] also gives the canary rollout access to its governor, the semaphore that keeps two instances from
@@ -32,7 +32,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Records;
+use super::ServerStore;
 use super::once::{keep_later_steps, steps_version};
 use crate::broker::{BucketSpec, GovernorSpec, GovernorUsage, LinkHandle};
 use crate::cluster::mirror::{BucketCopy, BucketError, MirroredBucket, QUIET, in_batches, write_back};
@@ -115,11 +115,11 @@ impl SharedStore {
     }
 }
 
-impl BucketCopy for Records {
+impl BucketCopy for ServerStore {
     /// Runs before the watch delivers all values again. The bucket may be a new one, with other sequence numbers.
     fn watch_restarted(&self) {
         self.shared_facts.note_watch_restarted();
-        let bucket = &mut self.change().bucket;
+        let bucket = &mut self.lock_mut().bucket;
 
         // Forget what the bucket had, but keep the highest sequence number, by which `delivered` recognizes old
         // values. `stored` also has our own writes, which the last watch may have ended before delivering.
@@ -130,7 +130,7 @@ impl BucketCopy for Records {
 
     /// Runs for each value that the watch delivers.
     fn delivered(&self, key: &str, sequence: u64, value: &[u8]) {
-        let state = &mut *self.change();
+        let state = &mut *self.lock_mut();
         let is_replayed = sequence <= state.bucket.highest_seen;
         state.bucket.highest_seen = state.bucket.highest_seen.max(sequence);
 
@@ -156,7 +156,7 @@ impl BucketCopy for Records {
 
     /// Runs when the watch has delivered all values, to find the records that the bucket has lost.
     fn compare(&self, keys: &HashSet<String>) {
-        let state = &mut *self.change();
+        let state = &mut *self.lock_mut();
 
         state.note_bucket_read();
         self.drop_unrecorded_snapshots(state);
@@ -166,7 +166,7 @@ impl BucketCopy for Records {
     }
 }
 
-impl Records {
+impl ServerStore {
     /// Writes changed records to the bucket, and applies the changes of other instances. The same watch also updates
     /// `bindings`, our copy of which name is bound to which host key.
     pub(crate) async fn share_records(&self, bindings: Option<&dyn BucketCopy>) {
@@ -189,7 +189,7 @@ impl Records {
             }
             // After an error, records are normally not written in this round. But the removals of an operator's
             // `forget` must not wait for orders that can't be read.
-            if written.is_ok() || self.read().bucket.has_removals() {
+            if written.is_ok() || self.lock().bucket.has_removals() {
                 written = written.and(self.write_records().await);
             }
             self.note_error(SharedPart::Bucket, written.clone().err());
@@ -218,7 +218,7 @@ impl Records {
 
     /// Rereads the records for which the watch may be behind from the stream's leader, which is always current.
     async fn reread_from_stream_leader(&self, shared: &SharedStore) -> Result<(), String> {
-        let doubted: Vec<_> = self.read().bucket.doubted().clone().into_iter().collect();
+        let doubted: Vec<_> = self.lock().bucket.doubted().clone().into_iter().collect();
 
         in_batches(&doubted, |(host, delivered)| async move {
             let read = shared.mirrored().read(&format!("{RECORD}{host}")).await;
@@ -241,7 +241,7 @@ impl Records {
         sequence: u64,
         value: &[u8],
     ) {
-        let state = &mut *self.change();
+        let state = &mut *self.lock_mut();
         let key = format!("{RECORD}{host}");
 
         state.bucket.note_reread(host, delivered);
@@ -269,7 +269,7 @@ impl Records {
     /// them.
     async fn purge_removed(&self, shared: &SharedStore) {
         loop {
-            let removed = self.read().bucket.empty_values();
+            let removed = self.lock().bucket.empty_values();
             sleep(self.scan_interval()).await;
 
             for (host, stamp) in removed {
@@ -283,7 +283,7 @@ impl Records {
                 }
 
                 // The server may have got a new record meanwhile.
-                let known = &mut self.change().bucket.stored;
+                let known = &mut self.lock_mut().bucket.stored;
                 if known.get(&host) == Some(&stamp) {
                     known.remove(&host);
                 }
@@ -293,7 +293,7 @@ impl Records {
 
     /// Sets or clears the error of the bucket or the governor, and logs a change.
     pub(crate) fn note_error(&self, part: SharedPart, error: Option<String>) {
-        let state = &mut *self.change();
+        let state = &mut *self.lock_mut();
         let has_changed = state.note_error(part, error);
         if has_changed {
             self.settings.recorder.governor_changed(state.bucket.error().map(String::as_str));
@@ -304,7 +304,7 @@ impl Records {
     /// …".
     pub(crate) async fn wait_until_read(&self) -> Result<(), String> {
         let read = async {
-            while self.is_shared() && !self.read().bucket.is_read() {
+            while self.is_shared() && !self.lock().bucket.is_read() {
                 sleep(GATHER).await;
             }
         };
@@ -316,12 +316,12 @@ impl Records {
 
     /// The servers that other instances have forgotten since the last call.
     pub(crate) fn take_forgotten(&self) -> HashSet<Identity> {
-        self.change().bucket.take_forgotten()
+        self.lock_mut().bucket.take_forgotten()
     }
 
     /// Writes all unwritten records to the bucket.
     pub(crate) async fn write_records(&self) -> Result<(), String> {
-        let hosts: Vec<_> = self.read().records.unwritten().iter().cloned().collect();
+        let hosts: Vec<_> = self.lock().records.unwritten().iter().cloned().collect();
         in_batches(&hosts, |host| self.write_record(host)).await
     }
 
@@ -348,7 +348,7 @@ impl Records {
         let known;
         let is_discarded;
         {
-            let state = self.read();
+            let state = self.lock();
             if !state.records.unwritten().contains(host) {
                 return Ok(());
             }
@@ -366,7 +366,7 @@ impl Records {
         let mut change = |stored: &[u8]| {
             newer = None;
             if let Ok(found) = decode::<ServerRecord>(stored) {
-                let state = &mut *self.change();
+                let state = &mut *self.lock_mut();
                 if state.bucket.stored_record_wins(host, &found, own.as_ref()) {
                     newer = Some(stored.to_vec());
                 }
@@ -395,7 +395,7 @@ impl Records {
             shared.update::<ServerRecord>(&key, expected_sequence, change).await?
         };
 
-        let state = &mut *self.change();
+        let state = &mut *self.lock_mut();
         state.bucket.note_readable(host);
         state.note_own_write(host, RecordStamp { sequence, version });
         let is_still_current = state.records.get(host).map_or(0, |record| record.version) == version;
@@ -420,7 +420,7 @@ impl Records {
         let mut has_resumed = false;
         let merge = |stored: &[u8]| {
             let stored = decode::<OperatorOrders>(stored).unwrap_or_default();
-            let state = &mut *self.change();
+            let state = &mut *self.lock_mut();
             has_resumed |= state.orders().resumed > stored.resumed;
             state.change_orders(|orders| orders.merge(stored.clone()));
             if *state.orders() == stored { None } else { encode(state.orders()).ok() }
@@ -437,8 +437,8 @@ impl Records {
     /// individually since then stays that way.
     async fn follow_pause_order(&self) {
         // `pause_changed` is the time of the latest order, and `followed_pause` that of the last one applied here.
-        let OperatorOrders { pause, pause_changed, .. } = self.read().orders().clone();
-        if self.read().bucket.followed_pause() >= pause_changed {
+        let OperatorOrders { pause, pause_changed, .. } = self.lock().orders().clone();
+        if self.lock().bucket.followed_pause() >= pause_changed {
             return;
         }
 
@@ -449,12 +449,12 @@ impl Records {
             (Some(pause), None) => drop(control.pause(pause.who, pause.why, pause.since).await),
             (None, Some(own)) if own.since <= pause_changed.seconds().0 => {
                 control.resume().await;
-                self.change().change_orders(|orders| orders.note_followed_end(self.now_ms()));
+                self.lock_mut().change_orders(|orders| orders.note_followed_end(self.now_ms()));
             }
             _ => {}
         }
 
-        self.change().note_followed_pause(pause_changed);
+        self.lock_mut().note_followed_pause(pause_changed);
     }
 
     /// Applies a value from the bucket to our state, according to its key.

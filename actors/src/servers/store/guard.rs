@@ -1,6 +1,6 @@
 //! The lock around the rollout's state, and the notifications that wake its loops.
 //!
-//! All code reaches the state through [`Records::read`] or [`Records::change`]. While the state is changed, it notes
+//! All code reaches the state through [`ServerStore::lock`] or [`ServerStore::lock_mut`]. While the state is changed, it notes
 //! which loops are affected, and the guard that `change` returns wakes them when it is dropped. So no caller can
 //! forget to notify a loop. Both guards hold the same mutex, which is not reentrant and must not be held across an
 //! `await`.
@@ -10,7 +10,7 @@ use std::ops::{Deref, DerefMut};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
-use super::Records;
+use super::ServerStore;
 use crate::servers::state::{RolloutState, Waiter};
 
 /// The state, and one notification for each [`Waiter`].
@@ -95,14 +95,14 @@ impl Drop for StateWriter<'_> {
     }
 }
 
-impl Records {
+impl ServerStore {
     /// Takes the lock, for reading. Readers exclude each other too.
-    pub(crate) fn read(&self) -> StateReader<'_> {
+    pub(crate) fn lock(&self) -> StateReader<'_> {
         StateReader(self.shared.lock())
     }
 
     /// Takes the lock, for changing the state.
-    pub(crate) fn change(&self) -> StateWriter<'_> {
+    pub(crate) fn lock_mut(&self) -> StateWriter<'_> {
         StateWriter { state: self.shared.lock(), shared: &self.shared }
     }
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
 
-use super::Records;
+use super::ServerStore;
 use crate::model::{CredentialView, HostState};
 use crate::servers::failure::{NOT_SEEN, RecordFailureKind};
 use crate::servers::out_of_service::OutOfService;
@@ -60,7 +60,7 @@ impl RecordedStates<'_> {
     }
 }
 
-impl Records {
+impl ServerStore {
     /// Whether the records have another source than this instance's own attempts: the fleet connection, or the other
     /// instances of a cluster.
     pub(crate) fn knows_fleet(&self) -> bool {
@@ -88,7 +88,7 @@ impl Records {
     /// The caller compares that with its own last sighting, to tell whether the server still waits to be provisioned.
     /// `None` for a server that was sent a reprovision request, because that server needs a new attempt.
     pub(crate) fn configured_elsewhere(&self, host: &Identity) -> Option<i64> {
-        let state = self.read();
+        let state = self.lock();
         let record =
             state.records.get(host).filter(|record| !self.is_own(record) && !record.is_reprovisioning())?;
         // Until the server restarts, it still answers in provisioning mode, so it doesn't count as gone yet.
@@ -98,7 +98,7 @@ impl Records {
     /// Whether neither the shared records nor the fleet scan know this server. If it was ever configured, an operator
     /// has forgotten it since.
     pub(crate) fn is_forgotten(&self, host: &Identity) -> bool {
-        let state = self.read();
+        let state = self.lock();
         // A missing record only means something once the bucket has been read and a fleet scan has run, and while the
         // table has room for more records.
         let knows_all = state.bucket.is_read() && state.fleet_scan.was_taken() && !state.records.is_full();
@@ -108,21 +108,21 @@ impl Records {
     /// Whether servers can be seen after their restart: through the fleet connection, or because a startup event has
     /// confirmed one before.
     pub(crate) fn sees_restarts(&self) -> bool {
-        self.sees_servers() || self.read().fleet_scan.has_seen_restart
+        self.sees_servers() || self.lock().fleet_scan.has_seen_restart
     }
 
     /// Whether this instance has made the server's latest change, or none is known.
     pub(crate) fn is_changed_here(&self, host: &Identity) -> bool {
-        self.read().records.get(host).is_none_or(|record| record.change.is_none() || self.is_own(record))
+        self.lock().records.get(host).is_none_or(|record| record.change.is_none() || self.is_own(record))
     }
 
     pub(crate) fn state(&self, host: &Identity) -> Option<HostState> {
-        self.read().records.phase(host).map(RecordPhase::state)
+        self.lock().records.phase(host).map(RecordPhase::state)
     }
 
     /// The time since the server was seen to come up, unless it was changed or lost after that.
     pub(crate) fn served_for(&self, host: &Identity) -> Option<Duration> {
-        let state = self.read();
+        let state = self.lock();
         let record = state.records.get(host)?;
         if !matches!(record.phase(), RecordPhase::Serving | RecordPhase::Absent) {
             return None;
@@ -133,7 +133,7 @@ impl Records {
 
     /// Whether we have reprovisioned the server, and it has not been in service since.
     pub(crate) fn is_in_renewal(&self, host: &Identity) -> bool {
-        self.read().records.get(host).is_some_and(ServerRecord::is_in_renewal)
+        self.lock().records.get(host).is_some_and(ServerRecord::is_in_renewal)
     }
 
     /// The time since a server in renewal was sent its reprovision request. `None` for other servers, and if it was
@@ -141,7 +141,7 @@ impl Records {
     ///
     /// The roster retries a server sooner, and never gives up on it, while this is `Some`.
     pub(crate) fn time_since_reprovision(&self, host: &Identity) -> Option<Duration> {
-        let state = self.read();
+        let state = self.lock();
         let record = state.records.get(host).filter(|record| record.is_in_renewal())?;
         // `before_attempt` is the record without the effects of a running attempt. A lost server was not restarted if
         // it has not been configured since the request, or if it is known that it was never told to restart
@@ -158,16 +158,16 @@ impl Records {
 
     /// Whether a machine has ever been in service under this name.
     pub(crate) fn has_served(&self, host: &Identity) -> bool {
-        let records = &self.read().records;
+        let records = &self.lock().records;
         [records.recorded_name(host), host]
             .into_iter()
             .filter_map(|name| records.get(name))
             .any(ServerRecord::has_served)
     }
 
-    /// Gives `read` the states of all servers. The lock is held meanwhile, so `read` must not use `Records`.
+    /// Gives `read` the states of all servers. The lock is held meanwhile, so `read` must not use `ServerStore`.
     pub(crate) fn read_states(&self, read: impl FnOnce(RecordedStates<'_>)) {
-        read(RecordedStates(self.read().records.all()));
+        read(RecordedStates(self.lock().records.all()));
     }
 
     /// Whether the server is running with credentials whose dates we have never seen, or that it may have replaced.
@@ -189,7 +189,7 @@ impl Records {
 
     /// What operators see of a server's record.
     pub(crate) fn record(&self, host: &Identity) -> Option<RecordView> {
-        let state = self.read();
+        let state = self.lock();
         let now = self.now_ms();
         let record = state.records.get(host)?;
 
@@ -223,7 +223,7 @@ impl Records {
 
     /// The names that `select` accepts, among the recorded names and those under which renamed servers run.
     pub(crate) fn names(&self, select: impl Fn(&Identity) -> bool) -> Vec<Identity> {
-        let state = self.read();
+        let state = self.lock();
         let records = state.records.all().iter();
         let names = records.flat_map(|(host, record)| std::iter::once(host).chain(&record.serves_as));
         names.filter(|name| select(name)).cloned().collect()
@@ -232,7 +232,7 @@ impl Records {
     /// Extends a machine's note if it has the host key of a reprovisioned server that did not come back under its own
     /// name.
     pub(crate) fn with_missing_server(&self, host: &Identity, note: Option<String>) -> Option<String> {
-        let missing = self.read().note_on_new_name(host);
+        let missing = self.lock().note_on_new_name(host);
         match (note, missing) {
             (Some(note), Some(missing)) => Some(format!("{note}; {missing}")),
             (note, missing) => note.or(missing),
@@ -296,7 +296,7 @@ impl Records {
             // says why it was expected there, and `Updating` is a Choria upgrade.
             (RecordPhase::Lost, Some(RecordFailureKind::NoAnswer)) => Some(NOT_SEEN),
             (RecordPhase::Lost, Some(RecordFailureKind::NoReturn))
-                if record.away != OutOfService::Updating =>
+                if record.out_of_service != OutOfService::Updating =>
             {
                 Some("not seen since the reprovision request: check the server's provisioning.jwt")
             }

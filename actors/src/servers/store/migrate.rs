@@ -18,7 +18,7 @@ use std::collections::HashMap;
 
 use parking_lot::Mutex;
 
-use super::Records;
+use super::ServerStore;
 use crate::journal::JournalHandle;
 
 /// The prefix of a journal key. The rest of the key is a new-style digest, and the value is the old-style digest of
@@ -36,7 +36,7 @@ impl EarlierRevisions {
     }
 }
 
-impl Records {
+impl ServerStore {
     /// The current digest of helper and configuration. The caller must not hold the lock on the state.
     pub(crate) fn digest(&self) -> String {
         let own = self.settings.instance.digest();
@@ -44,9 +44,13 @@ impl Records {
 
         // In a cluster, an instance of an earlier release may have started using the old digest after we lost servers
         // under the new one. Those losses must still count.
-        // Each `brake` is the canary limit of one revision with this digest, and knows the servers lost under it.
-        let has_losses =
-            self.read().records.canary_limits().of_digest(&own).any(|brake| brake.lost().next().is_some());
+        // Each `canary_limit` is the canary limit of one revision with this digest, and knows the servers lost under it.
+        let has_losses = self
+            .lock()
+            .records
+            .canary_limits()
+            .of_digest(&own)
+            .any(|canary_limit| canary_limit.lost().next().is_some());
         if has_losses { own } else { earlier }
     }
 
@@ -58,7 +62,7 @@ impl Records {
         }
 
         let is_in_use =
-            |digest: &String| self.read().records.canary_limits().of_digest(digest).next().is_some();
+            |digest: &String| self.lock().records.canary_limits().of_digest(digest).next().is_some();
         let earlier = (self.settings.earlier_digests)().into_iter().find(is_in_use)?;
 
         self.settings.journal.put(format!("{CONTINUED}{own}"), &earlier);

@@ -2,20 +2,20 @@
 //!
 //! A *record* is what we store about one server from its `configure` on: its phase, its credentials and its latest
 //! change. A single instance keeps records in its journal (its database on disk), and a cluster in a JetStream
-//! bucket. All loops of `rollout`, the provisioning attempts and the fleet actor share one [`Records`], to which each
+//! bucket. All loops of `rollout`, the provisioning attempts and the fleet actor share one [`ServerStore`], to which each
 //! submodule adds the methods for one topic.
 //!
 //! An update of a record passes three layers, so that it is stored and its slot is freed in one place:
 //!
-//! 1. [`Records::apply`] computes the next record from an event.
-//! 2. [`Records::replace`] persists that record, and releases what the old one held.
-//! 3. [`Records::adopt`] puts it into memory. A record from another instance only passes this layer.
+//! 1. [`ServerStore::apply`] computes the next record from an event.
+//! 2. [`ServerStore::replace`] persists that record, and releases what the old one held.
+//! 3. [`ServerStore::adopt`] puts it into memory. A record from another instance only passes this layer.
 //!
 //! `read()` and `change()` take the lock. `is_shared()` means that the records are in a cluster's bucket, and
 //! `sees_servers()` that there is a fleet connection. An *unmonitored* network is one to which we have no connection.
 //!
 //! Here, *fleet* has two meanings. The *fleet connection* (`settings.servers`) reaches running servers. The *fleet
-//! actor* (`settings.fleet`) is the `FleetKeeper`, which lists the servers in provisioning mode and starts their
+//! actor* (`settings.fleet`) is the `Scheduler`, which lists the servers in provisioning mode and starts their
 //! attempts.
 
 mod admission;
@@ -60,7 +60,7 @@ const SCAN_INTERVAL_FACTOR: u32 = 5;
 const MAX_SCAN_INTERVAL: Duration = Duration::from_hours(1);
 
 /// The records of all servers and the rest of the rollout's state, with the means to persist them.
-pub(crate) struct Records {
+pub(crate) struct ServerStore {
     pub(crate) settings: Arc<RolloutSettings>,
     /// The state behind its lock. This is shared between tasks, whereas `settings.shared` is a cluster's storage.
     pub(crate) shared: SharedState,
@@ -76,19 +76,19 @@ pub(crate) struct Records {
     pub(crate) facts_read_error: Mutex<Option<(FactsUnreadable, Instant)>>,
 }
 
-impl Records {
+impl ServerStore {
     /// Loads the records from the journal.
     pub(crate) fn open(settings: Arc<RolloutSettings>) -> Self {
-        let RolloutSettings { staging, token_validity, .. } = *settings;
-        let schedule = RenewalSchedule::new(settings.renewal.clone(), token_validity, staging.confirm_within);
+        let RolloutSettings { canary, token_validity, .. } = *settings;
+        let schedule = RenewalSchedule::new(settings.renewal.clone(), token_validity, canary.confirm_within);
         // `settings.servers` is the fleet connection, so the last argument says that there is none.
-        let mut table = RecordTable::new(CanaryLimits::new(staging), schedule, settings.servers.is_none());
+        let mut table = RecordTable::new(CanaryLimits::new(canary), schedule, settings.servers.is_none());
 
         if let Some(authorization_checker) = &settings.authorization_checker {
             // Answers to authorization checks only count for the client identity that has sent them.
             table.check_as(authorization_checker.client_identity_digest());
         }
-        let mut state = RolloutState::new(table, staging);
+        let mut state = RolloutState::new(table, canary);
         state.networks.directory = Arc::clone(&settings.directory);
 
         let shared = SharedState::new(state);
@@ -259,7 +259,7 @@ impl Records {
             return;
         }
 
-        let state = &mut *self.change();
+        let state = &mut *self.lock_mut();
         match state.records.get(host).filter(|record| !record.is_in_attempt()) {
             Some(record) if record.credential.expires.is_none() => {
                 state.discard_record(host);
@@ -279,7 +279,7 @@ impl Records {
 
     /// Removes a server's record and frees its slot. Returns false if it has none.
     pub(crate) fn forget(&self, host: &Identity) -> bool {
-        let state = &mut *self.change();
+        let state = &mut *self.lock_mut();
         state.records.preflight_results.recent.remove(host);
         let is_known = state.records.get(host).is_some();
         self.replace(state, host, None);
@@ -303,7 +303,7 @@ impl Records {
 
     /// The time between two regular fleet scans. Several other timeouts are derived from it.
     pub(crate) fn scan_interval(&self) -> Duration {
-        (self.settings.staging.confirm_within * SCAN_INTERVAL_FACTOR).min(MAX_SCAN_INTERVAL)
+        (self.settings.canary.confirm_within * SCAN_INTERVAL_FACTOR).min(MAX_SCAN_INTERVAL)
     }
 
     /// Whether this instance started the server's latest change.

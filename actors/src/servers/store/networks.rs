@@ -1,5 +1,5 @@
 //! Routes each ping to the broker network that the server's record names, and tracks which networks are reachable.
-//! The fleet scan, renewal and preflight checks all ping through [`Records::ping`].
+//! The fleet scan, renewal and preflight checks all ping through [`ServerStore::ping`].
 //!
 //! A deployment can have several separate broker networks. Every other request uses the connection on which a ping
 //! was answered, so the provisioning token is only sent to the server's own network. A server whose network is not
@@ -24,7 +24,7 @@ use futures::stream::FuturesUnordered;
 use quartermaster_proto::choria::Identity;
 use tokio::time::sleep;
 
-use super::Records;
+use super::ServerStore;
 use crate::broker::Addressee;
 use crate::model::network::{BrokerSettings, NetworkName, NetworkProblem, Placement};
 use crate::servers::credential::token_digest;
@@ -39,7 +39,7 @@ const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 /// Maximum number of problems that are reported about brokers that belong to no declared network.
 const MAX_UNDECLARED: usize = 5;
 
-impl Records {
+impl ServerStore {
     /// The monitored networks, `default` first. Empty without the section `fleet`.
     pub(crate) fn connections(&self) -> impl Iterator<Item = (&NetworkName, &Arc<dyn RunningServers>)> {
         let default = self.settings.servers.iter().map(|servers| (NetworkName::of_default(), servers));
@@ -56,7 +56,7 @@ impl Records {
 
     /// The connection to the network of this server. `None` if that is unknown or not monitored.
     pub(crate) fn connection_to(&self, host: &Identity) -> Option<Arc<dyn RunningServers>> {
-        let state = self.read();
+        let state = self.lock();
         self.connection(state.networks.of(state.records.get(host)?)?).cloned()
     }
 
@@ -102,12 +102,12 @@ impl Records {
 
     /// The network that operators see for a server, if there are several.
     pub(crate) fn network_of(&self, host: &Identity) -> Option<NetworkName> {
-        self.read().records.get(host)?.placement.network.clone()
+        self.lock().records.get(host)?.placement.network.clone()
     }
 
     /// The number of servers that have been sent to unmonitored networks.
     pub(crate) fn count_unmonitored(&self) -> usize {
-        let records = &self.read().records;
+        let records = &self.lock().records;
         let has_any =
             records.servers_by_network().keys().any(|name| self.settings.directory.is_unmonitored(name));
         // `is_out_of_sight` leaves out the servers that are still being configured for such a network.
@@ -160,7 +160,7 @@ impl Records {
 
         let addressee = self.addressee(name).unwrap_or_default();
         let placement = {
-            let records = &self.read().records;
+            let records = &self.lock().records;
             // A server that its configuration has renamed keeps its record under the original name.
             let record = records.get(records.recorded_name(name));
             // Until it is configured, a server that is being moved can only answer in its old network.
@@ -214,7 +214,7 @@ impl Records {
     /// Whether this reply comes from the recorded server. The first such reply sets the record's network, which is
     /// stored with the record's next change.
     fn accept_answer(&self, name: &Identity, network: &NetworkName, token: Option<&str>) -> bool {
-        let state = &mut *self.change();
+        let state = &mut *self.lock_mut();
         let host = state.records.recorded_name(name).clone();
         let Some(record) = state.records.get(&host) else { return true };
 
@@ -237,7 +237,7 @@ impl Records {
         while self.has_several_networks() {
             sleep(WATCH_EVERY).await;
 
-            let state = &mut *self.change();
+            let state = &mut *self.lock_mut();
             // No server is reprovisioned before the first fleet scan anyway.
             if state.fleet_scan.is_first_pending {
                 continue;
@@ -257,7 +257,7 @@ impl Records {
     /// The problems with networks, for the health summary.
     pub(crate) fn network_health_problems(&self) -> Vec<NetworkProblem> {
         let directory = &self.settings.directory;
-        let state = self.read();
+        let state = self.lock();
         let mut problems = Vec::new();
 
         for (network, _) in self.connections().filter(|_| directory.has_several()) {

@@ -8,13 +8,13 @@
 
 use quartermaster_proto::choria::Identity;
 
-use super::Records;
+use super::ServerStore;
 use crate::servers::once::OnceSteps;
 use crate::servers::record::{RecordEvent, ServerRecord};
 use crate::servers::state::RolloutState;
 use crate::servers::time::UnixMillis;
 
-impl Records {
+impl ServerStore {
     /// Whether the configuration has a step of this name with `once: true`.
     pub(crate) fn runs_once(&self, step: &str) -> bool {
         self.settings.once_steps.contains(step)
@@ -25,7 +25,7 @@ impl Records {
     }
 
     pub(crate) fn once_steps(&self, host: &Identity) -> Option<OnceSteps> {
-        self.read().records.get(host)?.once.as_deref().cloned()
+        self.lock().records.get(host)?.once.as_deref().cloned()
     }
 
     /// The names of all configured steps with `once: true`.
@@ -38,10 +38,10 @@ impl Records {
     /// The caller disregards older attempts in the journal, because they were for a machine that has been forgotten,
     /// or for steps that were undone. `before_attempt` is the record as it was before the running attempt.
     pub(crate) fn once_steps_since(&self, host: &Identity) -> Option<UnixMillis> {
-        let state = self.read();
+        let state = self.lock();
         let record = state.records.get(host)?;
         match &record.once {
-            Some(once) => Some(once.owed_since),
+            Some(once) => Some(once.outstanding_since),
             None => Some(record.before_attempt().change.as_ref()?.started),
         }
     }
@@ -49,7 +49,7 @@ impl Records {
     /// Changes the state of a server's `once` steps, and stores it with a higher version. Does nothing for a server
     /// without a record.
     pub(crate) fn change_once_steps(&self, host: &Identity, change: impl FnOnce(&mut OnceSteps)) {
-        let state = &mut *self.change();
+        let state = &mut *self.lock_mut();
         let Some(record) = state.records.get(host) else { return };
         let old = record.once.clone().unwrap_or_default();
         let mut new = old.clone();
@@ -61,8 +61,8 @@ impl Records {
         // The version is the current time, but rises even if the clock is behind.
         new.version = self.now_ms().max(UnixMillis(old.version.0.saturating_add(1)));
         // A step has newly become outstanding.
-        if !new.owed().is_subset(old.owed()) {
-            new.owed_since = new.version;
+        if !new.outstanding().is_subset(old.outstanding()) {
+            new.outstanding_since = new.version;
         }
         self.apply(state, host, RecordEvent::Steps(new));
     }
@@ -76,12 +76,12 @@ impl Records {
     ) -> Option<&'a String> {
         // The table's `with_outstanding_steps` is an index of names, so this ends early for all other servers.
         let record = state.records.get(state.records.with_outstanding_steps().get(host)?)?;
-        record.once.as_ref()?.owed().iter().find(|step| self.runs_once(step))
+        record.once.as_ref()?.outstanding().iter().find(|step| self.runs_once(step))
     }
 
     /// The servers in service that have an outstanding step, sorted by name.
     pub(crate) fn with_outstanding_steps(&self) -> Vec<Identity> {
-        let state = self.read();
+        let state = self.lock();
         state
             .records
             .with_outstanding_steps()
@@ -110,8 +110,9 @@ pub(super) fn keep_later_steps(own: &ServerRecord, other: &mut ServerRecord) -> 
         return None;
     }
 
-    let outstanding_steps =
-        |record: &ServerRecord| record.once.as_ref().map(|once| once.owed().clone()).unwrap_or_default();
+    let outstanding_steps = |record: &ServerRecord| {
+        record.once.as_ref().map(|once| once.outstanding().clone()).unwrap_or_default()
+    };
     let has_other_outstanding = outstanding_steps(other) != outstanding_steps(own);
     other.once.clone_from(&own.once);
 

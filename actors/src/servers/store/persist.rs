@@ -1,5 +1,5 @@
 //! Loads the servers' records at startup and persists each change, along with the operators' *orders* to pause or
-//! resume. `Records::open` and `Records::replace` call this.
+//! resume. `ServerStore::open` and `ServerStore::replace` call this.
 //!
 //! A single instance keeps everything in its journal, its database on disk. In a cluster, records are only marked as
 //! unwritten here, and `bucket.rs` writes them to JetStream. The journal then only keeps the snapshots of the servers
@@ -16,7 +16,7 @@ use quartermaster_proto::choria::Identity;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::Records;
+use super::ServerStore;
 use crate::journal::{LastCommand, SavedState};
 use crate::model::PausedBy;
 use crate::scan::silence::{SILENT, SilentServers};
@@ -47,11 +47,11 @@ pub(crate) struct LegacyPause {
     pub resumes: u64,
 }
 
-impl Records {
+impl ServerStore {
     /// Loads orders and records at the start.
     pub(crate) fn read_journal(&self) {
         let journal = &self.settings.journal;
-        let state = &mut *self.change();
+        let state = &mut *self.lock_mut();
 
         let stored: OperatorOrders =
             journal.values(ORDERS).pop().map(|(_, orders)| orders).unwrap_or_default();
@@ -131,7 +131,7 @@ impl Records {
             return;
         }
 
-        let state = &mut *self.change();
+        let state = &mut *self.lock_mut();
         let phase = state.records.phase(host);
         let (event, at) = match (row, phase) {
             (SavedState::Serving { since_ms, by_event }, None | Some(RecordPhase::Unverified)) => {
@@ -166,7 +166,7 @@ impl Records {
     /// write.
     pub(crate) fn upgraded(&self, host: &Identity, record: ServerRecord) -> ServerRecord {
         // Records of earlier releases have no phase. One whose change began after this may still be restarting.
-        let recent = self.now_ms() - self.settings.staging.confirm_within;
+        let recent = self.now_ms() - self.settings.canary.confirm_within;
         self.opened(host, record).upgraded(recent, self.settled_phase())
     }
 
@@ -262,7 +262,7 @@ impl Records {
         }
 
         // The new order has to win even if the clock of the last one was ahead of ours.
-        let state = &mut *self.change();
+        let state = &mut *self.lock_mut();
         let changed = self.now_ms().max(state.orders().pause_changed + Duration::from_millis(1));
         state.change_orders(|orders| {
             orders.pause_changed = changed;
@@ -275,7 +275,7 @@ impl Records {
 
     /// Writes the orders to the journal and, in a cluster, to the bucket.
     pub(crate) async fn store_orders(&self) -> Result<(), String> {
-        let orders = self.read().orders().clone();
+        let orders = self.lock().orders().clone();
         self.settings.journal.put(ORDERS.to_owned(), &orders);
 
         let written = tokio::time::timeout(SHARE_WITHIN, self.write_orders()).await;

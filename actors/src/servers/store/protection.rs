@@ -12,7 +12,7 @@ use quartermaster_proto::choria::Identity;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::Records;
+use super::ServerStore;
 use crate::admission::{Admissions, BucketError, ConfirmedServer};
 use crate::cluster::mirror::in_batches;
 use crate::servers::record::{RecordPhase, ServerRecord};
@@ -45,7 +45,7 @@ fn is_confirmed(record: &ServerRecord) -> bool {
     record.is_stored() && (is_settled || has_expired || record.is_in_renewal())
 }
 
-impl Records {
+impl ServerStore {
     fn protecting_admissions(&self) -> Option<&Admissions> {
         self.admissions().filter(|admissions| admissions.settings.protects_names)
     }
@@ -82,7 +82,7 @@ impl Records {
             return;
         }
 
-        let recorded: Vec<_> = self.read().records.all().keys().cloned().collect();
+        let recorded: Vec<_> = self.lock().records.all().keys().cloned().collect();
         self.protection_queue.add(recorded);
         loop {
             self.protection_queue.changed.notified().await;
@@ -135,7 +135,7 @@ impl Records {
         name: &Identity,
     ) -> Option<(Identity, ConfirmedServer)> {
         let (host, record) = {
-            let records = &self.read().records;
+            let records = &self.lock().records;
             let host = records.recorded_name(name);
             (host.clone(), records.get(host).filter(|record| is_confirmed(record))?.before_attempt().clone())
         };
@@ -163,7 +163,7 @@ impl Records {
 
     /// Whether the server with this name, its original or its new one, was reprovisioned and has not been confirmed since.
     pub(crate) fn is_in_renewal_as(&self, name: &Identity) -> bool {
-        let records = &self.read().records;
+        let records = &self.lock().records;
         records
             .get(records.recorded_name(name))
             .is_some_and(|record| record.is_in_renewal() || record.is_retired())

@@ -10,7 +10,7 @@
 
 use quartermaster_proto::choria::Identity;
 
-use super::Records;
+use super::ServerStore;
 use crate::servers::record::ServerRecord;
 use crate::snapshot::SnapshotKeys;
 
@@ -23,11 +23,11 @@ fn label(host: &Identity, record: &ServerRecord) -> String {
     format!("record of {host}, provisioned at {}", provisioned.0)
 }
 
-impl Records {
-    /// The keys that encrypt snapshots and private parts. They belong to `rehearser`, which runs the preflight checks,
+impl ServerStore {
+    /// The keys that encrypt snapshots and private parts. They belong to `preflight_checker`, which runs the preflight checks,
     /// so an instance without those checks has none.
     pub(crate) fn keys(&self) -> Option<&SnapshotKeys> {
-        Some(self.settings.rehearser.as_ref()?.keys())
+        Some(self.settings.preflight_checker.as_ref()?.keys())
     }
 
     /// The record as it is stored, with its private part encrypted. In a cluster without a key, that part is dropped.

@@ -1,6 +1,6 @@
 //! An async lock for each server, so that only one task at a time writes its record to the cluster's bucket.
 //!
-//! `Records::write_record` takes the lock. Without it, the server's provisioning attempt and the background writer
+//! `ServerStore::write_record` takes the lock. Without it, the server's provisioning attempt and the background writer
 //! would send the same compare-and-swap, and the loser would have to read the record again.
 
 use std::collections::HashMap;

@@ -1,6 +1,6 @@
 //! Tests how host key bindings affect the servers' records, and which attempts get a slot of the canary rollout.
 
-use quartermaster_proto::choria::evidence::MachineKey;
+use quartermaster_proto::choria::attestation::MachineKey;
 
 use super::*;
 use crate::admission::AdmissionSettings;
@@ -39,9 +39,9 @@ fn only_the_machine_itself_can_say_that_its_restart_failed() {
         site.provision(1..2, Duration::from_secs(5)).await;
         let (rollout, name) = (site.rollout(), host(1));
         let impostor =
-            CycleOutcome::Pending(PendingMachine { reason: String::new(), key: None, is_known: true });
+            AttemptOutcome::Pending(PendingMachine { reason: String::new(), key: None, is_known: true });
         rollout.fleet_scan.still_in_provisioning_mode(&name);
-        rollout.fleet_scan.cycle_ended(&name, &impostor, false);
+        rollout.fleet_scan.attempt_ended(&name, &impostor, false);
         assert_eq!(rollout.state(&name), Some(HostState::Restarting));
         rollout.fleet_scan.still_in_provisioning_mode(&name);
         rollout.fleet_scan.machine_admitted(&name);
@@ -53,18 +53,18 @@ fn only_the_machine_itself_can_say_that_its_restart_failed() {
 async fn with_a_pending_server(day: i64) -> (SimulatedRollout, Identity) {
     let site = SimulatedRollout::renewing(20);
     let machine = PendingMachine { reason: "it shows no evidence".to_owned(), key: None, is_known: true };
-    site.world().helper = Some(CycleOutcome::Pending(machine));
+    site.world().helper = Some(AttemptOutcome::Pending(machine));
     site.world().clock_jump = day * DAY;
     while site.world().calls.is_empty() {
         sleep(Duration::from_millis(100)).await;
     }
 
-    let called = site.world().calls[0].1.clone();
+    let reprovisioned = site.world().calls[0].1.clone();
     sleep(Duration::from_millis(100)).await;
-    site.world().waiting.insert(called.clone());
+    site.world().waiting.insert(reprovisioned.clone());
     site.world().helper = None;
     sleep(60 * MINUTE).await;
-    (site, called)
+    (site, reprovisioned)
 }
 
 #[test]
@@ -74,10 +74,10 @@ fn pending_server_counts_as_failed_until_resume() {
 
         let view = site.rollout().view();
         assert_eq!((site.world().calls.len(), view.pending_after_call, view.renewal_held), (20, 1, None));
-        assert_eq!(site.rollout().outlook.summary().failed, 1);
+        assert_eq!(site.rollout().forecaster.summary().failed, 1);
 
         site.rollout().canary.resume(false).await.unwrap();
-        assert_eq!(site.rollout().outlook.summary().failed, 0);
+        assert_eq!(site.rollout().forecaster.summary().failed, 0);
     });
 }
 
@@ -142,7 +142,7 @@ fn ephemeral_server_outlasts_an_outage() {
             name: host(1),
             key: Ok(MachineKey::unknown()),
             invitation: Some(digest),
-            is_called: false,
+            is_reprovisioned: false,
         };
         admissions.admit(&machine, &Labels::new(), None, None).await.unwrap();
         site.knows(&host(1), credential(START));

@@ -42,7 +42,7 @@ fn limit_falls_back_when_the_confirmations_are_old() {
         sleep(5 * MINUTE).await;
         for event in [RecordEvent::Silent, RecordEvent::Answered] {
             let records = &site.rollout().records;
-            (0..50).for_each(|number| records.apply(&mut records.change(), &host(number), event.clone()));
+            (0..50).for_each(|number| records.apply(&mut records.lock_mut(), &host(number), event.clone()));
         }
         site.world().bad = (600..700).collect();
         assert_eq!(site.provision(600..700, MINUTE).await, 5);
@@ -87,7 +87,7 @@ fn untried_brokers_reach_only_the_canaries_and_delay_no_others() {
 #[test]
 fn a_revision_that_turns_bad_reaches_at_most_the_limit() {
     simulate(async {
-        let site = SimulatedRollout::start(|settings| settings.staging.max_unconfirmed = 100);
+        let site = SimulatedRollout::start(|settings| settings.canary.max_unconfirmed = 100);
         site.world().bad = (500..1000).collect();
         assert_eq!(site.provision(0..1000, 5 * MINUTE).await, 601, "the limit, and one probe");
         assert!(site.is_paused());
@@ -268,7 +268,7 @@ fn slot_does_not_pass_to_new_revision() {
         site.provision(0..30, MINUTE).await;
         for number in 30..42 {
             assert!(take_slot(number, "4f2a").await);
-            rollout.fleet_scan.cycle_ended(&host(number), &CycleOutcome::Provisioned, false);
+            rollout.fleet_scan.attempt_ended(&host(number), &AttemptOutcome::Provisioned, false);
         }
 
         // They are back in provisioning mode before their time is over.
@@ -297,7 +297,7 @@ fn partly_bad_revision_stops_before_its_losses_show() {
 fn renewal_stops_if_the_helper_does_not_configure_returned_servers() {
     simulate(async {
         let site = SimulatedRollout::renewing(100);
-        site.world().helper = Some(CycleOutcome::Deferred { message: String::new() });
+        site.world().helper = Some(AttemptOutcome::Deferred { message: String::new() });
         site.rollout().reprovision((0..100).map(host).collect(), false).await.unwrap();
         sleep(60 * MINUTE).await;
         assert_eq!(site.world().calls.len(), 5);
@@ -310,7 +310,7 @@ fn a_failed_restart_only_counts_if_the_server_refused_it() {
     for (kind, is_paused) in [(CallFailure::Refused, true), (CallFailure::Other, false)] {
         simulate(async {
             let site = SimulatedRollout::start(|settings| settings.servers = None);
-            let error = CycleError::Call {
+            let error = AttemptError::Call {
                 step: Step::Restart,
                 tries: 3,
                 reason: "failed".into(),
@@ -320,7 +320,7 @@ fn a_failed_restart_only_counts_if_the_server_refused_it() {
             for host in (0..2).map(host) {
                 let change = PlannedChange::new("4f2a".to_owned(), credential(START), None);
                 assert!(site.rollout().canary.take_slot(&host, change).await);
-                site.rollout().fleet_scan.cycle_ended(&host, &CycleOutcome::Failed(error.clone()), false);
+                site.rollout().fleet_scan.attempt_ended(&host, &AttemptOutcome::Failed(error.clone()), false);
             }
             sleep(MINUTE).await;
             assert_eq!(site.is_paused(), is_paused);
@@ -334,7 +334,7 @@ fn earlier_revision_continues_unless_ours_has_losses() {
         let site = SimulatedRollout::start(|_| ());
         site.world().bad = (0..2).collect();
         site.provision(0..2, 5 * MINUTE).await;
-        let lost = site.rollout().records.read().records.get(&host(0)).unwrap().clone();
+        let lost = site.rollout().records.lock().records.get(&host(0)).unwrap().clone();
         let mut older = lost.clone();
         older.change.as_mut().unwrap().revision = "01d0".to_owned();
 
@@ -349,13 +349,13 @@ fn earlier_revision_continues_unless_ours_has_losses() {
 
         let upgraded = start("01d0");
         assert_eq!(upgraded.digest(), "4f2a");
-        upgraded.adopt(&mut upgraded.change(), &host(1), Some(older));
+        upgraded.adopt(&mut upgraded.lock_mut(), &host(1), Some(older));
         assert_eq!(upgraded.digest(), "01d0");
 
         let with_other_log_level = start("01d1");
         assert_eq!(with_other_log_level.digest(), "01d0");
 
-        upgraded.adopt(&mut upgraded.change(), &host(0), Some(lost));
+        upgraded.adopt(&mut upgraded.lock_mut(), &host(0), Some(lost));
         assert_eq!(upgraded.digest(), "4f2a");
     });
 }

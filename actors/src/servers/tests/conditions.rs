@@ -1,12 +1,12 @@
 //! Tests the six conditions for a server's renewal, case by case.
 
-use quartermaster_proto::choria::question::CallAnswer;
+use quartermaster_proto::choria::authorization_check::AuthorizationAnswer;
 
 use super::*;
 use crate::model::conditions::{CONDITION_REASONS, ConditionKind as Kind, ConditionStatus, PreflightChecks};
-use crate::model::{OwnCredential, PartChange, Rehearsal};
+use crate::model::{OwnCredential, PartChange, PreflightResult};
 use crate::renewal::assessment::{Condition, Observations, conditions};
-use crate::renewal::authorization_schedule::ServerAnswer;
+use crate::renewal::authorization_schedule::AuthorizationResult;
 use crate::renewal::decision::RenewalSubject;
 use crate::renewal::rollback::Rollback;
 use crate::renewal::schedule::RenewalSchedule;
@@ -15,7 +15,7 @@ const NOW: i64 = START + 10 * DAY;
 const DUE: i64 = START + 200 * DAY;
 const OUR_LOGIN: u64 = 1;
 const OTHER_LOGIN: u64 = 2;
-const REHEARSED: [Kind; 5] = [Kind::Obeys, Kind::Returns, Kind::Decided, Kind::Signed, Kind::Steps];
+const CHECKED: [Kind; 5] = [Kind::Obeys, Kind::Returns, Kind::Decided, Kind::Signed, Kind::Steps];
 
 /// A server for which all conditions are true.
 struct Case {
@@ -34,7 +34,7 @@ impl Case {
         let settings = RenewalSettings { enabled: true, ..RenewalSettings::default() };
         let discovered = RecordEvent::Discovered(credential(START));
         let checks = PreflightChecks {
-            observed: REHEARSED.to_vec(),
+            observed: CHECKED.to_vec(),
             is_allowed: true,
             supports_authorization_check: true,
             ..PreflightChecks::default()
@@ -49,12 +49,12 @@ impl Case {
             checks_as: Some(OUR_LOGIN),
             logins: Vec::new(),
         };
-        case.answer(CallAnswer::Allows, 1, OUR_LOGIN);
+        case.answer(AuthorizationAnswer::Allows, 1, OUR_LOGIN);
         case
     }
 
-    fn answer(&mut self, says: CallAnswer, days_ago: i64, login: u64) {
-        self.record.answer = Some(ServerAnswer { says, at: at(NOW - days_ago * DAY), login });
+    fn answer(&mut self, says: AuthorizationAnswer, days_ago: i64, login: u64) {
+        self.record.answer = Some(AuthorizationResult { says, at: at(NOW - days_ago * DAY), login });
     }
 
     fn checks(&mut self) -> &mut PreflightChecks {
@@ -63,12 +63,14 @@ impl Case {
 
     /// The conditions that are not true, each with its reason.
     fn gaps(&self) -> Vec<(Kind, ConditionStatus, &'static str)> {
-        let rehearsal =
-            self.checks.clone().map(|checks| Rehearsal::of_checks(checks, self.changes.clone(), "web1"));
+        let preflight = self
+            .checks
+            .clone()
+            .map(|checks| PreflightResult::of_checks(checks, self.changes.clone(), "web1"));
         let known = Observations {
             server: RenewalSubject {
                 record: &self.record,
-                rehearsal: rehearsal.as_ref(),
+                preflight: preflight.as_ref(),
                 request: None,
                 renews: Some(at(DUE)),
                 may_be_outdated: false,
@@ -88,7 +90,7 @@ impl Case {
         let all = conditions(&known, at(NOW));
         for reason in all.iter().map(Condition::reason) {
             let is_cause =
-                CONDITION_REASONS.contains(&reason) || RehearsalReason::from_name(reason).is_some();
+                CONDITION_REASONS.contains(&reason) || PreflightReason::from_name(reason).is_some();
             assert!(is_cause, "`hosts --cause` would refuse {reason}");
         }
         let gaps = all.iter().filter(|condition| condition.status() != ConditionStatus::True);
@@ -103,24 +105,24 @@ fn gaps_after(change: impl FnOnce(&mut Case)) -> Vec<(Kind, ConditionStatus, &'s
 }
 
 #[test]
-fn each_condition_needs_its_own_evidence() {
+fn each_condition_needs_its_own_attestation() {
     assert!(Case::new().gaps().is_empty());
 
-    for kind in REHEARSED {
+    for kind in CHECKED {
         let gaps = gaps_after(|case| case.checks().observed.retain(|observed| *observed != kind));
         assert_eq!(gaps, [(kind, ConditionStatus::Unknown, "not_observed")]);
     }
 
-    let not_rehearsed = REHEARSED.map(|kind| (kind, ConditionStatus::Unknown, "not_rehearsed"));
-    assert_eq!(gaps_after(|case| case.checks = None), not_rehearsed);
-    assert_eq!(gaps_after(|case| case.is_superseded = true), not_rehearsed);
+    let not_checked = CHECKED.map(|kind| (kind, ConditionStatus::Unknown, "not_rehearsed"));
+    assert_eq!(gaps_after(|case| case.checks = None), not_checked);
+    assert_eq!(gaps_after(|case| case.is_superseded = true), not_checked);
 }
 
 #[test]
 fn every_preflight_problem_affects_a_condition() {
-    for reason in RehearsalReason::ALL {
+    for reason in PreflightReason::ALL {
         // Only the record has these.
-        if matches!(reason, ROLLED_BACK | RehearsalReason::CallRefused) {
+        if matches!(reason, ROLLED_BACK | PreflightReason::CallRefused) {
             continue;
         }
 
@@ -153,7 +155,7 @@ fn obstacle_counts_however_far_away() {
     check(
         |case| {
             let at = at(START).millis();
-            case.record.put_back =
+            case.record.rollback =
                 Some(Rollback { cause: String::new(), at, times: 1, ..Rollback::default() });
         },
         Kind::LastAttempt,
@@ -163,7 +165,7 @@ fn obstacle_counts_however_far_away() {
 
 #[test]
 fn answer_outweighs_the_policy_that_was_sent() {
-    use CallAnswer::{Allows, Refuses, Unclear};
+    use AuthorizationAnswer::{Allows, Refuses, Unclear};
     use ConditionStatus::{False, Unknown};
 
     for (checks_as, says, days_ago, login, expected) in [

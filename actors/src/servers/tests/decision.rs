@@ -1,7 +1,7 @@
 //! Tests `decide`, which says whether a server may be reprovisioned, case by case.
 
 use super::*;
-use crate::model::{PartChange, Rehearsal};
+use crate::model::{PartChange, PreflightResult};
 use crate::renewal::assessment::Obstacle;
 use crate::renewal::decision::{FleetState, RenewalDecision, RenewalSubject, WaitReason, decide};
 use crate::renewal::pace::{Pace, Urgency};
@@ -27,7 +27,7 @@ fn record(credential: ServerCredential) -> ServerRecord {
 struct Case {
     record: ServerRecord,
     schedule: RenewalSchedule,
-    rehearsal: Option<Rehearsal>,
+    preflight: Option<PreflightResult>,
     request: Option<ReprovisionRequest>,
     may_be_outdated: bool,
     is_ambiguous: bool,
@@ -42,7 +42,7 @@ impl Case {
         Self {
             record: record(ServerCredential { returns_by_itself: Some(true), ..credential(START) }),
             schedule: RenewalSchedule::new(settings, Some(Duration::from_hours(365 * 24)), 2 * MINUTE),
-            rehearsal: None,
+            preflight: None,
             request: None,
             may_be_outdated: false,
             is_ambiguous: false,
@@ -56,15 +56,15 @@ impl Case {
         Self::new(RenewalSettings::default())
     }
 
-    fn finding(reason: RehearsalReason) -> Self {
-        let rehearsal = Some(Rehearsal::new(Some((reason, "the cause".to_owned())), Vec::new()));
-        Self { rehearsal, ..Self::plain() }
+    fn finding(reason: PreflightReason) -> Self {
+        let preflight = Some(PreflightResult::new(Some((reason, "the cause".to_owned())), Vec::new()));
+        Self { preflight, ..Self::plain() }
     }
 
-    fn put_back(times: usize) -> Self {
+    fn rollback(times: usize) -> Self {
         let mut case =
-            Self::new(RenewalSettings { put_back: true, window: None, ..RenewalSettings::default() });
-        case.record.put_back = Some(Rollback {
+            Self::new(RenewalSettings { rollback: true, window: None, ..RenewalSettings::default() });
+        case.record.rollback = Some(Rollback {
             cause: String::new(),
             at: at(DUE).millis(),
             revision: "4f2a".to_owned(),
@@ -76,7 +76,7 @@ impl Case {
 
     fn with_window(days: &[&str]) -> Self {
         let window = Some(RenewalWindow::of(days, "02:00-04:00", "UTC"));
-        Self::new(RenewalSettings { put_back: false, window, ..RenewalSettings::default() })
+        Self::new(RenewalSettings { rollback: false, window, ..RenewalSettings::default() })
     }
 
     fn requested(self, is_forced: bool) -> Self {
@@ -93,7 +93,7 @@ impl Case {
     fn on(&self, now: i64) -> RenewalDecision<'_> {
         let server = RenewalSubject {
             record: &self.record,
-            rehearsal: self.rehearsal.as_ref(),
+            preflight: self.preflight.as_ref(),
             request: self.request,
             renews: Some(at(DUE)),
             may_be_outdated: self.may_be_outdated,
@@ -109,7 +109,7 @@ impl Case {
             data_changed: at(self.data_changed).millis(),
             is_paused: self.is_paused,
             pace: Pace {
-                holds: Vec::new(),
+                wait_reasons: Vec::new(),
                 tally: Arc::default(),
                 max_failures: 5,
                 concurrency: 1,
@@ -203,8 +203,8 @@ fn new_signer_is_tried_once_below_ending_root() {
 
 #[test]
 fn renewal_that_would_fail_needs_force_or_an_emergency() {
-    let failure = Obstacle::Preflight(RehearsalReason::WouldDefer, "the cause");
-    let deferred = || Case::finding(RehearsalReason::WouldDefer);
+    let failure = Obstacle::Preflight(PreflightReason::WouldDefer, "the cause");
+    let deferred = || Case::finding(PreflightReason::WouldDefer);
 
     assert_eq!(deferred().on(DUE), blocked(failure));
     assert_eq!(deferred().requested(false).on(DUE), blocked(failure));
@@ -212,7 +212,7 @@ fn renewal_that_would_fail_needs_force_or_an_emergency() {
     assert_eq!(deferred().on(LAST_DAY), call(EMERGENCY_WITH_WAIT));
 
     assert_eq!(Case { may_be_outdated: true, ..deferred() }.on(LAST_DAY), blocked(failure));
-    for reason in [RehearsalReason::BrokerGone, RehearsalReason::BrokerSilent, RehearsalReason::LabelsUnknown]
+    for reason in [PreflightReason::BrokerGone, PreflightReason::BrokerSilent, PreflightReason::LabelsUnknown]
     {
         let failure = Obstacle::Preflight(reason, "the cause");
         assert_eq!(Case::finding(reason).on(DUE), blocked(failure));
@@ -248,9 +248,9 @@ fn token_gets_an_emergency_renewal_unless_its_server_returns_by_itself() {
 
 #[test]
 fn shutdown_waits_for_a_request_by_name() {
-    let case = |put_back| Case {
-        rehearsal: Some(Rehearsal::new(None, vec![PartChange::shutdown()])),
-        ..Case::new(RenewalSettings { put_back, window: None, ..RenewalSettings::default() })
+    let case = |rollback| Case {
+        preflight: Some(PreflightResult::new(None, vec![PartChange::shutdown()])),
+        ..Case::new(RenewalSettings { rollback, window: None, ..RenewalSettings::default() })
     };
     let informed = Some(ReprovisionRequest {
         at: at(DUE).millis(),
@@ -268,15 +268,15 @@ fn shutdown_waits_for_a_request_by_name() {
 fn rolled_back_server_gets_three_more_attempts() {
     for (times, minutes) in [(1, 2), (2, 8), (3, 32)] {
         let retry = DUE + minutes * 60;
-        assert_eq!(Case::put_back(times).on(retry - 1), wait(retry, WaitReason::Rollback));
-        assert_eq!(Case::put_back(times).on(retry), call(Urgency::Due));
+        assert_eq!(Case::rollback(times).on(retry - 1), wait(retry, WaitReason::Rollback));
+        assert_eq!(Case::rollback(times).on(retry), call(Urgency::Due));
     }
 
     let later = DUE + DAY;
-    assert_eq!(Case::put_back(4).on(later), blocked(Obstacle::RolledBack("")));
-    assert_eq!(Case { revision: "77aa", ..Case::put_back(4) }.on(later), call(Urgency::Due));
-    assert_eq!(Case { data_changed: DUE + 1, ..Case::put_back(4) }.on(later), call(Urgency::Due));
-    assert_eq!(Case::put_back(4).on(LAST_DAY), call(EMERGENCY_WITH_WAIT));
+    assert_eq!(Case::rollback(4).on(later), blocked(Obstacle::RolledBack("")));
+    assert_eq!(Case { revision: "77aa", ..Case::rollback(4) }.on(later), call(Urgency::Due));
+    assert_eq!(Case { data_changed: DUE + 1, ..Case::rollback(4) }.on(later), call(Urgency::Due));
+    assert_eq!(Case::rollback(4).on(LAST_DAY), call(EMERGENCY_WITH_WAIT));
 }
 
 #[test]

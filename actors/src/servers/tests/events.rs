@@ -23,9 +23,15 @@ async fn configuring() -> SimulatedRollout {
     site
 }
 
-fn no_reply() -> CycleOutcome {
+fn no_reply() -> AttemptOutcome {
     let (step, kind) = (Step::Restart, CallFailure::NoReply);
-    CycleOutcome::Failed(CycleError::Call { step, tries: 3, reason: "no reply".into(), kind, refusal: None })
+    AttemptOutcome::Failed(AttemptError::Call {
+        step,
+        tries: 3,
+        reason: "no reply".into(),
+        kind,
+        refusal: None,
+    })
 }
 
 #[test]
@@ -46,7 +52,7 @@ fn event_before_lost_reply_keeps_the_expiry() {
     simulate(async {
         let site = configuring().await;
         site.rollout().fleet_scan.announced(&host(1), true);
-        site.rollout().fleet_scan.cycle_ended(&host(1), &no_reply(), false);
+        site.rollout().fleet_scan.attempt_ended(&host(1), &no_reply(), false);
         let record = site.rollout().records.record(&host(1)).unwrap();
         assert_eq!((record.state, record.credential.unwrap().expires), (HostState::Serving, START + YEAR));
     });
@@ -56,10 +62,10 @@ fn event_before_lost_reply_keeps_the_expiry() {
 fn late_restart_is_awaited_again() {
     simulate(async {
         let site = configuring().await;
-        site.rollout().fleet_scan.cycle_ended(&host(1), &no_reply(), true);
+        site.rollout().fleet_scan.attempt_ended(&host(1), &no_reply(), true);
         sleep(3 * MINUTE).await;
         assert_eq!(site.rollout().state(&host(1)), Some(HostState::Unconfirmed));
-        site.rollout().fleet_scan.cycle_ended(&host(1), &CycleOutcome::Provisioned, false);
+        site.rollout().fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Provisioned, false);
         assert_eq!(site.rollout().state(&host(1)), Some(HostState::Restarting));
     });
 }
@@ -68,12 +74,12 @@ fn late_restart_is_awaited_again() {
 fn events_confirm_neither_update_nor_loss() {
     simulate(async {
         let site = configuring().await;
-        site.rollout().fleet_scan.cycle_ended(&host(1), &CycleOutcome::Updating, false);
+        site.rollout().fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Updating, false);
         site.rollout().fleet_scan.announced(&host(1), false);
         assert_eq!(site.rollout().state(&host(1)), Some(HostState::Restarting));
 
         let site = configuring().await;
-        site.rollout().fleet_scan.cycle_ended(&host(1), &CycleOutcome::Provisioned, false);
+        site.rollout().fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Provisioned, false);
         site.rollout().fleet_scan.still_in_provisioning_mode(&host(1));
         site.rollout().fleet_scan.announced(&host(1), true);
         assert_eq!(site.rollout().state(&host(1)), Some(HostState::Unconfirmed));
@@ -85,7 +91,7 @@ fn updated_server_is_not_missed_while_it_waits() {
     for (returns, missed) in [(true, 0), (false, 1)] {
         simulate(async {
             let site = configuring().await;
-            site.rollout().fleet_scan.cycle_ended(&host(1), &CycleOutcome::Updating, false);
+            site.rollout().fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Updating, false);
             if returns {
                 site.rollout().fleet_scan.queued(&host(1));
             }
@@ -114,7 +120,7 @@ fn released_server_keeps_only_its_expiry() {
                 .await
         );
         for host in [host(1), host(2)] {
-            site.rollout().fleet_scan.cycle_ended(&host, &CycleOutcome::Provisioned, false);
+            site.rollout().fleet_scan.attempt_ended(&host, &AttemptOutcome::Provisioned, false);
             site.rollout().fleet_scan.announced(&host, false);
             assert_eq!(site.rollout().state(&host), Some(HostState::Serving));
             site.rollout().records.release(&host);
@@ -133,13 +139,13 @@ fn only_its_own_token_shows_that_a_server_has_its_reply() {
         site.provision(0..1, MINUTE).await;
         let own = site.world().serving[&host(0)].clone();
         let holds_reply = |token| {
-            let state = site.rollout().records.read();
+            let state = site.rollout().records.lock();
             state.runs_recorded_configuration(&host(0), state.records.get(&host(0)).unwrap(), token)
         };
 
         assert_eq!([Some(own.as_str()), Some("another"), None].map(holds_reply), [true, false, false]);
 
-        site.rollout().records.change().fleet_scan.cloned.insert(host(0));
+        site.rollout().records.lock_mut().fleet_scan.cloned.insert(host(0));
         assert!(!holds_reply(Some(&own)));
     });
 }

@@ -1,10 +1,10 @@
 //! Tests the failure limit of renewal, slow start and emergency renewal.
 
-use quartermaster_proto::choria::question::CallAnswer;
+use quartermaster_proto::choria::authorization_check::AuthorizationAnswer;
 
 use super::*;
 use crate::model::PartChange;
-use crate::renewal::authorization_schedule::ServerAnswer;
+use crate::renewal::authorization_schedule::AuthorizationResult;
 use crate::renewal::window::RenewalWindow;
 use crate::servers::failure::RecordFailure;
 use crate::servers::record::{LossInsight, ReprovisionRequest, ServerChange};
@@ -29,24 +29,24 @@ impl SimulatedRollout {
         site.world().broken = Some("web");
         site.world().clock_jump = ALL_DUE;
         sleep(HOUR).await;
-        assert_eq!((site.called().len(), site.is_stopped()), (5, true));
+        assert_eq!((site.reprovisioned().len(), site.is_stopped()), (5, true));
         site
     }
 
     fn is_stopped(&self) -> bool {
-        self.rollout().outlook.summary().is_stopped
+        self.rollout().forecaster.summary().is_stopped
     }
 
     fn failed(&self) -> usize {
-        self.rollout().outlook.summary().failed
+        self.rollout().forecaster.summary().failed
     }
 
     /// Makes the servers fail that are reprovisioned from now on, and returns their number after an hour.
     async fn cost_of_a_new_fault(&self) -> usize {
-        let before = self.called().len();
+        let before = self.reprovisioned().len();
         self.world().never_return = true;
         sleep(HOUR).await;
-        self.called().len() - before
+        self.reprovisioned().len() - before
     }
 }
 
@@ -60,13 +60,13 @@ fn edits_and_restarts_do_not_end_a_stop() {
         site.world().changes = vec![setting("loglevel", "warn")];
         site.world().broken = None;
         assert_eq!(site.provision(100..130, 24 * HOUR).await, 30, "new servers work with it");
-        assert_eq!((site.called().len(), site.is_stopped()), (5, true));
+        assert_eq!((site.reprovisioned().len(), site.is_stopped()), (5, true));
 
         let next = site.restarted();
         next.world().serving = site.world().serving.clone();
         next.world().clock_jump = ALL_DUE + 2 * DAY;
         sleep(HOUR).await;
-        assert_eq!((next.called().len(), next.is_stopped()), (0, true));
+        assert_eq!((next.reprovisioned().len(), next.is_stopped()), (0, true));
     });
 }
 
@@ -74,17 +74,17 @@ fn edits_and_restarts_do_not_end_a_stop() {
 fn each_cleared_failure_makes_room_for_one_server() {
     simulate(async {
         let site = SimulatedRollout::stopped(30).await;
-        let failed: Vec<_> = site.called().into_iter().collect();
+        let failed: Vec<_> = site.reprovisioned().into_iter().collect();
 
         site.rollout().forget(&failed[0]);
         sleep(MINUTE).await;
-        assert_eq!(site.called().len(), 6);
+        assert_eq!(site.reprovisioned().len(), 6);
 
         sleep(HOUR).await;
         site.world().broken = None;
         site.retry(failed[1].clone());
         sleep(10 * MINUTE).await;
-        assert_eq!((site.called().len(), site.failed(), site.is_stopped()), (30, 4, false));
+        assert_eq!((site.reprovisioned().len(), site.failed(), site.is_stopped()), (30, 4, false));
     });
 }
 
@@ -95,12 +95,12 @@ fn resume_clears_present_failures_but_not_servers_in_progress() {
         site.world().broken = Some("web");
         site.world().clock_jump = ALL_DUE;
         sleep(5 * MINUTE).await;
-        assert_eq!((site.called().len(), site.failed()), (3, 2));
+        assert_eq!((site.reprovisioned().len(), site.failed()), (3, 2));
 
         site.rollout().canary.resume(true).await.unwrap();
         assert_eq!(site.failed(), 0);
         sleep(HOUR).await;
-        assert_eq!((site.called().len(), site.failed()), (7, 5));
+        assert_eq!((site.reprovisioned().len(), site.failed()), (7, 5));
     });
 }
 
@@ -121,15 +121,15 @@ fn limit_has_its_own_key() {
     });
 }
 
-fn limited_to(max_failures: usize) -> CallOptions {
-    CallOptions { max_failures: Some(max_failures), ..CallOptions::default() }
+fn limited_to(max_failures: usize) -> ReprovisionOptions {
+    ReprovisionOptions { max_failures: Some(max_failures), ..ReprovisionOptions::default() }
 }
 
 #[test]
 fn servers_in_progress_always_count() {
     for (request, jump, expected) in [
         (None, ALL_DUE, 5),
-        (Some(CallOptions::default()), 0, 5),
+        (Some(ReprovisionOptions::default()), 0, 5),
         (Some(limited_to(20)), 0, 20),
         (Some(limited_to(2)), 0, 2),
     ] {
@@ -138,7 +138,7 @@ fn servers_in_progress_always_count() {
             site.world().changes = vec![setting("loglevel", "warn")];
             site.world().clock_jump = jump;
             if let Some(options) = request.clone() {
-                site.rollout().request_calls(&(0..300).map(host).collect(), options).await;
+                site.rollout().request_reprovision(&(0..300).map(host).collect(), options).await;
             }
             while site.world().configured.len() < 50 {
                 sleep(Duration::from_millis(100)).await;
@@ -158,12 +158,12 @@ fn limit_of_a_request_applies_only_to_its_servers() {
     simulate(async {
         let site = SimulatedRollout::stopped(30).await;
         let chosen: BTreeSet<_> = site.world().serving.keys().take(10).cloned().collect();
-        let failed = site.called();
+        let failed = site.reprovisioned();
 
-        let plan = site.rollout().request_calls(&chosen, limited_to(8)).await;
+        let plan = site.rollout().request_reprovision(&chosen, limited_to(8)).await;
         sleep(HOUR).await;
         assert_eq!((plan.plan.hosts, site.failed()), (10, 8), "earlier failures count toward it");
-        assert!(site.called().difference(&failed).all(|host| chosen.contains(host)));
+        assert!(site.reprovisioned().difference(&failed).all(|host| chosen.contains(host)));
         assert!(site.rollout().renewal.progress(plan.request.unwrap()).is_stopped);
     });
 }
@@ -212,16 +212,19 @@ fn force_overrides_only_earlier_failures() {
         let site = SimulatedRollout::stopped(30).await;
         let spared: BTreeSet<_> = site.world().serving.keys().cloned().collect();
 
-        let plan = site.rollout().request_calls(&spared, CallOptions::default()).await;
+        let plan = site.rollout().request_reprovision(&spared, ReprovisionOptions::default()).await;
         sleep(HOUR).await;
-        assert_eq!((plan.plan.hosts, plan.held, site.called().len()), (0, 25, 5));
+        assert_eq!((plan.plan.hosts, plan.held, site.reprovisioned().len()), (0, 25, 5));
 
         let plan = site
             .rollout()
-            .request_calls(&spared, CallOptions { is_forced: true, ..CallOptions::default() })
+            .request_reprovision(
+                &spared,
+                ReprovisionOptions { is_forced: true, ..ReprovisionOptions::default() },
+            )
             .await;
         sleep(HOUR).await;
-        assert_eq!((plan.plan.hosts, site.called().len()), (25, 10));
+        assert_eq!((plan.plan.hosts, site.reprovisioned().len()), (25, 10));
     });
 }
 
@@ -235,12 +238,12 @@ fn emergency_renewal_passes_a_stop() {
         // 2 % of a year are 7.3 days.
         site.world().clock_jump = 357 * DAY;
         sleep(HOUR).await;
-        assert_eq!(site.called().len(), 5);
+        assert_eq!(site.reprovisioned().len(), 5);
 
         site.world().clock_jump = 358 * DAY;
         sleep(15 * MINUTE).await;
         assert_eq!(site.world().serving.len(), 295);
-        assert_eq!((site.called().len(), site.is_stopped()), (300, true));
+        assert_eq!((site.reprovisioned().len(), site.is_stopped()), (300, true));
     });
 }
 
@@ -280,7 +283,7 @@ fn long_stop_does_not_hide_a_server_that_expires_sooner() {
         site.world().serving.insert(host(999), String::new());
         sleep(10 * HOUR).await;
 
-        assert_eq!((site.called().len(), site.called().contains(&host(999))), (6, true));
+        assert_eq!((site.reprovisioned().len(), site.reprovisioned().contains(&host(999))), (6, true));
     });
 }
 
@@ -299,7 +302,7 @@ fn failure_begins_and_ends_with_the_server_itself() {
     use RecordEvent::{Answered, CheckTimedOut, Configured, Expired, Retired, Silent};
 
     let renewal = ServerChange { is_renewal: true, ..ServerChange::default() };
-    let called = || RecordEvent::Reprovisioning(renewal.clone());
+    let reprovisioned = || RecordEvent::Reprovisioning(renewal.clone());
     let configuring = |change: ServerChange| RecordEvent::Configuring(change, Box::default(), None);
     let unchecked = || configuring(renewal.clone());
     let checked = || configuring(ServerChange { needs_check: true, ..renewal.clone() });
@@ -308,42 +311,53 @@ fn failure_begins_and_ends_with_the_server_itself() {
         || RecordEvent::Requested(ReprovisionRequest { is_forced: true, ..ReprovisionRequest::default() });
     let sent_to_wait = || RecordEvent::Reprovisioning(foreseen.clone());
     let shutdown = ReprovisionRequest { expects_shutdown: true, ..ReprovisionRequest::default() };
-    let says = |says| RecordEvent::AuthorizationChecked(ServerAnswer { says, at: at(START), login: 1 });
-    let (allows, refuses) = (|| says(CallAnswer::Allows), || says(CallAnswer::Refuses));
+    let says =
+        |says| RecordEvent::AuthorizationChecked(AuthorizationResult { says, at: at(START), login: 1 });
+    let (allows, refuses) = (|| says(AuthorizationAnswer::Allows), || says(AuthorizationAnswer::Refuses));
     let lost = || RecordEvent::Lost(RecordFailure::no_answer());
     let stuck = || RecordEvent::Returned(RecordFailure::other("deferred"));
     let withheld = RecordEvent::Withheld(ReplyDiff::of(&[wrong_broker()]));
     let corrected = RecordEvent::LossExplained(LossInsight::Corrected(at(START).millis()));
 
     for (events, expected) in [
-        (vec![called(), lost()], true),
-        (vec![called(), stuck()], true),
-        (vec![called(), RecordEvent::Returned(RecordFailure::pending("no key"))], true),
-        (vec![called(), Retired], true),
+        (vec![reprovisioned(), lost()], true),
+        (vec![reprovisioned(), stuck()], true),
+        (vec![reprovisioned(), RecordEvent::Returned(RecordFailure::pending("no key"))], true),
+        (vec![reprovisioned(), Retired], true),
         (vec![RecordEvent::Reprovisioning(foreseen.clone()), Retired], false),
-        (vec![called(), withheld, stuck()], false),
+        (vec![reprovisioned(), withheld, stuck()], false),
         (vec![sent_to_wait(), stuck()], false),
         (vec![sent_to_wait(), stuck(), lost()], false),
         (vec![sent_to_wait(), lost()], true),
         (vec![sent_to_wait(), stuck(), unchecked(), Configured, lost()], true),
         (vec![RecordEvent::Requested(shutdown), sent_to_wait(), stuck()], true),
-        (vec![called(), unchecked(), Configured, lost()], true),
-        (vec![called(), unchecked(), Configured, lost(), corrected], true),
-        (vec![called(), unchecked(), Configured, lost(), Answered], false),
+        (vec![reprovisioned(), unchecked(), Configured, lost()], true),
+        (vec![reprovisioned(), unchecked(), Configured, lost(), corrected], true),
+        (vec![reprovisioned(), unchecked(), Configured, lost(), Answered], false),
         (vec![configuring(ServerChange::default()), Configured, lost()], false),
         (vec![Expired], false),
-        (vec![forced(), called(), unchecked(), Configured, lost()], true),
-        (vec![forced(), called(), configuring(foreseen.clone()), Configured, lost()], false),
-        (vec![called(), stuck(), checked(), Configured, Answered], true),
-        (vec![called(), stuck(), checked(), Configured, Answered, allows()], false),
-        (vec![called(), stuck(), checked(), Configured, Answered, CheckTimedOut], false),
-        (vec![called(), stuck(), checked(), Configured, Answered, says(CallAnswer::Unclear)], false),
-        (vec![called(), checked(), Configured, Answered, refuses()], true),
-        (vec![called(), checked(), Configured, Answered, refuses(), Silent, Answered], true),
-        (vec![called(), checked(), Configured, Answered, refuses(), Expired], true),
-        (vec![called(), checked(), Configured, Answered, refuses(), allows()], false),
-        (vec![called(), checked(), Configured, Answered, allows(), refuses()], false),
-        (vec![called(), checked(), Configured, Answered, CheckTimedOut, refuses()], false),
+        (vec![forced(), reprovisioned(), unchecked(), Configured, lost()], true),
+        (vec![forced(), reprovisioned(), configuring(foreseen.clone()), Configured, lost()], false),
+        (vec![reprovisioned(), stuck(), checked(), Configured, Answered], true),
+        (vec![reprovisioned(), stuck(), checked(), Configured, Answered, allows()], false),
+        (vec![reprovisioned(), stuck(), checked(), Configured, Answered, CheckTimedOut], false),
+        (
+            vec![
+                reprovisioned(),
+                stuck(),
+                checked(),
+                Configured,
+                Answered,
+                says(AuthorizationAnswer::Unclear),
+            ],
+            false,
+        ),
+        (vec![reprovisioned(), checked(), Configured, Answered, refuses()], true),
+        (vec![reprovisioned(), checked(), Configured, Answered, refuses(), Silent, Answered], true),
+        (vec![reprovisioned(), checked(), Configured, Answered, refuses(), Expired], true),
+        (vec![reprovisioned(), checked(), Configured, Answered, refuses(), allows()], false),
+        (vec![reprovisioned(), checked(), Configured, Answered, allows(), refuses()], false),
+        (vec![reprovisioned(), checked(), Configured, Answered, CheckTimedOut, refuses()], false),
     ] {
         assert_eq!(has_failed_after(&events), expected, "{events:#?}");
     }

@@ -1,7 +1,7 @@
 //! Tests how preflight checks cope with an external inventory that is rate-limited or down.
 
 use super::*;
-use crate::model::Rehearsal;
+use crate::model::PreflightResult;
 use crate::model::conditions::{ConditionKind, ConditionStatus, InventoryOutage, PreflightChecks};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -21,7 +21,7 @@ pub(super) struct Inventory {
 
 impl Inventory {
     /// The result of a preflight check whose lookup gets no answer.
-    pub(super) fn refusal(&mut self, host: &Identity) -> Option<Rehearsal> {
+    pub(super) fn refusal(&mut self, host: &Identity) -> Option<PreflightResult> {
         let outage = if self.is_down || self.broken.contains(host) {
             InventoryOutage::Down
         } else if self.quota.is_some_and(|quota| self.used() >= quota) {
@@ -32,9 +32,9 @@ impl Inventory {
         };
 
         self.refused += 1;
-        let problems = vec![(RehearsalReason::LookupFailed, "no answer".to_owned())];
+        let problems = vec![(PreflightReason::LookupFailed, "no answer".to_owned())];
         let checks = PreflightChecks { problems, outage: Some(outage), ..PreflightChecks::default() };
-        Some(Rehearsal::of_checks(checks, Vec::new(), host.as_str()))
+        Some(PreflightResult::of_checks(checks, Vec::new(), host.as_str()))
     }
 
     fn used(&self) -> usize {
@@ -43,34 +43,34 @@ impl Inventory {
 }
 
 /// All servers have a good result, and the inventory has counted nothing yet.
-async fn rehearsed(servers: usize) -> SimulatedRollout {
+async fn checked(servers: usize) -> SimulatedRollout {
     let site = SimulatedRollout::with_preflight_checks(servers);
     sleep(MINUTE + 10 * SECOND).await;
-    assert_eq!(site.rollout().outlook.summary().same, servers);
+    assert_eq!(site.rollout().forecaster.summary().same, servers);
 
     site.world().inventory = Inventory::default();
     site
 }
 
 fn decided(site: &SimulatedRollout) -> ConditionStatus {
-    let conditions = site.rollout().outlook.conditions(&host(0));
+    let conditions = site.rollout().forecaster.conditions(&host(0));
     conditions.iter().find(|condition| condition.kind == ConditionKind::Decided).unwrap().status
 }
 
 #[test]
 fn sweep_leaves_room_in_a_quota_and_ends() {
     simulate(async {
-        let site = rehearsed(100).await;
+        let site = checked(100).await;
         site.world().inventory.quota = Some(15);
         site.world().table = "with a comment".to_owned();
 
         for second in 0..900 {
             sleep(SECOND).await;
-            assert_eq!(site.rollout().outlook.summary().would_fail, 0);
+            assert_eq!(site.rollout().forecaster.summary().would_fail, 0);
             assert!(second < 60 || site.world().inventory.used() <= 9, "no room after {second} s");
         }
 
-        let summary = site.rollout().outlook.summary();
+        let summary = site.rollout().forecaster.summary();
         assert_eq!((summary.same, summary.unrehearsed), (100, 0));
         // Each server once, and a sample in 30 seconds.
         assert!((100..=131).contains(&site.world().inventory.answered.len()));
@@ -81,16 +81,16 @@ fn sweep_leaves_room_in_a_quota_and_ends() {
 #[test]
 fn short_outage_is_no_result_and_no_news() {
     simulate(async {
-        let site = rehearsed(100).await;
+        let site = checked(100).await;
         site.world().inventory.is_down = true;
         while site.world().inventory.refused < 3 {
             sleep(SECOND).await;
-            assert_eq!(site.rollout().outlook.summary().same, 100);
+            assert_eq!(site.rollout().forecaster.summary().same, 100);
         }
 
         site.world().inventory.is_down = false;
         sleep(2 * MINUTE).await;
-        assert_eq!(site.rollout().outlook.summary().unrehearsed, 0);
+        assert_eq!(site.rollout().forecaster.summary().unrehearsed, 0);
         assert!(site.world().inventory.answered.len() <= 6);
     });
 }
@@ -98,17 +98,17 @@ fn short_outage_is_no_result_and_no_news() {
 #[test]
 fn long_outage_shows_and_passes() {
     simulate(async {
-        let site = rehearsed(100).await;
+        let site = checked(100).await;
         site.world().inventory.is_down = true;
         sleep(2 * MINUTE).await;
-        assert!(site.rollout().outlook.summary().would_fail > 0);
+        assert!(site.rollout().forecaster.summary().would_fail > 0);
 
         sleep(8 * MINUTE).await;
         assert!(site.world().inventory.refused < 300);
 
         site.world().inventory.is_down = false;
         sleep(3 * MINUTE).await;
-        assert_eq!(site.rollout().outlook.summary().same, 100);
+        assert_eq!(site.rollout().forecaster.summary().same, 100);
         assert!(site.world().inventory.answered.len() < 50);
     });
 }
@@ -116,9 +116,9 @@ fn long_outage_shows_and_passes() {
 #[test]
 fn endless_quota_is_unknown_and_then_a_failure() {
     simulate(async {
-        let site = rehearsed(1).await;
+        let site = checked(1).await;
         let counts = || {
-            let summary = site.rollout().outlook.summary();
+            let summary = site.rollout().forecaster.summary();
             (summary.same, summary.unknown, summary.would_fail)
         };
         site.world().inventory.quota = Some(0);
@@ -135,28 +135,28 @@ fn endless_quota_is_unknown_and_then_a_failure() {
 #[test]
 fn renewals_wait_for_the_quota() {
     simulate(async {
-        let site = rehearsed(20).await;
+        let site = checked(20).await;
         site.world().inventory.quota = Some(0);
         site.rollout().reprovision((0..20).map(host).collect(), false).await.unwrap();
         sleep(MINUTE).await;
-        let summary = site.rollout().outlook.summary();
-        assert_eq!((site.called().len(), summary.unknown, summary.would_fail), (0, 20, 0));
+        let summary = site.rollout().forecaster.summary();
+        assert_eq!((site.reprovisioned().len(), summary.unknown, summary.would_fail), (0, 20, 0));
 
         site.world().inventory.quota = Some(15);
         sleep(30 * MINUTE).await;
-        assert_eq!(site.called().len(), 20);
+        assert_eq!(site.reprovisioned().len(), 20);
     });
 }
 
 #[test]
 fn broken_row_does_not_stop_the_sweep() {
     simulate(async {
-        let site = rehearsed(100).await;
+        let site = checked(100).await;
         site.world().inventory.broken.insert(host(0));
         site.world().table = "new".to_owned();
         sleep(2 * MINUTE).await;
 
-        let summary = site.rollout().outlook.summary();
+        let summary = site.rollout().forecaster.summary();
         assert_eq!((summary.same, summary.would_fail, summary.unrehearsed), (99, 1, 0));
     });
 }
@@ -164,7 +164,7 @@ fn broken_row_does_not_stop_the_sweep() {
 #[test]
 fn frequent_changes_starve_no_server() {
     simulate(async {
-        let site = rehearsed(100).await;
+        let site = checked(100).await;
         for version in 0..5 {
             site.world().table = version.to_string();
             sleep(4 * SECOND).await;

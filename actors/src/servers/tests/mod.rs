@@ -31,7 +31,7 @@ use crate::control::{ControlHandle, RunState};
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
 use crate::model::network::BrokerSettings;
-use crate::model::{CallFailure, CycleError, CycleOutcome, RehearsalReason, Step};
+use crate::model::{AttemptError, AttemptOutcome, CallFailure, PreflightReason, Step};
 use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::running::{PingResult, ScanReplies, ServerRoute};
 use crate::servers::settings::RenewalSettings;
@@ -42,7 +42,7 @@ const DAY: i64 = 86_400;
 const YEAR: i64 = 365 * DAY;
 const START: i64 = 1_800_000_000;
 const MINUTE: Duration = Duration::from_mins(1);
-const ROLLED_BACK: RehearsalReason = RehearsalReason::PutBack;
+const ROLLED_BACK: PreflightReason = PreflightReason::RolledBack;
 
 fn host(number: usize) -> Identity {
     Identity::parse(&format!("web{number}.example.net")).unwrap()
@@ -85,7 +85,7 @@ struct World {
     /// Servers that don't receive reprovision requests.
     deaf: BTreeSet<Identity>,
     /// How attempts end instead of producing a configuration.
-    helper: Option<CycleOutcome>,
+    helper: Option<AttemptOutcome>,
     is_disconnected: bool,
     clock_jump: i64,
     revision: String,
@@ -93,7 +93,7 @@ struct World {
     table: String,
     /// What preflight checks find. If that is a failure, the server's attempts are deferred, except for
     /// `CallerDenied`, which only concerns the reprovision request.
-    findings: HashMap<Identity, RehearsalReason>,
+    findings: HashMap<Identity, PreflightReason>,
     changes: Vec<crate::model::PartChange>,
     preflight_count: usize,
     inventory: inventory::Inventory,
@@ -135,9 +135,9 @@ impl SimulatedRollout {
             ..RolloutSettings::for_tests(control, journal, recorder)
         };
         change(&mut settings);
-        let rehearser =
+        let preflight_checker =
             Arc::new(preflight::Predictions(site.clone(), SnapshotKeys::new(Vec::new(), None, false)));
-        settings.rehearser = Some(rehearser);
+        settings.preflight_checker = Some(preflight_checker);
         let rollout = Arc::clone(site.rollout.get_or_init(|| settings.open()));
         tokio::task::spawn_local(async move {
             tokio::join!(
@@ -161,7 +161,7 @@ impl SimulatedRollout {
 
     fn knows(&self, host: &Identity, credential: ServerCredential) {
         self.rollout().records.apply(
-            &mut self.rollout().records.change(),
+            &mut self.rollout().records.lock_mut(),
             host,
             RecordEvent::Discovered(credential),
         );
@@ -175,9 +175,9 @@ impl SimulatedRollout {
     /// Another process, which knows only the stored records.
     fn restarted(&self) -> Self {
         let site = Self::start(|settings| settings.renewal.enabled = true);
-        for (host, record) in self.rollout().records.read().records.all() {
+        for (host, record) in self.rollout().records.lock().records.all() {
             let stored = serde_json::from_str(&serde_json::to_string(record).unwrap()).unwrap();
-            site.rollout().records.adopt(&mut site.rollout().records.change(), host, stored);
+            site.rollout().records.adopt(&mut site.rollout().records.lock_mut(), host, stored);
         }
         site
     }
@@ -198,22 +198,22 @@ impl SimulatedRollout {
     async fn provision(&self, hosts: std::ops::Range<usize>, time: Duration) -> usize {
         let before = self.world().configured.len();
         for number in hosts {
-            tokio::spawn(self.clone().cycle(host(number)));
+            tokio::spawn(self.clone().attempt(host(number)));
         }
         sleep(time).await;
         self.world().configured.len() - before
     }
 
-    async fn cycle(self, host: Identity) {
+    async fn attempt(self, host: Identity) {
         let (rollout, revision) = (self.rollout(), format!("4f2a{}", self.world().revision));
         let mut outcome = self.world().helper.clone();
         let finding = self.world().findings.get(&host).copied();
-        if finding.is_some_and(|reason| reason.is_failure() && reason != RehearsalReason::CallerDenied) {
+        if finding.is_some_and(|reason| reason.is_failure() && reason != PreflightReason::CallerDenied) {
             self.world().waiting.insert(host.clone());
-            outcome = Some(CycleOutcome::Deferred { message: String::new() });
+            outcome = Some(AttemptOutcome::Deferred { message: String::new() });
         }
         if let Some(outcome) = outcome {
-            return rollout.fleet_scan.cycle_ended(&host, &outcome, false);
+            return rollout.fleet_scan.attempt_ended(&host, &outcome, false);
         }
         let token = format!("{host} {}", rollout.records.now().0);
         let (credential, ca_expires) = (credential(rollout.records.now().0), self.world().ca_expires);
@@ -231,24 +231,24 @@ impl SimulatedRollout {
             match rollout.canary.check_for_rescue(&host, &change, |_, _| false) {
                 Ok(rescue) => change.rescue = rescue,
                 Err(withheld) => {
-                    let outcome = CycleOutcome::Failed(CycleError::UnfitReply(withheld.to_string()));
-                    return rollout.fleet_scan.cycle_ended(&host, &outcome, false);
+                    let outcome = AttemptOutcome::Failed(AttemptError::UnfitReply(withheld.to_string()));
+                    return rollout.fleet_scan.attempt_ended(&host, &outcome, false);
                 }
             }
         }
         self.world().waiting.insert(host.clone());
         if rollout.renewal.should_keep_waiting(&host, &change.credential) {
-            return rollout.fleet_scan.cycle_ended(
+            return rollout.fleet_scan.attempt_ended(
                 &host,
-                &CycleOutcome::Deferred { message: String::new() },
+                &AttemptOutcome::Deferred { message: String::new() },
                 false,
             );
         }
         if rollout.records.is_in_renewal(&host) {
             let diff = ReplyDiff::of(&self.world().changes);
             if let Err(refusal) = rollout.renewal.admit_change(&host, &diff, &change.revision) {
-                let outcome = CycleOutcome::Failed(CycleError::UnfitReply(refusal.to_string()));
-                rollout.fleet_scan.cycle_ended(&host, &outcome, false);
+                let outcome = AttemptOutcome::Failed(AttemptError::UnfitReply(refusal.to_string()));
+                rollout.fleet_scan.attempt_ended(&host, &outcome, false);
                 sleep(Duration::from_secs(30)).await;
                 return self.retry(host);
             }
@@ -257,7 +257,7 @@ impl SimulatedRollout {
         let is_granted = rollout.canary.take_slot(&host, change).await;
         self.world().waiting.remove(&host);
         if !is_granted {
-            rollout.fleet_scan.cycle_ended(&host, &CycleOutcome::Interrupted, false);
+            rollout.fleet_scan.attempt_ended(&host, &AttemptOutcome::Interrupted, false);
             return self.retry(host);
         }
         let network = brokers.map(|brokers| (host.clone(), brokers.replace(":4222", "")));
@@ -266,7 +266,7 @@ impl SimulatedRollout {
         self.world().configured.push(Instant::now());
         // Servers are not equally fast, so their results arrive one by one.
         sleep(Duration::from_millis(150 * (position as u64 % 5))).await;
-        rollout.fleet_scan.cycle_ended(&host, &CycleOutcome::Provisioned, false);
+        rollout.fleet_scan.attempt_ended(&host, &AttemptOutcome::Provisioned, false);
         sleep(Duration::from_secs(2)).await;
         let is_broken = self.world().broken.is_some_and(|prefix| host.as_str().starts_with(prefix));
         if !is_broken && !self.world().bad.contains(&position) {
@@ -279,8 +279,8 @@ impl SimulatedRollout {
     }
 
     fn retry(&self, host: Identity) {
-        let cycle: BoxFuture<'static, ()> = Box::pin(self.clone().cycle(host));
-        tokio::spawn(cycle);
+        let attempt: BoxFuture<'static, ()> = Box::pin(self.clone().attempt(host));
+        tokio::spawn(attempt);
     }
 
     fn most_reprovisions_in_a_minute(&self) -> usize {
@@ -318,7 +318,7 @@ impl RunningServers for SimulatedRollout {
         }
         world.serving.remove(host);
         if !world.never_return {
-            tokio::spawn(self.clone().cycle(host.clone()));
+            tokio::spawn(self.clone().attempt(host.clone()));
         }
         Box::pin(async { Ok(true) })
     }
@@ -336,7 +336,7 @@ impl RunningServers for SimulatedRollout {
         Box::pin(async { Ok(()) })
     }
 
-    fn census(&self) -> BoxFuture<'_, Result<ScanReplies, LinkError>> {
+    fn fleet_scan(&self) -> BoxFuture<'_, Result<ScanReplies, LinkError>> {
         Box::pin(async {
             let world = self.world();
             let running = world.serving.keys().map(|host| (host.clone(), None)).collect();

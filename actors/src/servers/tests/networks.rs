@@ -76,9 +76,9 @@ impl RunningServers for SimulatedNetwork {
         self.site.shut_down_waiting(host)
     }
 
-    fn census(&self) -> BoxFuture<'_, Result<ScanReplies, LinkError>> {
+    fn fleet_scan(&self) -> BoxFuture<'_, Result<ScanReplies, LinkError>> {
         Box::pin(async {
-            let mut found = self.site.census().await?;
+            let mut found = self.site.fleet_scan().await?;
             found.running.retain(|(host, _)| self.has_server(host));
             found.running.extend(self.impostors().into_iter().map(|host| (host, None)));
             found.loss = self.scan_loss();
@@ -139,11 +139,11 @@ impl SimulatedRollout {
     fn place_of(&self, number: usize) -> (RecordPhase, String) {
         let records = &self.rollout().records;
         let network = records.network_of(&host(number)).map(String::from).unwrap_or_default();
-        (records.read().records.phase(&host(number)).unwrap(), network)
+        (records.lock().records.phase(&host(number)).unwrap(), network)
     }
 
-    async fn request(&self, hosts: std::ops::Range<usize>) -> CallPlan {
-        self.rollout().request_calls(&hosts.map(host).collect(), CallOptions::default()).await
+    async fn request(&self, hosts: std::ops::Range<usize>) -> ReprovisionReceipt {
+        self.rollout().request_reprovision(&hosts.map(host).collect(), ReprovisionOptions::default()).await
     }
 
     fn findings(&self) -> Vec<NetworkProblem> {
@@ -205,7 +205,7 @@ fn incomplete_scan_only_affects_its_network() {
         sleep(40 * MINUTE).await;
 
         assert_eq!([site.place_of(0).0, site.place_of(2).0], [RecordPhase::Absent, RecordPhase::Serving]);
-        assert!(!site.rollout().records.read().fleet_scan.silent.contains(&host(2)));
+        assert!(!site.rollout().records.lock().fleet_scan.silent.contains(&host(2)));
         let warnings = site.rollout().warnings().join("\n");
         assert!(warnings.contains("scan of the network `east` is incomplete"), "{warnings}");
         assert!(site.rollout().count_running().await.is_err());
@@ -226,7 +226,7 @@ fn first_scan_assigns_the_network() {
         sleep(20 * MINUTE).await;
 
         assert_eq!([site.place_of(0), site.place_of(1)], [serving("east"), serving("east")]);
-        let state = site.rollout().records.read();
+        let state = site.rollout().records.lock();
         assert_eq!(serde_json::to_value(state.records.get(&host(0))).unwrap()["network"], "east");
     });
 }
@@ -291,7 +291,7 @@ fn outage_stops_renewal_only_in_its_network() {
             |network| site.world().networks.requests.iter().filter(|(name, _)| *name == network).count();
         assert_eq!((count("east"), count("default")), (1, 10));
         assert_eq!((site.place_of(0).0, site.place_of(1)), (RecordPhase::Restarting, serving("east")));
-        let summary = site.rollout().outlook.summary();
+        let summary = site.rollout().forecaster.summary();
         assert_eq!((summary.failed, summary.silent), (0, 0));
 
         site.set_down("east", false);
@@ -329,9 +329,9 @@ fn expiring_credentials_of_a_network_only_block_its_servers() {
 
         let records = &site.rollout().records;
         let token = OwnCredential { key: "fleet.networks.east.token_file".to_owned(), expires: START + DAY };
-        records.change().note_own_credentials(vec![token], None, records.now());
+        records.lock_mut().note_own_credentials(vec![token], None, records.now());
 
-        assert_eq!(site.rollout().outlook.with_condition("login_ends"), [host(0)].into());
+        assert_eq!(site.rollout().forecaster.with_condition("login_ends"), [host(0)].into());
     });
 }
 
@@ -352,8 +352,8 @@ fn unmonitored_servers_count_for_nothing() {
         assert!(!site.is_paused());
         assert_eq!(site.findings(), [NetworkProblem::Unmonitored { network: name("customer"), servers: 30 }]);
 
-        let forced = CallOptions { is_forced: true, ..CallOptions::default() };
-        assert_eq!(site.rollout().request_calls(&[host(0)].into(), forced).await.refused, 1);
+        let forced = ReprovisionOptions { is_forced: true, ..ReprovisionOptions::default() };
+        assert_eq!(site.rollout().request_reprovision(&[host(0)].into(), forced).await.refused, 1);
     });
 }
 
@@ -377,7 +377,7 @@ fn declaring_a_network_reassigns_its_lost_servers() {
             r#"{"version": 7, "phase": "lost", "lost": true, "undeclared_brokers": "customer:4222"}"#;
         let site = deployment();
         let records = &site.rollout().records;
-        records.adopt(&mut records.change(), &host(0), serde_json::from_str(stored).unwrap());
+        records.adopt(&mut records.lock_mut(), &host(0), serde_json::from_str(stored).unwrap());
 
         assert_eq!(site.place_of(0), (RecordPhase::Unverified, "customer".to_owned()));
     });
@@ -389,7 +389,7 @@ fn servers_of_a_removed_network_are_reported_and_left_alone() {
         let stored = r#"{"version": 7, "phase": "serving", "network": "asia"}"#;
         let site = deployment();
         let records = &site.rollout().records;
-        records.adopt(&mut records.change(), &host(0), serde_json::from_str(stored).unwrap());
+        records.adopt(&mut records.lock_mut(), &host(0), serde_json::from_str(stored).unwrap());
         sleep(40 * MINUTE).await;
 
         assert_eq!(site.place_of(0), serving("asia"));
@@ -406,9 +406,10 @@ fn snapshot_restores_a_network_that_an_earlier_release_dropped() {
         snapshot.sent = SentParts::of(&HelperReply { configuration, ..HelperReply::default() });
 
         let mut record: ServerRecord = serde_json::from_str(r#"{"version": 7, "phase": "serving"}"#).unwrap();
-        record.snapshot = site.rollout().outlook.rehearser().unwrap().keys().seal(&host(0), &mut snapshot);
+        record.snapshot =
+            site.rollout().forecaster.preflight_checker().unwrap().keys().seal(&host(0), &mut snapshot);
         let records = &site.rollout().records;
-        records.adopt(&mut records.change(), &host(0), Some(record));
+        records.adopt(&mut records.lock_mut(), &host(0), Some(record));
 
         assert_eq!(site.place_of(0), serving("east"));
     });

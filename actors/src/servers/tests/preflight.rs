@@ -3,12 +3,12 @@
 use quartermaster_proto::choria::token::ProvisioningClaims;
 
 use super::*;
-use crate::model::{HostState, PartChange, Rehearsal, RehearsalReason};
+use crate::model::{HostState, PartChange, PreflightReason, PreflightResult};
 use crate::snapshot::{RouteNote, SnapshotKeys};
 
 pub(super) struct Predictions(pub SimulatedRollout, pub SnapshotKeys);
 
-impl RehearsalPort for Predictions {
+impl PreflightPort for Predictions {
     fn keys(&self) -> &SnapshotKeys {
         &self.1
     }
@@ -25,28 +25,28 @@ impl RehearsalPort for Predictions {
         Box::pin(async { self.0.world().table.clone() })
     }
 
-    fn rehearse<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>> {
+    fn run_preflight<'a>(&'a self, cases: &'a [PreflightInput]) -> BoxFuture<'a, Vec<PreflightResult>> {
         let mut world = self.0.world();
         world.preflight_count += cases.len();
-        let rehearse = |case: &RehearsalCase| {
+        let run_preflight = |case: &PreflightInput| {
             let finding = world.findings.get(&case.host).map(|reason| (*reason, "the cause".to_owned()));
-            let found = Rehearsal::new(finding, world.changes.clone());
+            let found = PreflightResult::new(finding, world.changes.clone());
             world.inventory.refusal(&case.host).unwrap_or(found)
         };
-        Box::pin(std::future::ready(cases.iter().map(rehearse).collect()))
+        Box::pin(std::future::ready(cases.iter().map(run_preflight).collect()))
     }
 }
 
 impl SimulatedRollout {
     pub(super) fn with_preflight_checks(servers: usize) -> Self {
         let site = Self::renewing(servers);
-        let outlook = Arc::clone(&site.rollout().outlook);
-        tokio::task::spawn_local(async move { outlook.run().await });
+        let forecaster = Arc::clone(&site.rollout().forecaster);
+        tokio::task::spawn_local(async move { forecaster.run().await });
         site
     }
 
     /// Servers with the same preflight problem, which all expire `life` seconds after the start.
-    fn expiring_together(servers: usize, life: i64, reason: RehearsalReason) -> Self {
+    fn expiring_together(servers: usize, life: i64, reason: PreflightReason) -> Self {
         let site = Self::with_preflight_checks(0);
         site.finds(reason, 0..servers);
         for host in (0..servers).map(host) {
@@ -56,11 +56,11 @@ impl SimulatedRollout {
         site
     }
 
-    fn finds(&self, reason: RehearsalReason, hosts: std::ops::Range<usize>) {
+    fn finds(&self, reason: PreflightReason, hosts: std::ops::Range<usize>) {
         self.world().findings.extend(hosts.map(|number| (host(number), reason)));
     }
 
-    pub(super) fn called(&self) -> BTreeSet<Identity> {
+    pub(super) fn reprovisioned(&self) -> BTreeSet<Identity> {
         self.world().calls.iter().map(|(_, host)| host.clone()).collect()
     }
 }
@@ -69,15 +69,15 @@ impl SimulatedRollout {
 fn held_servers_delay_nobody_and_follow() {
     simulate(async {
         let site = SimulatedRollout::with_preflight_checks(220);
-        site.finds(RehearsalReason::WouldDefer, 0..200);
+        site.finds(PreflightReason::WouldDefer, 0..200);
         site.world().clock_jump = 300 * DAY;
         sleep(MINUTE).await;
-        assert_eq!(site.called(), (200..220).map(host).collect());
-        assert_eq!(site.rollout().outlook.summary().would_fail, 200);
+        assert_eq!(site.reprovisioned(), (200..220).map(host).collect());
+        assert_eq!(site.rollout().forecaster.summary().would_fail, 200);
 
         site.world().findings.clear();
         sleep(6 * MINUTE).await;
-        assert_eq!(site.called().len(), 220);
+        assert_eq!(site.reprovisioned().len(), 220);
     });
 }
 
@@ -87,12 +87,12 @@ fn change_stops_queued_renewals() {
         let site = SimulatedRollout::renewing(60);
         site.world().clock_jump = 300 * DAY;
         sleep(Duration::from_millis(10_500)).await;
-        let before = site.called().len();
+        let before = site.reprovisioned().len();
         assert!((1..60).contains(&before));
 
-        site.finds(RehearsalReason::WouldDefer, 0..60);
+        site.finds(PreflightReason::WouldDefer, 0..60);
         sleep(10 * MINUTE).await;
-        assert_eq!(site.called().len(), before);
+        assert_eq!(site.reprovisioned().len(), before);
     });
 }
 
@@ -100,16 +100,16 @@ fn change_stops_queued_renewals() {
 fn emergency_renewal_needs_a_server_that_can_return() {
     simulate(async {
         let site = SimulatedRollout::with_preflight_checks(30);
-        site.finds(RehearsalReason::WouldDefer, 0..20);
-        site.finds(RehearsalReason::BrokerGone, 20..30);
+        site.finds(PreflightReason::WouldDefer, 0..20);
+        site.finds(PreflightReason::BrokerGone, 20..30);
         site.world().clock_jump = 357 * DAY;
         sleep(10 * MINUTE).await;
-        assert_eq!(site.called().len(), 0);
+        assert_eq!(site.reprovisioned().len(), 0);
 
         site.world().clock_jump = 359 * DAY;
         sleep(10 * MINUTE).await;
-        assert_eq!(site.called(), (0..20).map(host).collect());
-        assert_eq!(site.rollout().outlook.summary().failed, 0, "they wait as predicted");
+        assert_eq!(site.reprovisioned(), (0..20).map(host).collect());
+        assert_eq!(site.rollout().forecaster.summary().failed, 0, "they wait as predicted");
     });
 }
 
@@ -117,13 +117,13 @@ fn emergency_renewal_needs_a_server_that_can_return() {
 fn emergency_renewals_begin_in_time_for_all() {
     simulate(async {
         // The reprovision requests take ten minutes, and 2 % of the lifetime are six.
-        let site = SimulatedRollout::expiring_together(600, 300 * 60, RehearsalReason::WouldDefer);
+        let site = SimulatedRollout::expiring_together(600, 300 * 60, PreflightReason::WouldDefer);
         site.world().clock_jump = 275 * 60;
         sleep(4 * MINUTE).await;
-        assert_eq!(site.called().len(), 0);
+        assert_eq!(site.reprovisioned().len(), 0);
 
         sleep(20 * MINUTE).await;
-        assert_eq!(site.called().len(), 600);
+        assert_eq!(site.reprovisioned().len(), 600);
         assert!(site.most_reprovisions_in_a_minute() <= 60);
     });
 }
@@ -131,21 +131,21 @@ fn emergency_renewals_begin_in_time_for_all() {
 #[test]
 fn backlog_spares_servers_with_time_left() {
     simulate(async {
-        let site = SimulatedRollout::expiring_together(200, 1000, RehearsalReason::WouldDefer);
+        let site = SimulatedRollout::expiring_together(200, 1000, PreflightReason::WouldDefer);
         sleep(Duration::from_secs(890)).await;
-        assert_eq!(site.called().len(), 0);
+        assert_eq!(site.reprovisioned().len(), 0);
 
         sleep(MINUTE).await;
-        assert!(!site.called().is_empty());
+        assert!(!site.reprovisioned().is_empty());
     });
 }
 
 #[test]
 fn denied_servers_are_tried_in_time() {
     simulate(async {
-        let site = SimulatedRollout::expiring_together(200, 1000, RehearsalReason::CallerDenied);
+        let site = SimulatedRollout::expiring_together(200, 1000, PreflightReason::CallerDenied);
         sleep(Duration::from_secs(590)).await;
-        assert_eq!(site.called().len(), 0);
+        assert_eq!(site.reprovisioned().len(), 0);
 
         sleep(Duration::from_secs(409)).await;
         assert_eq!(site.world().configured.len(), 200);
@@ -155,11 +155,11 @@ fn denied_servers_are_tried_in_time() {
 #[test]
 fn refused_early_renewal_is_not_repeated() {
     simulate(async {
-        let site = SimulatedRollout::expiring_together(200, 1000, RehearsalReason::CallerDenied);
+        let site = SimulatedRollout::expiring_together(200, 1000, PreflightReason::CallerDenied);
         site.world().refusing = (0..200).map(host).collect();
         sleep(Duration::from_secs(890)).await;
 
-        let asked = site.called().len();
+        let asked = site.reprovisioned().len();
         assert!(asked > 0);
         assert_eq!(site.world().calls.len(), asked);
     });
@@ -168,10 +168,10 @@ fn refused_early_renewal_is_not_repeated() {
 #[test]
 fn early_renewals_respect_the_failure_limit() {
     simulate(async {
-        let site = SimulatedRollout::expiring_together(200, 1000, RehearsalReason::CallerDenied);
-        site.world().helper = Some(CycleOutcome::Deferred { message: String::new() });
+        let site = SimulatedRollout::expiring_together(200, 1000, PreflightReason::CallerDenied);
+        site.world().helper = Some(AttemptOutcome::Deferred { message: String::new() });
         sleep(Duration::from_secs(890)).await;
-        assert!((1..=5).contains(&site.called().len()));
+        assert!((1..=5).contains(&site.reprovisioned().len()));
     });
 }
 
@@ -180,19 +180,19 @@ fn unknown_servers_go_one_at_a_time_until_one_has_returned() {
     for (has_one_returned, expected) in [(false, 1), (true, 5)] {
         simulate(async {
             let site = SimulatedRollout::with_preflight_checks(30);
-            site.finds(RehearsalReason::FactsUnknown, 10..30);
+            site.finds(PreflightReason::FactsUnknown, 10..30);
             // Servers with known facts end slow start.
             let first = (0..10 + usize::from(has_one_returned)).map(host).collect();
             site.rollout().reprovision(first, false).await.unwrap();
             sleep(MINUTE).await;
-            let before = site.called().len();
+            let before = site.reprovisioned().len();
 
             site.world().never_return = true;
             for host in (11..30).map(host) {
                 site.knows(&host, credential(START - 300 * DAY));
             }
             sleep(MINUTE).await;
-            assert_eq!(site.called().len() - before, expected);
+            assert_eq!(site.reprovisioned().len() - before, expected);
         });
     }
 }
@@ -208,7 +208,7 @@ fn silent_servers_take_no_turns() {
 
         site.world().clock_jump = YEAR - 60;
         sleep(Duration::from_secs(30)).await;
-        assert_eq!(site.called(), (0..10).map(host).collect());
+        assert_eq!(site.reprovisioned(), (0..10).map(host).collect());
     });
 }
 
@@ -233,7 +233,7 @@ fn request_waits_for_its_server() {
 fn shut_down_servers_are_retired() {
     simulate(async {
         let site = SimulatedRollout::renewing(100);
-        site.world().helper = Some(CycleOutcome::ShutDown { message: String::new() });
+        site.world().helper = Some(AttemptOutcome::ShutDown { message: String::new() });
         site.rollout().reprovision([host(0)].into(), false).await.unwrap();
         sleep(10 * MINUTE).await;
         let view = site.rollout().view();
@@ -242,8 +242,8 @@ fn shut_down_servers_are_retired() {
 
         site.rollout().reprovision((1..100).map(host).collect(), false).await.unwrap();
         sleep(60 * MINUTE).await;
-        assert_eq!((site.called().len(), site.rollout().outlook.summary().retired), (5, 5));
-        assert!(site.rollout().is_braked());
+        assert_eq!((site.reprovisioned().len(), site.rollout().forecaster.summary().retired), (5, 5));
+        assert!(site.rollout().needs_resume());
     });
 }
 
@@ -256,16 +256,16 @@ fn background_is_bounded_and_daily() {
         assert!((400..500).contains(&site.world().preflight_count));
 
         sleep(10 * MINUTE).await;
-        site.finds(RehearsalReason::WouldDefer, 999..1000);
+        site.finds(PreflightReason::WouldDefer, 999..1000);
         sleep(Duration::from_hours(24)).await;
-        assert_eq!(site.rollout().outlook.summary().would_fail, 1);
+        assert_eq!(site.rollout().forecaster.summary().would_fail, 1);
 
-        site.finds(RehearsalReason::WouldDefer, 998..999);
+        site.finds(PreflightReason::WouldDefer, 998..999);
         site.world().table = "new".to_owned();
         sleep(MINUTE).await;
-        assert!((3400..3700).contains(&site.rollout().outlook.summary().same_before_change));
+        assert!((3400..3700).contains(&site.rollout().forecaster.summary().same_before_change));
         sleep(10 * MINUTE).await;
-        let summary = site.rollout().outlook.summary();
+        let summary = site.rollout().forecaster.summary();
         assert_eq!((summary.would_fail, summary.same_before_change), (2, 0));
     });
 }
@@ -280,9 +280,9 @@ fn only_shown_shutdowns_pass_the_failure_limit() {
             site.rollout().reprovision((0..20).map(host).collect(), false).await.unwrap();
 
             site.world().changes = vec![PartChange::shutdown()];
-            site.world().helper = Some(CycleOutcome::ShutDown { message: String::new() });
+            site.world().helper = Some(AttemptOutcome::ShutDown { message: String::new() });
             sleep(10 * MINUTE).await;
-            assert_eq!(site.called().len(), expected);
+            assert_eq!(site.reprovisioned().len(), expected);
         });
     }
 }
@@ -295,22 +295,22 @@ fn unannounced_shutdowns_stop_renewal_until_resume() {
         sleep(MINUTE).await;
         site.rollout().reprovision((0..20).map(host).collect(), false).await.unwrap();
         site.world().changes = vec![PartChange::shutdown()];
-        site.world().helper = Some(CycleOutcome::ShutDown { message: String::new() });
+        site.world().helper = Some(AttemptOutcome::ShutDown { message: String::new() });
         sleep(10 * MINUTE).await;
 
         edit_table("as wrong as before");
         sleep(10 * MINUTE).await;
-        assert_eq!(site.called().len(), 5);
+        assert_eq!(site.reprovisioned().len(), 5);
 
         site.world().changes.clear();
         site.world().helper = None;
         edit_table("corrected");
         sleep(10 * MINUTE).await;
-        assert_eq!(site.called().len(), 5);
+        assert_eq!(site.reprovisioned().len(), 5);
 
         site.rollout().canary.resume(true).await.unwrap();
         sleep(MINUTE).await;
-        assert_eq!(site.called().len(), 20);
+        assert_eq!(site.reprovisioned().len(), 20);
     });
 }
 
@@ -319,7 +319,7 @@ fn absent_server_that_answers_holds_its_reply() {
     simulate(async {
         let site = SimulatedRollout::renewing(1);
         let records = &site.rollout().records;
-        let state = &mut *records.change();
+        let state = &mut *records.lock_mut();
         records.apply(state, &host(0), RecordEvent::Silent);
 
         assert!(state.runs_recorded_configuration(&host(0), state.records.get(&host(0)).unwrap(), None));
@@ -388,7 +388,7 @@ fn only_a_fixed_end_blocks_renewal() {
             sleep(10 * MINUTE).await;
 
             assert_eq!(site.world().calls.len(), calls, "day {day}");
-            assert_eq!(site.rollout().outlook.summary().blocked, blocked, "day {day}");
+            assert_eq!(site.rollout().forecaster.summary().blocked, blocked, "day {day}");
         }
     });
 }
@@ -397,7 +397,7 @@ fn only_a_fixed_end_blocks_renewal() {
 fn request_outlasts_a_restart() {
     simulate(async {
         let site = SimulatedRollout::with_preflight_checks(0);
-        site.finds(RehearsalReason::HelperDecides, 0..1);
+        site.finds(PreflightReason::HelperDecides, 0..1);
         site.provision(0..1, Duration::from_millis(1500)).await;
         assert_eq!(site.rollout().state(&host(0)), Some(HostState::Restarting));
 

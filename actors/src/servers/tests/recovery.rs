@@ -141,7 +141,7 @@ fn incomplete_scan_marks_no_server_as_absent() {
             assert!(
                 warnings().contains("scan is incomplete, so no server is marked as absent: the queue was")
             );
-            assert_eq!(site.rollout().records.read().fleet_scan.silent.contains(&host(3)), is_loss_late);
+            assert_eq!(site.rollout().records.lock().fleet_scan.silent.contains(&host(3)), is_loss_late);
 
             site.world().scan_loss = None;
             sleep(60 * MINUTE).await;
@@ -155,7 +155,7 @@ fn incomplete_scan_marks_no_server_as_absent() {
 fn incomplete_scan_is_repeated_soon_and_keeps_known_clones() {
     simulate(async {
         let site = SimulatedRollout::renewing(3);
-        let cloned = || site.rollout().records.read().fleet_scan.cloned.clone();
+        let cloned = || site.rollout().records.lock().fleet_scan.cloned.clone();
         site.world().answering_twice.insert(host(1));
         site.count_servers();
         sleep(MINUTE).await;
@@ -218,7 +218,7 @@ fn one_server_looks_for_a_new_ca() {
 }
 
 #[test]
-fn cycle_of_an_earlier_process_confirms_nothing() {
+fn attempt_of_an_earlier_process_confirms_nothing() {
     simulate(async {
         let site = SimulatedRollout::start(|_| ());
         let rollout = site.rollout();
@@ -228,15 +228,15 @@ fn cycle_of_an_earlier_process_confirms_nothing() {
                 .take_slot(&host(1), PlannedChange::new("4f2a".to_owned(), credential(START), None))
                 .await
         );
-        let stored = serde_json::to_string(&rollout.records.read().records.get(&host(1))).unwrap();
+        let stored = serde_json::to_string(&rollout.records.lock().records.get(&host(1))).unwrap();
         rollout.records.adopt(
-            &mut rollout.records.change(),
+            &mut rollout.records.lock_mut(),
             &host(1),
             serde_json::from_str(&stored).unwrap(),
         );
-        rollout.fleet_scan.cycle_ended(&host(1), &CycleOutcome::Elsewhere, false);
+        rollout.fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Elsewhere, false);
         sleep(5 * MINUTE).await;
-        assert_eq!(rollout.records.read().records.phase(&host(1)), Some(RecordPhase::Lost));
+        assert_eq!(rollout.records.lock().records.phase(&host(1)), Some(RecordPhase::Lost));
     });
 }
 
@@ -293,7 +293,7 @@ fn restart_keeps_both_judgements() {
         site.world().clock_jump = 300 * DAY;
         sleep(20 * MINUTE).await;
         assert_eq!(site.world().calls.len(), 57);
-        assert!(!site.restarted().rollout().is_braked());
+        assert!(!site.restarted().rollout().needs_resume());
 
         site.world().revision = "+bad".to_owned();
         site.world().bad = (0..1000).collect();
@@ -324,7 +324,7 @@ fn silent_servers_are_not_serving() {
 }
 
 #[test]
-fn overtaken_cycle_gets_no_slot() {
+fn overtaken_attempt_gets_no_slot() {
     simulate(async {
         let site = SimulatedRollout::start(|_| ());
         site.provision(0..5, Duration::from_secs(1)).await;
@@ -337,7 +337,7 @@ fn overtaken_cycle_gets_no_slot() {
 
         assert!(!is_granted);
         assert_eq!(
-            site.rollout().records.read().records.get(&name).unwrap().credential,
+            site.rollout().records.lock().records.get(&name).unwrap().credential,
             credential(START + 1)
         );
     });

@@ -16,7 +16,7 @@ fn deliver(site: &SimulatedRollout, number: usize, sequence: u64, value: &[u8]) 
 }
 
 fn is_listed(site: &SimulatedRollout, number: usize) -> bool {
-    site.rollout().records.read().records.get(&host(number)).is_some()
+    site.rollout().records.lock().records.get(&host(number)).is_some()
 }
 
 /// Server 1 was forgotten, and server 2 has come back after that.
@@ -73,7 +73,7 @@ async fn write_back_respects_removal() {
     records.note_reread(&host(2), 0, 9, b"");
 
     assert!(!is_listed(&site, 2));
-    assert!(records.read().records.unwritten().is_empty());
+    assert!(records.lock().records.unwritten().is_empty());
 }
 
 #[actix::test]
@@ -84,7 +84,7 @@ async fn lost_record_is_written_back() {
     records.compare(&[].into());
     records.note_reread(&host(2), 0, 0, b"");
 
-    assert!(records.read().records.unwritten().contains(&host(2)));
+    assert!(records.lock().records.unwritten().contains(&host(2)));
 }
 
 #[actix::test]
@@ -92,13 +92,13 @@ async fn record_that_overtakes_our_removal_is_read_again() {
     let site = SimulatedRollout::start(|_| {});
     let records = &site.rollout().records;
 
-    records.change().mark_unwritten(&host(1));
+    records.lock_mut().mark_unwritten(&host(1));
     deliver(&site, 1, 7, &record());
     assert!(!is_listed(&site, 1));
 
-    records.change().note_own_write(&host(1), RecordStamp { sequence: 6, version: 0 });
-    records.change().mark_written(&host(1));
-    assert_eq!(records.read().bucket.doubted().get(&host(1)), Some(&7));
+    records.lock_mut().note_own_write(&host(1), RecordStamp { sequence: 6, version: 0 });
+    records.lock_mut().mark_written(&host(1));
+    assert_eq!(records.lock().bucket.doubted().get(&host(1)), Some(&7));
 
     records.note_reread(&host(1), 7, 7, &record());
     assert!(is_listed(&site, 1));

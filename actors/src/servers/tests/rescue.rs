@@ -33,7 +33,7 @@ impl SimulatedRollout {
 
 async fn withholding(confirm_within: Duration) -> SimulatedRollout {
     let site =
-        SimulatedRollout::start(|settings| settings.staging.confirm_within = confirm_within).locking_out();
+        SimulatedRollout::start(|settings| settings.canary.confirm_within = confirm_within).locking_out();
     site.provision(0..1, LOCKED_OUT).await;
 
     assert_eq!(site.rescue(0, 5).await, 1);
@@ -46,7 +46,7 @@ fn new_revision_ends_withholding() {
     for confirm_within in [2 * MINUTE, 30 * MINUTE] {
         simulate(async {
             let site = withholding(confirm_within).await;
-            assert!(site.restarted().rollout().is_braked());
+            assert!(site.restarted().rollout().needs_resume());
 
             site.world().broken = None;
             site.world().revision = "+2".to_owned();
@@ -104,11 +104,11 @@ fn rescues_do_not_release_renewal() {
         let site = SimulatedRollout::renewing(20).locking_out();
         site.world().clock_jump = YEAR * 81 / 100;
         sleep(90 * MINUTE).await;
-        let called = site.world().calls.clone();
-        assert_eq!(called.len(), 5);
+        let reprovisioned = site.world().calls.clone();
+        assert_eq!(reprovisioned.len(), 5);
 
         for _ in 0..4 {
-            for (_, host) in &called {
+            for (_, host) in &reprovisioned {
                 site.retry(host.clone());
             }
             sleep(MINUTE).await;

@@ -1,11 +1,11 @@
 //! Tests that all commands agree about each obstacle to renewal, using real records and preflight results.
 
-use quartermaster_proto::choria::question::CallAnswer;
+use quartermaster_proto::choria::authorization_check::AuthorizationAnswer;
 
 use super::*;
 use crate::model::conditions::ConditionStatus;
 use crate::model::{OwnCredential, PartChange};
-use crate::renewal::authorization_schedule::ServerAnswer;
+use crate::renewal::authorization_schedule::AuthorizationResult;
 use crate::renewal::rollback::Rollback;
 use crate::servers::failure::RecordFailure;
 use crate::servers::record::ServerChange;
@@ -18,7 +18,7 @@ struct Screens {
     /// The reason of its first false condition in `host`, which `hosts --cause` must select too.
     condition: Option<String>,
     /// The reason in `diff`.
-    diff: Option<RehearsalReason>,
+    diff: Option<PreflightReason>,
     /// The health summary has a problem that covers it.
     is_reported: bool,
     /// `reprovision`: `planned`, `held`, `refused` or `in progress`.
@@ -29,24 +29,24 @@ struct Screens {
 
 impl SimulatedRollout {
     fn happens(&self, name: &Identity, event: RecordEvent) {
-        self.rollout().records.apply(&mut self.rollout().records.change(), name, event);
+        self.rollout().records.apply(&mut self.rollout().records.lock_mut(), name, event);
     }
 
     async fn screens(&self, name: &Identity) -> Screens {
         let rollout = self.rollout();
         let hosts = BTreeSet::from([name.clone()]);
-        rollout.outlook.rehearse(std::slice::from_ref(name)).await;
+        rollout.forecaster.run_preflight(std::slice::from_ref(name)).await;
 
         let problem = rollout.records.record(name).unwrap().credential.unwrap().problem;
-        let conditions = rollout.outlook.conditions(name);
+        let conditions = rollout.forecaster.conditions(name);
         let condition = conditions.iter().find(|condition| condition.status == ConditionStatus::False);
         if let Some(condition) = condition {
-            assert!(rollout.outlook.with_condition(&condition.reason).contains(name));
+            assert!(rollout.forecaster.with_condition(&condition.reason).contains(name));
             assert_eq!(problem.as_ref(), Some(&condition.detail), "`hosts` and `host` say the same");
         }
 
         *rollout.credentials.lock() = None;
-        let (summary, credentials) = (rollout.outlook.summary(), rollout.view().credentials);
+        let (summary, credentials) = (rollout.forecaster.summary(), rollout.view().credentials);
         let gaps = summary.gaps.iter().flatten().filter(|gap| gap.condition.status == ConditionStatus::False);
         let counts = [summary.would_fail, summary.blocked, summary.would_shut_down, summary.locked_out];
         let problems = counts.iter().sum::<usize>() + gaps.count() + credentials.token_unknown;
@@ -56,7 +56,7 @@ impl SimulatedRollout {
         });
         let is_named_by_rotate = keys.find(|(host, _)| host == name).unwrap().1.obstacle.is_some();
 
-        let plan = rollout.request_calls(&hosts, CallOptions::default()).await;
+        let plan = rollout.request_reprovision(&hosts, ReprovisionOptions::default()).await;
         let request = match (plan.plan.hosts, plan.held, plan.refused) {
             (1, 0, 0) => "planned",
             (0, 1, 0) => "held",
@@ -74,7 +74,7 @@ impl SimulatedRollout {
         Screens {
             is_blocked: problem.is_some(),
             condition: condition.map(|condition| condition.reason.clone()),
-            diff: rollout.outlook.of(name).and_then(|found| found.reason),
+            diff: rollout.forecaster.of(name).and_then(|found| found.reason),
             is_reported: problems > 0 || credentials.stranded > 0 || summary.is_stopped,
             request,
             is_named_by_rotate,
@@ -82,7 +82,7 @@ impl SimulatedRollout {
     }
 }
 
-fn blocked(condition: &str, diff: Option<RehearsalReason>, request: &'static str, rotate: bool) -> Screens {
+fn blocked(condition: &str, diff: Option<PreflightReason>, request: &'static str, rotate: bool) -> Screens {
     let condition = (!condition.is_empty()).then(|| condition.to_owned());
     Screens { is_blocked: true, condition, diff, is_reported: true, request, is_named_by_rotate: rotate }
 }
@@ -109,7 +109,7 @@ fn healthy_server_has_no_obstacle() {
 
 #[test]
 fn obstacles_of_the_preflight_check() {
-    use RehearsalReason::{Cloned, WouldDefer};
+    use PreflightReason::{Cloned, WouldDefer};
 
     check(&blocked("would_defer", Some(WouldDefer), "held", true), |site, name| {
         site.world().findings.insert(name.clone(), WouldDefer);
@@ -119,13 +119,13 @@ fn obstacles_of_the_preflight_check() {
     });
     check(&blocked("cloned", Some(Cloned), "held", true), |site, name| {
         let records = &site.rollout().records;
-        records.note_clones(&mut records.change(), [name.clone()].into());
+        records.note_clones(&mut records.lock_mut(), [name.clone()].into());
     });
 }
 
 #[test]
 fn obstacles_of_dates() {
-    let jwt = Some(RehearsalReason::ProvisioningJwt);
+    let jwt = Some(PreflightReason::ProvisioningJwt);
     let jwt_ends = |end: Option<i64>| with_credential(move |old| old.provisioning_expires = end.map(at));
 
     check(&blocked("provisioning_jwt", jwt, "refused", true), jwt_ends(Some(START + 60)));
@@ -138,7 +138,7 @@ fn obstacles_of_dates() {
     check(&blocked("gains_no_time", None, "planned", false), with_credential(|old| old.not_extended = true));
     check(&blocked("login_ends", None, "planned", false), |site, _| {
         let login = OwnCredential { key: "fleet".to_owned(), expires: START + DAY };
-        site.rollout().records.change().note_own_credentials(vec![login], None, at(START));
+        site.rollout().records.lock_mut().note_own_credentials(vec![login], None, at(START));
     });
 
     simulate(async {
@@ -147,23 +147,23 @@ fn obstacles_of_dates() {
             settings.token_validity = Some(Duration::from_hours(365 * 24));
         });
         site.knows(&host(0), credential(START));
-        site.rollout().records.change().note_signer(Ok(Some(at(START + YEAR))));
+        site.rollout().records.lock_mut().note_signer(Ok(Some(at(START + YEAR))));
         assert_eq!(site.screens(&host(0)).await, blocked("gains_no_time", None, "refused", true));
     });
 }
 
 #[test]
 fn obstacles_of_the_last_attempt() {
-    use RehearsalReason::{CallRefused, WouldRefuse};
+    use PreflightReason::{CallRefused, WouldRefuse};
     let renewal =
         || ServerChange { is_renewal: true, revision: "4f2a".to_owned(), ..ServerChange::default() };
 
     check(&blocked("would_refuse", Some(WouldRefuse), "planned", false), |site, name| {
-        site.rollout().records.change().records.check_as(1);
+        site.rollout().records.lock_mut().records.check_as(1);
         site.happens(
             name,
-            RecordEvent::AuthorizationChecked(ServerAnswer {
-                says: CallAnswer::Refuses,
+            RecordEvent::AuthorizationChecked(AuthorizationResult {
+                says: AuthorizationAnswer::Refuses,
                 at: at(START),
                 login: 1,
             }),
@@ -175,14 +175,14 @@ fn obstacles_of_the_last_attempt() {
     check(&blocked("failed", None, "planned", false), |site, name| {
         site.rollout()
             .records
-            .change()
+            .lock_mut()
             .records
             .note_failed_reprovision(name, "a removed machine has its name");
     });
     check(&blocked("put_back", Some(ROLLED_BACK), "planned", true), |site, name| {
-        let put_back = Rollback { times: 1, ..Rollback::default() };
+        let rollback = Rollback { times: 1, ..Rollback::default() };
         let planned =
-            PlannedChange { put_back: Some(put_back), credential: credential(START), ..Default::default() };
+            PlannedChange { rollback: Some(rollback), credential: credential(START), ..Default::default() };
         site.happens(name, RecordEvent::Configuring(renewal(), Box::new(planned), None));
         site.happens(name, RecordEvent::Answered);
     });

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::servers::record::ServerRecord;
 use crate::servers::state::RolloutState;
-use crate::servers::store::Records;
+use crate::servers::store::ServerStore;
 use crate::snapshot::{SealedFacts, SealedSnapshot, ServerSnapshot};
 
 /// How long a failed read is shown as a warning. Preflight checks retry sooner, so a lasting failure stays visible.
@@ -30,7 +30,7 @@ const UNSUPPORTED_RENEWER: &str = "the instance that renews servers runs a relea
 #[error("stored facts cannot be read: {0}")]
 pub(crate) struct FactsUnreadable(String);
 
-impl Records {
+impl ServerStore {
     /// Stores the facts that were attached to the server's present record.
     pub(crate) fn store_facts(&self, state: &RolloutState, host: &Identity, facts: SealedFacts) {
         let journal = &self.settings.journal;
@@ -85,7 +85,7 @@ impl Records {
     /// The facts that the server had before its current provisioning attempt. `None` unless they are stored
     /// separately and can be read.
     pub(crate) async fn earlier_facts(&self, host: &Identity) -> Option<SealedFacts> {
-        let sealed = self.read().records.get(host).map(ServerRecord::before_attempt)?.snapshot.clone()?;
+        let sealed = self.lock().records.get(host).map(ServerRecord::before_attempt)?.snapshot.clone()?;
         self.attach_facts(host, sealed).await.ok()?.take_facts()
     }
 

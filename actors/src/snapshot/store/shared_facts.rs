@@ -6,7 +6,7 @@
 //! their digest in memory. The instance that configured a server has a copy in its journal, from which it writes the
 //! bucket, and restores the bucket after data loss.
 //!
-//! A change only queues the server's name. The loop that `servers/store/bucket.rs` starts then works out in [`Records::sync_facts`]
+//! A change only queues the server's name. The loop that `servers/store/bucket.rs` starts then works out in [`ServerStore::sync_facts`]
 //! what to write or delete, so no provisioning attempt waits for it. Facts are written after their record, and never
 //! beyond three quarters of a bucket's size limit, which leaves room for records. If records fill the rest, facts are
 //! deleted for them.
@@ -33,7 +33,7 @@ use crate::servers::counted;
 use crate::servers::record::ServerRecord;
 use crate::servers::replication::RECORD;
 use crate::servers::state::RolloutState;
-use crate::servers::store::Records;
+use crate::servers::store::ServerStore;
 use crate::servers::store::bucket::{SharedStore, TIMEOUT};
 use crate::snapshot::{SealedFacts, SealedSnapshot};
 
@@ -145,7 +145,7 @@ impl SharedStore {
     }
 }
 
-impl Records {
+impl ServerStore {
     /// Changes whenever the bucket gets other facts of this server.
     pub(crate) fn shared_facts_digest(&self, host: &Identity) -> Option<u64> {
         self.shared_facts.stamp(host).digest
@@ -239,7 +239,7 @@ impl Records {
 
     /// Takes a batch of queued servers whose records are written. Empty while the watch is catching up.
     fn next_queued(&self) -> Vec<Identity> {
-        let state = self.read();
+        let state = self.lock();
         let facts = &mut *self.shared_facts.state.lock();
         if !facts.is_current {
             return Vec::new();
@@ -323,7 +323,7 @@ impl Records {
     }
 
     fn snapshot_of(&self, host: &Identity) -> Option<SealedSnapshot> {
-        self.read().records.get(host)?.snapshot.clone()
+        self.lock().records.get(host)?.snapshot.clone()
     }
 
     /// Makes the bucket and the journal agree with the server's present snapshot.
@@ -336,7 +336,7 @@ impl Records {
         let later = self.exchange_facts(shared, host, stamp, &sealed).await?;
 
         // The lock keeps a provisioning attempt from storing newer facts in between.
-        let state = self.read();
+        let state = self.lock();
         if state.records.get(host).is_none_or(|record| record.snapshot.as_ref() != Some(&sealed)) {
             return Ok(());
         }

@@ -103,7 +103,7 @@ pub struct ProblemRow {
     /// The two cells that describe the kind, under the screen's `columns`.
     pub labels: [String; 2],
     pub example: String,
-    pub remedy: String,
+    pub fix: String,
 }
 
 /// All texts are escaped when they are rendered.
@@ -187,13 +187,9 @@ impl Screen {
         let mut parts =
             vec![format!("{}{gap}{}\n", terminal.paint(style, &verdict), terminal.paint(DIM, &context))];
 
-        let trouble = |(text, remedy): &(String, String)| {
-            let remedy = format!("  → {}\n", terminal.paint(CYAN, &wrapped(&safe(remedy), 4, terminal)));
-            if text.is_empty() {
-                remedy
-            } else {
-                format!("  {}\n{remedy}", wrapped(&safe(text), 2, terminal))
-            }
+        let trouble = |(text, fix): &(String, String)| {
+            let fix = format!("  → {}\n", terminal.paint(CYAN, &wrapped(&safe(fix), 4, terminal)));
+            if text.is_empty() { fix } else { format!("  {}\n{fix}", wrapped(&safe(text), 2, terminal)) }
         };
         parts.push(self.troubles.iter().map(trouble).collect());
 
@@ -226,23 +222,23 @@ impl Screen {
 
         let [count, first, second] = self.columns;
         let head = [count, first, second, "example", "what to do"].map(str::to_uppercase);
-        let cells = |ProblemRow { count, labels: [first, second], example, remedy }: &ProblemRow| {
-            [&count.to_string(), first, second, example, remedy].map(|text| plain_text(text, false))
+        let cells = |ProblemRow { count, labels: [first, second], example, fix }: &ProblemRow| {
+            [&count.to_string(), first, second, example, fix].map(|text| plain_text(text, false))
         };
         let rows: Vec<_> = [head].into_iter().chain(self.problems.iter().map(cells)).collect();
 
         // The widths of the columns. The first three and their gaps are fixed, and examples get the rest.
         // `beside` is what remains for them if the remedies fit on the same line.
-        let [counts, firsts, seconds, examples, remedies] = [0, 1, 2, 3, 4].map(|at| {
+        let [counts, firsts, seconds, examples, fixes] = [0, 1, 2, 3, 4].map(|at| {
             rows.iter().filter_map(|row| row.get(at)).map(|cell| width_of(cell)).max().unwrap_or(0)
         });
         let room = terminal.width.saturating_sub(counts + firsts + seconds + 8);
-        let beside = room.checked_sub(remedies + 2).filter(|left| *left >= examples.min(MIN_EXAMPLE));
+        let beside = room.checked_sub(fixes + 2).filter(|left| *left >= examples.min(MIN_EXAMPLE));
         let is_stacked = room < examples.min(MIN_CUT_EXAMPLE);
         let examples = beside.unwrap_or(room).min(examples);
 
         let mut out = String::new();
-        for (at, [count, first, second, example, remedy]) in rows.iter().enumerate() {
+        for (at, [count, first, second, example, fix]) in rows.iter().enumerate() {
             let labels = format!("  {count:>counts$}  {first:<firsts$}  {second:<seconds$}");
             if is_stacked {
                 let labels = fold(labels.trim_end(), terminal.width);
@@ -250,8 +246,8 @@ impl Screen {
                     writeln!(out, "{}", terminal.paint(BOLD, &labels))
                 } else {
                     let example = cut(example, terminal.width.saturating_sub(4));
-                    let remedy = terminal.paint(CYAN, &wrapped(remedy, 6, terminal));
-                    writeln!(out, "{labels}\n    {example}\n    → {remedy}")
+                    let fix = terminal.paint(CYAN, &wrapped(fix, 6, terminal));
+                    writeln!(out, "{labels}\n    {example}\n    → {fix}")
                 };
                 continue;
             }
@@ -260,12 +256,12 @@ impl Screen {
             let start = format!("{labels}  {example}");
             let pad = " ".repeat(examples.saturating_sub(width_of(&example)) + 2);
             let line = match (at, beside) {
-                (0, Some(_)) => terminal.paint(BOLD, &format!("{start}{pad}{remedy}")),
+                (0, Some(_)) => terminal.paint(BOLD, &format!("{start}{pad}{fix}")),
                 (0, None) => terminal.paint(BOLD, &start),
-                (_, Some(_)) => format!("{start}{pad}{}", terminal.paint(CYAN, remedy)),
+                (_, Some(_)) => format!("{start}{pad}{}", terminal.paint(CYAN, fix)),
                 (_, None) => {
-                    let remedy = terminal.paint(CYAN, &wrapped(remedy, counts + 6, terminal));
-                    format!("{start}\n  {:counts$}  → {remedy}", "")
+                    let fix = terminal.paint(CYAN, &wrapped(fix, counts + 6, terminal));
+                    format!("{start}\n  {:counts$}  → {fix}", "")
                 }
             };
             let _ = writeln!(out, "{line}");

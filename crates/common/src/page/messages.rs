@@ -28,7 +28,7 @@ fn code(text: &str) -> Markup {
 
 /// Advice on how to fix a problem. All from the first name of a known program on is shown as a command,
 /// unless backticks already mark the code there, or the text must be truncated as a whole.
-pub fn remedy(text: &str) -> Markup {
+pub fn fix(text: &str) -> Markup {
     let programs = ["systemctl ", "quartermaster ", "quartermaster-mesh "];
     let start = programs.into_iter().filter_map(|program| text.find(program)).min();
     match start.and_then(|at| text.split_at_checked(at)) {
@@ -69,14 +69,14 @@ mod tests {
             ("ended 2026-12-30T00:53:28Z, x", "ended <span class=\"whole\">2026-12-30T00:53:28Z,</span> x"),
             ("2026-a-very-long-name.example.net", "2026-a-very-long-name.example.net"),
         ] {
-            assert_eq!(remedy(text).0, expected);
+            assert_eq!(fix(text).0, expected);
         }
     }
 
     #[test]
     fn long_messages_are_truncated() {
         for piece in ["`a` ", "quartermaster a "] {
-            assert!(remedy(&piece.repeat(MAX_TEXT)).0.len() < MAX_TEXT + 30);
+            assert!(fix(&piece.repeat(MAX_TEXT)).0.len() < MAX_TEXT + 30);
         }
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use maud::{DOCTYPE, Markup, Render, html};
 use quartermaster_kit::time::rounded;
 
-pub use self::messages::{remedy, with_code};
+pub use self::messages::{fix, with_code};
 
 /// What a page expects at `/app.css` and `/icon.svg`.
 pub const STYLE: &str = include_str!("app.css");

@@ -8,21 +8,21 @@ use std::time::Duration;
 use actix::Addr;
 use tokio::sync::watch;
 
-use super::{ChildId, ExitCause, Heartbeat, Overseer, StopAll};
+use super::{ChildId, ExitCause, Heartbeat, StopAll, Supervisor};
 
 /// The process can't continue without its overseer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the internal supervisor has stopped")]
-pub struct OverseerEnded;
+pub struct SupervisorEnded;
 
 #[derive(Debug, Clone)]
-pub struct OverseerHandle {
-    pub(super) addr: Addr<Overseer>,
+pub struct SupervisorHandle {
+    pub(super) addr: Addr<Supervisor>,
     pub(super) snapshot: watch::Receiver<SupervisionSnapshot>,
     pub(super) heartbeat: Heartbeat,
 }
 
-impl OverseerHandle {
+impl SupervisorHandle {
     /// The last published state of all children. Never waits for the overseer.
     pub fn snapshot(&self) -> SupervisionSnapshot {
         self.snapshot.borrow().clone()
@@ -38,13 +38,13 @@ impl OverseerHandle {
         self.heartbeat.clone()
     }
 
-    /// Waits until the overseer has ended, after a panic or [`OverseerHandle::stop`].
-    pub async fn ended(&self) -> OverseerEnded {
+    /// Waits until the overseer has ended, after a panic or [`SupervisorHandle::stop`].
+    pub async fn ended(&self) -> SupervisorEnded {
         let mut changes = self.snapshot.clone();
 
         // The overseer has the only sender, so the channel closes when it ends.
         while changes.changed().await.is_ok() {}
-        OverseerEnded
+        SupervisorEnded
     }
 
     /// Stops all children, the last started first. A child that takes longer than `each` is abandoned.

@@ -3,7 +3,7 @@
 //! Every actor has one owner, which holds its factory and its [`RestartPolicy`] ([`ChildSpec`]). Everybody
 //! else holds a [`Slot`], which stays valid when the actor is restarted. Each child has a field of type
 //! [`ExitNotice`] that reports its end, even after a panic. A child that no longer answers a [`Ping`] is
-//! replaced. The [`Overseer`] owns the top-level actors of the process, and a [`Watchdog`] thread monitors
+//! replaced. The [`Supervisor`] owns the top-level actors of the process, and a [`Watchdog`] thread monitors
 //! the overseer.
 //!
 //! Background work that answers no messages is a [`task()`]: an async function with a name and a restart
@@ -26,7 +26,7 @@ pub(crate) use child::PingOutcome;
 pub use child::{ChildSpec, RestartPolicy, SupervisedChild, Task, task};
 #[cfg(feature = "testing")]
 pub use endings::{Ending, Force, force, release_blocked_threads};
-pub use handle::{ActorEnding, ChildSnapshot, ChildState, OverseerHandle, SupervisionSnapshot};
+pub use handle::{ActorEnding, ChildSnapshot, ChildState, SupervisionSnapshot, SupervisorHandle};
 pub use messages::{ChildExited, ChildId, ExitCause, ExitNotice, Liveness, Ping, Stop};
 pub use slot::{AskError, SendRefused, Slot};
 pub use watchdog::{Heartbeat, Watchdog};
@@ -53,7 +53,7 @@ pub type Observer = Arc<dyn Fn(&ActorEnding) + Send + Sync>;
 
 /// Settings for monitoring children.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct OverseerSettings {
+pub struct SupervisorSettings {
     /// Interval between pings of a child, and between heartbeats of the overseer.
     pub ping_every: Duration,
     /// A child that doesn't answer a ping for this long counts as stuck.
@@ -62,7 +62,7 @@ pub struct OverseerSettings {
     pub restarts_at_once: usize,
 }
 
-impl Default for OverseerSettings {
+impl Default for SupervisorSettings {
     fn default() -> Self {
         Self { ping_every: Duration::from_secs(2), stuck_after: Duration::from_secs(20), restarts_at_once: 4 }
     }
@@ -70,8 +70,8 @@ impl Default for OverseerSettings {
 
 /// Supervises children: restarts them according to their policies and replaces stuck ones. Runs on its own
 /// thread, so that no child can block it.
-pub struct Overseer {
-    settings: OverseerSettings,
+pub struct Supervisor {
+    settings: SupervisorSettings,
     children: Vec<MonitoredChild>,
     /// Limits how many children restart at the same time, for example after a fault that ended many of them.
     restarts: Arc<Semaphore>,
@@ -119,14 +119,14 @@ impl MonitoredChild {
         self.status.state = state;
     }
 
-    fn ping(&mut self, limit: Duration, ctx: &mut Context<Overseer>) {
+    fn ping(&mut self, limit: Duration, ctx: &mut Context<Supervisor>) {
         if !self.awaits_ping
             && let Some(ping) = self.spec.ping(limit)
         {
             self.awaits_ping = true;
             let id = self.status.child;
             ctx.spawn(
-                wrap_future(ping).map(move |outcome, me: &mut Overseer, ctx| me.pinged(id, outcome, ctx)),
+                wrap_future(ping).map(move |outcome, me: &mut Supervisor, ctx| me.pinged(id, outcome, ctx)),
             );
         }
     }
@@ -152,17 +152,17 @@ impl MonitoredChild {
     }
 }
 
-impl Overseer {
+impl Supervisor {
     /// Starts an overseer on a new thread of the current actix system. It starts the children in the given
     /// order.
     pub fn launch(
-        settings: OverseerSettings,
+        settings: SupervisorSettings,
         children: Vec<Box<dyn SupervisedChild>>,
         observer: Observer,
-    ) -> OverseerHandle {
+    ) -> SupervisorHandle {
         let (publish, mut snapshot) = watch::channel(SupervisionSnapshot::default());
         let heartbeat = Heartbeat::new();
-        let overseer = Self {
+        let supervisor = Self {
             settings,
             children: children.into_iter().map(MonitoredChild::new).collect(),
             restarts: Arc::new(Semaphore::new(settings.restarts_at_once)),
@@ -172,11 +172,11 @@ impl Overseer {
             stopping: false,
         };
 
-        overseer.publish();
+        supervisor.publish();
         snapshot.mark_unchanged();
 
-        let addr = ActorThread::start().start_actor(move || overseer);
-        OverseerHandle { addr, snapshot, heartbeat }
+        let addr = ActorThread::start().start_actor(move || supervisor);
+        SupervisorHandle { addr, snapshot, heartbeat }
     }
 
     fn publish(&self) {
@@ -323,7 +323,7 @@ impl Overseer {
     }
 }
 
-impl Actor for Overseer {
+impl Actor for Supervisor {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Self::Context) {
@@ -342,7 +342,7 @@ impl Actor for Overseer {
     }
 }
 
-impl Handler<ChildExited> for Overseer {
+impl Handler<ChildExited> for Supervisor {
     type Result = ();
 
     fn handle(&mut self, exited: ChildExited, ctx: &mut Self::Context) {
@@ -358,7 +358,7 @@ struct StopAll {
     each: Duration,
 }
 
-impl Handler<StopAll> for Overseer {
+impl Handler<StopAll> for Supervisor {
     type Result = ResponseActFuture<Self, Vec<&'static str>>;
 
     fn handle(&mut self, StopAll { each }: StopAll, _: &mut Self::Context) -> Self::Result {
@@ -374,4 +374,4 @@ impl Handler<StopAll> for Overseer {
     }
 }
 
-crate::forced_endings!(Overseer);
+crate::forced_endings!(Supervisor);

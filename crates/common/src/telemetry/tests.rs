@@ -133,7 +133,7 @@ fn a_field_cannot_pass_for_a_key_of_the_line() {
 #[test]
 fn fields_of_spans_are_part_of_the_line() {
     let line = json(|| {
-        let _cycle = tracing::info_span!("cycle", host = "n1", attempt = 2).entered();
+        let _attempt = tracing::info_span!("cycle", host = "n1", attempt = 2).entered();
         let step = tracing::info_span!("step", step = tracing::field::Empty);
         step.record("step", "jwt");
         let _step = step.entered();

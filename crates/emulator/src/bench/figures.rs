@@ -66,7 +66,8 @@ pub(crate) struct RunFigures {
     pub(crate) confirmed: u64,
     pub(crate) helper_runs: u64,
     /// Median time of a server's cycle, from its first provisioning request to its restart request.
-    pub(crate) median_cycle_ms: Option<u64>,
+    #[serde(rename = "median_cycle_ms")]
+    pub(crate) median_attempt_ms: Option<u64>,
     /// Seconds from the first announcement (with `--announce discovery`: the first request) to the last
     /// `configure`.
     pub(crate) elapsed_s: f64,

@@ -331,7 +331,7 @@ impl BenchRun<'_> {
         if self.has_two_networks() {
             command.args(["--fault", "dials_brokers=all"]);
         }
-        self.show_evidence(&mut command);
+        self.show_attestation(&mut command);
         command
     }
 
@@ -471,7 +471,7 @@ impl BenchRun<'_> {
             failures: since(&probe, FAILURES),
             confirmed: since(&probe, CONFIRMED),
             helper_runs: since(&probe, HELPER_RUNS),
-            median_cycle_ms: fleet.latest.times.median_cycle_ms,
+            median_attempt_ms: fleet.latest.times.median_attempt_ms,
             elapsed_s,
             serving_s: Duration::from_millis(fleet.latest.times.back_ms.unwrap_or(0)).as_secs_f64(),
             per_minute: if elapsed_s > 0.0 { configured * 60.0 / elapsed_s } else { 0.0 },

@@ -119,10 +119,10 @@ impl BenchRun<'_> {
 
 /// `None` until a fleet scan has heard every server, and no preflight check is outstanding or inconclusive.
 fn checked_servers(status: &Value) -> Option<u64> {
-    let outlook = status.get("outlook")?;
-    let count = |field: &str| outlook.get(field)?.as_u64();
+    let forecast = status.get("outlook")?;
+    let count = |field: &str| forecast.get(field)?.as_u64();
 
-    let is_scanned = outlook.get("has_census")?.as_bool()?;
+    let is_scanned = forecast.get("has_census")?.as_bool()?;
     let has_no_gaps = ["silent", "unrehearsed", "unknown"].iter().all(|field| count(field) == Some(0));
     count("same").filter(|_| is_scanned && has_no_gaps)
 }

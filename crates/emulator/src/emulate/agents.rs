@@ -11,14 +11,14 @@ use quartermaster_common::text::causes;
 use quartermaster_kit::time::{WallClock, whole_ms};
 use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::agents::CsrReply;
+use quartermaster_proto::choria::attestation::FreshKey;
 use quartermaster_proto::choria::ecdh::KeyPair;
 use quartermaster_proto::choria::envelope::Request;
 use quartermaster_proto::choria::event::EventKind;
-use quartermaster_proto::choria::evidence::FreshKey;
 use quartermaster_proto::choria::pem::decrypt_private_key;
 use quartermaster_proto::choria::rpc::RpcRequest;
 use quartermaster_proto::choria::token::{VerifyKey, parse_server, verify_server};
-use quartermaster_proto::helper::{CallAuthority, HelperReply, PolicyCaller, action_policies_allow};
+use quartermaster_proto::helper::{HelperReply, PolicyCaller, ReprovisionAuthority, action_policies_allow};
 use rand::RngExt as _;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -26,7 +26,7 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
-use super::evidence::requested_key;
+use super::attestation::requested_key;
 use super::facter::facter_facts;
 use super::fault::ServerFault;
 use super::fleet::EmulatorSettings;
@@ -231,7 +231,9 @@ fn allows_call(server: &EmulatedServer, caller: &str) -> bool {
         return edited.unwrap_or(true);
     }
 
-    edited.or_else(|| CallAuthority::of(&files(server)).allows(&PolicyCaller::named(caller))).unwrap_or(true)
+    edited
+        .or_else(|| ReprovisionAuthority::of(&files(server)).allows(&PolicyCaller::named(caller)))
+        .unwrap_or(true)
 }
 
 /// Policies only apply in service. As for `reprovision`, whatever they leave open is allowed.
@@ -306,9 +308,9 @@ fn restart(server: &mut EmulatedServer, splay: i64, now: WallClock) -> Outputs {
     let delay = RESTART + Duration::from_secs(server.random.random_range(0..splay));
     restart_after(server, delay, now);
     if let Some(first) = server.record.first_request {
-        let cycle = between(first, now);
-        server.record.cycle_ms = Some(whole_ms(cycle));
-        server.note(FleetEvent::Cycle(cycle));
+        let took = between(first, now);
+        server.record.attempt_ms = Some(whole_ms(took));
+        server.note(FleetEvent::Attempt(took));
     }
     Ok(message(&format!("Restarting Choria Server after {}s", delay.as_secs())))
 }

@@ -20,7 +20,7 @@ use super::connection::{Connector, FleetConnectError};
 use super::fault::FaultPlan;
 use super::group::{Group, GroupTask, PowerCommand};
 use super::network::{KeyPool, Network};
-use super::record::{EmulatedHistory, FleetStats, FleetTimes, ReceivedCallBack, ServerPhase, Totals};
+use super::record::{EmulatedHistory, FleetStats, FleetTimes, ReceivedReprovision, ServerPhase, Totals};
 use super::server::EmulatedServer;
 
 /// Maximum number of queued commands per connection.
@@ -44,7 +44,7 @@ pub struct EmulatorSettings {
     pub facts: String,
     /// How long a machine takes to sign its server's new key with its SSH host key, which proves to the
     /// provisioner who it is. `None`: it never does.
-    pub evidence: Option<Duration>,
+    pub attestation: Option<Duration>,
     /// The secret that all machines show to be allowed a new name.
     pub invitation: Option<String>,
     pub version: String,
@@ -81,7 +81,7 @@ impl EmulatorSettings {
             connections: 1,
             identity_format: "node{}.example.net".to_owned(),
             facts: r#"{"cores":2,"role":"web"}"#.to_owned(),
-            evidence: None,
+            attestation: None,
             invitation: None,
             version: "0.29.4".to_owned(),
             faults: FaultPlan::default(),
@@ -198,8 +198,8 @@ impl Fleet {
     }
 
     /// The calls back to provisioning mode that a server has received, oldest first.
-    pub fn call_backs(&self, identity: &str) -> Vec<ReceivedCallBack> {
-        let read = |server: &EmulatedServer| server.call_backs.clone();
+    pub fn reprovisions(&self, identity: &str) -> Vec<ReceivedReprovision> {
+        let read = |server: &EmulatedServer| server.reprovisions.clone();
         self.groups.iter().find_map(|group| group.one(identity, read)).unwrap_or_default()
     }
 

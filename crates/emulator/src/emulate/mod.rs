@@ -5,8 +5,8 @@
 //! `fault.rs` and `reply.rs` define their faults, and `prepare.rs` writes the files of a test network.
 
 mod agents;
+mod attestation;
 mod connection;
-mod evidence;
 mod facter;
 mod fault;
 mod fleet;
@@ -31,7 +31,7 @@ pub(crate) use network::{Certified, NetworkError, sign_request};
 pub use prepare::{NetworkFiles, PrepareSettings, prepare};
 pub(crate) use prepare::{PrepareError, PreparedNetworks};
 pub(crate) use record::FleetTimes;
-pub use record::{EmulatedHistory, FleetStats, ReceivedCallBack, ServerPhase};
+pub use record::{EmulatedHistory, FleetStats, ReceivedReprovision, ServerPhase};
 pub use reply::Malformation;
 
 use std::fmt::Write as _;
@@ -44,7 +44,7 @@ use std::time::Duration;
 use quartermaster_common::duration::parse_cfg_duration;
 use quartermaster_common::exit::Exit;
 use quartermaster_proto::choria::Generation;
-use quartermaster_proto::choria::evidence::INVITATION_FACT;
+use quartermaster_proto::choria::attestation::INVITATION_FACT;
 use serde::{Deserialize, Serialize};
 
 use self::connection::restart_without_roots;
@@ -89,8 +89,8 @@ pub struct EmulateArgs {
     pub facts: Option<PathBuf>,
     /// Enable host key attestation, which is ready this long after a server generates a new key; the host keys
     /// are derived from --seed
-    #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "0s", value_parser = parse_cfg_duration)]
-    pub evidence: Option<Duration>,
+    #[arg(long = "evidence", value_name = "TIME", num_args = 0..=1, default_missing_value = "0s", value_parser = parse_cfg_duration)]
+    pub attestation: Option<Duration>,
     /// File with the invitation (join token) from `quartermaster invite`, which all servers present
     #[arg(long, value_name = "FILE")]
     pub invitation: Option<PathBuf>,
@@ -242,7 +242,7 @@ fn settings(args: &EmulateArgs) -> Result<EmulatorSettings, EmulateError> {
         ramp: args.ramp,
         together: args.together,
         seed: args.seed,
-        evidence: args.evidence,
+        attestation: args.attestation,
         ..EmulatorSettings::new(network, "", args.servers)
     };
     if let Some(file) = &args.facts {

@@ -57,7 +57,7 @@ pub struct Configured {
 
 /// A `reprovision` request that reached a server while it was serving.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReceivedCallBack {
+pub struct ReceivedReprovision {
     /// The identity of the provisioner that sent it.
     pub by: String,
     /// The sender's timestamp in Unix milliseconds. Protocol 1 has whole seconds.
@@ -108,7 +108,8 @@ pub struct EmulatedHistory {
     #[serde(skip)]
     pub first_request: Option<WallClock>,
     /// Milliseconds from `first_request` to the restart request.
-    pub cycle_ms: Option<u64>,
+    #[serde(rename = "cycle_ms")]
+    pub attempt_ms: Option<u64>,
 }
 
 impl EmulatedHistory {
@@ -154,7 +155,7 @@ pub enum FleetEvent {
     /// The server found a problem in what it received.
     Complaint,
     /// The time from the first provisioning request to the restart request.
-    Cycle(Duration),
+    Attempt(Duration),
     /// The server waits this long before it restarts.
     RestartDelay(Duration),
     /// The server serves again, this long after a restart has taken it out of service.
@@ -217,7 +218,8 @@ pub struct FleetStats {
 #[serde(default)]
 pub struct FleetTimes {
     /// Median time from a server's first provisioning request to its restart request.
-    pub median_cycle_ms: Option<u64>,
+    #[serde(rename = "median_cycle_ms")]
+    pub median_attempt_ms: Option<u64>,
     /// Time from the start of the first server to the latest `configure`.
     pub worked_ms: Option<u64>,
     /// Time from the first request to any server to the latest `configure`.
@@ -264,7 +266,7 @@ impl FleetStats {
                 self.connected = self.connected.saturating_sub(1);
                 return;
             }
-            FleetEvent::Cycle(_)
+            FleetEvent::Attempt(_)
             | FleetEvent::RestartDelay(_)
             | FleetEvent::Outage(_)
             | FleetEvent::Asked => return,
@@ -298,7 +300,7 @@ pub(super) struct Totals {
 pub(super) struct FleetFigures {
     pub(super) stats: FleetStats,
     /// Milliseconds from each server's first provisioning request to its restart request.
-    cycles: Vec<u64>,
+    attempts: Vec<u64>,
     /// Milliseconds for which servers were out of service.
     outages: Vec<u64>,
     restart_delays: Duration,
@@ -339,14 +341,14 @@ impl Totals {
                 figures.asked.get_or_insert_with(Instant::now);
             }
             FleetEvent::Configured(_) => figures.configured = Some(Instant::now()),
-            FleetEvent::Cycle(took) => figures.cycles.push(whole_ms(took)),
+            FleetEvent::Attempt(took) => figures.attempts.push(whole_ms(took)),
             FleetEvent::RestartDelay(delay) => figures.restart_delays += delay,
             FleetEvent::Outage(took) => figures.outages.push(whole_ms(took)),
             FleetEvent::Asked => figures.questioned += 1,
             _ => {}
         }
         drop(figures);
-        if !matches!(note, FleetEvent::Request | FleetEvent::Dropped | FleetEvent::Cycle(_)) {
+        if !matches!(note, FleetEvent::Request | FleetEvent::Dropped | FleetEvent::Attempt(_)) {
             self.changed.notify_waiters();
         }
     }
@@ -356,7 +358,7 @@ impl FleetFigures {
     pub(super) fn times(&self) -> FleetTimes {
         let until_configured = |start: Option<Instant>| Some(whole_ms(self.configured? - start?));
         FleetTimes {
-            median_cycle_ms: median(&self.cycles),
+            median_attempt_ms: median(&self.attempts),
             worked_ms: until_configured(self.started),
             served_ms: until_configured(self.asked),
             back_ms: self.back.zip(self.started).map(|(back, started)| whole_ms(back - started)),

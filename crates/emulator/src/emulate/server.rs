@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::agents::CsrReply;
+use quartermaster_proto::choria::attestation::FreshKey;
 use quartermaster_proto::choria::envelope::{OpenRequest, Request};
 use quartermaster_proto::choria::event::{self, Event, EventFormat, EventKind};
-use quartermaster_proto::choria::evidence::FreshKey;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::{Generation, discovery, ecdh, rpc, subject};
 use rand::RngExt as _;
@@ -24,7 +24,7 @@ use super::agents::{self, Refusal};
 use super::fault::{DrawnFault, ServerFault};
 use super::fleet::EmulatorSettings;
 use super::network::seeded;
-use super::record::{Configured, EmulatedHistory, FleetEvent, ReceivedCallBack, ServerPhase};
+use super::record::{Configured, EmulatedHistory, FleetEvent, ReceivedReprovision, ServerPhase};
 use super::reply;
 use super::reply::Malformation;
 
@@ -78,7 +78,7 @@ pub struct EmulatedServer {
     pub(super) settings: Arc<EmulatorSettings>,
     pub(super) random: Xoshiro256PlusPlus,
     pub(super) record: EmulatedHistory,
-    pub(super) call_backs: Vec<ReceivedCallBack>,
+    pub(super) reprovisions: Vec<ReceivedReprovision>,
     pub(super) memory: ServerMemory,
     pub(super) disk: ServerDisk,
     pub(super) faults: Box<[DrawnFault]>,
@@ -141,7 +141,7 @@ impl EmulatedServer {
             identity,
             settings,
             record: EmulatedHistory::default(),
-            call_backs: Vec::new(),
+            reprovisions: Vec::new(),
             memory: ServerMemory::default(),
             disk: ServerDisk::default(),
             powered_at: None,
@@ -164,8 +164,8 @@ impl EmulatedServer {
     }
 
     /// The calls back to provisioning mode that it has received, oldest first.
-    pub fn call_backs(&self) -> &[ReceivedCallBack] {
-        &self.call_backs
+    pub fn reprovisions(&self) -> &[ReceivedReprovision] {
+        &self.reprovisions
     }
 
     /// Changes the machine. It keeps its configuration.
@@ -252,17 +252,17 @@ impl EmulatedServer {
         }
         // If this count rises during the call, the server has found a problem in what it was sent.
         let complaints = self.record.complaints;
-        let is_call_back = call.action == "reprovision" && self.record.phase == ServerPhase::Provisioned;
+        let is_reprovision = call.action == "reprovision" && self.record.phase == ServerPhase::Provisioned;
         let result = agents::call(self, request, &call, now);
-        if is_call_back && (result.is_ok() || agents::has_readable_arguments(&call)) {
-            self.call_backs.push(ReceivedCallBack {
+        if is_reprovision && (result.is_ok() || agents::has_readable_arguments(&call)) {
+            self.reprovisions.push(ReceivedReprovision {
                 by: request.sender.clone(),
                 sent_ms: request.time.nanos() / 1_000_000,
                 at_ms: true_time.nanos() / 1_000_000,
                 expires: self.record.expires,
                 is_obeyed: result.is_ok(),
             });
-        } else if is_call_back && !self.memory.was_asked {
+        } else if is_reprovision && !self.memory.was_asked {
             self.memory.was_asked = true;
             self.note(FleetEvent::Asked);
         }

@@ -71,7 +71,7 @@ pub struct CheckedCsr {
     pub names: Vec<String>,
     /// The digest of the same key. A machine signs it with its SSH host key to show that the request is its
     /// own.
-    pub fresh: super::evidence::FreshKey,
+    pub fresh: super::attestation::FreshKey,
 }
 
 /// Why a request was refused. Names in messages are escaped and shortened.
@@ -175,7 +175,7 @@ pub fn check(text: &str, identity: &Identity, policy: &CsrPolicy) -> Result<Chec
     Ok(CheckedCsr {
         csr: pem::write_block("CERTIFICATE REQUEST", &[], block.der()).to_string(),
         public_key: public_key(&info.subject_pki),
-        fresh: super::evidence::FreshKey::of_der(info.subject_pki.raw),
+        fresh: super::attestation::FreshKey::of_der(info.subject_pki.raw),
         names,
     })
 }

@@ -5,7 +5,9 @@
 //! decode and verify, and do no I/O.
 
 pub mod agents;
+pub mod attestation;
 pub mod authority;
+pub mod authorization_check;
 pub mod broker_certificate;
 pub mod certificate;
 pub mod chain;
@@ -14,13 +16,11 @@ pub mod discovery;
 pub mod ecdh;
 pub mod envelope;
 pub mod event;
-pub mod evidence;
 pub mod filter;
 pub mod identity;
 pub mod ksuid;
 pub mod network;
 pub mod pem;
-pub mod question;
 pub mod rpc;
 pub mod sign;
 pub mod subject;

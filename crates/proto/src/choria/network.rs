@@ -137,7 +137,8 @@ impl ClientRole {
         terms: TokenTerms,
     ) -> Result<String, IssueError> {
         let may_issue = matches!(self, Self::Signer | Self::SigningProvisioner);
-        let agents: &[&str] = if self == Self::Fleet { &[CALL_BACK_ACTION, READ_FACTS_ACTION] } else { &[] };
+        let agents: &[&str] =
+            if self == Self::Fleet { &[REPROVISION_ACTION, READ_FACTS_ACTION] } else { &[] };
 
         // An empty `tcs` makes `renew_client_token` add the signature that allows issuing tokens.
         let claims = ClientClaims {
@@ -159,7 +160,7 @@ impl ClientRole {
 }
 
 /// What a token needs among its `agents` to call servers with `aaasvc` back.
-pub(crate) const CALL_BACK_ACTION: &str = "choria_provision.reprovision";
+pub(crate) const REPROVISION_ACTION: &str = "choria_provision.reprovision";
 
 /// What it needs to read their facts.
 const READ_FACTS_ACTION: &str = "rpcutil.inventory";

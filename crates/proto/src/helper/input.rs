@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::choria::agents::{CsrReply, Gen25519Reply};
-use crate::choria::evidence::{MachineKey, SSH};
+use crate::choria::attestation::{MachineKey, SSH};
 
 /// Which optional steps a site uses (`features` in the configuration).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -40,14 +40,15 @@ pub struct VerifiedMachine {
     /// The fingerprint of its SSH host key; `None` if it has shown no valid signature by one (evidence).
     pub key: Option<MachineKey>,
     /// The kind of that evidence.
-    pub evidence: Option<String>,
+    #[serde(rename = "evidence")]
+    pub attestation: Option<String>,
     /// The labels that the operator has put on the invitation, the secret with which it got its name.
     pub labels: BTreeMap<String, String>,
 }
 
 impl VerifiedMachine {
     pub fn new(key: Option<MachineKey>, labels: BTreeMap<String, String>) -> Self {
-        Self { evidence: key.as_ref().map(|_| SSH.to_owned()), key, labels }
+        Self { attestation: key.as_ref().map(|_| SSH.to_owned()), key, labels }
     }
 
     /// The value of `machine` in the expressions of steps and rules.
@@ -56,7 +57,7 @@ impl VerifiedMachine {
         let labels = self.labels.iter().map(|(name, text)| (name.clone(), Value::from(text.as_str())));
         Value::object([
             ("key", text(self.key.as_ref().map(ToString::to_string))),
-            ("evidence", text(self.evidence.clone())),
+            ("evidence", text(self.attestation.clone())),
             ("labels", labels.collect()),
         ])
     }

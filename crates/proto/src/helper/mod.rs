@@ -16,9 +16,9 @@ pub use input::{
 };
 pub use needs::{
     NetworkTrust, OwnBrokers, ReplyProblems, ReplyTarget, ServerCertainties, ServerNetwork,
-    call_back_obstacle, judge_certificate, judge_reply, judge_reply_given, out_of_reach,
-    problems_in_every_network,
+    judge_certificate, judge_reply, judge_reply_given, out_of_reach, problems_in_every_network,
+    reprovision_obstacle,
 };
 pub use policy::findings::{locked_out_admins, policy_findings};
-pub use policy::{CallAuthority, PolicyCaller, action_policies_allow};
+pub use policy::{PolicyCaller, ReprovisionAuthority, action_policies_allow};
 pub use reply::{HelperReply, HelperReplyError, decode_reply, reply_of_outputs};

@@ -19,7 +19,7 @@ pub use self::certificates::judge_certificate;
 pub use self::destination::OwnBrokers;
 use self::destination::host_and_port;
 use super::HelperReply;
-use super::policy::{CallAuthority, PolicyCaller};
+use super::policy::{PolicyCaller, ReprovisionAuthority};
 use crate::choria::agents::CsrReply;
 use crate::choria::chain::{ServerTokenOrder, token_collectives};
 use crate::choria::identity::Identity;
@@ -141,7 +141,7 @@ pub fn judge_reply_given(
 
 /// Why a server with this reply could certainly not be reached, or not be called back by all of `callers`.
 /// What depends on the server's other files, or on where another broker's name leads, is no obstacle.
-pub fn call_back_obstacle(
+pub fn reprovision_obstacle(
     reply: &HelperReply,
     network: &ServerNetwork,
     callers: &[PolicyCaller],
@@ -150,7 +150,7 @@ pub fn call_back_obstacle(
         return Some(problem);
     }
 
-    let authority = CallAuthority::of(reply);
+    let authority = ReprovisionAuthority::of(reply);
     let missing_rego = reply.missing_rego().map(str::to_owned);
     let refusal = missing_rego.or_else(|| callers.iter().find_map(|caller| authority.refusal(caller)))?;
     Some(format!("the server cannot be renewed, because {refusal}"))

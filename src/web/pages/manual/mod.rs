@@ -26,8 +26,8 @@ pub(super) fn with_code(text: &str) -> Markup {
 }
 
 /// A fix, with its command as code.
-pub(super) fn remedy(text: &str) -> Markup {
-    link_references(text, page::remedy)
+pub(super) fn fix(text: &str) -> Markup {
+    link_references(text, page::fix)
 }
 
 /// A message without any other markup.
@@ -89,7 +89,7 @@ mod tests {
             assert_eq!(with_code(text).0, expected);
         }
 
-        let fix = remedy("see docs/rules.md; or: quartermaster diff").0;
+        let fix = fix("see docs/rules.md; or: quartermaster diff").0;
         assert_eq!(fix, format!("see {}; or: <code>quartermaster diff</code>", link("docs/rules.md")));
     }
 

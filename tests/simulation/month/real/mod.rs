@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
-use quartermaster_emulator::emulate::{EmulatedHistory, EmulatorSettings, Fleet, ReceivedCallBack};
+use quartermaster_emulator::emulate::{EmulatedHistory, EmulatorSettings, Fleet, ReceivedReprovision};
 use quartermaster_test_support::broker::free_port;
 use quartermaster_test_support::process::KillOnDrop;
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
@@ -183,10 +183,15 @@ impl Stage for RealStage {
         only_simulated();
     }
 
-    fn ask(&self, instance: usize, verb: &'static str, fields: Value) -> LocalBoxFuture<'_, Option<Value>> {
+    fn ask(
+        &self,
+        instance: usize,
+        operation: &'static str,
+        fields: Value,
+    ) -> LocalBoxFuture<'_, Option<Value>> {
         let query: Vec<_> =
             fields.as_object().unwrap().iter().map(|(key, value)| format!("{key}={value}")).collect();
-        let path = format!("/api/v1/{verb}?{}", query.join("&"));
+        let path = format!("/api/v1/{operation}?{}", query.join("&"));
         Box::pin(async move { serde_json::from_str(&self.fetch(instance, path).await?).ok() })
     }
 
@@ -226,8 +231,8 @@ impl Servers for Fleet {
         self.server(name).unwrap().record
     }
 
-    fn call_backs(&self, name: &str) -> Vec<ReceivedCallBack> {
-        Self::call_backs(self, name)
+    fn reprovisions(&self, name: &str) -> Vec<ReceivedReprovision> {
+        Self::reprovisions(self, name)
     }
 
     fn policy(&self, name: &str, file: &str) -> Option<String> {

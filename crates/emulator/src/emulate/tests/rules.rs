@@ -351,7 +351,7 @@ fn a_configured_server_comes_back_as_a_server() {
 }
 
 #[test]
-fn a_provisioned_server_answers_in_its_collectives_and_can_be_called_back() {
+fn a_provisioned_server_answers_in_its_collectives_and_can_be_reprovisioned() {
     let mut bench = ServerDriver::v1();
     bench.configure(&plain_config());
     bench.done("restart", json!({}));

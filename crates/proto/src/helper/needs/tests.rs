@@ -250,7 +250,7 @@ fn rego_without_its_files_prevents_renewal() {
         });
         let reply = decode(&written);
 
-        let obstacle = call_back_obstacle(&reply, &ServerNetwork::default(), &[PolicyCaller::default()]);
+        let obstacle = reprovision_obstacle(&reply, &ServerNetwork::default(), &[PolicyCaller::default()]);
         let warnings = crate::helper::policy_findings(&reply);
         assert_eq!((obstacle.is_some(), !warnings.is_empty()), (is_obstacle, refuses_all), "{written}");
     }

@@ -4,7 +4,7 @@ use quartermaster_kit::text::escape_bounded;
 use regex::Regex;
 
 use super::file::{PolicyLine, PolicyRequest, PolicyRule, allows, pattern_of};
-use super::{CALL_BACK_POLICY, ENABLE_DEFAULT};
+use super::{ENABLE_DEFAULT, REPROVISION_POLICY};
 use crate::helper::HelperReply;
 
 const MAX_FINDINGS: usize = 5;
@@ -44,7 +44,7 @@ pub fn policy_findings(reply: &HelperReply) -> Vec<String> {
                 findings.push(format!("line {number} of `{}` {mistake}", escape_bounded(file, MAX_NAME)));
             }
         }
-        admits_operator |= file != CALL_BACK_POLICY && (allows_by_default || allows_by_rule);
+        admits_operator |= file != REPROVISION_POLICY && (allows_by_default || allows_by_rule);
     }
 
     if !admits_operator {

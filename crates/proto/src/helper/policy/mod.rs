@@ -8,15 +8,15 @@ pub(crate) mod findings;
 
 use self::file::PolicyRequest;
 use super::HelperReply;
-use crate::choria::network::CALL_BACK_ACTION;
+use crate::choria::network::REPROVISION_ACTION;
 
-const CALL_BACK_POLICY: &str = "choria_provision.policy";
+const REPROVISION_POLICY: &str = "choria_provision.policy";
 const ENABLE_DEFAULT: &str = "plugin.actionpolicy.enable_default";
 const OPEN: &str = "policy default allow\n";
 
 /// How a server decides who may call it back.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum CallAuthority {
+pub enum ReprovisionAuthority {
     /// Like this policy, whatever its settings are.
     Policy(String),
     /// By the caller's token.
@@ -40,13 +40,13 @@ impl PolicyCaller {
     }
 }
 
-impl CallAuthority {
+impl ReprovisionAuthority {
     pub fn of(reply: &HelperReply) -> Self {
         match reply.authorization_provider().as_deref() {
             None => Self::Policy(OPEN.to_owned()),
             Some("aaasvc" | "aaasvc_policy") => Self::Token,
             Some("action_policy") if !reply.action_policies.is_empty() => {
-                Self::Policy(reply.policy_in_force(CALL_BACK_POLICY))
+                Self::Policy(reply.policy_in_force(REPROVISION_POLICY))
             }
             Some("action_policy" | "rego_policy") => Self::Unknown,
             Some(_) => Self::Policy(String::new()),
@@ -64,8 +64,9 @@ impl CallAuthority {
                 let is_valid = |entry: &&String| *entry == "*" || entry.matches('.').count() == 1;
                 let mut entries = caller.agents.as_ref()?.iter().take_while(is_valid);
                 Some(
-                    entries
-                        .any(|entry| ["*", "choria_provision.*", CALL_BACK_ACTION].contains(&entry.as_str())),
+                    entries.any(|entry| {
+                        ["*", "choria_provision.*", REPROVISION_ACTION].contains(&entry.as_str())
+                    }),
                 )
             }
             Self::Unknown => None,
@@ -81,11 +82,11 @@ impl CallAuthority {
         Some(if *self == Self::Token {
             format!(
                 "it authorizes requests with `aaasvc`, and the token of the fleet connection lacks \
-                `{CALL_BACK_ACTION}` in its `agents` claim"
+                `{REPROVISION_ACTION}` in its `agents` claim"
             )
         } else {
             let whom = caller.id.as_deref().unwrap_or("any caller");
-            format!("its `{CALL_BACK_POLICY}` does not allow `reprovision` for {whom}")
+            format!("its `{REPROVISION_POLICY}` does not allow `reprovision` for {whom}")
         })
     }
 }

@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use quartermaster_common::clock::Clock;
 use quartermaster_common::durable;
-use quartermaster_common::supervise::{Heartbeat, OverseerHandle};
+use quartermaster_common::supervise::{Heartbeat, SupervisorHandle};
 use tokio::time::timeout;
 
 use self::health::serve_health;
@@ -145,7 +145,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A running client, for the code that monitors it.
 #[derive(Debug, Clone)]
 pub struct Running {
-    overseer: OverseerHandle,
+    overseer: SupervisorHandle,
     node: Arc<Node>,
     bus: Bus,
 }

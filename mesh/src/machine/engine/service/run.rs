@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quartermaster_common::durable;
-use quartermaster_common::supervise::{Heartbeat, OverseerHandle};
+use quartermaster_common::supervise::{Heartbeat, SupervisorHandle};
 use rustix::fs::{Access, access};
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
@@ -131,7 +131,7 @@ impl EngineError {
 /// A running engine, for health checks.
 #[derive(Debug, Clone)]
 pub struct RunningEngine {
-    overseer: OverseerHandle,
+    overseer: SupervisorHandle,
     declarations: DeclarationsReceiver,
 }
 

@@ -331,7 +331,7 @@ impl TutorialNetwork {
     }
 }
 
-fn question_restarts_nobody(option: &str) {
+fn authorization_check_restarts_nobody(option: &str) {
     let mut site = TutorialNetwork::start(option, "");
     site.folder.install("web2", choria::OLD);
     let names = ["web1", "web2"];
@@ -367,14 +367,14 @@ fn question_restarts_nobody(option: &str) {
 }
 
 #[test]
-fn question_restarts_nobody_with_tokens_slow() {
-    question_restarts_nobody("");
+fn authorization_check_restarts_nobody_with_tokens_slow() {
+    authorization_check_restarts_nobody("");
 }
 
 #[test]
 #[ignore = "long: the other kind of network"]
-fn question_restarts_nobody_with_certificates_slow() {
-    question_restarts_nobody("--certificates");
+fn authorization_check_restarts_nobody_with_certificates_slow() {
+    authorization_check_restarts_nobody("--certificates");
 }
 
 #[test]

@@ -11,7 +11,7 @@ use quartermaster_proto::choria::agents::{ConfigureInput, RestartInput, UpdateIn
 use quartermaster_proto::choria::version;
 use quartermaster_proto::helper::HelperReply;
 
-use crate::model::CycleError;
+use crate::model::AttemptError;
 
 /// The time over which Choria spreads its restart, in seconds. With 1, the server restarts after exactly two seconds,
 /// whereas 0 would mean the default of 10.
@@ -28,13 +28,13 @@ pub enum HelperWish {
 }
 
 impl HelperWish {
-    pub fn of(reply: &HelperReply) -> Result<Self, CycleError> {
+    pub fn of(reply: &HelperReply) -> Result<Self, AttemptError> {
         if reply.defer {
             Ok(Self::Defer)
         } else if reply.shutdown {
             Ok(Self::Shutdown)
         } else if reply.configuration.is_empty() && reply.upgrade.is_empty() {
-            Err(CycleError::EmptyConfiguration)
+            Err(AttemptError::EmptyConfiguration)
         } else {
             Ok(Self::Configure)
         }

@@ -27,7 +27,7 @@ use super::Identity;
 use super::filter::FactFilter;
 
 /// The names of the two facts.
-pub const EVIDENCE_FACT: &str = "quartermaster_evidence";
+pub const ATTESTATION_FACT: &str = "quartermaster_evidence";
 pub const INVITATION_FACT: &str = "quartermaster_invitation";
 /// The facts files that a provisioning.jwt of `init` names. The first is for the site's own facts.
 pub const FACTS_FILES: &str = "/etc/choria/facts.json:/etc/choria/evidence.json:/etc/choria/invitation.json";
@@ -101,7 +101,7 @@ impl MachineMark {
     /// mark.
     pub fn filter(&self) -> FactFilter {
         FactFilter {
-            fact: format!("{EVIDENCE_FACT}.signature"),
+            fact: format!("{ATTESTATION_FACT}.signature"),
             operator: "=~".to_owned(),
             value: format!("/{}/", regex::escape(&self.0)),
         }
@@ -128,7 +128,7 @@ impl InvitationDigest {
 
 /// Why a machine has shown no key. Each message completes a sentence about the machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, thiserror::Error)]
-pub enum EvidenceError {
+pub enum AttestationError {
     #[default]
     #[error("this machine sent no host key attestation")]
     Missing,
@@ -147,7 +147,7 @@ pub enum EvidenceError {
     Signature,
 }
 
-impl EvidenceError {
+impl AttestationError {
     /// Whether a later `inventory` can have other evidence.
     pub const fn may_pass(&self) -> bool {
         matches!(self, Self::Missing | Self::OtherKey)
@@ -157,17 +157,17 @@ impl EvidenceError {
 /// The two facts of one reply to `inventory`.
 #[derive(Debug, Default)]
 pub struct AdmissionFacts {
-    evidence: Option<Box<RawValue>>,
+    attestation: Option<Box<RawValue>>,
     pub invitation: Option<InvitationDigest>,
 }
 
 #[derive(Deserialize)]
-struct EvidenceKind {
+struct AttestationKind {
     kind: String,
 }
 
 #[derive(Deserialize)]
-struct SshEvidence {
+struct SshAttestation {
     /// The fresh key and the machine's names, separated by spaces.
     statement: String,
     signature: String,
@@ -176,7 +176,7 @@ struct SshEvidence {
     other_signatures: Vec<String>,
 }
 
-impl SshEvidence {
+impl SshAttestation {
     fn signatures(&self) -> impl Iterator<Item = &String> {
         std::iter::once(&self.signature).chain(&self.other_signatures).take(MAX_SIGNATURES)
     }
@@ -190,12 +190,14 @@ impl AdmissionFacts {
         let split = |text: &str| {
             let mut outputs: Members<'_> = serde_json::from_str(text).ok()?;
             let mut facts: Members<'_> = serde_json::from_str(outputs.get("facts")?.get()).ok()?;
-            let [evidence, invitation] = [EVIDENCE_FACT, INVITATION_FACT].map(|name| facts.remove(name));
+            let [attestation, invitation] =
+                [ATTESTATION_FACT, INVITATION_FACT].map(|name| facts.remove(name));
 
             let is_small = |fact: &&RawValue| fact.get().len() <= MAX_FACT;
             let secret = invitation.filter(is_small).and_then(|fact| serde_json::from_str(fact.get()).ok());
             let found = Self {
-                evidence: evidence.map(|fact| if is_small(&fact) { fact } else { RawValue::NULL }.to_owned()),
+                attestation: attestation
+                    .map(|fact| if is_small(&fact) { fact } else { RawValue::NULL }.to_owned()),
                 invitation: secret.map(InvitationDigest::of),
             };
 
@@ -212,8 +214,8 @@ impl AdmissionFacts {
         found
     }
 
-    fn unverified(&self) -> Option<SshEvidence> {
-        serde_json::from_str(self.evidence.as_ref()?.get()).ok()
+    fn unverified(&self) -> Option<SshAttestation> {
+        serde_json::from_str(self.attestation.as_ref()?.get()).ok()
     }
 
     /// The first host key that the evidence names, without verifying anything.
@@ -229,36 +231,40 @@ impl AdmissionFacts {
 
     /// All host keys that the evidence names, without verifying anything.
     pub fn claimed_keys(&self) -> Vec<MachineKey> {
-        let Some(evidence) = self.unverified() else { return Vec::new() };
-        evidence.signatures().filter_map(|text| Some(MachineKey::of(&SshSig::from_pem(text).ok()?))).collect()
+        let Some(attestation) = self.unverified() else { return Vec::new() };
+        attestation
+            .signatures()
+            .filter_map(|text| Some(MachineKey::of(&SshSig::from_pem(text).ok()?)))
+            .collect()
     }
 
     /// The first of [`Self::verify_all`].
-    pub fn verify(&self, name: &Identity, fresh: &FreshKey) -> Result<MachineKey, EvidenceError> {
-        self.verify_all(name, fresh)?.into_iter().next().ok_or(EvidenceError::Missing)
+    pub fn verify(&self, name: &Identity, fresh: &FreshKey) -> Result<MachineKey, AttestationError> {
+        self.verify_all(name, fresh)?.into_iter().next().ok_or(AttestationError::Missing)
     }
 
     /// The host keys of the machine that says: I have this name, and I have made this key. There is at least
     /// one.
-    pub fn verify_all(&self, name: &Identity, fresh: &FreshKey) -> Result<Vec<MachineKey>, EvidenceError> {
-        let text = self.evidence.as_ref().ok_or(EvidenceError::Missing)?.get();
-        let EvidenceKind { kind } = serde_json::from_str(text).map_err(|_| EvidenceError::Malformed)?;
+    pub fn verify_all(&self, name: &Identity, fresh: &FreshKey) -> Result<Vec<MachineKey>, AttestationError> {
+        let text = self.attestation.as_ref().ok_or(AttestationError::Missing)?.get();
+        let AttestationKind { kind } = serde_json::from_str(text).map_err(|_| AttestationError::Malformed)?;
         if kind != SSH {
-            return Err(EvidenceError::Kind(escape_bounded(&kind, 40)));
+            return Err(AttestationError::Kind(escape_bounded(&kind, 40)));
         }
 
-        let evidence: SshEvidence = serde_json::from_str(text).map_err(|_| EvidenceError::Malformed)?;
-        let (key, names) = evidence.statement.split_once(' ').ok_or(EvidenceError::Malformed)?;
+        let attestation: SshAttestation =
+            serde_json::from_str(text).map_err(|_| AttestationError::Malformed)?;
+        let (key, names) = attestation.statement.split_once(' ').ok_or(AttestationError::Malformed)?;
         if key != fresh.0 {
-            return Err(EvidenceError::OtherKey);
+            return Err(AttestationError::OtherKey);
         }
         if !names.split(' ').any(|own| own.eq_ignore_ascii_case(name.as_str())) {
-            return Err(EvidenceError::OtherName(escape_bounded(names, 100)));
+            return Err(AttestationError::OtherName(escape_bounded(names, 100)));
         }
 
         // A key that we can't use, such as a short one, doesn't spoil the others.
         let mut results: Vec<_> =
-            evidence.signatures().map(|text| signer(text, &evidence.statement)).collect();
+            attestation.signatures().map(|text| signer(text, &attestation.statement)).collect();
         if results.iter().any(Result::is_ok) {
             results.retain(Result::is_ok);
         }
@@ -267,12 +273,12 @@ impl AdmissionFacts {
     }
 }
 
-fn signer(signature: &str, statement: &str) -> Result<MachineKey, EvidenceError> {
+fn signer(signature: &str, statement: &str) -> Result<MachineKey, AttestationError> {
     let signature = SshSig::from_pem(signature).map_err(|error| match error {
         ssh_key::Error::AlgorithmUnknown | ssh_key::Error::AlgorithmUnsupported { .. } => {
-            EvidenceError::Algorithm
+            AttestationError::Algorithm
         }
-        _ => EvidenceError::Malformed,
+        _ => AttestationError::Malformed,
     })?;
 
     check_signature(&signature, statement.as_bytes())?;
@@ -297,7 +303,7 @@ fn verify_ecdsa(key: &EcdsaPublicKey, signature: &SshSig, message: &[u8]) -> Opt
     UnparsedPublicKey::new(scheme, key.as_sec1_bytes()).verify(&signed, &numbers).ok()
 }
 
-fn check_signature(signature: &SshSig, message: &[u8]) -> Result<(), EvidenceError> {
+fn check_signature(signature: &SshSig, message: &[u8]) -> Result<(), AttestationError> {
     let is_valid = match (signature.public_key(), signature.algorithm()) {
         (key @ KeyData::Ed25519(_), _) => {
             PublicKey::from(key.clone()).verify(NAMESPACE, message, signature).is_ok()
@@ -320,8 +326,8 @@ fn check_signature(signature: &SshSig, message: &[u8]) -> Result<(), EvidenceErr
                 RsaPublicKeyComponents { n, e }.verify(scheme, &signed, signature.signature_bytes()).is_ok()
             })
         }
-        _ => return Err(EvidenceError::Algorithm),
+        _ => return Err(AttestationError::Algorithm),
     };
 
-    is_valid.then_some(()).ok_or(EvidenceError::Signature)
+    is_valid.then_some(()).ok_or(AttestationError::Signature)
 }

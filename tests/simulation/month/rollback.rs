@@ -1,10 +1,10 @@
 //! The month's own model of the way back: whatever makes a decision fail, a server that can be put back serves again.
 
-use quartermaster_emulator::emulate::ReceivedCallBack;
+use quartermaster_emulator::emulate::ReceivedReprovision;
 
 use super::account::Accounts;
 use super::deck::{Kind, Layout, Subject};
-use super::hazards::LAST_CALL;
+use super::hazards::EMERGENCY_RENEWAL;
 use super::history::{IN_FLIGHT_MS, Spell};
 use super::machines::{Group, Machine};
 use super::tally::{Check, Tally};
@@ -23,7 +23,7 @@ pub fn fails_decision(kind: Kind, name: &str, machine: &Machine) -> bool {
 
 /// Whether a machine can show enough to be put back during this event.
 pub const fn is_possible(kind: Kind, layout: Layout) -> bool {
-    layout.puts_back
+    layout.rolls_back
         && match kind {
             // Only a host key overrules a `defer`, and it is in the facts.
             Kind::HelperDefers | Kind::TableEmptied | Kind::RowsLost => layout.has_admission,
@@ -39,7 +39,7 @@ pub fn note_failures(world: &mut World) {
 
     let World { machines, history, layout, .. } = world;
     for (name, machine) in
-        machines.all.iter_mut().filter(|(_, machine)| layout.puts_back && !machine.serves())
+        machines.all.iter_mut().filter(|(_, machine)| layout.rolls_back && !machine.serves())
     {
         machine.has_met_failure |= unplaced.contains(name)
             || history.present().any(|spell| fails_decision(spell.kind, name, machine));
@@ -59,8 +59,8 @@ pub fn judge(world: &World, accounts: &Accounts, is_steady: bool, tally: &mut Ta
     for (name, machine) in world.machines.healthy() {
         let failures: Vec<_> =
             world.history.present().filter(|spell| fails_decision(spell.kind, name, machine)).collect();
-        let Some(call) = last_call_back(world, name, machine).filter(|_| !failures.is_empty()) else {
-            tally.dismiss(Check::PutBack, name);
+        let Some(call) = last_reprovision(world, name, machine).filter(|_| !failures.is_empty()) else {
+            tally.dismiss(Check::RolledBack, name);
             continue;
         };
 
@@ -68,12 +68,12 @@ pub fn judge(world: &World, accounts: &Accounts, is_steady: bool, tally: &mut Ta
         let can_roll_back = failures.iter().all(|spell| is_possible(spell.kind, world.layout))
             && has_confirmed_reply(world, machine, &call);
         if can_roll_back && !is_disturbed {
-            tally.demand(Check::PutBack, name, machine.serves(), || {
+            tally.demand(Check::RolledBack, name, machine.serves(), || {
                 let listed = accounts.values().find_map(|account| account.host(name));
                 format!("it is out of service during {:?}, and listed as {listed:?}", failures[0].kind)
             });
         } else {
-            tally.dismiss(Check::PutBack, name);
+            tally.dismiss(Check::RolledBack, name);
         }
 
         let has_only_met_failure = failures.iter().any(|spell| spell.began + IN_FLIGHT_MS < call.at_ms);
@@ -87,8 +87,8 @@ pub fn judge(world: &World, accounts: &Accounts, is_steady: bool, tally: &mut Ta
         }
 
         let is_unjudged = |spell: &&Spell| {
-            let was_called_since = spell.began + IN_FLIGHT_MS < call.at_ms;
-            spell.kind == Kind::FactsGrow && was_called_since && !is_possible(spell.kind, world.layout)
+            let was_reprovisioned_since = spell.began + IN_FLIGHT_MS < call.at_ms;
+            spell.kind == Kind::FactsGrow && was_reprovisioned_since && !is_possible(spell.kind, world.layout)
         };
         if failures.iter().any(is_unjudged) {
             tally.demand(Check::NoNewRights, name, !machine.serves(), || {
@@ -99,17 +99,18 @@ pub fn judge(world: &World, accounts: &Accounts, is_steady: bool, tally: &mut Ta
 }
 
 /// The call that it has obeyed last, unless somebody else has reset it at any time.
-fn last_call_back(world: &World, name: &str, machine: &Machine) -> Option<ReceivedCallBack> {
-    let mut calls = world.machines.call_backs(name);
+fn last_reprovision(world: &World, name: &str, machine: &Machine) -> Option<ReceivedReprovision> {
+    let mut calls = world.machines.reprovisions(name);
     calls.retain(|call| call.is_obeyed);
-    let was_only_called = calls.len() == usize::try_from(machine.record.resets).unwrap();
-    calls.pop().filter(|_| was_only_called)
+    let was_only_reprovisioned = calls.len() == usize::try_from(machine.record.resets).unwrap();
+    calls.pop().filter(|_| was_only_reprovisioned)
 }
 
 /// Whether the instances knew which reply it had at this call, and it had time left.
-fn has_confirmed_reply(world: &World, machine: &Machine, call: &ReceivedCallBack) -> bool {
+fn has_confirmed_reply(world: &World, machine: &Machine, call: &ReceivedReprovision) -> bool {
     let now = quartermaster_common::clock::unix_ms();
-    let has_time = call.expires.is_some_and(|expires| expires - now / 1000 > timing().life * LAST_CALL / 100);
+    let has_time =
+        call.expires.is_some_and(|expires| expires - now / 1000 > timing().life * EMERGENCY_RENEWAL / 100);
     let was_configured_at = machine.record.configured.iter().rfind(|request| request.at_ms <= call.at_ms);
 
     // A restore and an `accept` discard the reply.

@@ -14,12 +14,12 @@ use crate::support::free_port;
 /// Waits for the reason, and requests a call that must not be sent. Returns the remedy.
 pub async fn is_spared(scene: &mut Scene, machine: &Machine, reason: &'static str) -> Advice {
     let restarts = machine.fleet.stats().restarts;
-    let remedy = scene.reports(reason).await;
+    let fix = scene.reports(reason).await;
 
     scene.exits_with(1, &format!("quartermaster reprovision {} --reason drill", machine.name)).await;
     assert!(machine.is_serving());
     assert_eq!(machine.fleet.stats().restarts, restarts);
-    remedy
+    fix
 }
 
 pub async fn would_defer(scene: &mut Scene) {
@@ -34,7 +34,7 @@ pub async fn would_defer(scene: &mut Scene) {
     scene.serves(&machine, 1).await;
 
     scene.write("hosts.csv", "identity,site\n");
-    let remedy = is_spared(scene, &machine, "would_defer").await;
+    let fix = is_spared(scene, &machine, "would_defer").await;
     scene
         .exits_with(1, "quartermaster reprovision --outdated --wait --reason drill")
         .await
@@ -43,20 +43,20 @@ pub async fn would_defer(scene: &mut Scene) {
     let listed = scene.run(&runbook.command("diff")).await;
     scene.run(&listed.command("helper test")).await.says("not in the inventory");
 
-    remedy.says("correct the rules, their lookup table or the helper");
+    fix.says("correct the rules, their lookup table or the helper");
     scene.write("hosts.csv", table);
     scene.recovers(&machine, 2).await;
 }
 
 /// The remedy must lead to the `finding` that shows the mistake in this configuration.
-async fn correct_rules(scene: &mut Scene, reason: &'static str, configuration: &str, finding: &str) {
+async fn correct_rules(scene: &mut Scene, reason: &'static str, configuration: &str, problem: &str) {
     scene.use_rules(GOOD_RULES);
     scene.restart("").await;
     let machine = scene.serving().await;
 
     scene.write("rules.yaml", &format!("all: {{configuration: {configuration}}}\n{GOOD_RULES}"));
     let test = is_spared(scene, &machine, reason).await.command("helper test");
-    scene.exits_with(1, &test).await.says(finding);
+    scene.exits_with(1, &test).await.says(problem);
 
     scene.write("rules.yaml", GOOD_RULES);
     scene.recovers(&machine, 2).await;
@@ -64,8 +64,8 @@ async fn correct_rules(scene: &mut Scene, reason: &'static str, configuration: &
 }
 
 pub async fn rules_fail(scene: &mut Scene) {
-    let finding = "`server.facts.level`: this value does not exist; `try(VALUE, DEFAULT)` allows";
-    correct_rules(scene, "rules_fail", "{loglevel: '${server.facts.level}'}", finding).await;
+    let problem = "`server.facts.level`: this value does not exist; `try(VALUE, DEFAULT)` allows";
+    correct_rules(scene, "rules_fail", "{loglevel: '${server.facts.level}'}", problem).await;
 }
 
 pub async fn reply_unfit(scene: &mut Scene) {
@@ -83,11 +83,11 @@ pub async fn facts_changed(scene: &mut Scene) {
 
     machine.fleet.alter(|settings| settings.facts = json!({"cores": 8}).to_string());
     scene.exits_with(1, "quartermaster diff --exit-code").await.says("the server's facts have changed");
-    let remedy = is_spared(scene, &machine, "facts_changed").await;
+    let fix = is_spared(scene, &machine, "facts_changed").await;
 
-    remedy.says("correct the server's facts");
+    fix.says("correct the server's facts");
     machine.fleet.alter(|settings| settings.facts = json!({"cores": 2}).to_string());
-    scene.run(&remedy.command("diff")).await;
+    scene.run(&fix.command("diff")).await;
     scene.recovers(&machine, 2).await;
 }
 
@@ -115,10 +115,10 @@ pub async fn lookup_failed(scene: &mut Scene) {
 
     first.shutdown().await;
     scene.exits_with(1, "quartermaster reprovision --outdated --reason drill").await;
-    let remedy = is_spared(scene, &machine, "lookup_failed").await;
-    scene.exits_with(1, &remedy.command("helper test")).await.says("the inventory lookup failed");
+    let fix = is_spared(scene, &machine, "lookup_failed").await;
+    scene.exits_with(1, &fix.command("helper test")).await.says("the inventory lookup failed");
 
-    remedy.says("check the inventory");
+    fix.says("check the inventory");
     let _second = inventory(&address).await;
     scene.run(&Advice::runbook("lookup_failed").about(&machine.name).command("diff")).await;
     scene.recovers(&machine, 2).await;
@@ -130,27 +130,27 @@ pub async fn helper_fails(scene: &mut Scene) {
 
     scene.write("mood", "echo 'the database is down' >&2; exit 1");
     scene.exits_with(1, "quartermaster diff --exit-code").await.says("the database is down");
-    let remedy = is_spared(scene, &machine, "helper_fails").await;
-    scene.exits_with(1, &remedy.command("helper test")).await.says("the database is down");
+    let fix = is_spared(scene, &machine, "helper_fails").await;
+    scene.exits_with(1, &fix.command("helper test")).await.says("the database is down");
 
-    remedy.says("correct the helper");
+    fix.says("correct the helper");
     scene.write("mood", "");
     scene.recovers(&machine, 2).await;
 }
 
-pub async fn put_back(scene: &mut Scene) {
+pub async fn rollback(scene: &mut Scene) {
     scene.set("renewal: {enabled: true, rate: 600, put_back: true}\nstaging: {confirm_within: 1h}");
     let machine = scene.serving().await;
 
     scene.write("mood", "echo 'the database is down' >&2; exit 1");
     let call = format!("quartermaster reprovision {} --wait --reason drill", machine.name);
     scene.exits_with(1, &call).await.says("the database is down");
-    let remedy = scene.reports("put_back").await;
+    let fix = scene.reports("put_back").await;
     scene.serves(&machine, 2).await;
 
-    remedy.says("correct the cause");
+    fix.says("correct the cause");
     scene.write("mood", "");
-    scene.run(&remedy.command("reprovision")).await;
+    scene.run(&fix.command("reprovision")).await;
     scene.recovers(&machine, 3).await;
 }
 
@@ -159,10 +159,10 @@ pub async fn call_refused(scene: &mut Scene) {
     machine.replace_jwt(&scene.reissue("provisioning.jwt", &json!({"cht": "another"}), "issuer.seed"));
     scene.run(&format!("quartermaster reprovision {} --reason drill", machine.name)).await;
 
-    let remedy = scene.reports("call_refused").await;
-    remedy.says("correct the server's provisioning.jwt");
+    let fix = scene.reports("call_refused").await;
+    fix.says("correct the server's provisioning.jwt");
     machine.replace_jwt(&scene.read("provisioning.jwt"));
-    scene.run(&remedy.command("reprovision")).await;
+    scene.run(&fix.command("reprovision")).await;
     scene.recovers(&machine, 2).await;
 }
 
@@ -185,9 +185,9 @@ pub async fn caller_denied(scene: &mut Scene) {
 
     scene.write("fleet.jwt", &renamed);
     scene.restart("").await;
-    let remedy = is_spared(scene, &machine, "caller_denied").await;
+    let fix = is_spared(scene, &machine, "caller_denied").await;
     machine.fleet.alter(|settings| settings.faults = FaultPlan::parse("allows_calls=all").unwrap());
-    scene.run(&remedy.command("reprovision")).await;
+    scene.run(&fix.command("reprovision")).await;
     scene.recovers(&machine, 3).await;
 }
 
@@ -200,11 +200,11 @@ pub async fn other_token(scene: &mut Scene) {
     scene.recovers(&machine, 2).await;
 
     scene.restart("token: another").await;
-    let remedy = is_spared(scene, &machine, "other_token").await;
-    remedy.says("replace the server's provisioning.jwt, restart Choria");
+    let fix = is_spared(scene, &machine, "other_token").await;
+    fix.says("replace the server's provisioning.jwt, restart Choria");
     machine.replace_jwt(&scene.reissue("provisioning.jwt", &json!({"cht": "another"}), "issuer.seed"));
     machine.restart_choria();
-    scene.run(&remedy.command("reprovision")).await;
+    scene.run(&fix.command("reprovision")).await;
     scene.recovers(&machine, 3).await;
     assert_eq!(machine.fleet.stats().token_refusals, 0);
 
@@ -218,14 +218,14 @@ pub async fn cannot_sign(scene: &mut Scene) {
     let machine = scene.serving().await;
     scene.replace_signer(-1);
 
-    let remedy = is_spared(scene, &machine, "cannot_sign").await;
+    let fix = is_spared(scene, &machine, "cannot_sign").await;
     let runbook = scene.alerts("Blocked").await;
     scene.run(&runbook.command("status")).await.says("jwt_signing_token");
-    let finding = "signing.jwt`: the token expired";
-    scene.exits_with(1, &remedy.command("check")).await.says(finding);
+    let problem = "signing.jwt`: the token expired";
+    scene.exits_with(1, &fix.command("check")).await.says(problem);
 
     scene.replace_signer(700 * DAY);
-    assert!(!scene.run(&runbook.command("check")).await.has(finding));
+    assert!(!scene.run(&runbook.command("check")).await.has(problem));
     scene.recovers(&machine, 2).await;
 }
 
@@ -237,10 +237,10 @@ pub async fn provisioning_jwt(scene: &mut Scene) {
     scene.serves(&machine, 1).await;
     scene.until("it has expired", || expires < after(-1)).await;
 
-    let remedy = is_spared(scene, &machine, "provisioning_jwt").await;
-    remedy.says("replace the server's provisioning.jwt");
+    let fix = is_spared(scene, &machine, "provisioning_jwt").await;
+    fix.says("replace the server's provisioning.jwt");
     machine.replace_jwt(&scene.read("provisioning.jwt"));
-    scene.run(&remedy.command("reprovision")).await;
+    scene.run(&fix.command("reprovision")).await;
     scene.recovers(&machine, 2).await;
 }
 
@@ -248,8 +248,8 @@ pub async fn facts_unknown(scene: &mut Scene) {
     let machine = scene.serving().await;
     scene.lose_state().await;
 
-    let remedy = scene.reports("facts_unknown").await;
-    scene.run(&remedy.command("reprovision")).await;
+    let fix = scene.reports("facts_unknown").await;
+    scene.run(&fix.command("reprovision")).await;
     scene.recovers(&machine, 2).await;
 }
 
@@ -273,11 +273,11 @@ pub async fn would_refuse(scene: &mut Scene) {
     scene.restart("renewal: {enabled: true}").await;
     let machine =
         scene.boot(|settings| settings.faults = FaultPlan::parse("denies_calls=all").unwrap()).await;
-    let remedy = scene.reports("would_refuse").await;
+    let fix = scene.reports("would_refuse").await;
 
-    remedy.says("allow `reprovision` for the fleet connection in the server's action policy");
+    fix.says("allow `reprovision` for the fleet connection in the server's action policy");
     machine.fleet.alter(|settings| settings.faults = FaultPlan::default());
-    scene.run(&remedy.command("diff")).await;
+    scene.run(&fix.command("diff")).await;
     scene.recovers(&machine, 1).await;
 }
 
@@ -288,11 +288,11 @@ pub async fn step_fails(scene: &mut Scene) {
     };
     let machine = scene.serving().await;
     scene.restart(&steps("${server.facts.rack}")).await;
-    let remedy = is_spared(scene, &machine, "step_fails").await;
+    let fix = is_spared(scene, &machine, "step_fails").await;
 
-    remedy.says("correct the step and restart Quartermaster");
+    fix.says("correct the step and restart Quartermaster");
     scene.restart(&steps(r#"${try(server.facts.rack, "none")}"#)).await;
     scene.serves(&machine, 2).await;
-    scene.run(&remedy.command("diff")).await;
+    scene.run(&fix.command("diff")).await;
     scene.recovers(&machine, 2).await;
 }

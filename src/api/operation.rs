@@ -1,9 +1,9 @@
-//! The type [`Verb`], which describes one operation for operators: where it is offered, and how its requests are
-//! validated. `verbs.rs` lists all operations.
+//! The type [`Operation`], which describes one operation for operators: where it is offered, and how its requests are
+//! validated. `operations.rs` lists all operations.
 //!
-//! A `Verb` wraps a function that has its own request and response types, so that the control service and the web
+//! A `Operation` wraps a function that has its own request and response types, so that the control service and the web
 //! listener can run any operation with JSON. The function only gets requests that match its schema, and a change
-//! always goes through `Operator::run_change`, which audits it.
+//! always goes through `ApiContext::run_change`, which audits it.
 
 use std::fmt;
 use std::future::ready;
@@ -20,7 +20,7 @@ use utoipa::ToSchema;
 
 use super::change::{ChangeEffect, ChangeReport, Reason};
 use super::schema::{RequestField, TypeSchema, kind};
-use super::{OperateError, Operator, Via};
+use super::{ApiContext, ApiError, Via};
 
 /// Maximum size of a request in bytes.
 const MAX_REQUEST: usize = 64 * 1024;
@@ -35,13 +35,13 @@ static CHANGE_SCHEMA: LazyLock<TypeSchema> = LazyLock::new(TypeSchema::of::<Chan
 pub(crate) type RequestFields = Map<String, Value>;
 
 /// The response as JSON.
-pub(crate) type VerbFuture = BoxFuture<'static, Result<Bytes, OperateError>>;
+pub(crate) type OperationFuture = BoxFuture<'static, Result<Bytes, ApiError>>;
 
-type Run = Box<dyn Fn(Arc<Operator>, RequestFields, Via) -> VerbFuture + Send + Sync>;
+type Run = Box<dyn Fn(Arc<ApiContext>, RequestFields, Via) -> OperationFuture + Send + Sync>;
 
 /// An operation that instances offer to operators. Its NATS endpoint, command, HTTP routes, documentation and
 /// button in the web UI are generated from this description.
-pub struct Verb {
+pub struct Operation {
     pub name: &'static str,
     /// What the operation does, without a final period.
     pub about: &'static str,
@@ -100,19 +100,19 @@ pub enum ButtonPlace {
     Invitations,
 }
 
-impl fmt::Debug for Verb {
+impl fmt::Debug for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Verb").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
 /// Rejects a request as invalid. `at` is the JSON pointer of the invalid field, or empty for the whole request.
-pub(super) fn bad<T>(at: &str, what: impl Into<String>) -> Result<T, OperateError> {
-    Err(OperateError::BadInput { at: at.to_owned(), what: what.into() })
+pub(super) fn bad<T>(at: &str, what: impl Into<String>) -> Result<T, ApiError> {
+    Err(ApiError::BadInput { at: at.to_owned(), what: what.into() })
 }
 
 /// Reads the fields of a request. An empty one has none.
-pub(crate) fn read_fields(payload: &[u8]) -> Result<RequestFields, OperateError> {
+pub(crate) fn read_fields(payload: &[u8]) -> Result<RequestFields, ApiError> {
     if payload.len() > MAX_REQUEST {
         return bad("", format!("the request has {} bytes, the maximum is {MAX_REQUEST}", payload.len()));
     }
@@ -128,31 +128,31 @@ pub(crate) fn read_fields(payload: &[u8]) -> Result<RequestFields, OperateError>
 }
 
 /// Converts the fields to the type of the verb's request.
-pub(super) fn typed<T: DeserializeOwned>(fields: RequestFields) -> Result<T, OperateError> {
+pub(super) fn typed<T: DeserializeOwned>(fields: RequestFields) -> Result<T, ApiError> {
     serde_json::from_value(Value::Object(fields)).or_else(|error| bad("", error.to_string()))
 }
 
-pub(super) fn encoded(response: &impl Serialize) -> Result<Bytes, OperateError> {
+pub(super) fn encoded(response: &impl Serialize) -> Result<Bytes, ApiError> {
     serde_json::to_vec(response).map(Bytes::from).or_else(|error| bad("", error.to_string()))
 }
 
-impl Verb {
+impl Operation {
     /// Creates an operation that changes nothing.
     pub(super) fn query<Q, R, F>(
         name: &'static str,
         about: &'static str,
         routes: &'static [&'static str],
-        run: impl Fn(Arc<Operator>, Q) -> F + Copy + Send + Sync + 'static,
+        run: impl Fn(Arc<ApiContext>, Q) -> F + Copy + Send + Sync + 'static,
     ) -> Self
     where
         Q: DeserializeOwned + ToSchema + Send + 'static,
         R: Serialize + ToSchema,
-        F: Future<Output = Result<R, OperateError>> + Send + 'static,
+        F: Future<Output = Result<R, ApiError>> + Send + 'static,
     {
-        let run = move |operator: Arc<Operator>, fields: RequestFields, _: Via| -> VerbFuture {
+        let run = move |api: Arc<ApiContext>, fields: RequestFields, _: Via| -> OperationFuture {
             Box::pin(async move {
                 let request = typed(fields)?;
-                let response = run(operator, request).await?;
+                let response = run(api, request).await?;
                 encoded(&response)
             })
         };
@@ -168,29 +168,30 @@ impl Verb {
         about: &'static str,
         routes: &'static [&'static str],
         button: Option<Button>,
-        run: impl Fn(Arc<Operator>, Q, Reason) -> F + Copy + Send + Sync + 'static,
+        run: impl Fn(Arc<ApiContext>, Q, Reason) -> F + Copy + Send + Sync + 'static,
     ) -> Self
     where
         Q: DeserializeOwned + ToSchema + Send + 'static,
         E: Into<ChangeEffect>,
-        F: Future<Output = Result<E, OperateError>> + Send + 'static,
+        F: Future<Output = Result<E, ApiError>> + Send + 'static,
     {
-        let run = move |operator: Arc<Operator>, mut fields: RequestFields, via| -> VerbFuture {
+        let run = move |api: Arc<ApiContext>, mut fields: RequestFields, via| -> OperationFuture {
             Box::pin(async move {
                 let reason = Reason::take_from(&mut fields, via)?;
                 let request = typed(fields.clone())?;
 
                 // This future only starts when `run_change` holds the lock.
-                let changing = run(Arc::clone(&operator), request, reason.clone());
-                let report = operator.run_change(name, &fields, reason, via, changing).await?;
+                let changing = run(Arc::clone(&api), request, reason.clone());
+                let report = api.run_change(name, &fields, reason, via, changing).await?;
                 encoded(&report)
             })
         };
 
         let request = TypeSchema::of::<Q>().and(TypeSchema::of::<Reason>());
         let response = CHANGE_SCHEMA.clone();
-        let verb = Self::new(name, about, EndpointKind::Command, routes, request, response, Box::new(run));
-        Self { button, ..verb }
+        let operation =
+            Self::new(name, about, EndpointKind::Command, routes, request, response, Box::new(run));
+        Self { button, ..operation }
     }
 
     fn new(
@@ -223,16 +224,16 @@ impl Verb {
     }
 
     /// Checks a request and handles it. The caller has checked permissions.
-    pub fn run(&self, operator: &Arc<Operator>, mut fields: RequestFields, via: Via) -> VerbFuture {
+    pub fn run(&self, api: &Arc<ApiContext>, mut fields: RequestFields, via: Via) -> OperationFuture {
         match self.check(&mut fields) {
-            Ok(()) => (self.run)(Arc::clone(operator), fields, via),
+            Ok(()) => (self.run)(Arc::clone(api), fields, via),
             Err(error) => Box::pin(ready(Err(error))),
         }
     }
 
     /// Checks a request against its schema, so that errors name the wrong field and what is valid. Removes nulls,
     /// which count as missing.
-    pub fn check(&self, fields: &mut RequestFields) -> Result<(), OperateError> {
+    pub fn check(&self, fields: &mut RequestFields) -> Result<(), ApiError> {
         fields.retain(|_, value| !value.is_null());
         if let Some(unknown) = fields.keys().find(|name| self.field(name).is_none()) {
             return self.refuse_unknown_field(unknown);
@@ -251,7 +252,7 @@ impl Verb {
         Ok(())
     }
 
-    fn refuse_unknown_field(&self, name: &str) -> Result<(), OperateError> {
+    fn refuse_unknown_field(&self, name: &str) -> Result<(), ApiError> {
         let names = self.fields.iter().map(|field| field.name.as_str());
         let what = match near(name, names.clone().rev()) {
             Some(known) => format!("unknown field: did you mean `{known}`?"),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quartermaster_emulator::emulate::FaultPlan;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::site::{BINARY, Instance, client, good, verb};
+use super::site::{BINARY, Instance, client, good, operation};
 use crate::support::site::{PATIENCE, Site};
 use crate::support::{BrokerOptions, eventually};
 
@@ -28,7 +28,7 @@ async fn an_operator_watches_pauses_resumes_and_drains_two_instances() {
     };
     let run = async |arguments: &[&str]| {
         let arguments = at(arguments);
-        verb(&arguments.iter().map(String::as_str).collect::<Vec<_>>()).await
+        operation(&arguments.iter().map(String::as_str).collect::<Vec<_>>()).await
     };
 
     let ran = run(&["status"]).await;
@@ -101,7 +101,7 @@ async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
     while !(has("retrying", 1).await && has("serving", 2).await) {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let ran = verb(&["host", BAD, "--server", &url]).await;
+    let ran = operation(&["host", BAD, "--server", &url]).await;
     assert_eq!(ran.code, Some(0), "{ran:?}");
     for words in [
         "retrying for ",
@@ -114,10 +114,10 @@ async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
     ] {
         assert!(ran.out.contains(words), "{words}:\n{}", ran.out);
     }
-    let ran = verb(&["hosts", "--state", "serving", "--server", &url]).await;
+    let ran = operation(&["hosts", "--state", "serving", "--server", &url]).await;
     let lines: Vec<Vec<&str>> = ran.out.lines().map(|line| line.split('\t').collect()).collect();
     assert!(lines.len() == 2 && lines[0][..2] == ["web1.example.net", "serving"], "{}", ran.out);
-    let ran = verb(&["hosts", "--limit", "1", "--server", &url, "--json"]).await.json();
+    let ran = operation(&["hosts", "--limit", "1", "--server", &url, "--json"]).await.json();
     assert_eq!(
         (ran["answers"][0]["hosts"].as_array().unwrap().len(), ran["answers"][0]["next"].as_str()),
         (1, Some("web1.example.net"))
@@ -139,11 +139,11 @@ async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
         .await;
     };
     let retry = async |which: &[&str]| {
-        verb(&[&["retry", "--reason", "addresses are there", "--server", &url], which].concat()).await
+        operation(&[&["retry", "--reason", "addresses are there", "--server", &url], which].concat()).await
     };
     assert_eq!(retry(&[BAD]).await.code, Some(0));
     attempts(2).await;
-    assert!(verb(&["hosts", "--cause", "helper", "--server", &url]).await.out.contains(BAD));
+    assert!(operation(&["hosts", "--cause", "helper", "--server", &url]).await.out.contains(BAD));
     let ran = retry(&["--cause", "helper"]).await;
     assert_eq!((ran.code, ran.out), (Some(0), format!("{ONE}: 1 server is being retried\n")));
     attempts(3).await;
@@ -151,8 +151,8 @@ async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
     assert_eq!((ran.code, ran.out), (Some(0), format!("{ONE}: no server is failing with this cause\n")));
     assert_eq!(retry(&["--cause", "no such"]).await.code, Some(1));
     assert_eq!((retry(&[]).await.code, retry(&[BAD, "--cause", "jwt"]).await.code), (Some(2), Some(2)));
-    assert_eq!(verb(&["forget", BAD, "--reason", "gone", "--server", &url]).await.code, Some(0));
-    let ran = verb(&["host", BAD, "--server", &url]).await;
+    assert_eq!(operation(&["forget", BAD, "--reason", "gone", "--server", &url]).await.code, Some(0));
+    let ran = operation(&["host", BAD, "--server", &url]).await;
     assert_eq!(ran.code, Some(1), "{ran:?}");
     assert!(ran.err.contains("unknown server"), "{ran:?}");
     fleet.stop().await;
@@ -165,8 +165,9 @@ async fn a_failure_says_what_was_in_the_way_and_which_option_changes_it() {
     let password = site.path("password");
     std::fs::write(&password, "wrong\n").unwrap();
     let login = ["--user", "ops", "--password-file", password.to_str().unwrap()];
-    let run =
-        async |more: &[&str]| verb(&[&["status", "--server", &url, "--timeout", "3s"], more].concat()).await;
+    let run = async |more: &[&str]| {
+        operation(&[&["status", "--server", &url, "--timeout", "3s"], more].concat()).await
+    };
 
     let ran = run(&[]).await;
     assert_eq!(ran.code, Some(1), "no login: {ran:?}");
@@ -181,12 +182,12 @@ async fn a_failure_says_what_was_in_the_way_and_which_option_changes_it() {
     assert_eq!((ran.code, ran.json()["ok"].as_bool()), (Some(1), Some(false)));
     let ran = run(&["--creds", "/nonexistent.creds"]).await;
     assert_eq!(ran.code, Some(1), "{ran:?}");
-    let ran = verb(&["status", "--server", "nats://127.0.0.1:1"]).await;
+    let ran = operation(&["status", "--server", "nats://127.0.0.1:1"]).await;
     assert!(ran.code == Some(1) && ran.err.contains("check --server"), "nobody listens: {ran:?}");
-    assert_eq!(verb(&["status", "--server", "http://x"]).await.code, Some(2), "no such scheme");
-    assert_eq!(verb(&["status"]).await.code, Some(2), "no way is given");
-    assert_eq!(verb(&["pause", "--server", &url]).await.code, Some(2), "no reason is given");
-    assert_eq!(verb(&["status", "--config", "nosuch.yaml"]).await.code, Some(1));
+    assert_eq!(operation(&["status", "--server", "http://x"]).await.code, Some(2), "no such scheme");
+    assert_eq!(operation(&["status"]).await.code, Some(2), "no way is given");
+    assert_eq!(operation(&["pause", "--server", &url]).await.code, Some(2), "no reason is given");
+    assert_eq!(operation(&["status", "--config", "nosuch.yaml"]).await.code, Some(1));
 }
 
 #[tokio::test]
@@ -197,7 +198,7 @@ async fn an_instance_that_hangs_is_waited_for_no_longer_than_asked() {
     instance.answers(&client).await;
     instance.signal(Signal::STOP);
     let url = site.broker.url();
-    let ran = verb(&["status", "--instance", ONE, "--timeout", "5s", "--server", &url]).await;
+    let ran = operation(&["status", "--instance", ONE, "--timeout", "5s", "--server", &url]).await;
     assert_eq!(
         (ran.code, ran.err.as_str()),
         (Some(1), "error: no instance responded: the request timed out\n")
@@ -213,14 +214,14 @@ async fn the_daemons_own_files_are_login_enough() {
         Instance::start(&site, ONE, "broker_provisioning_password: p\ncontrol:\n  subject_prefix: site.qm\n");
     let (config, choria) = (instance.config.clone(), instance.choria.clone());
     let files = ["--config", config.to_str().unwrap(), "--choria-config", choria.to_str().unwrap()];
-    let mut ran = verb(&[&["status"], &files[..]].concat()).await;
+    let mut ran = operation(&[&["status"], &files[..]].concat()).await;
     for _ in 0..100 {
         if ran.code == Some(0) {
             break;
         }
         assert!(instance.exited().is_none(), "{}", instance.log());
         tokio::time::sleep(Duration::from_millis(100)).await;
-        ran = verb(&[&["status"], &files[..]].concat()).await;
+        ran = operation(&[&["status"], &files[..]].concat()).await;
     }
     assert!(ran.out.contains(ONE), "{ran:?}");
 }
@@ -264,7 +265,7 @@ async fn a_host_is_followed_and_one_that_nobody_knows_is_not_guessed_in_silence(
     let fleet = site.servers("web", 3, |settings| settings.faults = FaultPlan::default()).await;
     fleet.wait_until(PATIENCE, |stats| stats.provisioned == 3).await.unwrap();
     let url = site.broker.url();
-    let ran = verb(&["host", "web2", "--server", &url]).await;
+    let ran = operation(&["host", "web2", "--server", &url]).await;
     assert!(ran.code != Some(0) && ran.err.ends_with("did you mean `web2.example.net`?\n"), "{ran:?}");
 
     let mut command = Command::new(BINARY);

@@ -39,7 +39,7 @@ fn serve_with_steps(network: &mut Network, before: &str) {
 }
 
 /// The credentials of the put-back may end up to `margin` seconds before the old ones.
-fn is_put_back_and_renewed_later(mut network: Network, margin: i64) {
+fn is_rolled_back_and_renewed_later(mut network: Network, margin: i64) {
     serve_with_steps(&mut network, "test ! -e broken");
     let (old, old_end) = credential(&network);
 
@@ -62,20 +62,20 @@ fn is_put_back_and_renewed_later(mut network: Network, margin: i64) {
 
 #[test]
 fn with_tokens() {
-    is_put_back_and_renewed_later(Network::start(TOKENS, &[]), 0);
+    is_rolled_back_and_renewed_later(Network::start(TOKENS, &[]), 0);
 }
 
 #[test]
 #[ignore = "long: a third kind of signing key"]
 fn with_the_local_ca() {
-    is_put_back_and_renewed_later(Network::start(CERTIFICATES, &[]), 0);
+    is_rolled_back_and_renewed_later(Network::start(CERTIFICATES, &[]), 0);
 }
 
 #[test]
 fn with_vault() {
     let network = vault::with_broker();
     vault::limit_signing(&network.folder, "allowed_parameters = { common_name = [], csr = [], ttl = [] }");
-    is_put_back_and_renewed_later(network, 62);
+    is_rolled_back_and_renewed_later(network, 62);
 }
 
 #[test]

@@ -169,8 +169,8 @@ fn next_leader_frees_the_slots() {
 fn long_wait_for_the_canary_rollout_is_in_the_health_summary() {
     const NOTE: &str = "waiting for the canary rollout";
     simulate(async {
-        let staging = json!({"canary": 1, "max_unconfirmed": 1, "confirm_within": "1m"});
-        let mut site = Site::new(json!({"staging": staging}));
+        let canary = json!({"canary": 1, "max_unconfirmed": 1, "confirm_within": "1m"});
+        let mut site = Site::new(json!({"staging": canary}));
         site.start(0).await;
 
         // One server is confirmed every 40 seconds, so the third waits for 80.
@@ -192,7 +192,7 @@ fn long_wait_for_the_canary_rollout_is_in_the_health_summary() {
 }
 
 #[test]
-fn without_fleet_staging_only_warns() {
+fn without_fleet_canary_only_warns() {
     simulate(async {
         let mut site = Site::new(json!({"fleet": null}));
         site.start(0).await;

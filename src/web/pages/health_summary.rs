@@ -9,17 +9,17 @@ use quartermaster_actors::scheduler::Problem;
 use quartermaster_common::cli::screen::Mark;
 use quartermaster_common::page::{Text, count, in_url, span};
 
-use super::manual::{remedy, with_code};
+use super::manual::{fix, with_code};
 use super::overview::{PageData, host_link, upper_first};
-use crate::api::{Finding, FindingKind, FindingLevel, FleetVerdict, InstanceReports};
+use crate::api::{HealthProblem, HealthSummary, InstanceReports, ProblemKind, ProblemLevel};
 
-pub(super) fn verdict(data: &PageData) -> FleetVerdict {
+pub(super) fn health_summary(data: &PageData) -> HealthSummary {
     // The overview, which lists the problems, is an earlier one if it didn't arrive in time. So the counts
     // are taken from the status.
     let mut overview = data.overview.clone();
     overview.counts = data.status.fleet.counts;
 
-    FleetVerdict::new(InstanceReports {
+    HealthSummary::new(InstanceReports {
         instances: data.others.iter().chain([&data.status]).collect(),
         overview: &overview,
         silent: Vec::new(),
@@ -31,19 +31,23 @@ pub(super) fn verdict(data: &PageData) -> FleetVerdict {
 
 /// The verdict with its root cause. All other messages are folded.
 pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
-    let verdict = verdict(data);
+    let health_summary = health_summary(data);
     // Old figures can't prove that all is well.
-    let mark = if data.overview_is_fresh { verdict.mark() } else { verdict.mark().min(Mark::Unproven) };
+    let mark = if data.overview_is_fresh {
+        health_summary.mark()
+    } else {
+        health_summary.mark().min(Mark::Unproven)
+    };
     let class = match mark {
         Mark::Good => "good",
         Mark::Unproven => "warn",
         Mark::Bad => "bad",
     };
 
-    let FleetVerdict { headline, findings, advice, .. } = verdict;
-    let mut findings = findings.iter().peekable();
-    let root = findings.next_if(|finding| finding.level != FindingLevel::Note);
-    let more = findings.len() + advice.len();
+    let HealthSummary { headline, problems, advice, .. } = health_summary;
+    let mut problems = problems.iter().peekable();
+    let root = problems.next_if(|problem| problem.level != ProblemLevel::Note);
+    let more = problems.len() + advice.len();
 
     html! {
         div.verdict.(class) {
@@ -66,11 +70,11 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
         @if more > 0 {
             details.more data-key="more" {
                 summary { (count(more)) @if more == 1 { " more message" } @else { " more messages" } }
-                @for finding in findings {
-                    @if finding.kind == FindingKind::Warning {
-                        p { strong { "Warning:" } " " (with_code(&finding.text)) }
+                @for problem in problems {
+                    @if problem.kind == ProblemKind::Warning {
+                        p { strong { "Warning:" } " " (with_code(&problem.text)) }
                     } @else {
-                        p { (with_code(&finding.text)) ". Fix: " (remedy(&finding.remedy)) }
+                        p { (with_code(&problem.text)) ". Fix: " (fix(&problem.fix)) }
                     }
                 }
                 @for advice in &advice { p { strong { "Warning:" } " " (with_code(advice)) } }
@@ -79,13 +83,13 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
     }
 }
 
-fn root_cause(root: &Finding, data: &PageData, admin: bool) -> Markup {
+fn root_cause(root: &HealthProblem, data: &PageData, admin: bool) -> Markup {
     // The table of failures has their example and their remedy.
-    if root.kind == FindingKind::Failing && !data.overview.problems.is_empty() {
+    if root.kind == ProblemKind::Failing && !data.overview.problems.is_empty() {
         return Markup::default();
     }
 
-    let is_pause = root.kind == FindingKind::Paused;
+    let is_pause = root.kind == ProblemKind::Paused;
     // After an automatic pause, these are the latest servers that did not come back from their restart.
     // The button only resumes this instance, so it is not offered for the pause of another one.
     let not_serving = &data.status.rollout.not_serving;
@@ -98,7 +102,7 @@ fn root_cause(root: &Finding, data: &PageData, admin: bool) -> Markup {
         @if admin && is_pause && data.status.run_state.paused.is_some() {
             p { button.primary name="do" value="resume" { "Resume" } }
         } @else {
-            p { "Fix: " (remedy(&root.remedy)) }
+            p { "Fix: " (fix(&root.fix)) }
         }
     }
 }
@@ -126,7 +130,7 @@ fn retry_button(problem: &Problem, admin: bool) -> Markup {
 fn without_failures(data: &PageData) -> &'static str {
     if !data.overview_is_fresh {
         "The current failures are not known."
-    } else if verdict(data).is_bad {
+    } else if health_summary(data).is_bad {
         "This section lists only failed provisioning attempts. The current problem is shown at the top of the page."
     } else {
         "No server is failing."
@@ -152,7 +156,7 @@ pub(super) fn problems(data: &PageData, admin: bool) -> Markup {
                     td.time { (span(problem.since_ms / 1000)) " ago" }
                     td.why { (host_link(problem.example.as_str())) div { (with_code(&advice.detail)) } }
                     td.why.remedy {
-                        (remedy(&advice.remedy))
+                        (fix(&advice.fix))
                         div.actions {
                             a href={ "/hosts?cause=" (in_url(&advice.reason)) } {
                                 "See all" span.unseen { " with cause " (Text(&advice.reason)) }

@@ -35,16 +35,16 @@ use tracing::{Instrument as _, info_span};
 use zeroize::Zeroizing;
 
 use super::ports::{ClaimEnd, ClaimedHost, TokenRefusal};
-use super::progress::CycleProgress;
+use super::progress::AttemptProgress;
 use super::resume::ResumeState;
 use super::rollback_deadline::OutageClock;
 use super::rollback_gate::RollbackGate;
 use super::server_data::ServerData;
 use super::step_state::StepState;
-use super::{CycleContext, CycleEnd, CycleEvent, CycleReport, CycleStart, Features, Resume};
+use super::{AttemptContext, AttemptEnd, AttemptEvent, AttemptReport, AttemptStart, Features, Resume};
 use crate::broker::{AgentCall, ConflictFlag, LinkError};
 use crate::journal::Intent;
-use crate::model::{CallFailure, CycleError, CycleOutcome, RemoteAction, Step, WRONG_TOKEN};
+use crate::model::{AttemptError, AttemptOutcome, CallFailure, RemoteAction, Step, WRONG_TOKEN};
 
 /// How long to wait for the first answer before the roster lets another attempt start in this one's place.
 const FIRST_REPLY_WITHIN: Duration = Duration::from_secs(2);
@@ -58,14 +58,14 @@ const MAX_REPLACED_KEYS: u32 = 3;
 const NOT_PROVISIONING: &str = "not in provisioning mode";
 
 /// The state of one server's attempt.
-pub(super) struct Cycle {
+pub(super) struct Attempt {
     pub(super) identity: Identity,
     /// The attempt's number in the roster.
     pub(super) number: u64,
-    pub(super) context: CycleContext,
-    pub(super) progress: CycleProgress,
+    pub(super) context: AttemptContext,
+    pub(super) progress: AttemptProgress,
     /// The fleet actor, which has started this attempt.
-    owner: Recipient<CycleReport>,
+    owner: Recipient<AttemptReport>,
     /// Canceled to end the attempt at its next safe point.
     pub(super) stop: CancellationToken,
     /// Raised when one request gets two different replies, as from two machines with this name.
@@ -78,7 +78,7 @@ pub(super) struct Cycle {
     /// What the server has sent in this attempt.
     pub(super) server: ServerData,
     /// The response of the rules or the helper. `None` until they have run.
-    pub(super) decision: Option<Arc<HelperReply>>,
+    pub(super) reply: Option<Arc<HelperReply>>,
     /// Whether the attempt is committed, and what it leaves for the next one to finish.
     pub(super) resume: ResumeState,
     /// The ledger of the server's provider steps, and whether any of them may have to be undone.
@@ -119,10 +119,10 @@ impl From<LinkError> for FailedTry {
 
 /// Why an attempt does not continue.
 #[derive(Debug)]
-pub(super) enum CycleStop {
+pub(super) enum AttemptStop {
     /// The attempt ends with this outcome.
-    End(CycleOutcome),
-    Failed(CycleError),
+    End(AttemptOutcome),
+    Failed(AttemptError),
     /// A delayed request replaced the server's key. Everything that depends on the key must be repeated.
     KeyReplaced,
     /// Another instance may have claimed the server. Nothing may be undone either.
@@ -131,27 +131,27 @@ pub(super) enum CycleStop {
     Replaced,
 }
 
-impl From<CycleOutcome> for CycleStop {
-    fn from(outcome: CycleOutcome) -> Self {
+impl From<AttemptOutcome> for AttemptStop {
+    fn from(outcome: AttemptOutcome) -> Self {
         Self::End(outcome)
     }
 }
 
-impl From<CycleError> for CycleStop {
-    fn from(error: CycleError) -> Self {
+impl From<AttemptError> for AttemptStop {
+    fn from(error: AttemptError) -> Self {
         Self::Failed(error)
     }
 }
 
-impl From<TokenRefusal> for CycleStop {
+impl From<TokenRefusal> for AttemptStop {
     fn from(TokenRefusal { reason, message }: TokenRefusal) -> Self {
-        Self::Failed(CycleError::Token { reason, message })
+        Self::Failed(AttemptError::Token { reason, message })
     }
 }
 
-impl Cycle {
-    pub(super) fn new(start: CycleStart, stop: CancellationToken) -> Self {
-        let CycleStart { identity, number, context, decision, commitment, progress, steps, owner, span } =
+impl Attempt {
+    pub(super) fn new(start: AttemptStart, stop: CancellationToken) -> Self {
+        let AttemptStart { identity, number, context, reply, commitment, progress, steps, owner, span } =
             start;
         // From now on, an earlier attempt that is still running can't write to the ledger.
         steps.give_to(number);
@@ -162,13 +162,13 @@ impl Cycle {
             steps: StepState::new(steps),
             resume: ResumeState::new(commitment),
             rollback_gate: RollbackGate::default(),
-            conflict: ConflictFlag::of_cycle(span),
+            conflict: ConflictFlag::of_attempt(span),
             nonce: hex::encode(rand::rng().random::<[u8; 16]>()),
             clock: OutageClock::start(),
             identity,
             number,
             context,
-            decision,
+            reply,
             progress,
             owner,
             stop,
@@ -188,22 +188,22 @@ impl Cycle {
             match self.unless_stopped(claim).await {
                 Ok(Some(claim)) => self.claim = Some(claim),
                 // Don't undo anything: another instance may be working on the server.
-                Ok(None) => return self.finish(CycleOutcome::Elsewhere),
-                Err(_) => return self.finish(CycleOutcome::Interrupted),
+                Ok(None) => return self.finish(AttemptOutcome::Elsewhere),
+                Err(_) => return self.finish(AttemptOutcome::Interrupted),
             }
         }
 
         let outcome = match self.provision_with_current_key().await {
-            Ok(outcome) | Err(CycleStop::End(outcome)) => outcome,
-            Err(CycleStop::Failed(error)) => CycleOutcome::Failed(error),
+            Ok(outcome) | Err(AttemptStop::End(outcome)) => outcome,
+            Err(AttemptStop::Failed(error)) => AttemptOutcome::Failed(error),
             // The attempt could not start over with a new key.
-            Err(CycleStop::KeyReplaced) => CycleOutcome::Failed(CycleError::KeyReplaced),
-            Err(CycleStop::NotOurs) => {
+            Err(AttemptStop::KeyReplaced) => AttemptOutcome::Failed(AttemptError::KeyReplaced),
+            Err(AttemptStop::NotOurs) => {
                 tracing::info!(host = %self.identity, "abandoning this provisioning attempt, because another \
                     instance may have claimed the server");
-                return self.finish(CycleOutcome::Interrupted);
+                return self.finish(AttemptOutcome::Interrupted);
             }
-            Err(CycleStop::Replaced) => {
+            Err(AttemptStop::Replaced) => {
                 tracing::debug!(host = %self.identity, "abandoning this provisioning attempt, because a newer one \
                     has replaced it");
                 return;
@@ -215,12 +215,12 @@ impl Cycle {
     }
 
     /// Ends the attempt: tells `rollout` if the server may have been configured, releases the claim, and reports the
-    /// outcome to the `FleetKeeper`.
-    fn finish(self, outcome: CycleOutcome) {
+    /// outcome to the `Scheduler`.
+    fn finish(self, outcome: AttemptOutcome) {
         if let Some(timer) = &self.contact_timer {
             timer.abort();
         }
-        if let CycleOutcome::ShutDown { message } = &outcome {
+        if let AttemptOutcome::ShutDown { message } = &outcome {
             self.context.recorder.shutdown_requested(self.identity.as_str(), message);
         }
         // Unfinished: `configure` had no reply, or the server is configured and has not confirmed its restart.
@@ -229,9 +229,9 @@ impl Cycle {
             let fleet_scan = &self.context.rollout.fleet_scan;
             match outcome.error() {
                 Some(
-                    CycleError::Call { step: Step::Configure, kind: CallFailure::NoReply, .. }
-                    | CycleError::ProviderStep { .. }
-                    | CycleError::ProviderStepUnknown { .. },
+                    AttemptError::Call { step: Step::Configure, kind: CallFailure::NoReply, .. }
+                    | AttemptError::ProviderStep { .. }
+                    | AttemptError::ProviderStepUnknown { .. },
                 ) => {
                     // No restart was sent. If the server stays away, the configuration is not blamed.
                     fleet_scan.configure_unanswered(&self.identity);
@@ -244,7 +244,7 @@ impl Cycle {
         // - If the server is configured and the provider steps after that may not be done (`has_unfinished_steps`),
         //   those steps must be finished even without the claim.
         // - Otherwise, an expired claim leaves nothing to continue, because another instance may have started over.
-        let is_cut_short = matches!(outcome, CycleOutcome::Elsewhere | CycleOutcome::Interrupted);
+        let is_cut_short = matches!(outcome, AttemptOutcome::Elsewhere | AttemptOutcome::Interrupted);
         let unfinished = if self.has_unfinished_steps() {
             self.resume.is_unfinished() || is_cut_short
         } else {
@@ -257,27 +257,27 @@ impl Cycle {
         // If another provisioner held the server's lock (`Busy`), the next attempt reuses the decision. It can't if
         // that depends on a key or certificate request, because the next attempt creates new ones.
         let Features { pki, ed25519, .. } = *self.context.settings.features;
-        let is_reusable = outcome == CycleOutcome::Busy && !pki && !ed25519;
-        let decision = if is_reusable { self.decision } else { None };
+        let is_reusable = outcome == AttemptOutcome::Busy && !pki && !ed25519;
+        let reply = if is_reusable { self.reply } else { None };
 
-        let end = CycleEnd { outcome, unfinished, decision };
-        self.owner.do_send(CycleReport { cycle: self.number, event: CycleEvent::Ended(end) });
+        let end = AttemptEnd { outcome, unfinished, reply };
+        self.owner.do_send(AttemptReport { attempt_id: self.number, event: AttemptEvent::Ended(end) });
     }
 
     fn start_contact_timer(&mut self) {
         let owner = self.owner.clone();
-        let cycle = self.number;
+        let attempt_id = self.number;
 
         let timer = spawn(async move {
             sleep(FIRST_REPLY_WITHIN).await;
-            owner.do_send(CycleReport { cycle, event: CycleEvent::Silent });
+            owner.do_send(AttemptReport { attempt_id, event: AttemptEvent::Silent });
         });
         self.contact_timer = Some(timer.abort_handle());
     }
 
     /// Provisions the server. Starts over if a delayed request replaces its key, or if several machines
     /// answer and one of them can be singled out.
-    async fn provision_with_current_key(&mut self) -> Result<CycleOutcome, CycleStop> {
+    async fn provision_with_current_key(&mut self) -> Result<AttemptOutcome, AttemptStop> {
         self.start_contact_timer();
 
         let mut resume = self.resume.commitment().resume();
@@ -287,12 +287,12 @@ impl Cycle {
             match self.resume_or_provision(resume.take()).await {
                 // Start over within this attempt, unless provider steps may have used the old key. In that case, this
                 // attempt ends and undoes them, and the next one starts over.
-                Err(CycleStop::KeyReplaced)
+                Err(AttemptStop::KeyReplaced)
                     if !self.steps.may_need_undo() && replaced_keys < MAX_REPLACED_KEYS =>
                 {
                     replaced_keys += 1;
                     self.server.key = None;
-                    self.decision = None;
+                    self.reply = None;
                 }
                 result => {
                     if let Err(stop) = &result
@@ -303,15 +303,15 @@ impl Cycle {
 
                     // Keep what the server has reported for `helper test`, even if the attempt has failed.
                     self.keep_input();
-                    self.keep_facts(matches!(result, Ok(CycleOutcome::Provisioned)));
+                    self.keep_facts(matches!(result, Ok(AttemptOutcome::Provisioned)));
                     return result;
                 }
             }
         }
     }
 
-    pub(super) fn report(&self, event: CycleEvent) {
-        self.owner.do_send(CycleReport { cycle: self.number, event });
+    pub(super) fn report(&self, event: AttemptEvent) {
+        self.owner.do_send(AttemptReport { attempt_id: self.number, event });
     }
 
     /// Whether we have reprovisioned the server, which is therefore out of service. A pause then doesn't stop the
@@ -342,15 +342,15 @@ impl Cycle {
         }
     }
 
-    fn check_authority(&self) -> Result<(), CycleStop> {
+    fn check_authority(&self) -> Result<(), AttemptStop> {
         if !self.has_lost_authority() {
             return Ok(());
         }
 
         if self.is_committed() {
-            Err(CycleError::AuthorityLost.into())
+            Err(AttemptError::AuthorityLost.into())
         } else {
-            Err(CycleOutcome::Interrupted.into())
+            Err(AttemptOutcome::Interrupted.into())
         }
     }
 
@@ -365,25 +365,25 @@ impl Cycle {
     }
 
     /// Starts a step, if the attempt may continue.
-    pub(super) fn enter(&mut self, step: Step) -> Result<(), CycleStop> {
+    pub(super) fn enter(&mut self, step: Step) -> Result<(), AttemptStop> {
         self.resume.note_step(step);
         self.enter_try(step, 1, None)
     }
 
     /// Like `enter`, for try `number` of the step, counted from 1. `error` is that of the previous try.
-    fn enter_try(&self, step: Step, number: u32, error: Option<&str>) -> Result<(), CycleStop> {
+    fn enter_try(&self, step: Step, number: u32, error: Option<&str>) -> Result<(), AttemptStop> {
         self.check_authority()?;
 
         if !self.is_committed() {
             if self.conflict.is_raised() {
-                return Err(CycleError::Conflict.into());
+                return Err(AttemptError::Conflict.into());
             }
             if self.must_stop() {
-                return Err(CycleOutcome::Interrupted.into());
+                return Err(AttemptOutcome::Interrupted.into());
             }
         }
         if self.key_is_replaced() {
-            return Err(CycleStop::KeyReplaced);
+            return Err(AttemptStop::KeyReplaced);
         }
 
         self.progress.note(step, number, error, Instant::now().into_std());
@@ -391,16 +391,16 @@ impl Cycle {
     }
 
     /// Waits for work that does not change the server, or until the attempt is stopped or has lost its claim.
-    pub(super) async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Result<T, CycleStop> {
+    pub(super) async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Result<T, AttemptStop> {
         if self.is_committed() {
             return Ok(work.await);
         }
 
         tokio::select! {
             biased;
-            () = self.stop.cancelled() => Err(CycleOutcome::Interrupted.into()),
+            () = self.stop.cancelled() => Err(AttemptOutcome::Interrupted.into()),
             // Another instance may have the server by now.
-            () = self.claim_expired() => Err(CycleOutcome::Interrupted.into()),
+            () = self.claim_expired() => Err(AttemptOutcome::Interrupted.into()),
             result = work => Ok(result),
         }
     }
@@ -412,7 +412,7 @@ impl Cycle {
         action: RemoteAction,
         input: &Zeroizing<String>,
         unfinished: Option<Resume>,
-    ) -> Result<T, CycleStop> {
+    ) -> Result<T, AttemptStop> {
         let RemoteAction { step, tries, .. } = action;
         self.resume.note_step(step);
 
@@ -448,14 +448,14 @@ impl Cycle {
             // `may_be_gone` is set if an earlier attempt has sent the restart. Silence then most likely means that it
             // worked; if not, discovery finds the server again.
             if kind == CallFailure::NoReply && action.may_be_gone {
-                return Err(CycleOutcome::AlreadyServing.into());
+                return Err(AttemptOutcome::AlreadyServing.into());
             }
             let is_last = number >= tries;
             if kind == CallFailure::Disconnected && is_last {
-                return Err(CycleError::Connection { step, reason, may_have_arrived: was_sent }.into());
+                return Err(AttemptError::Connection { step, reason, may_have_arrived: was_sent }.into());
             }
             if is_last || !can_retry {
-                return Err(CycleError::Call { step, tries: number, reason, kind, refusal }.into());
+                return Err(AttemptError::Call { step, tries: number, reason, kind, refusal }.into());
             }
 
             let reason = escape_bounded(&reason, MAX_REASON);
@@ -469,7 +469,7 @@ impl Cycle {
 
     /// Writes to the journal that the server is about to be changed, and checks that this attempt may still change
     /// it.
-    async fn record_intent(&self, step: Step, unfinished: Option<&Resume>) -> Result<(), CycleStop> {
+    async fn record_intent(&self, step: Step, unfinished: Option<&Resume>) -> Result<(), AttemptStop> {
         let at_ms = (self.context.wall_ms)();
         let material = match unfinished {
             Some(Resume::Configure(material)) => Some(material.expose()),
@@ -488,7 +488,7 @@ impl Cycle {
         let is_ours = self.resume.commitment().commit(unfinished.cloned());
         // A configured server is restarted even if the roster has replaced this attempt.
         if step == Step::Configure && !is_ours {
-            return Err(CycleStop::Replaced);
+            return Err(AttemptStop::Replaced);
         }
 
         // A restart only finishes the attempt, so it does not need a confirmed claim, only one that can't have
@@ -497,7 +497,7 @@ impl Cycle {
             && let Some(claim) = &self.claim
             && !claim.confirm().await
         {
-            return Err(CycleStop::NotOurs);
+            return Err(AttemptStop::NotOurs);
         }
         self.check_authority()
     }
@@ -513,7 +513,7 @@ impl Cycle {
         &mut self,
         action: RemoteAction,
         input: &Zeroizing<String>,
-    ) -> Result<Result<T, FailedTry>, CycleStop> {
+    ) -> Result<Result<T, FailedTry>, AttemptStop> {
         let RemoteAction { agent, name, .. } = action;
         let call = AgentCall {
             identity: self.identity.clone(),
@@ -542,7 +542,7 @@ impl Cycle {
         self.resume.note_reply();
         if let Some(timer) = self.contact_timer.take() {
             timer.abort();
-            self.report(CycleEvent::Answered);
+            self.report(AttemptEvent::Answered);
         }
 
         match rpc::decode_reply(&payload).and_then(|reply| decode_output(&reply)) {
@@ -556,17 +556,17 @@ impl Cycle {
     /// A server that says it is not in provisioning mode needs nothing from us, provided that this attempt is not
     /// committed, or that an earlier one has sent the restart (`may_be_gone`). Otherwise that reply is an ordinary
     /// refusal.
-    fn refused(&self, action: RemoteAction, error: &RpcError) -> Result<FailedTry, CycleStop> {
+    fn refused(&self, action: RemoteAction, error: &RpcError) -> Result<FailedTry, AttemptStop> {
         // Another provisioner holds Choria's own lock on the server.
         if error.is_lock_refusal() {
-            return Err(CycleOutcome::Busy.into());
+            return Err(AttemptOutcome::Busy.into());
         }
 
         let (kind, reason, can_retry) = match error {
             RpcError::Refused { message, .. }
                 if message.contains(NOT_PROVISIONING) && (action.may_be_gone || !self.is_committed()) =>
             {
-                return Err(CycleOutcome::AlreadyServing.into());
+                return Err(AttemptOutcome::AlreadyServing.into());
             }
             RpcError::Refused { message, .. } => {
                 // Choria has no status code for a wrong token. A retry would only add another line to the server's
@@ -585,17 +585,19 @@ impl Cycle {
 
 /// What the end of this attempt means for other instances: they leave the server alone (`Done`), wait because this
 /// instance will retry it (`Again`), or may claim it (`Untouched`).
-const fn claim_end(outcome: &CycleOutcome) -> ClaimEnd {
+const fn claim_end(outcome: &AttemptOutcome) -> ClaimEnd {
     match outcome {
-        CycleOutcome::Provisioned
-        | CycleOutcome::Updating
-        | CycleOutcome::ShutDown { .. }
-        | CycleOutcome::AlreadyServing => ClaimEnd::Done,
-        CycleOutcome::Deferred { .. }
-        | CycleOutcome::Pending(_)
-        | CycleOutcome::Busy
-        | CycleOutcome::Failed(_) => ClaimEnd::Again,
-        CycleOutcome::Interrupted | CycleOutcome::Elsewhere | CycleOutcome::Undone => ClaimEnd::Untouched,
+        AttemptOutcome::Provisioned
+        | AttemptOutcome::Updating
+        | AttemptOutcome::ShutDown { .. }
+        | AttemptOutcome::AlreadyServing => ClaimEnd::Done,
+        AttemptOutcome::Deferred { .. }
+        | AttemptOutcome::Pending(_)
+        | AttemptOutcome::Busy
+        | AttemptOutcome::Failed(_) => ClaimEnd::Again,
+        AttemptOutcome::Interrupted | AttemptOutcome::Elsewhere | AttemptOutcome::Undone => {
+            ClaimEnd::Untouched
+        }
     }
 }
 

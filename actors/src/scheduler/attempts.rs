@@ -1,4 +1,4 @@
-//! The part of the `FleetKeeper` that starts provisioning attempts (`cycle` in names), supervises them, and records
+//! The part of the `Scheduler` that starts provisioning attempts (`cycle` in names), supervises them, and records
 //! their results in the roster, the journal and the metrics.
 //!
 //! Each attempt runs in a [`HostProvisioner`] actor, and these actors share a few threads. The keeper pings both
@@ -25,22 +25,22 @@ use rand::RngExt;
 use tokio::time::{sleep, timeout};
 
 use super::roster::AbandonedSteps;
-use super::{AfterCycle, CycleTurn, FleetKeeper, RosterEntry, RunningCycle, now};
-use crate::host::{CycleEvent, CycleProgress, CycleReport, CycleStart, HostProvisioner};
+use super::{AfterAttempt, AttemptTurn, RosterEntry, RunningAttempt, Scheduler, now};
+use crate::host::{AttemptEvent, AttemptProgress, AttemptReport, AttemptStart, HostProvisioner};
 use crate::journal::attempts::ExplainedAttempt;
-use crate::journal::{AttemptRecord, Clocks, CycleStarted};
-use crate::model::{CycleError, CycleOutcome};
+use crate::journal::{AttemptRecord, AttemptStarted, Clocks};
+use crate::model::{AttemptError, AttemptOutcome};
 
 /// An actor or thread that has missed this many pings is considered blocked.
 const MISSED_PINGS: u32 = 3;
 
-impl FleetKeeper {
+impl Scheduler {
     /// Starts the attempt that the roster has chosen.
-    pub(super) fn start_cycle(&mut self, turn: CycleTurn, ctx: &mut Context<Self>) {
+    pub(super) fn start_attempt(&mut self, turn: AttemptTurn, ctx: &mut Context<Self>) {
         // Earlier attempts pass on `decision`, a response of the helper that can be reused, and `commitment`, which
         // says where to continue if the server may be configured already. `waited` is the time in the queue.
-        let CycleTurn { identity, cycle, attempt, decision, commitment, waited } = turn;
-        let context = self.settings.cycles.clone();
+        let AttemptTurn { identity, attempt_id, attempt, decision, commitment, waited } = turn;
+        let context = self.settings.attempts.clone();
         let clocks = self.clocks();
 
         // `server` is the row to save in the journal. `steps` is the log of provider steps, which outlives an attempt
@@ -58,23 +58,23 @@ impl FleetKeeper {
         };
 
         if let Some(server) = server {
-            let started = CycleStarted { cycle, attempt, at_ms: clocks.wall_ms, server };
-            context.journal.change(|journal| journal.start_cycle(identity.clone(), started));
+            let started = AttemptStarted { attempt_id, attempt, at_ms: clocks.wall_ms, server };
+            context.journal.change(|journal| journal.start_attempt(identity.clone(), started));
         }
 
         // All log messages of the attempt are inside this span, so they contain the host and the attempt number.
         let span = tracing::info_span!(parent: None, "cycle", host = %identity, attempt);
-        span.in_scope(|| context.recorder.cycle_started(identity.as_str(), attempt, waited));
+        span.in_scope(|| context.recorder.attempt_started(identity.as_str(), attempt, waited));
 
-        let progress = CycleProgress::default();
+        let progress = AttemptProgress::default();
         let address = ctx.address();
         // Sends `ChildExited` to the keeper when the actor ends, even by a panic. `generation` identifies the
         // attempt.
         let notice =
-            ExitNotice::new(ChildId { name: "host", generation: cycle }, address.clone().recipient());
-        let start = CycleStart {
+            ExitNotice::new(ChildId { name: "host", generation: attempt_id }, address.clone().recipient());
+        let start = AttemptStart {
             identity,
-            number: cycle,
+            number: attempt_id,
             context,
             decision,
             commitment,
@@ -85,12 +85,12 @@ impl FleetKeeper {
         };
 
         let (addr, thread) = self.spawn_provisioner(start, notice);
-        self.running.insert(cycle, RunningCycle { addr, thread, unanswered: 0, progress, span });
+        self.running.insert(attempt_id, RunningAttempt { addr, thread, unanswered: 0, progress, span });
     }
 
     /// Starts an attempt's actor on the next thread in turn. Also returns the number of that thread, which is 0 for
     /// the keeper's own.
-    fn spawn_provisioner(&mut self, start: CycleStart, notice: ExitNotice) -> (Addr<HostProvisioner>, u64) {
+    fn spawn_provisioner(&mut self, start: AttemptStart, notice: ExitNotice) -> (Addr<HostProvisioner>, u64) {
         let index = self.next_thread.checked_rem(self.threads.len()).unwrap_or_default();
         self.next_thread = self.next_thread.wrapping_add(1);
 
@@ -104,15 +104,15 @@ impl FleetKeeper {
 
     /// Handles the end of an attempt. `running` is `None` if the attempt was already given up, for example because
     /// it was stuck. Its late result is then ignored.
-    fn end_cycle(
+    fn end_attempt(
         &mut self,
-        cycle: u64,
-        running: Option<RunningCycle>,
-        outcome: CycleOutcome,
+        attempt_id: u64,
+        running: Option<RunningAttempt>,
+        outcome: AttemptOutcome,
         ctx: &mut Context<Self>,
     ) {
-        if let Some(RunningCycle { span, progress, .. }) = running {
-            span.in_scope(|| self.record_end(cycle, &progress, outcome));
+        if let Some(RunningAttempt { span, progress, .. }) = running {
+            span.in_scope(|| self.record_end(attempt_id, &progress, outcome));
         }
 
         // `was_leading`: this instance was the leader when the keeper last looked. Always true without an election.
@@ -124,13 +124,19 @@ impl FleetKeeper {
     }
 
     /// Handles an attempt whose actor ended without a result or was replaced.
-    fn lose_cycle(&mut self, cycle: u64, running: RunningCycle, cause: ExitCause, ctx: &mut Context<Self>) {
-        self.settings.cycles.recorder.actor_ended("host", cause, "its server will be retried");
+    fn lose_attempt(
+        &mut self,
+        attempt_id: u64,
+        running: RunningAttempt,
+        cause: ExitCause,
+        ctx: &mut Context<Self>,
+    ) {
+        self.settings.attempts.recorder.actor_ended("host", cause, "its server will be retried");
         let error = match cause {
-            ExitCause::Stuck => CycleError::ActorStuck,
-            ExitCause::Stopped | ExitCause::Panicked | ExitCause::Failed => CycleError::ActorEnded(cause),
+            ExitCause::Stuck => AttemptError::ActorStuck,
+            ExitCause::Stopped | ExitCause::Panicked | ExitCause::Failed => AttemptError::ActorEnded(cause),
         };
-        self.end_cycle(cycle, Some(running), CycleOutcome::Failed(error), ctx);
+        self.end_attempt(attempt_id, Some(running), AttemptOutcome::Failed(error), ctx);
     }
 
     /// Forgets the servers that wait for an attempt, because another instance is responsible for them now. Those with
@@ -138,7 +144,7 @@ impl FleetKeeper {
     pub(super) fn forget_idle(&self) {
         let gone = self.roster().forget_idle(now());
         self.record_finished_steps();
-        self.settings.cycles.journal.change(|journal| {
+        self.settings.attempts.journal.change(|journal| {
             for identity in gone {
                 journal.save(identity, None);
             }
@@ -150,7 +156,7 @@ impl FleetKeeper {
     pub(super) fn record_finished_steps(&self) {
         let finished = self.roster().take_finished_steps();
         let abandoned = self.roster().take_abandoned_steps();
-        let context = &self.settings.cycles;
+        let context = &self.settings.attempts;
 
         if !finished.is_empty() {
             context.journal.change(|journal| {
@@ -168,66 +174,66 @@ impl FleetKeeper {
     }
 
     /// Reports the attempt's outcome to `rollout`, which tracks servers from their `configure` on.
-    pub(super) fn report_to_rollout(&self, identity: &Identity, outcome: &CycleOutcome) {
+    pub(super) fn report_to_rollout(&self, identity: &Identity, outcome: &AttemptOutcome) {
         // `must_continue`: `configure` may have been sent, and a later attempt has to finish this one.
         let may_be_configured = self.roster().get(identity).is_some_and(RosterEntry::must_continue);
-        self.rollout().fleet_scan.cycle_ended(identity, outcome, may_be_configured);
+        self.rollout().fleet_scan.attempt_ended(identity, outcome, may_be_configured);
     }
 
     /// Records the result of an attempt in the roster, the journal and the log.
     ///
-    /// The roster first moves the server to its next state, and returns an `AfterCycle` that decides what is
+    /// The roster first moves the server to its next state, and returns an `AfterAttempt` that decides what is
     /// recorded. Then `rollout` is told, the attempt is added to the journal's history, and its outcome is counted
     /// and logged.
-    fn record_end(&self, cycle: u64, progress: &CycleProgress, outcome: CycleOutcome) {
+    fn record_end(&self, attempt_id: u64, progress: &AttemptProgress, outcome: AttemptOutcome) {
         let now = now();
         let random = rand::rng().random();
         // Ends the attempt's current step, with the outcome's error if it has one. A deferral has a message, but is no
         // error.
-        progress.close(outcome.error().map(CycleError::message).as_deref(), now);
+        progress.close(outcome.error().map(AttemptError::message).as_deref(), now);
 
         let mut roster = self.roster();
-        let Some(identity) = roster.host_of(cycle).cloned() else { return };
+        let Some(identity) = roster.host_of(attempt_id).cloned() else { return };
         let Some(entry) = roster.get(&identity) else { return };
         let attempt = entry.attempt();
         let took = now.duration_since(entry.state.since());
         // Moves the server to its next state. `random` is the jitter of a retry delay.
-        let after = roster.finish_with(cycle, outcome.clone(), progress.helper(), now, random);
+        let after = roster.finish_with(attempt_id, outcome.clone(), progress.helper(), now, random);
         drop(roster);
 
         self.report_to_rollout(&identity, &outcome);
 
         // A server that was rolled back has left provisioning mode, but history and metrics must show the failure.
         // `put_back` is the outcome that caused the rollback.
-        let rollback_cause = progress.put_back().filter(|_| outcome == CycleOutcome::Provisioned);
+        let rollback_cause = progress.rollback().filter(|_| outcome == AttemptOutcome::Provisioned);
         let is_rolled_back = rollback_cause.is_some();
         let outcome = rollback_cause.unwrap_or(outcome);
 
         let clocks = self.clocks();
-        let journal = &self.settings.cycles.journal;
-        let recorder = &self.settings.cycles.recorder;
+        let journal = &self.settings.attempts.journal;
+        let recorder = &self.settings.attempts.recorder;
         let retry_in = match after {
             // The roster no longer has this attempt.
-            AfterCycle::Unknown => return,
+            AfterAttempt::Unknown => return,
             // The server did not answer and may not exist, so the roster has removed it and no attempt is recorded.
             // If it exists, the next discovery finds it again.
-            AfterCycle::Gone => {
+            AfterAttempt::Gone => {
                 // Counts and logs the removal, as for a server that discovery no longer finds.
                 recorder.host_aged_out(identity.as_str());
-                return journal.change(|journal| journal.drop_vanished(identity, cycle));
+                return journal.change(|journal| journal.drop_vanished(identity, attempt_id));
             }
             // The machine was not admitted, and too many pending machines are listed already.
-            AfterCycle::Unlisted => {
+            AfterAttempt::Unlisted => {
                 recorder.pending_dropped();
-                recorder.cycle_ended(identity.as_str(), &outcome, attempt, took, None);
-                return journal.change(|journal| journal.drop_vanished(identity, cycle));
+                recorder.attempt_ended(identity.as_str(), &outcome, attempt, took, None);
+                return journal.change(|journal| journal.drop_vanished(identity, attempt_id));
             }
             // The attempt failed, or the server has to wait, as after a deferral. `None` if the server is given up.
-            AfterCycle::Retry { retry_in } => retry_in,
+            AfterAttempt::Retry { retry_in } => retry_in,
             // `Done`: nothing is left to do for now. `Requeued`: the server gets another attempt under the same
             // number, for example after a pause. `Elsewhere`: another instance works on the server, so the roster
             // removed it.
-            AfterCycle::Done { .. } | AfterCycle::Requeued | AfterCycle::Elsewhere => None,
+            AfterAttempt::Done { .. } | AfterAttempt::Requeued | AfterAttempt::Elsewhere => None,
         };
 
         // What the server reported and was sent, without secrets, for operators to look up.
@@ -239,11 +245,11 @@ impl FleetKeeper {
             ending: outcome.result(),
             cause: outcome.cause().map(str::to_owned),
             error: outcome.message(),
-            ..progress.attempt(attempt, cycle, took, Clocks { now, ..clocks })
+            ..progress.attempt(attempt, attempt_id, took, Clocks { now, ..clocks })
         };
         let record = ExplainedAttempt { record, failed_steps: progress.take_failed_steps() };
         let saved = self.roster().saved(&identity, clocks);
-        journal.change(|journal| journal.end_cycle(identity.clone(), record, saved, clocks.wall_ms));
+        journal.change(|journal| journal.end_attempt(identity.clone(), record, saved, clocks.wall_ms));
 
         // Only after the attempt's end is recorded: otherwise the journal could contain an unfinished attempt
         // without its steps.
@@ -253,20 +259,20 @@ impl FleetKeeper {
         // After a failure, the roster only returns `Done` if the server was seen in service during the attempt. The
         // history above keeps the error, but the counters and the log don't report a failure.
         let serves_despite_error =
-            matches!(after, AfterCycle::Done { .. }) && outcome.error().is_some() && !is_rolled_back;
-        let outcome = if serves_despite_error { CycleOutcome::AlreadyServing } else { outcome };
+            matches!(after, AfterAttempt::Done { .. }) && outcome.error().is_some() && !is_rolled_back;
+        let outcome = if serves_despite_error { AttemptOutcome::AlreadyServing } else { outcome };
 
         self.count_outcome(&outcome);
-        recorder.cycle_ended(identity.as_str(), &outcome, attempt, took, retry_in);
+        recorder.attempt_ended(identity.as_str(), &outcome, attempt, took, retry_in);
         // The server was seen in service before its attempt ended.
-        if matches!(after, AfterCycle::Done { serves: true }) {
+        if matches!(after, AfterAttempt::Done { serves: true }) {
             recorder.host_confirmed(identity.as_str(), took);
         }
     }
 
     /// Adds the end of an attempt to the published counters (`FleetSnapshot`, which is not a server's snapshot).
-    fn count_outcome(&self, outcome: &CycleOutcome) {
-        if *outcome == CycleOutcome::Provisioned {
+    fn count_outcome(&self, outcome: &AttemptOutcome) {
+        if *outcome == AttemptOutcome::Provisioned {
             self.settings.publish.send_modify(|snapshot| snapshot.provisioned += 1);
         } else if outcome.error().is_some() {
             self.settings.publish.send_modify(|snapshot| snapshot.failed += 1);
@@ -297,18 +303,19 @@ impl FleetKeeper {
         ctx.run_later(self.settings.host_ping_every, Self::ping_hosts);
 
         let blocked = self.ping_threads();
-        let is_stuck =
-            |running: &RunningCycle| running.unanswered >= MISSED_PINGS || blocked.contains(&running.thread);
+        let is_stuck = |running: &RunningAttempt| {
+            running.unanswered >= MISSED_PINGS || blocked.contains(&running.thread)
+        };
         // Remove all of them before ending the first one, because ending an attempt can start new ones.
         let stuck: Vec<_> = self.running.extract_if(|_, running| is_stuck(running)).collect();
-        for (cycle, running) in stuck {
-            self.lose_cycle(cycle, running, ExitCause::Stuck, ctx);
+        for (attempt_id, running) in stuck {
+            self.lose_attempt(attempt_id, running, ExitCause::Stuck, ctx);
         }
 
-        for (&cycle, running) in &mut self.running {
+        for (&attempt_id, running) in &mut self.running {
             running.unanswered += 1;
             ctx.spawn(wrap_future(running.addr.send(Ping)).map(move |answer, me: &mut Self, _| {
-                if let (Ok(_), Some(running)) = (answer, me.running.get_mut(&cycle)) {
+                if let (Ok(_), Some(running)) = (answer, me.running.get_mut(&attempt_id)) {
                     running.unanswered = 0;
                 }
             }));
@@ -316,40 +323,40 @@ impl FleetKeeper {
     }
 }
 
-impl Handler<CycleReport> for FleetKeeper {
+impl Handler<AttemptReport> for Scheduler {
     type Result = ();
 
-    fn handle(&mut self, CycleReport { cycle, event }: CycleReport, ctx: &mut Self::Context) {
+    fn handle(&mut self, AttemptReport { attempt_id, event }: AttemptReport, ctx: &mut Self::Context) {
         match event {
             // The server is slow to answer, so another attempt may start while this one waits.
-            CycleEvent::Silent => {
-                self.roster().went_silent(cycle);
+            AttemptEvent::Silent => {
+                self.roster().went_silent(attempt_id);
                 self.roster_changed(ctx);
             }
-            CycleEvent::Answered => self.roster().answered(cycle),
+            AttemptEvent::Answered => self.roster().answered(attempt_id),
             // Admission has allowed the machine to use the name that it claims.
-            CycleEvent::Admitted => {
-                self.roster().admitted(cycle);
+            AttemptEvent::Admitted => {
+                self.roster().admitted(attempt_id);
                 self.roster_changed(ctx);
             }
-            CycleEvent::Ended(end) => {
+            AttemptEvent::Ended(end) => {
                 // Keeps for the next attempt whether work is left, and a response of the helper that it can reuse.
-                self.roster().note_end(cycle, end.unfinished, end.decision);
-                let running = self.running.remove(&cycle);
-                self.end_cycle(cycle, running, end.outcome, ctx);
+                self.roster().note_end(attempt_id, end.unfinished, end.decision);
+                let running = self.running.remove(&attempt_id);
+                self.end_attempt(attempt_id, running, end.outcome, ctx);
             }
         }
     }
 }
 
-impl Handler<ChildExited> for FleetKeeper {
+impl Handler<ChildExited> for Scheduler {
     type Result = ();
 
     fn handle(&mut self, exited: ChildExited, ctx: &mut Self::Context) {
-        let cycle = exited.child.generation;
+        let attempt_id = exited.child.generation;
         // An attempt that ended normally has already reported its result and been removed from the list.
-        if let Some(running) = self.running.remove(&cycle) {
-            self.lose_cycle(cycle, running, exited.cause, ctx);
+        if let Some(running) = self.running.remove(&attempt_id) {
+            self.lose_attempt(attempt_id, running, exited.cause, ctx);
         }
     }
 }
@@ -375,16 +382,16 @@ impl HostThread {
     ///
     /// The keeper calls this when it stops, because an attempt that has configured its server must still restart it.
     /// The method returns at once, and the waiting runs on the thread itself.
-    pub(super) fn stop_after(&self, cycles: Vec<Addr<HostProvisioner>>, every: Duration) {
+    pub(super) fn stop_after(&self, attempts: Vec<Addr<HostProvisioner>>, every: Duration) {
         let thread = self.handle.clone();
         self.handle.spawn(async move {
-            let mut left: Vec<_> = cycles.into_iter().map(|cycle| (cycle, 0)).collect();
+            let mut left: Vec<_> = attempts.into_iter().map(|attempt_id| (attempt_id, 0)).collect();
             while !left.is_empty() {
                 sleep(every).await;
-                let pings = left.into_iter().map(|(cycle, missed)| async move {
-                    match timeout(every, cycle.send(Ping)).await {
-                        Ok(Ok(_)) => Some((cycle, 0)),
-                        Err(_) if missed + 1 < MISSED_PINGS => Some((cycle, missed + 1)),
+                let pings = left.into_iter().map(|(attempt_id, missed)| async move {
+                    match timeout(every, attempt_id.send(Ping)).await {
+                        Ok(Ok(_)) => Some((attempt_id, 0)),
+                        Err(_) if missed + 1 < MISSED_PINGS => Some((attempt_id, missed + 1)),
                         Ok(Err(_)) | Err(_) => None,
                     }
                 });
@@ -417,7 +424,7 @@ mod tests {
     use super::*;
 
     #[actix::test]
-    async fn a_thread_without_cycles_ends_with_all_that_is_on_it() {
+    async fn a_thread_without_attempts_ends_with_all_that_is_on_it() {
         let thread = HostThread::start(1);
         let (on_it, ended) = oneshot::channel::<()>();
         let (start, started) = oneshot::channel();

@@ -17,7 +17,7 @@ use crate::month::deck::Layout;
 use crate::month::files::YEAR;
 use crate::stage::{Dialler, Power, Stage as _};
 
-const TOKENS: Layout = Layout { puts_back: true, ..PLAIN };
+const TOKENS: Layout = Layout { rolls_back: true, ..PLAIN };
 const CERTIFICATES: Layout = Layout { has_certificates: true, ..TOKENS };
 const ADMISSION: Layout = Layout { has_admission: true, ..TOKENS };
 
@@ -58,7 +58,7 @@ async fn problem(site: &Site) -> String {
     site.host(0, WEB1).await["now"]["credential"]["problem"].to_string()
 }
 
-async fn is_put_back_without_success(layout: Layout) {
+async fn is_rolled_back_without_success(layout: Layout) {
     let (site, fleet) = serving(layout).await;
     let expires = fleet.servers.record(WEB1).expires;
 
@@ -82,17 +82,17 @@ async fn is_put_back_without_success(layout: Layout) {
 }
 
 #[test]
-fn token_is_put_back() {
-    simulate(is_put_back_without_success(TOKENS));
+fn token_is_rolled_back() {
+    simulate(is_rolled_back_without_success(TOKENS));
 }
 
 #[test]
-fn certificate_is_put_back() {
-    simulate(is_put_back_without_success(CERTIFICATES));
+fn certificate_is_rolled_back() {
+    simulate(is_rolled_back_without_success(CERTIFICATES));
 }
 
 #[test]
-fn four_attempts_are_followed_by_a_last_call_without_way_back() {
+fn four_attempts_are_followed_by_an_emergency_renewal_without_rollback_target() {
     simulate(async {
         let mut site = Site::of(TOKENS);
         site.files.settings["server_jwt_validity"] = json!("3h");
@@ -100,7 +100,7 @@ fn four_attempts_are_followed_by_a_last_call_without_way_back() {
         site.set_helper_line(FAIL);
 
         sleep(Duration::from_mins(170)).await;
-        let calls = fleet.servers.call_backs(WEB1);
+        let calls = fleet.servers.reprovisions(WEB1);
         let minutes: Vec<_> = calls.windows(2).map(|pair| (pair[1].at_ms - pair[0].at_ms) / 60_000).collect();
         assert_eq!((minutes, fleet.serving()), (vec![2, 8, 32], 1));
 
@@ -190,7 +190,7 @@ fn new_caller_in_the_cluster_keeps_nobody_out() {
 }
 
 /// The instance is killed so long after a `configure` without an answer, before which the helper ran this line.
-async fn way_back_outlives_the_instance(line: &str, killed_after: Duration) {
+async fn rollback_target_outlives_the_instance(line: &str, killed_after: Duration) {
     let mut site = Site::of(Layout { mode: "shared", ..TOKENS });
     // It counts as lost before the lock of the first instance ends.
     site.files.settings["staging"]["confirm_within"] = json!("30s");
@@ -212,22 +212,22 @@ async fn way_back_outlives_the_instance(line: &str, killed_after: Duration) {
 }
 
 #[test]
-fn crash_during_configure_leaves_the_way_back() {
-    simulate(way_back_outlives_the_instance("", Duration::ZERO));
+fn crash_during_configure_leaves_the_rollback_target() {
+    simulate(rollback_target_outlives_the_instance("", Duration::ZERO));
 }
 
 #[test]
-fn crash_after_an_unanswered_configure_leaves_the_way_back() {
-    simulate(way_back_outlives_the_instance("", TWO_MINUTES + SOON));
+fn crash_after_an_unanswered_configure_leaves_the_rollback_target() {
+    simulate(rollback_target_outlives_the_instance("", TWO_MINUTES + SOON));
 }
 
 #[test]
-fn crash_while_putting_back_leaves_the_way_back() {
-    simulate(way_back_outlives_the_instance(FAIL, Duration::ZERO));
+fn crash_while_putting_back_leaves_the_rollback_target() {
+    simulate(rollback_target_outlives_the_instance(FAIL, Duration::ZERO));
 }
 
 #[test]
-fn renamed_server_is_renewed_after_it_was_put_back() {
+fn renamed_server_is_renewed_after_it_was_rollback() {
     simulate(async {
         let mut site = Site::of(CERTIFICATES);
         site.start(0).await;
@@ -321,7 +321,7 @@ fn other_machine_stays_out() {
         let other = site
             .servers_with("web", 1, |settings| {
                 settings.seed = 2;
-                settings.evidence = Some(Duration::ZERO);
+                settings.attestation = Some(Duration::ZERO);
             })
             .await;
         stays_out(&other).await;
@@ -329,13 +329,13 @@ fn other_machine_stays_out() {
 }
 
 #[test]
-fn duplicate_of_a_called_server_stays_out() {
+fn duplicate_of_a_reprovisioned_server_stays_out() {
     simulate(async {
         let (mut site, fleet) = serving(TOKENS).await;
         fleet.servers.alter(&|settings| settings.restart_delay = Some(LATER));
         site.set_helper_line(FAIL);
         site.order(&format!("reprovision {WEB1}")).await;
-        until(SOON, "it is called", async || !fleet.servers.call_backs(WEB1).is_empty()).await;
+        until(SOON, "it is called", async || !fleet.servers.reprovisions(WEB1).is_empty()).await;
 
         let clone = site.servers_with("web", 1, |settings| settings.seed = 2).await;
         site.order("discover").await;
@@ -422,7 +422,7 @@ fn restore_pauses_and_discards_the_reply() {
 }
 
 #[test]
-fn certificate_of_the_helper_cannot_be_put_back() {
+fn certificate_of_the_helper_cannot_be_rolled_back() {
     simulate(async {
         let mut site = Site::of(TOKENS);
         site.files.settings["features"]["ed25519"] = json!(false);

@@ -13,7 +13,7 @@ use crate::model::launch::simulate;
 /// Well below the two minutes for which the cycle waits.
 const MEANWHILE: Duration = Duration::from_secs(30);
 
-async fn leader_with_open_cycle() -> Site {
+async fn leader_with_open_attempt() -> Site {
     let mut site = Site::new(json!({"cluster": {"mode": "election"}}));
     site.launch(0);
     site.becomes(0, "leading").await;
@@ -29,7 +29,7 @@ async fn leader_with_open_cycle() -> Site {
 #[test]
 fn stopping_leader_hands_over_once_it_has_a_standby() {
     simulate(async {
-        let mut site = leader_with_open_cycle().await;
+        let mut site = leader_with_open_attempt().await;
         site.stage.instances[&0].terminate.notify_one();
         sleep(MEANWHILE).await;
         assert_eq!(site.status(0).await["run_state"]["leading"], true);
@@ -42,7 +42,7 @@ fn stopping_leader_hands_over_once_it_has_a_standby() {
 #[test]
 fn forget_names_it_as_left_out() {
     simulate(async {
-        let site = leader_with_open_cycle().await;
+        let site = leader_with_open_attempt().await;
         let left_out = "skipped 1 server\n  off1.example.net\n";
 
         let preview = site.order("forget * --dry-run").await;

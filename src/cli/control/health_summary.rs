@@ -1,7 +1,7 @@
 //! The verdict of `status` on each site that has answered, as JSON and as an exit code.
 //!
 //! Instances of several sites can share a broker, so the replies are grouped by the label `site` from their
-//! configurations, and `FleetVerdict` judges each group. A verdict only changes the exit code if `--fail-on`
+//! configurations, and `HealthSummary` judges each group. A verdict only changes the exit code if `--fail-on`
 //! asks for that. docs/reference/control.md explains each value of `--fail-on`.
 
 use std::collections::BTreeMap;
@@ -13,14 +13,14 @@ use serde_json::json;
 
 use super::ask::InstanceReplies;
 use super::show::{json_members, readable};
-use crate::api::{FindingKind, FindingLevel, FleetVerdict, InstanceReports, StatusReply, joined_overview};
+use crate::api::{HealthSummary, InstanceReports, ProblemKind, ProblemLevel, StatusReply, joined_overview};
 
 /// The instances of one site, with the verdict on them.
 pub(super) struct JudgedSite {
     pub name: String,
     pub replies: Vec<StatusReply>,
     pub overview: FleetOverview,
-    pub verdict: FleetVerdict,
+    pub health_summary: HealthSummary,
 }
 
 /// Groups the replies by site and judges each site. The one with the worst verdict comes first.
@@ -45,24 +45,24 @@ pub(super) fn sites(replies: &InstanceReplies) -> Vec<JudgedSite> {
         // An instance that was too busy to send an overview of its servers counts as silent.
         let busy =
             replies.iter().filter(|reply| reply.overview.is_none()).map(|reply| &reply.status.instance);
-        let verdict = FleetVerdict::new(InstanceReports {
+        let health_summary = HealthSummary::new(InstanceReports {
             instances: replies.iter().map(|reply| &reply.status).collect(),
             overview: &overview,
             silent: busy.chain(unanswered.iter().copied()).cloned().collect(),
             asked_all,
         });
-        sites.push(JudgedSite { name, replies, overview, verdict });
+        sites.push(JudgedSite { name, replies, overview, health_summary });
     }
 
-    sites.sort_by_key(|site| site.verdict.mark());
+    sites.sort_by_key(|site| site.health_summary.mark());
     sites
 }
 
 /// The output of `status --json`: the replies, the worst verdict, and that of each site if there are several.
 pub(super) fn json(replies: &InstanceReplies) -> String {
     let sites = sites(replies);
-    let unanswered = FleetVerdict::unanswered("no instance returned a readable status");
-    let worst = sites.first().map_or(&unanswered, |site| &site.verdict);
+    let unanswered = HealthSummary::unanswered("no instance returned a readable status");
+    let worst = sites.first().map_or(&unanswered, |site| &site.health_summary);
 
     let mut output = json_members(replies);
     if let Some(members) = output.as_object_mut() {
@@ -70,7 +70,7 @@ pub(super) fn json(replies: &InstanceReplies) -> String {
         if sites.len() > 1 {
             members.insert(
                 "sites".to_owned(),
-                sites.iter().map(|site| (&site.name, json!(site.verdict))).collect(),
+                sites.iter().map(|site| (&site.name, json!(site.health_summary))).collect(),
             );
         }
     }
@@ -78,7 +78,7 @@ pub(super) fn json(replies: &InstanceReplies) -> String {
 }
 
 pub(super) fn exit(replies: &InstanceReplies, fail_on: &[FailOn]) -> Exit {
-    let fails = |site: &JudgedSite| fail_on.iter().any(|state| state.is_met(&site.verdict));
+    let fails = |site: &JudgedSite| fail_on.iter().any(|state| state.is_met(&site.health_summary));
     if sites(replies).iter().any(fails) { Exit::Failure } else { replies.exit() }
 }
 
@@ -120,11 +120,13 @@ impl FailOn {
             )
     }
 
-    fn is_met(self, verdict: &FleetVerdict) -> bool {
-        use FindingKind as Kind;
+    fn is_met(self, health_summary: &HealthSummary) -> bool {
+        use ProblemKind as Kind;
 
-        let names = |kinds: &[Kind]| verdict.findings.iter().any(|finding| kinds.contains(&finding.kind));
-        let lacks_evidence = verdict.findings.iter().any(|finding| finding.level == FindingLevel::Unproven);
+        let names =
+            |kinds: &[Kind]| health_summary.problems.iter().any(|problem| kinds.contains(&problem.kind));
+        let lacks_attestation =
+            health_summary.problems.iter().any(|problem| problem.level == ProblemLevel::Unproven);
 
         match self {
             Self::Failing => names(&[Kind::Failing]),
@@ -138,9 +140,9 @@ impl FailOn {
                 names(&[Kind::NotConnected, Kind::Subscription, Kind::BrokerSilent, Kind::BrokerCertificate])
             }
             Self::Paused => names(&[Kind::Paused]),
-            Self::Unknown => lacks_evidence || names(&[Kind::Unknown]),
-            Self::Bad => verdict.is_bad,
-            Self::Any => !verdict.is_good,
+            Self::Unknown => lacks_attestation || names(&[Kind::Unknown]),
+            Self::Bad => health_summary.is_bad,
+            Self::Any => !health_summary.is_good,
         }
     }
 }

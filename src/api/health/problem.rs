@@ -1,4 +1,4 @@
-//! [`Finding`], one entry of the health summary. It is a problem (`Bad`), something that could not be checked
+//! [`HealthProblem`], one entry of the health summary. It is a problem (`Bad`), something that could not be checked
 //! (`Unproven`), or a note, which leaves the summary good.
 //!
 //! All parts of the health summary create these entries, and commands and the web UI display them. The summary
@@ -14,7 +14,8 @@ const MAX_CAUSE: usize = 110;
 /// Severity of a problem: `bad` and `unproven` make the health summary not good, while a `note` does not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum FindingLevel {
+#[schema(as = FindingLevel)]
+pub enum ProblemLevel {
     Bad,
     Unproven,
     Note,
@@ -23,7 +24,8 @@ pub enum FindingLevel {
 /// What a problem is about. Causes come before their consequences.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum FindingKind {
+#[schema(as = FindingKind)]
+pub enum ProblemKind {
     // An instance runs a release that is too old to work with this one.
     UnsupportedRelease,
     // An instance (a running provisioner) has no connection to the broker.
@@ -74,11 +76,12 @@ pub enum FindingKind {
 
 /// One entry of the health summary: a problem, something that could not be checked, or a note.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Finding {
+#[schema(as = Finding)]
+pub struct HealthProblem {
     /// Effect on the health summary.
-    pub level: FindingLevel,
+    pub level: ProblemLevel,
     /// What the entry is about.
-    pub kind: FindingKind,
+    pub kind: ProblemKind,
     /// The reason that the affected servers share, such as `expired_jwt`. Pass it to the filter `cause` to list
     /// them. Null for other entries.
     #[serde(default)]
@@ -88,21 +91,22 @@ pub struct Finding {
     /// The whole message.
     pub text: String,
     /// The fix.
-    pub remedy: String,
+    #[serde(rename = "remedy")]
+    pub fix: String,
 }
 
-impl Finding {
-    pub(crate) fn new(level: FindingLevel, kind: FindingKind, summary: impl Into<String>) -> Self {
+impl HealthProblem {
+    pub(crate) fn new(level: ProblemLevel, kind: ProblemKind, summary: impl Into<String>) -> Self {
         let summary = summary.into();
-        Self { level, kind, reason: None, text: summary.clone(), summary, remedy: String::new() }
+        Self { level, kind, reason: None, text: summary.clone(), summary, fix: String::new() }
     }
 
-    pub(crate) fn bad(kind: FindingKind, summary: impl Into<String>) -> Self {
-        Self::new(FindingLevel::Bad, kind, summary)
+    pub(crate) fn bad(kind: ProblemKind, summary: impl Into<String>) -> Self {
+        Self::new(ProblemLevel::Bad, kind, summary)
     }
 
-    pub(crate) fn note(kind: FindingKind, summary: impl Into<String>) -> Self {
-        Self::new(FindingLevel::Note, kind, summary)
+    pub(crate) fn note(kind: ProblemKind, summary: impl Into<String>) -> Self {
+        Self::new(ProblemLevel::Note, kind, summary)
     }
 
     /// Appends the cause to summary and text.
@@ -135,8 +139,8 @@ impl Finding {
         Self { reason: name.map(str::to_owned), ..self }
     }
 
-    pub(crate) fn remedy(self, remedy: impl Into<String>) -> Self {
-        Self { remedy: remedy.into(), ..self }
+    pub(crate) fn fix(self, fix: impl Into<String>) -> Self {
+        Self { fix: fix.into(), ..self }
     }
 }
 

@@ -14,9 +14,9 @@ const NIGHTLY: (u32, u32) = (0, 99);
 
 /// It has no room for a token, and only exists for versions that are safe to ask.
 #[derive(Debug, Clone, Copy)]
-pub struct CallQuestion(());
+pub struct AuthorizationCheck(());
 
-impl CallQuestion {
+impl AuthorizationCheck {
     pub fn for_version(version: &str) -> Option<Self> {
         let mut numbers = version.split('.').map(str::parse::<u32>);
         let release = (numbers.next()?.ok()?, numbers.next()?.ok()?);
@@ -30,7 +30,7 @@ impl CallQuestion {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum CallAnswer {
+pub enum AuthorizationAnswer {
     Allows,
     Refuses,
     /// It has taken the question for a call.
@@ -40,7 +40,7 @@ pub enum CallAnswer {
     Unclear,
 }
 
-impl CallAnswer {
+impl AuthorizationAnswer {
     pub fn of_reply(payload: &[u8]) -> Self {
         match decode_reply(payload).map(|reply| reply.statuscode) {
             Ok(StatusCode::InvalidData) => Self::Allows,
@@ -58,10 +58,10 @@ mod tests {
     #[test]
     fn only_known_releases_from_0_29_are_asked() {
         for version in ["0.29.0", "0.30.0", "0.100.1", "1.0.0"] {
-            assert!(CallQuestion::for_version(version).is_some(), "{version}");
+            assert!(AuthorizationCheck::for_version(version).is_some(), "{version}");
         }
         for version in ["", "development", "0.28.9", "0.3.0", "0.99.0.20180101", "29", "0.x"] {
-            assert!(CallQuestion::for_version(version).is_none(), "{version}");
+            assert!(AuthorizationCheck::for_version(version).is_none(), "{version}");
         }
     }
 }

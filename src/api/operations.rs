@@ -1,10 +1,10 @@
-//! The table of all operations ([`VERBS`]), and the functions of the basic ones, such as `status`, `hosts` and
+//! The table of all operations ([`OPERATIONS`]), and the functions of the basic ones, such as `status`, `hosts` and
 //! `retry`.
 //!
 //! To add an operation, write a row and a function. The NATS endpoint, the command, the HTTP routes, their
 //! documentation and the button in the web UI are generated from the row, so they always agree.
 //!
-//! The functions reach the instance through `Operator`. Its `fleet` has the servers in provisioning mode, and its
+//! The functions reach the instance through `ApiContext`. Its `fleet` has the servers in provisioning mode, and its
 //! `rollout` has those that were provisioned.
 
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use quartermaster_actors::journal::{AttemptRecord, ExplainedAttempt, ServerDetails};
 use quartermaster_actors::model::{
-    AttemptResult, CONDITION_REASONS, ClockSkew, FailureReason, HostState, Rehearsal, RehearsalReason,
+    AttemptResult, CONDITION_REASONS, ClockSkew, FailureReason, HostState, PreflightReason, PreflightResult,
     RenewalCondition,
 };
 use quartermaster_actors::scheduler::{FleetOverview, HostPage, HostQuery, HostView};
@@ -26,11 +26,11 @@ use utoipa::ToSchema;
 use super::change::{ChangeEffect, Reason};
 use super::diff::{PREFLIGHT_BUDGET, Selection};
 use super::forget::forget;
+use super::operation::{Button, ButtonPlace, Operation, bad};
 use super::pause::{flip, pause, resume};
 use super::report::run_state_view;
 use super::running::{progress, reject, reprovision};
-use super::verb::{Button, ButtonPlace, Verb, bad};
-use super::{FleetVerdict, OperateError, Operator, StatusReport};
+use super::{ApiContext, ApiError, HealthSummary, StatusReport};
 
 /// How long `status` waits for the fleet actor, which may be busy.
 const OVERVIEW_LIMIT: Duration = Duration::from_millis(500);
@@ -41,36 +41,39 @@ pub(super) const MAX_NAMES: usize = 100;
 // A row has the verb's name, its description, its HTTP routes and its function. Unless `is_command` or
 // `is_endpoint` is turned off, it is also on the command line and on NATS. Of the options in `one_of`, a
 // command needs exactly one.
-pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
-    let mut verbs = vec![
-        Verb { is_command: false, ..Verb::query("ping", "Show name and version of the instance", &[], ping) },
-        Verb::query(
+pub static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
+    let mut operations = vec![
+        Operation {
+            is_command: false,
+            ..Operation::query("ping", "Show name and version of the instance", &[], ping)
+        },
+        Operation::query(
             "status",
             "Show the health of the fleet, its problems and their fixes",
             &["/status"],
             status,
         ),
-        Verb {
+        Operation {
             is_command: false,
             is_endpoint: false,
-            ..Verb::query(
+            ..Operation::query(
                 "overview",
                 "Show the longest waiting server, the slowest step, and failures by cause",
                 &["/overview"],
                 overview,
             )
         },
-        Verb::query("hosts", "List servers, ordered by name", &["/hosts"], hosts),
-        Verb::query("host", "Show the state and history of one server", &["/hosts/{name}"], host),
-        Verb::query("config", "Show the active configuration, without secrets", &[], config),
-        Verb::change(
+        Operation::query("hosts", "List servers, ordered by name", &["/hosts"], hosts),
+        Operation::query("host", "Show the state and history of one server", &["/hosts/{name}"], host),
+        Operation::query("config", "Show the active configuration, without secrets", &[], config),
+        Operation::change(
             "pause",
             "Pause provisioning and renewal until `resume`",
             &["/pause"],
             Some(Button { place: ButtonPlace::Running, label: "Pause", class: "danger", needs_reason: true }),
             pause,
         ),
-        Verb::change(
+        Operation::change(
             "resume",
             "End a manual pause or, if there is none, an automatic one",
             &["/resume"],
@@ -82,12 +85,18 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
             }),
             resume,
         ),
-        Verb::change("flip", "Pause running instances, resume paused ones", &[], None, flip),
-        Verb {
+        Operation::change("flip", "Pause running instances, resume paused ones", &[], None, flip),
+        Operation {
             one_of: &["instance", "all"],
-            ..Verb::change("drain", "Finish the servers in progress, then exit with code 0", &[], None, drain)
+            ..Operation::change(
+                "drain",
+                "Finish the servers in progress, then exit with code 0",
+                &[],
+                None,
+                drain,
+            )
         },
-        Verb::change(
+        Operation::change(
             "discover",
             "Discover servers in provisioning mode now",
             &["/discover"],
@@ -99,9 +108,9 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
             }),
             discover,
         ),
-        Verb {
+        Operation {
             one_of: &["name", "cause"],
-            ..Verb::change(
+            ..Operation::change(
                 "retry",
                 "Retry one server now, or all that fail with the same cause",
                 &["/hosts/{name}/retry", "/failures/{cause}/retry"],
@@ -114,9 +123,9 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
                 retry,
             )
         },
-        Verb {
+        Operation {
             one_of: &["names", "outdated", "all", "expires_within", "expiry_unknown", "cancel"],
-            ..Verb::change(
+            ..Operation::change(
                 "reprovision",
                 "Provision running servers again, within the failure limit",
                 &["/reprovision"],
@@ -129,18 +138,23 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
                 reprovision,
             )
         },
-        Verb {
+        Operation {
             is_command: false,
-            ..Verb::query("progress", "Show the progress of a reprovision request", &["/progress"], progress)
+            ..Operation::query(
+                "progress",
+                "Show the progress of a reprovision request",
+                &["/progress"],
+                progress,
+            )
         },
-        Verb::change(
+        Operation::change(
             "reject",
             "Shut down a new machine that uses a running server's name",
             &["/hosts/{name}/reject"],
             None,
             reject,
         ),
-        Verb::change(
+        Operation::change(
             "forget",
             "Delete the records and history of one or more servers",
             &["/hosts/{name}/forget"],
@@ -157,15 +171,15 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
         ),
     ];
 
-    verbs.extend(super::admission::verbs());
-    verbs.extend(super::removal::verbs());
-    verbs.extend(super::diff::verbs());
-    verbs.extend(super::keys::verbs());
-    verbs
+    operations.extend(super::admission::operations());
+    operations.extend(super::removal::operations());
+    operations.extend(super::diff::operations());
+    operations.extend(super::keys::operations());
+    operations
 });
 
-pub(crate) fn find_verb(name: &str) -> Option<&'static Verb> {
-    VERBS.iter().find(|verb| verb.name == name)
+pub(crate) fn find_operation(name: &str) -> Option<&'static Operation> {
+    OPERATIONS.iter().find(|operation| operation.name == name)
 }
 
 /// A request without fields.
@@ -216,8 +230,8 @@ pub(crate) struct StatusReply {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<StatusReport>,
     /// The health summary of this instance and `others`.
-    #[serde(default)]
-    pub verdict: Option<FleetVerdict>,
+    #[serde(rename = "verdict", default)]
+    pub health_summary: Option<HealthSummary>,
 }
 
 /// Configuration of an instance.
@@ -267,8 +281,8 @@ pub(crate) struct HostReport {
     #[serde(default)]
     pub details: Option<ServerDetails>,
     /// Result of the last preflight check. Null unless the server has been provisioned.
-    #[serde(default)]
-    pub rehearsal: Option<Rehearsal>,
+    #[serde(rename = "rehearsal", default)]
+    pub preflight: Option<PreflightResult>,
     /// The server can be renewed if all of these are true. Empty unless the server has been provisioned and the
     /// instance has a fleet connection.
     #[serde(default)]
@@ -301,9 +315,9 @@ impl HostReport {
 
 /// Rejects a cause that is not that of a failure or a preflight check, and not in `others`. An empty cause selects
 /// all servers.
-pub(super) fn check_cause(cause: Option<&str>, others: &[&'static str]) -> Result<(), OperateError> {
+pub(super) fn check_cause(cause: Option<&str>, others: &[&'static str]) -> Result<(), ApiError> {
     let Some(cause) = cause else { return Ok(()) };
-    let of_preflight = || RehearsalReason::ALL.iter().map(|reason| reason.name());
+    let of_preflight = || PreflightReason::ALL.iter().map(|reason| reason.name());
     let causes = || FailureReason::selectors().chain(of_preflight()).chain(others.iter().copied());
     let is_known = causes().any(|known| known == cause);
     if is_known || cause.is_empty() {
@@ -322,17 +336,17 @@ pub(super) fn check_cause(cause: Option<&str>, others: &[&'static str]) -> Resul
 }
 
 /// If the `cause` of a query is the reason of a condition for renewal, adds the running servers that have it.
-fn with_conditions(operator: &Operator, query: HostQuery) -> HostQuery {
+fn with_conditions(api: &ApiContext, query: HostQuery) -> HostQuery {
     let is_of_condition =
-        |cause: &&str| CONDITION_REASONS.contains(cause) || RehearsalReason::from_name(cause).is_some();
+        |cause: &&str| CONDITION_REASONS.contains(cause) || PreflightReason::from_name(cause).is_some();
     let Some(reason) = query.cause.as_deref().filter(is_of_condition) else { return query };
 
-    let rehearsed_with_cause = Arc::new(operator.rollout.servers_with_condition(reason));
-    HostQuery { rehearsed_with_cause, ..query }
+    let checked_with_cause = Arc::new(api.rollout.servers_with_condition(reason));
+    HostQuery { checked_with_cause, ..query }
 }
 
 /// Rejects names and patterns that no server can match, as `diff` does.
-fn check_names(names: &[String]) -> Result<(), OperateError> {
+fn check_names(names: &[String]) -> Result<(), ApiError> {
     if names.len() > MAX_NAMES {
         return bad(
             "/names",
@@ -342,23 +356,23 @@ fn check_names(names: &[String]) -> Result<(), OperateError> {
     Selection::among(&BTreeSet::new(), names).map(drop)
 }
 
-async fn ping(operator: Arc<Operator>, _: NoFields) -> Result<PingReply, OperateError> {
+async fn ping(api: Arc<ApiContext>, _: NoFields) -> Result<PingReply, ApiError> {
     Ok(PingReply {
-        instance: operator.instance.clone(),
-        site: operator.site.clone(),
+        instance: api.instance.clone(),
+        site: api.site.clone(),
         version: env!("CARGO_PKG_VERSION"),
-        role: operator.ready().role,
+        role: api.ready().role,
     })
 }
 
-async fn status(operator: Arc<Operator>, _: NoFields) -> Result<StatusReply, OperateError> {
+async fn status(api: Arc<ApiContext>, _: NoFields) -> Result<StatusReply, ApiError> {
     // With an empty set, `catch_up` runs no preflight check. It only marks the results that a changed file has made
     // stale.
     let none = std::collections::BTreeSet::new();
     let (overview, deferral, _) = tokio::join!(
-        tokio::time::timeout(OVERVIEW_LIMIT, operator.fleet.overview()),
-        tokio::time::timeout(OVERVIEW_LIMIT, operator.deferral()),
-        operator.rollout.outlook.catch_up(&none, OVERVIEW_LIMIT),
+        tokio::time::timeout(OVERVIEW_LIMIT, api.fleet.overview()),
+        tokio::time::timeout(OVERVIEW_LIMIT, api.deferral()),
+        api.rollout.forecast.catch_up(&none, OVERVIEW_LIMIT),
     );
 
     let mut overview = overview.ok().and_then(Result::ok);
@@ -368,59 +382,59 @@ async fn status(operator: Arc<Operator>, _: NoFields) -> Result<StatusReply, Ope
         }
     }
 
-    let status = StatusReport { deferral: deferral.ok().flatten(), ..operator.status() };
+    let status = StatusReport { deferral: deferral.ok().flatten(), ..api.status() };
     // `false`: the other instances have not been asked.
-    Ok(StatusReply { status, overview, others: Vec::new(), verdict: None }.with_health_summary(false))
+    Ok(StatusReply { status, overview, others: Vec::new(), health_summary: None }.with_health_summary(false))
 }
 
-async fn overview(operator: Arc<Operator>, _: NoFields) -> Result<FleetOverview, OperateError> {
-    Ok(operator.fleet.overview().await?)
+async fn overview(api: Arc<ApiContext>, _: NoFields) -> Result<FleetOverview, ApiError> {
+    Ok(api.fleet.overview().await?)
 }
 
-async fn config(operator: Arc<Operator>, _: NoFields) -> Result<ConfigReply, OperateError> {
-    Ok(ConfigReply { instance: operator.instance.clone(), config: operator.config.clone() })
+async fn config(api: Arc<ApiContext>, _: NoFields) -> Result<ConfigReply, ApiError> {
+    Ok(ConfigReply { instance: api.instance.clone(), config: api.config.clone() })
 }
 
-async fn hosts(operator: Arc<Operator>, query: HostQuery) -> Result<HostsReport, OperateError> {
+async fn hosts(api: Arc<ApiContext>, query: HostQuery) -> Result<HostsReport, ApiError> {
     check_names(&query.names)?;
     check_cause(query.cause.as_deref(), &CONDITION_REASONS)?;
 
-    let mut among = query.expires_within.as_ref().map(|time| expiring(&operator, time)).transpose()?;
+    let mut among = query.expires_within.as_ref().map(|time| expiring(&api, time)).transpose()?;
     if query.outdated {
         // A server is outdated if its preflight check produces another configuration than it has. The checks get
         // half of the usual time, because the requester may be another instance, which only waits for one second.
-        let mut hosts = super::diff::outdated(&operator, PREFLIGHT_BUDGET / 2).await?;
+        let mut hosts = super::diff::outdated(&api, PREFLIGHT_BUDGET / 2).await?;
         if let Some(expiring) = &among {
             hosts.retain(|host| expiring.contains(host));
         }
         among = Some(hosts);
     }
 
-    let spellings = operator.spellings(&query.names).await?;
-    let query = with_conditions(&operator, query);
+    let spellings = api.spellings(&query.names).await?;
+    let query = with_conditions(&api, query);
     let mut page = match among {
-        Some(among) => operator.fleet.hosts_among(among, query).await?,
-        None => operator.fleet.hosts(query).await?,
+        Some(among) => api.fleet.hosts_among(among, query).await?,
+        None => api.fleet.hosts(query).await?,
     };
     for host in &mut page.hosts {
         drop_helper_output(host);
     }
 
-    let removed = operator.removed_among(&page.hosts);
+    let removed = api.removed_among(&page.hosts);
     Ok(HostsReport {
-        instance: operator.instance.clone(),
+        instance: api.instance.clone(),
         page,
         removed,
         spellings,
-        has_rules: operator.rollout.has_rules(),
+        has_rules: api.rollout.has_rules(),
     })
 }
 
 /// The servers whose credentials expire within `time`, such as `7d`.
-pub(super) fn expiring(operator: &Operator, time: &str) -> Result<BTreeSet<Identity>, OperateError> {
+pub(super) fn expiring(api: &ApiContext, time: &str) -> Result<BTreeSet<Identity>, ApiError> {
     let within = quartermaster_common::duration::parse_duration(time)
         .or_else(|error| bad("/expires_within", error.to_string()))?;
-    Ok(operator.rollout.expiring(within))
+    Ok(api.rollout.expiring(within))
 }
 
 /// Removes the helper's output from a failure, because it could make a list of hosts too large for the broker.
@@ -431,73 +445,69 @@ fn drop_helper_output(host: &mut HostView) {
     }
 }
 
-async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<HostReport, OperateError> {
+async fn host(api: Arc<ApiContext>, HostName { name }: HostName) -> Result<HostReport, ApiError> {
     let identity = identity(&name)?;
-    let fleet = &operator.fleet;
-    let now = operator.fleet.host(identity.clone()).await?;
+    let fleet = &api.fleet;
+    let now = api.fleet.host(identity.clone()).await?;
     let running = if now.is_some() { fleet.running(identity.clone()).await? } else { None };
-    let history = operator.journal.explained_history(&identity);
+    let history = api.journal.explained_history(&identity);
     if now.is_none() && history.is_empty() {
-        return Err(OperateError::UnknownHost { name });
+        return Err(ApiError::UnknownHost { name });
     }
 
-    let details = operator.journal.details(&identity);
-    let rehearsal = operator.rollout.outlook.of(&identity);
-    let (proven_key, protection) = operator.rollout.protection_of(&identity);
+    let details = api.journal.details(&identity);
+    let preflight = api.rollout.forecast.of(&identity);
+    let (proven_key, protection) = api.rollout.protection_of(&identity);
     Ok(HostReport {
-        instance: operator.instance.clone(),
+        instance: api.instance.clone(),
         host: name,
-        removed: now.as_ref().is_some_and(|host| operator.may_be_removed(host)),
+        removed: now.as_ref().is_some_and(|host| api.may_be_removed(host)),
         now,
         running: running.map(Into::into),
         history,
         details,
-        rehearsal,
-        conditions: operator.rollout.conditions_of(&identity),
+        preflight,
+        conditions: api.rollout.conditions_of(&identity),
         proven_key,
         protection,
-        clock_skew: operator.rollout.clock_skew_of(&identity),
-        has_rules: operator.rollout.has_rules(),
+        clock_skew: api.rollout.clock_skew_of(&identity),
+        has_rules: api.rollout.has_rules(),
     })
 }
 
 /// Parses the field `name` of a request.
-pub(super) fn identity(name: &str) -> Result<Identity, OperateError> {
+pub(super) fn identity(name: &str) -> Result<Identity, ApiError> {
     Identity::parse(name).or_else(|error| bad("/name", error.to_string()))
 }
 
-async fn drain(operator: Arc<Operator>, _: NoFields, _: Reason) -> Result<bool, OperateError> {
-    let was_draining = operator.control.state().draining;
-    operator.control.drain();
+async fn drain(api: Arc<ApiContext>, _: NoFields, _: Reason) -> Result<bool, ApiError> {
+    let was_draining = api.control.state().draining;
+    api.control.drain();
     // Canceling this token starts the shutdown.
-    operator.drain.cancel();
+    api.drain.cancel();
     Ok(!was_draining)
 }
 
-async fn discover(operator: Arc<Operator>, _: NoFields, _: Reason) -> Result<bool, OperateError> {
-    let state = operator.control.state();
+async fn discover(api: Arc<ApiContext>, _: NoFields, _: Reason) -> Result<bool, ApiError> {
+    let state = api.control.state();
     // On standby, during a drain or after an operator's pause, the discovered servers would not be provisioned.
     if !state.admits() {
-        return Err(OperateError::NotNow { state: run_state_view(&state).says });
+        return Err(ApiError::NotNow { state: run_state_view(&state).says });
     }
 
-    (operator.start_discovery)()?;
+    (api.start_discovery)()?;
     Ok(true)
 }
 
-async fn retry(
-    operator: Arc<Operator>,
-    request: RetryRequest,
-    _: Reason,
-) -> Result<ChangeEffect, OperateError> {
+async fn retry(api: Arc<ApiContext>, request: RetryRequest, _: Reason) -> Result<ChangeEffect, ApiError> {
     match (request.name, request.cause) {
-        (Some(name), None) => retry_host(&operator, name).await,
+        (Some(name), None) => retry_host(&api, name).await,
         (None, Some(cause)) if !cause.is_empty() => {
             check_cause(Some(&cause), &[])?;
-            operator.rollout.reload_providers();
-            let retried = operator.fleet.retry_cause(&cause).await?;
+            api.rollout.reload_providers();
+            let retried = api.fleet.retry_cause(&cause).await?;
 
-            let is_of_running = retried.hosts == 0 && RehearsalReason::from_name(&cause).is_some();
+            let is_of_running = retried.hosts == 0 && PreflightReason::from_name(&cause).is_some();
             let warning = is_of_running.then(|| {
                 format!(
                     "`{cause}` is a preflight check result of running servers, but `retry` only applies to \
@@ -516,18 +526,18 @@ async fn retry(
     }
 }
 
-async fn retry_host(operator: &Operator, name: String) -> Result<ChangeEffect, OperateError> {
-    let fleet = &operator.fleet;
+async fn retry_host(api: &ApiContext, name: String) -> Result<ChangeEffect, ApiError> {
+    let fleet = &api.fleet;
     let host = identity(&name)?;
     let is_in_service =
-        operator.fleet.host(host.clone()).await?.is_some_and(|view| view.state == HostState::Serving);
+        api.fleet.host(host.clone()).await?.is_some_and(|view| view.state == HostState::Serving);
 
     // A server in service that the fleet actor still tracks is retried anyway, because it may have returned to
     // provisioning mode unnoticed.
-    operator.rollout.reload_providers();
+    api.rollout.reload_providers();
     let is_retried = fleet.retry(host).await?;
     if !is_retried && !is_in_service {
-        return Err(OperateError::UnknownHost { name });
+        return Err(ApiError::UnknownHost { name });
     }
 
     let warning = is_in_service.then(|| {

@@ -1,8 +1,8 @@
 //! Tests evidence that the real script has made with OpenSSH and OpenSSL.
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::{
-    AdmissionFacts, EvidenceError, FreshKey, InvitationDigest, MachineKey,
+use quartermaster_proto::choria::attestation::{
+    AdmissionFacts, AttestationError, FreshKey, InvitationDigest, MachineKey,
 };
 use serde_json::value::RawValue;
 
@@ -19,7 +19,7 @@ fn fresh() -> FreshKey {
     FreshKey::of_ed25519(&hex::decode(FRESH).unwrap().try_into().unwrap())
 }
 
-fn verify(facts: &str, name: &str, fresh: &FreshKey) -> Result<String, EvidenceError> {
+fn verify(facts: &str, name: &str, fresh: &FreshKey) -> Result<String, AttestationError> {
     let mut inventory = RawValue::from_string(format!(r#"{{"facts":{facts}}}"#)).unwrap();
     let facts = AdmissionFacts::take_from(&mut inventory);
     facts.verify(&Identity::parse(name).unwrap(), fresh).map(|key| key.to_string())
@@ -36,26 +36,29 @@ fn host_keys_have_the_fingerprints_of_openssh() {
 }
 
 #[test]
-fn evidence_is_only_good_for_its_key_and_name() {
+fn attestation_is_only_good_for_its_key_and_name() {
     let other = FreshKey::of_ed25519(&[7; 32]);
     for kind in ["ed25519", "rsa", "ecdsa"] {
         let facts = vector(&format!("evidence-{kind}.json"));
-        assert_eq!(verify(&facts, "web1", &other), Err(EvidenceError::OtherKey));
-        assert!(matches!(verify(&facts, "web", &fresh()), Err(EvidenceError::OtherName(_))));
+        assert_eq!(verify(&facts, "web1", &other), Err(AttestationError::OtherKey));
+        assert!(matches!(verify(&facts, "web", &fresh()), Err(AttestationError::OtherName(_))));
 
         let rekeyed = facts.replace(fresh().as_str(), other.as_str());
-        assert_eq!(verify(&rekeyed, "web1", &other), Err(EvidenceError::Signature));
-        assert_eq!(verify(&facts.replace(" web1 ", " db1 "), "db1", &fresh()), Err(EvidenceError::Signature));
+        assert_eq!(verify(&rekeyed, "web1", &other), Err(AttestationError::Signature));
+        assert_eq!(
+            verify(&facts.replace(" web1 ", " db1 "), "db1", &fresh()),
+            Err(AttestationError::Signature)
+        );
         assert_eq!(
             verify(&facts.replace(r#""ssh""#, r#""tpm""#), "web1", &fresh()),
-            Err(EvidenceError::Kind("tpm".to_owned()))
+            Err(AttestationError::Kind("tpm".to_owned()))
         );
 
         let long = facts.replace(" web1 ", &" web1".repeat(2000));
-        assert_eq!(verify(&long, "web1", &fresh()), Err(EvidenceError::Malformed));
+        assert_eq!(verify(&long, "web1", &fresh()), Err(AttestationError::Malformed));
     }
 
-    assert_eq!(verify("{}", "web1", &fresh()), Err(EvidenceError::Missing));
+    assert_eq!(verify("{}", "web1", &fresh()), Err(AttestationError::Missing));
 }
 
 #[test]

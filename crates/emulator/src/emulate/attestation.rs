@@ -5,7 +5,7 @@
 //! machine.
 
 use quartermaster_kit::time::WallClock;
-use quartermaster_proto::choria::evidence::{EVIDENCE_FACT, FreshKey, INVITATION_FACT, NAMESPACE, SSH};
+use quartermaster_proto::choria::attestation::{ATTESTATION_FACT, FreshKey, INVITATION_FACT, NAMESPACE, SSH};
 use quartermaster_proto::choria::filter::Filter;
 use rand::RngExt as _;
 use serde_json::json;
@@ -20,13 +20,13 @@ impl EmulatedServer {
     /// a moment. `key` is only called if the machine shows evidence.
     pub(super) fn made_key(&mut self, key: impl FnOnce() -> Option<FreshKey>, now: WallClock) {
         self.disk.fresh =
-            self.settings.evidence.and_then(|delay| Some(Box::new((key()?, after(now, delay)))));
+            self.settings.attestation.and_then(|delay| Some(Box::new((key()?, after(now, delay)))));
     }
 
     /// Adds the evidence and the invitation to `facts`, a JSON object.
     pub(super) fn with_admission_facts(&self, facts: &str, now: WallClock) -> String {
         let signed = self.disk.fresh.as_deref().filter(|(_, at)| *at <= now);
-        let evidence = signed.and_then(|(key, _)| self.evidence(key));
+        let attestation = signed.and_then(|(key, _)| self.attestation(key));
         let invitation = self
             .settings
             .invitation
@@ -38,7 +38,7 @@ impl EmulatedServer {
             .and_then(|rest| rest.strip_suffix('}'))
             .filter(|own| !own.trim().is_empty());
         let members: Vec<_> =
-            [own, evidence.as_deref(), invitation.as_deref()].into_iter().flatten().collect();
+            [own, attestation.as_deref(), invitation.as_deref()].into_iter().flatten().collect();
         format!("{{{}}}", members.join(","))
     }
 
@@ -51,7 +51,7 @@ impl EmulatedServer {
 
         let signed = self.disk.fresh.as_deref().and_then(|(key, _)| self.sign(key));
         let Some((_, signature)) = signed else { return false };
-        filter.fact.iter().all(|fact| fact.finds(&format!("{EVIDENCE_FACT}.signature"), &signature))
+        filter.fact.iter().all(|fact| fact.finds(&format!("{ATTESTATION_FACT}.signature"), &signature))
             && Filter { fact: Vec::new(), ..filter.clone() }.matches(agents, identity)
     }
 
@@ -70,10 +70,10 @@ impl EmulatedServer {
         Some((statement, signature))
     }
 
-    fn evidence(&self, key: &FreshKey) -> Option<String> {
+    fn attestation(&self, key: &FreshKey) -> Option<String> {
         let (statement, signature) = self.sign(key)?;
         Some(format!(
-            "\"{EVIDENCE_FACT}\":{}",
+            "\"{ATTESTATION_FACT}\":{}",
             json!({"kind": SSH, "statement": statement, "signature": signature})
         ))
     }

@@ -1,12 +1,12 @@
-//! Creates the [`Rehearser`], for an instance or for a command that tries other rules or another helper.
+//! Creates the [`PreflightChecker`], for an instance or for a command that tries other rules or another helper.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use quartermaster_actors::broker::{LinkHandle, Servers};
 use quartermaster_actors::helper::HelperHandle;
-use quartermaster_actors::host::{CycleSettings, SiteSteps};
-use quartermaster_actors::preflight::{BindingLookup, ExternalPrograms, RehearsalSite, Rehearser};
+use quartermaster_actors::host::{AttemptSettings, SiteSteps};
+use quartermaster_actors::preflight::{BindingLookup, ExternalPrograms, PreflightChecker, PreflightSettings};
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::snapshot::SnapshotKeys;
 use quartermaster_actors::vault::{VaultEnvironment, VaultHandle};
@@ -21,7 +21,7 @@ use crate::config::settings::Config;
 /// The keys that encrypt snapshots. `state_dir` is that of the instance; it is passed separately because a
 /// command doesn't find it in the configuration if systemd provides it.
 pub(crate) fn snapshot_keys(config: &Config, state_dir: Option<&Path>) -> SnapshotKeys {
-    SnapshotKeys::new(config.facts_secrets.clone(), state_dir, config.staging.shared)
+    SnapshotKeys::new(config.facts_secrets.clone(), state_dir, config.canary.shared)
 }
 
 /// What a rehearsal asks about each server.
@@ -56,35 +56,35 @@ pub(super) struct BrokerAccess<'a> {
 
 /// `cycle` has the settings of a real provisioning attempt. `bindings` looks up which machine owns a name, on
 /// sites that check this (`admission`).
-pub(super) fn rehearser(
+pub(super) fn preflight_checker(
     config: &Config,
     BrokerAccess { network, link }: BrokerAccess<'_>,
-    cycle: Arc<CycleSettings>,
+    attempt: Arc<AttemptSettings>,
     SiteDecider { rules, programs }: SiteDecider,
     bindings: Option<BindingLookup>,
     vault: VaultHandle,
     state_dir: Option<&Path>,
-) -> Rehearser {
-    let site = RehearsalSite {
-        cycle,
+) -> PreflightChecker {
+    let site = PreflightSettings {
+        attempt,
         rules,
         admission: config.effective_admission().zip(bindings),
         network: settings::network(config),
         vault,
         keys: snapshot_keys(config, state_dir),
         // Only the login `fleet` can send a running server back to provisioning mode.
-        calls_back: config.fleet.is_some(),
+        reprovisions: config.fleet.is_some(),
     };
-    Rehearser::new(site, programs, config.broker.servers.clone(), Arc::clone(&network.resolver), link)
+    PreflightChecker::new(site, programs, config.broker.servers.clone(), Arc::clone(&network.resolver), link)
 }
 
 /// The rehearser of a command, for rules or a helper that need not be in use yet. Requires a running actix system.
-pub(crate) fn candidate_rehearser(
+pub(crate) fn candidate_checker(
     config: &Config,
     decider: SiteDecider,
     bindings: BindingLookup,
     state_dir: Option<&Path>,
-) -> Rehearser {
+) -> PreflightChecker {
     // No server may get a certificate for a broker's name. An instance learns these names when it connects;
     // a command has to take them from the configuration.
     let reserved_names = settings::link(config).reserved_names;
@@ -94,8 +94,8 @@ pub(crate) fn candidate_rehearser(
         }
     }
 
-    let cycle = Arc::new(settings::cycle(config, SiteSteps::default(), reserved_names));
+    let attempt = Arc::new(settings::attempt(config, SiteSteps::default(), reserved_names));
     let vault = settings::vault(config).start_alone(VaultEnvironment::system());
     let brokers = BrokerAccess { network: &NetworkAccess::real(), link: None };
-    rehearser(config, brokers, cycle, decider, Some(bindings), vault, state_dir)
+    preflight_checker(config, brokers, attempt, decider, Some(bindings), vault, state_dir)
 }
