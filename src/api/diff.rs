@@ -172,7 +172,7 @@ impl Selection {
     /// Selects among the servers that have been configured. Without patterns, it selects all of them.
     async fn of_configured(api: &ApiContext, patterns: &[String]) -> Result<Self, ApiError> {
         // Just after a start, the servers that other instances have configured may not have been read yet.
-        api.rollout.wait_for_records().await.map_err(ApiError::not_now)?;
+        api.rollout.records.wait_until_read().await.map_err(ApiError::not_now)?;
 
         let known = api.rollout.forecast.servers();
         if patterns.is_empty() { Ok(known.into()) } else { Self::among(&known, patterns) }
@@ -210,7 +210,10 @@ async fn diff(api: Arc<ApiContext>, request: DiffRequest) -> Result<DiffPage, Ap
     let mut hosts: Vec<_> = rest.take(request.most.unwrap_or(MAX_PAGE)).cloned().collect();
 
     let fetched = if selection.hosts.len() <= MAX_FETCHED { hosts.as_slice() } else { &[] };
-    tokio::join!(api.rollout.recheck_authorization(&hosts, ANSWERS_WITHIN), api.rollout.fetch_facts(fetched));
+    tokio::join!(
+        api.rollout.renewal.recheck_authorization(&hosts, ANSWERS_WITHIN),
+        api.rollout.forecaster.fetch_facts(fetched)
+    );
     let warns_of_stored_facts = !fetched.is_empty() && !request.names.is_empty();
 
     // `done` is the number of servers, from the first on, whose preflight check has finished in time.
@@ -231,14 +234,14 @@ async fn diff(api: Arc<ApiContext>, request: DiffRequest) -> Result<DiffPage, Ap
         groups = rollout.forecast.groups(&hosts, usize::MAX);
     }
 
-    let mut warnings = [(api.warnings)(), api.rollout.policy_warnings_of(&hosts)].concat();
+    let mut warnings = [(api.warnings)(), api.rollout.forecaster.policy_warnings(&hosts)].concat();
     if warns_of_stored_facts {
-        warnings.extend(api.rollout.stored_facts_warnings(&hosts));
+        warnings.extend(api.rollout.forecaster.stored_facts_warnings(&hosts));
     }
 
     Ok(DiffPage {
         instance: api.instance.clone(),
-        is_responsible: rollout.is_responsible(),
+        is_responsible: rollout.records.is_responsible(),
         is_partial: rollout.view().is_partial,
         total: selection.hosts.len(),
         next: selection.next(hosts.last()),
@@ -257,7 +260,12 @@ async fn snapshots(api: Arc<ApiContext>, request: SnapshotsRequest) -> Result<Sn
     let entry = |name: &Identity, snapshot| HostSnapshot {
         name: name.clone(),
         snapshot,
-        binding: api.rollout.admissions().map(|admissions| admissions.binding(name)).unwrap_or_default(),
+        binding: api
+            .rollout
+            .records
+            .admissions()
+            .map(|admissions| admissions.binding(name))
+            .unwrap_or_default(),
     };
     let mut page = SnapshotsPage {
         instance: api.instance.clone(),
@@ -304,7 +312,7 @@ pub(super) async fn outdated(api: &ApiContext, timeout: Duration) -> Result<BTre
     if outdated.is_empty() {
         require_applied(api).await?;
         for (reason, why) in UNCOMPARED.into_iter().chain([WITHOUT_DRY_RUNS]) {
-            if !api.rollout.servers_with_reason(reason).is_empty() {
+            if !api.rollout.forecaster.with_reason(reason).is_empty() {
                 return Err(drift_unknown_error(&format!("{why}; see `quartermaster diff`")));
             }
         }

@@ -90,7 +90,7 @@ async fn keys(api: Arc<ApiContext>, _: NoFields) -> Result<KeysReport, ApiError>
 
     Ok(KeysReport {
         instance: api.instance.clone(),
-        is_responsible: rollout.is_responsible(),
+        is_responsible: rollout.records.is_responsible(),
         // A server with an old key could be overlooked before the first fleet scan has finished, or if other
         // instances don't share their records.
         knows_all_hosts: rollout.forecast.summary().has_fleet_scan && !rollout.view().is_partial,
@@ -129,7 +129,7 @@ async fn holders(api: Arc<ApiContext>, request: HoldersRequest) -> Result<Holder
     let after = request.after.as_deref().map(Identity::parse).transpose();
     let mut after = after.or_else(|error| bad("/after", error.to_string()))?;
     // Just after a start, the servers that other instances have configured may not have been read yet.
-    api.rollout.wait_for_records().await.map_err(ApiError::not_now)?;
+    api.rollout.records.wait_until_read().await.map_err(ApiError::not_now)?;
 
     if request.fresh {
         let counted = api.rollout.count_running().await;

@@ -161,8 +161,9 @@ impl ApiContext {
         let names = named_servers(operation.name, fields);
         let needs_all = selects_all_spellings(operation.name, fields);
         // A server's page is refreshed all the time, and this saves a search through all servers.
-        let has_record =
-            |name: &String| Identity::parse(name).is_ok_and(|name| self.rollout.state(&name).is_some());
+        let has_record = |name: &String| {
+            Identity::parse(name).is_ok_and(|name| self.rollout.records.state(&name).is_some())
+        };
         if !needs_all && names.iter().all(has_record) {
             return Ok(());
         }

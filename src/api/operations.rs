@@ -341,7 +341,7 @@ fn with_conditions(api: &ApiContext, query: HostQuery) -> HostQuery {
         |cause: &&str| CONDITION_REASONS.contains(cause) || PreflightReason::from_name(cause).is_some();
     let Some(reason) = query.cause.as_deref().filter(is_of_condition) else { return query };
 
-    let checked_with_cause = Arc::new(api.rollout.servers_with_condition(reason));
+    let checked_with_cause = Arc::new(api.rollout.forecaster.with_condition(reason));
     HostQuery { checked_with_cause, ..query }
 }
 
@@ -467,7 +467,7 @@ async fn host(api: Arc<ApiContext>, HostName { name }: HostName) -> Result<HostR
         history,
         details,
         preflight,
-        conditions: api.rollout.conditions_of(&identity),
+        conditions: api.rollout.forecaster.conditions(&identity),
         proven_key,
         protection,
         clock_skew: api.rollout.clock_skew_of(&identity),

@@ -105,7 +105,7 @@ struct TargetOutcome {
 impl ApiContext {
     /// Whether the machine that is pending under this name is one that was removed, or may be.
     pub(super) fn may_be_removed(&self, host: &HostView) -> bool {
-        let Some(admissions) = self.rollout.admissions() else { return false };
+        let Some(admissions) = self.rollout.records.admissions() else { return false };
         admissions.may_be_removed(&host.identity, pending_key(host).as_ref())
     }
 
@@ -119,7 +119,7 @@ fn pending_key(host: &HostView) -> Option<MachineKey> {
 }
 
 async fn removed(api: Arc<ApiContext>, request: RemovedRequest) -> Result<RemovedReport, ApiError> {
-    let mut machines = api.rollout.admissions().map(Admissions::removed).unwrap_or_default();
+    let mut machines = api.rollout.records.admissions().map(Admissions::removed).unwrap_or_default();
     if let Some(pattern) = &request.name {
         check_pattern(pattern)?;
         machines.retain(|machine| Identity::parse(&machine.name).is_ok_and(|name| name.matches(pattern)));
@@ -281,13 +281,13 @@ async fn matching_servers(api: &ApiContext, pattern: &str) -> Result<Vec<Identit
 
     // A server that is no longer listed can still be named.
     let is_known = |name: &Identity| {
-        api.rollout.state(name).is_some()
+        api.rollout.records.state(name).is_some()
             || api.rollout.alias(name).is_some()
             || !api.journal.history(name).is_empty()
     };
     names.extend(Identity::parse(pattern).ok().filter(is_known));
 
-    names.sort_by_cached_key(|name| (api.rollout.state(name).is_none(), name.as_str() != pattern));
+    names.sort_by_cached_key(|name| (api.rollout.records.state(name).is_none(), name.as_str() != pattern));
     Ok(names)
 }
 
@@ -303,14 +303,14 @@ async fn add_target(
     // If no other machine has had the name, the request is about the machine that is pending under it.
     if let Some(host) = &host
         && key.is_none()
-        && api.rollout.state(&name).is_none()
+        && api.rollout.records.state(&name).is_none()
         && !api.may_be_removed(host)
     {
         key = pending_key(host);
     }
 
     // A server that is being changed may get other credentials at any moment.
-    let is_changing = api.rollout.state(&name) == Some(HostState::Restarting);
+    let is_changing = api.rollout.records.state(&name) == Some(HostState::Restarting);
     let settled = host.filter(|host| !is_changing && host.state != HostState::Provisioning);
     let expires = settled.and_then(|host| host.credential).map(|credential| credential.expires);
 

@@ -90,8 +90,8 @@ pub(super) async fn reprovision(
 
     let rollout = &api.rollout;
     if cancel {
-        let changed = if dry_run { false } else { rollout.cancel_requests() };
-        let stored = rollout.store_requests().await;
+        let changed = if dry_run { false } else { rollout.records.cancel_requests() };
+        let stored = rollout.renewal.store_requests().await;
         let warning = stored.err().as_deref().map(failover_warning);
         return Ok(
             ChangeEffect { warning, ..changed.into() }.unsaved_if(changed && api.would_lose_records().await)
@@ -110,7 +110,7 @@ pub(super) async fn reprovision(
     }
 
     // Only one instance of a cluster reprovisions servers. The others have nothing to do.
-    let takes_requests = rollout.takes_requests().await.map_err(ApiError::not_now)?;
+    let takes_requests = rollout.renewal.takes_requests().await.map_err(ApiError::not_now)?;
     if !takes_requests {
         return Ok(false.into());
     }
@@ -146,7 +146,7 @@ pub(super) async fn reprovision(
 /// they are not reprovisioned, but neither are they known to be up to date.
 fn leave_out_uncompared(api: &ApiContext, request_plan: &mut ReprovisionReceipt) {
     for (reason, why) in super::diff::UNCOMPARED {
-        let hosts = api.rollout.servers_with_reason(reason);
+        let hosts = api.rollout.forecaster.with_reason(reason);
         if hosts.is_empty() {
             continue;
         }
@@ -244,7 +244,7 @@ async fn select(api: &ApiContext, request: ReprovisionRequest) -> Result<Selecti
             // Unlike a pattern, an exact name can select a server that has no record yet, because the name is
             // pinged.
             let names = names.iter().map(|name| identity(name)).collect::<Result<Vec<_>, _>>()?;
-            for (name, recorded) in names.iter().zip(rollout.recorded_names(&names).await) {
+            for (name, recorded) in names.iter().zip(rollout.renewal.recorded_names(&names).await) {
                 if let Some(host) = recorded {
                     selection.hosts.insert(host);
                 } else {
@@ -277,9 +277,9 @@ pub(super) async fn progress(
     ProgressRequest { request }: ProgressRequest,
 ) -> Result<ProgressReport, ApiError> {
     let rollout = &api.rollout;
-    rollout.wait_for_records().await.map_err(ApiError::not_now)?;
+    rollout.records.wait_until_read().await.map_err(ApiError::not_now)?;
 
-    let progress = rollout.is_responsible().then(|| rollout.progress(request));
+    let progress = rollout.records.is_responsible().then(|| rollout.renewal.progress(request));
     Ok(ProgressReport { instance: api.instance.clone(), progress })
 }
 
@@ -290,7 +290,7 @@ pub(super) async fn reject(
     _: Reason,
 ) -> Result<ChangeEffect, ApiError> {
     let host = identity(&name)?;
-    let rejected = api.rollout.reject(&host).await;
+    let rejected = api.rollout.fleet_scan.reject(&host).await;
     let rejected = rejected.map_err(|error| ApiError::not_now(error.to_string()))?;
     // If `rollout.reject` has found no duplicate, that is only an error if the fleet actor doesn't know the name
     // either.
@@ -308,7 +308,7 @@ async fn clear_duplicate(api: Arc<ApiContext>, host: Identity) {
     let Ok(Some(view)) = api.fleet.host(host.clone()).await else { return };
     let is_duplicate = view.failure.is_some_and(|failure| failure.cause == FailureReason::Duplicate.name());
 
-    if is_duplicate && api.rollout.wait_until_duplicate_is_gone(&host).await {
+    if is_duplicate && api.rollout.fleet_scan.wait_until_duplicate_is_gone(&host).await {
         // If the fleet's actor doesn't respond, the scheduled attempt still ends the failure.
         let _ = api.fleet.retry(host).await;
     }

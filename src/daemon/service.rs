@@ -199,7 +199,8 @@ fn cluster_source(config: &Config, parts: &AppParts) -> StatusSource<ClusterView
     Arc::new(move || {
         let of_logins = logins.problems(quartermaster_common::clock::now().seconds());
         let problems = of_logins.into_iter().map(|(_, problem)| problem).chain(files.problems(&instance));
-        let of_networks = rollout.network_health_problems().into_iter().map(HealthProblem::of_network);
+        let of_networks =
+            rollout.records.network_health_problems().into_iter().map(HealthProblem::of_network);
         ClusterView { problems: problems.chain(of_networks).collect(), ..cluster.view() }
     })
 }

@@ -40,7 +40,7 @@ fn dates_losses_and_pause_are_kept() {
             let stranded: BTreeSet<_> =
                 rollout.expiring(Duration::ZERO).iter().map(ToString::to_string).collect();
             assert_eq!(json!(stranded), json!(["node2.example.net", "node4.example.net"]), "{release}");
-            assert!(rollout.needs_resume(), "{release}");
+            assert!(rollout.canary.needs_resume(), "{release}");
         }
     }
 }
@@ -87,7 +87,7 @@ fn reasons_snapshots_and_requests_are_kept() {
     assert_eq!(inventory["facts"], json!({"cores": 2, "role": "web"}));
 
     let rollout = Rollout::for_tests(&journal, &Recorder::new("test").unwrap());
-    let progress = rollout.progress(record["request"]["at"].as_i64().unwrap());
+    let progress = rollout.renewal.progress(record["request"]["at"].as_i64().unwrap());
     assert_eq!(progress.retired, 1);
     assert_eq!(progress.waiting + progress.stuck.len(), 1);
 }
@@ -104,7 +104,7 @@ fn networks_of_servers_are_kept() {
         network: name.to_owned().try_into().unwrap(),
         servers,
     };
-    assert_eq!(rollout.network_health_problems(), [removed("customer", 1), removed("east", 2)]);
+    assert_eq!(rollout.records.network_health_problems(), [removed("customer", 1), removed("east", 2)]);
 
     let record = |name| journal.values::<Value>(&format!("credential.{name}")).remove(0).1;
     assert_eq!(record("east2")["change"]["is_suspended"], true);

@@ -63,9 +63,9 @@ const ROUND_WITH_MANY: Duration = Duration::from_millis(20);
 const MAX_REASON: usize = 1000;
 
 /// Grants the slots of the canary rollout, and pauses provisioning if too many new machines don't come back.
-pub(crate) struct CanaryRollout {
-    pub settings: Arc<RolloutSettings>,
-    pub records: Arc<ServerStore>,
+pub struct CanaryRollout {
+    pub(crate) settings: Arc<RolloutSettings>,
+    pub(crate) records: Arc<ServerStore>,
 }
 
 impl CanaryRollout {
@@ -354,7 +354,7 @@ impl CanaryRollout {
 
     /// Whether [`Self::resume`] would clear anything: an automatic pause, stopped renewal, a failed renewal, or a
     /// configuration that is withheld after locking its server out twice.
-    pub(crate) fn needs_resume(&self) -> bool {
+    pub fn needs_resume(&self) -> bool {
         let digest = self.records.digest();
         let state = self.records.lock();
         let now = self.records.now_ms();
@@ -386,7 +386,7 @@ impl CanaryRollout {
     }
 
     /// Notes that an operator has paused this instance, so that the others can tell what the next `resume` means.
-    pub(crate) fn note_pause(&self) {
+    pub fn note_pause(&self) {
         self.records.lock_mut().change_orders(|orders| orders.note_pause(self.records.now_ms()));
     }
 

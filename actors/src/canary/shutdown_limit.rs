@@ -79,7 +79,9 @@ impl Rollout {
     /// Without the fleet connection there is no limit, like there is no canary rollout.
     pub(crate) fn grant_shutdown(&self, host: &Identity) -> Result<(), String> {
         let limit = self.settings.canary.initial_limit;
-        if !self.sees_servers() || self.shutdown_limit.lock().grant(host, limit, self.records.now_ms().0) {
+        if !self.records.sees_servers()
+            || self.shutdown_limit.lock().grant(host, limit, self.records.now_ms().0)
+        {
             return Ok(());
         }
         Err(format!("not shut down, because the limit of {limit} in 24 hours (`staging.canary`) is reached"))

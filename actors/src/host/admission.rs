@@ -76,7 +76,7 @@ impl Attempt {
         rollout.forecaster.look_for_renamed(&self.identity, &self.server.host_keys);
 
         let mut labels = Labels::new();
-        if let Some(admissions) = rollout.admissions() {
+        if let Some(admissions) = rollout.records.admissions() {
             self.update_protection(&applicant, &self.identity).await?;
             self.choose_key(&mut applicant, &self.identity).await?;
             // If the name belongs to an ephemeral machine that has long been silent, the applicant may take it. So that
@@ -139,8 +139,10 @@ impl Attempt {
         // A server that has not replied to its reprovision request may never have received it.
         let rollout = &self.context.rollout;
         let running = rollout.records.read().records.running_name(&self.identity);
-        let is_unanswered =
-            rollout.admissions().is_some_and(|admissions| admissions.has_unanswered_request(&running));
+        let is_unanswered = rollout
+            .records
+            .admissions()
+            .is_some_and(|admissions| admissions.has_unanswered_request(&running));
         if is_unanswered
             && self.unless_stopped(rollout.fleet_scan.original_still_runs(&self.identity)).await?
         {
@@ -151,7 +153,7 @@ impl Attempt {
 
     /// Whether a machine whose facts can't be read may have its name.
     pub(super) async fn is_admitted_without_facts(&self) -> Result<bool, AttemptStop> {
-        let Some(admissions) = self.context.rollout.admissions() else { return Ok(true) };
+        let Some(admissions) = self.context.rollout.records.admissions() else { return Ok(true) };
         if !admissions.settings.is_implicit {
             return Ok(false);
         }
@@ -183,7 +185,7 @@ impl Attempt {
     /// bound to `name`, the key of a removed machine, or a key that had the name before. So adding a key neither costs
     /// a machine its name nor hides its removal.
     async fn choose_key(&self, applicant: &mut Applicant, name: &Identity) -> Result<(), AttemptStop> {
-        let Some(admissions) = self.context.rollout.admissions() else { return Ok(()) };
+        let Some(admissions) = self.context.rollout.records.admissions() else { return Ok(()) };
 
         let chosen = self.unless_stopped(admissions.deciding_key(name, &self.server.host_keys)).await?;
         if let Some(key) = chosen.map_err(|error| not_admitted(applicant, error.into()))? {
@@ -195,7 +197,7 @@ impl Attempt {
     /// Chooses the host key again for `alias`, the name that the helper gives the server, which may be bound to any
     /// of its keys. Does nothing if the server's original name is bound.
     async fn choose_key_for_alias(&mut self, alias: &Identity) -> Result<(), AttemptStop> {
-        let Some(admissions) = self.context.rollout.admissions() else { return Ok(()) };
+        let Some(admissions) = self.context.rollout.records.admissions() else { return Ok(()) };
         let Some(mut applicant) = self.server.applicant.clone() else { return Ok(()) };
         if *alias == self.identity || admissions.binding(&self.identity).key.is_some() {
             return Ok(());
@@ -215,7 +217,7 @@ impl Attempt {
         let fresh = self.fresh_key();
         let is_expected = self.expects_attestation();
 
-        let admissions = self.context.rollout.admissions();
+        let admissions = self.context.rollout.records.admissions();
         let timeout =
             admissions.map_or(ATTESTATION_WITHIN, |admissions| admissions.settings.attestation_within);
         let deadline = Instant::now() + timeout;
@@ -274,7 +276,8 @@ impl Attempt {
             self.choose_key_for_alias(alias).await?;
         }
 
-        let (Some(admissions), Some(applicant)) = (self.context.rollout.admissions(), &self.server.applicant)
+        let (Some(admissions), Some(applicant)) =
+            (self.context.rollout.records.admissions(), &self.server.applicant)
         else {
             return Ok(());
         };
@@ -299,7 +302,7 @@ impl Attempt {
     /// Ends the attempt if the machine has lost its name since it was admitted, in this attempt or an earlier one.
     /// The name is then *vacant*, and the next attempt starts over.
     pub(super) async fn check_name_is_kept(&self) -> Result<(), AttemptStop> {
-        let Some(admissions) = self.context.rollout.admissions() else { return Ok(()) };
+        let Some(admissions) = self.context.rollout.records.admissions() else { return Ok(()) };
 
         // An attempt that resumes an earlier one has skipped admission, so it has no applicant. Another instance may
         // have changed the binding since, so it is read again. If that fails, the attempt ends too.

@@ -39,7 +39,7 @@ impl Attempt {
         // If the helper was replaced in the meantime, either version may have responded, so the revision names both.
         // The canary rollout drops a waiting request whose revision doesn't begin with the current digest, and the
         // next attempt then asks the new helper.
-        let current_digest = rollout.digest();
+        let current_digest = rollout.records.digest();
         if current_digest != revision && !current_digest.is_empty() {
             revision = format!("{revision}+{current_digest}");
         }

@@ -36,7 +36,7 @@ impl Attempt {
         // Even if the attempt stores no snapshot, the helper's input is then kept for `quartermaster helper test`.
         self.server.has_unrecorded_input = true;
 
-        let digest = self.context.rollout.digest();
+        let digest = self.context.rollout.records.digest();
         Ok((self.run_helper().await?, digest))
     }
 

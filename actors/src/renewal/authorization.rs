@@ -203,7 +203,7 @@ impl Renewal {
 
     /// Schedules new checks of these servers. If there are at most [`MAX_OPEN`], waits up to `timeout` for their
     /// answers.
-    pub(crate) async fn recheck_authorization(&self, hosts: &[Identity], timeout: Duration) {
+    pub async fn recheck_authorization(&self, hosts: &[Identity], timeout: Duration) {
         if !self.may_send_routine_checks() {
             return;
         }

@@ -83,13 +83,13 @@ const MAX_IDLE: Duration = Duration::from_mins(5);
 const MAX_DUPLICATE_LAG: Duration = Duration::from_millis(100);
 
 /// Sends reprovision requests and authorization checks to running servers.
-pub(crate) struct Renewal {
-    pub settings: Arc<RolloutSettings>,
-    pub records: Arc<ServerStore>,
-    pub fleet_scan: Arc<FleetScanner>,
-    pub forecaster: Arc<Forecaster>,
+pub struct Renewal {
+    pub(crate) settings: Arc<RolloutSettings>,
+    pub(crate) records: Arc<ServerStore>,
+    pub(crate) fleet_scan: Arc<FleetScanner>,
+    pub(crate) forecaster: Arc<Forecaster>,
     /// When silent candidates last triggered a fleet scan.
-    pub last_scan_at: Mutex<Option<Instant>>,
+    pub(crate) last_scan_at: Mutex<Option<Instant>>,
 }
 
 /// What the attempt to reprovision one candidate means for the pace of the loop.

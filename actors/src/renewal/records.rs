@@ -170,7 +170,7 @@ impl ServerStore {
     }
 
     /// Cancels all reprovision requests of operators. Returns false if none was still waiting to be sent.
-    pub(crate) fn cancel_requests(&self) -> bool {
+    pub fn cancel_requests(&self) -> bool {
         let is_responsible = self.is_responsible();
         let state = &mut *self.lock_mut();
 

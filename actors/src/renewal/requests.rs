@@ -155,7 +155,7 @@ impl LeftOutGroups {
 impl Renewal {
     /// Whether this instance accepts reprovision requests. False if another instance renews for the cluster. The
     /// error completes the sentence "this instance is …".
-    pub(crate) async fn takes_requests(&self) -> Result<bool, String> {
+    pub async fn takes_requests(&self) -> Result<bool, String> {
         if self.settings.servers.is_none() {
             return Err(
                 "running without a fleet connection, which it needs to reach servers in service: add the \
@@ -276,7 +276,7 @@ impl Renewal {
     }
 
     /// Waits a moment until requests and cancellations would survive a failover.
-    pub(crate) async fn store_requests(&self) -> Result<(), String> {
+    pub async fn store_requests(&self) -> Result<(), String> {
         self.settings.journal.flushed().await;
         let written = timeout(SLOW_STEP_TIMEOUT, self.records.write_records()).await;
         written.unwrap_or_else(|_| Err("JetStream has not stored all changes yet".to_owned()))
@@ -284,7 +284,7 @@ impl Renewal {
 
     /// Maps each name to the name in its server's record, which differs for a renamed server. Names without a record
     /// are pinged first.
-    pub(crate) async fn recorded_names(&self, names: &[Identity]) -> Vec<Option<Identity>> {
+    pub async fn recorded_names(&self, names: &[Identity]) -> Vec<Option<Identity>> {
         let recorded = |name: &Identity| {
             let records = &self.records.lock().records;
             let host = records.recorded_name(name);
@@ -311,7 +311,7 @@ impl Renewal {
 
     /// Counts the servers of the request with this ID by their progress. A record has the ID in `request` until its
     /// server is configured, and in `change` afterwards.
-    pub(crate) fn progress(&self, request: i64) -> ReprovisionProgress {
+    pub fn progress(&self, request: i64) -> ReprovisionProgress {
         let digest = self.records.digest();
         let request = UnixMillis(request);
         let now = self.records.now_ms();

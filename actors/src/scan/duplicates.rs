@@ -258,7 +258,7 @@ impl FleetScanner {
     }
 
     /// Shuts down the duplicate of this name. Returns false if there is none.
-    pub(crate) async fn reject(&self, host: &Identity) -> Result<bool, RejectError> {
+    pub async fn reject(&self, host: &Identity) -> Result<bool, RejectError> {
         let servers = self.settings.servers.as_deref().ok_or(RejectError::NoLogin)?;
         let running = self.records.lock().records.running_name(host);
         let (original, duplicate) = tokio::join!(self.records.ping(&running), servers.ping_waiting(host));
@@ -281,7 +281,7 @@ impl FleetScanner {
     }
 
     /// Waits until the duplicate stops answering. Returns false if that takes longer than a shutdown does.
-    pub(crate) async fn wait_until_duplicate_is_gone(&self, host: &Identity) -> bool {
+    pub async fn wait_until_duplicate_is_gone(&self, host: &Identity) -> bool {
         let Some(servers) = &self.settings.servers else { return false };
 
         for _ in 0..STOP_TRIES {

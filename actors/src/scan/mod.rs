@@ -90,9 +90,9 @@ pub(crate) struct ScanSummary {
 }
 
 /// Finds out which servers are running, by fleet scans and by pings of single servers.
-pub(crate) struct FleetScanner {
-    pub settings: Arc<RolloutSettings>,
-    pub records: Arc<ServerStore>,
+pub struct FleetScanner {
+    pub(crate) settings: Arc<RolloutSettings>,
+    pub(crate) records: Arc<ServerStore>,
 }
 
 impl FleetScanner {

@@ -98,7 +98,7 @@ impl Scheduler {
     /// The fix for a pending machine. `None` if the machine may have been removed, because the command would let it back
     /// in.
     fn accept_fix(&self, host: &Identity, entry: &RosterEntry) -> Option<String> {
-        let admissions = self.rollout().admissions()?;
+        let admissions = self.rollout().records.admissions()?;
         let key = entry.shown_key.as_ref();
         if admissions.may_be_removed(host, key) {
             return None;

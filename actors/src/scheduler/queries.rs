@@ -110,7 +110,7 @@ impl Scheduler {
     fn outstanding_step_failure(&self, host: &Identity, step: &str, ago_ms: u64) -> FailureView {
         let error = format!("step {step} is still outstanding");
         // `sees_servers`: there is a fleet connection, without which no server can be reprovisioned.
-        let fix = if self.rollout().sees_servers() {
+        let fix = if self.rollout().records.sees_servers() {
             format!("fix the step, then run: quartermaster reprovision {host} --reason outstanding")
         } else {
             format!("perform the step manually, then run: quartermaster forget {host} --reason done")
@@ -123,7 +123,7 @@ impl Scheduler {
     /// The host key to which the name is bound, and that of a pending machine. `None` if admission is not
     /// configured.
     fn binding_view(&self, identity: &Identity, entry: &RosterEntry) -> Option<BindingView> {
-        let NameBinding { key, labels, .. } = self.rollout().admissions()?.binding(identity);
+        let NameBinding { key, labels, .. } = self.rollout().records.admissions()?.binding(identity);
         // `refusal` is why admission last refused the machine, and `shown_key` the host key that it presented then.
         let pending_key = if entry.refusal().is_some() { entry.shown_key.as_ref() } else { None };
 
@@ -452,7 +452,7 @@ impl Scheduler {
         if outcome != ForgetOutcome::Committed {
             let context = &self.settings.attempts;
             // True if the server had a stored record.
-            let had_credential = if keeps_record { false } else { context.rollout.forget(identity) };
+            let had_credential = if keeps_record { false } else { context.rollout.records.forget(identity) };
             let had_history = context.journal.forget(identity);
             if had_history || had_credential {
                 outcome = ForgetOutcome::Forgotten;

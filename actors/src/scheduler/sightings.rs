@@ -177,7 +177,8 @@ impl Scheduler {
 
         let rollout = self.rollout();
         // Unless we can ping running servers, the record may be out of date and the server really waiting.
-        let is_serving = rollout.records.sees_servers() && rollout.state(host) == Some(HostState::Serving);
+        let is_serving =
+            rollout.records.sees_servers() && rollout.records.state(host) == Some(HostState::Serving);
         if !is_serving {
             return false;
         }

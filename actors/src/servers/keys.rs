@@ -34,7 +34,7 @@ impl Rollout {
     /// rotation can reach.
     pub fn next_host_keys(&self, after: Option<&Identity>) -> Option<(Identity, HostKeys)> {
         // The digest of helper and configuration identifies the revision. It must be read before the lock is taken.
-        let digest = self.digest();
+        let digest = self.records.digest();
         let state = self.records.lock();
         let start = after.cloned().map_or(Bound::Unbounded, Bound::Excluded);
         let mut later = state.records.all().range((start, Bound::Unbounded));

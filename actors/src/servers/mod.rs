@@ -116,12 +116,12 @@ pub trait InstancePort: Send + Sync {
 /// The handle to the canary rollout, the fleet scan and renewal of one instance.
 pub struct Rollout {
     pub(crate) settings: Arc<wiring::RolloutSettings>,
-    pub(crate) records: Arc<ServerStore>,
-    pub(crate) canary: Arc<CanaryRollout>,
-    pub(crate) fleet_scan: Arc<FleetScanner>,
+    pub records: Arc<ServerStore>,
+    pub canary: Arc<CanaryRollout>,
+    pub fleet_scan: Arc<FleetScanner>,
     /// Runs the preflight checks, and sums them up in the renewal forecast.
     pub forecaster: Arc<Forecaster>,
-    pub(crate) renewal: Arc<Renewal>,
+    pub renewal: Arc<Renewal>,
     /// The clock skew of servers. It is only displayed, and no decision uses it.
     pub(crate) clock_skews: Arc<ClockSkews>,
     pub(crate) shutdown_limit: Mutex<ShutdownLimit>,
@@ -192,17 +192,6 @@ impl Rollout {
         })
     }
 
-    /// The bindings of names to SSH host keys. `None` if names are not protected, and there is no section
-    /// `admission`.
-    pub fn admissions(&self) -> Option<&Admissions> {
-        self.records.admissions()
-    }
-
-    /// Whether this instance has the fleet connection, through which it reaches running servers.
-    pub fn sees_servers(&self) -> bool {
-        self.records.sees_servers()
-    }
-
     /// The other name of a server that the helper has renamed. Such a server is recorded under the name that
     /// it had in provisioning mode, and runs under the new one. Either may be given.
     pub fn alias(&self, name: &Identity) -> Option<Identity> {
@@ -223,12 +212,6 @@ impl Rollout {
         Ok(())
     }
 
-    /// Whether this server was sent a reprovision request, and has not been configured since. Such a server is
-    /// provisioned even during a pause.
-    pub fn expects(&self, host: &Identity) -> bool {
-        self.records.expects(host)
-    }
-
     /// `renewal.put_back_within`: how long a reprovisioned server may wait for its configuration before it is rolled
     /// back.
     pub(crate) fn rollback_within(&self) -> Option<Duration> {
@@ -243,48 +226,6 @@ impl Rollout {
         self.is_stopping.load(Ordering::Relaxed)
     }
 
-    /// Cancels the operators' reprovision requests that have not been sent yet. Returns false if there were none.
-    pub fn cancel_requests(&self) -> bool {
-        self.records.cancel_requests()
-    }
-
-    /// The state that operators see. `None` if the server has no record.
-    pub fn state(&self, host: &Identity) -> Option<HostState> {
-        self.records.state(host)
-    }
-
-    /// The current digest of helper and configuration.
-    pub fn digest(&self) -> String {
-        self.records.digest()
-    }
-
-    /// Removes a server, so that it no longer counts as unconfirmed. Returns false if it is unknown.
-    pub fn forget(&self, host: &Identity) -> bool {
-        self.records.forget(host)
-    }
-
-    /// Whether this is the one instance that reprovisions servers.
-    pub fn is_responsible(&self) -> bool {
-        self.records.is_responsible()
-    }
-
-    /// Adds to a server's record whether it is restarting or in service, which earlier releases only stored in its row
-    /// in the journal. Does nothing with a fleet connection or shared records.
-    pub fn complete(&self, host: &Identity, row: SavedState) {
-        self.records.complete(host, row);
-    }
-
-    /// Stores a pause of all instances, or with `None` its end. This instance's own run state is up to the caller.
-    pub async fn pause_all(&self, pause: Option<PausedBy>) -> Result<(), String> {
-        self.records.pause_all(pause).await
-    }
-
-    /// Whether `resume` would change anything: end an automatic pause or a stop of renewal, or clear a failed
-    /// renewal.
-    pub fn needs_resume(&self) -> bool {
-        self.canary.needs_resume()
-    }
-
     /// Reprovisions these servers by name, after those requested earlier that expire sooner. Returns `None` if another
     /// instance is responsible. The error completes "this instance is …".
     ///
@@ -295,19 +236,13 @@ impl Rollout {
         hosts: BTreeSet<Identity>,
         dry_run: bool,
     ) -> Result<Option<ReprovisionPlan>, String> {
-        if !self.takes_requests().await? {
+        if !self.renewal.takes_requests().await? {
             return Ok(None);
         }
 
         let options = ReprovisionOptions { dry_run, named: hosts.clone(), ..ReprovisionOptions::default() };
         let receipt = self.request_reprovision(&hosts, options).await;
         Ok(Some(receipt.plan))
-    }
-
-    /// Whether [`Self::request_reprovision`] may be used here. False if another instance is responsible for renewal. The
-    /// error completes "this instance is …".
-    pub async fn takes_requests(&self) -> Result<bool, String> {
-        self.renewal.takes_requests().await
     }
 
     /// Stores an operator's request to reprovision these servers. The returned plan says which of them will be
@@ -320,30 +255,9 @@ impl Rollout {
         self.renewal.request_reprovision(hosts, options).await
     }
 
-    /// Waits a moment until requests and cancellations would survive a failover.
-    pub async fn store_requests(&self) -> Result<(), String> {
-        self.renewal.store_requests().await
-    }
-
-    /// Waits a moment for the shared records after a start. The error completes "this instance is …".
-    pub async fn wait_for_records(&self) -> Result<(), String> {
-        self.records.wait_until_read().await
-    }
-
-    /// Maps each name to the name in its server's record. `None` if there is no record, and no server answers to the
-    /// name.
-    pub async fn recorded_names(&self, names: &[Identity]) -> Vec<Option<Identity>> {
-        self.renewal.recorded_names(names).await
-    }
-
-    /// The progress of the servers of one reprovision request. `request` is from [`ReprovisionReceipt::request`].
-    pub fn progress(&self, request: i64) -> ReprovisionProgress {
-        self.renewal.progress(request)
-    }
-
     /// Runs a fleet scan now. Fails if the scan is incomplete.
     pub async fn count_running(&self) -> Result<(), String> {
-        if !self.sees_servers() {
+        if !self.records.sees_servers() {
             return Ok(());
         }
 
@@ -351,18 +265,6 @@ impl Rollout {
         self.fleet_scan
             .scan_loss()
             .map_or(Ok(()), |loss| Err(format!("the fleet scan is incomplete: {loss}")))
-    }
-
-    /// Shuts down a machine that waits in provisioning mode under the name of this running server. Returns
-    /// false if there is none.
-    pub async fn reject(&self, host: &Identity) -> Result<bool, RejectError> {
-        self.fleet_scan.reject(host).await
-    }
-
-    /// Waits until no machine in provisioning mode answers to this name. Returns false if that takes longer
-    /// than a shutdown does.
-    pub async fn wait_until_duplicate_is_gone(&self, host: &Identity) -> bool {
-        self.fleet_scan.wait_until_duplicate_is_gone(host).await
     }
 }
 

@@ -28,11 +28,6 @@ impl Rollout {
         link.report_answers(&self.clock_skews);
     }
 
-    /// Whether the records are in a cluster's bucket.
-    pub fn shares_records(&self) -> bool {
-        self.records.is_shared()
-    }
-
     pub fn clock_skews(&self) -> ClockSkewSummary {
         self.clock_skews.summary(tokio::time::Instant::now().into_std())
     }
@@ -60,12 +55,6 @@ impl Rollout {
         }
     }
 
-    /// Notes that an operator has paused this instance, so that all instances take the next `resume` as the end of
-    /// that pause.
-    pub fn note_pause(&self) {
-        self.canary.note_pause();
-    }
-
     /// Ends an operator's pause or, without one, an automatic pause and a stop of renewal. In that case, it also allows
     /// the shutdowns that are withheld.
     ///
@@ -88,15 +77,6 @@ impl Rollout {
         names.iter().map(|name| records.recorded_name(name).clone()).collect()
     }
 
-    /// Deletes the stored configuration from a server's snapshot, so that the server can't be rolled back to it.
-    pub fn discard_reply(&self, name: &Identity) {
-        self.forecaster.discard_reply(name);
-    }
-
-    pub fn network_health_problems(&self) -> Vec<NetworkProblem> {
-        self.records.network_health_problems()
-    }
-
     /// Repeats the stale preflight checks of these servers for at most `time`, and returns how many are left.
     ///
     /// We can't notice when a helper or an HTTP inventory changes its answers. With either, every result from before
@@ -110,24 +90,6 @@ impl Rollout {
         let since =
             if self.forecaster.uses_helper_or_http() { UnixMillis(since_ms) } else { UnixMillis::default() };
         self.forecaster.refresh_older(hosts, since, time).await
-    }
-
-    /// The servers whose preflight result has this reason, among those that have the configuration that we last sent.
-    pub fn servers_with_reason(&self, reason: PreflightReason) -> Vec<Identity> {
-        self.forecaster.with_reason(reason)
-    }
-
-    /// The servers that `quartermaster diff` or the health summary lists under this reason.
-    ///
-    /// Unlike `servers_with_reason`, this also matches the reason in the renewal forecast, which counts a rate-limited
-    /// lookup as not checked yet.
-    pub fn servers_listed_under(&self, reason: PreflightReason) -> BTreeSet<Identity> {
-        self.forecaster.listed_under(reason)
-    }
-
-    /// The servers for which `quartermaster host` shows this reason among the conditions for their renewal.
-    pub fn servers_with_condition(&self, reason: &str) -> BTreeSet<Identity> {
-        self.forecaster.with_condition(reason)
     }
 
     /// Gives all later calls of providers new processes, which have the current code and credentials.
@@ -152,30 +114,5 @@ impl Rollout {
     pub fn protection_of(&self, host: &Identity) -> (Option<String>, Option<String>) {
         let key = self.forecaster.proven_key(host).map(|key| key.to_string());
         (key, self.forecaster.protection(host))
-    }
-
-    /// What must be true for this server's renewal, as `quartermaster host` lists it.
-    pub fn conditions_of(&self, host: &Identity) -> Vec<RenewalCondition> {
-        self.forecaster.conditions(host)
-    }
-
-    /// What the latest preflight checks of these servers have found about their policies.
-    pub fn policy_warnings_of<'a>(&self, hosts: impl IntoIterator<Item = &'a Identity>) -> Vec<String> {
-        self.forecaster.policy_warnings(hosts)
-    }
-
-    /// Fetches the current facts of these servers, for their next preflight checks.
-    pub async fn fetch_facts(&self, hosts: &[Identity]) {
-        self.forecaster.fetch_facts(hosts).await;
-    }
-
-    /// A warning for each of these servers whose current facts were needed, but could not be read.
-    pub fn stored_facts_warnings(&self, hosts: &[Identity]) -> Vec<String> {
-        self.forecaster.stored_facts_warnings(hosts)
-    }
-
-    /// Sends the authorization check to these servers again.
-    pub async fn recheck_authorization(&self, hosts: &[Identity], timeout: Duration) {
-        self.renewal.recheck_authorization(hosts, timeout).await;
     }
 }

@@ -71,7 +71,7 @@ fn span(seconds: i64) -> String {
 impl Rollout {
     /// The current figures of the canary rollout and of renewal.
     pub fn view(&self) -> RolloutView {
-        let digest = self.digest();
+        let digest = self.records.digest();
         let canary = &self.settings.canary;
         let now = self.records.now_ms();
         let state = &*self.records.lock();
@@ -315,7 +315,7 @@ impl Rollout {
     /// Problems that an operator should fix.
     pub fn warnings(&self) -> Vec<String> {
         let view = self.view();
-        let digest = self.digest();
+        let digest = self.records.digest();
         let mut warnings = self.obstacles();
 
         let state = self.records.lock();

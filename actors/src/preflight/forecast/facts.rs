@@ -164,7 +164,7 @@ fn snapshot_with(
 
 impl Forecaster {
     /// Fetches the facts of servers that an operator has asked about.
-    pub(crate) async fn fetch_facts(&self, hosts: &[Identity]) {
+    pub async fn fetch_facts(&self, hosts: &[Identity]) {
         let Some(preflight_checker) = &self.settings.preflight_checker else { return };
 
         // `edition` returns a version string of the rules, which we don't need. As a side effect it reloads changed
@@ -425,7 +425,7 @@ impl Forecaster {
     }
 
     /// One warning for each of these servers whose result depends on facts, and had to use the stored ones.
-    pub(crate) fn stored_facts_warnings(&self, hosts: &[Identity]) -> Vec<String> {
+    pub fn stored_facts_warnings(&self, hosts: &[Identity]) -> Vec<String> {
         let warning = |host: &Identity| {
             let why = match self.facts.lock().get(host)?.last_fetch {
                 LastFetch::NoAnswer => "it did not answer the request for its current facts",

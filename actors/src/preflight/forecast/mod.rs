@@ -468,7 +468,7 @@ impl Forecaster {
     }
 
     /// Deletes the stored configuration from a server's snapshot, so that the server can't be rolled back to it.
-    pub(crate) fn discard_reply(&self, name: &Identity) {
+    pub fn discard_reply(&self, name: &Identity) {
         // A renewal that is under way has its own rollback target, which this rules out.
         self.records.forbid_rollback(name);
 

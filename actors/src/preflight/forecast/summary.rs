@@ -78,7 +78,7 @@ impl Forecaster {
     }
 
     /// The servers whose preflight result has this reason.
-    pub(crate) fn with_reason(&self, reason: PreflightReason) -> Vec<Identity> {
+    pub fn with_reason(&self, reason: PreflightReason) -> Vec<Identity> {
         let records = &self.records.lock().records;
         let matching = records.preflight_results.iter().filter(|(_, found)| found.reason == Some(reason));
         let hosts = matching.map(|(host, _)| host);
@@ -93,14 +93,14 @@ impl Forecaster {
     }
 
     /// The servers for which `quartermaster host` shows this reason.
-    pub(crate) fn with_condition(&self, reason: &str) -> BTreeSet<Identity> {
+    pub fn with_condition(&self, reason: &str) -> BTreeSet<Identity> {
         let mut hosts = self.servers();
         hosts.retain(|host| self.view(host, |assessment| assessment.has_reason(reason)) == Some(true));
         hosts
     }
 
     /// The servers that `diff` or the health summary lists under this reason, which is their most serious one.
-    pub(crate) fn listed_under(&self, reason: PreflightReason) -> BTreeSet<Identity> {
+    pub fn listed_under(&self, reason: PreflightReason) -> BTreeSet<Identity> {
         let mut hosts = self.servers();
         hosts.retain(|host| {
             // The forecast differs in one case: it counts a rate-limited lookup as not checked yet, and not as failing.
@@ -119,13 +119,13 @@ impl Forecaster {
 
     /// The conditions for a server's renewal. Empty unless it is one of [`Self::servers`], and we have a fleet
     /// connection.
-    pub(crate) fn conditions(&self, host: &Identity) -> Vec<RenewalCondition> {
+    pub fn conditions(&self, host: &Identity) -> Vec<RenewalCondition> {
         let conditions = self.view(host, |assessment| assessment.condition_views(host));
         conditions.filter(|_| self.records.sees_servers()).unwrap_or_default()
     }
 
     /// The warnings of these servers' preflight checks about the action policies that they would get.
-    pub(crate) fn policy_warnings<'a>(&self, hosts: impl IntoIterator<Item = &'a Identity>) -> Vec<String> {
+    pub fn policy_warnings<'a>(&self, hosts: impl IntoIterator<Item = &'a Identity>) -> Vec<String> {
         let preflight_results = &self.records.lock().records.preflight_results;
         policy_warnings(
             hosts.into_iter().filter_map(|host| Some((host.as_str(), preflight_results.get(host)?))),

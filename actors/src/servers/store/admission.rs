@@ -22,7 +22,7 @@ use crate::servers::record::{RecordEvent, ServerRecord};
 use crate::servers::state::RolloutState;
 
 impl ServerStore {
-    pub(crate) fn admissions(&self) -> Option<&Admissions> {
+    pub fn admissions(&self) -> Option<&Admissions> {
         self.settings.admissions.as_deref()
     }
 

@@ -302,7 +302,7 @@ impl ServerStore {
 
     /// Waits a moment for the records of other instances after a start. The error completes "this instance is
     /// …".
-    pub(crate) async fn wait_until_read(&self) -> Result<(), String> {
+    pub async fn wait_until_read(&self) -> Result<(), String> {
         let read = async {
             while self.is_shared() && !self.lock().bucket.is_read() {
                 sleep(GATHER).await;

@@ -68,12 +68,12 @@ impl ServerStore {
     }
 
     /// Whether this instance has a fleet connection, with which it reaches running servers.
-    pub(crate) fn sees_servers(&self) -> bool {
+    pub fn sees_servers(&self) -> bool {
         self.settings.servers.is_some()
     }
 
     /// Whether the records are in a cluster's bucket.
-    pub(crate) fn is_shared(&self) -> bool {
+    pub fn is_shared(&self) -> bool {
         self.settings.shared.is_some()
     }
 
@@ -116,7 +116,7 @@ impl ServerStore {
         self.lock().records.get(host).is_none_or(|record| record.change.is_none() || self.is_own(record))
     }
 
-    pub(crate) fn state(&self, host: &Identity) -> Option<HostState> {
+    pub fn state(&self, host: &Identity) -> Option<HostState> {
         self.lock().records.phase(host).map(RecordPhase::state)
     }
 

@@ -60,7 +60,7 @@ const SCAN_INTERVAL_FACTOR: u32 = 5;
 const MAX_SCAN_INTERVAL: Duration = Duration::from_hours(1);
 
 /// The records of all servers and the rest of the rollout's state, with the means to persist them.
-pub(crate) struct ServerStore {
+pub struct ServerStore {
     pub(crate) settings: Arc<RolloutSettings>,
     /// The state behind its lock. This is shared between tasks, whereas `settings.shared` is a cluster's storage.
     pub(crate) shared: SharedState,
@@ -296,7 +296,7 @@ impl ServerStore {
     }
 
     /// Whether this is the *responsible* instance: the only one that reprovisions servers.
-    pub(crate) fn is_responsible(&self) -> bool {
+    pub fn is_responsible(&self) -> bool {
         // The instance must not be on standby, and must be the one that its cluster has chosen for renewal.
         self.settings.control.state().leading && self.settings.instance.renews()
     }

@@ -255,7 +255,7 @@ impl ServerStore {
     }
 
     /// The problems with networks, for the health summary.
-    pub(crate) fn network_health_problems(&self) -> Vec<NetworkProblem> {
+    pub fn network_health_problems(&self) -> Vec<NetworkProblem> {
         let directory = &self.settings.directory;
         let state = self.lock();
         let mut problems = Vec::new();

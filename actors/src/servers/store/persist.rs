@@ -250,7 +250,7 @@ impl ServerStore {
     }
 
     /// Orders all instances to pause, or with `None` to resume.
-    pub(crate) async fn pause_all(&self, pause: Option<PausedBy>) -> Result<(), String> {
+    pub async fn pause_all(&self, pause: Option<PausedBy>) -> Result<(), String> {
         let is_ordered = self.order_pause(pause);
         if is_ordered { self.store_orders().await } else { Ok(()) }
     }

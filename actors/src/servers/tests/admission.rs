@@ -13,7 +13,13 @@ async fn site_with_bound(number: usize) -> SimulatedRollout {
             AdmissionSettings::default().open(None, journal.clone(), recorder.clone(), Arc::clone(clock));
         settings.admissions = Some(Arc::new(admissions));
     });
-    site.rollout().admissions().unwrap().accept(&host(number), Some(MachineKey::unknown())).await.unwrap();
+    site.rollout()
+        .records
+        .admissions()
+        .unwrap()
+        .accept(&host(number), Some(MachineKey::unknown()))
+        .await
+        .unwrap();
     site
 }
 
@@ -27,7 +33,10 @@ fn a_bound_server_is_never_dropped_as_absent() {
         sleep(60 * MINUTE).await;
         site.world().clock_jump = 2 * YEAR;
         sleep(60 * MINUTE).await;
-        assert_eq!([1, 2].map(|number| site.rollout().state(&host(number))), [Some(HostState::Absent), None]);
+        assert_eq!(
+            [1, 2].map(|number| site.rollout().records.state(&host(number))),
+            [Some(HostState::Absent), None]
+        );
     });
 }
 
@@ -42,10 +51,10 @@ fn only_the_machine_itself_can_say_that_its_restart_failed() {
             AttemptOutcome::Pending(PendingMachine { reason: String::new(), key: None, is_known: true });
         rollout.fleet_scan.still_in_provisioning_mode(&name);
         rollout.fleet_scan.attempt_ended(&name, &impostor, false);
-        assert_eq!(rollout.state(&name), Some(HostState::Restarting));
+        assert_eq!(rollout.records.state(&name), Some(HostState::Restarting));
         rollout.fleet_scan.still_in_provisioning_mode(&name);
         rollout.fleet_scan.machine_admitted(&name);
-        assert_eq!(rollout.state(&name), Some(HostState::Unconfirmed));
+        assert_eq!(rollout.records.state(&name), Some(HostState::Unconfirmed));
     });
 }
 
@@ -112,12 +121,15 @@ fn a_server_counts_as_reprovisioned_until_it_is_in_service() {
         site.world().broken = Some("web");
         site.world().clock_jump = 364 * DAY;
         sleep(10 * MINUTE).await;
-        assert_eq!((site.world().configured.len(), rollout.state(&name)), (1, Some(HostState::Unconfirmed)));
+        assert_eq!(
+            (site.world().configured.len(), rollout.records.state(&name)),
+            (1, Some(HostState::Unconfirmed))
+        );
         assert!(rollout.records.is_out_after_reprovision(&name));
         site.world().broken = None;
         site.provision(0..1, MINUTE).await;
         assert_eq!(
-            (rollout.state(&name), rollout.records.is_out_after_reprovision(&name)),
+            (rollout.records.state(&name), rollout.records.is_out_after_reprovision(&name)),
             (Some(HostState::Serving), false)
         );
     });
@@ -128,7 +140,7 @@ fn ephemeral_server_outlasts_an_outage() {
     use crate::admission::{Applicant, Labels, NameInvitation, new_invitation};
     simulate(async {
         let site = site_with_bound(9).await;
-        let admissions = site.rollout().admissions().unwrap();
+        let admissions = site.rollout().records.admissions().unwrap();
         let (_, digest) = new_invitation();
         let terms = NameInvitation {
             pattern: "*".to_owned(),
@@ -159,7 +171,7 @@ fn ephemeral_server_outlasts_an_outage() {
             (4, None),
         ] {
             sleep(minutes * MINUTE).await;
-            assert_eq!(site.rollout().state(&host(1)), expected);
+            assert_eq!(site.rollout().records.state(&host(1)), expected);
         }
         assert_eq!(admissions.binding(&host(1)).key, None);
     });

@@ -228,7 +228,7 @@ fn renewal_stops_long_before_the_limit_if_servers_do_not_return() {
         let calls = site.world().calls.len();
         assert_eq!((calls, site.is_paused()), (5, false), "only renewal stops, after `canary` servers");
         assert!(site.rollout().view().renewal_held.unwrap().contains("5 servers failed"));
-        assert!(site.rollout().cancel_requests());
+        assert!(site.rollout().records.cancel_requests());
         assert_eq!(site.rollout().view().requested, 0);
     });
 }

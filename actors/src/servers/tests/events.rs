@@ -64,9 +64,9 @@ fn late_restart_is_awaited_again() {
         let site = configuring().await;
         site.rollout().fleet_scan.attempt_ended(&host(1), &no_reply(), true);
         sleep(3 * MINUTE).await;
-        assert_eq!(site.rollout().state(&host(1)), Some(HostState::Unconfirmed));
+        assert_eq!(site.rollout().records.state(&host(1)), Some(HostState::Unconfirmed));
         site.rollout().fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Provisioned, false);
-        assert_eq!(site.rollout().state(&host(1)), Some(HostState::Restarting));
+        assert_eq!(site.rollout().records.state(&host(1)), Some(HostState::Restarting));
     });
 }
 
@@ -76,13 +76,13 @@ fn events_confirm_neither_update_nor_loss() {
         let site = configuring().await;
         site.rollout().fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Updating, false);
         site.rollout().fleet_scan.announced(&host(1), false);
-        assert_eq!(site.rollout().state(&host(1)), Some(HostState::Restarting));
+        assert_eq!(site.rollout().records.state(&host(1)), Some(HostState::Restarting));
 
         let site = configuring().await;
         site.rollout().fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Provisioned, false);
         site.rollout().fleet_scan.still_in_provisioning_mode(&host(1));
         site.rollout().fleet_scan.announced(&host(1), true);
-        assert_eq!(site.rollout().state(&host(1)), Some(HostState::Unconfirmed));
+        assert_eq!(site.rollout().records.state(&host(1)), Some(HostState::Unconfirmed));
     });
 }
 
@@ -122,11 +122,11 @@ fn released_server_keeps_only_its_expiry() {
         for host in [host(1), host(2)] {
             site.rollout().fleet_scan.attempt_ended(&host, &AttemptOutcome::Provisioned, false);
             site.rollout().fleet_scan.announced(&host, false);
-            assert_eq!(site.rollout().state(&host), Some(HostState::Serving));
+            assert_eq!(site.rollout().records.state(&host), Some(HostState::Serving));
             site.rollout().records.release(&host);
         }
         assert_eq!(
-            [1, 2].map(|number| site.rollout().state(&host(number))),
+            [1, 2].map(|number| site.rollout().records.state(&host(number))),
             [Some(HostState::Unconfirmed), None]
         );
     });

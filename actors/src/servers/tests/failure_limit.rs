@@ -76,7 +76,7 @@ fn each_cleared_failure_makes_room_for_one_server() {
         let site = SimulatedRollout::stopped(30).await;
         let failed: Vec<_> = site.reprovisioned().into_iter().collect();
 
-        site.rollout().forget(&failed[0]);
+        site.rollout().records.forget(&failed[0]);
         sleep(MINUTE).await;
         assert_eq!(site.reprovisioned().len(), 6);
 

@@ -238,12 +238,12 @@ fn shut_down_servers_are_retired() {
         sleep(10 * MINUTE).await;
         let view = site.rollout().view();
         assert_eq!((view.credentials.stranded, view.renewal_held), (0, None));
-        assert_eq!(site.rollout().state(&host(0)), Some(HostState::Absent));
+        assert_eq!(site.rollout().records.state(&host(0)), Some(HostState::Absent));
 
         site.rollout().reprovision((1..100).map(host).collect(), false).await.unwrap();
         sleep(60 * MINUTE).await;
         assert_eq!((site.reprovisioned().len(), site.rollout().forecaster.summary().retired), (5, 5));
-        assert!(site.rollout().needs_resume());
+        assert!(site.rollout().canary.needs_resume());
     });
 }
 
@@ -334,7 +334,7 @@ fn cancel_ends_an_ignored_reprovision_request() {
         site.rollout().reprovision([host(0)].into(), false).await.unwrap();
         sleep(MINUTE).await;
 
-        site.rollout().cancel_requests();
+        site.rollout().records.cancel_requests();
         sleep(60 * MINUTE).await;
         assert_eq!(site.world().calls.len(), 1);
     });
@@ -399,7 +399,7 @@ fn request_outlasts_a_restart() {
         let site = SimulatedRollout::with_preflight_checks(0);
         site.finds(PreflightReason::HelperDecides, 0..1);
         site.provision(0..1, Duration::from_millis(1500)).await;
-        assert_eq!(site.rollout().state(&host(0)), Some(HostState::Restarting));
+        assert_eq!(site.rollout().records.state(&host(0)), Some(HostState::Restarting));
 
         site.rollout().reprovision([host(0)].into(), false).await.unwrap();
         sleep(10 * MINUTE).await;

@@ -58,7 +58,8 @@ fn pause_ends_when_servers_turn_up() {
         site.world().bad = (0..5).collect();
         assert_eq!(site.provision(0..50, 5 * MINUTE).await, 5);
         assert!(site.is_paused());
-        let late: Vec<_> = (0..50).map(host).filter(|host| site.rollout().state(host).is_some()).collect();
+        let late: Vec<_> =
+            (0..50).map(host).filter(|host| site.rollout().records.state(host).is_some()).collect();
         site.world().serving.extend(late.into_iter().map(|host| (host.clone(), format!("{host} {START}"))));
         assert_eq!(site.provision(0..0, 5 * MINUTE).await, 45);
         assert!(!site.is_paused());
@@ -293,7 +294,7 @@ fn restart_keeps_both_judgements() {
         site.world().clock_jump = 300 * DAY;
         sleep(20 * MINUTE).await;
         assert_eq!(site.world().calls.len(), 57);
-        assert!(!site.restarted().rollout().needs_resume());
+        assert!(!site.restarted().rollout().canary.needs_resume());
 
         site.world().revision = "+bad".to_owned();
         site.world().bad = (0..1000).collect();

@@ -46,7 +46,7 @@ fn new_revision_ends_withholding() {
     for confirm_within in [2 * MINUTE, 30 * MINUTE] {
         simulate(async {
             let site = withholding(confirm_within).await;
-            assert!(site.restarted().rollout().needs_resume());
+            assert!(site.restarted().rollout().canary.needs_resume());
 
             site.world().broken = None;
             site.world().revision = "+2".to_owned();

@@ -65,7 +65,7 @@ impl SimulatedRollout {
         };
         if request == "held" {
             assert_eq!(
-                rollout.progress(plan.request.unwrap()).stuck.len(),
+                rollout.renewal.progress(plan.request.unwrap()).stuck.len(),
                 1,
                 "`--wait` doesn't wait for it"
             );
