@@ -1,6 +1,6 @@
 //! The binary `quartermaster` as a library, shared by `main`, the tests and the benchmarks.
 //!
-//! [`cli`] defines the command line, [`config`] loads the configuration, [`app`] is the daemon, and [`operate`] has
+//! [`cli`] defines the command line, [`config`] loads the configuration, [`daemon`] is the daemon, and [`api`] has
 //! the operations that the daemon offers to operators. The provisioning itself is in the package
 //! `quartermaster-actors`.
 

@@ -2,7 +2,7 @@
 //! servers in provisioning mode, get a configuration for each from the rules or the helper, send it with the
 //! server's credentials, confirm that the server comes into service, and later renew the credentials.
 //!
-//! The daemon (`src/daemon` in the root package) creates and connects these parts. Only `link` talks to the broker,
+//! The daemon (`src/daemon` in the root package) creates and connects these parts. Only `broker` talks to the broker,
 //! and only `vault` reads signing keys.
 //!
 //! The supervision tree (owner, then owned):

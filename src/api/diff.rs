@@ -174,7 +174,7 @@ impl Selection {
         // Just after a start, the servers that other instances have configured may not have been read yet.
         api.rollout.records.wait_until_read().await.map_err(ApiError::not_now)?;
 
-        let known = api.rollout.forecast.servers();
+        let known = api.rollout.forecaster.servers();
         if patterns.is_empty() { Ok(known.into()) } else { Self::among(&known, patterns) }
     }
 
@@ -217,10 +217,10 @@ async fn diff(api: Arc<ApiContext>, request: DiffRequest) -> Result<DiffPage, Ap
     let warns_of_stored_facts = !fetched.is_empty() && !request.names.is_empty();
 
     // `done` is the number of servers, from the first on, whose preflight check has finished in time.
-    let mut done = rollout.forecast.refresh(&hosts, PREFLIGHT_BUDGET).await;
+    let mut done = rollout.forecaster.refresh(&hosts, PREFLIGHT_BUDGET).await;
     if done == 0 {
         hosts.truncate(SLOW_PAGE);
-        done = rollout.forecast.refresh(&hosts, SLOW_PAGE_WITHIN).await;
+        done = rollout.forecaster.refresh(&hosts, SLOW_PAGE_WITHIN).await;
     }
     if done == 0 && !hosts.is_empty() {
         return Err(ApiError::Busy);
@@ -228,10 +228,10 @@ async fn diff(api: Arc<ApiContext>, request: DiffRequest) -> Result<DiffPage, Ap
     hosts.truncate(done);
 
     // Halve the page until it fits into a message.
-    let mut groups = rollout.forecast.groups(&hosts, usize::MAX);
+    let mut groups = rollout.forecaster.groups(&hosts, usize::MAX);
     while hosts.len() > 1 && json_size(&groups) > MAX_PAGE_BYTES {
         hosts.truncate(hosts.len() / 2);
-        groups = rollout.forecast.groups(&hosts, usize::MAX);
+        groups = rollout.forecaster.groups(&hosts, usize::MAX);
     }
 
     let mut warnings = [(api.warnings)(), api.rollout.forecaster.policy_warnings(&hosts)].concat();
@@ -299,7 +299,7 @@ async fn snapshots(api: Arc<ApiContext>, request: SnapshotsRequest) -> Result<Sn
 /// The servers whose configuration would change if they were reprovisioned now. Fails if the checks don't finish
 /// within `timeout`, because a partial list would be mistaken for the whole.
 pub(super) async fn outdated(api: &ApiContext, timeout: Duration) -> Result<BTreeSet<Identity>, ApiError> {
-    let forecast = &api.rollout.forecast;
+    let forecast = &api.rollout.forecaster;
     let all = Selection::of_configured(api, &[]).await?.hosts;
 
     let left = forecast.catch_up(&all, timeout).await;

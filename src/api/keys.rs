@@ -93,7 +93,7 @@ async fn keys(api: Arc<ApiContext>, _: NoFields) -> Result<KeysReport, ApiError>
         is_responsible: rollout.records.is_responsible(),
         // A server with an old key could be overlooked before the first fleet scan has finished, or if other
         // instances don't share their records.
-        knows_all_hosts: rollout.forecast.summary().has_fleet_scan && !rollout.view().is_partial,
+        knows_all_hosts: rollout.forecaster.summary().has_fleet_scan && !rollout.view().is_partial,
         missing: (api.cluster)().missing,
         waiting: waiting_without_new_token(&api, &own).await?,
         network_brokers: rollout.further_monitored_brokers(),

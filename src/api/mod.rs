@@ -182,7 +182,7 @@ impl ApiContext {
             deferral: None,
             clock_skews: self.rollout.clock_skews(),
             rollout: rollout.view(),
-            forecast: Some(rollout.forecast.summary()),
+            forecast: Some(rollout.forecaster.summary()),
             run_state: run_state_view(&self.control.state()),
             link: report::link_view(link()),
             election: cluster.election,

@@ -372,7 +372,7 @@ async fn status(api: Arc<ApiContext>, _: NoFields) -> Result<StatusReply, ApiErr
     let (overview, deferral, _) = tokio::join!(
         tokio::time::timeout(OVERVIEW_LIMIT, api.fleet.overview()),
         tokio::time::timeout(OVERVIEW_LIMIT, api.deferral()),
-        api.rollout.forecast.catch_up(&none, OVERVIEW_LIMIT),
+        api.rollout.forecaster.catch_up(&none, OVERVIEW_LIMIT),
     );
 
     let mut overview = overview.ok().and_then(Result::ok);
@@ -456,7 +456,7 @@ async fn host(api: Arc<ApiContext>, HostName { name }: HostName) -> Result<HostR
     }
 
     let details = api.journal.details(&identity);
-    let preflight = api.rollout.forecast.of(&identity);
+    let preflight = api.rollout.forecaster.of(&identity);
     let (proven_key, protection) = api.rollout.protection_of(&identity);
     Ok(HostReport {
         instance: api.instance.clone(),

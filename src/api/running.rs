@@ -2,7 +2,7 @@
 //! section `fleet`), and the table in `operations.rs` offers them to operators.
 //!
 //! `reprovision` never restarts a server itself. It selects the servers and stores the request, and the renewal
-//! loop in `rollout` reprovisions them later. Preflight checks run first, to find the servers that would fail and
+//! loop in `servers` reprovisions them later. Preflight checks run first, to find the servers that would fail and
 //! those that are outdated; `rollout.outlook` keeps their results. In a cluster, only one instance accepts the
 //! request.
 
@@ -116,7 +116,7 @@ pub(super) async fn reprovision(
     }
 
     // Servers that we have not provisioned are only known after a fleet scan.
-    let lacks_fleet_scan = expiry_unknown && !rollout.forecast.summary().has_fleet_scan;
+    let lacks_fleet_scan = expiry_unknown && !rollout.forecaster.summary().has_fleet_scan;
 
     let exact_names = request.names.iter().filter(|name| !request.keep_running && !name.contains('*'));
     let exact_names = exact_names.map(|name| identity(name)).collect::<Result<Vec<_>, _>>()?;
@@ -124,11 +124,11 @@ pub(super) async fn reprovision(
     let named = rollout.with_recorded_names(&exact_names);
     // Selecting the outdated servers has already run the preflight check for all of them.
     let without_preflight =
-        if outdated { 0 } else { rollout.forecast.catch_up(&hosts, PREFLIGHT_BUDGET).await };
+        if outdated { 0 } else { rollout.forecaster.catch_up(&hosts, PREFLIGHT_BUDGET).await };
     let unknown = if outdated { count_unknown(&api, hosts.len())? } else { 0 };
 
     let options = ReprovisionOptions { dry_run, named, is_forced: force, max_failures };
-    let mut request_plan = rollout.request_reprovision(&hosts, options).await;
+    let mut request_plan = rollout.renewal.request_reprovision(&hosts, options).await;
     request_plan.missing = missing;
     if outdated {
         leave_out_uncompared(&api, &mut request_plan);
@@ -165,7 +165,7 @@ async fn select_outdated(api: &ApiContext, since_ms: Option<i64>) -> Result<BTre
     super::diff::require_applied(api).await?;
 
     let rollout = &api.rollout;
-    let servers = rollout.forecast.servers();
+    let servers = rollout.forecaster.servers();
     let max_age_ms = MAX_RESULT_AGE_MS + SLOW_PREFLIGHT_MS * i64::try_from(servers.len()).unwrap_or_default();
     let since_ms = since_ms.unwrap_or_else(|| quartermaster_common::clock::unix_ms() - max_age_ms);
 
@@ -174,7 +174,7 @@ async fn select_outdated(api: &ApiContext, since_ms: Option<i64>) -> Result<BTre
         return Err(preflight_unfinished_error(left));
     }
 
-    Ok(&rollout.forecast.outdated() | &rollout.forecast.uncompared())
+    Ok(&rollout.forecaster.outdated() | &rollout.forecaster.uncompared())
 }
 
 /// Says which servers the plan leaves out or hasn't checked, and whether the request may be lost.
@@ -215,7 +215,7 @@ fn reprovision_warning(
 /// The number of servers whose configuration could not be compared. Fails if that is true of all servers, because
 /// reprovisioning none would suggest that all are up to date.
 fn count_unknown(api: &ApiContext, selected: usize) -> Result<usize, ApiError> {
-    let summary = api.rollout.forecast.summary();
+    let summary = api.rollout.forecaster.summary();
     if summary.unknown > 0 && summary.same + selected == 0 {
         let state = "unable to determine which servers are outdated, because no server could be compared: see \
                      `quartermaster diff`, or use --all";
@@ -234,12 +234,12 @@ async fn select(api: &ApiContext, request: ReprovisionRequest) -> Result<Selecti
         ReprovisionRequest { outdated: true, since_ms, .. } => {
             Ok(select_outdated(api, since_ms).await?.into())
         }
-        ReprovisionRequest { all: true, .. } => Ok(rollout.forecast.servers().into()),
+        ReprovisionRequest { all: true, .. } => Ok(rollout.forecaster.servers().into()),
         ReprovisionRequest { expiry_unknown: true, .. } => Ok(rollout.with_unknown_expiry().into()),
         ReprovisionRequest { expires_within: Some(time), .. } => Ok(expiring(api, &time)?.into()),
         ReprovisionRequest { names, .. } => {
             let (patterns, names): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name.contains('*'));
-            let mut selection = Selection::among(&rollout.forecast.servers(), &patterns)?;
+            let mut selection = Selection::among(&rollout.forecaster.servers(), &patterns)?;
 
             // Unlike a pattern, an exact name can select a server that has no record yet, because the name is
             // pinged.

@@ -1,5 +1,5 @@
 //! The command line of `quartermaster`. `main` parses it with these definitions, which dispatch to the daemon in
-//! `app` or to a module of `commands`.
+//! `daemon`, to `site`, or to the command's directory here. The daemon imports none of the commands.
 //!
 //! Invoked under the name `choria-provisioner`, the binary accepts the command line of Choria Provisioner instead,
 //! so that it is a drop-in replacement.

@@ -332,6 +332,7 @@ fn recorder(config: &Config, elected: bool) -> Result<Recorder, MetricsError> {
 fn open_journal(config: &Config) -> Result<(JournalHandle, RestoredState), StateDirError> {
     let Some(path) = &config.state_dir else {
         tracing::warn!(
+            component = "app",
             "state_dir is not set: the list of servers, their history and any pause are only in memory, and will \
              be lost when this instance restarts"
         );
@@ -345,7 +346,7 @@ fn open_journal(config: &Config) -> Result<(JournalHandle, RestoredState), State
     restored.paused = journal.paused();
 
     let interrupted = restored.hosts.iter().filter(|host| host.interrupted.is_some()).count();
-    tracing::info!(
+    tracing::info!(component = "app",
         path = %path.display(),
         servers = restored.hosts.len(),
         in_flight = interrupted,
@@ -358,7 +359,13 @@ fn open_journal(config: &Config) -> Result<(JournalHandle, RestoredState), State
 /// Restores an operator's pause from before the restart.
 fn restored_pause(stored: Option<PausedBy>) -> Option<Arc<PausedBy>> {
     let PausedBy { who, why, since, .. } = stored.as_ref()?;
-    tracing::warn!(who, why, since, "provisioning is still paused from before the restart");
+    tracing::warn!(
+        component = "app",
+        who,
+        why,
+        since,
+        "provisioning is still paused from before the restart"
+    );
     stored.map(Arc::new)
 }
 

@@ -135,6 +135,7 @@ impl ClusterActors {
             && !claims.leave(timeout).await
         {
             tracing::warn!(
+                component = "app",
                 "could not notify the other instances that this one is stopping; they take over its servers when \
                  its claims expire"
             );
@@ -143,6 +144,7 @@ impl ClusterActors {
         let Some(election) = &self.election else { return };
         if !election.hand_over(timeout).await {
             tracing::warn!(
+                component = "app",
                 "could not hand over leadership; another instance takes over when the leader's lease expires"
             );
         }

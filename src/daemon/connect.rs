@@ -23,7 +23,7 @@ use super::build::build_link;
 use super::fleet_networks::{self, NetworkLinks};
 use super::network::NetworkAccess;
 use super::{NetworkTimeouts, STOP_AT_ONCE_WITHIN, STOP_WITHIN, rollout, service, settings};
-use crate::api::{BrokerConnections, Finding};
+use crate::api::{BrokerConnections, HealthProblem};
 use crate::config::settings::Config;
 use crate::config::{ClaimsConnection, ControlConfig};
 
@@ -38,7 +38,7 @@ const REFUSED_WITHIN: Duration = Duration::from_millis(300);
 const POLL_EVERY: Duration = Duration::from_millis(20);
 
 /// What is wrong with connections that are up, each with the name of its login.
-type LoginFindings = Vec<(&'static str, Finding)>;
+type LoginFindings = Vec<(&'static str, HealthProblem)>;
 
 /// Result of a successful login.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
@@ -84,7 +84,7 @@ pub(crate) fn connect_check(config: &Config) -> Result<(ConnectReport, LoginFind
 
         tokio::time::sleep(REFUSED_WITHIN).await;
         let logins = service::logins(config, &link, &fleet, control.as_ref());
-        let findings = logins.findings(quartermaster_common::clock::now().seconds());
+        let findings = logins.problems(quartermaster_common::clock::now().seconds());
 
         supervisor.stop(STOP_WITHIN).await;
         let report = report?;
@@ -130,7 +130,7 @@ async fn check_network(network: &NetworkLinks) -> Result<(ConnectReport, LoginFi
     tokio::time::sleep(REFUSED_WITHIN).await;
     let links = network.links.iter().map(|link| (network.section, link.clone())).collect();
     let logins = BrokerConnections { links, announcements: String::new() };
-    Ok((report, logins.findings(quartermaster_common::clock::now().seconds())))
+    Ok((report, logins.problems(quartermaster_common::clock::now().seconds())))
 }
 
 /// Asks the external Vault server that signs certificates about its token, role and CA. It needs no broker.

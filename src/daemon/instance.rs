@@ -87,13 +87,13 @@ impl Daemon {
         if let Some(abandoned) = supervisor.stop(STOP_WITHIN).await
             && !abandoned.is_empty()
         {
-            tracing::warn!(?abandoned, "some internal components did not stop in time");
+            tracing::warn!(component = "app", ?abandoned, "some internal components did not stop in time");
         }
 
         // This process adopts the *orphans* that its child programs leave behind, and kills them. Those of
         // providers may have become our children only now. This call blocks, but nothing else is left to do.
         parts.orphans.sweep();
-        tracing::info!("stopped");
+        tracing::info!(component = "app", "stopped");
         exit
     }
 }

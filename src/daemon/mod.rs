@@ -142,7 +142,7 @@ impl App {
             config.listen.map(|listen| BoundWeb::bind(listen, config.listen_tls.is_some())).transpose()?;
 
         let orphans = Orphans::adopt().unwrap_or_else(|error| {
-            tracing::warn!("cannot clean up processes that helpers leave behind: {error}");
+            tracing::warn!(component = "app", "cannot clean up processes that helpers leave behind: {error}");
             Orphans::unadopted()
         });
         let daemon = Daemon::start(config, options, rules, &NetworkAccess::real(), orphans)?;
@@ -156,7 +156,7 @@ impl App {
 
         let pid_file = options.pid_file.as_deref().map(PidFile::write).transpose()?;
         announce(&config.identity, &parts.link);
-        tracing::info!(
+        tracing::info!(component = "app",
             identity = %config.identity,
             site = %config.site,
             workers = config.workers,
@@ -237,7 +237,7 @@ impl PidFile {
 impl Drop for PidFile {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_file(&self.0) {
-            tracing::warn!("could not remove {}: {error}", self.0.display());
+            tracing::warn!(component = "app", "could not remove {}: {error}", self.0.display());
         }
     }
 }
@@ -263,7 +263,7 @@ fn announce(identity: &str, link: &LinkHandle) {
         };
         let subject = subject::event(EventKind::Startup, COMPONENT);
         if let Err(error) = link.publish(subject, event::encode(&event, EventFormat::Choria)).await {
-            tracing::warn!("could not publish the startup event: {error}");
+            tracing::warn!(component = "app", "could not publish the startup event: {error}");
         }
     });
 }

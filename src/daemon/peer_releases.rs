@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::ControlClient;
 use super::network::NetworkAccess;
-use crate::api::Finding;
+use crate::api::HealthProblem;
 use crate::config::ClusterMode;
 use crate::config::settings::Config;
 
@@ -30,7 +30,7 @@ struct PingReply {
 }
 
 /// A problem for each other instance of this deployment that runs an unsupported release.
-pub(crate) fn unsupported_peers(config: &Config) -> Vec<Finding> {
+pub(crate) fn unsupported_peers(config: &Config) -> Vec<HealthProblem> {
     let shares_state = config.cluster.mode != ClusterMode::Off || config.canary.shared;
     if !shares_state || !config.control.enabled {
         return Vec::new();
@@ -47,7 +47,7 @@ pub(crate) fn unsupported_peers(config: &Config) -> Vec<Finding> {
     // An instance with our own identity is the process that this one replaces.
     let is_peer = |reply: &PingReply| reply.site == config.site && reply.instance != config.identity;
     let peers = replies.into_iter().flatten().filter(is_peer);
-    peers.filter_map(|peer| Finding::unsupported_release(&peer.instance, &peer.version)).collect()
+    peers.filter_map(|peer| HealthProblem::unsupported_release(&peer.instance, &peer.version)).collect()
 }
 
 /// The replies to a ping to all instances. `None` if the ping could not be sent.

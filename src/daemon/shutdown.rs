@@ -45,7 +45,7 @@ const POLL_EVERY: Duration = Duration::from_millis(100);
 /// Logs why the process ends. If the log doesn't go to standard error, the message is also printed there, for
 /// whoever started the service.
 pub(super) fn fatal(log: &LogTarget, why: &str) {
-    tracing::error!("{why}");
+    tracing::error!(component = "app", "{why}");
 
     let logs_to_stderr = match log {
         LogTarget::Stderr => true,
@@ -208,12 +208,16 @@ impl Shutdown<'_> {
         // notification.
         notify::stopping();
         self.parts.control.drain();
-        tracing::info!(signal, "stopping: accepting no new servers, finishing those in progress");
+        tracing::info!(
+            component = "app",
+            signal,
+            "stopping: accepting no new servers, finishing those in progress"
+        );
 
         tokio::select! {
             () = self.finish() => ShutdownMode::Orderly(Exit::Success),
             signal = signals.next() => {
-                tracing::warn!(signal, "stopping immediately after a second signal");
+                tracing::warn!(component = "app", signal, "stopping immediately after a second signal");
                 ShutdownMode::Immediate
             }
             failed = self.failed() => failed,
@@ -231,6 +235,7 @@ impl Shutdown<'_> {
         self.roll_back_reprovisioned().await;
 
         tracing::info!(
+            component = "app",
             in_flight = fleet.snapshot().counts.provisioning,
             "stopping provisioning attempts at their next safe point"
         );
@@ -240,13 +245,14 @@ impl Shutdown<'_> {
         loop {
             // Repeated, because the actor that runs the cycles may have been restarted since.
             if let Err(refused) = fleet.end_attempts() {
-                tracing::debug!("{refused}");
+                tracing::debug!(component = "app", "{refused}");
             }
             if tokio::time::timeout(FINISH_WITHIN, snapshots.wait_for(is_idle)).await.is_ok() {
                 return;
             }
 
             tracing::info!(
+                component = "app",
                 in_flight = fleet.snapshot().counts.provisioning,
                 "waiting for servers that are configured but not yet restarted; a second signal stops immediately"
             );

@@ -248,10 +248,10 @@ impl LiveView {
             Self::Host(name) => pages::host_parts(&state.ask("host", &json!({"name": name})).await?, admin),
             Self::Outdated => {
                 let rollout = &state.api.rollout;
-                let groups = rollout.forecast.groups(&rollout.forecast.servers(), NAMES_PER_GROUP);
+                let groups = rollout.forecaster.groups(&rollout.forecaster.servers(), NAMES_PER_GROUP);
                 pages::outdated_parts(
                     groups,
-                    rollout.forecast.summary().unrehearsed,
+                    rollout.forecaster.summary().unrehearsed,
                     rollout.view().is_partial,
                 )
             }

@@ -59,7 +59,7 @@ pub fn plans_are_plain(tree: &Tree) -> Vec<Offence> {
     let impure = |path: &str| any(path, &IMPURE) && !within(path, "std::time::Instant");
     // Data types of other folders are allowed, but not their handles, logging or metrics.
     names(tree, "", rule, |file, path| {
-        (plan.iter().any(|name| file.ends_with(&format!("/{name}"))) || file.contains("/fleet/roster/"))
+        (plan.iter().any(|name| file.ends_with(&format!("/{name}"))) || file.contains("/scheduler/roster/"))
             && (impure(path)
                 || any(path, &["tracing", "crate::metrics"])
                 || (within(path, "crate") && path.ends_with("Handle"))
@@ -95,7 +95,8 @@ pub fn actors_keep_to_themselves(tree: &Tree) -> Vec<Offence> {
                 others may name";
     let mut offences = Vec::new();
     for (file, text) in tree.rust("actors/src/").filter(|(file, _)| file.ends_with("/mod.rs")) {
-        if folder(file).is_none_or(|folder| folder == "testing") || is_test_file(file) {
+        let only_groups = file == "actors/src/cluster/mod.rs";
+        if only_groups || folder(file).is_none_or(|folder| folder == "testing") || is_test_file(file) {
             continue;
         }
         for (number, line) in shipped(text).lines().enumerate() {
@@ -106,14 +107,14 @@ pub fn actors_keep_to_themselves(tree: &Tree) -> Vec<Offence> {
         }
     }
     // Only the owner of an actor may use its struct. All others use its handle.
-    let agents = ["Keeper", "Runner", "Provisioner", "Discoverer", "BrokerLink"];
+    let agents = ["Keeper", "Scheduler", "Runner", "Provisioner", "Discoverer", "BrokerLink"];
     offences.extend(names(tree, "actors/src/", rule, |file, path| {
         let last = path.rsplit("::").next().unwrap_or(path);
         let Some(other) = path.strip_prefix("crate::").and_then(|rest| rest.split("::").next()) else {
             return false;
         };
         let own = folder(file) == Some(other);
-        let owner = folder(file) == Some("fleet") && other == "host";
+        let owner = folder(file) == Some("scheduler") && other == "host";
         agents.iter().any(|agent| last.ends_with(agent)) && !own && !owner
     }));
     offences
@@ -121,9 +122,9 @@ pub fn actors_keep_to_themselves(tree: &Tree) -> Vec<Offence> {
 
 /// The folders of `actors` that may use sockets, files and processes.
 const KEEPERS: [(&str, &[&str], &str); 7] = [
-    ("async_nats", &["actors/src/broker/"], "the broker belongs to link: nobody else speaks to it"),
-    ("tokio::net", &["actors/src/broker/"], "sockets belong to link"),
-    ("std::net::TcpStream", &["actors/src/broker/"], "sockets belong to link"),
+    ("async_nats", &["actors/src/broker/"], "only the module `broker` speaks to NATS"),
+    ("tokio::net", &["actors/src/broker/"], "sockets belong to `broker`"),
+    ("std::net::TcpStream", &["actors/src/broker/"], "sockets belong to `broker`"),
     ("tokio::process", &[], "processes belong to the runtime's `child`"),
     ("std::process", &["actors/src/helper/"], "processes belong to the runtime's `child`"),
     ("tokio::fs", &["actors/src/vault/"], "files belong to the vault"),
@@ -182,7 +183,7 @@ pub fn one_place_wires(tree: &Tree) -> Vec<Offence> {
     let rule = "src/daemon is the one place that wires actors";
     // `helper test` needs only the helper runner, without the other actors.
     let wiring = ["src/daemon/", "src/cli/helper/"];
-    let agents = ["Overseer", "ChildSpec", "Keeper", "Runner", "Discoverer", "BrokerLink"];
+    let agents = ["Supervisor", "ChildSpec", "Keeper", "Scheduler", "Runner", "Discoverer", "BrokerLink"];
     names(tree, "src/", rule, |file, path| {
         let last = path.rsplit("::").next().unwrap_or(path);
         any(path, &["quartermaster_actors", "quartermaster_providers", "quartermaster_common"])
@@ -206,8 +207,23 @@ pub fn mesh_files_need_no_broker(tree: &Tree) -> Vec<Offence> {
 }
 
 /// The folders that only group parts, with their packages. Between these parts, imports point one way too.
-const GROUPS: [(&str, &str); 4] =
-    [("mesh/", "control"), ("mesh/", "files"), ("mesh/", "machine"), ("actors/", "rollout")];
+const GROUPS: [(&str, &str); 3] = [("mesh/", "control"), ("mesh/", "files"), ("mesh/", "machine")];
+
+/// The part of its package to which a module belongs. That is its top-level directory, with these exceptions.
+fn part<'a>(package: &str, module: &[&'a str]) -> Option<&'a str> {
+    Some(match (package, module) {
+        // These features keep their state behind one lock, so each uses `servers`, and `servers` uses each.
+        (
+            "actors/",
+            ["canary" | "renewal" | "scan", ..] | ["preflight", "forecast", ..] | ["snapshot", "store", ..],
+        ) => "servers",
+        // The parts of `cluster` are at different levels: `servers` uses the mirror, and claims use `servers`.
+        ("actors/", ["cluster", part, ..]) => part,
+        // `cli` dispatches to the commands in `site`, which use its checks and its client.
+        ("", ["site", ..]) => "cli",
+        _ => module.first()?,
+    })
+}
 
 /// The modules from the root of the package down to what `path` names in the module `own`.
 fn resolve<'a>(own: &[&'a str], path: &'a str) -> Vec<&'a str> {
@@ -230,8 +246,10 @@ pub fn imports_point_one_way(tree: &Tree) -> Vec<Offence> {
         let own: Vec<_> = inside.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect();
 
         for (line, path) in named {
-            let (group, from, to) = match (own.as_slice(), resolve(&own, path).as_slice()) {
-                ([from, ..], [to, ..]) if from != to => ("", *from, *to),
+            let target = resolve(&own, path);
+            let (Some(from), Some(to)) = (part(package, &own), part(package, &target)) else { continue };
+            let (group, from, to) = match (own.as_slice(), target.as_slice()) {
+                _ if from != to => ("", from, to),
                 ([group, from, ..], [_, to, ..]) if GROUPS.contains(&(package, *group)) && from != to => {
                     (*group, *from, *to)
                 }

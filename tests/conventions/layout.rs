@@ -167,7 +167,7 @@ pub fn map_quotes_the_real_sequence(tree: &Tree) -> Vec<Offence> {
         return Vec::new();
     }
 
-    let rule = "ARCHITECTURE.md quotes `Cycle::provision` as it is";
+    let rule = "ARCHITECTURE.md quotes `Attempt::provision` as it is";
     vec![Offence {
         file: "ARCHITECTURE.md".to_owned(),
         line: 0,

@@ -84,14 +84,14 @@ fn a_plan_that_reads_the_clock_or_acts_offends() {
             ("actors/src/host/plan.rs", "use std::time::Instant;\nfn f() { Instant::now(); }"),
             (
                 "actors/src/scheduler/roster/mod.rs",
-                "use actix::Addr;\nuse rand::random;\nuse crate::link::{LinkHandle, Fault};",
+                "use actix::Addr;\nuse rand::random;\nuse crate::broker::{LinkHandle, Fault};",
             ),
             ("actors/src/scheduler/actor.rs", "use actix::Addr;"),
         ],
         &[
             "actors/src/scheduler/roster/mod.rs:1 actix::Addr",
             "actors/src/scheduler/roster/mod.rs:2 rand::random",
-            "actors/src/scheduler/roster/mod.rs:3 crate::link::LinkHandle",
+            "actors/src/scheduler/roster/mod.rs:3 crate::broker::LinkHandle",
             "actors/src/host/plan.rs:2 Instant::now",
         ],
     );
@@ -120,7 +120,7 @@ fn a_public_module_of_an_actor_and_a_foreign_actor_offend() {
                 "use crate::host::HostProvisioner;\nuse crate::vault::VaultKeeper;",
             ),
             ("actors/src/vault/handle.rs", "use crate::vault::VaultKeeper;"),
-            ("actors/src/discovery/actor.rs", "use crate::link::LinkHandle;"),
+            ("actors/src/discovery/actor.rs", "use crate::broker::LinkHandle;"),
         ],
         &[
             "actors/src/host/mod.rs:2 pub mod actor;",
@@ -176,10 +176,10 @@ fn wiring_outside_the_app_offends() {
     check(
         dependencies::one_place_wires,
         &[
-            ("src/daemon/mod.rs", "use quartermaster_common::supervise::Overseer;"),
-            ("src/web/state.rs", "use quartermaster_common::supervise::{Overseer, OverseerHandle};"),
+            ("src/daemon/mod.rs", "use quartermaster_common::supervise::Supervisor;"),
+            ("src/web/state.rs", "use quartermaster_common::supervise::{Supervisor, SupervisorHandle};"),
         ],
-        &["src/web/state.rs:1 quartermaster_common::supervise::Overseer"],
+        &["src/web/state.rs:1 quartermaster_common::supervise::Supervisor"],
     );
 }
 
@@ -363,15 +363,30 @@ fn retired_words_offend_outside_of_names() {
 #[test]
 fn circle_of_imports_offends() {
     let files = [
-        ("src/daemon/mod.rs", "use crate::commands::check;"),
+        ("src/daemon/mod.rs", "use crate::cli::check;"),
         ("src/cli/check.rs", "use crate::web::page;\nuse crate::config::Config;"),
-        ("src/web.rs", "use crate::app::run;"),
+        ("src/web.rs", "use crate::daemon::run;"),
         ("mesh/src/config.rs", "use crate::commands::run;"),
     ];
     let circle = [
-        "src/daemon/mod.rs:1 crate::commands::check",
+        "src/daemon/mod.rs:1 crate::cli::check",
         "src/cli/check.rs:1 crate::web::page",
-        "src/web.rs:1 crate::app::run",
+        "src/web.rs:1 crate::daemon::run",
+    ];
+    check(dependencies::imports_point_one_way, &files, &circle);
+}
+
+#[test]
+fn features_around_the_lock_are_one_part() {
+    let files = [
+        ("actors/src/canary/mod.rs", "use crate::servers::Rollout;\nuse crate::host::Attempt;"),
+        ("actors/src/host/mod.rs", "use crate::renewal::Renewal;"),
+        ("actors/src/servers/mod.rs", "use crate::canary::Limit;\nuse crate::snapshot::Keys;"),
+        ("actors/src/snapshot/store/facts.rs", "use crate::servers::Rollout;"),
+    ];
+    let circle = [
+        "actors/src/canary/mod.rs:2 crate::host::Attempt",
+        "actors/src/host/mod.rs:1 crate::renewal::Renewal",
     ];
     check(dependencies::imports_point_one_way, &files, &circle);
 }

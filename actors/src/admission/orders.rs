@@ -1,5 +1,5 @@
 //! Implements the operator commands that decide which machines get names: `invite`, `uninvite` and `accept`. The
-//! daemon's `operate` module calls these methods. `removal.rs` implements `remove`.
+//! daemon's `api` module calls these methods. `removal.rs` implements `remove`.
 //!
 //! An invitation is a join token, and only the digest of its secret is stored. `accept` binds a name to a host key
 //! directly, without an invitation. All instances of a cluster receive the same command, so repeating one is

@@ -1,4 +1,4 @@
-//! The broadcast of a fleet scan, which finds all running servers of a collective. The module `rollout` starts
+//! The broadcast of a fleet scan, which finds all running servers of a collective. The module `servers` starts
 //! scans through [`LinkHandle::scan`].
 //!
 //! A server that a discovery misses is found by the next one, but a scan is used to conclude that a server is

@@ -16,7 +16,7 @@
 //!
 //! `staging` holds the settings of the canary rollout, `is_enabled` says that the limit is enforced, and a `canary_limit` is
 //! the limit of one revision. A revision begins with the `digest` of helper and configuration, to which the helper may
-//! add. *Orders* are the operators' pause and last `resume`, which all instances share. `records.change()` takes the
+//! add. *Orders* are the operators' pause and last `resume`, which all instances share. `records.lock_mut()` takes the
 //! write lock on the rollout's state.
 
 mod governor;

@@ -1,5 +1,5 @@
 //! Encodes and decodes the values that the instances of a cluster share in JetStream buckets. `claim` uses it for
-//! who works on a server, `rollout` for the state of each server, and `admission` for host key bindings.
+//! who works on a server, `servers` for the state of each server, and `admission` for host key bindings.
 //!
 //! Each value is a JSON object with a version number in the field `format`. Instances that don't know this field
 //! ignore it and leave it out, so a value without it has the current format.

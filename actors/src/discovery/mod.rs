@@ -1,7 +1,7 @@
 //! The `Discoverer` actor, which finds servers in provisioning mode. It sends periodic discovery broadcasts, and
 //! reads the lifecycle events that servers publish when they start.
 //!
-//! The actor only reports what it sees, through `SeenPort`. The `fleet` module decides what to do. A report that
+//! The actor only reports what it sees, through `SeenPort`. The `scheduler` module decides what to do. A report that
 //! doesn't fit into the receiver's mailbox is dropped and counted, because the next discovery finds the server
 //! again.
 //!
@@ -40,8 +40,8 @@ const SERVER: &str = "server";
 /// missed hosts.
 const MAILBOX: usize = 16_384;
 
-/// An observation about a server, for the `fleet` module. The `Discoverer` reports the first three kinds, and the
-/// modules `rollout` and `claim` report the others.
+/// An observation about a server, for the `scheduler` module. The `Discoverer` reports the first three kinds, and the
+/// modules `servers` and `claim` report the others.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SeenHost {
     /// The host answered a discovery broadcast.

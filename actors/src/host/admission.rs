@@ -107,7 +107,7 @@ impl Attempt {
             let is_bound_key = applicant.key.as_ref().ok() == admissions.binding(&self.identity).key.as_ref();
             if is_bound_key {
                 // `change` takes the write lock of the rollout state.
-                rollout.fleet_scan.ephemeral_seen(&mut rollout.records.change(), &self.identity);
+                rollout.fleet_scan.ephemeral_seen(&mut rollout.records.lock_mut(), &self.identity);
             }
             // If a machine under this name came back unconfigured after a restart, that only counts now that
             // it has shown its right to the name.
@@ -138,7 +138,7 @@ impl Attempt {
 
         // A server that has not replied to its reprovision request may never have received it.
         let rollout = &self.context.rollout;
-        let running = rollout.records.read().records.running_name(&self.identity);
+        let running = rollout.records.lock().records.running_name(&self.identity);
         let is_unanswered = rollout
             .records
             .admissions()
@@ -158,7 +158,7 @@ impl Attempt {
             return Ok(false);
         }
 
-        let running = self.context.rollout.records.read().records.running_name(&self.identity);
+        let running = self.context.rollout.records.lock().records.running_name(&self.identity);
         let key = match admissions.binding(&running).key {
             Some(bound) => self.unless_stopped(self.attests_alone(&bound)).await?.then_some(bound),
             None => None,

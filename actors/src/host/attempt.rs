@@ -214,7 +214,7 @@ impl Attempt {
         self.finish(outcome);
     }
 
-    /// Ends the attempt: tells `rollout` if the server may have been configured, releases the claim, and reports the
+    /// Ends the attempt: tells `servers` if the server may have been configured, releases the claim, and reports the
     /// outcome to the `Scheduler`.
     fn finish(self, outcome: AttemptOutcome) {
         if let Some(timer) = &self.contact_timer {

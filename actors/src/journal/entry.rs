@@ -163,7 +163,7 @@ pub enum SavedState {
     /// Waiting in the queue, or in an attempt.
     Waiting,
     /// Sent a `LastCommand`: to restart, update itself, reprovision or shut down. Whether the server came up is
-    /// stored separately, by the module `rollout`. `began_ms` is the start of its attempt.
+    /// stored separately, by the module `servers`. `began_ms` is the start of its attempt.
     Restarting { command: LastCommand, since_ms: i64, began_ms: i64 },
     /// The server has reported that it left provisioning mode. Earlier releases also stored this state if an event
     /// had shown that, and then set `by_event`.

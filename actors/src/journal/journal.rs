@@ -11,7 +11,7 @@
 //! that it can be undone.
 //!
 //! A `SavedServer` is a server's entry in the roster, and an `AttemptRecord` is a finished attempt in the history.
-//! Neither is the record that `rollout` keeps of a server. An attempt is *lost* if its actor or the process ended
+//! Neither is the record that `servers` keeps of a server. An attempt is *lost* if its actor or the process ended
 //! before the attempt had a result.
 
 use std::collections::BTreeMap;

@@ -63,7 +63,7 @@ pub(super) fn convert_file(
         // Format 4 adds which machine owns each name. That needs no conversion, but a version that would ignore the
         // ownership must not open the file.
 
-        // Format 5 stores the reason of each failure. Its records also have new fields, but `rollout` reads their
+        // Format 5 stores the reason of each failure. Its records also have new fields, but `servers` reads their
         // earlier forms, because a cluster's bucket has them too. What `admission` has added for removed and
         // short-lived machines changes none of its rows either.
         if old < 5 {

@@ -1,4 +1,4 @@
-//! The metrics and log lines of the canary rollout, of renewal and of preflight checks. The module `rollout` reports
+//! The metrics and log lines of the canary rollout, of renewal and of preflight checks. The module `servers` reports
 //! them.
 //!
 //! Counters are incremented by events. Most gauges are set together from a summary of the fleet, so they can't drift

@@ -1,5 +1,5 @@
 //! The metrics and log lines of servers: how they are discovered, how their provisioning attempts end, and whether
-//! they come into service afterwards. The modules `fleet`, `host` and `rollout` report them.
+//! they come into service afterwards. The modules `scheduler`, `host` and `servers` report them.
 //!
 //! Metrics named `choria_provisioner_*` exist in the Choria Provisioner too. They keep its names and meanings, so that
 //! its dashboards keep working. In names, a *cycle* is a provisioning attempt.

@@ -1,7 +1,7 @@
 //! The events that the link (the actor that owns a broker connection) reports about its connection and about
 //! rejected messages. `metrics` turns them into log lines and counters.
 //!
-//! The type is defined here so that `link` and `metrics` can share it without importing each other's internals.
+//! The type is defined here so that `broker` and `metrics` can share it without importing each other's internals.
 
 /// An event of the connection, for the log and the metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -14,7 +14,7 @@
 //!
 //! `authorization_checks` is the schedule of the checks: `open` has those in flight, `move_to` sets the time of a
 //! server's next check, and `note` derives that time from the record. A record `awaits_check` from the confirmation
-//! of its renewal until the first check has a result. `records.change()` takes the write lock on the rollout's state.
+//! of its renewal until the first check has a result. `records.lock_mut()` takes the write lock on the rollout's state.
 
 use std::time::Duration;
 

@@ -154,12 +154,12 @@ impl ServerRecord {
 impl RolloutState {
     /// When the server failed, unless `resume` has cleared that.
     pub(crate) fn uncleared_failure(&self, record: &ServerRecord) -> Option<UnixMillis> {
-        record.failed_at().filter(|at| *at >= self.orders.resumed)
+        record.failed_at().filter(|at| *at >= self.orders().resumed)
     }
 
     /// The current tally. Counting visits every open renewal, so the result is reused until a record changes.
     pub(crate) fn renewal_tally(&self) -> Arc<RenewalTally> {
-        let key = (self.records.generation(), self.orders.resumed);
+        let key = (self.records.generation(), self.orders().resumed);
         let mut cached = self.tally_cache.0.borrow_mut();
         match &*cached {
             Some((known, tally)) if *known == key => Arc::clone(tally),

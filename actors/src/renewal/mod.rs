@@ -16,8 +16,8 @@
 //! renewals. An instance without preflight checks then reprovisions no server at all.
 //!
 //! A server's configuration can rename it: `host` is the name in its record, and `running` the one under which it
-//! answers. `servers` only exists with a fleet connection, and also pings duplicates in provisioning mode. `outlook`
-//! runs the preflight checks, through the port `preflight_checker`. `records.change()` takes the write lock on the rollout's
+//! answers. `servers` only exists with a fleet connection, and also pings duplicates in provisioning mode. `forecaster`
+//! runs the preflight checks, through the port `preflight_checker`. `records.lock_mut()` takes the write lock on the rollout's
 //! state. Choosing a candidate takes it out of the schedule, and `plan_again` returns it there, so that the loop
 //! reconsiders it.
 
@@ -31,7 +31,7 @@ pub(crate) mod diffs;
 pub(crate) mod failure_limit;
 pub(crate) mod pace;
 mod records;
-mod requests;
+pub(crate) mod requests;
 pub(crate) mod returned;
 pub(crate) mod rollback;
 mod rollback_target;

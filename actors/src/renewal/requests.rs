@@ -6,7 +6,7 @@
 //! which is based on each server's latest preflight check, and can then poll the [`ReprovisionProgress`]. In these released
 //! type names, "call" means a reprovision request.
 //!
-//! `records.change()` takes the write lock on the rollout's state. `outlook` has the results of the preflight checks,
+//! `records.lock_mut()` takes the write lock on the rollout's state. `forecaster` has the results of the preflight checks,
 //! which the field `rehearsal` of the plan shows in groups.
 //!
 //! Each server's `assessment` says whether that server can be renewed. `fleet` has the inputs of that decision which
@@ -182,7 +182,7 @@ impl Renewal {
     }
 
     /// Returns what would happen to each server and, except in a dry run, stores the request.
-    pub(crate) async fn request_reprovision(
+    pub async fn request_reprovision(
         &self,
         hosts: &BTreeSet<Identity>,
         options: ReprovisionOptions,

@@ -136,7 +136,7 @@ impl RolloutState {
     /// all preflight checks share, such as the rules and our keys.
     pub(crate) const fn retry_triggers<'a>(&self, revision: &'a str) -> RetryTriggers<'a> {
         let data_changed = self.records.preflight_results.edition_changed();
-        RetryTriggers { revision, resumed: self.orders.resumed, data_changed }
+        RetryTriggers { revision, resumed: self.orders().resumed, data_changed }
     }
 
     /// Decides whether to reprovision this server now. `None` if it has no record.

@@ -50,7 +50,7 @@ impl RenewalWindow {
         let between = opens.duration_until(closes).unsigned_abs().div_duration_f64(DAY);
         let share_of_day = if opens < closes { between } else { 1.0 - between };
 
-        let week = Weekday::Monday.attempt_forward().take(DAYS.len());
+        let week = Weekday::Monday.cycle_forward().take(DAYS.len());
         week.filter(|day| self.opens_on(*day)).map(|_| share_of_day).sum::<f64>() / 7.0
     }
 

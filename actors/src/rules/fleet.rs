@@ -1,6 +1,6 @@
 //! The value `fleet`, with which rules refer to names that differ between deployments, so that one rules file can be
 //! used in all of them. `evaluate.rs` adds it to the scope of expressions. The value has three text fields, and is
-//! unrelated to the module `fleet`.
+//! unrelated to the module `scheduler`.
 //!
 //! `fleet.collective` and `fleet.callers` are those of the network to which a rule sends the server. `fleet.admins`
 //! is read together with the rules, so a change of the admins is handled like a change of the rules.

@@ -22,7 +22,7 @@
 //! Pings need the optional fleet connection (`sees_servers`). Without it, a startup event counts as the reply, and a
 //! server that isn't seen in time becomes `Unverified` instead of `Lost`.
 //!
-//! `records.change()` takes the write lock on the rollout's state, and has nothing to do with a server's change.
+//! `records.lock_mut()` takes the write lock on the rollout's state, and has nothing to do with a server's change.
 //! `records.apply` moves a record on by one event and stores it. `tell_fleet` notifies the fleet actor.
 
 use std::collections::HashSet;

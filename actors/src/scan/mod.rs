@@ -21,7 +21,7 @@
 //! - `networks` merges the scans of several broker networks, and `restored` corrects a network after a restore.
 //! - `incomplete` handles a scan that has lost replies.
 //!
-//! `records.change()` takes the write lock on the rollout's state. `records.apply` moves a record on by one event and
+//! `records.lock_mut()` takes the write lock on the rollout's state. `records.apply` moves a record on by one event and
 //! stores it, `replace` stores a record or with `None` deletes it, and `adopt` does the same in memory only.
 
 mod confirm;

@@ -39,7 +39,7 @@ impl Scheduler {
     pub(super) fn start_attempt(&mut self, turn: AttemptTurn, ctx: &mut Context<Self>) {
         // Earlier attempts pass on `decision`, a response of the helper that can be reused, and `commitment`, which
         // says where to continue if the server may be configured already. `waited` is the time in the queue.
-        let AttemptTurn { identity, attempt_id, attempt, decision, commitment, waited } = turn;
+        let AttemptTurn { identity, attempt_id, attempt, reply, commitment, waited } = turn;
         let context = self.settings.attempts.clone();
         let clocks = self.clocks();
 
@@ -76,7 +76,7 @@ impl Scheduler {
             identity,
             number: attempt_id,
             context,
-            decision,
+            reply,
             commitment,
             progress: progress.clone(),
             steps,
@@ -173,7 +173,7 @@ impl Scheduler {
         }
     }
 
-    /// Reports the attempt's outcome to `rollout`, which tracks servers from their `configure` on.
+    /// Reports the attempt's outcome to `servers`, which tracks servers from their `configure` on.
     pub(super) fn report_to_rollout(&self, identity: &Identity, outcome: &AttemptOutcome) {
         // `must_continue`: `configure` may have been sent, and a later attempt has to finish this one.
         let may_be_configured = self.roster().get(identity).is_some_and(RosterEntry::must_continue);
@@ -183,7 +183,7 @@ impl Scheduler {
     /// Records the result of an attempt in the roster, the journal and the log.
     ///
     /// The roster first moves the server to its next state, and returns an `AfterAttempt` that decides what is
-    /// recorded. Then `rollout` is told, the attempt is added to the journal's history, and its outcome is counted
+    /// recorded. Then `servers` is told, the attempt is added to the journal's history, and its outcome is counted
     /// and logged.
     fn record_end(&self, attempt_id: u64, progress: &AttemptProgress, outcome: AttemptOutcome) {
         let now = now();
@@ -341,7 +341,7 @@ impl Handler<AttemptReport> for Scheduler {
             }
             AttemptEvent::Ended(end) => {
                 // Keeps for the next attempt whether work is left, and a response of the helper that it can reuse.
-                self.roster().note_end(attempt_id, end.unfinished, end.decision);
+                self.roster().note_end(attempt_id, end.unfinished, end.reply);
                 let running = self.running.remove(&attempt_id);
                 self.end_attempt(attempt_id, running, end.outcome, ctx);
             }

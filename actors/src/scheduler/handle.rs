@@ -1,5 +1,5 @@
 //! The handle through which other parts of the daemon reach the [`Scheduler`], the actor that schedules
-//! provisioning. Discovery reports servers through it, and the daemon's `operate` module sends operators' queries
+//! provisioning. Discovery reports servers through it, and the daemon's `api` module sends operators' queries
 //! and commands.
 //!
 //! Each method sends a closure that runs inside the actor. The handle is cloneable, and stays valid when the actor
@@ -222,6 +222,7 @@ where
             }
             Err(error) if all.hosts > 0 => {
                 tracing::warn!(
+                    component = "fleet",
                     "the retry request is incomplete; only {} servers are being retried: {error}",
                     all.hosts
                 );

@@ -104,14 +104,14 @@ pub struct SharedRoster(Arc<Mutex<Roster>>);
 impl roster::RosterSettings {
     /// Creates a roster from the contents of the journal, and completes the records from the rows of earlier
     /// releases.
-    pub fn restore(self, found: RestoredState, records: &Rollout, wall_ms: i64) -> SharedRoster {
+    pub fn restore(self, found: RestoredState, rollout: &Rollout, wall_ms: i64) -> SharedRoster {
         let mut roster = Roster::new(self);
         let clocks = Clocks { now: now(), wall_ms };
         roster.count_attempts_from(found.next_attempt_id);
 
         for host in found.hosts {
             // Earlier releases stored in this row, and not in the record, whether the server is in service.
-            records.complete(&host.host, host.server.state);
+            rollout.records.complete(&host.host, host.server.state);
             roster.restore(host, clocks);
         }
         // Provider steps change other systems, such as DNS. They have to be undone even if nothing else is
@@ -381,6 +381,7 @@ impl Scheduler {
         };
         if !lost.is_empty() {
             tracing::warn!(
+                component = "fleet",
                 hosts = lost.len(),
                 "provisioning was interrupted by an internal error, and is being restarted"
             );

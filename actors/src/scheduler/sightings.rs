@@ -1,14 +1,14 @@
 //! The part of the `Scheduler` that handles observations about servers (`SeenHost`) from discovery, from
-//! `rollout` and from other instances. It updates the roster, the instance's list of servers in provisioning mode.
+//! `servers` and from other instances. It updates the roster, the instance's list of servers in provisioning mode.
 //!
 //! `Started`, `Answered` and `Returned` show that a server is in provisioning mode. `ReprovisionSent` only says that a
 //! reprovision request was sent. `Elsewhere` means that another instance has provisioned the server.
 //!
 //! Events can be forged, so the roster never concludes from one that a server is in service. A `Serves` event is
-//! passed to `rollout`, which pings the server, and reports `Confirmed` when it has confirmed the server.
+//! passed to `servers`, which pings the server, and reports `Confirmed` when it has confirmed the server.
 //!
 //! A server's roster entry is `Waiting` in the queue, `Provisioning` during an attempt, and `Left` once the server has
-//! left provisioning mode. Its *record* is separate, and belongs to `rollout`. `save_server` writes the roster entry to
+//! left provisioning mode. Its *record* is separate, and belongs to `servers`. `save_server` writes the roster entry to
 //! the journal. `settings.cycles` has what all attempts share, such as the run state and the clock.
 
 use std::time::{Duration, Instant};
@@ -46,7 +46,7 @@ impl Scheduler {
                 true
             }
             SeenHost::Serves(host) => {
-                // Events can be forged, so `rollout` needs to know whether one of our attempts may have configured
+                // Events can be forged, so `servers` needs to know whether one of our attempts may have configured
                 // the server without reporting it, for example after a lost reply.
                 let may_have_left = self.roster().get(&host).is_some_and(RosterEntry::may_have_left);
                 self.rollout().fleet_scan.announced(&host, may_have_left);
@@ -101,7 +101,7 @@ impl Scheduler {
         let standing =
             Standing { served_for: records.served_for(host), sees_restarts: records.sees_restarts() };
         let outcome = self.roster().notice(host, sighting, standing, now, rand::rng().random());
-        // If `rollout` can't ping servers, this is its only sign that a server is back from a Choria upgrade.
+        // If `servers` can't ping servers, this is its only sign that a server is back from a Choria upgrade.
         if outcome == SightingOutcome::Queued {
             self.rollout().fleet_scan.queued(host);
         }

@@ -1,7 +1,7 @@
 //! Tracks every server from its `configure` request on: limits how fast a new configuration spreads (the canary
 //! rollout), confirms that servers come into service, and renews their credentials.
 //!
-//! `rollout` is not an actor. It is a set of loops around one lock. The lock (`store/guard.rs`) protects one
+//! [`Rollout`] is not an actor. It is a set of loops around one lock. The lock (`store/guard.rs`) protects one
 //! `RolloutState`, whose core is one stored *record* per server. A loop takes the lock to decide or to update the
 //! state, and releases it before it waits or does I/O. An update wakes the loops that it affects. Provisioning
 //! attempts and operator commands use the same lock, through [`Rollout`] and its parts.
@@ -23,8 +23,8 @@
 //! | network watch (`store/networks.rs`) | notes which broker networks are unreachable |
 //! | metrics (`report.rs`) | publishes the current figures every two seconds |
 //!
-//! `servers/` has the data and the decisions, and `store/` the lock and the storage. The loops build on these two,
-//! never the reverse. The progress of each server is in its record, so any instance that shares the records can
+//! Each feature keeps its state, decisions and loop in its own directory. `state.rs` joins their state, and `store/`
+//! has the lock and the storage. The progress of each server is in its record, so any instance that shares the records can
 //! finish what another began. Running servers can only be reached through the optional fleet connection (the section
 //! `fleet`).
 
@@ -80,12 +80,10 @@ use quartermaster_common::supervise::{ChildSpec, RestartPolicy, Task, task};
 use quartermaster_proto::choria::Identity;
 
 use self::store::ServerStore;
-use crate::admission::Admissions;
 use crate::canary::CanaryRollout;
 use crate::canary::shutdown_limit::ShutdownLimit;
-use crate::journal::SavedState;
+use crate::model::OwnCredential;
 use crate::model::skew_table::ClockSkews;
-use crate::model::{HostState, OwnCredential, PausedBy};
 use crate::preflight::forecast::Forecaster;
 use crate::renewal::Renewal;
 use crate::renewal::requests::{ReprovisionOptions, ReprovisionPlan};
@@ -241,18 +239,8 @@ impl Rollout {
         }
 
         let options = ReprovisionOptions { dry_run, named: hosts.clone(), ..ReprovisionOptions::default() };
-        let receipt = self.request_reprovision(&hosts, options).await;
+        let receipt = self.renewal.request_reprovision(&hosts, options).await;
         Ok(Some(receipt.plan))
-    }
-
-    /// Stores an operator's request to reprovision these servers. The returned plan says which of them will be
-    /// reprovisioned and which are left out, according to their latest preflight checks.
-    pub async fn request_reprovision(
-        &self,
-        hosts: &BTreeSet<Identity>,
-        options: ReprovisionOptions,
-    ) -> ReprovisionReceipt {
-        self.renewal.request_reprovision(hosts, options).await
     }
 
     /// Runs a fleet scan now. Fails if the scan is incomplete.

@@ -8,10 +8,7 @@ use std::time::Duration;
 use quartermaster_proto::choria::Identity;
 
 use crate::broker::LinkHandle;
-use crate::model::PreflightReason;
 use crate::model::clock_skew::{ClockSkew, ClockSkewSummary};
-use crate::model::conditions::RenewalCondition;
-use crate::model::network::NetworkProblem;
 use crate::model::skew_table::ClockSkews;
 use crate::preflight::forecast::port::{Decider, PreflightPort};
 use crate::servers::{Rollout, UnixMillis};

@@ -51,7 +51,7 @@ impl CanarySettings {
 
     /// How many servers may be unconfirmed before any has been confirmed.
     pub(crate) fn initial_limit(&self) -> usize {
-        self.canary.min(self.max_unconfirmed)
+        self.initial_limit.min(self.max_unconfirmed)
     }
 
     /// Whether `bad` of `all` results exceed `pause_at`. A single bad result never does.

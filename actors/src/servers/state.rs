@@ -6,7 +6,7 @@
 //! indexes, the canary limits (`canary/limit.rs`) and the renewal schedule (`renewal/schedule.rs`) from them. `renewal/decision.rs`
 //! decides whether a server may be reprovisioned, and `renewal/assessment/` what operators are told about that.
 //!
-//! A field that a loop waits on is private. The methods that change such a field note which [`Waiter`] is affected,
+//! A field that a loop waits on is private to this file or to its feature. The methods that change such a field note which [`Waiter`] is affected,
 //! and the guard of `ServerStore::lock_mut` wakes those loops when it is dropped. So no caller can forget to wake one.
 //!
 //! `digest` identifies the present rules or helper and our settings. A revision is that digest, plus anything that
@@ -63,9 +63,9 @@ pub(crate) struct RolloutState {
     /// The settings of the canary rollout.
     pub(crate) canary: CanarySettings,
     /// The operators' pause, their last `resume`, and the time of the last restore from a backup.
-    pub(crate) orders: OperatorOrders,
+    orders: OperatorOrders,
     /// The reason of an automatic pause that an earlier release has stored.
-    pub(crate) inherited_pause: Option<String>,
+    inherited_pause: Option<String>,
     /// What the renewal loop keeps in memory, such as the backoffs of servers that did not accept their request.
     pub(crate) renewal: RenewalState,
     /// The latest count of renewals that have failed or are in progress.

@@ -1,7 +1,7 @@
 //! Captures the certificate that a broker presents, so that operators can be warned before it expires.
 //!
 //! The NATS client doesn't expose the certificate. But our TLS verifier runs in the task that connects, so it passes
-//! the certificate to `link` in a task-local variable. Only a chain that the verifier has accepted is reported.
+//! the certificate to `broker` in a task-local variable. Only a chain that the verifier has accepted is reported.
 
 use std::cell::Cell;
 

@@ -1,4 +1,4 @@
-//! Builds the TLS configuration for a connection to the broker. `link` requests it through the vault for each
+//! Builds the TLS configuration for a connection to the broker. `broker` requests it through the vault for each
 //! connect.
 //!
 //! The files are read each time, so a reconnect uses a renewed certificate. Certificates are verified (`verifier.rs`)

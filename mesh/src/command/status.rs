@@ -164,7 +164,7 @@ fn screen(status: &MeshStatus) -> Screen {
         count: group.machines.len(),
         labels: [group.module.clone(), group.state.name().to_owned()],
         example: format!("{}: {}", group.machines.first().map_or("", String::as_str), group.reason),
-        remedy: group.remedy.clone(),
+        fix: group.remedy.clone(),
     });
 
     let mut notes = Vec::new();

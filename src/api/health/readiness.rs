@@ -2,7 +2,7 @@
 //! known. `HealthSummary::new` uses it.
 //!
 //! The absence of problems is not enough for a good health summary. Confirmation comes from the fleet scans and
-//! preflight checks in each instance's renewal forecast (`outlook`), and only an instance with the fleet connection
+//! preflight checks in each instance's renewal forecast (`forecast`), and only an instance with the fleet connection
 //! can reach running servers (`sees_servers`). An entry of the level `Unproven` keeps the summary from being good,
 //! while a `Note` does not.
 

@@ -36,7 +36,7 @@ use quartermaster_common::text::chain;
 
 use self::service::InstalledService;
 use crate::account::user_name;
-use crate::api::{Finding, FindingKind, FindingLevel};
+use crate::api::{HealthProblem, ProblemKind, ProblemLevel};
 use crate::config::loading::{Loaded, load};
 use crate::config::settings::Config;
 use crate::config::{
@@ -323,12 +323,12 @@ fn connect_networks(config: &Config, faults: &mut Faults) -> Vec<String> {
 }
 
 /// Reports what is wrong with connections that are up.
-fn report_findings(findings: Vec<(&'static str, Finding)>, faults: &mut Faults) {
+fn report_findings(findings: Vec<(&'static str, HealthProblem)>, faults: &mut Faults) {
     for (login, finding) in findings {
         // The login for provisioning has no section of its name, because it comes from choria.cfg.
         let key = if login == "provisioning" { "plugin.choria.middleware_hosts" } else { login };
         // The broker refuses a subscription that the daemon can't work without.
-        let is_unusable = finding.kind == FindingKind::Subscription && finding.level == FindingLevel::Bad;
+        let is_unusable = finding.kind == ProblemKind::Subscription && finding.level == ProblemLevel::Bad;
         let severity = if is_unusable { Severity::Error } else { Severity::Warning };
         faults.about(severity, key, finding.text, &finding.fix);
     }

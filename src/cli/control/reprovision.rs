@@ -109,7 +109,7 @@ async fn wait(
             // `is_stopped` lasts until an operator acts, while `is_blocked` (as without a connection) may
             // pass.
             let has_no_more_calls = progress.waiting == 0 || progress.is_stopped;
-            if progress.away == 0 && has_no_more_calls {
+            if progress.out_of_service == 0 && has_no_more_calls {
                 return Ok(progress);
             }
 
@@ -117,7 +117,10 @@ async fn wait(
                 last_unblocked = Instant::now();
             }
             bar.set_position((progress.done + progress.retired) as u64);
-            bar.set_message(format!("done, {} restarting, {} waiting", progress.away, progress.waiting));
+            bar.set_message(format!(
+                "done, {} restarting, {} waiting",
+                progress.out_of_service, progress.waiting
+            ));
         } else {
             bar.set_message("done; no instance is responding");
         }

@@ -14,13 +14,13 @@ macro_rules! plans {
 
 plans! {
     draining_leader_hands_over: "0 election 1 Drain:0+5",
-    forget_names_whom_it_leaves_out: "0 off 1 DieInCycle:0+5",
+    forget_names_whom_it_leaves_out: "0 off 1 DieInAttempt:0+5",
     restarts_keep_no_dead_server_serving_slow: "0 off 1 Scale:0+30@0 Kill:0+1@400 Kill:0+1@800 Kill:0+1@1200 Kill:0+1@1600",
     kill_after_a_full_disk_loses_nothing: "0 off 1 FillDisk:0+30@0 Kill:0+1@33",
     start_on_a_full_disk_keeps_the_records: "0 off 1 Kill:0+10@0 FillDisk:0+40@5",
     restart_on_a_full_disk_keeps_the_records: "0 off 1 FillDisk:0+300@0 Kill:0+1@10",
     #[ignore = "long: many events"]
-    server_that_two_instances_try_counts_once_slow: "89 shared 1 admission DieInCycle:3+16@181 \
+    server_that_two_instances_try_counts_once_slow: "89 shared 1 admission DieInAttempt:3+16@181 \
         CaEndsSoon:6+1@374 SignerEndsSoon:6+1@375 Burst:13+1@564 Scale:8+135@577 Drain:6+26@599",
     end_of_a_pause_leaves_the_canary_limit_on: "0 off 1 BadHelper:0+200@0 Pause:0+5@150",
     timestamps_end_no_pause: "0 off 1 dry_runs HelperStamps:0+1@0 BadHelper:0+200@5",
@@ -35,14 +35,14 @@ plans! {
     lost_servers_let_no_healthy_one_expire_slow: "0 off 1 rules max_failures=3 RegionTypo:0+3200@0 \
         UnrelatedEdit:0+1@900 Kill:0+5@1000",
     unrestarted_machines_keep_no_canary_limit_on_slow: "111 off 3 rules admission put_back Maintenance:4+181 \
-        BrokerCutOff:2+139@88 LoseDisk:12+33@183 DieInCycle:5+9@246 BrokerDown:10+108@248",
+        BrokerCutOff:2+139@88 LoseDisk:12+33@183 DieInAttempt:5+9@246 BrokerDown:10+108@248",
     #[ignore = "long: many events"]
     dying_batch_holds_no_other_renewal_up_slow: "135 off 3 admission put_back FillDisk:18+84 HelperFails:5+27 \
         BrokerDown:11+12@31 RepliesLost:15+27@78 DieInRenewal:18+20@80 Kill:5+38@389 Scale:1+21@516",
-    dead_machines_hold_no_slots_slow: "0 off 1 rules PolicyChange:0+1@0 DieInCycle:0+400@2 Kill:0+1@200",
+    dead_machines_hold_no_slots_slow: "0 off 1 rules PolicyChange:0+1@0 DieInAttempt:0+400@2 Kill:0+1@200",
     #[ignore = "long: many events"]
     renamed_server_is_not_sighted_twice_slow: "101 shared 1 certificates rules admission put_back Retire:5+207 \
-        LoginExpires:3+156 DieInCycle:5+54@23 Pause:11+9@43 Kill:8+122@60 BucketsLost:6+14@183",
+        LoginExpires:3+156 DieInAttempt:5+54@23 Pause:11+9@43 Kill:8+122@60 BucketsLost:6+14@183",
     edited_policy_ends_the_promise: "0 off 1 rules PolicyEdited:3+1",
     removed_jwt_ends_the_promise_slow: "0 election 1 dry_runs JwtRemoved:9+1",
     ending_jwt_ends_the_promise_slow: "0 shared 1 rules admission JwtEndsSoon:15+1",

@@ -92,7 +92,7 @@ fn a_call_and_its_answer_show_no_secret() {
     let payload = rpc::encode_request(agent, action, &configure.to_json()).unwrap();
     unseen("RpcRequest", &rpc::decode_request(&payload).unwrap());
     let plan = AttemptSettings { token: secret(), ..AttemptSettings::default() };
-    unseen("CycleSettings", &plan);
+    unseen("AttemptSettings", &plan);
 }
 
 #[test]

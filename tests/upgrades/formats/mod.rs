@@ -31,7 +31,7 @@ const STORES: &[Store] = &[
         name: "journal",
         number: ("actors/src/journal/store.rs", "FORMAT"),
         folders: PROVISIONER,
-        values: "server=SavedServer cycle=CycleEntry attempt=ExplainedAttempt details=ServerDetails \
+        values: "server=SavedServer cycle=AttemptEntry attempt=ExplainedAttempt details=ServerDetails \
                  step=StoredRecord ledger=LedgerRecord record=ServerRecord orders=OperatorOrders \
                  snapshot=ServerSnapshot record.sealed=PrivatePart",
     },
@@ -39,7 +39,7 @@ const STORES: &[Store] = &[
         name: "cluster",
         number: ("actors/src/cluster/stored.rs", "FORMAT"),
         folders: PROVISIONER,
-        values: "claim=ClaimRecord census=CensusReport \
+        values: "claim=ClaimRecord census=FleetScanReport \
                  record=ServerRecord orders=OperatorOrders snapshot=ServerSnapshot record.sealed=PrivatePart",
     },
     Store {

@@ -6,7 +6,7 @@
 //! rest of a shared record.
 //!
 //! In names, "proven" means verified by attestation. `rehearser.keys()` encrypts (`seal`) and decrypts (`open`)
-//! snapshots, which only works under the server's name. `records.change()` takes the lock on the rollout's state, and
+//! snapshots, which only works under the server's name. `records.lock_mut()` takes the lock on the rollout's state, and
 //! the event `Resealed` only replaces the snapshot in a record.
 
 use quartermaster_proto::choria::Identity;
@@ -78,7 +78,7 @@ impl Forecaster {
         // that was known already.
         let is_new = self.records.lock_mut().note_renaming(missing, name);
         if is_new {
-            tracing::warn!(host = %name, "this machine has the SSH host key of {missing}, which did not come back \
+            tracing::warn!(component = "rollout", host = %name, "this machine has the SSH host key of {missing}, which did not come back \
                 after a reprovision request; it may have been renamed");
         }
     }

@@ -5,7 +5,7 @@
 //! in `mod.rs` stores that as `ReplyWorks` in the machine's record, where all instances see it. The loss still counts,
 //! but if all losses are blameless, single probe servers may test whether the pause can end.
 //!
-//! `records.change()` takes the lock on the rollout's state. A record's `change` is the server's latest provisioning or
+//! `records.lock_mut()` takes the lock on the rollout's state. A record's `change` is the server's latest provisioning or
 //! renewal, and its `insight` is the explanation. Only the *responsible* instance, which renews servers, adds one.
 
 use quartermaster_proto::choria::Identity;

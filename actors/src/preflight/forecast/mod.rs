@@ -9,7 +9,7 @@
 //! results become stale when the *edition* changes: a string that covers the rules, their lookup table, the helper,
 //! our configuration and keys, the last restore from a backup, and whether this instance renews servers.
 //!
-//! A `PreflightResult` is the result of a check, and the `preflight_checker` runs the checks. `records.read()` and `records.change()`
+//! A `PreflightResult` is the result of a check, and the `preflight_checker` runs the checks. `records.read()` and `records.lock_mut()`
 //! take the lock on the rollout's state. The *responsible* instance is the one that renews servers. The event
 //! `Resealed` only replaces the snapshot in a record.
 //!

@@ -9,7 +9,7 @@
 //! A *case* is the input of a preflight check: a server's name and its encrypted (*sealed*) snapshot. Facts are either
 //! *inside* a snapshot, and so stored with the record, or *attached* to it in memory and stored separately.
 //! `rehearser.keys()` encrypts snapshots: its `joined` moves attached facts inside, and `split` does the reverse. The
-//! event `Resealed` only replaces the snapshot in a record. `records.change()` takes the lock on the rollout's state.
+//! event `Resealed` only replaces the snapshot in a record. `records.lock_mut()` takes the lock on the rollout's state.
 
 use std::ops::Bound;
 

@@ -6,7 +6,7 @@
 //! shut down or reprovision, it `Reported` to an attempt that it is no longer in provisioning mode, or it `Vanished`
 //! after an attempt that may have configured it.
 //!
-//! The stored records in `rollout` track whether a server came into service. The roster keeps the server's history for
+//! The stored records in `servers` track whether a server came into service. The roster keeps the server's history for
 //! a day. It keeps the provider steps for `confirm_within`, the time that a server has to come up, because they must be
 //! undone if the server returns instead.
 //!
@@ -63,7 +63,7 @@ impl Roster {
         if let Some(entry) = self.hosts.get_mut(identity) {
             // Clear the server's failures, and any response of the helper that was kept for a later attempt.
             entry.succeed();
-            entry.decision = None;
+            entry.reply = None;
             // A startup event or a confirmation from an earlier departure says nothing about this one.
             entry.announced_return = None;
             entry.is_confirmed = false;

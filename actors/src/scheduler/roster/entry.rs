@@ -157,7 +157,7 @@ pub struct RosterEntry {
     pub waited: Duration,
     /// The helper's response, kept for the next attempt while another provisioner holds Choria's provisioning lock on
     /// the server.
-    pub(super) decision: Option<Arc<HelperReply>>,
+    pub(super) reply: Option<Arc<HelperReply>>,
     /// Whether the server may be configured already, and where its next attempt continues.
     pub(super) commitment: Commitment,
     /// The log of provider steps, until they are finished or undone.
@@ -189,7 +189,7 @@ impl RosterEntry {
             history: ServerHistory::new(now),
             shown_key: None,
             waited: Duration::ZERO,
-            decision: None,
+            reply: None,
             commitment: Commitment::default(),
             steps: None,
             counted: false,

@@ -74,7 +74,7 @@ pub struct AttemptTurn {
     /// Counts this server's attempts, starting at 1.
     pub attempt: u32,
     /// The helper's response from an earlier attempt that found the server locked by another provisioner.
-    pub decision: Option<Arc<HelperReply>>,
+    pub reply: Option<Arc<HelperReply>>,
     /// Where the attempt records that the server may be configured. The attempt loses write access when it ends or
     /// is replaced.
     pub commitment: Commitment,
@@ -245,7 +245,7 @@ impl Roster {
                 identity: identity.clone(),
                 attempt_id,
                 attempt: entry.attempt(),
-                decision: entry.decision.take(),
+                reply: entry.reply.take(),
                 commitment: entry.commitment.clone(),
                 waited: entry.waited,
             };

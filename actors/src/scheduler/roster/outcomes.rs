@@ -59,11 +59,11 @@ impl Roster {
     /// `unfinished` says that the next attempt has work to finish. `decision` is the helper's response, which is
     /// kept while another provisioner holds the server's lock. If an attempt's actor ends without a result, this
     /// method is not called, and the commitment is kept.
-    pub(crate) fn note_end(&mut self, attempt_id: u64, unfinished: bool, decision: Option<Arc<HelperReply>>) {
+    pub(crate) fn note_end(&mut self, attempt_id: u64, unfinished: bool, reply: Option<Arc<HelperReply>>) {
         if let Some(identity) = self.attempts.get(&attempt_id)
             && let Some(entry) = self.hosts.get_mut(identity)
         {
-            entry.decision = decision;
+            entry.reply = reply;
             if !unfinished {
                 entry.commitment.set(None);
             }

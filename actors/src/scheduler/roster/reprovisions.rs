@@ -1,7 +1,7 @@
 //! Lets the roster look up whether a server is being reprovisioned. Such a server is out of service, so the roster
 //! retries it sooner and never gives up on it.
 //!
-//! That fact belongs to the server's stored record in `rollout`. The `Scheduler` installs a closure that reads
+//! That fact belongs to the server's stored record in `servers`. The `Scheduler` installs a closure that reads
 //! the records, so the roster keeps no copy that could become stale.
 
 use std::fmt;

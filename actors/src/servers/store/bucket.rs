@@ -74,7 +74,7 @@ impl SharedStore {
         Ok(())
     }
 
-    pub(in crate::servers) async fn usage(&self) -> Result<GovernorUsage, String> {
+    pub(crate) async fn usage(&self) -> Result<GovernorUsage, String> {
         self.link.governor_usage(&self.governor, TIMEOUT).await
     }
 
@@ -83,15 +83,11 @@ impl SharedStore {
     ///
     /// A caller that has counted the slots passes the latest one as `previous`. It can thus keep to a lower limit than
     /// the governor's, because the request fails if another instance has taken a slot since.
-    pub(in crate::servers) async fn take_slot(
-        &self,
-        holder: &str,
-        previous: Option<u64>,
-    ) -> Result<Option<u64>, String> {
+    pub(crate) async fn take_slot(&self, holder: &str, previous: Option<u64>) -> Result<Option<u64>, String> {
         self.link.governor_enter(&self.governor, holder, previous, TIMEOUT).await
     }
 
-    pub(in crate::servers) async fn free_slots(&self, slots: &[u64]) -> Result<(), String> {
+    pub(crate) async fn free_slots(&self, slots: &[u64]) -> Result<(), String> {
         in_batches(slots, |slot| self.link.governor_leave(&self.governor, *slot, TIMEOUT)).await
     }
 
@@ -100,7 +96,7 @@ impl SharedStore {
     ///
     /// This is a compare-and-swap. `change` gets the stored value, and returns the new one, or `None` to keep it. With
     /// `expected`, the first try assumes that sequence number, and passes an empty value instead of reading the key.
-    pub(in crate::servers) async fn update<T: DeserializeOwned>(
+    pub(crate) async fn update<T: DeserializeOwned>(
         &self,
         key: &str,
         expected: Option<u64>,
@@ -234,13 +230,7 @@ impl ServerStore {
     ///
     /// `delivered` is 0 if the record was doubted because the watch did not deliver it. `sequence` is that of `value`,
     /// and is 0 if the bucket lacks the key.
-    pub(in crate::servers) fn note_reread(
-        &self,
-        host: &Identity,
-        delivered: u64,
-        sequence: u64,
-        value: &[u8],
-    ) {
+    pub(crate) fn note_reread(&self, host: &Identity, delivered: u64, sequence: u64, value: &[u8]) {
         let state = &mut *self.lock_mut();
         let key = format!("{RECORD}{host}");
 

@@ -30,7 +30,10 @@ impl ServerStore {
             return;
         }
 
-        tracing::info!("the cluster's bucket has the state that the damaged journal has lost");
+        tracing::info!(
+            component = "rollout",
+            "the cluster's bucket has the state that the damaged journal has lost"
+        );
         let ordered = self.lock().orders().pause.clone();
         let control = &self.settings.control;
         if let Some(pause) = ordered {

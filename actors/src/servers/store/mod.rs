@@ -2,7 +2,7 @@
 //!
 //! A *record* is what we store about one server from its `configure` on: its phase, its credentials and its latest
 //! change. A single instance keeps records in its journal (its database on disk), and a cluster in a JetStream
-//! bucket. All loops of `rollout`, the provisioning attempts and the fleet actor share one [`ServerStore`], to which each
+//! bucket. All loops of `servers`, the provisioning attempts and the fleet actor share one [`ServerStore`], to which each
 //! submodule adds the methods for one topic.
 //!
 //! An update of a record passes three layers, so that it is stored and its slot is freed in one place:

@@ -175,7 +175,7 @@ impl ServerStore {
         match admissions.note_request_sent(running).await {
             Ok(()) => self.note_request_accepted(running).await,
             Err(error) => {
-                tracing::warn!(host = %running, "the server will be pending when it returns: {error}");
+                tracing::warn!(component = "rollout", host = %running, "the server will be pending when it returns: {error}");
             }
         }
     }
@@ -185,7 +185,7 @@ impl ServerStore {
         let Some(admissions) = self.protecting_admissions() else { return };
         if let Err(error) = admissions.note_request_accepted(running).await {
             // The attempt then pings the name before it admits a machine.
-            tracing::debug!(host = %running, "could not store that the server has accepted its request: {error}");
+            tracing::debug!(component = "rollout", host = %running, "could not store that the server has accepted its request: {error}");
         }
     }
 }

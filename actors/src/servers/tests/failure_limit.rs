@@ -138,7 +138,7 @@ fn servers_in_progress_always_count() {
             site.world().changes = vec![setting("loglevel", "warn")];
             site.world().clock_jump = jump;
             if let Some(options) = request.clone() {
-                site.rollout().request_reprovision(&(0..300).map(host).collect(), options).await;
+                site.rollout().renewal.request_reprovision(&(0..300).map(host).collect(), options).await;
             }
             while site.world().configured.len() < 50 {
                 sleep(Duration::from_millis(100)).await;
@@ -160,7 +160,7 @@ fn limit_of_a_request_applies_only_to_its_servers() {
         let chosen: BTreeSet<_> = site.world().serving.keys().take(10).cloned().collect();
         let failed = site.reprovisioned();
 
-        let plan = site.rollout().request_reprovision(&chosen, limited_to(8)).await;
+        let plan = site.rollout().renewal.request_reprovision(&chosen, limited_to(8)).await;
         sleep(HOUR).await;
         assert_eq!((plan.plan.hosts, site.failed()), (10, 8), "earlier failures count toward it");
         assert!(site.reprovisioned().difference(&failed).all(|host| chosen.contains(host)));
@@ -212,12 +212,13 @@ fn force_overrides_only_earlier_failures() {
         let site = SimulatedRollout::stopped(30).await;
         let spared: BTreeSet<_> = site.world().serving.keys().cloned().collect();
 
-        let plan = site.rollout().request_reprovision(&spared, ReprovisionOptions::default()).await;
+        let plan = site.rollout().renewal.request_reprovision(&spared, ReprovisionOptions::default()).await;
         sleep(HOUR).await;
         assert_eq!((plan.plan.hosts, plan.held, site.reprovisioned().len()), (0, 25, 5));
 
         let plan = site
             .rollout()
+            .renewal
             .request_reprovision(
                 &spared,
                 ReprovisionOptions { is_forced: true, ..ReprovisionOptions::default() },

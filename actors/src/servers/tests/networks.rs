@@ -143,7 +143,10 @@ impl SimulatedRollout {
     }
 
     async fn request(&self, hosts: std::ops::Range<usize>) -> ReprovisionReceipt {
-        self.rollout().request_reprovision(&hosts.map(host).collect(), ReprovisionOptions::default()).await
+        self.rollout()
+            .renewal
+            .request_reprovision(&hosts.map(host).collect(), ReprovisionOptions::default())
+            .await
     }
 
     fn findings(&self) -> Vec<NetworkProblem> {
@@ -353,7 +356,7 @@ fn unmonitored_servers_count_for_nothing() {
         assert_eq!(site.findings(), [NetworkProblem::Unmonitored { network: name("customer"), servers: 30 }]);
 
         let forced = ReprovisionOptions { is_forced: true, ..ReprovisionOptions::default() };
-        assert_eq!(site.rollout().request_reprovision(&[host(0)].into(), forced).await.refused, 1);
+        assert_eq!(site.rollout().renewal.request_reprovision(&[host(0)].into(), forced).await.refused, 1);
     });
 }
 

@@ -56,7 +56,7 @@ impl SimulatedRollout {
         });
         let is_named_by_rotate = keys.find(|(host, _)| host == name).unwrap().1.obstacle.is_some();
 
-        let plan = rollout.request_reprovision(&hosts, ReprovisionOptions::default()).await;
+        let plan = rollout.renewal.request_reprovision(&hosts, ReprovisionOptions::default()).await;
         let request = match (plan.plan.hosts, plan.held, plan.refused) {
             (1, 0, 0) => "planned",
             (0, 1, 0) => "held",

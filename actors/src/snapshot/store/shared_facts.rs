@@ -272,7 +272,7 @@ impl ServerStore {
                 continue;
             };
             if facts.failed.is_empty() {
-                tracing::warn!(%host, "could not write facts to JetStream, and will try again: {error}");
+                tracing::warn!(component = "rollout", %host, "could not write facts to JetStream, and will try again: {error}");
             }
             facts.failed.insert(host.clone());
             facts.error = error;

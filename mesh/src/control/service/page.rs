@@ -11,7 +11,7 @@ use actix_web::{HttpRequest, HttpResponse, web};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use maud::{Markup, html};
-use quartermaster_common::page::{ICON, STYLE, Text, clock, count, document, remedy};
+use quartermaster_common::page::{ICON, STYLE, Text, clock, count, document, fix};
 use zeroize::Zeroizing;
 
 use super::RunningService;
@@ -121,7 +121,7 @@ fn findings_section(status: &MeshStatus) -> Markup {
                             td.why {
                                 span.badge.small.(severity) { (group.state.name()) }
                                 " " (Text(&group.reason))
-                                p { "Fix: " (remedy(&group.remedy)) }
+                                p { "Fix: " (fix(&group.remedy)) }
                                 p.said.host {
                                     (Text(named.join(" ")))
                                     @if group.machines.len() > MAX_NAMED { " …" }
