@@ -41,7 +41,7 @@ pub struct RunState {
     pub ending: bool,
     /// Set while servers that are being reprovisioned are not configured yet. Helpers then run for those servers
     /// even during a pause.
-    pub has_called: bool,
+    pub has_reprovisions: bool,
 }
 
 impl RunState {
@@ -53,7 +53,7 @@ impl RunState {
             leading_until: None,
             draining: false,
             ending: false,
-            has_called: false,
+            has_reprovisions: false,
         }
     }
 
@@ -99,7 +99,7 @@ impl RunState {
         if self.ending {
             return false;
         }
-        !self.is_paused() || (self.has_called && self.is_responsible())
+        !self.is_paused() || (self.has_reprovisions && self.is_responsible())
     }
 
     /// Whether an attempt may be completed for a server that is between `configure` and its restart. A pause
@@ -233,11 +233,11 @@ impl ControlHandle {
         });
     }
 
-    /// Sets [`RunState::has_called`], which lets servers that are being reprovisioned finish during a pause.
-    pub(crate) fn set_reprovision_in_progress(&self, has_called: bool) {
+    /// Sets [`RunState::has_reprovisions`], which lets servers that are being reprovisioned finish during a pause.
+    pub(crate) fn set_reprovision_in_progress(&self, has_reprovisions: bool) {
         // Subscribers are not woken, because the flag is read whenever a helper is about to start.
         self.state.send_if_modified(|state| {
-            state.has_called = has_called;
+            state.has_reprovisions = has_reprovisions;
             false
         });
     }

@@ -381,7 +381,7 @@ impl Visit<'_> {
         };
 
         let status = match accepted(&report) {
-            Some(calls) if !calls.plan.dry_run && report.warning.is_none() => {
+            Some(receipt) if !receipt.plan.dry_run && report.warning.is_none() => {
                 return redirect(&format!("/hosts/{}?done=reprovision", in_url(host)));
             }
             Some(_) => StatusCode::OK,

@@ -251,7 +251,7 @@ impl LiveView {
                 let groups = rollout.forecaster.groups(&rollout.forecaster.servers(), NAMES_PER_GROUP);
                 pages::outdated_parts(
                     groups,
-                    rollout.forecaster.summary().unrehearsed,
+                    rollout.forecaster.summary().not_checked,
                     rollout.view().is_partial,
                 )
             }

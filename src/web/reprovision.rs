@@ -29,7 +29,7 @@ impl Reprovision<'_> {
         let dry_run = json!({"names": names, "dry_run": true, "who": self.who, "why": DRY_RUN});
         let checked: ChangeReport = state.ask("reprovision", &dry_run).await?;
 
-        let is_confirmed = accepted(&checked).is_some_and(|calls| digest(calls) == self.confirmed);
+        let is_confirmed = accepted(&checked).is_some_and(|receipt| digest(receipt) == self.confirmed);
         if !is_confirmed {
             return Ok(checked);
         }
@@ -39,9 +39,9 @@ impl Reprovision<'_> {
 
 /// The plan, unless it leaves the server out.
 pub(super) fn accepted(report: &ChangeReport) -> Option<&ReprovisionReceipt> {
-    report.reprovision.as_ref().filter(|calls| calls.plan.hosts > 0)
+    report.reprovision.as_ref().filter(|receipt| receipt.plan.hosts > 0)
 }
 
-pub(super) fn digest(calls: &ReprovisionReceipt) -> String {
-    hex::encode(Sha256::digest(json!(calls).to_string().as_bytes()))
+pub(super) fn digest(receipt: &ReprovisionReceipt) -> String {
+    hex::encode(Sha256::digest(json!(receipt).to_string().as_bytes()))
 }

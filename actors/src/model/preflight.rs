@@ -704,7 +704,8 @@ pub struct RenewalForecast {
     /// Number of hosts for which the result of reprovisioning is unknown.
     pub unknown: usize,
     /// Number of hosts that have not been checked since the last change. Their earlier results still count above.
-    pub unrehearsed: usize,
+    #[serde(rename = "unrehearsed")]
+    pub not_checked: usize,
     /// Of `same`, the number of hosts whose result is older than the last change of the rules, their table or the keys.
     #[serde(default)]
     pub same_before_change: usize,

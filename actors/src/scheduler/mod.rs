@@ -224,9 +224,9 @@ impl Scheduler {
             return Some(turn);
         }
         // Servers that have returned to provisioning mode at our request are out of service, so they are provisioned
-        // during a pause too. `has_called` says that there are such servers, and `starts_helpers` that the rules or the
+        // during a pause too. `has_reprovisions` says that there are such servers, and `starts_helpers` that the rules or the
         // helper may run for them.
-        if state.has_called && state.starts_helpers() {
+        if state.has_reprovisions && state.starts_helpers() {
             return roster.admit_returned(now);
         }
         None

@@ -28,14 +28,10 @@ pub(crate) enum OutOfService {
     ReprovisionSent { before: Option<Box<ServerRecord>> },
     /// A provisioning attempt of this process is configuring the server. With `stores_before`, the record from
     /// `before` the attempt is stored, so that another process can still roll the server back.
-    #[serde(rename = "InCycle")]
     InAttempt { before: Box<ServerRecord>, stores_before: bool },
     /// The server may have been configured since its reprovision request, and is not in service yet. `call` is the
     /// record as of that request, which is kept until the server is told to restart.
-    Reconfigured {
-        #[serde(rename = "call")]
-        reprovision: Option<Box<ServerRecord>>,
-    },
+    Reconfigured { reprovision: Option<Box<ServerRecord>> },
 }
 
 impl OutOfService {

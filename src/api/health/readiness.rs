@@ -127,7 +127,7 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<HealthProblem> {
     let checked =
         figures.count(|forecast| forecast.same + forecast.outdated + forecast.would_fail + forecast.unknown);
     let without_result = figures.answering().saturating_sub(checked);
-    let waiting = figures.count(|forecast| forecast.unrehearsed).max(without_result);
+    let waiting = figures.count(|forecast| forecast.not_checked).max(without_result);
     if waiting > 0 {
         // If some servers have been checked, the missing results are only worth a note.
         let level = if checked == 0 { ProblemLevel::Unproven } else { ProblemLevel::Note };

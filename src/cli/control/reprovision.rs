@@ -38,7 +38,7 @@ pub(super) async fn follow(
     out: &mut Out,
 ) -> Exit {
     let access = instances.access;
-    let calls =
+    let receipt =
         show::readable::<ChangeReport>(replies).find_map(|report| report.reprovision).unwrap_or_default();
     if !access.json {
         super::print(access, "reprovision", replies, out);
@@ -46,21 +46,21 @@ pub(super) async fn follow(
 
     // The plan leaves some selected servers out. The `held` ones are blocked for now, but the request
     // stays in force. The `refused` ones get no new configuration, now or later.
-    let total = calls.plan.hosts + calls.held;
-    let mut is_complete = calls.held + calls.refused == 0 || calls.plan.dry_run;
+    let total = receipt.plan.hosts + receipt.held;
+    let mut is_complete = receipt.held + receipt.refused == 0 || receipt.plan.dry_run;
     let mut progress = None;
     if args.wait {
-        match wait(&calls, total, instances).await {
+        match wait(&receipt, total, instances).await {
             Ok(end) => progress = Some(end),
             Err(why) => say(&format!("error: {why}\n")),
         }
 
         // A `retired` server was shut down on purpose when it came back, which completes its request too.
-        let selected = calls.plan.hosts + count(&calls.plan.left_out);
+        let selected = receipt.plan.hosts + count(&receipt.plan.left_out);
         is_complete = progress.as_ref().is_some_and(|end| end.done + end.retired == selected);
     }
 
-    let is_good = replies.is_success() && calls.missing.is_empty() && is_complete;
+    let is_good = replies.is_success() && receipt.missing.is_empty() && is_complete;
     let exit = if is_good { Exit::Success } else { Exit::Failure };
 
     if access.json {
@@ -86,12 +86,12 @@ fn count(groups: &[LeftOut]) -> usize {
 /// Polls until the request is done, or until the rest of it depends on an operator or on a server that is
 /// off.
 async fn wait(
-    calls: &ReprovisionReceipt,
+    receipt: &ReprovisionReceipt,
     total: usize,
     instances: &Instances<'_>,
 ) -> Result<ReprovisionProgress, &'static str> {
     let request =
-        calls.request.ok_or("there is nothing to wait for, because no instance returned a request ID")?;
+        receipt.request.ok_or("there is nothing to wait for, because no instance returned a request ID")?;
     let fields = RequestFields::from_iter([("request".to_owned(), request.into())]);
 
     // It is only drawn on a terminal, and cleared when it is dropped.
@@ -162,8 +162,8 @@ fn list(text: &mut String, groups: &[LeftOut], what: &str) {
 
 /// The plan as text, to follow the name of the instance. `state` is empty, or says why the instance is not
 /// working at the moment.
-pub(super) fn plan(calls: &ReprovisionReceipt, state: &str) -> String {
-    let plan = &calls.plan;
+pub(super) fn plan(receipt: &ReprovisionReceipt, state: &str) -> String {
+    let plan = &receipt.plan;
     let operation = if plan.dry_run { "would reprovision" } else { "reprovisioning" };
     let time = show::span(plan.seconds.saturating_mul(1000));
     let mut text = match plan.hosts {
@@ -180,12 +180,12 @@ pub(super) fn plan(calls: &ReprovisionReceipt, state: &str) -> String {
         );
     }
     list(&mut text, &plan.left_out, "skipped");
-    for warning in &calls.policy_warnings {
+    for warning in &receipt.policy_warnings {
         let _ = write!(text, "\n  warning: {}", plain_text(warning, false));
     }
 
     // A rehearsal predicts what the servers will get. Outside of a dry run, only the bad news is shown.
-    let mut shown = calls.preflight.clone();
+    let mut shown = receipt.preflight.clone();
     shown.retain(|group| plan.dry_run || group.preflight.would_fail() || group.preflight.shuts_down());
     format!("{text}\n{}", diff::text(&shown, false))
 }

@@ -211,8 +211,8 @@ fn change(report: &ChangeReport) -> String {
     // `reprovision` and `retry` only queue work, so they mention the state only if it holds that work up.
     let waits = if report.run_state.is_working() { String::new() } else { format!("; now {says}") };
 
-    if let Some(calls) = &report.reprovision {
-        return format!("{instance}: {}{warning}", reprovision::plan(calls, &waits));
+    if let Some(receipt) = &report.reprovision {
+        return format!("{instance}: {}{warning}", reprovision::plan(receipt, &waits));
     }
     if let Some(summary) = report.retried.map(retry_summary) {
         return format!("{instance}: {summary}{waits}\n{warning}");

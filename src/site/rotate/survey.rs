@@ -127,12 +127,12 @@ impl Survey {
                 fields.insert("names".to_owned(), Value::from(batch));
                 let report: ChangeReport =
                     instances.ask_one(instance, "reprovision", &fields, Duration::ZERO).await?;
-                let Some(calls) = report.reprovision else {
+                let Some(receipt) = report.reprovision else {
                     return Err(format!(
                         "{instance} is no longer the instance that is responsible for reprovisioning"
                     ));
                 };
-                time = time.saturating_add(Duration::from_secs(calls.plan.seconds));
+                time = time.saturating_add(Duration::from_secs(receipt.plan.seconds));
             }
             Ok(time)
         })

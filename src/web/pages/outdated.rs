@@ -35,7 +35,7 @@ pub(in crate::web) fn outdated(parts: &[Part]) -> Markup {
 /// The live part of the page. `is_partial`: other instances have servers that this one doesn't know.
 pub(in crate::web) fn outdated_parts(
     mut groups: Vec<PreflightGroup>,
-    unrehearsed: usize,
+    not_checked: usize,
     is_partial: bool,
 ) -> Vec<Part> {
     let has_outdated = groups.iter().any(|group| group.preflight.is_outdated());
@@ -43,8 +43,8 @@ pub(in crate::web) fn outdated_parts(
     PreflightGroup::keep_most_important(&mut groups, MAX_GROUPS);
 
     let html = html! {
-        @if unrehearsed > 0 {
-            p.calm { "Servers without a preflight check since the last change: " b { (count(unrehearsed)) } }
+        @if not_checked > 0 {
+            p.calm { "Servers without a preflight check since the last change: " b { (count(not_checked)) } }
         }
         @if groups.is_empty() {
             p.calm { "No server has been configured yet." }

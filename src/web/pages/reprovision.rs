@@ -21,7 +21,7 @@ pub(in crate::web) fn reprovision(
 ) -> Markup {
     let host = request.host;
     let planned = report.reprovision.as_ref();
-    let to_confirm = accepted(report).filter(|calls| calls.plan.dry_run);
+    let to_confirm = accepted(report).filter(|receipt| receipt.plan.dry_run);
 
     html! {
         h1 { "Reprovision " span.host { (Text(host)) } }
@@ -37,14 +37,14 @@ pub(in crate::web) fn reprovision(
         }
         @if let Some(warning) = &report.warning { p.notice.warn { (with_code(warning)) } }
 
-        @if let Some(calls) = planned {
-            @for group in &calls.preflight { (preflight(group, calls, host)) }
+        @if let Some(receipt) = planned {
+            @for group in &receipt.preflight { (preflight(group, receipt, host)) }
         }
-        @if let Some(calls) = to_confirm {
+        @if let Some(receipt) = to_confirm {
             form.controls action="/change" method="post" {
                 (csrf(session))
-                input type="hidden" name="confirmed" value=(digest(calls));
-                p { (consequence(calls, report)) }
+                input type="hidden" name="confirmed" value=(digest(receipt));
+                p { (consequence(receipt, report)) }
                 label for="why" { "Reason" } " "
                 input id="why" name="why" value=(Text(request.why)) required maxlength="400" autocomplete="off";
                 " " button.danger name="reprovision" value=(Text(host)) { "Reprovision now" }
@@ -55,28 +55,28 @@ pub(in crate::web) fn reprovision(
 }
 
 fn refusal(report: &ChangeReport) -> Markup {
-    let Some(calls) = &report.reprovision else {
+    let Some(receipt) = &report.reprovision else {
         return with_code(
             "No instance has accepted the request. `quartermaster status` shows which instance handles renewal.",
         );
     };
     // Its own words are about a request that is stored until the call can be made. A dry run stores none.
-    let would_fail = calls.preflight.iter().any(|group| group.preflight.would_fail());
-    if calls.held > 0 && calls.plan.dry_run && would_fail {
+    let would_fail = receipt.preflight.iter().any(|group| group.preflight.would_fail());
+    if receipt.held > 0 && receipt.plan.dry_run && would_fail {
         return html! { "The preflight check shows that reprovisioning would fail." };
     }
 
-    html! { @for group in &calls.plan.left_out { "Reason: " (with_code(&group.reason)) "." } }
+    html! { @for group in &receipt.plan.left_out { "Reason: " (with_code(&group.reason)) "." } }
 }
 
-fn preflight(group: &PreflightGroup, calls: &ReprovisionReceipt, host: &str) -> Markup {
+fn preflight(group: &PreflightGroup, receipt: &ReprovisionReceipt, host: &str) -> Markup {
     let found = &group.preflight;
     html! {
         section id="rehearsal" aria-labelledby="rehearsal-title" {
             h2 id="rehearsal-title" { "Preflight check" }
             p.why { (badge(found.result)) " " (with_code(&detail_for(found, host))) }
             (changes(found))
-            @for warning in &calls.policy_warnings {
+            @for warning in &receipt.policy_warnings {
                 p.why { strong { "Warning:" } " " (with_code(warning)) }
             }
             @if let Some(reason) = found.reason.filter(|reason| reason.is_failure()) {
@@ -87,10 +87,10 @@ fn preflight(group: &PreflightGroup, calls: &ReprovisionReceipt, host: &str) -> 
 }
 
 /// What a confirmation leads to.
-fn consequence(calls: &ReprovisionReceipt, report: &ChangeReport) -> Markup {
-    let shuts_down = calls.preflight.iter().any(|group| group.preflight.shuts_down());
+fn consequence(receipt: &ReprovisionReceipt, report: &ChangeReport) -> Markup {
+    let shuts_down = receipt.preflight.iter().any(|group| group.preflight.shuts_down());
     // Some failures don't hold a call, because only the next one can show that they are corrected.
-    let has_failed = calls.preflight.iter().any(|group| group.preflight.would_fail());
+    let has_failed = receipt.preflight.iter().any(|group| group.preflight.would_fail());
 
     html! {
         @if shuts_down {
@@ -99,7 +99,7 @@ fn consequence(calls: &ReprovisionReceipt, report: &ChangeReport) -> Markup {
             "The server will go out of service, be provisioned again, and restart Choria."
         }
         @if has_failed { " " strong { "First fix the problem that the preflight check found." } }
-        @if calls.plan.unknown > 0 { " The server's provisioning.jwt is unknown, so the server may not come back." }
+        @if receipt.plan.unknown > 0 { " The server's provisioning.jwt is unknown, so the server may not come back." }
         @if report.run_state.paused.is_some() { " The request waits until provisioning is resumed." }
     }
 }

@@ -60,7 +60,7 @@ impl ForecastCounts {
 
         let assessment = state.assess(host, record, now);
         let is_superseded = state.records.preflight_results.predates_change(host);
-        self.summary.unrehearsed += usize::from(state.records.preflight_results.stale().contains(host));
+        self.summary.not_checked += usize::from(state.records.preflight_results.stale().contains(host));
         let is_blocked = is_serving && self.count_blocked(&assessment, now);
 
         let Some(found) = assessment.server.preflight else { return };

@@ -71,7 +71,7 @@ fn sweep_leaves_room_in_a_quota_and_ends() {
         }
 
         let summary = site.rollout().forecaster.summary();
-        assert_eq!((summary.same, summary.unrehearsed), (100, 0));
+        assert_eq!((summary.same, summary.not_checked), (100, 0));
         // Each server once, and a sample in 30 seconds.
         assert!((100..=131).contains(&site.world().inventory.answered.len()));
         assert!(site.world().inventory.refused < 20);
@@ -90,7 +90,7 @@ fn short_outage_is_no_result_and_no_news() {
 
         site.world().inventory.is_down = false;
         sleep(2 * MINUTE).await;
-        assert_eq!(site.rollout().forecaster.summary().unrehearsed, 0);
+        assert_eq!(site.rollout().forecaster.summary().not_checked, 0);
         assert!(site.world().inventory.answered.len() <= 6);
     });
 }
@@ -157,7 +157,7 @@ fn broken_row_does_not_stop_the_sweep() {
         sleep(2 * MINUTE).await;
 
         let summary = site.rollout().forecaster.summary();
-        assert_eq!((summary.same, summary.would_fail, summary.unrehearsed), (99, 1, 0));
+        assert_eq!((summary.same, summary.would_fail, summary.not_checked), (99, 1, 0));
     });
 }
 

@@ -226,7 +226,7 @@ where
     }
 }
 
-/// `quartermaster_actors::broker::actor` becomes `link`; for other crates it is their name.
+/// `quartermaster_actors::journal::keeper` becomes `journal`; for other crates it is their name.
 fn component_of(target: &str) -> &str {
     let mut parts = target.split("::");
     match (parts.next(), parts.next()) {
