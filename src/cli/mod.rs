@@ -27,11 +27,10 @@ use quartermaster_common::telemetry;
 use quartermaster_common::telemetry::{LogConfig, LogLevel};
 use quartermaster_common::text::causes;
 
-use crate::cli::check::{CheckArgs, Style, load_and_examine, render};
-use crate::cli::helper::HelperTestArgs;
-use crate::cli::provider::ProviderCommand;
-use crate::cli::steps::StepsCommand;
-use crate::cli::{check, control, helper, provider, steps};
+use self::check::{CheckArgs, Style, load_and_examine, render};
+use self::helper::HelperTestArgs;
+use self::provider::ProviderCommand;
+use self::steps::StepsCommand;
 use crate::config::{INITIALISED_FILE, initialised_file};
 use crate::daemon::RunOptions;
 use crate::site::init::InitArgs;
