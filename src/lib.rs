@@ -1,20 +1,20 @@
 //! The binary `quartermaster` as a library, shared by `main`, the tests and the benchmarks.
 //!
-//! [`cli`] defines the command line, [`config`] loads the configuration, [`app`] is the daemon, and [`operate`] has
+//! [`cli`] defines the command line, [`config`] loads the configuration, [`daemon`] is the daemon, and [`api`] has
 //! the operations that the daemon offers to operators. The provisioning itself is in the package
 //! `quartermaster-actors`.
 
 #![warn(unreachable_pub)]
 
 mod account;
-pub mod app;
+pub mod api;
 pub mod cli;
-mod commands;
 pub mod config;
+pub mod daemon;
 pub mod machine;
-pub mod operate;
 mod redact;
 pub mod simulated;
+mod site;
 mod web;
 
-pub use commands::site::fuzzing::fuzz_site;
+pub use self::site::fuzzing::fuzz_site;

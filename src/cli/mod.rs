@@ -1,5 +1,5 @@
 //! The command line of `quartermaster`. `main` parses it with these definitions, which dispatch to the daemon in
-//! `app` or to a module of `commands`.
+//! `daemon`, to `site`, or to the command's directory here. The daemon imports none of the commands.
 //!
 //! Invoked under the name `choria-provisioner`, the binary accepts the command line of Choria Provisioner instead,
 //! so that it is a drop-in replacement.
@@ -7,7 +7,12 @@
 #[cfg(test)]
 mod tests;
 
+pub(crate) mod check;
+pub(crate) mod control;
+mod helper;
 mod moved;
+mod provider;
+mod steps;
 
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
@@ -22,15 +27,15 @@ use quartermaster_common::telemetry;
 use quartermaster_common::telemetry::{LogConfig, LogLevel};
 use quartermaster_common::text::causes;
 
-use crate::app::RunOptions;
-use crate::commands::check::{CheckArgs, Style, load_and_examine, render};
-use crate::commands::helper::HelperTestArgs;
-use crate::commands::init::InitArgs;
-use crate::commands::provider::ProviderCommand;
-use crate::commands::steps::StepsCommand;
-use crate::commands::{check, control, helper, init, provider, rotate, site, steps};
+use self::check::{CheckArgs, Style, load_and_examine, render};
+use self::helper::HelperTestArgs;
+use self::provider::ProviderCommand;
+use self::steps::StepsCommand;
 use crate::config::{INITIALISED_FILE, initialised_file};
-use crate::{app, machine};
+use crate::daemon::RunOptions;
+use crate::site::init::InitArgs;
+use crate::site::{self, init, rotate};
+use crate::{daemon, machine};
 
 /// When started under this name, the program accepts the command line of the Choria Provisioner.
 const CHORIA_NAME: &str = "choria-provisioner";
@@ -55,7 +60,7 @@ pub enum Command {
     },
     /// Control running instances
     #[command(flatten)]
-    Control(Box<control::VerbCommand>),
+    Control(Box<control::OperationCommand>),
     /// Show `status`, or one server, and refresh until Ctrl-C
     Watch(Box<control::WatchArgs>),
     /// Test, inspect and run providers
@@ -209,7 +214,7 @@ fn run_provisioner(args: &RunArgs, log: &LogArgs) -> Exit {
         trace_wire: args.trace_wire.clone(),
         ..RunOptions::default()
     };
-    let exit = app::run(&config, &options, rules);
+    let exit = daemon::run(&config, &options, rules);
     telemetry.close();
     exit
 }

@@ -5,7 +5,7 @@
 //! only gets it between a reprovision request and the server's next confirmation, or after the server's credentials
 //! have expired.
 //!
-//! `rollout/records/protection.rs` reports confirmed servers from their records, which running servers may be able to
+//! `servers/store/protection.rs` reports confirmed servers from their records, which running servers may be able to
 //! forge. So only a snapshot, which is authenticated by its encryption, changes a host key, and a record can only
 //! extend a reservation.
 
@@ -101,7 +101,11 @@ impl Admissions {
         match reservation {
             None => Ok(()),
             // A request without a known reply may never have been sent, so the server's record has to agree.
-            Some(Protection { request: Some(note), .. }) if note.is_accepted || applicant.is_called => Ok(()),
+            Some(Protection { request: Some(note), .. })
+                if note.is_accepted || applicant.is_reprovisioned =>
+            {
+                Ok(())
+            }
             Some(protection) => Err(PendingReason::Reserved(protection.expires)),
         }
     }

@@ -1,13 +1,13 @@
 //! The `Discoverer` actor, which finds servers in provisioning mode. It sends periodic discovery broadcasts, and
 //! reads the lifecycle events that servers publish when they start.
 //!
-//! The actor only reports what it sees, through `SeenPort`. The `fleet` module decides what to do. A report that
+//! The actor only reports what it sees, through `SeenPort`. The `scheduler` module decides what to do. A report that
 //! doesn't fit into the receiver's mailbox is dropped and counted, because the next discovery finds the server
 //! again.
 //!
 //! `plan.rs` decides when to send a discovery, and `clock_check.rs` detects clock skew.
 //!
-//! In this file, *the fleet* is the actor `FleetKeeper`, which queues servers and starts their provisioning attempts.
+//! In this file, *the fleet* is the actor `Scheduler`, which queues servers and starts their provisioning attempts.
 
 pub(crate) mod clock_check;
 mod plan;
@@ -29,8 +29,8 @@ use quartermaster_providers::steps::Boxed;
 use tokio::time::Instant;
 
 use self::plan::{DiscoveryInput, DiscoveryPlan, Effect};
+use crate::broker::LinkHandle;
 use crate::control::RunStateReceiver;
-use crate::link::LinkHandle;
 use crate::metrics::Recorder;
 use crate::model::skew_table::ClockSkews;
 
@@ -40,8 +40,8 @@ const SERVER: &str = "server";
 /// missed hosts.
 const MAILBOX: usize = 16_384;
 
-/// An observation about a server, for the `fleet` module. The `Discoverer` reports the first three kinds, and the
-/// modules `rollout` and `claim` report the others.
+/// An observation about a server, for the `scheduler` module. The `Discoverer` reports the first three kinds, and the
+/// modules `servers` and `claim` report the others.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SeenHost {
     /// The host answered a discovery broadcast.
@@ -60,7 +60,7 @@ pub enum SeenHost {
     /// Another instance has provisioned the host.
     Elsewhere(Identity),
     /// The host was sent a reprovision request.
-    CalledBack(Identity),
+    ReprovisionSent(Identity),
     /// The host was told to reprovision or to update itself, and has answered a ping in provisioning mode.
     Returned(Identity),
 }

@@ -1,5 +1,5 @@
 //! Stores snapshots (encrypted copies of what servers reported and were sent) in the journal, the instance's local
-//! database. The module `rollout` stores all snapshots there on a single instance, and in a cluster those of the
+//! database. The module `servers` stores all snapshots there on a single instance, and in a cluster those of the
 //! servers that this instance has configured.
 //!
 //! A server's facts are stored only once. While the journal has a snapshot and its facts, the server's *details*
@@ -96,8 +96,8 @@ impl JournalHandle {
 
         // `sent_at` is when this instance sent the server its configuration. A later snapshot is from another
         // instance's attempt, so its version and time are shown with its facts, beside what this instance has sent.
-        let is_of_later_cycle = stored.sent_at.is_some_and(|sent_at| sent_at < snapshot.taken);
-        let details = if is_of_later_cycle {
+        let is_of_later_attempt = stored.sent_at.is_some_and(|sent_at| sent_at < snapshot.taken);
+        let details = if is_of_later_attempt {
             let report = ServerDetails::reported(&snapshot.version, snapshot.taken);
             ServerDetails { sent: stored.sent, sent_at: stored.sent_at, ..report }
         } else {

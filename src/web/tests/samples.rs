@@ -1,11 +1,11 @@
 //! Sample hosts, some with hostile text.
 
-use quartermaster_actors::fleet::{
-    Advice, FailureGroup, FailureView, FleetOverview, HostView, OldestWaiting, Problem, SlowestStep,
-};
 use quartermaster_actors::journal::{AttemptRecord, HelperRecord, StepRecord};
 use quartermaster_actors::model::{
     AttemptResult, Counts, CredentialView, FailureReason, HostShutdown, HostState, RecentShutdowns,
+};
+use quartermaster_actors::scheduler::{
+    Advice, FailureGroup, FailureView, FleetOverview, HostView, OldestWaiting, Problem, SlowestStep,
 };
 use quartermaster_proto::choria::Identity;
 
@@ -118,7 +118,7 @@ pub(crate) fn history() -> Vec<AttemptRecord> {
     };
     let failed = AttemptRecord {
         attempt: 2,
-        cycle: 17,
+        attempt_id: 17,
         began_ms: 1_700_000_000_000,
         took_ms: 2500,
         ending: AttemptResult::Failed,
@@ -128,6 +128,6 @@ pub(crate) fn history() -> Vec<AttemptRecord> {
         helper: Some(helper()),
     };
     let interrupted =
-        AttemptRecord { attempt: 1, cycle: 3, ending: AttemptResult::Interrupted, ..failed.clone() };
+        AttemptRecord { attempt: 1, attempt_id: 3, ending: AttemptResult::Interrupted, ..failed.clone() };
     vec![interrupted, failed]
 }

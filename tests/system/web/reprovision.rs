@@ -4,7 +4,7 @@ use quartermaster_test_support::require;
 use serde_json::{Value, json};
 
 use super::browser::{TOKEN, log_in};
-use crate::slow::remedies::scene::{GOOD_RULES, Scene};
+use crate::slow::runbooks::scene::{GOOD_RULES, Scene};
 use crate::support::browser::{Browser, browsers};
 
 /// Checks the page on a phone, and saves it for `make pictures`.
@@ -16,7 +16,7 @@ async fn examine(browser: &Browser, axe: &str, name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn an_admin_reprovisions_after_a_rehearsal() {
+async fn an_admin_reprovisions_after_a_preflight() {
     let browsers = browsers();
     let axe = std::fs::read_to_string(require::fetched("axe")).unwrap();
     let mut scene = Scene::tokens();

@@ -31,15 +31,15 @@ const STORES: &[Store] = &[
         name: "journal",
         number: ("actors/src/journal/store.rs", "FORMAT"),
         folders: PROVISIONER,
-        values: "server=SavedServer cycle=CycleEntry attempt=ExplainedAttempt details=ServerDetails \
+        values: "server=SavedServer cycle=AttemptEntry attempt=ExplainedAttempt details=ServerDetails \
                  step=StoredRecord ledger=LedgerRecord record=ServerRecord orders=OperatorOrders \
                  snapshot=ServerSnapshot record.sealed=PrivatePart",
     },
     Store {
         name: "cluster",
-        number: ("actors/src/stored.rs", "FORMAT"),
+        number: ("actors/src/cluster/stored.rs", "FORMAT"),
         folders: PROVISIONER,
-        values: "claim=ClaimRecord census=CensusReport shutdowns=SharedShutdowns \
+        values: "claim=ClaimRecord census=FleetScanReport shutdowns=SharedShutdowns \
                  record=ServerRecord orders=OperatorOrders snapshot=ServerSnapshot record.sealed=PrivatePart",
     },
     Store {
@@ -50,20 +50,20 @@ const STORES: &[Store] = &[
     },
     Store {
         name: "run",
-        number: ("src/commands/steps/record.rs", "FORMAT"),
-        folders: &["src/commands/steps", "crates/providers/src", "kit/src"],
+        number: ("src/cli/steps/record.rs", "FORMAT"),
+        folders: &["src/cli/steps", "crates/providers/src", "kit/src"],
         values: "header=RunHeader line=LedgerRecord",
     },
     Store {
         name: "site",
-        number: ("src/commands/site/state.rs", "FORMAT"),
-        folders: &["src/commands/site"],
+        number: ("src/site/state.rs", "FORMAT"),
+        folders: &["src/site"],
         values: "state=StoredSite changes=ChangeLog pending=PendingChange",
     },
     Store {
         name: "rotation",
-        number: ("src/commands/site/rotation/mod.rs", "FORMAT"),
-        folders: &["src/commands/site"],
+        number: ("src/site/rotation/mod.rs", "FORMAT"),
+        folders: &["src/site"],
         values: "state=StoredState",
     },
     Store {
@@ -154,15 +154,15 @@ fn each_number_has_its_members() {
         }
 
         let listed = read(&file).lines().map(str::to_owned).collect();
-        let mut remedy = "raise the format, unless an earlier release can ignore them without harm";
+        let mut fix = "raise the format, unless an earlier release can ignore them without harm";
         if store.name == "cluster" {
             assert_eq!(store.number(), 2, "instances are upgraded one by one");
             assert_eq!(breaks_cluster(&listed, &found), [""; 0], "shared values only gain optional members");
-            remedy = "add them there";
+            fix = "add them there";
         }
 
         let changed: Vec<_> = found.symmetric_difference(&listed).collect();
-        assert!(changed.is_empty(), "these members differ from {list}: {changed:?}; {remedy}");
+        assert!(changed.is_empty(), "these members differ from {list}: {changed:?}; {fix}");
     }
 }
 

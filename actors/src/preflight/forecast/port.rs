@@ -1,0 +1,89 @@
+//! The interface through which the rollout runs preflight checks, which predict what reprovisioning a server would
+//! do.
+//!
+//! The module `preflight` implements it, and tests use fakes. Preflight checks reuse the code of provisioning
+//! attempts, which itself depends on the rollout, so this trait avoids a circular dependency. These are released
+//! names, in which "rehearsal" means a preflight check, and "call" a reprovision request.
+
+use futures::future::BoxFuture;
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::choria::token::ProvisioningClaims;
+
+use crate::model::{InstanceKeys, KeySet, PreflightResult};
+use crate::snapshot::{RouteNote, SealedSnapshot, ServerSnapshot, SnapshotKeys};
+
+/// What produces the configurations of servers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Decider {
+    /// The deployment's helper, which preflight checks don't run.
+    Helper,
+    /// Rules that Quartermaster evaluates itself.
+    Rules,
+    /// Rules that look each server up in an HTTP service.
+    RulesOverHttp,
+    /// The deployment's helper, which allows dry runs. The number is how many may run at once.
+    HelperWithDryRuns(usize),
+}
+
+/// The input of one preflight check: a server's name, and the encrypted snapshot of its last provisioning.
+#[derive(Debug, Clone)]
+pub struct PreflightInput {
+    pub host: Identity,
+    pub snapshot: Option<SealedSnapshot>,
+}
+
+/// Runs preflight checks, and gives access to the keys and rules that they use.
+pub trait PreflightPort: Send + Sync {
+    /// The keys that encrypt snapshots.
+    fn keys(&self) -> &SnapshotKeys;
+
+    /// Fingerprints of the signing key, the root CAs and the provisioning tokens that provisioning would use now.
+    fn own_keys(&self) -> BoxFuture<'_, InstanceKeys> {
+        Box::pin(async { InstanceKeys::default() })
+    }
+
+    /// Like `own_keys`, for the signing key, root CAs and provisioning token that a server has, by its snapshot.
+    fn keys_in(&self, _: &ServerSnapshot) -> KeySet {
+        KeySet::default()
+    }
+
+    /// Whether the rules or the helper produce configurations, which determines the cost of a check.
+    fn decider(&self) -> Decider;
+
+    /// Probes whether the addresses in a provisioning.jwt with these claims lead to our brokers.
+    ///
+    /// An attempt stores the result in the server's snapshot. The server has just reached us through these addresses,
+    /// so a later preflight check can compare its own probe with one from a time when they worked.
+    fn route<'a>(&'a self, claims: &'a ProvisioningClaims) -> BoxFuture<'a, RouteNote>;
+
+    /// Whether any server's provisioning.jwt leads to a different broker than at its last preflight check.
+    fn have_routes_changed(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { false })
+    }
+
+    /// A string that changes with the rules, their lookup table and our client identity. All preflight checks are
+    /// then repeated.
+    fn edition(&self) -> BoxFuture<'_, String>;
+
+    /// Why the rules in use are not those in the files. `None` if they are.
+    fn unapplied_rules(&self) -> BoxFuture<'_, Option<String>> {
+        Box::pin(async { None })
+    }
+
+    /// Makes all later provider calls use new processes.
+    fn reload_providers(&self) {}
+
+    /// Whether a check may read facts. If not, they are not loaded for it.
+    fn needs_facts(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { true })
+    }
+
+    /// Runs the preflight checks. Returns one result for each case, in the same order.
+    fn run_preflight<'a>(&'a self, cases: &'a [PreflightInput]) -> BoxFuture<'a, Vec<PreflightResult>>;
+
+    /// Runs the final preflight checks just before the servers are reprovisioned. These may include checks that are
+    /// too costly for a whole fleet, such as a trial certificate for each name.
+    fn run_final_preflight<'a>(&'a self, cases: &'a [PreflightInput]) -> BoxFuture<'a, Vec<PreflightResult>> {
+        self.run_preflight(cases)
+    }
+}

@@ -1,0 +1,156 @@
+//! Groups the servers that need attention by reason, for the overview that `status` and the web UI show.
+//!
+//! Failing and pending servers come from the roster, the instance's list of servers in provisioning mode.
+//! Unconfirmed servers, and servers in service with an outstanding provider step, come from the stored records.
+//! Each group has one example server and a suggested fix. The example stays the same from one attempt to the next.
+//!
+//! `for_each_counted` joins both sources, and visits each server once: with its roster `entry` if it has one, the state
+//! that its record alone gives (`recorded`), and the `state` that operators see.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use quartermaster_kit::time::whole_ms;
+
+use quartermaster_proto::choria::Identity;
+
+use super::listing::{HostListing, ListedHost, MAX_LISTED};
+use super::view::rank;
+use super::{Advice, Problem, Roster, RosterEntry, Scheduler};
+use crate::model::reason::FailureReason;
+
+impl Scheduler {
+    pub(super) fn problems(&self, now: Instant) -> Vec<Problem> {
+        let mut problems = self.failing_or_pending(now);
+        self.add_outstanding_steps(&mut problems);
+        problems.extend(self.unconfirmed());
+        problems.sort_by_key(|problem| std::cmp::Reverse(problem.hosts));
+        problems
+    }
+
+    /// Lists the servers that need attention, and those whose state differs from the shared records.
+    ///
+    /// Several instances of a cluster may count the same server. When their overviews are merged (`listing.rs`), these
+    /// lists reveal the duplicates, and only the row with the lowest `rank`, from the best-informed instance, counts.
+    pub(super) fn listing(&self, roster: &Roster) -> HostListing {
+        let is_shared = self.rollout().records.is_shared();
+        let mut needing_attention = Vec::new();
+        let mut others = Vec::new();
+
+        self.for_each_counted(roster, |host| {
+            let recorded = host.recorded.filter(|_| is_shared);
+            let reason = host.problem.map(|(_, reason)| reason).or_else(|| host.reason_of_state());
+            // The other instances already know a healthy server that is in the state of its shared record.
+            let is_news = reason.is_some() || recorded != Some(host.state);
+            let list = if reason.is_some() { &mut needing_attention } else { &mut others };
+            // A list may take one row more than the limit, so that `is_cut` notices an overflow.
+            if !is_news || list.len() > MAX_LISTED {
+                return;
+            }
+
+            let has_failure = host.entry.and_then(RosterEntry::last_failure).is_some();
+            let has_result = host.entry.and_then(|entry| entry.state.result()).is_some();
+            list.push(ListedHost {
+                name: host.name.clone(),
+                state: host.state,
+                recorded,
+                reason: reason.map(|reason| reason.name().to_owned()),
+                cause: host.entry.and_then(RosterEntry::failing).map(|failure| failure.cause.to_string()),
+                rank: rank(host.state, has_failure, has_result),
+            });
+        });
+
+        let is_cut = needing_attention.len() + others.len() > MAX_LISTED;
+        HostListing { hosts: needing_attention.into_iter().chain(others).take(MAX_LISTED).collect(), is_cut }
+    }
+
+    /// One problem per reason. Unlike the state `retrying`, a problem also lasts while the next attempt runs.
+    fn failing_or_pending(&self, now: Instant) -> Vec<Problem> {
+        let roster = self.roster();
+        let mut groups: BTreeMap<FailureReason, Vec<_>> = BTreeMap::new();
+        for (host, entry) in roster.entries() {
+            if let Some(failure) = entry.problem() {
+                groups.entry(failure.reason()).or_default().push((host, failure));
+            }
+        }
+
+        let problems = groups.into_values().filter_map(|hosts| {
+            // The example is the server that has had the problem longest, so that it doesn't change with each
+            // attempt.
+            let (host, failure) = *hosts.iter().min_by_key(|(host, failure)| (failure.since, *host))?;
+            let mut advice = failure.advice(host);
+            if failure.reason() == FailureReason::Pending
+                && let Some(fix) = roster.get(host).and_then(|entry| self.accept_fix(host, entry))
+            {
+                advice.fix = fix;
+            }
+
+            Some(Problem {
+                hosts: hosts.len(),
+                since_ms: whole_ms(now.saturating_duration_since(failure.since)),
+                example: host.clone(),
+                advice,
+            })
+        });
+        problems.collect()
+    }
+
+    /// The fix for a pending machine. `None` if the machine may have been removed, because the command would let it back
+    /// in.
+    fn accept_fix(&self, host: &Identity, entry: &RosterEntry) -> Option<String> {
+        let admissions = self.rollout().records.admissions()?;
+        let key = entry.shown_key.as_ref();
+        if admissions.may_be_removed(host, key) {
+            return None;
+        }
+
+        let option = key.map_or_else(|| "--without-key".to_owned(), |key| format!("--key {key}"));
+        Some(format!("if this machine is yours, run: quartermaster accept {host} {option} --reason checked"))
+    }
+
+    /// Adds the servers in service that have an outstanding step, unless the roster has a failure for them.
+    fn add_outstanding_steps(&self, problems: &mut Vec<Problem>) {
+        let records = &self.rollout().records;
+        let mut hosts = records.with_outstanding_steps();
+        hosts.retain(|host| self.roster().get(host).and_then(RosterEntry::problem).is_none());
+        let Some(example) = hosts.first().and_then(|host| self.host(host)) else { return };
+
+        if let Some(known) =
+            problems.iter_mut().find(|known| known.advice.reason == FailureReason::Step.name())
+        {
+            known.hosts += hosts.len();
+            return;
+        }
+        let advice = example.failure.map(|failure| failure.advice).unwrap_or_default();
+        problems.push(Problem {
+            hosts: hosts.len(),
+            since_ms: example.in_state_ms,
+            example: example.identity,
+            advice,
+        });
+    }
+
+    /// The problem of the servers that were not seen after their restart. `None` if this instance cannot see
+    /// running servers, because it then cannot tell whether they have a problem.
+    fn unconfirmed(&self) -> Option<Problem> {
+        // `recount` caches the number of servers in each state. This saves visiting every server if none is
+        // unconfirmed.
+        if !self.recount.sees_restarts
+            || self.recount.adjusted_by_roster(self.roster().counts()).unconfirmed == 0
+        {
+            return None;
+        }
+
+        let mut hosts = Vec::new();
+        self.for_each_counted(&self.roster(), |host| {
+            if host.reason_of_state() == Some(FailureReason::Unconfirmed) {
+                hosts.push(host.name.clone());
+            }
+        });
+
+        let example = self.host(hosts.iter().min()?)?;
+        let advice =
+            Advice::new(FailureReason::Unconfirmed, example.note.unwrap_or_default(), &example.identity);
+        Some(Problem { hosts: hosts.len(), since_ms: example.in_state_ms, example: example.identity, advice })
+    }
+}

@@ -1,0 +1,90 @@
+//! Reports which signing keys, CAs and provisioning tokens this instance and its servers use. With that,
+//! `quartermaster rotate` can tell who has not received a new key yet.
+//!
+//! A server's keys are read from its *snapshot*, the encrypted copy of its last provisioning attempt. Only
+//! `settings.rehearser`, the port that runs preflight checks, can do that: `keys().open` decrypts a snapshot, and
+//! `keys_in` returns the fingerprints of the keys in it. Without that port, no keys are known.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use quartermaster_proto::choria::Identity;
+
+use super::Rollout;
+use crate::model::{HostKeys, InstanceKeys, KeySet};
+
+impl Rollout {
+    /// The signing key, the root CAs and the provisioning tokens that a provisioning attempt would use now.
+    pub async fn own_keys(&self) -> InstanceKeys {
+        match &self.settings.preflight_checker {
+            Some(preflight_checker) => preflight_checker.own_keys().await,
+            None => InstanceKeys::default(),
+        }
+    }
+
+    /// The brokers of the monitored entries of `fleet.networks`, as `host:port`, each with its network. A rotation of
+    /// the CA has to wait for them.
+    pub fn further_monitored_brokers(&self) -> BTreeMap<String, String> {
+        self.settings.directory.further_monitored_brokers()
+    }
+
+    /// The keys of the first server after this name, whatever its state, so that callers can page through all.
+    ///
+    /// Retired servers, which we have shut down, are left out, and so are those in unmonitored networks, which no
+    /// rotation can reach.
+    pub fn next_host_keys(&self, after: Option<&Identity>) -> Option<(Identity, HostKeys)> {
+        // The digest of helper and configuration identifies the revision. It must be read before the lock is taken.
+        let digest = self.records.digest();
+        let state = self.records.lock();
+        let start = after.cloned().map_or(Bound::Unbounded, Bound::Excluded);
+        let mut later = state.records.all().range((start, Bound::Unbounded));
+        let (host, record) = later.find(|(_, record)| !record.is_retired() && !record.is_unmonitored())?;
+
+        let now = self.records.now_ms();
+        // The fleet-wide inputs of a renewal decision. `false`: as if not paused.
+        let fleet = state.fleet_state(&digest, false, now);
+        // A rotation reaches a server by reprovisioning it, so `rotate` shows what prevents that.
+        let obstacle = state.assess(host, record, now).why_not_reprovisioned(&fleet, now);
+        // A record from before a restore may be outdated. A server that was rolled back needs a new configuration
+        // before it counts for a rotation.
+        let has_known_keys = !state.may_be_outdated(record) && !record.is_rolled_back();
+        let is_silent = state.is_silent(host);
+        let host = host.clone();
+        let record = record.clone();
+        drop(state);
+
+        // The snapshot is decrypted without the lock.
+        let mut keys = KeySet::default();
+        let mut provisioned = None;
+        if let Some(preflight_checker) = &self.settings.preflight_checker
+            && has_known_keys
+            && let Some(sealed) = &record.snapshot
+            && let Some(snapshot) = preflight_checker.keys().open(&host, sealed)
+        {
+            keys = preflight_checker.keys_in(&snapshot);
+            provisioned = Some(snapshot.taken);
+        }
+
+        let found = HostKeys {
+            name: host.to_string(),
+            state: record.phase().state(),
+            keys,
+            provisioned,
+            // We only see the provisioning.jwt of servers that we provision ourselves. A server with an unknown one may
+            // come from another provisioner.
+            is_foreign: record.credential.provisioning_expires.is_none(),
+            is_requested: record.request.is_some(),
+            obstacle,
+            is_silent,
+        };
+        Some((host, found))
+    }
+
+    /// The fingerprint of the provisioning token that a server presented in its latest attempt, even if that attempt
+    /// failed.
+    pub fn latest_token(&self, host: &Identity) -> Option<String> {
+        let preflight_checker = self.settings.preflight_checker.as_ref()?;
+        let snapshot = preflight_checker.keys().open(host, &self.forecaster.latest_snapshot(host)?)?;
+        preflight_checker.keys_in(&snapshot).token
+    }
+}

@@ -1,0 +1,402 @@
+//! Determines what the daemon would do with a helper's reply, and whether the server would come into service.
+//! Has no side effects.
+//!
+//! This is the judging part of `helper test`. It builds the requests with the daemon's own functions, but
+//! puts placeholders where the daemon would sign or encrypt something.
+//!
+//! With `features.pki` servers log in with a certificate, and with `features.ed25519` with a token that the
+//! daemon signs.
+
+use std::collections::BTreeSet;
+
+use quartermaster_actors::host::{
+    Features, HelperWish, OwnParts, ServerSoftware, configure_request, key_problem, restart_request,
+    update_request,
+};
+use quartermaster_common::suggest::{hint, near};
+use quartermaster_proto::choria::agents::{ConfigureInput, CsrReply, ShutdownInput};
+use quartermaster_proto::choria::chain::{MIN_VALIDITY, ServerTokenOrder};
+use quartermaster_proto::choria::identity::Identity;
+use quartermaster_proto::helper::{
+    HelperReply, PolicyCaller, ReplyTarget, ReprovisionAuthority, ServerCertainties, ServerNetwork,
+    judge_reply_given,
+};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::redact::KEY_PLACEHOLDER;
+
+/// All valid keys of a reply.
+const KEYS: [&str; 13] = [
+    "defer",
+    "shutdown",
+    "msg",
+    "key",
+    "certificate",
+    "ca",
+    "ssldir",
+    "server_claims",
+    "configuration",
+    "action_policies",
+    "opa_policies",
+    "upgrade",
+    "revision",
+];
+
+/// What would happen to the server.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum HelperDecision {
+    Configure,
+    /// The helper is asked again later.
+    Defer,
+    /// The server is shut down.
+    Shutdown,
+    /// The server is upgraded before anything else.
+    Upgrade,
+    /// The reply can't be used.
+    #[default]
+    Fail,
+}
+
+/// A request that would be sent to the server.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub(super) struct PlannedRequest {
+    /// Agent and action, such as `choria_provision#configure`.
+    pub to: String,
+    pub arguments: Value,
+}
+
+/// The expected result of a reply, with its problems.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+pub(super) struct HelperOutcome {
+    pub decision: HelperDecision,
+    /// The requests to the server, in order.
+    pub requests: Vec<PlannedRequest>,
+    /// The claims of the server JWT.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub server_token: Option<Value>,
+    /// Problems that make the provisioning of the server fail.
+    pub errors: Vec<String>,
+    /// Probable mistakes.
+    pub warnings: Vec<String>,
+    /// The configuration would be sent, although it puts the server outside the monitored collectives.
+    #[serde(skip)]
+    pub is_unconfirmable: bool,
+}
+
+/// The parts of the helper's input that influence the outcome.
+#[derive(Debug, Clone, Deserialize)]
+pub(super) struct ServerInput {
+    pub identity: Identity,
+    /// Only present with `features.pki`.
+    #[serde(default)]
+    csr: Option<CsrFields>,
+    #[serde(default)]
+    ed25519_pubkey: Option<PublicKey>,
+    #[serde(default)]
+    inventory: String,
+    #[serde(default)]
+    jwt: Option<ProvisioningFields>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+struct CsrFields {
+    csr: String,
+    #[serde(default)]
+    ssldir: String,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+struct PublicKey {
+    public_key: String,
+    #[serde(default)]
+    directory: String,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+struct ProvisioningFields {
+    #[serde(default)]
+    ou: Option<String>,
+    /// Whether the server enters provisioning mode by default.
+    chpd: Option<bool>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+struct Inventory {
+    #[serde(default)]
+    version: String,
+    #[serde(default)]
+    upgradable: bool,
+}
+
+/// The site's settings that influence the outcome.
+#[derive(Debug, Clone)]
+pub(super) struct ReplyContext<'a> {
+    pub features: Features,
+    /// The source of upgrades; may be empty.
+    pub upgrades_repository: &'a str,
+    pub upgrades_optional: bool,
+    /// The token sent in every `choria_provision` request.
+    pub token: &'a str,
+    /// In Unix seconds.
+    pub now: i64,
+    pub network: ServerNetwork,
+    /// Whether the reply sends the server to the brokers of `network`.
+    pub joins_network: bool,
+    /// Whether Quartermaster would add a certificate, or why it refuses to.
+    pub certifies: Result<bool, String>,
+}
+
+/// Determines what would happen after `reply`.
+pub(crate) fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) -> HelperOutcome {
+    let mut outcome = HelperOutcome { decision: HelperDecision::Configure, ..HelperOutcome::default() };
+    let wish = HelperWish::of(reply);
+    if wish == Ok(HelperWish::Defer) {
+        outcome.decision = HelperDecision::Defer;
+        if reply.shutdown {
+            outcome.warnings.push("`defer` and `shutdown` are both true: only `defer` is used".to_owned());
+        }
+        if reply.msg.is_empty() {
+            outcome.warnings.push("`defer` is set without `msg`: the log will not show a reason".to_owned());
+        }
+        return outcome;
+    }
+    if wish == Ok(HelperWish::Shutdown) {
+        outcome.decision = HelperDecision::Shutdown;
+        outcome.request("shutdown", &ShutdownInput { token: site.token.into() });
+        return outcome;
+    }
+
+    if let Err(refusal) = &site.certifies {
+        outcome.errors.push(refusal.clone());
+    }
+    outcome.check_certificate(reply, site);
+    outcome.check_token(reply, server, site);
+
+    if outcome.upgrade(reply, server, site) {
+        outcome.decision = HelperDecision::Upgrade;
+    } else {
+        if reply.configuration.is_empty() {
+            outcome
+                .errors
+                .insert(0, "`configuration` is empty: the server would not be configured".to_owned());
+        } else {
+            outcome.check_needs(reply, server, site);
+        }
+        outcome.configure(reply, server, site);
+    }
+
+    if !outcome.errors.is_empty() {
+        outcome.decision = HelperDecision::Fail;
+    }
+    outcome
+}
+
+/// Warns if the server would refuse the call of one of these logins, or if its own files decide that.
+pub(crate) fn missing_policy(reply: &HelperReply, logins: &[PolicyCaller]) -> Option<String> {
+    if reply.configuration.is_empty() {
+        return None;
+    }
+
+    let authority = ReprovisionAuthority::of(reply);
+    if authority == ReprovisionAuthority::Token {
+        let refusal = logins.iter().find_map(|login| authority.refusal(login))?;
+        return Some(format!("the server cannot be renewed, because {refusal}"));
+    }
+
+    let has_own_files = reply.action_policies.is_empty() && reply.uses_action_policies();
+    let denied: Vec<_> =
+        logins.iter().filter(|login| has_own_files || authority.allows(login) == Some(false)).collect();
+    if denied.is_empty() {
+        return None;
+    }
+
+    let names =
+        Vec::from_iter(denied.iter().filter_map(|login| login.id.as_deref()).collect::<BTreeSet<_>>());
+    let whom = if names.is_empty() { String::new() } else { format!(" for {}", names.join(" and ")) };
+    let unless = if has_own_files { " unless the policy files on the server allow that" } else { "" };
+    Some(format!(
+        "`action_policies` has no `choria_provision.policy` that allows `reprovision`{whom}, with tabs between its fields, so the server cannot be renewed{unless}; see docs/policies.md"
+    ))
+}
+
+/// Warnings about unknown keys in a reply. They are ignored, but often misspelt.
+pub(crate) fn unknown_keys(reply: &Value) -> Vec<String> {
+    let Value::Object(members) = reply else { return Vec::new() };
+    // A key in another case stands in for a missing one. That doesn't apply to `revision`.
+    let is_replaceable = |known: &str| known != "revision" && members.get(known).is_none_or(Value::is_null);
+    let is_read = |key: &str| {
+        KEYS.into_iter()
+            .any(|known| key == known || (key.eq_ignore_ascii_case(known) && is_replaceable(known)))
+    };
+
+    let unknown = members.keys().filter(|key| !is_read(key));
+    unknown
+        .map(|key| format!("unknown key `{}` is ignored{}", key.escape_debug(), hint(near(key, KEYS))))
+        .collect()
+}
+
+impl HelperOutcome {
+    /// Records that the server would be in none of the monitored collectives. `is_refused`: an instance would not
+    /// send this configuration.
+    pub(super) fn note_outside_collectives(&mut self, problem: String, is_refused: bool) {
+        // The check of the configuration has warned of it too, without naming the network.
+        self.warnings.retain(|warning| !problem.starts_with(warning.as_str()));
+
+        if is_refused {
+            self.errors.push(problem);
+            self.decision = HelperDecision::Fail;
+        } else {
+            self.warnings.push(problem);
+            self.is_unconfirmable = true;
+        }
+    }
+
+    /// Adds a request to the agent `choria_provision`.
+    fn request(&mut self, action: &str, input: &impl Serialize) {
+        let arguments = serde_json::to_value(input).unwrap_or_default();
+        self.requests.push(PlannedRequest { to: format!("choria_provision#{action}"), arguments });
+    }
+
+    /// Checks that the reply has everything that the server needs in order to start.
+    fn check_needs(&mut self, reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) {
+        let csr = server.csr.clone().map(|CsrFields { csr, ssldir }| CsrReply {
+            csr,
+            ssldir,
+            public_key: String::new(),
+        });
+        let token_folder = match &server.ed25519_pubkey {
+            Some(key) if site.features.ed25519 => Some(key.directory.as_str()),
+            _ => None,
+        };
+        let target = ReplyTarget {
+            identity: &server.identity,
+            token_folder,
+            csr: csr.as_ref(),
+            organisation: server.jwt.as_ref().and_then(|claims| claims.ou.as_deref()),
+            // A refusal to sign has been reported already, and must not also count as a missing certificate.
+            will_be_certified: site.certifies != Ok(false),
+        };
+        let certain = ServerCertainties {
+            joins_network: site.joins_network,
+            provisions_by_default: server.jwt.as_ref().is_some_and(|claims| claims.chpd == Some(true)),
+            has_no_other_settings: true,
+        };
+
+        let problems = judge_reply_given(reply, &target, &site.network, certain, site.now);
+        self.errors.extend(problems.errors);
+        self.warnings.extend(problems.warnings);
+    }
+
+    fn check_certificate(&mut self, reply: &HelperReply, site: &ReplyContext<'_>) {
+        if let Some(problem) = key_problem(reply, site.features) {
+            self.errors.push(format!("`key` cannot be encrypted for the server: {problem}"));
+        }
+        if reply.certificate.is_empty() && site.features.pki && site.certifies == Ok(false) {
+            self.warnings.push("features.pki is enabled, but `certificate` is missing".to_owned());
+        }
+    }
+
+    /// Works out the claims of the token that the server would get.
+    fn check_token(&mut self, reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) {
+        if !site.features.ed25519 {
+            if reply.server_claims.is_some() {
+                self.warnings.push("`server_claims` is ignored: features.ed25519 is disabled".to_owned());
+            }
+            return;
+        }
+
+        let Some(key) = server.ed25519_pubkey.as_ref() else {
+            self.errors.push("features.ed25519 is enabled, but the input has no `ed25519_pubkey`".to_owned());
+            return;
+        };
+        let mut public = [0; 32];
+        if hex::decode_to_slice(&key.public_key, &mut public).is_err() {
+            self.errors
+                .push("`ed25519_pubkey.public_key` of the input is not 64 hexadecimal digits".to_owned());
+            return;
+        }
+
+        let order = ServerTokenOrder::new(
+            &server.identity,
+            public,
+            reply.server_claims.as_ref(),
+            &reply.configuration,
+        );
+        if let Some(exp) = order.exp.filter(|exp| exp - site.now <= MIN_VALIDITY) {
+            self.warnings.push(format!(
+                "`server_claims.exp` is {exp}, a date in the past or less than an hour away: the configured \
+                 validity is used instead"
+            ));
+        }
+
+        let permissions = order.permissions.map(|permissions| json!(permissions));
+        self.server_token = Some(json!({
+            "identity": order.identity,
+            "public_key": order.public_key,
+            "ou": order.ou,
+            "collectives": order.collectives,
+            "permissions": permissions,
+            "pub_subjects": order.pub_subjects,
+            "exp": order.exp.filter(|exp| exp - site.now > MIN_VALIDITY),
+        }));
+    }
+
+    /// Returns true if the server would be upgraded. Then it is not configured until it returns.
+    fn upgrade(&mut self, reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) -> bool {
+        if reply.upgrade.is_empty() {
+            return false;
+        }
+        if !site.features.upgrades {
+            self.warnings.push("`upgrade` is ignored: features.upgrades is disabled".to_owned());
+            return false;
+        }
+
+        let inventory: Inventory = serde_json::from_str(&server.inventory).unwrap_or_default();
+        let software = ServerSoftware { version: &inventory.version, is_upgradable: inventory.upgradable };
+        let repository = Some(site.upgrades_repository).filter(|repository| !repository.is_empty());
+        let problem = match update_request(reply, software, repository, site.token) {
+            None => return false,
+            Some(Ok(input)) => {
+                self.request("release_update", &input);
+                return true;
+            }
+            Some(Err(problem)) => problem,
+        };
+
+        let text = format!("upgrade to {}: {problem}", reply.upgrade);
+        if site.upgrades_optional {
+            self.warnings.push(format!(
+                "{text}; upgrades are optional, so the server would be configured without the upgrade"
+            ));
+        } else {
+            self.errors.push(text);
+        }
+        false
+    }
+
+    /// Adds the requests `configure` and `restart`.
+    fn configure(&mut self, reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) {
+        let config = ConfigureInput::config_text(&reply.configuration);
+        let csr_directory = server.csr.as_ref().map(|csr| csr.ssldir.as_str());
+        let placeholder = |is_sent: bool, text: &'static str| if is_sent { text } else { "" };
+        let own = OwnParts {
+            server_token: placeholder(self.server_token.is_some(), "(the server's token, signed)"),
+            encrypted_key: placeholder(reply.key.is_some(), KEY_PLACEHOLDER),
+            ecdh_public: placeholder(reply.key.is_some(), "(the provisioner's public key for this server)"),
+            token: site.token,
+        };
+
+        let mut request = configure_request(reply, &config, csr_directory, own);
+        if site.certifies == Ok(true) {
+            request.certificate = "(the server's certificate, signed)".into();
+            if reply.ca.is_empty() {
+                request.ca = "(the CA of choria.cfg)".into();
+            }
+        }
+
+        self.request("configure", &request);
+        self.request("restart", &restart_request(site.token));
+    }
+}

@@ -1,0 +1,177 @@
+//! Rules about the existence and format of files.
+
+use crate::code::shipped;
+use crate::tree::{Offence, Tree, is_test_file};
+
+fn offence(file: &str, line: usize, found: impl Into<String>, rule: &'static str) -> Offence {
+    Offence { file: file.to_owned(), line, found: found.into(), rule }
+}
+
+/// Finds lines of Rust code for which `bad` is true, without their comments and strings.
+fn lines(tree: &Tree, rule: &'static str, bad: impl Fn(&str) -> bool) -> Vec<Offence> {
+    let mut offences = Vec::new();
+    for (file, code) in tree.code() {
+        for (number, line) in code.lines().enumerate() {
+            if bad(line) {
+                offences.push(offence(file, number + 1, line.trim(), rule));
+            }
+        }
+    }
+    offences
+}
+
+pub fn only_long_tests_are_ignored(tree: &Tree) -> Vec<Offence> {
+    let rule = "an ignored test says why: #[ignore = \"long: …\"], \"on request\" or \"child process\"";
+    lines(tree, rule, |line| {
+        let line = line.replace(' ', "");
+        (line.contains("#[ignore") && !line.contains("#[ignore=")) || line.contains(",ignore")
+    })
+}
+
+pub fn exceptions_have_reasons(tree: &Tree) -> Vec<Offence> {
+    let rule = "an exception to a lint is written #[expect(lint, reason = \"…\")], so that it goes when its cause goes";
+    let mut offences = Vec::new();
+    for (file, code) in tree.code() {
+        for word in ["expect(", "allow("] {
+            for (at, _) in code.match_indices(word).filter(|(at, _)| is_attribute(code, *at)) {
+                let whole = code[at..].find(")]").map_or("", |end| &code[at..at + end]);
+                // Several test programs share this code and use different parts of it, so `expect` would fail in some of them.
+                let shared = is_test_file(file) && whole.starts_with("allow(dead_code,");
+                if !whole.contains("reason =") || (word == "allow(" && !shared) {
+                    let line = code[..at].matches('\n').count() + 1;
+                    offences.push(offence(file, line, format!("{word}…)"), rule));
+                }
+            }
+        }
+    }
+    offences
+}
+
+/// True if this position is inside an attribute.
+fn is_attribute(code: &str, at: usize) -> bool {
+    let before = &code[..at];
+    before.rfind("#[").max(before.rfind("#![")).is_some_and(|open| !before[open..].contains(']'))
+}
+
+pub fn modules_say_their_purpose(tree: &Tree) -> Vec<Offence> {
+    let rule = "a module opens with its purpose: //!";
+    let opens =
+        |text: &str| text.lines().find(|line| !line.trim().is_empty()).is_some_and(|l| l.starts_with("//!"));
+    tree.rust("")
+        .filter(|(file, text)| !is_test_file(file) && !file.starts_with("fuzz/") && !opens(text))
+        .map(|(file, text)| offence(file, 1, text.lines().next().unwrap_or("empty"), rule))
+        .collect()
+}
+
+pub fn map_shows_every_actor(tree: &Tree) -> Vec<Offence> {
+    let rule = "ARCHITECTURE.md shows every actor: its mailbox, bound, restart policy and what happens when it is full";
+    let map = tree.get("ARCHITECTURE.md").unwrap_or_default();
+    let mut offences = Vec::new();
+    for (file, text) in ["actors/src/", "crates/providers/src/", "crates/common/src/"]
+        .into_iter()
+        .flat_map(|folder| tree.rust(folder))
+        .filter(|(file, _)| !is_test_file(file))
+    {
+        for (number, line) in shipped(text).lines().enumerate() {
+            let Some((_, actor)) =
+                line.split_once("Actor for ").filter(|_| line.trim_start().starts_with("impl"))
+            else {
+                continue;
+            };
+            let actor = actor.trim_end_matches(['{', ' ']).split('<').next().unwrap_or(actor);
+            if !file.starts_with("actors/src/testing/") && !map.contains(actor) {
+                offences.push(offence(file, number + 1, actor, rule));
+            }
+        }
+    }
+    offences
+}
+
+/// A path may be relative to any folder, as the text around it says.
+pub fn map_names_existing_paths(tree: &Tree) -> Vec<Offence> {
+    let rule = "the files and folders that ARCHITECTURE.md names exist";
+    let paths: Vec<_> = tree.files().map(|(file, _)| format!("/{file}/")).collect();
+    let is_path = |code: &&str| {
+        let is_rust_file = code.rsplit_once('.').is_some_and(|(_, extension)| extension == "rs");
+        !code.contains(' ') && (code.contains('/') || is_rust_file)
+    };
+
+    let mut offences = Vec::new();
+    for (number, line) in tree.get("ARCHITECTURE.md").unwrap_or_default().lines().enumerate() {
+        for named in line.split('`').skip(1).step_by(2).filter(is_path) {
+            let part = format!("/{}/", named.trim_end_matches('/'));
+            if !paths.iter().any(|path| path.contains(&part)) {
+                offences.push(offence("ARCHITECTURE.md", number + 1, named, rule));
+            }
+        }
+    }
+    offences
+}
+
+const TOP_LEVEL: [&str; 21] = [
+    "Cargo.toml",
+    "Cargo.lock",
+    "README.md",
+    "ARCHITECTURE.md",
+    "CONTRIBUTING.md",
+    "CHANGELOG.md",
+    "LICENSE",
+    "Makefile",
+    "clippy.toml",
+    "deny.toml",
+    "rustfmt.toml",
+    "rust-toolchain.toml",
+    ".ci/run",
+    "src",
+    "actors",
+    "kit",
+    "mesh",
+    "crates",
+    "tests",
+    "benches",
+    "docs",
+];
+
+pub fn top_level_is_complete(tree: &Tree) -> Vec<Offence> {
+    let rule = "these files and folders must exist at the top level";
+    TOP_LEVEL.iter().filter(|name| !tree.has(name)).map(|name| offence(name, 0, "missing", rule)).collect()
+}
+
+pub fn no_machine_is_named(tree: &Tree) -> Vec<Offence> {
+    let rule = "no file names the machine it was written on";
+    // Built here, so that this file doesn't break the rule itself.
+    let homes = ["work", "root"].map(|home| format!("/{home}/"));
+    let mut offences = Vec::new();
+    for (file, text) in tree.files() {
+        let is_data = ["crates/proto/tests/vectors/", "Cargo.lock"].iter().any(|data| file.starts_with(data));
+        for (number, line) in text.lines().enumerate() {
+            let named = homes.iter().find(|home| {
+                line.split(['"', '\'', ' ', '=', '(', '`', ':']).any(|word| word.starts_with(home.as_str()))
+            });
+            if let Some(home) = named.filter(|_| !is_data) {
+                offences.push(offence(file, number + 1, home, rule));
+            }
+        }
+    }
+    offences
+}
+
+/// ARCHITECTURE.md quotes `Attempt::provision` as its first block of Rust.
+pub fn map_quotes_the_real_sequence(tree: &Tree) -> Vec<Offence> {
+    const SOURCE: &str = "actors/src/host/provision.rs";
+    let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+
+    let page = tree.get("ARCHITECTURE.md").unwrap_or_default();
+    let quote = page.split("```rust\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap_or_default();
+    if quote.contains("fn provision") && words(tree.get(SOURCE).unwrap_or_default()).contains(&words(quote)) {
+        return Vec::new();
+    }
+
+    let rule = "ARCHITECTURE.md quotes `Attempt::provision` as it is";
+    vec![Offence {
+        file: "ARCHITECTURE.md".to_owned(),
+        line: 0,
+        found: format!("differs from {SOURCE}"),
+        rule,
+    }]
+}
