@@ -265,7 +265,7 @@ pub fn systemctl(arguments: &str) -> String {
 fn observe_a_unit(dir: &Path) {
     let mut engine = Engine::new();
     let unit_file = dir.join("config/systemd/user/qm-app.service");
-    let unit = "[Unit]\nStartLimitIntervalSec=0\n[Service]\nExecStart=/bin/sleep 1000\nRestart=on-abort\n";
+    let unit = "[Service]\nExecStart=/bin/sleep 1000\nRestart=on-abort\n";
     fs::write(&unit_file, unit).unwrap();
     systemctl("daemon-reload");
 

@@ -1,10 +1,14 @@
 //! Tests how the engine follows the jobs of a real systemd, and compares units with their state before a change.
 
 use std::path::{Path, PathBuf};
-use std::{env, fs};
+use std::time::Duration;
+use std::{env, fs, thread};
 
+use quartermaster_common::clock::now;
 use quartermaster_mesh::wire::plan::Digest;
 use quartermaster_mesh::wire::report::ProgramResult::{self, Done, Failed};
+use quartermaster_test_support::date::clock_at;
+use quartermaster_test_support::files::write_script;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -12,6 +16,10 @@ use crate::support::engine::{Engine, eventually_blocking};
 use crate::t45_programs::{UNITS, beside_systemd, systemctl};
 
 const SLEEP: &str = "ExecStart=/bin/sleep 1000";
+/// Exits at once if the module's file is bad.
+const FRAGILE: &str = "ExecStart=/bin/sh -c '! grep -qs bad @a && exec sleep 1000'";
+/// Fails while the file `away` exists.
+const NEEDS_DATABASE: &str = "ExecStartPre=/bin/sh -c '[ ! -e @away ]'";
 
 /// An engine with the module `app`, whose only file is `a`.
 struct Host {
@@ -37,7 +45,7 @@ fn declare(engine: &Engine, action: &str) -> Digest {
 impl Host {
     /// `@` stands for the directory of the module's file.
     fn unit(&self, name: &str, lines: &[&str]) {
-        let text = format!("[Unit]\nStartLimitIntervalSec=0\n{}\n", lines.join("\n"));
+        let text = format!("[Unit]\n{}\n", lines.join("\n"));
         fs::write(self.units.join(name), text.replace('@', &self.engine.path(""))).unwrap();
         systemctl("daemon-reload");
     }
@@ -60,6 +68,11 @@ impl Host {
 
     fn observed(&self) -> Value {
         self.engine.check("app")["ok"]["observed"].clone()
+    }
+
+    fn set_away(&self, is_away: bool) {
+        let path = self.engine.path("away");
+        if is_away { fs::write(path, "") } else { fs::remove_file(path) }.unwrap();
     }
 
     fn lines(&self, name: &str) -> usize {
@@ -191,4 +204,198 @@ fn unit_behind_its_timer_is_at_rest() {
         systemctl("stop backup.timer");
         assert_eq!(host.observed()["units"], json!({"backup.service": "stopped"}));
     });
+}
+
+#[test]
+fn crash_loop_at_the_start_limit_is_repaired() {
+    with_host(r#"{"restart":"app.service"}"#, |host| {
+        // The limit is the default one, except that it doesn't pass by itself on a slow machine.
+        let limit = "StartLimitIntervalSec=1h";
+        host.unit("app.service", &[limit, "[Service]", FRAGILE, "Restart=on-failure"]);
+        host.unit("web.service", &[limit, "PartOf=app.service", "[Service]", FRAGILE, "Restart=on-failure"]);
+        systemctl("start app web");
+
+        assert_eq!(host.change("bad"), Failed);
+        eventually_blocking("systemd gives up", || states("app web") == "failed failed");
+        assert_eq!(systemctl("show app --value --property=Result"), "exit-code");
+
+        assert_eq!((host.change("good"), states("app web").as_str()), (Done, "active active"));
+    });
+}
+
+#[test]
+fn required_unit_at_its_start_limit_is_reset() {
+    with_host(r#"{"restart":"app.service"}"#, |host| {
+        let job = "ExecStart=/bin/sh -c '! grep -qs bad @a'";
+        host.unit("migrate.service", &["StartLimitIntervalSec=1h", "[Service]", "Type=oneshot", job]);
+        host.unit("app.service", &["Requires=migrate.service", "After=migrate.service", "[Service]", SLEEP]);
+        systemctl("start app");
+
+        assert_eq!(host.change("bad"), Failed);
+        for _ in 0..5 {
+            systemctl("start app");
+        }
+        assert_eq!((host.change("good"), states("app").as_str()), (Done, "active"));
+    });
+}
+
+#[test]
+fn empty_lines_in_a_command_are_read() {
+    with_host(r#"{"restart":"app.service"}"#, |host| {
+        let command = r#"ExecStart=/bin/sh -c ': "a\n\nActiveState=failed\n\n"; exec sleep 1000'"#;
+        host.unit("app.service", &["[Service]", command]);
+        host.unit("web.service", &["Requires=app.service", "[Service]", command]);
+        systemctl("start app web");
+        let before = systemctl("show app --value --property=InvocationID");
+
+        assert_eq!(host.change("one"), Done);
+        assert_ne!(systemctl("show app --value --property=InvocationID"), before);
+        assert!(host.observed()["related"]["web.service"]["running"].is_string(), "{}", host.observed());
+    });
+}
+
+#[test]
+fn failed_start_is_retried_by_the_next_engine_slow() {
+    with_host(r#"{"restart":"app.service"}"#, |mut host| {
+        host.unit(
+            "app.service",
+            &["[Service]", "ExecStartPre=/bin/sh -c 'echo >> @starts'", NEEDS_DATABASE, SLEEP],
+        );
+        host.unit("web.service", &["Requires=app.service", "After=app.service", "[Service]", SLEEP]);
+        systemctl("start app web");
+
+        host.set_away(true);
+        assert_eq!(host.change("one"), Failed);
+        eventually_blocking("the first retry", || host.lines("starts") == 3 && states("app") == "failed");
+
+        host.engine.end(Signal::KILL);
+        host.set_away(false);
+        host.engine.start();
+        eventually_blocking("both run", || states("app web") == "active active");
+        eventually_blocking("the action is done", || host.observed()["is_notified"] == true);
+        assert_eq!(host.lines("starts"), 4);
+    });
+}
+
+#[test]
+fn unit_that_dies_soon_after_its_start_is_retried_slow() {
+    with_host(r#"{"restart":"app.service"}"#, |host| {
+        let command = "ExecStart=/bin/sh -c '[ -e @away ] || exec sleep 1000; sleep 3; exit 1'";
+        host.unit("app.service", &["[Service]", command]);
+        systemctl("start app");
+
+        host.set_away(true);
+        host.change("one");
+        eventually_blocking("it has died", || states("app") == "failed");
+        host.set_away(false);
+        eventually_blocking("it runs", || states("app") == "active");
+    });
+}
+
+#[test]
+fn operators_and_oneshot_units_get_no_retry_slow() {
+    with_host(r#"{"restart":"app.service"}"#, |host| {
+        host.unit("app.service", &["[Service]", SLEEP]);
+        let part = |name: &str, more: &[&str]| {
+            host.unit(&format!("{name}.service"), &[&["PartOf=app.service", "[Service]"], more].concat());
+        };
+        // `retried` comes last in the engine's order, so the others have had their chance when it runs.
+        for name in ["masked", "reset", "retried"] {
+            part(name, &[NEEDS_DATABASE, SLEEP]);
+        }
+        part("once", &["Type=oneshot", "RemainAfterExit=yes", NEEDS_DATABASE, "ExecStart=/bin/true"]);
+        part("halted", &[NEEDS_DATABASE, SLEEP, "Restart=on-failure", "RestartSec=1h"]);
+        part("killed", &[SLEEP]);
+        systemctl("start app masked reset retried once halted killed");
+
+        host.set_away(true);
+        assert_eq!(host.change("one"), Failed);
+        systemctl("reset-failed reset");
+        systemctl("stop halted");
+        systemctl("kill killed --signal=KILL");
+        fs::remove_file(host.units.join("masked.service")).unwrap();
+        systemctl("mask masked");
+        host.set_away(false);
+
+        eventually_blocking("one is retried", || states("retried") == "active");
+        assert_eq!(states("masked reset once halted killed"), "failed inactive failed inactive failed");
+    });
+}
+
+#[test]
+fn start_that_an_operator_has_cancelled_is_not_retried_slow() {
+    with_host(r#"{"restart":"app.service"}"#, |host| {
+        let start = "ExecStartPre=/bin/sh -c 'echo >> @starts; [ ! -e @away ] || exec sleep 1000'";
+        host.unit("app.service", &["[Service]", start, SLEEP]);
+        systemctl("start app");
+
+        host.set_away(true);
+        assert_eq!(host.set("one"), []);
+        systemctl("stop app");
+        // Nothing shows that the engine has decided against a retry, which would be due after ten seconds.
+        thread::sleep(Duration::from_secs(25));
+        assert_eq!(host.lines("starts"), 2);
+    });
+}
+
+#[test]
+fn retries_end_after_15_minutes_slow() {
+    with_host(r#"{"restart":"app.service"}"#, |mut host| {
+        host.unit(
+            "app.service",
+            &["[Service]", "ExecStartPre=/bin/sh -c 'echo >> @starts'", NEEDS_DATABASE, SLEEP],
+        );
+        systemctl("start app");
+        host.set_away(true);
+        assert_eq!(host.change("one"), Failed);
+        let failed_at = now().seconds();
+
+        for minutes in [14, 16] {
+            host.engine.end(Signal::KILL);
+            host.engine.start_with_library(&clock_at(&host.engine.folder, failed_at + minutes * 60));
+            // A retry that is due happens at the start.
+            thread::sleep(Duration::from_secs(5));
+            eventually_blocking("one retry", || {
+                host.lines("starts") == 3 && host.observed()["is_busy"] == false
+            });
+        }
+    });
+}
+
+/// Declares a module whose command counts its runs and then does this.
+fn with_command(script: &str) -> Host {
+    let mut engine = Engine::new();
+    let command = engine.at("commands/run");
+    write_script(&command, &format!("echo >> {}; {script}", engine.path("runs")));
+    let plan = declare(&engine, &json!({"command": [command]}).to_string());
+    engine.start();
+    Host { engine, units: PathBuf::new(), plan }
+}
+
+#[test]
+fn interrupted_command_is_repeated_once() {
+    let mut host = with_command("exec /bin/sleep 20");
+
+    for (change, content) in [b"one", b"two"].into_iter().enumerate() {
+        let _request = host.engine.send("app", host.plan, vec![host.engine.filled("a", content)]);
+        for run in [1, 2] {
+            eventually_blocking("the command runs", || host.lines("runs") == 2 * change + run);
+            host.engine.end(Signal::KILL);
+            host.engine.start();
+        }
+        eventually_blocking("it counts as done", || host.observed()["is_notified"] == true);
+        assert_eq!(host.lines("runs"), 2 * change + 2);
+    }
+}
+
+#[test]
+fn failed_command_never_counts_as_done() {
+    let mut host = with_command("exit 1");
+    assert_eq!(host.change("one"), Failed);
+
+    for _ in 0..3 {
+        host.engine.end(Signal::KILL);
+        host.engine.start();
+        assert_eq!(host.set("one"), [Failed]);
+    }
 }

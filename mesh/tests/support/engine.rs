@@ -85,6 +85,13 @@ impl Engine {
         self.spawn(child::this_test());
     }
 
+    /// Starts the process with this library in `LD_PRELOAD`.
+    pub fn start_with_library(&mut self, library: &Path) {
+        let mut command = child::this_test();
+        command.env("LD_PRELOAD", library);
+        self.spawn(command);
+    }
+
     /// Starts an engine for system units that doesn't run as root. Its `systemctl` is the real one, but talks to
     /// the test's own service manager.
     pub fn start_unprivileged(&mut self) {

@@ -1,5 +1,6 @@
 //! Tests the recipes of docs/mesh/modules.md as they are printed, with Debian's programs under the packaged unit.
 //! With them, `services.sh` tries health, turns and whole changes on a real nginx, and `postgresql.sh` a database.
+//! `recovery.sh` checks that sshd and the engine survive a bad change, with systemd's default start limits.
 
 use quartermaster_test_support::require;
 
@@ -36,8 +37,12 @@ fn run_steps(steps: &[&str]) {
     }
 
     let settings = format!("nats='{nats}' packages='{packages}' broker={broker} ssh={ssh} http={http}");
-    let functions =
-        concat!(include_str!("recipes.sh"), include_str!("services.sh"), include_str!("postgresql.sh"));
+    let functions = concat!(
+        include_str!("recipes.sh"),
+        include_str!("services.sh"),
+        include_str!("postgresql.sh"),
+        include_str!("recovery.sh")
+    );
     for step in steps {
         let done = machine.run(&format!("{settings}\n{functions}\n{step}"));
         let trace = String::from_utf8_lossy(&done.stderr);
@@ -52,6 +57,11 @@ fn run_steps(steps: &[&str]) {
 #[test]
 fn recipes_guard_real_programs() {
     run_steps(&["set_up", "try_sudo", "try_systemd", "try_sshd", "try_nginx", "try_rollback"]);
+}
+
+#[test]
+fn sshd_and_the_engine_recover() {
+    run_steps(&["set_up", "rollback_brings_sshd_back", "command_restarts_the_engine_twice"]);
 }
 
 #[test]

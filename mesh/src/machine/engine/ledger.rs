@@ -12,10 +12,10 @@ mod migrate;
 mod taken;
 mod units;
 
-pub(crate) use changes::{ChangeRecord, UndoStep, UnnotifiedFile};
+pub(crate) use changes::{ChangeRecord, StartedCommand, UndoStep, UnnotifiedFile};
 pub(crate) use checkpoints::{Checkpoint, EarlierFile};
 pub(crate) use history::{DisplacedFile, FileEntry, FileHistory, FileState, LedgerBatch, Original};
-pub(crate) use units::{ExpectedUnit, SentJob, UnitFault, UnitMark, UnitRecord, UnitRole};
+pub(crate) use units::{ExpectedUnit, SentJob, UnitFault, UnitMark, UnitRecord, UnitRole, UnitWatch};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -239,10 +239,11 @@ impl EngineLedger {
         self.modules_with_pending().into_iter().flat_map(|module| self.pending_of(module))
     }
 
-    /// The number for the next pending action. It is higher than that of any job that was sent.
+    /// The number for the next pending action. It is higher than that of any job or command that was started.
     pub(crate) fn next_number(&self) -> u64 {
         let sent = self.units.values().flat_map(UnitRecord::numbers);
-        self.pending.values().chain(sent).max().map_or(1, |number| number.saturating_add(1))
+        let started = self.changes.values().flat_map(|change| &change.started).map(|one| &one.number);
+        self.pending.values().chain(sent).chain(started).max().map_or(1, |number| number.saturating_add(1))
     }
 }
 

@@ -174,6 +174,9 @@ impl FileWriter {
             let mut batch = LedgerBatch { changes, ..LedgerBatch::default() };
             let mut record = ledger.change_of(&module);
             keep_pending(&mut record.unnotified, &left);
+            record.started.retain(|started| {
+                left.iter().any(|one| one.action.planned_command() == Some(started.words.as_slice()))
+            });
             batch.set_change(ledger, &module, record);
 
             for (unit, record) in ledger.units() {

@@ -1,19 +1,22 @@
 //! Restarts and reloads the units of systemd, and finds out whether they work afterwards.
 //!
-//! `job` carries out an action, `family` compares units with their state before it, and `crashes` judges
-//! restarts by systemd. This file has what the engine remembers between them.
+//! `job` carries out an action, `family` compares units with their state before it, `retry` starts those that it
+//! has left down, and `crashes` judges restarts by systemd. This file has what the engine remembers between them.
 //!
 //! systemd refuses to start a unit more often than `StartLimitBurst` times in an interval, so a quick series
 //! of changes could leave a service down. The engine therefore remembers its own starts, and waits for room.
+//! A unit that has failed may have used up the limit by itself, and is reset before the engine starts it.
 
 mod activity;
 mod crashes;
 mod family;
 mod job;
+mod retry;
 mod state;
 mod systemctl;
 
 pub(super) use job::{NotifyError, UnitJob};
+pub(super) use retry::UnitRetry;
 pub(super) use systemctl::ShowError;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -28,7 +31,7 @@ use self::crashes::CrashWatch;
 use self::family::{FamilyMember, FamilyScope, UnitFamily};
 use self::job::wait_for;
 use self::state::{UnitState, problem, time_span};
-use self::systemctl::Systemctl;
+use self::systemctl::{Systemctl, SystemctlError};
 use super::ledger::UnitRecord;
 use super::program::ActionError;
 use crate::logged::OrLog as _;
@@ -163,6 +166,47 @@ impl UnitManager {
         }
         sleep(wait).await;
         Ok(())
+    }
+
+    /// Makes systemd forget the failures of a unit, and with them the starts that count toward its limit. The
+    /// same goes for the failed units that it requires, because systemd starts those with it.
+    async fn reset(&self, member: &FamilyMember) {
+        let FamilyMember { name, state, .. } = member;
+        if state.needs_reset() {
+            self.systemctl.run("reset-failed", name).await.or_log("reset a unit");
+            self.with_history(name, |history| history.starts.clear());
+        }
+        if state.is_active() {
+            return;
+        }
+
+        let required: Vec<_> = state.units("Requires").chain(state.units("BindsTo")).collect();
+        let required: Vec<_> = required.iter().map(String::as_str).collect();
+        let states = self.systemctl.show_all(&required).await.or_log("read the state of a unit");
+        for (unit, state) in required.into_iter().zip(states.unwrap_or_default()) {
+            if state.get("ActiveState") == "failed" {
+                self.systemctl.run("reset-failed", unit).await.or_log("reset a unit");
+            }
+        }
+    }
+
+    /// Runs `systemctl VERB UNIT`, and doesn't let the start limit keep the unit down.
+    async fn send(&self, verb: &str, unit: &str) -> Result<(), SystemctlError> {
+        let systemctl = self.systemctl;
+        let Err(error) = systemctl.run(verb, unit).await else { return Ok(()) };
+        if !systemctl.show(unit).await.is_ok_and(|state| state.get("Result") == "start-limit-hit") {
+            return Err(error);
+        }
+
+        // Others have used up the limit while the unit ran, and the restart has only stopped it.
+        systemctl.run("reset-failed", unit).await?;
+        systemctl.run("start", unit).await
+    }
+
+    /// Starts a unit that is down. One that has lost its processes is still active, and needs a restart.
+    async fn start_again(&self, member: &FamilyMember) -> Result<(), SystemctlError> {
+        self.reset(member).await;
+        self.send(if member.state.is_active() { "restart" } else { "start" }, &member.name).await
     }
 
     /// Forgets the crashes of a unit up to this state.

@@ -28,6 +28,17 @@ pub(crate) struct ChangeRecord {
     /// By path.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub unnotified: BTreeMap<String, UnnotifiedFile>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub started: Vec<StartedCommand>,
+}
+
+/// A pending `on-change` command that has been started, and has not failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StartedCommand {
+    pub words: Vec<String>,
+    /// The number of the pending action.
+    pub number: u64,
+    pub starts: u32,
 }
 
 /// A file that has changed, and whose program has not been notified successfully.

@@ -22,6 +22,23 @@ pub(crate) struct UnitRecord {
     pub job: Option<SentJob>,
     /// By module: the number of a pending action whose job systemd has accepted. It is never sent again.
     pub delivered: BTreeMap<String, u64>,
+    /// Set from the end of the job until its units have lasted, or are no longer retried.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub watch: Option<UnitWatch>,
+}
+
+/// The units of a job that are retried if they are down. Times are in Unix seconds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct UnitWatch {
+    /// The end of the job.
+    pub began_at: i64,
+    /// The end of the last retry, or of the job.
+    pub retried_at: i64,
+    pub observed_at: i64,
+    /// The action has `start`.
+    pub is_started: bool,
+    /// By unit: the ID of its run at the last observation, if it was active.
+    pub runs: BTreeMap<String, Option<String>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,6 +93,19 @@ pub(crate) struct SentJob {
 }
 
 impl UnitRecord {
+    pub(crate) fn set_fault(&mut self, unit: &str, fault: Option<UnitFault>) {
+        if let Some(expected) = self.expected.get_mut(unit) {
+            expected.fault = fault;
+        }
+    }
+
+    /// Keeps the engine's own `reset-failed` from ending the fault of a unit, as an operator's does.
+    pub(crate) fn expect_reset(&mut self, unit: &str) {
+        if let Some(fault) = self.expected.get_mut(unit).and_then(|expected| expected.fault.as_mut()) {
+            fault.seen.has_failed = false;
+        }
+    }
+
     /// The numbers of pending actions that it refers to.
     pub(super) fn numbers(&self) -> impl Iterator<Item = &u64> {
         self.delivered.values().chain(self.job.as_ref().map(|job| &job.number))

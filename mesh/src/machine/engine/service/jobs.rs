@@ -3,6 +3,7 @@
 //! A change normally waits for its job. If systemd takes long, the change ends without the result, and the task
 //! goes on. No other action is sent to that unit meanwhile, and health checks report the job.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::Notify;
@@ -33,6 +34,16 @@ impl Engine {
         let slow = Arc::new(Notify::new());
         let job =
             Arc::clone(self).job(module.to_owned(), unit.clone(), action.clone(), number, Arc::clone(&slow));
+        self.follow_job(unit, &slow, job).await
+    }
+
+    /// Waits for a job on a unit, or leaves it in the background when `slow` is notified.
+    pub(super) async fn follow_job(
+        self: &Arc<Self>,
+        unit: String,
+        slow: &Notify,
+        job: impl Future<Output = Result<(), NotifyError>> + Send + 'static,
+    ) -> Attempt {
         let mut task = tokio::spawn(job);
         tokio::select! {
             biased;
@@ -48,19 +59,23 @@ impl Engine {
             () = slow.notified() => {}
         }
 
-        tracing::info!(module, unit, "waiting for systemd to finish a job");
+        tracing::info!(unit, "waiting for systemd to finish a job");
         self.slow_jobs.lock().insert(unit.clone());
         let engine = Arc::clone(self);
         tokio::spawn(async move {
             // The result is in the ledger, where the next attempt of the action finds it.
             let _ = task.await;
             engine.slow_jobs.lock().remove(&unit);
-
-            for module in or_logged(engine.on_disk(|_, writer| Ok(modules_with_pending(writer))).await) {
-                engine.catch_up(module);
-            }
+            engine.catch_up_pending().await;
         });
         Attempt::Waiting
+    }
+
+    /// Lets the pending actions of all modules find the result of a job.
+    pub(super) async fn catch_up_pending(self: &Arc<Self>) {
+        for module in or_logged(self.on_disk(|_, writer| Ok(modules_with_pending(writer))).await) {
+            self.catch_up(module);
+        }
     }
 
     async fn job(
@@ -76,7 +91,10 @@ impl Engine {
         let (is_restart, start) = match action {
             OnChange::Restart { start, .. } => (true, start),
             OnChange::Reload { start, .. } => (false, start),
-            OnChange::Command(_) => return Ok(units.stop(&unit, &slow).await?),
+            OnChange::Command(_) => {
+                self.forget_faults(&unit).await.map_err(ActionError::Failed)?;
+                return Ok(units.stop(&unit, &slow).await?);
+            }
         };
 
         let record = self.unit_record(&unit).await.map_err(ActionError::Failed)?;
@@ -96,7 +114,19 @@ impl Engine {
             },
             slow: &slow,
         };
-        job.run().await
+        let result = job.run().await;
+        self.job_ended.notify_one();
+        result
+    }
+
+    /// A unit that the engine stops is no longer expected to run, and must not be retried.
+    async fn forget_faults(self: &Arc<Self>, unit: &str) -> Result<(), String> {
+        let unit = unit.to_owned();
+        self.on_disk(move |_, writer| {
+            let record = UnitRecord { expected: BTreeMap::new(), watch: None, ..writer.ledger().unit(&unit) };
+            writer.store.set_unit(&unit, record)
+        })
+        .await
     }
 
     pub(super) fn has_slow_job(&self, unit: &str) -> bool {

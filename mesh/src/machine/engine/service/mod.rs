@@ -10,6 +10,7 @@
 mod changes;
 mod commands;
 mod health;
+mod interruptions;
 mod jobs;
 mod mirror;
 mod notices;
@@ -19,6 +20,7 @@ mod queues;
 mod removals;
 mod replaced;
 mod requests;
+mod retries;
 mod run;
 mod sources;
 mod status;
@@ -32,6 +34,7 @@ pub use status::{EngineMetrics, EngineStatus};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -92,6 +95,10 @@ struct Engine {
     failed_actions: Mutex<BTreeMap<(String, OnChange), FailedAction>>,
     /// The units whose jobs are followed in the background.
     slow_jobs: Mutex<BTreeSet<String>>,
+    /// Wakes `Engine::retry_units`.
+    job_ended: Notify,
+    /// The process has been told to stop.
+    is_ending: Arc<AtomicBool>,
     /// The modules with an action that waits until systemd responds again.
     postponed: Mutex<BTreeSet<String>>,
     replaced: Mutex<ReplacedTexts>,
@@ -204,7 +211,12 @@ impl Engine {
 
     /// Does everything that no request asks for. Never ends.
     async fn run_background(self: Arc<Self>) -> Result<(), String> {
-        futures::join!(self.follow_declarations(), self.retry_pending(), self.write_status());
+        futures::join!(
+            self.follow_declarations(),
+            self.retry_pending(),
+            self.retry_units(),
+            self.write_status()
+        );
         Ok(())
     }
 

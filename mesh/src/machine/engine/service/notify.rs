@@ -2,7 +2,8 @@
 //!
 //! A file's `on-change` action is recorded as pending in the ledger with the file's change, and stays there
 //! until it has succeeded. So neither a failure nor a crash loses it. A failed command runs again, but a job that
-//! systemd has accepted doesn't: its action stays pending until the units have recovered.
+//! systemd has accepted doesn't: its action stays pending until the units have recovered, by themselves or
+//! through `retries`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use super::queues::Turn;
 use super::{Engine, RETRY_INTERVAL, modules_with_pending, or_logged};
 use crate::machine::engine::declaration::{Declaration, DeclaredFile};
 use crate::machine::engine::ledger::PendingAction;
-use crate::machine::engine::program::{ActionError, CommandKind, completes, in_order};
+use crate::machine::engine::program::{ActionError, completes, in_order};
 use crate::wire::plan::{Digest, OnChange};
 use crate::wire::report::{Program, ProgramReport, ProgramResult};
 
@@ -23,7 +24,8 @@ pub(super) enum Attempt {
     Ended(Result<(), ActionError>),
     /// systemd could not be asked, with the reason. The action stays pending.
     Postponed(String),
-    /// Its unit has a slow job. This action and the module's later ones continue when that has ended.
+    /// Its unit has a slow job, or the engine is ending. This action and the module's later ones continue
+    /// afterwards.
     Waiting,
 }
 
@@ -65,6 +67,11 @@ impl Engine {
                 pending.iter().filter(|one| completes(&action, &one.action)).cloned().collect();
             let number = covered.iter().map(|one| one.number).max().unwrap_or_default();
 
+            // If a command ends the engine, the actions before it must not be repeated.
+            if action.planned_command().is_some() && !completed.is_empty() {
+                self.complete(module, std::mem::take(&mut completed)).await;
+            }
+
             let result = match self.notify(module, &action, number, waiting_since).await {
                 Attempt::Waiting => break,
                 Attempt::Postponed(reason) => {
@@ -93,6 +100,11 @@ impl Engine {
             reports.push(report);
         }
 
+        self.complete(module, completed).await;
+        reports
+    }
+
+    async fn complete(self: &Arc<Self>, module: &str, completed: Vec<PendingAction>) {
         let recorded = self.on_disk(move |engine, writer| {
             writer.complete(completed)?;
             engine.replaced.lock().forget_notified(writer.ledger());
@@ -105,7 +117,6 @@ impl Engine {
                 "could not record a completed restart or reload, so it will be repeated"
             );
         }
-        reports
     }
 
     /// Why an attempt of the action has failed since then, and when. One for an earlier plan of this module
@@ -175,15 +186,16 @@ impl Engine {
         // `planned_command` only returns those that came from a plan.
         let attempt = if let Some(words) = action.planned_command() {
             let recent = waiting_since.and_then(|since| self.recent_failure(module, action, since));
-            Attempt::Ended(if let Some((reason, at)) = recent {
+            if let Some((reason, at)) = recent {
                 failed_at = Some(at);
-                Err(ActionError::Failed(reason))
+                Attempt::Ended(Err(ActionError::Failed(reason)))
             } else if !is_planned && self.runner.lacks_command(words) {
-                Err(ActionError::Skipped("the command does not exist on this machine".to_owned()))
+                let reason = "the command does not exist on this machine".to_owned();
+                Attempt::Ended(Err(ActionError::Skipped(reason)))
             } else {
                 let _running = self.runner.units.activity.begin(action);
-                self.run_command(module, words, CommandKind::OnChange).await.map_err(ActionError::Failed)
-            })
+                self.run_on_change(module, words, number).await
+            }
         } else if let Some(unit) = action.unit()
             && !is_planned
             && self.runner.units.is_missing(unit).await

@@ -7,6 +7,7 @@
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -155,7 +156,7 @@ pub async fn run(
     stop: impl Future<Output = ()>,
 ) -> Result<(), EngineError> {
     let socket_path = settings.options.socket.clone();
-    let PreparedEngine { tasks, declarations, closed } = prepare(settings).await?;
+    let PreparedEngine { tasks, declarations, is_ending, closed } = prepare(settings).await?;
     let overseer = tasks.supervise("engine");
     tracing::info!(socket = %socket_path.display(), "the engine is listening");
     begun(RunningEngine { overseer: overseer.clone(), declarations });
@@ -165,6 +166,7 @@ pub async fn run(
         ended = overseer.ended() => Err(EngineError::Fatal { why: ended.to_string() }),
     };
 
+    is_ending.store(true, Ordering::Relaxed);
     overseer.stop(STOP_TIMEOUT).await;
     drop(overseer);
 
@@ -185,6 +187,7 @@ pub(crate) async fn run_unsupervised(settings: EngineConfig) -> Result<(), Engin
 struct PreparedEngine {
     tasks: Tasks,
     declarations: DeclarationsReceiver,
+    is_ending: Arc<AtomicBool>,
     /// Completes when the ledger is closed again.
     closed: oneshot::Receiver<()>,
 }
@@ -229,6 +232,8 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
         objections: Mutex::default(),
         failed_actions: Mutex::default(),
         slow_jobs: Mutex::default(),
+        job_ended: Notify::new(),
+        is_ending: Arc::default(),
         postponed: Mutex::default(),
         replaced: Mutex::default(),
         removal_error: Mutex::default(),
@@ -265,7 +270,7 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
     }
 
     tasks.add("requests", &engine, move |engine| serve(Arc::clone(&socket), client_id, engine));
-    Ok(PreparedEngine { tasks, declarations, closed })
+    Ok(PreparedEngine { tasks, declarations, is_ending: Arc::clone(&engine.is_ending), closed })
 }
 
 /// Removes the temporary files that an earlier run has left behind, and undoes the change in which it ended.

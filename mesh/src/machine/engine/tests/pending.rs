@@ -79,4 +79,6 @@ fn stored_samples_are_read_whole() {
 
     assert_round_trip::<ChangeRecord>("unnotified.json");
     assert_round_trip::<UnitRecord>("unit.json");
+    assert_round_trip::<ChangeRecord>("started-command.json");
+    assert_round_trip::<UnitRecord>("watched-unit.json");
 }

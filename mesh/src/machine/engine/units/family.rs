@@ -37,7 +37,7 @@ pub(super) struct UnitFamily {
 
 impl FamilyMember {
     /// The units that systemd stops with this one.
-    fn followers(&self, scope: FamilyScope) -> Vec<(String, UnitRole)> {
+    pub(super) fn followers(&self, scope: FamilyScope) -> Vec<(String, UnitRole)> {
         let is_all = scope == FamilyScope::All;
         let role = if self.role == UnitRole::Dependent { UnitRole::Dependent } else { UnitRole::Part };
 
@@ -52,7 +52,12 @@ impl FamilyMember {
         followers
     }
 
-    fn has_lost_processes(&self, record: &UnitRecord) -> bool {
+    /// The ID of its present run, if it is active.
+    pub(super) fn active_run(&self) -> Option<String> {
+        self.state.is_active().then(|| self.state.get("InvocationID").to_owned())
+    }
+
+    pub(super) fn has_lost_processes(&self, record: &UnitRecord) -> bool {
         let had_processes = record.expected.get(&self.name).is_some_and(|unit| unit.had_processes);
         had_processes && self.state.has_exited() && !self.state.has_processes()
     }
@@ -91,7 +96,7 @@ impl FamilyMember {
     }
 
     /// The condition without a recorded fault.
-    fn present_condition(&self, record: &UnitRecord, is_started: bool) -> UnitCondition {
+    pub(super) fn present_condition(&self, record: &UnitRecord, is_started: bool) -> UnitCondition {
         if self.has_lost_processes(record) {
             return UnitCondition::Died(problem(&self.name, "has no running processes left"));
         }

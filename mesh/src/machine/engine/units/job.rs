@@ -1,12 +1,14 @@
 //! Sends a restart or reload to systemd as a job, and follows that job to its result.
 //!
 //! The engine never interrupts a job, and never repeats one that systemd has accepted. The job is recorded before
-//! it is sent, so this also holds if the job restarts the engine itself.
+//! it is sent, so this also holds if the job restarts the engine itself. Units that it leaves down are passed on
+//! to `retry`.
 
 use std::pin::pin;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use quartermaster_common::clock::now;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -15,14 +17,14 @@ use super::family::{FamilyMember, FamilyScope, UnitFamily};
 use super::state::UnitState;
 use super::systemctl::{ShowError, SystemctlError};
 use crate::logged::OrLog as _;
-use crate::machine::engine::ledger::{SentJob, UnitRecord};
+use crate::machine::engine::ledger::{SentJob, UnitMark, UnitRecord, UnitWatch};
 use crate::machine::engine::program::ActionError;
 use crate::wire::health::UnitCondition;
 
 /// After waiting this long for systemd, the job is reported as slow.
 const SLOW_JOB: Duration = Duration::from_secs(10);
 /// How long units must keep running before their job counts as a success.
-const SETTLE: Duration = Duration::from_secs(1);
+pub(super) const SETTLE: Duration = Duration::from_secs(1);
 /// The shortest and the longest pause between two looks at a running job.
 const MIN_POLL: Duration = Duration::from_millis(100);
 const MAX_POLL: Duration = Duration::from_secs(2);
@@ -43,6 +45,11 @@ fn failed(reason: String) -> NotifyError {
 /// Writes the record of the unit to the ledger.
 pub(in crate::machine::engine) type SaveRecord<'a> =
     &'a (dyn Fn(UnitRecord) -> BoxFuture<'static, Result<(), String>> + Sync);
+
+pub(super) async fn store(save: SaveRecord<'_>, unit: &str, record: &UnitRecord) -> Result<(), NotifyError> {
+    let saved = save(record.clone()).await;
+    saved.map_err(|error| failed(format!("could not record the systemd job of {unit}: {error}")))
+}
 
 /// A pending restart or reload.
 pub(in crate::machine::engine) struct UnitJob<'a> {
@@ -97,31 +104,31 @@ impl UnitJob<'_> {
         let family = self.read(FamilyScope::All).await?;
         let Some(verb) = self.verb(&family) else {
             self.record.expected.clear();
+            self.record.watch = None;
             return self.store().await;
         };
 
         let state = &family.named.state;
         let is_reload = verb != "restart" && !self.is_restart && state.is_active();
-        if !is_reload {
-            self.units.wait_for_limit(self.unit, state).await?;
-        }
 
         // A unit that was already in a crash loop says nothing about the change.
         let mut expected = family.expected(&self.record);
         expected
             .retain(|name, unit| name == self.unit || unit.fault.is_some() || !self.units.has_crashed(name));
+        self.record.expected = expected;
+
+        let before = if is_reload { state.mark() } else { self.prepare_start(&family.named).await? };
         let job = SentJob {
             module: self.module.to_owned(),
             number: self.number,
             is_reload,
             is_started: self.start,
-            before: state.mark(),
+            before,
         };
-        self.record.expected = expected;
         self.record.job = Some(job.clone());
         self.store().await?;
 
-        let sent = wait_for(self.slow, self.send(verb, self.unit)).await;
+        let sent = wait_for(self.slow, self.units.send(verb, self.unit)).await;
         self.finish(job, sent.err()).await
     }
 
@@ -190,16 +197,25 @@ impl UnitJob<'_> {
         })
     }
 
-    async fn send(&self, verb: &str, unit: &str) -> Result<(), SystemctlError> {
-        let systemctl = self.units.systemctl;
-        let Err(error) = systemctl.run(verb, unit).await else { return Ok(()) };
-        if !systemctl.show(unit).await.is_ok_and(|state| state.get("Result") == "start-limit-hit") {
-            return Err(error);
+    /// Makes sure that the unit's start limit allows a start. Returns the state of the unit after that.
+    async fn prepare_start(&mut self, named: &FamilyMember) -> Result<UnitMark, NotifyError> {
+        if !named.state.needs_reset() {
+            self.units.wait_for_limit(self.unit, &named.state).await?;
+            self.units.reset(named).await;
+            return Ok(named.state.mark());
         }
 
-        // Others have used up the limit, and the restart has only stopped the unit. It must not stay down.
-        systemctl.run("reset-failed", unit).await?;
-        systemctl.run("start", unit).await
+        // After the reset, only the record tells this unit from one that somebody has stopped.
+        if let UnitCondition::Died(reason) = named.condition(&self.record, false) {
+            self.record.set_fault(self.unit, Some(named.outage(reason)));
+            self.record.expect_reset(self.unit);
+            self.store().await?;
+        }
+        self.units.reset(named).await;
+
+        let state = self.units.systemctl.show(self.unit).await?;
+        self.units.wait_for_limit(self.unit, &state).await?;
+        Ok(state.mark())
     }
 
     /// Waits for the rest of the job, and records its result. `error` is that of `systemctl`.
@@ -229,6 +245,7 @@ impl UnitJob<'_> {
         let later = wait_for(self.slow, self.read_until_known()).await;
         let failure = self.judge(&later, &job, error).await;
 
+        self.record.watch = Some(UnitWatch::begin(&later, &self.record, job.is_started, now().seconds()));
         self.record.job = None;
         self.record.delivered.insert(job.module, job.number);
         self.store().await?;
@@ -285,7 +302,10 @@ impl UnitJob<'_> {
     /// Starts the related units that an earlier action took down, or that this one drove into their start limit.
     async fn start_related(&self, family: UnitFamily) -> UnitFamily {
         let is_down = |member: &&FamilyMember| {
-            let is_limited = member.state.get("Result") == "start-limit-hit";
+            let state = &member.state;
+            // A crash loop that ends at the limit keeps the result of its last run.
+            let is_limited = state.get("Result") == "start-limit-hit"
+                || (state.get("ActiveState") == "failed" && state.restarts() > 0);
             member.has_outage(&self.record) || (is_limited && self.record.expected.contains_key(&member.name))
         };
         let down: Vec<_> = family.related.iter().filter(is_down).collect();
@@ -295,8 +315,7 @@ impl UnitJob<'_> {
 
         for member in down {
             // One may have been started by another meanwhile. A failure shows in the unit's state.
-            let verb = if member.state.is_active() { "restart" } else { "start" };
-            self.send(verb, &member.name).await.or_log("start a unit again");
+            self.units.start_again(member).await.or_log("start a unit again");
         }
         self.read_until_known().await
     }
@@ -315,7 +334,6 @@ impl UnitJob<'_> {
     }
 
     async fn store(&self) -> Result<(), NotifyError> {
-        let saved = (self.save)(self.record.clone()).await;
-        saved.map_err(|error| failed(format!("could not record the systemd job of {}: {error}", self.unit)))
+        store(self.save, self.unit, &self.record).await
     }
 }

@@ -12,9 +12,10 @@ use crate::wire::health::UnitCondition;
 
 pub(super) const PROPERTIES: &str = "--property=Id,LoadState,ActiveState,SubState,Result,ReloadResult,Job,\
     InvocationID,NeedDaemonReload,StartLimitIntervalUSec,StartLimitBurst,Restart,RestartUSec,NRestarts,Type,\
-    RemainAfterExit,ExecStart,ExecMainCode,ExecMainStatus,ControlGroup,TriggeredBy,ConsistsOf,RequiredBy,\
-    RequisiteOf,BoundBy,BindsTo,WantedBy,StateChangeTimestampMonotonic,InactiveExitTimestampMonotonic,\
-    ActiveExitTimestampMonotonic,ExecMainStartTimestampMonotonic,ExecMainExitTimestampMonotonic";
+    RemainAfterExit,ExecStartPre,ExecStart,ExecMainCode,ExecMainStatus,ControlGroup,TriggeredBy,ConsistsOf,\
+    RequiredBy,RequisiteOf,BoundBy,Requires,BindsTo,WantedBy,StateChangeTimestampMonotonic,\
+    InactiveExitTimestampMonotonic,ActiveExitTimestampMonotonic,ExecMainStartTimestampMonotonic,\
+    ExecMainExitTimestampMonotonic";
 /// A service that exits with 0 this soon after its start has given up. A later exit is taken for a request
 /// that didn't go through systemd, such as `nginx -s stop`.
 const EARLY_EXIT: Duration = Duration::from_mins(3);
@@ -23,6 +24,7 @@ pub(super) const SHORT_RUN: Duration = Duration::from_secs(10);
 /// `ExecMainCode` and `ExecMainStatus` of a process that has exited with 0, and of those that signals have ended.
 const EXITED: (&str, &str) = ("1", "0");
 const HUNG_UP: (&str, &str) = ("2", "1");
+const KILLED: (&str, &str) = ("2", "9");
 const TERMINATED: (&str, &str) = ("2", "15");
 
 #[derive(Debug, Clone)]
@@ -37,6 +39,20 @@ pub(super) struct UnitState {
 impl UnitState {
     pub(super) fn new(properties: &str) -> Self {
         Self { properties: properties.to_owned(), has_active_trigger: false, has_leftovers: false }
+    }
+
+    /// Reads the states of several units, which empty lines separate. `systemctl` prints the arguments of a
+    /// command as they are, with their line breaks, so those lines are joined first.
+    pub(super) fn read_all(output: &str) -> Vec<Self> {
+        let mut text = String::with_capacity(output.len());
+        let mut is_in_command = false;
+        for line in output.lines() {
+            is_in_command |= line.split_once('=').is_some_and(|(_, value)| value.starts_with("{ path="));
+            is_in_command &= !(line.contains(" ; ignore_errors=") && line.ends_with(" }"));
+            text.push_str(line);
+            text.push(if is_in_command { ' ' } else { '\n' });
+        }
+        text.trim_end().split("\n\n").map(Self::new).collect()
     }
 
     pub(super) fn get(&self, name: &str) -> &str {
@@ -165,6 +181,22 @@ impl UnitState {
         was_started
             && self.get("ActiveState") == "inactive"
             && (self.ended_on_request() || self.main_exit() == TERMINATED)
+    }
+
+    /// Whether somebody has killed it, or has stopped it during `ExecStartPre=`. Both leave it `failed`.
+    pub(super) fn was_killed(&self) -> bool {
+        let is_interrupted = |line: &str| {
+            line.starts_with("ExecStartPre=") && line.ends_with("code=killed ; status=15/TERM }")
+        };
+        self.is_inactive()
+            && self.get("Result") == "signal"
+            && ([KILLED, TERMINATED].contains(&self.main_exit())
+                || self.properties.lines().any(is_interrupted))
+    }
+
+    /// Whether failures may have used up its start limit. `Result` doesn't tell, because it keeps the first cause.
+    pub(super) fn needs_reset(&self) -> bool {
+        self.mark().has_failed || self.restarts() > 0
     }
 
     /// A stop also leaves a unit `failed` if its program exits with an error, as Java does. That doesn't count.
@@ -319,6 +351,18 @@ pub(super) mod tests {
     fn escaped_names_are_read() {
         let state = UnitState::new(r#"RequiredBy=a.service "vpn@a\\x2db.service""#);
         assert_eq!(state.units("RequiredBy").collect::<Vec<_>>(), ["a.service", r"vpn@a\x2db.service"]);
+    }
+
+    #[test]
+    fn lines_of_a_command_are_no_properties() {
+        let end =
+            "; ignore_errors=no ; start_time=[n/a] ; stop_time=[n/a] ; pid=0 ; code=(null) ; status=0/0 }";
+        let states = UnitState::read_all(&format!(
+            "ExecStart={{ path=/bin/sh ; argv[]=/bin/sh -c f() {{ a; }}\n\nId=x\n\n {end}\nId=a\n\n\
+             ExecStart={{ path=/bin/true ; argv[]=/bin/true {end}\nId=b\n"
+        ));
+        let found: Vec<_> = states.iter().map(|state| (state.get("Id"), state.is_group())).collect();
+        assert_eq!(found, [("a", false), ("b", true)]);
     }
 
     #[test]

@@ -94,7 +94,7 @@ impl Systemctl {
         let arguments = [&["show", PROPERTIES, "--"], units].concat();
         let text = self.systemctl(&arguments).await.map_err(|error| ShowError(error.reason))?;
 
-        let states: Vec<_> = text.trim_end().split("\n\n").map(UnitState::new).collect();
+        let states = UnitState::read_all(&text);
         let is_whole =
             states.len() == units.len() && states.iter().all(|one| !one.get("ActiveState").is_empty());
         if is_whole { Ok(states) } else { Err(ShowError("its output is incomplete".to_owned())) }
