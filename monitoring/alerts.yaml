@@ -509,7 +509,7 @@ groups:
       # - For `replicas`, start the missing broker, give the brokers more storage if a bucket is full, or run
       #   `quartermaster-mesh init`.
       # - For `access`, run the command that `status` suggests.
-      # - For `rollouts`, the log of `serve` shows why a rollout has stalled.
+      # - For `rollouts`, the log of `serve` shows why a rollout has stalled, or has rolled back a secret.
       - alert: QuartermasterMeshServiceProblem
         expr: 'quartermaster_mesh_problem == 1'
         for: 5m

@@ -19,15 +19,18 @@ use super::arrival::{Arrival, UncheckedArgs};
 use super::file_changes::describe_files;
 use super::groups::describe;
 use super::rollout::{Following, follow_rollouts};
-use super::secret_changes::{SentSecrets, modules_with_group_secrets};
+use super::secret_changes::{SentSecrets, modules_with_group_secrets, staged_names};
 use super::secret_effects::{SecretDiffArgs, describe_secret};
-use super::secrets::{SecretFile, ask_remote, read_secret_files, secret_file, start_rollouts};
+use super::secret_input::{SecretFile, TrimArgs, secret_file};
+use super::secrets::{ask_remote, start_rollouts};
 use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};
 use crate::control::members::{MemberRoll, members};
 use crate::control::state::{ALL, DeclaredState, Snapshot};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::operator::folder::{Desired, Difference, MeshFacts, SiteFolder, VaultNames, differences};
+use crate::operator::folder::{
+    AppliedFolders, Desired, Difference, MeshFacts, SiteFolder, VaultNames, differences,
+};
 use crate::operator::preview::{Preview, PreviewFindings, SecretPreview, SecretReaders};
 use crate::operator::{
     Change, ChangeOrigin, Declared, EarlierJinjaFile, Intent, ModuleChange, Operator, Removal,
@@ -86,9 +89,8 @@ pub struct ApplyArgs {
     /// Set a secret to the content of a file, as part of the same rollout; may be given more than once
     #[arg(long = "secret", value_name = "NAME=FILE", value_parser = secret_file)]
     secrets: Vec<SecretFile>,
-    /// Remove spaces and line breaks from the start and end of these secrets
-    #[arg(long, requires = "secrets")]
-    trim: bool,
+    #[command(flatten)]
+    trim: TrimArgs,
     /// Wait for the rollouts and the machines; exit with 0 only if the whole change has been applied
     #[arg(long)]
     wait: bool,
@@ -149,18 +151,26 @@ impl Proposal {
             VaultNames::NotAsked
         };
 
+        let applied = AppliedFolders::load(&connections.state).await;
+        let newly_listed = applied.newly_listed(&self.site, &self.snapshot);
+        let is_asked = !newly_listed.is_empty() && matches!(vault, VaultNames::Known(_));
+        let staged = if is_asked { staged_names(&self.operator).await? } else { BTreeSet::new() };
+
         let (joined, _) = members(&connections.state).await?;
         let facts = MeshFacts {
             declared: self.snapshot.declared(),
             joined: joined.iter().map(|member| member.node().to_owned()).collect(),
             vault,
             given,
+            newly_listed,
+            staged,
         };
 
         let archives = self.desired.archives(Some(&connections.mesh));
         let preview = Preview::new(&self.snapshot, &self.planned, archives).await;
         let mut found = self.site.review(&preview, &self.change.after, &facts);
         found.warnings.extend(self.desired.warnings.iter().cloned());
+        applied.review(&self.desired, &mut found);
         warn(&found.warnings);
         Ok((preview, found))
     }
@@ -386,7 +396,7 @@ pub(super) async fn diff(
 
 pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out) -> CommandResult {
     let folder = &args.folder;
-    let values = read_secret_files(&args.secrets, args.trim)?;
+    let values = args.trim.read_files(&args.secrets)?;
     let mut proposal = folder.open(site_args, Intent::Change).await?;
     let given_secrets: BTreeSet<_> = values.iter().map(|(name, _)| name.clone()).collect();
     proposal.change.given_secrets.clone_from(&given_secrets);
@@ -452,6 +462,7 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
     };
     let mut done = operator.declare(edit, check).await?;
     roll_out_secrets(&operator, &secrets, fingerprints, &mut done).await?;
+    AppliedFolders::record(&operator.connections.state, &site, &desired, &done.after).await;
 
     let found = std::mem::take(&mut last_attempt.lock().differences);
     print_applied(&done, &found, &new_secrets, folder.json, out);

@@ -25,6 +25,7 @@ mod reports;
 mod rollout;
 mod secret_changes;
 mod secret_effects;
+mod secret_input;
 mod secrets;
 mod service;
 mod show;
@@ -32,6 +33,7 @@ mod site;
 mod status;
 mod values;
 mod vault;
+mod vault_route;
 
 pub use reports::summarize;
 

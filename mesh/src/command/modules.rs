@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
 use serde_json::{Value, json};
 
@@ -17,15 +17,15 @@ use crate::command::daemon::failed;
 use crate::control::state::DeclaredState;
 use crate::error::MeshError;
 use crate::files::archive::Templates;
-use crate::files::check::plans::{plan_faults, plan_for};
+use crate::files::check::plans::{assignment_faults, plan_for};
 use crate::files::offline::{
-    Findings, MODULE, OfflineError, check as check_modules, check_template, read_file, read_templates,
-    read_templates_for,
+    Findings, MODULE, OfflineError, check as check_modules, check_template, read_document, read_file,
+    read_templates, read_templates_for,
 };
 use crate::operator::folder::SiteFolder;
 use crate::operator::{NewAssignment, Published, Removal, bundle, object_name, publish_archive};
 use crate::wire::accounts::Account;
-use crate::wire::plan::{Digest, ModuleFile, Placement, Reference, read_module_file};
+use crate::wire::plan::{Digest, ModuleFile, Placement, Reference};
 use crate::wire::value::Json;
 use crate::wire::{Kind, key};
 
@@ -207,20 +207,13 @@ impl PackedTemplates {
         let reference = Reference::NatsObject { bucket: key::TEMPLATES.to_owned(), name: self.name.clone() };
         let plan = plan_for(file, &order.placement, reference, Digest::of(&self.bytes));
 
-        let faults = plan_faults(&order.node, &order.module, &plan, &self.templates);
+        let faults = assignment_faults(&order.node, &order.module, &file.source, &plan, &self.templates);
         if faults.is_empty() { Ok(()) } else { Err(MeshError::Refused(faults)) }
     }
 }
 
-/// Reads a module's file. Unknown members are printed.
 fn module_file(path: &Path) -> Result<ModuleFile, MeshError> {
-    let (file, unknown) = read_module_file(&crate::files::offline::read_document(path)?)
-        .map_err(|fault| MeshError::refused(format!("{}: {fault}", path.display())))?;
-    for place in unknown {
-        let place = escaped(&place);
-        say(&format!("warning: {}: {place}: unknown field, ignored\n", path.display()));
-    }
-    Ok(file)
+    ModuleFile::read_named(&path.display().to_string(), &read_document(path)?).map_err(MeshError::refused)
 }
 
 pub(super) async fn unassign(site_args: &SiteArgs, args: &UnassignArgs, out: &mut Out) -> CommandResult {
@@ -245,7 +238,7 @@ pub struct CheckModulesArgs {
     /// With --template: allow filters in placeholders
     #[arg(long, requires = "template")]
     filters: bool,
-    /// Also fail for warnings and unknown fields
+    /// Also fail for warnings
     #[arg(long)]
     strict: bool,
     #[command(flatten)]
@@ -273,7 +266,9 @@ pub(super) fn check(args: &CheckModulesArgs, out: &mut Out) -> Exit {
         )),
         Ok(mut found) => {
             if args.strict {
-                found.iter_mut().for_each(make_strict);
+                for found in &mut found {
+                    found.faults.append(&mut found.warnings);
+                }
             }
             print_findings(&found, args.json, out)
         }
@@ -288,12 +283,6 @@ fn findings(args: &CheckModulesArgs) -> Result<Vec<Findings>, OfflineError> {
 
     let findings = check_template(&read_file(&args.path)?, args.filters);
     Ok(vec![Findings { file: args.path.clone(), ..findings }])
-}
-
-/// Turns warnings and unknown members into faults.
-fn make_strict(found: &mut Findings) {
-    found.faults.append(&mut found.warnings);
-    found.faults.extend(found.unknown.drain(..).map(|place| format!("{place}: unknown field")));
 }
 
 /// Prints the result of `check`. The `needs` are the values that the templates use; only faults fail it.
@@ -314,12 +303,7 @@ fn print_findings(found: &[Findings], is_json: bool, out: &mut Out) -> Exit {
     } else {
         for found in found {
             let needs = needs(found);
-            let sections = [
-                ("fault:", &found.faults),
-                ("warning:", &found.warnings),
-                ("unknown member:", &found.unknown),
-                ("needs", &needs),
-            ];
+            let sections = [("fault:", &found.faults), ("warning:", &found.warnings), ("needs", &needs)];
             for (label, lines) in sections {
                 for line in lines {
                     out.text(&format!("{}: {label} {}\n", found.file.display(), escaped(line)));

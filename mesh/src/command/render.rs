@@ -93,7 +93,7 @@ pub(super) async fn check_site(
         Err(MeshError::Refused(faults)) => (0, PreviewFindings { faults, ..PreviewFindings::default() }),
         Err(error) => return Err(error),
     };
-    let PreviewFindings { mut faults, mut warnings, missing } = found;
+    let PreviewFindings { mut faults, mut warnings, missing, .. } = found;
     if is_strict {
         faults.append(&mut warnings);
     }

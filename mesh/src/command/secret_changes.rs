@@ -11,15 +11,18 @@ use tokio::time::timeout;
 
 use super::secrets::ask_remote;
 use super::site::{SiteArgs, warn};
+use super::vault_route::VaultRoute;
 use crate::control::rollout::start_staged_secrets;
 use crate::control::state::{ALL, PLAN, activate_batches, read_plan};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::operator::{Change, ModuleChange, Operator};
+use crate::operator::{Change, ModuleChange, Operator, check_secret_losses};
 use crate::vault::SecretValue;
-use crate::vault::service::{AdminReply, AdminRequest, OperatorRequest, RevisionRequest, SecretPace};
-use crate::wire::revision::{BatchId, group_of, module_of};
-use crate::wire::rollout::StagedSecret;
+use crate::vault::service::{
+    AdminClient, AdminReply, AdminRequest, KnownLosses, OperatorRequest, RevisionRequest, SecretPace,
+};
+use crate::wire::revision::{BatchId, group_of, module_of, split_target};
+use crate::wire::rollout::{ServiceReply, ServiceRequest, StagedSecret};
 
 /// How long a command that sets secrets over the vault's socket waits for the broker.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -121,10 +124,12 @@ async fn update_vault(operator: &Operator) -> Result<(), MeshError> {
     }
 }
 
-/// Refuses a request that would deliver the values or secrets of a backup. The vault's socket also works without
-/// the broker, so a check that can't be made refuses nothing.
+/// Refuses a request that would deliver the values or secrets of a backup. The command checks that itself if it
+/// has the `site_args` of a mesh with its own broker, and otherwise has the vault do so. The vault's socket also
+/// works without any broker, and nothing is refused then.
 pub(super) async fn check_restored_secrets(
-    site_args: &SiteArgs,
+    site_args: Option<&SiteArgs>,
+    route: &VaultRoute,
     request: &OperatorRequest,
 ) -> Result<(), MeshError> {
     let (names, is_deletion) = match request {
@@ -140,8 +145,8 @@ pub(super) async fn check_restored_secrets(
         return Ok(());
     }
 
-    let connected = timeout(CONNECT_TIMEOUT, site_args.reader()).await.or_log("wait for the broker");
-    if let Some(operator) = connected.and_then(|result| result.or_log("connect to the broker")) {
+    let connect = async { site_args?.reader().await.or_log("connect to the broker") };
+    if let Some(operator) = timeout(CONNECT_TIMEOUT, connect).await.or_log("wait for the broker").flatten() {
         match operator.check_restored_secrets(&names, is_deletion).await {
             result @ (Ok(()) | Err(MeshError::Refused(_))) => return result,
             Err(error) => {
@@ -150,10 +155,41 @@ pub(super) async fn check_restored_secrets(
         }
     }
 
+    // Deleting a shared value delivers nothing in its place.
+    let delivered = names.iter().filter(|name| !is_deletion || split_target(name).1.is_some());
+    let modules = delivered.map(|name| module_of(name).to_owned()).collect();
+    let losses = match route {
+        VaultRoute::Socket { identity: Some(identity), .. } if identity.is_standby => return Ok(()),
+        VaultRoute::Socket { identity: Some(_), path } => {
+            AdminClient::connect(path).and_then(|client| client.losses(modules)).map_err(|error| {
+                MeshError::refused(format!("the vault on {} did not reply: {error}", path.display()))
+            })?
+        }
+        VaultRoute::Socket { identity: None, .. } | VaultRoute::Broker => KnownLosses::NoBroker,
+    };
+    match losses {
+        KnownLosses::Found(losses) => return check_secret_losses(&losses, &names, is_deletion),
+        KnownLosses::NoServe => {
+            return Err(MeshError::refused(
+                "the vault could not check whether a restored backup has lost values that belong with this secret, \
+                 because `serve` does not respond or runs 0.6.0: start or upgrade `serve`, or run this command with \
+                 the mesh's --site",
+            ));
+        }
+        KnownLosses::NoBroker => {}
+    }
+
     warn([
         "could not check whether values that belong with this secret were lost when a backup was restored",
     ]);
     Ok(())
+}
+
+/// The names of the secrets that are being rolled out.
+pub(super) async fn staged_names(operator: &Operator) -> Result<BTreeSet<String>, MeshError> {
+    let reply = operator.connections.ask_vault(ServiceRequest::ListStaged).await?;
+    let ServiceReply::Staged(staged, _) = reply else { return Err(MeshError::NoVault) };
+    Ok(staged.into_iter().map(|secret| secret.name).collect())
 }
 
 /// The modules for which one of these names is that of a group's secret.

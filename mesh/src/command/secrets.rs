@@ -1,23 +1,20 @@
 //! Operators' requests to a running vault: over its socket, or from any other machine over the broker.
 //!
 //! If a module has rollouts, the vault only stages a new value, and a rollout then gives it to a few machines
-//! at a time. This file reads values, sends the request, starts such rollouts, and prints the reply.
+//! at a time. This file sends the request, starts such rollouts, and prints the reply.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::Read;
-use std::path::{Path, PathBuf};
 
 use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::cli::{list, table};
 use quartermaster_common::exit::Exit;
 use serde_json::json;
-use zeroize::Zeroizing;
 
 use super::arrival::{UncheckedArgs, follow_active, wait_for_secrets};
 use super::groups::describe;
 use super::secret_changes::{check_restored_secrets, declare_group_secrets, modules_with_group_secrets};
-use super::site::{CommandResult, SITE, SiteArgs, escaped, fail, warn};
+use super::site::{CommandResult, SiteArgs, escaped, fail, warn};
+use super::vault_route::{SocketArgs, VaultRoute};
 use crate::control::rollout::start_staged_secrets;
 use crate::control::state::{ModuleRollout, Progress};
 use crate::control::survey::online;
@@ -25,95 +22,15 @@ use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::operator::{Declared, Operator, StartedRollout};
 use crate::signer::SigningNkey;
-use crate::vault::SecretValue;
 use crate::vault::service::{
-    AdminClient, AdminReply, AdminRequest, OperatorRequest, RevisionRequest, SOCKET, ask_sealed,
+    AdminClient, AdminReply, AdminRequest, OperatorRequest, RevisionRequest, ask_sealed,
 };
 use crate::wire::accounts::Account;
 use crate::wire::revision::{group_of, split_target};
 use crate::wire::rollout::{ServiceReply, ServiceRequest, StagedSecret, StagingAction};
-use crate::wire::vault::{MAX_VALUE, SecretName};
+use crate::wire::vault::SecretName;
 
-/// How a running vault is reached.
-#[derive(Debug, Clone, clap::Args)]
-pub struct SocketArgs {
-    /// Socket of the running vault [default: vault/admin.sock in --site, /run/quartermaster-vault/admin.sock,
-    /// or else the mesh's broker]
-    #[arg(long, value_name = "PATH")]
-    socket: Option<PathBuf>,
-    /// The site directory, which has the mesh's keys
-    #[arg(long, value_name = "DIR", env = "QM_MESH_SITE", default_value = SITE)]
-    site: PathBuf,
-}
-
-/// The name of a secret, and the file with its value.
-pub(super) type SecretFile = (String, PathBuf);
-
-pub(super) fn secret_file(text: &str) -> Result<SecretFile, String> {
-    let (name, file) = text.split_once('=').ok_or("expected NAME=FILE")?;
-    name.parse::<SecretName>().map_err(|fault| fault.to_string())?;
-    Ok((name.to_owned(), file.into()))
-}
-
-pub(super) fn read_secret_files(
-    files: &[SecretFile],
-    trim: bool,
-) -> Result<Vec<(String, SecretValue)>, MeshError> {
-    let mut names = BTreeSet::new();
-    let mut values = Vec::new();
-    for (name, path) in files {
-        if !names.insert(name) {
-            return Err(MeshError::refused(format!("{name} is given twice")));
-        }
-
-        let file = File::open(path).map_err(MeshError::read(path))?;
-        let value = read_secret(file, trim, &format!("{}: ", path.display())).map_err(MeshError::refused)?;
-        values.push((name.clone(), value));
-    }
-    Ok(values)
-}
-
-/// Reads a value, and warns about what is probably a mistake. Messages begin with the `place`.
-pub(super) fn read_secret(input: impl Read, trim: bool, place: &str) -> Result<SecretValue, String> {
-    let value = read_value(input).map_err(|why| format!("{place}{why}"))?;
-    let value = if trim { SecretValue::new(trimmed(value.expose()).to_vec()) } else { value };
-    warn(doubt(value.expose()).map(|doubt| format!("{place}{doubt}")));
-    Ok(value)
-}
-
-/// Reads a value. It reads up to one byte more than allowed, to detect values that are too long.
-fn read_value(input: impl Read) -> Result<SecretValue, String> {
-    let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_VALUE + 1));
-    let read = input.take(MAX_VALUE as u64 + 1).read_to_end(&mut bytes);
-    read.map_err(|error| format!("could not read the value: {error}"))?;
-    if bytes.len() > MAX_VALUE {
-        return Err(format!("a value can have at most {MAX_VALUE} bytes"));
-    }
-    Ok(SecretValue::new(bytes))
-}
-
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
-
-fn trimmed(value: &[u8]) -> &[u8] {
-    value.strip_prefix(BYTE_ORDER_MARK).unwrap_or(value).trim_ascii()
-}
-
-/// Returns a warning if a value is empty, or has what `echo` and editors add. Several lines, such as PEM,
-/// usually end with a newline.
-fn doubt(value: &[u8]) -> Option<&'static str> {
-    if value.trim_ascii().is_empty() {
-        Some(
-            "the value is empty or only white space; `quartermaster-mesh vault undo NAME` restores the \
-             previous value",
-        )
-    } else if value.starts_with(BYTE_ORDER_MARK) {
-        Some("the value begins with a byte order mark, which is stored too; --trim removes it")
-    } else if value.ends_with(b"\n") && !value.trim_ascii_end().contains(&b'\n') {
-        Some("the value ends with a newline, which is stored too; --trim removes it")
-    } else {
-        None
-    }
-}
+const UNDO_NEEDS_UPGRADE: &str = "the vault runs 0.6.0 or older, which keeps no previous values: upgrade quartermaster-mesh and restart the vault";
 
 /// Sends an encrypted request to the vault over the broker.
 pub(super) async fn ask_remote(
@@ -200,7 +117,7 @@ impl SocketArgs {
         out: &mut Out,
     ) -> CommandResult {
         let (wait, unchecked) = (wait.is_some(), wait.unwrap_or_default());
-        let site_args = SiteArgs { site: self.site.clone(), servers: std::env::var("QM_MESH_SERVER").ok() };
+        let site_args = self.site_args();
         let has_broker = site_args.own_broker().is_ok();
         if wait && !has_broker {
             return Err(MeshError::refused(
@@ -209,10 +126,8 @@ impl SocketArgs {
         }
 
         let new_names = request.new_names();
-        let may_go_remote = has_broker && self.socket.is_none();
-        if may_go_remote {
-            check_restored_secrets(&site_args, &request).await?;
-        }
+        let route = self.route(has_broker)?;
+        check_restored_secrets(has_broker.then_some(&site_args), &route, &request).await?;
 
         // Once a group has its own value of a secret, moving a machine between groups can change its files.
         // The module's declaration must say so before the value is stored.
@@ -227,30 +142,17 @@ impl SocketArgs {
             }
         }
 
-        // The socket comes first. Unless the operator has named it, the broker is the fallback.
-        let path = self.socket_path();
-        let shown = path.display();
-        let mut operator = None;
-        let reply = match AdminClient::connect(&path).map(|client| client.send(&request)) {
-            Ok(Ok(reply)) if !may_go_remote || !is_from_standby(&reply, &path) => reply,
-            Ok(Err(error)) => return Ok(fail(&format!("the vault on {shown} did not reply: {error}"))),
-            Err(error) if !may_go_remote => {
-                return Ok(fail(&format!("could not connect to the vault on {shown}: {error}")));
-            }
-            // These requests only read, so they need no session that can change the mesh.
-            _ if matches!(request, OperatorRequest::Admin(AdminRequest::List | AdminRequest::Keys)) => {
-                ask_remote(&site_args.reader().await?, &request).await?
-            }
-            _ => {
-                let session = operator.insert(site_args.operator().await?);
-                ask_remote(session, &request).await?
-            }
-        };
+        let (reply, operator) = send(&site_args, &route, &request).await?;
+        if let AdminReply::Undone { kept, .. } = &reply {
+            out.text(&kept_lines(kept));
+        }
 
         let staged_names: Vec<String> = match &reply {
             AdminReply::Error(reason) => return Ok(fail(&escaped(reason))),
             AdminReply::Staged(name) => vec![name.clone()],
-            AdminReply::Changed { staged, .. } => staged.iter().map(|(name, _)| name.clone()).collect(),
+            AdminReply::Changed { staged, .. } | AdminReply::Undone { staged, .. } => {
+                staged.iter().map(|(name, _)| name.clone()).collect()
+            }
             _ => Vec::new(),
         };
         // Without `wait`, a request that went over the socket leaves the rollouts to `serve`, the mesh's
@@ -275,7 +177,7 @@ impl SocketArgs {
         }
 
         let mut stored_names = Vec::new();
-        if let AdminReply::Changed { stored, .. } = reply {
+        if let AdminReply::Changed { stored, .. } | AdminReply::Undone { stored, .. } = reply {
             out.text(&version_lines(&stored));
             stored_names.extend(stored.into_iter().map(|(name, _)| name));
         }
@@ -291,17 +193,38 @@ impl SocketArgs {
         }
         Ok(exit)
     }
+}
 
-    fn socket_path(&self) -> PathBuf {
-        if let Some(socket) = &self.socket {
-            return socket.clone();
+/// Returns the vault's reply, and the session if one was opened that can change the mesh.
+async fn send(
+    site_args: &SiteArgs,
+    route: &VaultRoute,
+    request: &OperatorRequest,
+) -> Result<(AdminReply, Option<Operator>), MeshError> {
+    let is_undo = matches!(request, OperatorRequest::Revision(RevisionRequest::Undo { .. }));
+    match route {
+        VaultRoute::Socket { identity: None, .. } if is_undo => Err(MeshError::refused(UNDO_NEEDS_UPGRADE)),
+        VaultRoute::Socket { path, .. } => {
+            let reply = AdminClient::connect(path).and_then(|client| client.send(request));
+            let failed =
+                |error| AdminReply::Error(format!("the vault on {} did not reply: {error}", path.display()));
+            Ok((reply.unwrap_or_else(failed), None))
         }
-
-        // Without the right to look for the site's socket, it is still chosen, so that the error names it.
-        // The system's socket takes precedence then, if it exists.
-        let in_site = self.site.join("vault/admin.sock");
-        let may_exist = in_site.try_exists().unwrap_or_else(|_| !Path::new(SOCKET).exists());
-        if may_exist { in_site } else { SOCKET.into() }
+        // These requests only read.
+        VaultRoute::Broker
+            if matches!(request, OperatorRequest::Admin(AdminRequest::List | AdminRequest::Keys)) =>
+        {
+            Ok((ask_remote(&site_args.reader().await?, request).await?, None))
+        }
+        VaultRoute::Broker => {
+            let operator = site_args.operator().await?;
+            if is_undo
+                && operator.connections.vault_version().await.is_some_and(|version| version.is_unstated())
+            {
+                return Err(MeshError::refused(UNDO_NEEDS_UPGRADE));
+            }
+            Ok((ask_remote(&operator, request).await?, Some(operator)))
+        }
     }
 }
 
@@ -357,12 +280,12 @@ async fn roll_out_staged(
     if wait { follow_active(operator, &done, [], unchecked, false, out).await } else { Ok(Exit::Success) }
 }
 
-/// Whether the reply is from a spare vault that waits to take over; the active one is then reached over the
-/// broker. Only a vault on standby refuses even to name its public key.
-fn is_from_standby(reply: &AdminReply, socket: &Path) -> bool {
-    let key = || AdminClient::connect(socket)?.ask(&AdminRequest::Key);
-    matches!(reply, AdminReply::Error(_))
-        && matches!(key().or_log("ask the vault"), Some(AdminReply::Error(_)))
+fn kept_lines(names: &[String]) -> String {
+    let line = |name: &String| {
+        escaped(&format!("{name} stays as it was before its latest change, whose rollout did not complete"))
+            + "\n"
+    };
+    names.iter().map(line).collect()
 }
 
 fn version_lines(stored: &[(String, u64)]) -> String {
@@ -383,7 +306,7 @@ fn reply_text(reply: AdminReply, json: bool) -> String {
         AdminReply::Changed { stored, staged } if stored.is_empty() && staged.is_empty() => {
             "no changes\n".to_owned()
         }
-        AdminReply::Changed { stored, staged } => {
+        AdminReply::Changed { stored, staged } | AdminReply::Undone { stored, staged, .. } => {
             let rollouts: BTreeSet<_> =
                 staged.into_iter().map(|(name, _)| reply_text(AdminReply::Staged(name), json)).collect();
             let mut text = version_lines(&stored);

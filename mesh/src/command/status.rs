@@ -27,9 +27,9 @@ const MAX_FINDINGS: usize = 15;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct StatusArgs {
-    /// Exit with 1 if a module is in one of these states. `services` matches a problem with the mesh's own
-    /// services, and `any` matches every problem. Stopped units and machines without systemd only match
-    /// `unchecked`
+    /// Exit with 1 if a module is in one of these states. `failed` also matches a secret that was rolled back,
+    /// `services` matches a problem with the mesh's own services, and `any` matches every problem. Stopped
+    /// units and machines without systemd only match `unchecked`
     #[arg(long, value_name = "STATE,...", value_delimiter = ',', value_parser = ["failed", "offline", "waiting", "behind", "unknown", "unchecked", "services", "any"])]
     fail_on: Vec<String>,
     /// Print JSON
@@ -104,6 +104,7 @@ pub(super) async fn status(site_args: &SiteArgs, args: &StatusArgs, out: &mut Ou
         // `views` lacks the offline machines that were invited to come and go, the *ephemeral* ones. They
         // only count if no other machine is left.
         "offline" => status.is_deserted() || status.views.values().any(|view| !view.is_online),
+        "failed" if !status.rolled_back_secrets.is_empty() => true,
         name => status.modules.iter().any(|(state, count)| state.name() == name && *count > 0),
     };
     Ok(if args.fail_on.iter().any(is_met) { Exit::Failure } else { Exit::Success })
@@ -150,6 +151,8 @@ fn text(status: &MeshStatus) -> String {
     parts.push(list(findings) + &footer);
 
     parts.push(status.rollouts.iter().map(rollout::text).collect());
+    let rollbacks = secret_rollbacks(status).map(|(what, fix)| escaped(&format!("{what}: {fix}")) + "\n");
+    parts.push(rollbacks.collect());
     let service = |(name, problem): (&&str, &Option<String>)| {
         format!("{name:<10}{}\n", problem.as_deref().map_or_else(|| status.remark(name).to_owned(), escaped))
     };
@@ -157,6 +160,14 @@ fn text(status: &MeshStatus) -> String {
 
     parts.retain(|part| !part.is_empty());
     parts.join("\n")
+}
+
+/// What has happened to each secret that was rolled back, and the fix.
+fn secret_rollbacks(status: &MeshStatus) -> impl Iterator<Item = (String, String)> {
+    status.rolled_back_secrets.iter().take(MAX_FINDINGS).map(|name| {
+        let fix = format!("set it again, or keep the old value with `quartermaster-mesh vault undo {name}`");
+        (format!("the secret {name} was rolled back"), fix)
+    })
 }
 
 fn screen(status: &MeshStatus) -> Screen {
@@ -174,7 +185,7 @@ fn screen(status: &MeshStatus) -> Screen {
     }
     notes.extend(status.rollouts.iter().flat_map(RolloutView::lines).map(|line| ("rollout", line)));
 
-    let mut troubles = Vec::new();
+    let mut troubles: Vec<_> = secret_rollbacks(status).collect();
     for name in status.services.keys().copied() {
         let Some(problem) = status.problems.get(name) else {
             notes.push((name, status.remark(name).to_owned()));

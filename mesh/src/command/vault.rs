@@ -12,8 +12,9 @@ use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
 
 use super::arrival::UncheckedArgs;
-use super::secrets::{SecretFile, SocketArgs, read_secret, read_secret_files, secret_file};
+use super::secret_input::{SecretFile, TrimArgs, secret_file};
 use super::site::{SITE, SiteArgs, block_on, exit_code, fail};
+use super::vault_route::SocketArgs;
 use crate::bus::BusSettings;
 use crate::command::daemon::{MetricsServer, failed, misconfigured, serve, systemd_credential, watched};
 use crate::error::MeshError;
@@ -101,9 +102,8 @@ pub enum VaultCommand {
         /// Send the secret to all machines at once, without a rollout
         #[arg(long)]
         now: bool,
-        /// Remove spaces and line breaks from the start and end of the value
-        #[arg(long)]
-        trim: bool,
+        #[command(flatten)]
+        trim: TrimArgs,
         #[command(flatten)]
         socket: SocketArgs,
     },
@@ -125,7 +125,7 @@ pub enum VaultCommand {
         #[command(flatten)]
         socket: SocketArgs,
     },
-    /// Restore secrets that were overwritten with empty values
+    /// Reverse the latest `set` or `rotate` of secrets
     Undo {
         /// Names of the secrets
         #[arg(value_name = "NAME", required = true)]
@@ -141,7 +141,7 @@ pub enum VaultCommand {
         #[command(flatten)]
         socket: SocketArgs,
     },
-    /// Delete a secret
+    /// Delete a secret and its previous value
     Delete {
         /// Name of the secret
         name: String,
@@ -263,12 +263,12 @@ pub(super) fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
             });
         }
         Some(VaultCommand::Set { name: Some(name), now, trim, socket, .. }) => {
-            match read_secret(io::stdin().lock(), *trim, "") {
+            match trim.read(name, io::stdin().lock(), "") {
                 Ok(value) => (socket, AdminRequest::Set { name: name.clone(), value, at_once: *now }, false),
                 Err(error) => return fail(&error),
             }
         }
-        Some(VaultCommand::Set { files, now, trim, socket, .. }) => match read_secret_files(files, *trim) {
+        Some(VaultCommand::Set { files, now, trim, socket, .. }) => match trim.read_files(files) {
             Ok(values) => (socket, AdminRequest::SetAll { values, at_once: *now, is_held: false }, false),
             Err(error) => return exit_code(Err(error)),
         },

@@ -14,10 +14,14 @@ use crate::files::archive::{
     self, ArchiveError, MAX_ENTRIES, MAX_FETCHED, MAX_TEMPLATE, MAX_UNPACKED, Templates,
 };
 use crate::files::check;
-use crate::files::check::plans::{merge_warnings, plan_faults, plan_for, plan_warnings, provision_faults};
+use crate::files::check::mistakes::{module_mistakes, sign_of_jinja};
+use crate::files::check::plans::{
+    PlanFault, merge_warnings, plan_faults, plan_for, plan_warnings, provision_faults,
+};
 use crate::files::template::{Template, near_misses};
 use crate::wire::plan::{
-    Contents, Digest, ModuleFile, Placement, Plan, Planned, Reference, read_assignment, read_module_file,
+    Contents, Digest, ModuleFile, ModuleSource, Placement, Plan, Planned, Reference, read_assignment,
+    read_module_file,
 };
 use crate::wire::registry::RegistryEntry;
 use crate::wire::{FieldError, Kind, key};
@@ -43,7 +47,7 @@ pub struct Findings {
     pub faults: Vec<String>,
     /// Probable mistakes.
     pub warnings: Vec<String>,
-    /// Unknown members of the plan, which are ignored.
+    /// Unknown members of the plan. They are among the faults too.
     pub unknown: Vec<String>,
     /// Placeholders as `kind:name`, each with the files or lines that use it.
     pub needs: Vec<(String, Vec<String>)>,
@@ -182,8 +186,10 @@ fn check_catalogue(path: &Path) -> Result<Vec<Findings>, OfflineError> {
 
     for (module, fault) in provision_faults(&modules) {
         let file = path.join(&module).join(MODULE);
-        if let Some(findings) = all.iter_mut().find(|findings| findings.file == file) {
-            findings.faults.push(fault);
+        if let Some(findings) = all.iter_mut().find(|findings| findings.file == file)
+            && let Some((_, read)) = modules.iter().find(|(name, _)| *name == module)
+        {
+            findings.faults.push(with_line(&read.source, &fault));
         }
     }
     Ok(all)
@@ -210,19 +216,31 @@ fn check_file(file: &Path, templates: Option<&Path>) -> Result<(Findings, Option
 /// name. If `templates` are given, their placeholders are checked too.
 pub(crate) fn check_plan(text: &[u8], name: Option<&str>, templates: Option<&Templates>) -> Findings {
     let mut findings = Findings::default();
-    let (node, module, plan) = match read_plan(text, name, &mut findings) {
+    let read = read_plan(text, name, &mut findings);
+    let source = ModuleSource::new(MODULE, text, findings.unknown.clone());
+    let (node, module, plan) = match read {
         Ok(read) => read,
         Err(fault) => {
-            findings.faults.push(fault.to_string());
+            findings.faults.push(with_line(&source, &fault));
             return findings;
         }
     };
 
+    findings.faults.extend(module_mistakes(&source, templates).iter().map(|fault| with_line(&source, fault)));
+
     let Some(templates) = templates else { return findings };
-    findings.faults = plan_faults(&node, &module, &plan, templates);
+    let describe = |fault: PlanFault| match fault.in_file(&source) {
+        Some(fault) => with_line(&source, &fault),
+        None => fault.to_string(),
+    };
+    findings.faults.extend(plan_faults(&node, &module, &plan, templates).into_iter().map(describe));
     findings.warnings.extend(plan_warnings(&plan, templates));
 
     if let Ok(sources) = check::read(&plan.contents, templates) {
+        // Config values are not known here.
+        let hidden = sources.files.iter().flat_map(|template| template.hidden_values(&plan, |_| false));
+        findings.faults.extend(hidden.map(|hidden| hidden.to_string()));
+
         // The registry says who supplies each kind of value. It is in the broker, so the defaults stand in.
         let registry: BTreeMap<Kind, RegistryEntry> =
             RegistryEntry::defaults(None).into_iter().map(|entry| (entry.kind, entry)).collect();
@@ -231,6 +249,11 @@ pub(crate) fn check_plan(text: &[u8], name: Option<&str>, templates: Option<&Tem
         findings.needs = needs.collect();
     }
     findings
+}
+
+/// [`Findings`] name their file, so their messages only add the line.
+fn with_line(source: &ModuleSource, fault: &FieldError) -> String {
+    format!("line {}: {fault}", source.line_of(&fault.place))
 }
 
 /// Returns node, module and plan. For a module file, dummy values replace the node-specific members.
@@ -275,6 +298,11 @@ pub(crate) fn check_template(text: &[u8], filters: bool) -> Findings {
         }
     };
     findings.warnings = near_misses(text, &template, false);
+    let alone: Templates = [(String::new(), text.into())].into();
+    let jinja = sign_of_jinja("", Some(&alone));
+    findings
+        .warnings
+        .extend(jinja.map(|sign| format!("this template needs \"engine\":\"jinja\", because {sign}")));
 
     let mut needs: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for found in template.placeholders() {
@@ -295,7 +323,7 @@ mod tests {
 
     use super::*;
 
-    const FORGE: &str = r#"{"files":[{"path":"/a","template":"sub/a","owner-at-runtime":"owned"}],"odd":1}"#;
+    const FORGE: &str = r#"{"files":[{"path":"/a","template":"sub/a","owner-at-runtime":"owned"}]}"#;
 
     fn templates(text: &str) -> Templates {
         let dir = TempDir::new().unwrap();
@@ -313,7 +341,6 @@ mod tests {
             "template `sub/a`, line 3: secret c: the module's plan does not list this secret",
         ];
         assert_eq!(findings.faults, expected);
-        assert_eq!(findings.unknown, ["odd"]);
         let needs: Vec<_> = findings.needs.iter().map(|(need, by)| (need.as_str(), by.join(" "))).collect();
         assert_eq!(needs.len(), 3);
         assert_eq!(needs[0], ("config:a", "/a".to_owned()));
@@ -325,13 +352,13 @@ mod tests {
         let path = FORGE.replace("/a", "a");
         assert_eq!(
             check_plan(path.as_bytes(), None, None).faults,
-            ["files[0].path: is not an absolute path"]
+            ["line 1: files[0].path: is not an absolute path"]
         );
         let entry = r#"{"node":"web1","module":"forge"}"#;
-        let missing = "provisioning: is missing: no files of this module will be written";
+        let missing = "line 1: provisioning: is missing: no files of this module will be written";
         assert_eq!(check_plan(entry.as_bytes(), None, None).faults, [missing]);
         let entry = r#"{"node":"web1","module":"forge","provisioning":{}}"#;
-        let missing = "provisioning.templates.reference: is missing";
+        let missing = "line 1: provisioning.templates.reference: is missing";
         assert_eq!(check_plan(entry.as_bytes(), None, None).faults, [missing]);
         assert_eq!(check_plan(b"{", None, None).faults.len(), 1);
     }
@@ -386,7 +413,7 @@ mod tests {
         let found = faults(bad.path());
         assert_eq!(found.len(), 3, "{found:?}");
         assert!(found[0].contains("`db.x` is not a valid provider name"), "{found:?}");
-        assert_eq!(found[2], "provisions[0].provider: the module catalog has no module `db`");
+        assert_eq!(found[2], "line 1: provisions[0].provider: the module catalog has no module `db`");
         // A single module is checked in the same way, by its folder or its file.
         let alone = bad.path().join("db.x");
         for path in [alone.join(MODULE), alone] {

@@ -15,7 +15,7 @@ use crate::control::setup::prepare_bound;
 use crate::control::state::{DeclaredState, ModuleSetting, PLAN};
 use crate::error::MeshError;
 use crate::files::archive;
-use crate::files::check::plans::{merge_warnings, plan_faults, plan_for, plan_warnings};
+use crate::files::check::plans::{assignment_faults, merge_warnings, plan_for, plan_warnings};
 use crate::signer::SigningNkey;
 use crate::wire::plan::{
     Assignment, Digest, FilePlan, JinjaRules, ModuleFile, Placement, Plan, Planned, Reference, Validators,
@@ -163,8 +163,10 @@ pub(crate) async fn check_assignment(
         }
 
         let providers = providers(plan, &others);
-        if !providers.wrong.is_empty() {
-            return Err(MeshError::Refused(providers.wrong));
+        if let Some(file) = order.file.as_ref().filter(|_| !providers.wrong.is_empty()) {
+            return Err(MeshError::Refused(
+                providers.wrong.iter().map(|fault| file.source.describe(fault)).collect(),
+            ));
         }
         unserved = providers.missing;
     }
@@ -248,9 +250,9 @@ async fn checked_plan(
     file: &ModuleFile,
 ) -> Result<(Plan, Vec<String>), MeshError> {
     let Some(reference) = order.reference.clone().or_else(|| file.reference.clone()) else {
-        return Err(MeshError::refused(
-            "templates.reference: is missing: add it to the file, or use --templates",
-        ));
+        let fault =
+            FieldError::new("templates.reference", "is missing: add it to the file, or use --templates");
+        return Err(MeshError::refused(file.source.describe(&fault)));
     };
 
     let fetched = Fetcher::new(Some(bus.clone())).fetch(&reference).await;
@@ -262,14 +264,13 @@ async fn checked_plan(
     if order.reference.is_none()
         && let Some(declared) = file.digest.filter(|declared| *declared != digest)
     {
-        return Err(MeshError::refused(format!(
-            "templates.digest: is {declared}, but {reference} has the digest {digest}"
-        )));
+        let what = format!("is {declared}, but {reference} has the digest {digest}");
+        return Err(MeshError::refused(file.source.describe(&FieldError::new("templates.digest", what))));
     }
 
     let templates = archive::read(&bytes).map_err(|error| MeshError::refused(error.to_string()))?;
     let plan = plan_for(file, &order.placement, reference, digest);
-    let faults = plan_faults(&order.node, &order.module, &plan, &templates);
+    let faults = assignment_faults(&order.node, &order.module, &file.source, &plan, &templates);
     let warnings = [merge_warnings(&file.contents), plan_warnings(&plan, &templates)].concat();
     if faults.is_empty() { Ok((plan, warnings)) } else { Err(MeshError::Refused(faults)) }
 }
@@ -321,7 +322,7 @@ pub(crate) fn paths(plan: &Plan) -> Vec<&str> {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ProviderFaults {
     /// Providers that are assigned but don't provide what is requested. Waiting doesn't help.
-    pub(super) wrong: Vec<String>,
+    pub(super) wrong: Vec<FieldError>,
     /// Providers that are not assigned yet.
     pub(super) missing: Vec<String>,
 }
@@ -356,7 +357,8 @@ pub(super) fn providers(plan: &Plan, others: &[Assignment]) -> ProviderFaults {
         if !offered.contains(&entry.provision.as_str()) {
             let like = hint(near(&entry.provision, offered));
             let wanted = &entry.provision;
-            found.wrong.push(format!("{place}.provision: `{provider}` does not provide `{wanted}`{like}"));
+            let what = format!("`{provider}` does not provide `{wanted}`{like}");
+            found.wrong.push(FieldError::new(format!("{place}.provision"), what));
         }
     }
     found
@@ -367,7 +369,7 @@ mod tests {
     use std::sync::Arc;
 
     use crate::files::archive::Templates;
-    use crate::files::check::plans::provision_faults;
+    use crate::files::check::plans::{plan_faults, provision_faults};
     use crate::wire::plan::read_module_file;
 
     use super::*;
@@ -383,7 +385,7 @@ mod tests {
     fn faults(module: &str, text: &str, template: &str) -> Vec<String> {
         let templates: Templates = [("t".to_owned(), Arc::from(template.as_bytes()))].into();
         let plan = plan_for(&file(text), &Placement::new(), reference(), Digest::of(b""));
-        plan_faults("web1", module, &plan, &templates)
+        plan_faults("web1", module, &plan, &templates).iter().map(ToString::to_string).collect()
     }
 
     #[test]
@@ -439,9 +441,10 @@ mod tests {
             ])
         };
         assert_eq!(uses("db", "sql"), []);
-        let fault = |what: &str| vec![("forge".to_owned(), format!("provisions[0].{what}"))];
-        assert_eq!(uses("pg", "sql"), fault("provider: the module catalog has no module `pg`"));
-        assert_eq!(uses("db", "kv"), fault("provision: `db` does not provide `kv`"));
+        let fault =
+            |field, what| vec![("forge".to_owned(), FieldError::new(format!("provisions[0].{field}"), what))];
+        assert_eq!(uses("pg", "sql"), fault("provider", "the module catalog has no module `pg`"));
+        assert_eq!(uses("db", "kv"), fault("provision", "`db` does not provide `kv`"));
     }
 
     fn assignment(key: &str, plan: &str) -> Assignment {
@@ -466,10 +469,8 @@ mod tests {
         let text = format!(r#""provisions":[{{"credential":"none",{entry}}}]"#);
         let consumer = assignment("web1.web", &text);
         let found = providers(consumer.plan().unwrap(), &others);
-        assert_eq!(
-            (found.wrong.as_slice(), found.missing.as_slice()),
-            (&owned(wrong)[..], &owned(missing)[..])
-        );
+        let messages: Vec<_> = found.wrong.iter().map(ToString::to_string).collect();
+        assert_eq!((messages.as_slice(), found.missing.as_slice()), (&owned(wrong)[..], &owned(missing)[..]));
     }
 
     fn owned(texts: &[&str]) -> Vec<String> {

@@ -46,6 +46,7 @@ pub(crate) use declare::{Declared, StartedRollout};
 pub(crate) use jinja_rules::{EarlierJinjaFile, StoredPlans};
 pub(crate) use kind::MeshKind;
 pub(crate) use migrate::{SignedAgain, sign_again};
+pub(crate) use restore_guard::check_secret_losses;
 pub(crate) use session::{Intent, Operator};
 pub(crate) use site::SiteSettings;
 pub use site::{Site, User, configuration};

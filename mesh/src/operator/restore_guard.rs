@@ -12,9 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::preview::{SecretReaders, machine_names};
 use super::{Change, ChangeOrigin, ModuleChange, Operator};
 use crate::control::state::{DeclaredState, Snapshot};
-use crate::control::survey::{ModuleLoss, module_losses};
+use crate::control::survey::module_losses;
 use crate::error::MeshError;
-use crate::wire::restore::{APPLY_NOW, set_again_command};
+use crate::wire::restore::{APPLY_NOW, ModuleLoss, set_again_command};
 use crate::wire::revision::{group_of, module_of, split_target};
 
 /// What a command does to one module.
@@ -108,6 +108,23 @@ fn refuse_any(faults: Vec<String>) -> Result<(), MeshError> {
     if faults.is_empty() { Ok(()) } else { Err(MeshError::Refused(faults)) }
 }
 
+/// Refuses to set or delete these secrets if that would deliver what their modules have from a backup.
+pub(crate) fn check_secret_losses(
+    losses: &BTreeMap<String, ModuleLoss>,
+    names: &[&str],
+    is_deletion: bool,
+) -> Result<(), MeshError> {
+    let refusal = |(module, loss): (&String, &ModuleLoss)| {
+        // A deletion only delivers something if a less specific value takes its place. Deleting a lost secret
+        // again is its recovery.
+        let delivers =
+            |name: &&str| !is_deletion || (split_target(name).1.is_some() && !loss.secrets.contains(*name));
+        let secrets = names.iter().copied().filter(delivers).collect();
+        ModuleInputs { secrets, ..ModuleInputs::default() }.refusal(module, loss, |_| true)
+    };
+    refuse_any(losses.iter().filter_map(refusal).collect())
+}
+
 impl Operator {
     /// Call this before anything of the change is stored, in the vault or on the broker. Returns the modules
     /// whose revision stays lost, and whose history must therefore stay as it is.
@@ -145,17 +162,7 @@ impl Operator {
     ) -> Result<(), MeshError> {
         let snapshot = self.store.load().await?;
         let losses = self.losses_of(&snapshot, names.iter().map(|name| module_of(name))).await?;
-
-        let refusal = |(module, loss): (&String, &ModuleLoss)| {
-            // A deletion only delivers something if a less specific value takes its place. Deleting a lost secret
-            // again is its recovery.
-            let delivers = |name: &&str| {
-                !is_deletion || (split_target(name).1.is_some() && !loss.secrets.contains(*name))
-            };
-            let secrets = names.iter().copied().filter(delivers).collect();
-            ModuleInputs { secrets, ..ModuleInputs::default() }.refusal(module, loss, |_| true)
-        };
-        refuse_any(losses.iter().filter_map(refusal).collect())
+        check_secret_losses(&losses, names, is_deletion)
     }
 
     /// The losses of those modules that have any. Each module is looked up once for each command.

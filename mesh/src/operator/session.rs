@@ -16,10 +16,10 @@ use crate::bus::login::Connections;
 use crate::control::members::needs_controller;
 use crate::control::setup::prepare_bound;
 use crate::control::state::{DeclaredState, Snapshot, StateCopy, StateStore, read_plan};
-use crate::control::survey::ModuleLoss;
 use crate::error::MeshError;
 use crate::wire::key::{LEADER, REGISTRY, ROLLOUTS};
 use crate::wire::registry::{RegistryEntry, ValueSource};
+use crate::wire::restore::ModuleLoss;
 
 /// How often, and with what pause, a command asks for a `serve` that may be connecting to a restarted broker.
 const SERVE_TRIES: usize = 12;

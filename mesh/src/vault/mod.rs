@@ -15,6 +15,7 @@ mod identity;
 mod key;
 mod migrate;
 mod policy;
+mod previous;
 mod record;
 mod restore;
 mod staging;
@@ -82,6 +83,17 @@ pub enum SecretError {
     Name(String),
     #[error("the secret {0} does not exist")]
     Absent(String),
+    #[error(
+        "the value for {0} is empty or only white space, so nothing was changed: check the command or file that \
+         supplies it"
+    )]
+    Blank(String),
+    #[error(
+        "the vault has no previous value of {0}: set the right value, or remove the secret with `vault delete`"
+    )]
+    NoPrevious(String),
+    #[error("the latest value of {0} was lost when a backup was restored: set the secret again")]
+    LostInRestore(String),
     /// The account can't request values.
     #[error(
         "`{0}` is not an account of the vault: use provisioner.MACHINE, or provider.MACHINE.MODULE for a provider's helper"
@@ -279,10 +291,12 @@ impl Vault {
     ) -> Result<(String, SecretValue), String> {
         let name = may_put(&self.rules, &self.assignments, &requester.account, &request.name)?;
         let value = self.box_key.open(&request.sealed).map_err(|error| error.to_string())?;
+        let value = SecretValue::new(value);
+        check_value(&name, &value).map_err(|error| error.to_string())?;
 
         self.check_latest(&name, requester).map_err(|error| error.to_string())?;
         self.deposits.insert(name.clone(), (requester.key, requester.signed_at));
-        Ok((name, SecretValue::new(value)))
+        Ok((name, value))
     }
 
     /// Checks that the same key hasn't signed a newer deposit of this value. One that was delayed on its way
@@ -296,14 +310,17 @@ impl Vault {
         }
     }
 
-    /// Stores a value with its announcements. Returns the number of the change.
+    /// Stores a value with its announcements, and keeps the previous one. Returns the number of the change.
     fn store_value(&mut self, name: &str, value: &SecretValue, now: WallClock) -> Result<u64, StorageError> {
         let mut announcements = self.announcements(name, now);
         announcements.extend(self.mark(name, self.store.next_change(now), true));
-        self.store.put(name, value, now, &announcements)
+
+        let mut rows = vec![(name.to_owned(), Some(value.clone()))];
+        rows.extend(self.previous_change(name, value)?);
+        self.store.change_all(&rows, now, &announcements)
     }
 
-    /// Deletes a value and announces that. Returns false if it didn't exist.
+    /// Deletes a value with the previous one, and announces that. Returns false if it didn't exist.
     fn delete_value(&mut self, name: &str, now: WallClock) -> Result<bool, StorageError> {
         if !self.store.has(name) && !self.is_lost(name) {
             return Ok(false);
@@ -311,7 +328,9 @@ impl Vault {
 
         let mut announcements = self.announcements(name, now);
         announcements.extend(self.mark(name, self.store.next_change(now), false));
-        self.store.change_all(&[(name.to_owned(), None)], now, &announcements)?;
+
+        let rows: Vec<_> = self.undo_rows(name).chain([(name.to_owned(), None)]).collect();
+        self.store.change_all(&rows, now, &announcements)?;
         Ok(true)
     }
 
@@ -332,6 +351,14 @@ fn secret_name(name: &str) -> Result<String, SecretError> {
         Ok(name) => Ok(name.to_string()),
         Err(_) => Err(SecretError::Name(name.to_owned())),
     }
+}
+
+/// Checks a new value of the secret `name`.
+fn check_value(name: &str, value: &SecretValue) -> Result<(), SecretError> {
+    if value.expose().len() > MAX_VALUE {
+        return Err(SecretError::TooLong);
+    }
+    if value.is_blank() { Err(SecretError::Blank(name.to_owned())) } else { Ok(()) }
 }
 
 /// Generates a value with this many random bytes, encoded as base64url.

@@ -56,6 +56,9 @@ pub(crate) const LEADER: &str = "leader";
 /// Subject on which commands ask `serve` which machines it has not heard from. It is among the inboxes of
 /// `mesh-state`, because the stored permissions let that login subscribe to nothing else.
 pub(crate) const UNHEARD: &str = "_INBOX_mesh-state.service.unheard-machines";
+/// Subject on which the vault asks `serve` what a restore has lost. It is among the inboxes of `mesh-service`,
+/// because the stored permissions let the vault reach `serve` nowhere else.
+pub(crate) const SERVE_LOSSES: &str = "_INBOX_mesh-service.service.losses";
 /// Subject on which every instance of `serve` replies with its version.
 pub(crate) const SERVE_VERSION: &str = "_INBOX_mesh-state.service.version";
 /// Only `serve` of 0.6.0 subscribes to this subject, so the broker can tell whether any instance runs that release.

@@ -74,7 +74,7 @@ pub(super) const fn ensure(is_good: bool, what: &'static str) -> Result<(), &'st
 }
 
 /// Maximum length of a member's name in errors, in characters.
-const MAX_MEMBER: usize = 60;
+pub(super) const MAX_MEMBER: usize = 60;
 
 /// The members of an object that have not been read yet. `null` counts as missing.
 #[derive(Debug)]

@@ -115,6 +115,35 @@ pub(crate) struct UnheardReply {
     pub machines: Option<BTreeSet<String>>,
 }
 
+/// What a restore has lost of one module.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct ModuleLoss {
+    /// The declaration lacks a later plan or later values.
+    pub has_lost_revision: bool,
+    /// The names that an operator must set again.
+    pub secrets: BTreeSet<String>,
+    /// Those whose loss the vault knows, so that no machine gets the older value.
+    pub withheld: BTreeSet<String>,
+    /// Some of the machines that have reported the loss.
+    pub machines: BTreeSet<String>,
+}
+
+/// The vault asks `serve` for the losses of these modules, on behalf of a command on its socket.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct LossesRequest {
+    pub id: u32,
+    pub modules: BTreeSet<String>,
+}
+
+/// `serve` sends it on the subject of [`super::rollout::ServiceRequest`], without a reply subject.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct LossesAnswer {
+    /// That of the request.
+    pub id: u32,
+    /// By module; `None` if `serve` could not find out.
+    pub losses: Option<BTreeMap<String, ModuleLoss>>,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -262,6 +262,9 @@ pub struct VaultStatus {
     pub key: SignedText,
     /// What is wrong with it.
     pub problem: Option<String>,
+    /// The secrets whose latest change was rolled back.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rolled_back: Vec<String>,
     #[serde(default)]
     pub version: ProgramVersion,
 }

@@ -37,6 +37,7 @@ mod restored;
 mod rights;
 mod rotation;
 mod safeguards;
+mod secret_safety;
 mod secrets;
 mod starting;
 mod states;

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use quartermaster_emulator::mesh::fleet::EmulatedMachines;
+use quartermaster_mesh::vault::SecretValue;
+use quartermaster_mesh::vault::service::{AdminClient, AdminReply, AdminRequest};
 use serde_json::{Value, json};
 
 use crate::support::{Fleet, Ready, Team};
@@ -291,6 +293,8 @@ async fn recorded_revision_refuses_routine_changes() {
         "vault set own/app/cert < renewed",
         "vault set own/app/cert/web1 < renewed",
         "vault rotate own/app/key",
+        "vault set own/app/cert --socket mesh/vault/admin.sock < renewed",
+        "vault set own/app/cert --socket mesh/vault/admin.sock --site none < renewed",
         "config set web1 app other value",
         "group add web web4",
         "apply site --secret own/app/cert=key",
@@ -299,7 +303,10 @@ async fn recorded_revision_refuses_routine_changes() {
     }
 
     // Machines also keep their values if a secret gets past the check.
-    site.team.ok("vault set own/app/cert --socket mesh/vault/admin.sock < renewed").await;
+    let value = SecretValue::new(b"renewed".to_vec());
+    let request = AdminRequest::Set { name: "own/app/cert".to_owned(), value, at_once: false };
+    let reply = AdminClient::connect(&site.team.at("mesh/vault/admin.sock")).unwrap().ask(&request).unwrap();
+    assert!(matches!(reply, AdminReply::Version(_)), "{reply:?}");
     for number in 1..=3 {
         site.boot(number).await;
     }

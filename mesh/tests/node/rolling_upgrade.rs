@@ -135,3 +135,38 @@ async fn mesh_delivers_changes_throughout_its_upgrade() {
     team.programs.remove("node web1").unwrap().stop().await;
     expect_versions(&team, [NEW; 4]).await;
 }
+
+#[tokio::test]
+#[ignore = "long"]
+async fn secrets_are_safe_with_services_of_the_last_release() {
+    let mut team = Team::empty(1);
+    let new = std::mem::replace(&mut team.program, last_release());
+    team.ok(&format!("init --broker {}", team.servers())).await;
+    team.start_brokers();
+    start(&mut team, "serve old").await;
+    start(&mut team, "vault").await;
+    team.wait_for(Ready::Services).await;
+
+    team.write_app("site", "{{ secret.key }} ${secret:key}", json!(null));
+    team.write_site("web1", "first");
+    team.write("secret", "stored\n");
+    team.ok("apply site --secret own/app/key=secret").await;
+
+    // The old vault can't show its pin, so it is only reached over the broker.
+    team.program = new;
+    let on_socket = "vault set own/app/key --socket mesh/vault/admin.sock";
+    team.ok("vault set own/app/other < value").await;
+    team.fails(&format!("{on_socket} < value"), "upgrade quartermaster-mesh and restart the vault").await;
+    team.fails("vault undo own/app/other", "upgrade quartermaster-mesh and restart the vault").await;
+    assert!(team.run("apply site").await.err.contains("already wrong before this change"));
+
+    // Only a `serve` of this release makes the check after a restore for the vault.
+    start(&mut team, "vault").await;
+    team.wait_for(Ready::Vault).await;
+    team.fails(&format!("{on_socket} --site none < value"), "start or upgrade `serve`").await;
+    let machines = team.machines("web1", "{{ secret.key }} stored\n").await;
+
+    team.ok(&format!("{on_socket} --wait < wrong")).await;
+    team.ok("vault undo own/app/key --wait").await;
+    assert_eq!(machines.files(), ["{{ secret.key }} stored\n"]);
+}

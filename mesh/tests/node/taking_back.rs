@@ -262,7 +262,7 @@ async fn validator_sees_the_real_name_and_its_neighbours() {
 }
 
 #[tokio::test]
-async fn strict_check_fails_for_a_misspelled_safeguard() {
+async fn check_fails_for_a_misspelled_safeguard() {
     let site = OneMachineMesh::new().await;
     site.module("web", &[("a", "${secret:pw}")], json!({"secrets": [{"name": "pw"}]}));
     site.assign("web");
@@ -273,8 +273,7 @@ async fn strict_check_fails_for_a_misspelled_safeguard() {
 
     site.0.sh("sed -i s/validate/validat/ site/modules/web/module.json");
     for path in ["site", "site/modules/web"] {
-        site.0.ok(&format!("check {path}")).await;
-        site.0.fails(&format!("check {path} --strict"), "validat").await;
+        site.0.fails(&format!("check {path}"), "validat").await;
     }
 }
 

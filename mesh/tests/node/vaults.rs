@@ -98,14 +98,15 @@ async fn several_vaults_on_one_hashicorp_vault_work_together() {
     team.machines("web4", "first two").await;
     lab.write("own/app/key", "three");
     Fleet::all_have(&machines, "first three").await;
+    team.fails("vault undo own/app/key", "no previous value").await;
 
-    // A value and a group's secret as one revision, and the undoing of an empty value.
+    // A value and a group's secret as one revision, and the undoing of a wrong value.
     team.write_site("web[1-3]", "second");
     team.ok("apply site --secret own/app/key/@web=key").await;
     Fleet::all_have(&machines, "second one").await;
     team.ok("rollout status app --watch").await;
-    team.ok("vault set own/app/key/@web --now").await;
-    Fleet::all_have(&machines, "second ").await;
+    team.ok("vault set own/app/key/@web --now < wrong").await;
+    Fleet::all_have(&machines, "second wrong").await;
     team.ok("vault undo own/app/key/@web --now").await;
     Fleet::all_have(&machines, "second one").await;
 }

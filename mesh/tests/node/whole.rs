@@ -1,4 +1,4 @@
-//! Every change reaches a machine as one revision. Also secrets for groups, and empty secrets.
+//! Every change reaches a machine as one revision. Also secrets for groups.
 
 use std::fs;
 use std::time::Duration;
@@ -266,27 +266,4 @@ async fn group_secret_is_rolled_out_slow() {
     team.write_app("site", "${secret:key}", policy);
     team.ok("apply site --wait").await;
     assert_eq!(machines.files(), ["prod", "prod", "all"]);
-}
-
-#[tokio::test]
-async fn empty_secret_is_undone() {
-    let mut team = Team::running("").await;
-    let machines = grouped(&team, Value::Null).await;
-    team.fails("vault undo own/app/key", "is not empty").await;
-
-    assert!(team.run("vault set own/app/key").await.err.contains("vault undo"));
-    team.ok("vault set own/app/key < \n").await;
-    Fleet::all_have(&machines, "\n").await;
-
-    team.start("vault", "vault");
-    team.wait_for(Ready::Vault).await;
-    team.copy_keys("other");
-    team.ok("vault undo own/app/key --site other").await;
-    Fleet::all_have(&machines, "all").await;
-
-    // A deleted value is gone for good.
-    team.ok("vault set own/app/key").await;
-    team.ok("vault delete own/app/key").await;
-    team.ok("vault set own/app/key").await;
-    team.fails("vault undo own/app/key", "no previous value").await;
 }

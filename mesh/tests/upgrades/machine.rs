@@ -272,7 +272,11 @@ fn ledger_error_reaches_report() {
 fn vault_recovers_from_a_full_disk() {
     let sample = Sample::upgraded(SECOND);
     let vault = sample.start(&sample.vault());
-    let set = || sample.run("vault set own/new/value --socket vault.sock");
+    let set = || {
+        // A value that is the same as before would not be written.
+        fs::write(sample.at("value"), rand::random::<u64>().to_string()).unwrap();
+        sample.run("vault set --file own/new/value=value --socket vault.sock")
+    };
     eventually_blocking("the vault listens", || set().status.success());
     let limit_files = |bytes| {
         let limit = Rlimit { current: bytes, ..getrlimit(Resource::Fsize) };

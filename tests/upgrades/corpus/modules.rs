@@ -70,11 +70,13 @@ fn start_mesh() -> CommandFolder {
 fn assign(site: &CommandFolder, cases: &[Case]) -> Vec<String> {
     write_folder(site, &cases.iter().collect::<Vec<_>>());
     let checked = String::from_utf8(site.run(&format!("{MESH} check git")).stdout).unwrap();
-    let (refused, accepted): (Vec<_>, Vec<_>) =
-        cases.iter().partition(|case| checked.contains(&format!("fault: modules/{}:", case.name)));
+    let (refused, accepted): (Vec<_>, Vec<_>) = cases.iter().partition(|case| {
+        [':', '/'].iter().any(|end| checked.contains(&format!("fault: modules/{}{end}", case.name)))
+    });
 
     let options = write_folder(site, &accepted);
-    site.stdout(&format!("{MESH} apply git {options}"));
+    // The cases are about stored values, which the releases have stored with their final newlines.
+    site.stdout(&format!("{MESH} apply git --keep-newline {options}"));
     refused.iter().map(|case| case.name.clone()).collect()
 }
 

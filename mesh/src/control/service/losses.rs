@@ -11,12 +11,12 @@ use futures::StreamExt as _;
 use quartermaster_proto::choria::subject::is_inbox;
 
 use super::Service;
-use crate::control::survey::{MeshStatus, RestoreLosses};
+use crate::control::survey::{MeshStatus, RestoreLosses, module_losses};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::wire::key::UNHEARD;
+use crate::wire::key::{SERVE_LOSSES, UNHEARD, VAULT_SERVICE};
 use crate::wire::message::{decode, encode};
-use crate::wire::restore::{APPLY_NOW, UnheardReply, UnheardRequest};
+use crate::wire::restore::{APPLY_NOW, LossesAnswer, LossesRequest, UnheardReply, UnheardRequest};
 
 /// Number of machines in a reply. With more, the command asks all machines.
 const MAX_UNHEARD: usize = 2_000;
@@ -104,6 +104,25 @@ impl Service {
         let answer = async |request| {
             // Without a reply, the command asks all machines.
             self.tell_unheard(request).await.or_log("list the machines that have not answered a status poll");
+        };
+        requests.for_each_concurrent(MAX_REQUESTS, answer).await;
+        Err("the subscription ended".to_owned())
+    }
+
+    pub(super) async fn tell_vault_losses(&self) -> Result<(), String> {
+        let subscribed =
+            self.connections.mesh.client().queue_subscribe(SERVE_LOSSES, "serve".to_owned()).await;
+        let requests = subscribed.map_err(|error| error.to_string())?;
+
+        let answer = async |request: Message| {
+            let Some(LossesRequest { id, modules }) = decode(&request.payload).or_log("read a request")
+            else {
+                return;
+            };
+            let losses = Box::pin(module_losses(&self.connections, &self.store, &modules, true)).await;
+            let answer = LossesAnswer { id, losses: losses.or_log("find out what a restore has lost") };
+            let sent = self.connections.mesh.client().publish(VAULT_SERVICE, encode(&answer).into());
+            sent.await.or_log("send a reply");
         };
         requests.for_each_concurrent(MAX_REQUESTS, answer).await;
         Err("the subscription ended".to_owned())

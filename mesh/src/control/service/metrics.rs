@@ -8,7 +8,7 @@ use super::RunningService;
 use crate::control::state::{MachineState, ModuleRolloutState, RolloutView};
 use crate::control::survey::{Condition, MeshStatus};
 
-/// The label of `quartermaster_mesh_problem` for a rollout that has stalled.
+/// The label of `quartermaster_mesh_problem` for a rollout that has stalled, or has rolled back a secret.
 const ROLLOUTS: &str = "rollouts";
 
 /// Whether a rollout has stalled for another reason than offline machines. Waiting for those ends by itself,
@@ -138,6 +138,6 @@ impl ServeMetrics {
         }
 
         let has_stalled = status.rollouts.iter().any(is_stuck);
-        set(&self.problems, ROLLOUTS, has_stalled.into());
+        set(&self.problems, ROLLOUTS, (has_stalled || !status.rolled_back_secrets.is_empty()).into());
     }
 }

@@ -162,6 +162,8 @@ pub(crate) async fn run(
     tasks.add("survey", &service, async |service| service.watch_machines().await);
     // Tells commands which machines they must ask themselves whether a restore has lost something.
     tasks.add("unheard", &service, async |service| service.tell_unheard_machines().await);
+    // Makes the same check for commands that only have the vault's socket.
+    tasks.add("losses", &service, async |service| service.tell_vault_losses().await);
     tasks.add("version", &service, async |service| tell_version(&service.connections.state).await);
     let overseer = tasks.supervise("service");
 

@@ -18,7 +18,7 @@ mod status;
 
 pub(crate) use ask::{MachineReplies, SILENCE, ask_releases, online};
 pub(crate) use losses::RestoreLosses;
-pub(crate) use module_losses::{ModuleLoss, module_losses};
+pub(crate) use module_losses::module_losses;
 pub(crate) use status::{MeshStatus, Standing};
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -14,20 +14,8 @@ use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::wire::key::UNHEARD;
 use crate::wire::plan::Plan;
-use crate::wire::restore::{UnheardReply, UnheardRequest, UsedSecret, UsedVersions};
+use crate::wire::restore::{ModuleLoss, UnheardReply, UnheardRequest, UsedSecret, UsedVersions};
 use crate::wire::revision::module_of;
-
-#[derive(Debug, Clone, Default)]
-pub(crate) struct ModuleLoss {
-    /// The declaration lacks a later plan or later values.
-    pub has_lost_revision: bool,
-    /// The names that an operator must set again.
-    pub secrets: BTreeSet<String>,
-    /// Those whose loss the vault knows, so that no machine gets the older value.
-    pub withheld: BTreeSet<String>,
-    /// Some of the machines that have reported the loss.
-    pub machines: BTreeSet<String>,
-}
 
 /// Returns the losses by module. `asks_serve` is false if `serve` is known not to respond.
 pub(crate) async fn module_losses(

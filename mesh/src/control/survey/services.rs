@@ -47,6 +47,8 @@ impl ServiceProblem {
 pub(super) struct ServiceStates {
     pub problems: BTreeMap<&'static str, ServiceProblem>,
     pub remarks: BTreeMap<&'static str, &'static str>,
+    /// The secrets whose latest change was rolled back.
+    pub rolled_back_secrets: Vec<String>,
 }
 
 impl ServiceStates {
@@ -59,6 +61,7 @@ impl ServiceStates {
         let Connections { mesh, state } = connections;
         let mut problems = BTreeMap::new();
         let mut remarks = BTreeMap::new();
+        let mut rolled_back_secrets = Vec::new();
 
         // Only an operator's key can sign these revocations again, so `serve` can't repair this.
         if needs_controller(state).await? {
@@ -75,6 +78,10 @@ impl ServiceStates {
             if let Some(what) = status.problem {
                 problems.insert("vault", ServiceProblem::new(what));
             }
+            if status.version.is_unstated() {
+                remarks.insert("vault", "0.6.0 or older: upgrade it to see which secrets were rolled back");
+            }
+            rolled_back_secrets = status.rolled_back;
         } else if snapshot.needs_vault() {
             problems.insert(
                 "vault",
@@ -98,7 +105,7 @@ impl ServiceStates {
             remarks.insert("replicas", "none: each stream is on one broker");
         }
 
-        Ok(Self { problems, remarks })
+        Ok(Self { problems, remarks, rolled_back_secrets })
     }
 }
 

@@ -83,6 +83,8 @@ pub(crate) struct MeshStatus {
     pub findings: Vec<FindingGroup>,
     /// The active ones.
     pub rollouts: Vec<RolloutView>,
+    /// The secrets whose latest change was rolled back, so that machines don't have what an operator has set.
+    pub rolled_back_secrets: Vec<String>,
     /// [`Self::SERVICES`], each with its problem if it has one.
     pub services: BTreeMap<&'static str, Option<String>>,
     /// Why a service without a problem is less than `ok`.
@@ -112,7 +114,7 @@ impl MeshStatus {
         members: &BTreeMap<String, Standing>,
         pending: usize,
         rollouts: Vec<RolloutView>,
-        ServiceStates { mut problems, remarks }: ServiceStates,
+        ServiceStates { mut problems, remarks, rolled_back_secrets }: ServiceStates,
         at: i64,
     ) -> Self {
         let mut machines: BTreeMap<_, _> = Self::MACHINE_STATES.map(|name| (name, 0)).into();
@@ -154,6 +156,7 @@ impl MeshStatus {
             modules: count_modules(&views),
             findings: group_findings(&views),
             rollouts,
+            rolled_back_secrets,
             services: Self::SERVICES.map(|name| (name, problems.get(name).map(ServiceProblem::text))).into(),
             remarks,
             problems,
@@ -205,6 +208,11 @@ impl MeshStatus {
 
         for rollout in self.rollouts.iter().filter(|rollout| rollout.stalled_since.is_some()) {
             faults.push(format!("the rollout of {} has stalled", rollout.module));
+        }
+        match self.rolled_back_secrets.as_slice() {
+            [] => {}
+            [name] => faults.push(format!("the latest change of the secret {name} was rolled back")),
+            names => faults.push(format!("the latest changes of {} secrets were rolled back", names.len())),
         }
         faults
     }

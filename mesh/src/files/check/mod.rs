@@ -12,6 +12,7 @@
 
 mod format;
 mod line_breaks;
+pub(crate) mod mistakes;
 pub(crate) mod plans;
 mod resolve;
 mod secrets;

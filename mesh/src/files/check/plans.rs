@@ -1,12 +1,14 @@
 //! Checks of whole plans, for the operator's commands with and without a broker.
 
+use super::CheckError;
+use super::mistakes::module_mistakes;
 use crate::files::archive::Templates;
 use crate::files::template::near_misses;
-use crate::wire::is_bucket_name;
 use crate::wire::plan::{
-    Contents, Digest, Format, MergeMode, ModuleFile, Placement, Plan, Reference, Templates as TemplatesPlan,
-    WriteMode,
+    Contents, Digest, Format, MergeMode, ModuleFile, ModuleSource, Placement, Plan, Reference,
+    Templates as TemplatesPlan, WriteMode,
 };
+use crate::wire::{FieldError, is_bucket_name};
 
 /// Creates the plan for a node. The node's placement values take precedence over those of the module file.
 pub(crate) fn plan_for(
@@ -66,42 +68,87 @@ pub(crate) fn plan_warnings(plan: &Plan, templates: &Templates) -> Vec<String> {
     warnings
 }
 
+/// An error in a module: in a field of its file, or in a template.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PlanFault {
+    #[error(transparent)]
+    Field(FieldError),
+    #[error(transparent)]
+    Check(CheckError),
+}
+
+impl PlanFault {
+    /// The error with its place, if it is in the module's file.
+    pub(crate) fn in_file(&self, source: &ModuleSource) -> Option<FieldError> {
+        let mut entries = source.template_entries().into_iter();
+        let place = match self {
+            Self::Field(fault) => return Some(fault.clone()),
+            Self::Check(CheckError::Missing { template }) => entries.find_map(|entry| {
+                let (field, _) = entry.template.filter(|(_, name)| name == template)?;
+                Some(format!("{}.{field}", entry.place))
+            }),
+            Self::Check(CheckError::File { path, .. }) => {
+                entries.find(|entry| entry.path.as_ref() == Some(path)).map(|entry| entry.place)
+            }
+            Self::Check(_) => None,
+        };
+        Some(FieldError::new(place?, self.to_string()))
+    }
+}
+
 /// Returns all permanent errors of a plan with its templates: those that, unlike a value that is not set yet,
 /// don't go away by waiting.
-pub(crate) fn plan_faults(node: &str, module: &str, plan: &Plan, templates: &Templates) -> Vec<String> {
+pub(crate) fn plan_faults(node: &str, module: &str, plan: &Plan, templates: &Templates) -> Vec<PlanFault> {
     let mut faults = Vec::new();
     // A module that provides a service to others gets a bucket that is named after it.
     if !plan.contents.provides.is_empty() && !is_bucket_name(module) {
-        faults.push(format!(
-            "provides: `{}` is not a valid provider name: use only letters, digits, `_` and `-`",
+        let what = format!(
+            "`{}` is not a valid provider name: use only letters, digits, `_` and `-`",
             module.escape_debug()
-        ));
+        );
+        faults.push(PlanFault::Field(FieldError::new("provides", what)));
     }
 
     match super::read(&plan.contents, templates) {
         Ok(sources) => {
-            faults.extend(super::faults(node, module, plan, sources).iter().map(ToString::to_string));
+            faults.extend(super::faults(node, module, plan, sources).into_iter().map(PlanFault::Check));
         }
-        Err(error) => faults.push(error.to_string()),
+        Err(error) => faults.push(PlanFault::Check(error)),
     }
     faults
 }
 
+/// The messages with which `assign` refuses a plan that was made from this module's file.
+pub(crate) fn assignment_faults(
+    node: &str,
+    module: &str,
+    source: &ModuleSource,
+    plan: &Plan,
+    templates: &Templates,
+) -> Vec<String> {
+    let mistakes = module_mistakes(source, Some(templates)).into_iter().map(PlanFault::Field);
+    let describe = |fault: PlanFault| match fault.in_file(source) {
+        Some(fault) => source.describe(&fault),
+        None => fault.to_string(),
+    };
+    mistakes.chain(plan_faults(node, module, plan, templates)).map(describe).collect()
+}
+
 /// Checks the provisions of a folder of modules: the services that each requests from another, its provider.
 /// That one must exist and offer the service. Returns modules with their errors.
-pub(crate) fn provision_faults(modules: &[(String, ModuleFile)]) -> Vec<(String, String)> {
+pub(crate) fn provision_faults(modules: &[(String, ModuleFile)]) -> Vec<(String, FieldError)> {
     let mut faults = Vec::new();
     for (name, file) in modules {
         for (at, entry) in file.contents.provisions.iter().enumerate() {
             let provider = modules.iter().find(|(other, _)| *other == entry.provider);
-            let what = match provider {
-                None => format!("provider: the module catalog has no module `{}`", entry.provider),
+            let (field, what) = match provider {
+                None => ("provider", format!("the module catalog has no module `{}`", entry.provider)),
                 Some((_, provider)) if !provider.contents.provides.contains(&entry.provision) => {
-                    format!("provision: `{}` does not provide `{}`", entry.provider, entry.provision)
+                    ("provision", format!("`{}` does not provide `{}`", entry.provider, entry.provision))
                 }
                 Some(_) => continue,
             };
-            faults.push((name.clone(), format!("provisions[{at}].{what}")));
+            faults.push((name.clone(), FieldError::new(format!("provisions[{at}].{field}"), what)));
         }
     }
     faults

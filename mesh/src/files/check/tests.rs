@@ -435,7 +435,7 @@ fn probable_mistakes_are_warned_about() {
             "line 2: the whole of `v|json` is treated as the name of the value: filters need",
         ),
         ("", "${config:v:-5}", "for a default"),
-        ("", "{{ config.v }}", "Jinja needs"),
+        ("", "{{ port.v }}", "Jinja needs"),
         (yaml, "a: ${secret:v}", "use the filter `json`"),
         (jinja, "a = {{ secret.v }}", "use the filter `toml`"),
         (jinja, "a = ${config:v}", "in Jinja"),

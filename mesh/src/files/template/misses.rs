@@ -96,7 +96,9 @@ fn miss(kind: &str, before: &str, rest: &str, is_jinja: bool) -> Option<String> 
     let is_lowercase = word == kind;
     let has_colon = after.starts_with(':');
     if opening.ends_with("{{") && !has_colon {
-        return is_lowercase.then(|| "Jinja needs \"engine\":\"jinja\"".to_owned());
+        // For these two kinds it is an error, unless the template's entry says that it is not Jinja.
+        let is_warned = is_lowercase && !matches!(kind, "config" | "secret");
+        return is_warned.then(|| "Jinja needs \"engine\":\"jinja\"".to_owned());
     }
 
     // As in `${Config:port}` or `${config.port}`.

@@ -8,14 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use quartermaster_common::config::yaml::{YamlValue, parse};
-use serde_json::value::RawValue;
+use serde_json::value::{RawValue, to_raw_value};
+use serde_json::{Map, Value};
 
 use super::{ARCHIVE, FILE, MODULES, TEMPLATES};
 use crate::bus::Bus;
 use crate::bus::fetch::Fetcher;
 use crate::control::state::{DeclaredState, ModuleSetting, read_plan};
 use crate::error::MeshError;
-use crate::files::archive;
+use crate::files::archive::{self, Templates};
+use crate::files::check::mistakes::sign_of_jinja;
 use crate::files::offline::{MODULE, is_editor_file};
 use crate::files::yaml_value::read_value;
 use crate::operator::bundle;
@@ -213,6 +215,7 @@ impl Export {
         plan: &Plan,
         mut members: BTreeMap<String, Box<RawValue>>,
     ) -> Result<(), MeshError> {
+        let mut known = None;
         // Templates from elsewhere than the broker are not copied: the plan keeps their address.
         if let reference @ Reference::NatsObject { .. } = &plan.templates.reference {
             let fetched = Fetcher::new(Some(bus.clone())).fetch(reference).await;
@@ -220,9 +223,10 @@ impl Export {
                 .map_err(|source| MeshError::Templates { reference: reference.to_string(), source })?;
 
             // The archive is only unpacked if `apply` would pack the same bytes, so that it keeps its digest.
-            if let Ok(templates) = archive::read(&bytes)
+            known = archive::read(&bytes).ok();
+            if let Some(templates) = &known
                 && !templates.keys().any(|name| is_editor_file(name))
-                && bundle(&templates).is_ok_and(|packed| packed == bytes)
+                && bundle(templates).is_ok_and(|packed| packed == bytes)
             {
                 members.remove("templates");
                 self.files.extend(
@@ -235,6 +239,10 @@ impl Export {
             }
         }
 
+        for list in ["files", "items"] {
+            members.entry(list.to_owned()).and_modify(|entries| name_engines(entries, known.as_ref()));
+        }
+
         let lines: Vec<_> = members.iter().map(|(name, value)| json_member(name, value)).collect();
         let text = format!("{{\n{}\n}}\n", lines.join(",\n"));
         self.files.insert(dir.join(MODULE), text.into_bytes());
@@ -242,10 +250,25 @@ impl Export {
     }
 }
 
+/// A stored plan doesn't name the default engine, but a module's file must if its template looks like Jinja.
+fn name_engines(entries: &mut Box<RawValue>, templates: Option<&Templates>) {
+    let Ok(mut list) = serde_json::from_str::<Vec<Map<String, Value>>>(entries.get()) else { return };
+    for entry in &mut list {
+        let template = entry.get("template").and_then(Value::as_str);
+        if template.and_then(|name| sign_of_jinja(name, templates)).is_some() {
+            entry.insert("engine".to_owned(), "placeholders".into());
+        }
+    }
+
+    if let Ok(named) = to_raw_value(&list) {
+        *entries = named;
+    }
+}
+
 /// Formats a member of a module's file. Placement values keep their text, because templates get them as they
 /// are written; the rest is indented.
 fn json_member(name: &str, value: &RawValue) -> String {
-    let text = match serde_json::from_str::<serde_json::Value>(value.get()) {
+    let text = match serde_json::from_str::<Value>(value.get()) {
         Ok(parsed) if name != "placement" => format!("{parsed:#}").replace('\n', "\n  "),
         _ => value.get().to_owned(),
     };

@@ -1,6 +1,7 @@
 //! A mesh as a folder, for git: `mesh.yaml` with groups, assignments, values and the names of secrets, and a
 //! folder for each module.
 
+mod applied;
 mod diff;
 mod export;
 mod migrate;
@@ -8,6 +9,7 @@ mod modules;
 mod read;
 mod review;
 
+pub(crate) use applied::AppliedFolders;
 pub(crate) use diff::{Difference, differences};
 pub(crate) use export::export;
 pub(crate) use modules::Desired;

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_common::suggest::{hint, near};
 
+use super::applied::UnchangedMistake;
 use super::migrate::keep_stored_texts;
 use super::{ARCHIVE, FolderAssignment, MODULES, SiteFolder, TEMPLATES};
 use crate::bus::Bus;
@@ -17,14 +18,15 @@ use crate::bus::fetch::Fetcher;
 use crate::control::state::{ALL, ANY_NODE, DeclaredState, ModuleSetting, PLAN, read_plan};
 use crate::error::MeshError;
 use crate::files::archive::{self, Templates};
-use crate::files::check::plans::{merge_warnings, plan_faults, plan_for, plan_warnings, provision_faults};
+use crate::files::check::mistakes::module_mistakes;
+use crate::files::check::plans::{
+    PlanFault, merge_warnings, plan_faults, plan_for, plan_warnings, provision_faults,
+};
 use crate::files::offline::{MODULE, read_document, read_file, read_templates_for};
 use crate::operator::preview::Archives;
 use crate::operator::{StoredPlans, bundle, encode_assignment, object_name, unused_values};
-use crate::wire::key;
-use crate::wire::plan::{
-    Digest, FilePlan, JinjaRules, ModuleFile, Plan, Reference, Validators, read_module_file,
-};
+use crate::wire::plan::{Digest, FilePlan, JinjaRules, ModuleFile, Plan, Reference, Validators};
+use crate::wire::{FieldError, key};
 
 /// What a folder declares.
 #[derive(Debug, Default)]
@@ -33,6 +35,8 @@ pub(crate) struct Desired {
     /// The archives that its plans need in the object store, by name.
     pub archives: BTreeMap<String, Vec<u8>>,
     pub warnings: BTreeSet<String>,
+    /// Whether these refuse the folder depends on what was applied before.
+    pub(super) unchanged_mistakes: BTreeSet<UnchangedMistake>,
     templates: BTreeMap<Digest, Templates>,
 }
 
@@ -79,9 +83,36 @@ struct Source {
     archive: Option<Vec<u8>>,
     /// Where the templates must be.
     reference: Option<Reference>,
+    /// What machines would accept, although it was not meant.
+    mistakes: Vec<FieldError>,
 }
 
 impl Source {
+    /// Returns the mistakes that come with a new plan for a target. Those of a plan that the target has already
+    /// are added to `desired`.
+    fn new_mistakes(
+        &self,
+        module: &str,
+        stored: Option<&str>,
+        plan: &Plan,
+        desired: &mut Desired,
+    ) -> Vec<String> {
+        let is_unchanged = !self.mistakes.is_empty()
+            && stored.and_then(read_plan).is_some_and(|stored| {
+                stored.templates.digest == plan.templates.digest && stored.contents == plan.contents
+            });
+        let messages = self.mistakes.iter().map(|mistake| self.file.source.describe(mistake));
+        if !is_unchanged {
+            return messages.collect();
+        }
+
+        for (mistake, message) in self.mistakes.iter().zip(messages) {
+            let place = mistake.place.clone();
+            desired.unchanged_mistakes.insert(UnchangedMistake { module: module.to_owned(), place, message });
+        }
+        Vec::new()
+    }
+
     /// Where machines fetch the templates. `in_use` is where they get the same archive from now.
     fn reference_for(&self, module: &str, in_use: Option<&Reference>) -> Reference {
         if let Some(reference) = &self.reference {
@@ -117,9 +148,7 @@ impl SiteFolder {
                 Ok(source) => {
                     sources.insert(from, source);
                 }
-                Err(MeshError::Refused(found)) => {
-                    faults.extend(found.iter().map(|fault| format!("{MODULES}/{from}: {fault}")));
-                }
+                Err(MeshError::Refused(found)) => faults.extend(found),
                 Err(error) => {
                     faults
                         .insert(format!("{MODULES}/{from}: {}", quartermaster_common::text::causes(&error)));
@@ -155,11 +184,18 @@ impl SiteFolder {
                 desired.archives.entry(name.clone()).or_insert_with(|| archive.clone());
             }
 
+            let stored_plan = current.get(&ModuleSetting::new(module, PLAN), target);
+            faults.extend(source.new_mistakes(module, stored_plan, &plan, &mut desired));
+
             let placed = |what| format!("{MODULES}/{from}: {what}");
             // The result is the same for all targets with these rules, which may be thousands.
             let is_first_target = checked.insert((module, from, rules));
             if is_first_target && let Some(templates) = desired.templates.get(&source.digest) {
-                let found = plan_faults(target, module, &plan, templates).into_iter().map(placed);
+                let describe = |fault: PlanFault| match fault.in_file(&file.source) {
+                    Some(fault) => file.source.describe(&fault),
+                    None => placed(fault.to_string()),
+                };
+                let found = plan_faults(target, module, &plan, templates).into_iter().map(describe);
                 // Machines may fail with these templates already, which must not block other changes. A later
                 // check, the preview, fills each machine's files and refuses only new failures.
                 if is_live(current, module, &plan) {
@@ -231,7 +267,7 @@ impl SiteFolder {
             .collect()
     }
 
-    /// Reads a module's folder, and adds its templates and warnings to `desired`.
+    /// Reads a module's folder, and adds its templates to `desired`. A refusal names its place.
     async fn source(
         &self,
         bus: Option<&Bus>,
@@ -241,15 +277,14 @@ impl SiteFolder {
         let dir = self.dir.join(MODULES).join(name);
         if !dir.join(MODULE).try_exists().map_err(MeshError::read(&dir))? {
             return Err(MeshError::refused(format!(
-                "there is no {MODULE}{}",
+                "{MODULES}/{name}: there is no {MODULE}{}",
                 hint(near(name, self.folders().iter().map(String::as_str)))
             )));
         }
 
-        let (file, unknown) = read_module_file(&read_document(&dir.join(MODULE))?)?;
-        desired
-            .warnings
-            .extend(unknown.iter().map(|place| format!("{MODULES}/{name}: {place}: unknown field, ignored")));
+        let text = read_document(&dir.join(MODULE))?;
+        let file = ModuleFile::read_named(&format!("{MODULES}/{name}/{MODULE}"), &text)
+            .map_err(MeshError::refused)?;
 
         let (bytes, reference, is_local) = match &file.reference {
             _ if dir.join(TEMPLATES).is_dir() => {
@@ -262,7 +297,14 @@ impl SiteFolder {
             // Without a broker, these templates can't be fetched. The preview says that they weren't checked.
             Some(reference @ Reference::NatsObject { .. }) if bus.is_none() => {
                 let digest = file.digest.unwrap_or_else(|| Digest::of(b""));
-                return Ok(Source { reference: Some(reference.clone()), file, digest, archive: None });
+                let mistakes = module_mistakes(&file.source, None);
+                return Ok(Source {
+                    reference: Some(reference.clone()),
+                    file,
+                    digest,
+                    archive: None,
+                    mistakes,
+                });
             }
             Some(reference) => {
                 let fetched = Fetcher::new(bus.cloned()).fetch(reference).await;
@@ -279,14 +321,15 @@ impl SiteFolder {
             && let Some(declared) = file.digest
             && declared != digest
         {
-            return Err(MeshError::refused(format!(
-                "templates.digest: is {declared}, but the templates have the digest {digest}"
-            )));
+            let what = format!("is {declared}, but the templates have the digest {digest}");
+            return Err(MeshError::refused(file.source.describe(&FieldError::new("templates.digest", what))));
         }
 
-        let templates = archive::read(&bytes).map_err(|error| MeshError::refused(error.to_string()))?;
+        let templates = archive::read(&bytes)
+            .map_err(|error| MeshError::refused(format!("{MODULES}/{name}: {error}")))?;
+        let mistakes = module_mistakes(&file.source, Some(&templates));
         desired.templates.insert(digest, templates);
-        Ok(Source { file, digest, archive: is_local.then_some(bytes), reference })
+        Ok(Source { file, digest, archive: is_local.then_some(bytes), reference, mistakes })
     }
 }
 

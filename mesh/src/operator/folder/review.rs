@@ -11,6 +11,7 @@ use super::{FILE, MODULES, SiteFolder};
 use crate::control::state::{ALL, DeclaredState};
 use crate::files::offline::{MODULE, read_document};
 use crate::operator::preview::{Preview, PreviewFindings, SecretReaders, doubtful_machines};
+use crate::wire::revision::module_of;
 use crate::wire::value::Json;
 
 /// What a folder is checked against. It is empty without a broker.
@@ -21,6 +22,10 @@ pub(crate) struct MeshFacts {
     pub vault: VaultNames,
     /// The secrets that the command sets.
     pub given: BTreeSet<String>,
+    /// The secrets for groups that the folder lists for the first time.
+    pub newly_listed: BTreeSet<String>,
+    /// The secrets that are being rolled out, if any is newly listed. The vault only lists a first value afterwards.
+    pub staged: BTreeSet<String>,
 }
 
 /// The names of the secrets in the vault, as far as they are known.
@@ -102,6 +107,13 @@ impl SiteFolder {
             VaultNames::Known(stored) => stored | &facts.given,
             VaultNames::NoReply if !expected.is_empty() || !readers.is_empty() => {
                 found.warnings.push("the vault does not respond, so the secrets were not checked".to_owned());
+                for name in expected.into_iter().filter(|name| facts.newly_listed.contains(*name)) {
+                    found.faults.push(format!(
+                        "{}: the vault does not respond, so it is unknown whether it has the newly listed secret \
+                         {name}: start the vault",
+                        self.line_of_secret(name)
+                    ));
+                }
                 return;
             }
             VaultNames::NoReply | VaultNames::NotAsked => return,
@@ -109,12 +121,18 @@ impl SiteFolder {
 
         // `lacking` has the secrets that machines would wait for. The first loop reports the other missing
         // ones, such as a group's value whose machines get the shared one instead.
+        let before = SecretReaders::new(&facts.declared);
         let lacking = readers.lacking(&stored);
         for name in expected.into_iter().filter(|name| !stored.contains(*name) && !lacking.contains_key(name))
         {
-            found
-                .warnings
-                .push(format!("the vault has no secret {name}: run `quartermaster-mesh vault set {name}`"));
+            let fallback = readers.new_fallback(name, &before, &stored);
+            match self.missing_secret_fault(name, fallback, facts) {
+                Some(fault) => found.faults.push(fault),
+                None if facts.staged.contains(name) => {}
+                None => found.warnings.push(format!(
+                    "the vault has no secret {name}: run `quartermaster-mesh vault set {name}`"
+                )),
+            }
         }
         for (name, machines) in lacking {
             found.warnings.push(format!(
@@ -122,6 +140,38 @@ impl SiteFolder {
             ));
         }
         // Machines that change groups may get another group's value of a secret.
-        found.warnings.extend(readers.moves(&SecretReaders::new(&facts.declared), &stored));
+        found.warnings.extend(readers.moves(&before, &stored));
+    }
+
+    /// Why a listed secret that the vault lacks refuses the change, if it does. `fallback` is the secret that
+    /// machines would newly get in its place, with the names of those machines.
+    fn missing_secret_fault(
+        &self,
+        name: &str,
+        fallback: Option<(String, String)>,
+        facts: &MeshFacts,
+    ) -> Option<String> {
+        let is_staged = facts.staged.contains(name);
+        let effect = match fallback {
+            Some((other, machines)) => format!("{machines} would get {other} instead"),
+            None if facts.newly_listed.contains(name) && !is_staged => {
+                "the group would use any value that is set for other machines".to_owned()
+            }
+            None => return None,
+        };
+
+        let fix = if is_staged {
+            format!(
+                "wait for its rollout with `quartermaster-mesh rollout status {} --watch`",
+                module_of(name)
+            )
+        } else {
+            format!("add `--secret {name}=FILE`, or first run `quartermaster-mesh vault set {name}`")
+        };
+        Some(format!("{}: the vault has no secret {name}, so {effect}: {fix}", self.line_of_secret(name)))
+    }
+
+    fn line_of_secret(&self, name: &str) -> String {
+        format!("{}:{}", self.dir.join(FILE).display(), self.secrets.get(name).copied().unwrap_or(1))
     }
 }

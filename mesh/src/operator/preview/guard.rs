@@ -27,7 +27,8 @@ pub(crate) async fn guard(
 
 /// Returns the warnings for a setting in a mesh with a fixed list of users, where commands write each
 /// assignment or value directly into its bucket. Faults are only warnings there: without `apply`, a change
-/// has several steps, and the next one may repair what this one breaks.
+/// has several steps, and the next one may repair what this one breaks. Only those that a machine would not
+/// notice, so that it writes a wrong file, refuse the change.
 pub(crate) async fn guard_direct(
     bus: &Bus,
     node: &str,
@@ -48,6 +49,10 @@ pub(crate) async fn guard_direct(
     after.retain(|module, _| *module == setting.module);
 
     let findings = check(bus, MeshView::default().with(&before), &after).await;
+    if !findings.silent_faults.is_empty() {
+        return Err(MeshError::Refused(findings.silent_faults));
+    }
+
     let faults = findings.faults.iter().map(|fault| format!("this will fail: {fault}"));
     Ok(faults.chain(findings.warnings).collect())
 }

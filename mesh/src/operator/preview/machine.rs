@@ -13,6 +13,7 @@ use super::problems::Problem;
 use super::stand_ins::{KnownItems, KnownValues, PreviewText};
 use super::view::{MeshView, Placed};
 use crate::control::state::Inputs;
+use crate::files::check::ContentSource;
 use crate::files::fill::Consumers;
 use crate::wire::plan::{Attributes, OnChange, Plan, WriteMode};
 use crate::wire::revision::AssignmentScope;
@@ -169,7 +170,12 @@ impl<'a> MachinePreview<'a> {
         let text = source.fill(known);
         let mut note = |problem| self.problems.insert((module, problem));
 
-        for warning in pitfalls::of_template(&source.source, known.placed, known.plan) {
+        if let ContentSource::Template(parsed, _) = &source.source {
+            for hidden in parsed.hidden_values(known.plan, |name| known.placed.inputs.contains_key(name)) {
+                note(Problem::Hidden(hidden));
+            }
+        }
+        for warning in pitfalls::of_template(&source.source, known.placed) {
             note(Problem::Pitfall(warning));
         }
         for (kind, name) in text.missing.iter().cloned() {

@@ -1,7 +1,7 @@
 //! Finds the values that a Jinja template reads differently than Ansible would, without an error.
 //!
-//! The preview of a change warns of them, because the file is written but is probably wrong. Examples are
-//! `port` in place of `config.port`, and a `no` that is stored as text and so counts as true.
+//! The preview of a change warns of them, because the file is written but is probably wrong. An example is a
+//! `no` that is stored as text and so counts as true.
 
 use std::collections::BTreeSet;
 
@@ -9,27 +9,15 @@ use super::view::Placed;
 use crate::control::state::PLAN;
 use crate::files::check::ContentSource;
 use crate::wire::Kind;
-use crate::wire::plan::Plan;
 use crate::wire::scalar::Scalar;
 use crate::wire::value::{Json, tokens};
 
 /// The warnings for one file of a machine.
-pub(super) fn of_template(source: &ContentSource, placed: Placed<'_>, plan: &Plan) -> BTreeSet<String> {
+pub(super) fn of_template(source: &ContentSource, placed: Placed<'_>) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
     let ContentSource::Template(parsed, _) = source else { return warnings };
     let Some(jinja) = parsed.jinja() else { return warnings };
 
-    for variable in jinja.undefined_variables() {
-        let name = &variable.name;
-        if let Some(kind) = kind_of(name, placed, plan) {
-            warnings.insert(format!(
-                "{}, line {}: `{name}` is always undefined, although a value has this name: write `{}.{name}`",
-                variable.template,
-                variable.line,
-                kind.name()
-            ));
-        }
-    }
     // With Ansible's rules, an unquoted `no` in YAML is false. Templates of version 0.2.0 see it as text.
     if jinja.follows_ansible() {
         return warnings;
@@ -66,17 +54,6 @@ pub(super) fn of_kept_values(placed: Placed<'_>, is_kept: impl Fn(&str) -> bool)
         }
     }
     warnings
-}
-
-/// The kind of the module's value with this name, if it has one.
-fn kind_of(name: &str, placed: Placed<'_>, plan: &Plan) -> Option<Kind> {
-    if placed.inputs.contains_key(name) {
-        return Some(Kind::Config);
-    }
-    if plan.contents.secrets.iter().any(|secret| secret.name == name) {
-        return Some(Kind::Secret);
-    }
-    plan.placement.iter().find(|(_, values)| values.contains_key(name)).map(|(kind, _)| *kind)
 }
 
 /// The strings at any depth of a config value, each with whether it has the type that YAML gives it.

@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::machine::MachinePreview;
 use crate::error::MeshError;
+use crate::files::check::mistakes::HiddenValue;
 use crate::wire::join::NamePattern;
 
 /// Number of names or ranges of machines in a message.
@@ -27,6 +28,8 @@ pub(super) enum Problem {
     MayFail { place: String, error: String },
     /// The operator can't fetch the templates, for this reason.
     NoTemplates(String),
+    /// A file is written with a default in place of a value that is set.
+    Hidden(HiddenValue),
     /// A file is written, but probably not as it was meant.
     Pitfall(String),
 }
@@ -46,6 +49,9 @@ pub(crate) struct UnsetValue {
 pub(crate) struct PreviewFindings {
     /// The certain failures that the change would cause.
     pub faults: Vec<String>,
+    /// Those of the faults that machines would not notice.
+    #[serde(skip)]
+    pub silent_faults: Vec<String>,
     /// They include the missing values.
     pub warnings: Vec<String>,
     pub missing: Vec<UnsetValue>,
@@ -73,6 +79,7 @@ impl Problem {
             // One of the two is a failure of the whole module, which covers each of its files.
             (Self::Fails { .. }, Self::Fails { .. }) => true,
             (Self::Conflict { path, .. }, Self::Conflict { path: before, .. }) => path == before,
+            (Self::Hidden(hidden), Self::Hidden(before)) => hidden.is_same_as(before),
             _ => self == earlier,
         }
     }
@@ -103,6 +110,7 @@ impl<'a> ProblemList<'a> {
             let node = machines.first().map_or("", String::as_str);
             let source = locate(node, module, None);
             let is_certain = matches!(problem, Problem::Fails { .. } | Problem::Conflict { .. });
+            let is_silent = matches!(problem, Problem::Hidden(_));
 
             let text = match problem {
                 Problem::Fails { place: Some(place), error } => {
@@ -131,6 +139,7 @@ impl<'a> ProblemList<'a> {
                         "{source}: {place} cannot be rendered with dummy values, and may fail on {names}: {error}"
                     )
                 }
+                Problem::Hidden(hidden) => format!("{source}: {hidden} (on {names})"),
                 Problem::Pitfall(what) => format!("{source}: {what} (on {names})"),
                 Problem::NoTemplates(why) => {
                     format!(
@@ -140,6 +149,13 @@ impl<'a> ProblemList<'a> {
             };
 
             match (is_certain, is_live) {
+                (_, true) if is_silent => {
+                    found.warnings.push(format!("already wrong before this change: {text}"));
+                }
+                (_, false) if is_silent => {
+                    found.silent_faults.push(text.clone());
+                    found.faults.push(text);
+                }
                 (true, false) => found.faults.push(text),
                 (true, true) => found.warnings.push(format!("already failing before this change: {text}")),
                 (false, _) => found.warnings.push(text),

@@ -179,6 +179,33 @@ impl<'a> SecretReaders<'a> {
         effect
     }
 
+    /// The secret that machines would get in place of `name`, which is not `stored`, with the names of those
+    /// machines. Those that have got the same in place of it `before` are left out.
+    pub(crate) fn new_fallback(
+        &self,
+        name: &str,
+        before: &SecretReaders<'_>,
+        stored: &BTreeSet<String>,
+    ) -> Option<(String, String)> {
+        let (general, _) = split_target(name);
+        let mut with_name = stored.clone();
+        with_name.insert(name.to_owned());
+
+        let fallback = |readers: &SecretReaders<'_>, node: &String| {
+            let is_reader = readers.own.get(general).is_some_and(|nodes| nodes.contains(node));
+            let is_meant = is_reader && readers.source(general, node, &with_name).as_deref() == Some(name);
+            readers.source(general, node, stored).filter(|_| is_meant)
+        };
+
+        let mut machines = BTreeMap::<String, Vec<String>>::new();
+        for node in self.own.get(general)? {
+            if let Some(other) = fallback(self, node).filter(|_| fallback(before, node).is_none()) {
+                machines.entry(other).or_default().push(node.clone());
+            }
+        }
+        machines.pop_first().map(|(other, machines)| (other, machine_names(&machines)))
+    }
+
     /// The secrets that machines would wait for, each with the names of those machines.
     pub(crate) fn lacking(&self, stored: &BTreeSet<String>) -> BTreeMap<&String, String> {
         let mut found = BTreeMap::new();

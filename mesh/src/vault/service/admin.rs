@@ -2,6 +2,7 @@
 //!
 //! Each message is one line of JSON. Only root and the vault's own user account have access.
 
+use std::collections::BTreeSet;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
@@ -9,16 +10,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_kit::json::to_secret_bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt as _;
 use zeroize::Zeroizing;
 
 use super::SecretPace;
 use super::operations::VaultService;
+use super::queries::{KnownLosses, QueryResponder, SocketQuery, VaultIdentity};
 use crate::local::lines::LineReader;
 use crate::local::peers;
 use crate::logged::OrLog as _;
 use crate::vault::SecretValue;
+use crate::wire::message::encode;
 use crate::wire::revision::BatchId;
 
 /// Maximum number of connections. Further ones wait until one is closed.
@@ -80,6 +84,9 @@ pub enum AdminReply {
     Staged(String),
     /// Names and versions: of the values that all machines get at once, and of those that need a rollout.
     Changed { stored: Vec<(String, u64)>, staged: Vec<(String, u64)> },
+    /// Like `Changed`, for an undo. The `kept` secrets keep their stored values, because their latest changes
+    /// were only staged or rolled back.
+    Undone { kept: Vec<String>, stored: Vec<(String, u64)>, staged: Vec<(String, u64)> },
     /// The value with this name was deleted.
     Deleted(String),
     /// Names and versions.
@@ -122,7 +129,7 @@ pub(crate) enum RevisionRequest {
     /// Keep values of one module aside. They take effect together with its other changes, when the operator's
     /// signed description of the mesh names this `batch`.
     Prepare { module: String, values: Vec<(String, SecretValue)>, batch: BatchId, pace: SecretPace },
-    /// Bring back the values that empty ones have replaced.
+    /// Reverse the latest change of these secrets.
     Undo { names: Vec<String>, at_once: bool },
     /// Delete a value, in a rollout if machines with a policy would get another in its place.
     Withdraw { name: String },
@@ -196,7 +203,18 @@ impl AdminClient {
         self.exchange(&request.encode())
     }
 
-    fn exchange(mut self, line: &[u8]) -> io::Result<AdminReply> {
+    /// Returns `None` for a vault of 0.6.0 or older, which replies with an error.
+    pub(crate) fn identity(self) -> io::Result<Option<VaultIdentity>> {
+        let reply: serde_json::Value = self.exchange(&encode(&SocketQuery::Identity))?;
+        Ok(serde_json::from_value(reply).ok())
+    }
+
+    /// Asks what a restore has lost of these modules.
+    pub(crate) fn losses(self, modules: BTreeSet<String>) -> io::Result<KnownLosses> {
+        self.exchange(&encode(&SocketQuery::Losses { modules }))
+    }
+
+    fn exchange<T: DeserializeOwned>(mut self, line: &[u8]) -> io::Result<T> {
         self.0.write_all(line)?;
         self.0.write_all(b"\n")?;
 
@@ -210,26 +228,34 @@ impl AdminClient {
 }
 
 /// Serves the operator socket. Never ends without an error.
-pub(super) async fn serve(socket: Arc<UnixListener>, service: Arc<VaultService>) -> Result<(), String> {
-    let handle = |stream| serve_connection(stream, &service);
+pub(super) async fn serve(
+    socket: Arc<UnixListener>,
+    service: Arc<VaultService>,
+    queries: QueryResponder,
+) -> Result<(), String> {
+    let handle = |stream| serve_connection(stream, &service, &queries);
     peers::serve(&socket, MAX_CONNECTIONS, peers::is_root_or_own, handle).await
 }
 
-async fn serve_connection(stream: tokio::net::UnixStream, service: &Arc<VaultService>) {
+async fn serve_connection(
+    stream: tokio::net::UnixStream,
+    service: &Arc<VaultService>,
+    queries: &QueryResponder,
+) {
     let (read, mut write) = stream.into_split();
     let mut lines = LineReader::new(read, MAX_LINE);
 
     while let Some(Some(line)) = lines.next().await.or_log("read a request") {
         let request = OperatorRequest::read(&line);
+        let query = serde_json::from_slice(&line).ok();
         // The line may contain a secret, so it isn't kept while the request runs.
         drop(line);
 
-        let reply = match request {
-            Some(request) => service.administrate(request).await,
-            None => AdminReply::Error("the request is not valid".to_owned()),
+        let mut text = match (request, query) {
+            (Some(request), _) => encode(&service.administrate(request).await),
+            (None, Some(query)) => queries.answer(service, query).await,
+            (None, None) => encode(&AdminReply::Error("the request is not valid".to_owned())),
         };
-
-        let mut text = serde_json::to_vec(&reply).unwrap_or_default();
         text.push(b'\n');
         let sent = write.write_all(&text).await.or_log("send a reply");
         if sent.is_none() {

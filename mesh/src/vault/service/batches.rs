@@ -12,12 +12,11 @@ use super::operations::VaultService;
 use super::restore::MAX_NAMED;
 use crate::vault::record::{ChangeEvent, NewValue, StagedState, WriteIntent};
 use crate::vault::withheld::misfits;
-use crate::vault::{SecretError, SecretValue, StorageError, Vault, secret_name};
+use crate::vault::{SecretError, SecretValue, StorageError, Vault, check_value, secret_name};
 use crate::wire::is_bucket_name;
 use crate::wire::restore::ModuleHistory;
 use crate::wire::revision::{BatchId, BatchRequest, ListedModule, group_of, module_of, split_target};
 use crate::wire::rollout::TextId;
-use crate::wire::vault::MAX_VALUE;
 
 /// When machines get new values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -204,15 +203,16 @@ impl ModuleEditor<'_> {
 
         for (name, value) in values {
             let name = secret_name(&name)?;
-            if value.expose().len() > MAX_VALUE {
-                return Err(SecretError::TooLong);
-            }
+            check_value(&name, &value)?;
 
             // With `AtOnce`, even an equal value is written: it may only be staged, and all are to get it
             // now.
             if pace != SecretPace::AtOnce && self.already_has(&name, &value).await? {
                 if let Some(staged) = self.record().staged.get(&name) {
                     planned.staged.push((name, staged.version));
+                } else {
+                    // After a rollback, this says that the operator wants the old value.
+                    self.service.accept_rollback(&name).await?;
                 }
                 continue;
             }

@@ -216,12 +216,6 @@ impl ModuleEditor<'_> {
         let service = self.service;
         let now = service.now();
 
-        // An empty value is often the output of a failed command, so the old one is kept aside.
-        let is_blank = value.is_some_and(SecretValue::is_blank);
-        if is_blank {
-            service.keep_for_undo(name).await?;
-        }
-
         let entry = if let Some(value) = value {
             let version = service.values(now).write(name, value, None).await?;
             Some(AuditEntry { version, ..AuditEntry::new(now, Operation::Set, ADMIN, name, outcome) })
@@ -234,9 +228,6 @@ impl ModuleEditor<'_> {
         if let Some(entry) = entry {
             service.on_vault(move |vault| vault.record(&entry)).await?;
         }
-        if !is_blank {
-            service.forget_undo(name).await?;
-        }
         Ok(version)
     }
 
@@ -247,6 +238,10 @@ impl ModuleEditor<'_> {
         for (name, value) in &intent.previous {
             if values.read(name).await? != *value {
                 self.store(name, value.as_ref(), AuditOutcome::Stored).await?;
+
+                // No machine has had the value that this has replaced, so `vault undo` must not set it.
+                let (name, now) = (name.clone(), self.service.now());
+                self.service.on_vault(move |vault| Ok(vault.keep_previous(&name, None, now)?)).await?;
             }
         }
 

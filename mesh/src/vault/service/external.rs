@@ -114,7 +114,7 @@ impl ValueStore for ExternalValues<'_> {
         value: &'a SecretValue,
         deposit: Option<&'a Requester>,
     ) -> ValueReply<'a, u64> {
-        Box::pin(self.write_latest(name, value, deposit))
+        Box::pin(self.write_keeping_previous(name, value, deposit))
     }
 
     fn delete<'a>(&'a self, name: &'a str) -> ValueReply<'a, bool> {
@@ -259,6 +259,28 @@ impl ExternalValues<'_> {
 
         // It is still older, so this is no race: the external store has gone back to an earlier state.
         Err(ExternalError::Restored(name.to_owned()).into())
+    }
+
+    /// Like [`Self::write_latest`], and keeps the value that it replaces in the vault's own store.
+    async fn write_keeping_previous(
+        &self,
+        name: &str,
+        value: &SecretValue,
+        deposit: Option<&Requester>,
+    ) -> Result<u64, SecretError> {
+        let stored = match self.read(name).await {
+            // What the store has is no valid secret, which must not prevent its replacement.
+            Err(SecretError::External(ExternalError::Refused(_))) => None,
+            stored => stored?,
+        };
+        let (row, new) = (name.to_owned(), value.clone());
+        let previous =
+            self.service.on_vault(move |vault| Ok(vault.previous_after(&row, stored, &new)?)).await?;
+
+        let change = self.write_latest(name, value, deposit).await?;
+        let (row, now) = (name.to_owned(), self.now);
+        self.service.on_vault(move |vault| Ok(vault.keep_previous(&row, previous, now)?)).await?;
+        Ok(change)
     }
 
     /// Writes a value and returns the number of the change. `deposit` is the sender if a module stores a

@@ -11,6 +11,7 @@ mod editor;
 mod external;
 mod lease;
 pub(super) mod operations;
+mod queries;
 mod requests;
 mod restore;
 mod rollouts;
@@ -23,6 +24,7 @@ pub(crate) use admin::{OperatorRequest, RevisionRequest};
 pub(crate) use batches::SecretPace;
 pub use external::ExternalStore;
 pub(crate) use external::StoreReply;
+pub(crate) use queries::{KnownLosses, VaultIdentity};
 pub(crate) use serve::ask_sealed;
 
 use std::fs;
@@ -45,6 +47,7 @@ use self::editor::keep_finishing;
 use self::external::{check_location, poll_external};
 use self::lease::{Lease, VaultRole, keep_lease};
 use self::operations::VaultService;
+use self::queries::QueryResponder;
 use self::requests::serve_requests;
 use self::restore::{compare_with_broker, keep_marks};
 use self::serve::{ServeSide, answer_service};
@@ -232,8 +235,11 @@ pub async fn run(
     let mut hangups = signal(SignalKind::hangup()).map_err(|error| ServiceError::Fatal(error.to_string()))?;
 
     let own_broker = side.map(|side| (side, Lease::new(&settings.store)));
+    let queries = QueryResponder { pins: pins.clone(), bus: bus.clone() };
     let mut tasks = answering_tasks(&service, &bus, pins, seen, own_broker);
-    tasks.add("vault-admin", &service, move |service| admin::serve(Arc::clone(&socket), service));
+    tasks.add("vault-admin", &service, move |service| {
+        admin::serve(Arc::clone(&socket), service, queries.clone())
+    });
     if service.external.is_some() {
         // A vault on standby or without a broker makes no requests, but needs its login later.
         tasks.add("vault-login", &service, async |service| match &service.external {

@@ -22,10 +22,10 @@ use crate::vault::record::{NewValue, WriteIntent};
 use crate::vault::staging::SecretSource;
 use crate::vault::{
     AuditEntry, AuditOutcome, ExternalError, FoundValue, MAX_RANDOM_BYTES, Operation, ReadAccess, Requester,
-    SecretError, SecretValue, Vault, may_get, random_value, secret_name,
+    SecretError, SecretValue, Vault, check_value, may_get, random_value, secret_name,
 };
 use crate::wire::revision::{BatchId, SecretAnswer, SecretContext, module_of};
-use crate::wire::vault::{GetReply, GetRequest, MAX_VALUE, PutReply, PutRequest, SecretName};
+use crate::wire::vault::{GetReply, GetRequest, PutReply, PutRequest, SecretName};
 
 /// The vault's state. Restarted tasks share it, because the store can only be opened once.
 pub(in crate::vault) struct VaultService {
@@ -321,9 +321,7 @@ impl VaultService {
         value: SecretValue,
         at_once: bool,
     ) -> Result<AdminReply, SecretError> {
-        if value.expose().len() > MAX_VALUE {
-            return Err(SecretError::TooLong);
-        }
+        check_value(name, &value)?;
         self.replace(secret_name(name)?, value, at_once, WriteIntent::default()).await
     }
 
@@ -379,10 +377,12 @@ impl VaultService {
 
         let values = vec![NewValue { name: name.clone(), value: None, staged_in }];
         let deleted = editor.write(WriteIntent { values, ..WriteIntent::default() }).await?;
+        // A first value that was rolled back has left nothing else to delete.
+        let was_rolled_back = self.accept_rollback(&name).await?;
 
         match staged_in {
             Some(_) => Ok(AdminReply::Staged(name)),
-            None if deleted.is_empty() && !was_staged => Err(SecretError::Absent(name)),
+            None if deleted.is_empty() && !was_staged && !was_rolled_back => Err(SecretError::Absent(name)),
             None => Ok(AdminReply::Deleted(name)),
         }
     }

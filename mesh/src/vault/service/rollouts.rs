@@ -95,6 +95,15 @@ impl VaultService {
             return Ok(ServiceReply::Refused(reason.to_owned()));
         }
 
+        // This comes first, because `serve` only repeats the request while the values are staged.
+        if matches!(action, StagingAction::Abandon | StagingAction::Discard) {
+            let (names, now) = (names.clone(), self.now());
+            self.on_vault(move |vault| {
+                Ok(names.iter().try_for_each(|name| vault.note_rollback(name, now))?)
+            })
+            .await?;
+        }
+
         match action {
             StagingAction::Apply(node) => return editor.switch(secret, names, node, true).await,
             StagingAction::Revert(node) => return editor.switch(secret, names, node, false).await,

@@ -18,6 +18,7 @@ use quartermaster_common::text::causes;
 use quartermaster_kit::time::WallClock;
 
 use super::operations::VaultService;
+use super::restore::MAX_NAMED;
 use super::{AdminReply, OperatorRequest};
 use crate::bus::Bus;
 use crate::bus::login::Connections;
@@ -247,7 +248,10 @@ impl Responder<'_> {
         let signer = self.side.login.derive(purpose::VAULT_KEY);
         let key = SignedText::new(&signer, purpose::VAULT_KEY, &STANDARD.encode(self.key.public()));
 
-        VaultStatus { key, problem: self.service.problem_with_remedy(), version: ProgramVersion::CURRENT }
+        let problem = self.service.problem_with_remedy();
+        let rolled_back =
+            self.service.vault().rolled_back_secrets().take(MAX_NAMED).map(str::to_owned).collect();
+        VaultStatus { key, problem, rolled_back, version: ProgramVersion::CURRENT }
     }
 
     /// Verifies and decrypts an operator's request. `now` is in Unix seconds.

@@ -1,82 +1,98 @@
-//! Lets an operator bring back a secret that was emptied by accident.
+//! `vault undo`: reverses the latest change of secrets. Nothing else gives a previous value to machines.
 //!
-//! The vault keeps a value that is replaced by an empty one, which is what a failed command in a pipe leaves.
-//! Other old values are not kept, because they are often replaced to get rid of them.
+//! A change that has replaced the stored value is reversed by storing the previous one, so a second undo reverses
+//! the first. A change that is still staged, or was rolled back, has replaced nothing, and the stored value stays.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::AdminReply;
 use super::operations::VaultService;
+use crate::vault::record::{NewValue, WriteIntent};
 use crate::vault::{SecretError, SecretValue, secret_name};
 use crate::wire::revision::module_of;
 
-/// The row of the vault's own store that has the kept value.
-fn emptied_row(name: &str) -> String {
-    format!("emptied/{name}")
-}
-
-impl SecretValue {
-    pub(super) fn is_blank(&self) -> bool {
-        self.expose().trim_ascii().is_empty()
-    }
+/// How the latest change of a secret is reversed.
+enum Reversal {
+    /// Set this previous value.
+    Restore(SecretValue),
+    /// End the rollout of a staged change, by giving all machines this stored value.
+    Cancel(Option<SecretValue>),
+    /// A rollback has reversed it already.
+    Accept,
 }
 
 impl VaultService {
-    /// Call this before an empty value is stored. A second empty value doesn't displace what is kept.
-    pub(super) async fn keep_for_undo(self: &Arc<Self>, name: &str) -> Result<(), SecretError> {
-        let now = self.now();
-        let stored = self.values(now).read(name).await?;
-        let Some(value) = stored.filter(|value| !value.is_blank()) else { return Ok(()) };
-
-        let row = emptied_row(name);
-        self.on_vault(move |vault| Ok(vault.store.put(&row, &value, now, &[]).map(drop)?)).await
-    }
-
-    /// Call this after a name has got a value that is not empty, or was deleted.
-    pub(super) async fn forget_undo(self: &Arc<Self>, name: &str) -> Result<(), SecretError> {
-        let row = emptied_row(name);
-        let now = self.now();
-        self.on_vault(move |vault| Ok(vault.store.delete(&row, now, &[]).map(drop)?)).await
-    }
-
-    /// Sets the kept values of all these names as one change, or none of them. Without `at_once`, it may go
+    /// Reverses the changes of all these secrets, or of none. Without `at_once`, previous values may go
     /// through a rollout.
     pub(super) async fn undo(
         self: &Arc<Self>,
         names: Vec<String>,
         at_once: bool,
     ) -> Result<AdminReply, SecretError> {
-        let mut values = Vec::new();
+        let mut restored = BTreeMap::new();
+        let mut cancelled = BTreeMap::<String, Vec<NewValue>>::new();
+        let mut kept = Vec::new();
 
         for name in names {
-            // During a rollout, `latest` is the new value.
-            let editor = self.edit(module_of(&secret_name(&name)?)).await?;
-            let Some(latest) = editor.latest(&name).await? else { return Err(SecretError::Absent(name)) };
-
-            let row = emptied_row(&name);
-            let kept = self.on_vault(move |vault| Ok(vault.store.get(&row)?)).await?;
-
-            // The latest value equals the kept one if an undo is repeated during its rollout.
-            if let Some(kept) = kept
-                && (latest.is_blank() || latest == kept)
-            {
-                values.push((name, kept));
-                continue;
+            match self.reversal(&secret_name(&name)?).await? {
+                Reversal::Restore(value) => {
+                    restored.insert(name, value);
+                }
+                Reversal::Cancel(value) => {
+                    let values = cancelled.entry(module_of(&name).to_owned()).or_default();
+                    values.push(NewValue { name: name.clone(), value, staged_in: None });
+                    kept.push(name);
+                }
+                Reversal::Accept => kept.push(name),
             }
+        }
 
-            let refusal = if editor.record().staged.contains_key(&name) {
-                format!("is being rolled out: run `quartermaster-mesh rollout undo {}`", module_of(&name))
-            } else if latest.is_blank() {
-                "has no previous value in the vault: set a value, or delete the secret".to_owned()
-            } else {
-                "is not empty, and the vault keeps a previous value only when a secret is emptied: set the \
-                 previous value again"
-                    .to_owned()
-            };
-            return Ok(AdminReply::Error(format!("{name} {refusal}")));
+        for (module, values) in cancelled {
+            self.edit(&module).await?.write(WriteIntent { values, ..WriteIntent::default() }).await?;
+        }
+        for name in &kept {
+            self.accept_rollback(name).await?;
         }
 
         // `false`: a rollout needn't wait for the sender of this request to start it.
-        self.set_all(values, at_once, false).await
+        Ok(match self.set_all(restored.into_iter().collect(), at_once, false).await? {
+            AdminReply::Changed { stored, staged } if !kept.is_empty() => {
+                AdminReply::Undone { kept, stored, staged }
+            }
+            reply => reply,
+        })
+    }
+
+    async fn reversal(self: &Arc<Self>, name: &str) -> Result<Reversal, SecretError> {
+        let editor = self.edit(module_of(name)).await?;
+        let stored = self.values(self.now()).read(name).await?;
+
+        let row = name.to_owned();
+        let known = self.on_vault(move |vault| {
+            Ok((vault.previous_value(&row)?, vault.is_lost(&row), vault.was_rolled_back(&row)))
+        });
+        let (previous, is_lost, was_rolled_back) = known.await?;
+        if is_lost {
+            return Err(SecretError::LostInRestore(name.to_owned()));
+        }
+
+        // The staged value is the previous one if an undo is repeated during its own rollout.
+        let is_staged = editor.record().staged.contains_key(name);
+        let is_repeated = previous.is_some() && !was_rolled_back && editor.latest(name).await? == previous;
+        match previous {
+            _ if is_staged && !is_repeated => Ok(Reversal::Cancel(stored)),
+            _ if was_rolled_back => Ok(Reversal::Accept),
+            _ if stored.is_none() => Err(SecretError::Absent(name.to_owned())),
+            Some(previous) => Ok(Reversal::Restore(previous)),
+            None => Err(SecretError::NoPrevious(name.to_owned())),
+        }
+    }
+
+    /// Makes `status` stop reporting a rollback of this secret. Returns false if there was none.
+    pub(super) async fn accept_rollback(self: &Arc<Self>, name: &str) -> Result<bool, SecretError> {
+        let name = name.to_owned();
+        let now = self.now();
+        self.on_vault(move |vault| Ok(vault.accept_rollback(&name, now)?)).await
     }
 }

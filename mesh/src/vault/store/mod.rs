@@ -22,6 +22,7 @@ use base64::Engine as _;
 use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 use quartermaster_common::durable;
+use quartermaster_common::file::decode;
 use quartermaster_kit::time::WallClock;
 use redb::{
     Builder, Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _,
@@ -481,6 +482,11 @@ impl SecretValue {
 
     pub fn expose(&self) -> &[u8] {
         &self.0
+    }
+
+    /// Whether it is empty or only white space, with or without a byte order mark.
+    pub(crate) fn is_blank(&self) -> bool {
+        decode(self.expose()).is_ok_and(|text| text.trim().is_empty())
     }
 }
 

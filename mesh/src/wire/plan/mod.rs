@@ -8,6 +8,7 @@ mod machine;
 mod program;
 mod read;
 mod shape;
+mod source;
 mod validators;
 mod write;
 
@@ -20,6 +21,7 @@ pub use shape::{
     Plan, Planned, ProvisionPlan, SecretPlan, TemplateEngine, Templates, WriteMode,
 };
 pub(crate) use shape::{CollectionPlan, JinjaRules, Managed, MarkerPlace, MergeMode};
+pub(crate) use source::ModuleSource;
 pub(crate) use validators::{CANDIDATE, Validators, read_validators};
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use super::shape::{
     TemplateEngine, Templates, WriteMode,
 };
 use super::validators::{self, MODE_SUFFIX, Validators};
-use super::{Digest, Reference};
+use super::{Digest, ModuleSource, Reference};
 use crate::wire::key::{is_bucket_name, is_name};
 use crate::wire::message::{Fields, ensure};
 use crate::wire::registry::Kind;
@@ -71,6 +71,17 @@ pub struct ModuleFile {
     /// The paths of the Jinja files that don't name their rules. They have Ansible's in `contents`, but keep
     /// those of a stored plan.
     pub(crate) without_rules: BTreeSet<String>,
+    pub(crate) source: ModuleSource,
+}
+
+impl ModuleFile {
+    /// Decodes the file at the path `name`. Errors name that path and a line, now and in later checks.
+    pub(crate) fn read_named(name: &str, text: &[u8]) -> Result<Self, String> {
+        let describe = |fault| ModuleSource::new(name, text, Vec::new()).describe(&fault);
+        let (mut file, _) = read_module_file(text).map_err(describe)?;
+        name.clone_into(&mut file.source.name);
+        Ok(file)
+    }
 }
 
 /// Decodes a module's file. Also returns the places of unknown members.
@@ -89,7 +100,8 @@ pub fn read_module_file(text: &[u8]) -> Result<(ModuleFile, Vec<String>), FieldE
     // The files' `validate` commands are not part of `Contents`, so they take a second pass.
     let validators = validators::of_plan(Fields::read(text, &Limits::FRAME)?)?;
     let without_rules = paths_without_rules(Fields::read(text, &Limits::FRAME)?)?;
-    Ok((ModuleFile { reference, digest, placement, contents, validators, without_rules }, unknown))
+    let source = ModuleSource::new("module.json", text, unknown.clone());
+    Ok((ModuleFile { reference, digest, placement, contents, validators, without_rules, source }, unknown))
 }
 
 fn paths_without_rules(mut module: Fields<'_>) -> Result<BTreeSet<String>, FieldError> {
@@ -179,7 +191,7 @@ fn contents(origin: Origin, fields: &mut Fields<'_>, unknown: &mut Unknown) -> R
         provides.push(name);
     }
 
-    let items = each(fields, "items", unknown, |inner, _| item(inner, &mut seen))?;
+    let items = each(fields, "items", unknown, |inner, unknown| item(inner, unknown, &mut seen))?;
     let collections = each(fields, "collections", unknown, |inner, _| collection(inner, &mut seen))?;
     let rollout = fields.object("rollout")?.map(RolloutPolicy::read).transpose()?;
 
@@ -187,7 +199,12 @@ fn contents(origin: Origin, fields: &mut Fields<'_>, unknown: &mut Unknown) -> R
 }
 
 /// Reads an item that the module contributes to a collection.
-fn item(inner: &mut Fields<'_>, seen: &mut UsedNames) -> Result<ItemPlan, FieldError> {
+fn item(inner: &mut Fields<'_>, unknown: &mut Unknown, seen: &mut UsedNames) -> Result<ItemPlan, FieldError> {
+    // Items have no other engine. Naming it says that a template which looks like Jinja is none.
+    if inner.take("engine").is_some_and(|engine| engine.get() != r#""placeholders""#) {
+        unknown.push(inner.at("engine"));
+    }
+
     let item = ItemPlan {
         collection: inner.needed_checked("collection", check_line)?,
         template: inner.needed_checked("template", check_line)?,

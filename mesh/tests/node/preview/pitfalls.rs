@@ -21,8 +21,9 @@ async fn forgotten_kind_is_named() {
     );
 
     let ran = team.run("check site").await;
+    assert_eq!(ran.code, Some(1));
     let said = ran.out + &ran.err;
-    assert_says(&said, &["a, line 1: `workers`", "`config.workers`", "line 2: `tls`", "`secret.pw`"]);
+    assert_says(&said, &["`a`, line 1: `workers`", "`config.workers`", "line 2: `tls`", "`secret.pw`"]);
     assert_eq!(said.matches("always undefined").count(), 3, "{said}");
 }
 
