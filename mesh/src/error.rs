@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 
 use async_nats::ConnectError;
+use quartermaster_proto::choria::authority::AuthorityError;
 
 use crate::files::archive::FetchError;
 use crate::files::offline::OfflineError;
@@ -25,6 +26,8 @@ pub enum MeshError {
     #[error("{} does not contain the settings of a mesh: copy the file from another operator, or restore it \
          from a backup", .0.display())]
     Settings(PathBuf),
+    #[error("failed to create the brokers' certificate with the CA in {}", site.display())]
+    Certificate { site: PathBuf, source: AuthorityError },
     #[error(
         "no broker is configured: use --server, or save it with `quartermaster-mesh init --server HOST:PORT`"
     )]

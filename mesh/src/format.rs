@@ -23,6 +23,10 @@ pub(crate) const LEDGER: u64 = 6;
 /// The version of the state of a mesh with its own broker, and of its operator's folder. Since 3, the broker
 /// has the revocations, and the declaration and the rollouts are one record with its parts.
 pub(crate) const STATE: u64 = 3;
+/// The versions of the operator's folder and of the file of `serve` in a mesh with its own CA, which an earlier
+/// release would drop or ignore. Other meshes keep the lower versions.
+pub(crate) const SITE_WITH_CA: u64 = 4;
+pub(crate) const SERVICE_WITH_CA: u64 = 3;
 
 /// The version of the declaration, the operators' signed description of the mesh, on the broker and in its
 /// copies. Since 4, each machine has manifests that list its modules' inputs, which an earlier release would

@@ -20,6 +20,15 @@ use crate::wire::rollout::SignedText;
 use crate::wire::signature::{HEADER, next_serial, public_of, sign, verify};
 use serde::de::DeserializeOwned;
 
+/// Precedes a seed that must only be used over TLS, on a broker that also accepts connections without. Releases
+/// that don't know the brokers' CA then find no seed, instead of using it without TLS.
+pub(crate) const TLS_SEED: &str = "tls-seed: ";
+
+/// The first user seed (`SU…`) in the text of a key or credentials file.
+pub(crate) fn find_seed(text: &str) -> Option<&str> {
+    text.lines().map(|line| line.trim().trim_start_matches(TLS_SEED)).find(|line| line.starts_with("SU"))
+}
+
 /// A private key. It is zeroed when dropped and never printed.
 #[derive(Clone)]
 pub struct SigningNkey(Zeroizing<[u8; 32]>);
@@ -59,8 +68,7 @@ impl SigningNkey {
 
     /// Finds the line with a user seed.
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        let seed = text.lines().map(str::trim).find(|line| line.starts_with("SU"))?;
-        decode_seed(seed).ok().map(|(_, seed)| Self::from_seed(seed))
+        decode_seed(find_seed(text)?).ok().map(|(_, seed)| Self::from_seed(seed))
     }
 
     /// The user seed (`SU…`).

@@ -1,6 +1,7 @@
 //! Credentials of an account: a seed, alone or with its JWT in a NATS credentials file.
 //!
-//! On a machine that has joined, the file has further lines after the standard blocks.
+//! In a mesh with its own CA, and on a machine that has joined, the file has further lines after the standard
+//! blocks.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,8 @@ use nkeys::KeyPair;
 use quartermaster_common::file::{SMALL_FILE, read_any_text};
 use zeroize::Zeroizing;
 
-use crate::signer::SigningNkey;
+use super::BrokerCa;
+use crate::signer::{SigningNkey, TLS_SEED, find_seed};
 
 /// Largest credentials file, in bytes.
 // limit: certificates, keys, tokens, credentials: {bytes} for a credentials file of the mesh
@@ -18,6 +20,8 @@ const MAX_FILE: usize = 64 * 1024;
 /// Prefixes of the additional lines on a machine that has joined.
 const JOIN_LOGIN: &str = "join-login: ";
 const VAULT_KEY: &str = "vault-key: ";
+/// Prefix of the line with the brokers' CA.
+const BROKER_CA: &str = "broker-ca: ";
 
 /// Why credentials can't be used. It never contains the content of the file.
 #[derive(Debug, thiserror::Error)]
@@ -26,6 +30,8 @@ pub enum CredentialsError {
     Read { path: PathBuf, source: std::io::Error },
     #[error("the credentials file {} does not contain a user NKey seed", path.display())]
     NoSeed { path: PathBuf },
+    #[error("the line `broker-ca` of the credentials file {} is damaged: copy the file again", path.display())]
+    DamagedCa { path: PathBuf },
 }
 
 /// Credentials for the broker. The seed is zeroed when dropped and never printed.
@@ -37,6 +43,8 @@ pub struct Credentials {
     pub(crate) join_login: Option<String>,
     /// For the client of such a machine: the key that signs its requests to the vault.
     pub(crate) vault_key: Option<SigningNkey>,
+    /// If set, these credentials are only sent to a broker with a certificate from this CA.
+    pub(crate) broker_ca: Option<BrokerCa>,
 }
 
 impl fmt::Debug for Credentials {
@@ -49,11 +57,26 @@ impl Credentials {
     pub fn read(path: &Path) -> Result<Self, CredentialsError> {
         let text = read_any_text(path, SMALL_FILE)
             .map_err(|source| CredentialsError::Read { path: path.to_owned(), source })?;
-        Self::parse(text.as_bytes()).ok_or_else(|| CredentialsError::NoSeed { path: path.to_owned() })
+        Self::parse(text.as_bytes()).ok_or_else(|| match path.to_owned() {
+            path if text.contains(BROKER_CA) && SigningNkey::parse(&text).is_some() => {
+                CredentialsError::DamagedCa { path }
+            }
+            path => CredentialsError::NoSeed { path },
+        })
     }
 
     pub fn new(key: &SigningNkey, jwt: String) -> Self {
-        Self { jwt: Some(jwt), seed: key.text(), join_login: None, vault_key: None }
+        Self { jwt: Some(jwt), ..Self::of_key(key) }
+    }
+
+    /// Credentials for a broker with a fixed list of users.
+    pub(crate) fn of_key(key: &SigningNkey) -> Self {
+        Self { jwt: None, seed: key.text(), join_login: None, vault_key: None, broker_ca: None }
+    }
+
+    #[must_use]
+    pub fn trusting(self, broker_ca: Option<&BrokerCa>) -> Self {
+        Self { broker_ca: broker_ca.cloned(), ..self }
     }
 
     pub(crate) fn public_key(&self) -> String {
@@ -63,14 +86,22 @@ impl Credentials {
     /// Encodes a credentials file that other NATS clients can read, too.
     pub(crate) fn encode(&self) -> Zeroizing<String> {
         let vault_key = self.vault_key.as_ref().map(SigningNkey::text);
-        let mut parts = vec![
-            "-----BEGIN NATS USER JWT-----\n",
-            self.jwt.as_deref().unwrap_or_default(),
-            "\n------END NATS USER JWT------\n\n-----BEGIN USER NKEY SEED-----\n",
-            &self.seed,
-            "\n------END USER NKEY SEED------\n",
-        ];
+        let broker_ca = self.broker_ca.as_ref().map(BrokerCa::to_string);
+        let mut parts = match &self.jwt {
+            Some(jwt) => vec![
+                "-----BEGIN NATS USER JWT-----\n",
+                jwt,
+                "\n------END NATS USER JWT------\n\n-----BEGIN USER NKEY SEED-----\n",
+                &self.seed,
+                "\n------END USER NKEY SEED------\n",
+            ],
+            None if broker_ca.is_some() => vec![TLS_SEED, self.seed.as_str(), "\n"],
+            None => vec![self.seed.as_str(), "\n"],
+        };
 
+        if let Some(ca) = &broker_ca {
+            parts.extend([BROKER_CA, ca.as_str(), "\n"]);
+        }
         if let Some(login) = &self.join_login {
             parts.extend([JOIN_LOGIN, login.as_str(), "\n"]);
         }
@@ -85,8 +116,7 @@ impl Credentials {
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(text).ok().filter(|text| text.len() <= MAX_FILE)?;
 
-        let mut lines = text.lines().map(str::trim);
-        let seed = lines.find(|line| line.starts_with("SU"))?;
+        let seed = find_seed(text)?;
         KeyPair::from_seed(seed).ok()?;
 
         let jwt = text
@@ -102,6 +132,7 @@ impl Credentials {
             seed: Zeroizing::new(seed.to_owned()),
             join_login: line(JOIN_LOGIN).map(str::to_owned),
             vault_key: line(VAULT_KEY).and_then(SigningNkey::parse),
+            broker_ca: line(BROKER_CA).map(str::parse).transpose().ok()?,
         })
     }
 

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{BrokerError, Bus, Credentials};
+use super::{BrokerCa, BrokerError, Bus, Credentials};
 use crate::signer::SigningNkey;
 use crate::wire::accounts::Account;
 use crate::wire::message::decode;
@@ -77,8 +77,13 @@ pub(crate) fn recent_enough(bus: Bus) -> Result<Bus, BrokerError> {
 
 /// Connects with the login that all machines share, which may only ask for a machine's own logins. It is a
 /// bearer token, so any key will do.
-pub(crate) async fn connect_to_join(servers: &str, login: &str) -> Result<Bus, BrokerError> {
-    connect(servers, Account::Join, Credentials::new(&SigningNkey::generate(), login.to_owned())).await
+pub(crate) async fn connect_to_join(
+    servers: &str,
+    login: &str,
+    ca: Option<&BrokerCa>,
+) -> Result<Bus, BrokerError> {
+    let credentials = Credentials::new(&SigningNkey::generate(), login.to_owned()).trusting(ca);
+    connect(servers, Account::Join, credentials).await
 }
 
 /// A connection for each NATS account.

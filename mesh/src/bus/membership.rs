@@ -242,7 +242,8 @@ impl Membership {
         let connection = if bus.is_connected() {
             bus.clone()
         } else {
-            connect_to_join(&self.servers, login.join_login.as_deref().unwrap_or_default()).await?
+            let shared = login.join_login.as_deref().unwrap_or_default();
+            connect_to_join(&self.servers, shared, login.broker_ca.as_ref()).await?
         };
 
         let reply: JoinReply =

@@ -20,11 +20,13 @@ pub mod fetch;
 pub(crate) mod login;
 pub(crate) mod membership;
 mod patience;
+mod probe;
 mod reconnect;
 mod refusal;
 mod relay;
 pub(crate) mod request;
 pub mod seen;
+mod tls;
 mod transport;
 
 pub(crate) use async_nats::jetstream::consumer::DeliverPolicy;
@@ -35,6 +37,8 @@ pub(crate) use credentials::CredentialsError;
 pub(crate) use current::read_current;
 pub(crate) use error::BrokerError;
 pub(crate) use feed::MachineFeed;
+pub(crate) use probe::offers_tls;
+pub use tls::BrokerCa;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -44,11 +48,12 @@ use std::time::Duration;
 
 use async_nats::connection::State;
 use async_nats::jetstream::context::{Context, ContextBuilder};
-use async_nats::{AuthError, Client, ConnectError, ConnectOptions, Event};
+use async_nats::{AuthError, Client, ConnectError, ConnectErrorKind, ConnectOptions, Event};
 use parking_lot::Mutex;
 use quartermaster_kit::text::escape_bounded;
 use tokio::sync::watch;
 
+use self::probe::CertificateProbe;
 use self::refusal::{Refusal, RefusalKind};
 use crate::wire::accounts::Account;
 use crate::wire::key;
@@ -104,6 +109,8 @@ pub struct Bus {
     /// On such a machine: the controller's keys that it trusts, if they are no longer those that it has
     /// joined with.
     pub(crate) pins: Arc<Mutex<Option<Vec<PublicNkey>>>>,
+    /// Set if the brokers' certificates come from the mesh's own CA.
+    pub(crate) certificates: Option<Arc<CertificateProbe>>,
     /// The login is a JWT, so the mesh has its own broker.
     has_jwt: bool,
     /// The login was made by an earlier release, and may not reply to flow control.
@@ -213,8 +220,13 @@ impl Bus {
         let servers = &settings.servers;
         transport::refuse_websockets(&addresses(servers))?;
 
+        let stored = settings.credentials.as_deref().and_then(|path| Credentials::read(path).ok());
+        let first = login.as_ref().map(|login| login.borrow().clone()).or(stored);
+        let tls = first.as_ref().and_then(|first| first.broker_ca.as_ref()).map(BrokerCa::client_config);
+        let tls = tls.transpose().map_err(|error| ConnectError::with_source(ConnectErrorKind::Tls, error))?;
+
         let has_login = settings.credentials.is_some() || login.is_some();
-        if is_retried && has_login && !wants_tls(servers) && !is_local(servers) {
+        if is_retried && has_login && tls.is_none() && !wants_tls(servers) && !is_local(servers) {
             tracing::warn!(
                 component = "client",
                 servers,
@@ -225,8 +237,8 @@ impl Bus {
 
         let servers = settings.servers.clone();
         let account = settings.account.clone();
-        let stored = settings.credentials.as_deref().and_then(|path| Credentials::read(path).ok());
-        let has_jwt = login.is_some() || stored.is_some_and(|credentials| credentials.jwt.is_some());
+        let has_jwt = login.is_some() || first.is_some_and(|credentials| credentials.jwt.is_some());
+        let certificates = tls.clone().map(|config| Arc::new(CertificateProbe::new(&servers, config)));
 
         let (connects_sender, connects) = watch::channel(0);
         let (refused_sender, refused) = watch::channel(None);
@@ -239,7 +251,7 @@ impl Bus {
         };
 
         let patience = Arc::<patience::Patience>::default();
-        let mut options = options(settings, login, state, Arc::clone(&patience));
+        let mut options = options(settings, login, tls, state, Arc::clone(&patience));
         if is_retried {
             options = options.retry_on_initial_connect();
         }
@@ -254,6 +266,7 @@ impl Bus {
             refused,
             feed: None,
             pins: Arc::default(),
+            certificates,
             has_jwt,
             is_unpaced: Arc::default(),
             old_broker: Arc::default(),
@@ -420,6 +433,7 @@ pub(crate) fn is_local(servers: &str) -> bool {
 fn options(
     settings: BusSettings,
     login: Option<watch::Receiver<Credentials>>,
+    tls: Option<rustls::ClientConfig>,
     state: ConnectionState,
     patience: Arc<patience::Patience>,
 ) -> ConnectOptions {
@@ -427,22 +441,32 @@ fn options(
     let has_joined = login.is_some() && account.node().is_some();
     let has_single_broker = has_joined && addresses(&servers).len() == 1;
 
-    let options = match (login, credentials) {
+    let has_ca = tls.is_some();
+    let mut options = match (login, credentials) {
         (None, None) => ConnectOptions::new(),
         (Some(login), _) => {
             ConnectOptions::with_auth_callback(move |nonce| std::future::ready(login.borrow().login(&nonce)))
         }
         (None, Some(path)) => ConnectOptions::with_auth_callback(move |nonce| {
-            let credentials = Credentials::read(&path).map_err(|error| AuthError::new(error.to_string()));
-            std::future::ready(credentials.and_then(|credentials| credentials.login(&nonce)))
+            std::future::ready(match Credentials::read(&path) {
+                // This connection has not verified the broker with that CA.
+                Ok(credentials) if credentials.broker_ca.is_some() && !has_ca => Err(AuthError::new(
+                    "the credentials file now names the brokers' CA: restart this service",
+                )),
+                Ok(credentials) => credentials.login(&nonce),
+                Err(error) => Err(AuthError::new(error.to_string())),
+            })
         }),
     };
+    if let Some(config) = tls {
+        options = options.tls_client_config(config);
+    }
 
     let name = account.name();
     let reconnects = Mutex::new(reconnect::Reconnects::new(has_joined.then_some(patience)));
     options
         // This also applies to the other addresses and to brokers that the first one announces.
-        .require_tls(wants_tls(&servers))
+        .require_tls(has_ca || wants_tls(&servers))
         .name(format!("quartermaster {}", account.name()))
         .custom_inbox_prefix(account.inbox_prefix())
         .subscription_capacity(MAX_WAITING)

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::clock::now;
 use quartermaster_common::exit::Exit;
 use quartermaster_common::suggest::near;
 use serde_json::json;
@@ -26,7 +27,7 @@ use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::operator::preview::guard_direct;
 use crate::operator::{
-    AssignResult, OwnBroker, Removal, Selection, assign, assigned_plans, check_assignment, needs,
+    AssignResult, OwnBroker, Removal, Selection, Site, assign, assigned_plans, check_assignment, needs,
     remove_assignment, set_config, unset_config,
 };
 use crate::wire::accounts::Account;
@@ -189,9 +190,18 @@ impl Mesh for FixedUsersMesh<'_> {
         Some(format!("reload {} in the broker (nats-server --signal reload)", configuration.display()))
     }
 
-    /// Would ask the machines for the present state of their modules, but here no account may do that.
+    /// Would ask the machines for the present state of their modules, but here no account may do that. This
+    /// kind of mesh has no `status`, so the brokers' certificates are checked here.
     fn present<'a>(&'a self, _: &'a Selection, _: BTreeSet<String>, _: bool) -> MeshFuture<'a, Findings> {
-        Box::pin(async { Ok(Findings::new()) })
+        Box::pin(async move {
+            if Site::open(&self.site_args.site)?.settings()?.broker_ca.is_some()
+                && let Some(certificates) = self.site_args.connect(&Account::Controller).await?.1.certificates
+                && let Some(problem) = certificates.problem(now().seconds()).await
+            {
+                warn([format!("{problem}: run `quartermaster-mesh init`")]);
+            }
+            Ok(Findings::new())
+        })
     }
 }
 

@@ -3,30 +3,38 @@
 //!
 //! `init` can be run again at any time. Without a broker to connect to, it only writes the operator's folder.
 //! `--broker` creates a mesh with its own broker, and `--server` one with a fixed list of users. In the
-//! former, `trust` names the issuers and CAs whose Choria servers may join.
+//! former, `trust` names the issuers and CAs whose Choria servers may join. A new mesh of either kind gets a CA
+//! for its brokers, unless they are on loopback or have the operator's own certificate.
 
 use std::path::Path;
 
 use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::clock::now;
 use quartermaster_common::exit::Exit;
 use quartermaster_common::quote::quoted;
 use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};
+use crate::bus::is_local;
+use crate::bus::request::stream_config;
 use crate::control::members::AccessList;
 use crate::control::state::{Scope, deliver};
 use crate::error::MeshError;
 use crate::join::JoinTrust;
 use crate::operator::{
-    MeshKind, OwnBroker, PreparedStore, SignedAgain, Site, User, configuration, prepare, prepare_service,
-    register, restore_kept, sign_again,
+    BROKER_CERTIFICATE, BROKER_KEY, CA_CERTIFICATE, CertificateChange, MeshKind, OwnBroker, PreparedStore,
+    SignedAgain, Site, TlsRequest, User, configuration, prepare, prepare_service, register, restore_kept,
+    sign_again,
 };
 use crate::wire::accounts::Account;
+use crate::wire::accounts::kv_stream;
+use crate::wire::key::REGISTRY;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct InitArgs {
     /// Give the mesh its own broker, which machines reach at this address, and write the broker's
-    /// configuration; three addresses create a cluster
+    /// configuration; three addresses create a cluster. Beyond loopback, a new mesh gets its own CA for TLS;
+    /// write tls:// to use your own certificate instead
     #[arg(long, value_name = "[tls://]HOST:PORT,...")]
     broker: Option<String>,
     /// Switch an existing mesh between its own broker (with --broker) and a shared broker with a fixed list
@@ -93,13 +101,39 @@ fn check_kind(site: &Site, site_args: &SiteArgs, args: &InitArgs) -> Result<(), 
     Err(MeshError::refused(refusal))
 }
 
-/// Saves the options in the folder. Returns true if the mesh's own brokers are new or have other addresses.
-fn remember(site: &Site, site_args: &SiteArgs, args: &InitArgs) -> Result<bool, MeshError> {
-    let mut settings = site.settings()?;
-    let has_moved = args.broker.is_some() && (settings.broker.is_none() || args.broker != settings.servers);
-    if has_moved && settings.broker.is_none() {
-        // A mesh that returns to its own broker keeps the keys that it had revoked there.
-        settings.broker = Some(site.former_settings()?.broker.unwrap_or_default());
+/// Whether a mesh with a fixed list of users already works on the broker beyond loopback that `--server` names. Its
+/// keys may have been copied without the settings.
+async fn is_set_up(site_args: &SiteArgs) -> bool {
+    if site_args.servers.as_deref().is_none_or(is_local) {
+        return false;
+    }
+
+    let Ok((_, bus)) = Box::pin(site_args.connect(&Account::Controller)).await else { return false };
+    !matches!(stream_config(&bus, &kv_stream(REGISTRY)).await, Ok(None))
+}
+
+/// What the options have changed.
+#[derive(Clone, Copy)]
+struct SavedOptions {
+    /// The mesh's own brokers are new, or have other addresses.
+    has_moved: bool,
+    certificate: CertificateChange,
+}
+
+/// Saves the options in the folder, and brings the brokers' certificate up to date.
+async fn remember(site: &Site, site_args: &SiteArgs, args: &InitArgs) -> Result<SavedOptions, MeshError> {
+    let before = site.settings()?;
+    let mut settings = before.clone();
+    let kind = site.kind()?;
+    let mut is_new = kind.is_none() && (args.broker.is_some() || !is_set_up(site_args).await);
+    let mut is_switch = args.switch_to.is_some();
+    if args.broker.is_some() && settings.broker.is_none() {
+        // A mesh that returns to its own broker keeps the keys that it had revoked there, and its CA.
+        let former = site.former_settings()?;
+        is_new = former.broker.is_none() && kind != Some(MeshKind::OwnBroker);
+        is_switch &= former.broker.is_none();
+        settings.broker = Some(former.broker.unwrap_or_default());
+        settings.broker_ca = former.broker_ca.or(settings.broker_ca);
     }
 
     let needs_own_broker = args.trust != JoinTrust::default()
@@ -108,10 +142,6 @@ fn remember(site: &Site, site_args: &SiteArgs, args: &InitArgs) -> Result<bool, 
         || args.retire_controller_key;
     if let Some(own) = &mut settings.broker {
         settings.servers = args.broker.clone().or(settings.servers);
-        let is_cluster = has_moved
-            && settings.servers.as_deref().is_some_and(|servers| OwnBroker::broker_count(servers) >= 3);
-        let default_replicas = if is_cluster { 3 } else { 1 };
-        own.replicas = own.replicas.max(args.replicas.map_or(default_replicas, usize::from));
         if args.trust != JoinTrust::default() {
             own.trust = args.trust.clone();
         }
@@ -123,9 +153,41 @@ fn remember(site: &Site, site_args: &SiteArgs, args: &InitArgs) -> Result<bool, 
         settings.servers = site_args.servers.clone().or(settings.servers);
     }
 
+    let servers = if settings.broker.is_some() { &args.broker } else { &site_args.servers };
+    let request = TlsRequest { servers: servers.as_deref(), is_new, is_switch };
+    let certificate = site.prepare_tls(&mut settings, &request, now()).await?;
+
+    let has_moved = args.broker.is_some() && (before.broker.is_none() || settings.servers != before.servers);
+    if let Some(own) = &mut settings.broker {
+        let is_cluster = has_moved
+            && settings.servers.as_deref().is_some_and(|servers| OwnBroker::broker_count(servers) >= 3);
+        let default_replicas = if is_cluster { 3 } else { 1 };
+        own.replicas = own.replicas.max(args.replicas.map_or(default_replicas, usize::from));
+    }
+
     settings.box_key = args.box_key.clone().or(settings.box_key);
     site.remember(&settings)?;
-    Ok(has_moved)
+    Ok(SavedOptions { has_moved, certificate })
+}
+
+/// Says what the brokers and machines need after a change of the certificate.
+fn announce(change: CertificateChange) {
+    let files = format!("{BROKER_CERTIFICATE}, {BROKER_KEY} and {CA_CERTIFICATE}");
+    match change {
+        CertificateChange::Unchanged => {}
+        CertificateChange::Created => say(&format!(
+            "created a CA for TLS: the brokers need {files} from the site directory, and the machines and \
+             services need quartermaster-mesh 0.7.0 or later\n"
+        )),
+        CertificateChange::Renewed => say(&format!(
+            "renewed the brokers' certificate: copy {files} from the site directory to the brokers, and reload \
+             them with `nats-server --signal reload`\n"
+        )),
+        CertificateChange::Replaced => say(
+            "the mesh now uses your own certificate: restart the brokers, `serve` and the vault with their new \
+             files, and delete the line `broker-ca` from the two credentials files of each machine\n",
+        ),
+    }
 }
 
 async fn change_controller_key(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -> CommandResult {
@@ -179,6 +241,7 @@ async fn update_own_broker(
 }
 
 pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -> CommandResult {
+    let has_new_keys = Site::open(&site_args.site).is_err();
     let site = Site::create(&site_args.site)?;
     let _lock = site.lock()?;
 
@@ -187,7 +250,8 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
         site.leave_own_broker()?;
     }
 
-    let has_moved = remember(&site, site_args, args)?;
+    let SavedOptions { has_moved, certificate } = remember(&site, site_args, args).await?;
+    announce(certificate);
     if args.replace_controller_key || args.retire_controller_key {
         return change_controller_key(site_args, args, out).await;
     }
@@ -203,8 +267,13 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
         is_json: args.json,
     };
     // A broker at a new address must first be started with the files that were just written.
-    if settings.servers.is_none() || has_moved {
-        output.print_next_step(own.as_ref(), has_moved, out);
+    let lacks_files = match certificate {
+        CertificateChange::Created => has_new_keys,
+        CertificateChange::Replaced => own.is_some(),
+        CertificateChange::Unchanged | CertificateChange::Renewed => false,
+    };
+    if settings.servers.is_none() || has_moved || lacks_files {
+        output.print_next_step(own.as_ref(), out);
         return Ok(Exit::Success);
     }
 
@@ -262,7 +331,7 @@ impl InitOutput<'_> {
     }
 
     /// Says how to get a broker running with the files that were just written.
-    fn print_next_step(&self, own: Option<&OwnBroker>, has_moved: bool, out: &mut Out) {
+    fn print_next_step(&self, own: Option<&OwnBroker>, out: &mut Out) {
         for file in own.map(OwnBroker::outdated_configurations).unwrap_or_default() {
             warn([format!(
                 "{} lacks an address or the TLS settings for the other brokers of the cluster: add them, or \
@@ -272,7 +341,7 @@ impl InitOutput<'_> {
         }
 
         let files = own.map(OwnBroker::configurations).unwrap_or_default();
-        let next = if has_moved {
+        let next = if own.is_some() {
             let commands: Vec<_> = files
                 .iter()
                 .map(|file| format!("`nats-server -c {}`", quoted(&file.to_string_lossy())))

@@ -46,7 +46,7 @@ pub struct InviteArgs {
     /// machines that stay offline are deleted
     #[arg(long)]
     ephemeral: bool,
-    /// Instead of an invitation, print the three settings that let Choria servers join; add them to
+    /// Instead of an invitation, print the settings that let Choria servers join; add them to
     /// `configuration` in your rules or your helper's response
     #[arg(long, conflicts_with_all = ["names", "valid_for", "ephemeral"])]
     choria: bool,
@@ -59,7 +59,11 @@ pub(super) fn invite(site_args: &SiteArgs, args: &InviteArgs, out: &mut Out) -> 
     // With `--choria`, machines prove their names with their Choria credentials, and need only the address.
     let Some(names) = args.names.clone() else {
         let [servers, pin, login] = MeshAddress::CHORIA_KEYS;
-        out.text(&format!("{:#}\n", json!({servers: mesh.servers, pin: mesh.pin, login: mesh.login})));
+        let mut settings = json!({servers: mesh.servers, pin: mesh.pin, login: mesh.login});
+        if let Some((settings, ca)) = settings.as_object_mut().zip(mesh.ca) {
+            settings.insert(MeshAddress::CHORIA_CA_KEY.to_owned(), json!(ca));
+        }
+        out.text(&format!("{settings:#}\n"));
         return Ok(Exit::Success);
     };
 

@@ -63,7 +63,8 @@ pub(super) fn run_service(site_args: &SiteArgs, args: &ServeArgs, log: &LogArgs)
 fn read_settings(site_args: &SiteArgs) -> Result<ServeSettings, Exit> {
     let path =
         systemd_credential(ServeSettings::FILE).unwrap_or_else(|| site_args.site.join(ServeSettings::FILE));
-    format::check_file(&path, format::MEMBER).map_err(|error| misconfigured(&error))?;
+    format::check_file_up_to(format::SERVICE_WITH_CA, &path, format::MEMBER)
+        .map_err(|error| misconfigured(&error))?;
 
     let settings = match read_bytes(&path, SMALL_FILE) {
         Ok(text) => decode::<ServeSettings>(&text).map_err(|_| MeshError::Settings(path)),

@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::bus::login::{Connections, recent_enough};
-use crate::bus::{BrokerError, Bus, Credentials};
+use crate::bus::{BrokerCa, BrokerError, Bus, Credentials};
 use crate::error::MeshError;
 use crate::join::JoinTrust;
 use crate::signer::SigningNkey;
@@ -39,11 +39,19 @@ pub struct ServeSettings {
     /// For sending revocations to brokers that lack them. Earlier releases wrote none.
     #[serde(default)]
     pub system_login: Option<String>,
+    /// The CA of the brokers, if `init` has created one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub broker_ca: Option<BrokerCa>,
 }
 
 impl ServeSettings {
     /// The name of the file in the operator's folder.
     pub const FILE: &str = "service.json";
+
+    /// The credentials for one of the three logins.
+    pub(crate) fn credentials(&self, login: &str) -> Credentials {
+        Credentials::new(&self.key, login.to_owned()).trusting(self.broker_ca.as_ref())
+    }
 
     /// Starts to connect with the system's login, if there is one.
     pub(crate) async fn connect_system(&self) -> Result<Option<Bus>, MeshError> {
@@ -67,7 +75,7 @@ impl ServeSettings {
         login: &str,
         is_retried: bool,
     ) -> Result<Bus, BrokerError> {
-        let credentials = Credentials::new(&self.key, login.to_owned());
+        let credentials = self.credentials(login);
         let connected = Bus::connect_as(&self.servers, account.clone(), credentials, is_retried).await;
         connected.map_err(|source| BrokerError::connect(&self.servers, &account, source))
     }

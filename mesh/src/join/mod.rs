@@ -29,7 +29,7 @@ use zeroize::Zeroizing;
 use crate::bus::backoff::RetryDelays;
 use crate::bus::login::connect_to_join;
 use crate::bus::request::request;
-use crate::bus::{BrokerError, Credentials};
+use crate::bus::{BrokerCa, BrokerError, Credentials};
 use crate::error::MeshError;
 use crate::signer::SigningNkey;
 use crate::wire::join::{IdentityDocument, Invitation, JoinReply, JoinRequest, MachineKeys, purpose};
@@ -53,11 +53,16 @@ pub struct MeshAddress {
     pub pin: PublicNkey,
     /// A JWT that needs no key, and only allows requests for logins.
     pub login: String,
+    /// The CA of the brokers, if `init` has created one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca: Option<BrokerCa>,
 }
 
 impl MeshAddress {
     /// The keys for `servers`, `pin` and `login` in a Choria server's configuration.
     pub(crate) const CHORIA_KEYS: [&str; 3] = ["plugin.mesh.servers", "plugin.mesh.pin", "plugin.mesh.login"];
+    /// The key for `ca`.
+    pub(crate) const CHORIA_CA_KEY: &str = "plugin.mesh.ca";
 }
 
 /// What `invite` prints.
@@ -168,10 +173,12 @@ impl ChoriaServerConfig<'_> {
 
     fn mesh_address(&self) -> Result<MeshAddress, MeshError> {
         let [servers, pin, login] = MeshAddress::CHORIA_KEYS.map(|name| self.required(name));
+        let ca = self.setting(MeshAddress::CHORIA_CA_KEY).map(str::parse).transpose();
         Ok(MeshAddress {
             servers: servers?.to_owned(),
             pin: pin?.parse().map_err(|error| self.invalid(&format!("plugin.mesh.pin: {error}")))?,
             login: login?.to_owned(),
+            ca: ca.map_err(|error| self.invalid(&format!("plugin.mesh.ca: {error}")))?,
         })
     }
 
@@ -223,7 +230,7 @@ fn read_text(path: &Path) -> Result<Zeroizing<String>, MeshError> {
 /// Joins a mesh and writes the credentials and settings of client and engine into `dir`. Retries until the
 /// `timeout`.
 pub async fn join(settings: &JoinSettings, dir: &Path, timeout: Duration) -> Result<(), MeshError> {
-    let JoinSettings { mesh: MeshAddress { servers, pin, login }, node, .. } = settings;
+    let JoinSettings { mesh: MeshAddress { servers, pin, login, ca }, node, .. } = settings;
 
     durable::create_private_folder(dir).map_err(MeshError::write(dir))?;
     if !dir.join(MACHINE_KEY).exists() {
@@ -239,7 +246,8 @@ pub async fn join(settings: &JoinSettings, dir: &Path, timeout: Duration) -> Res
             .map(|purpose| machine_key.derive(&format!("{purpose} {pin} {node}")));
         let asked = settings.request(&keys)?;
 
-        let reply = async { request(&connect_to_join(servers, login).await?, key::JOIN, &asked).await };
+        let reply =
+            async { request(&connect_to_join(servers, login, ca.as_ref()).await?, key::JOIN, &asked).await };
         let error = match reply.await {
             Ok(JoinReply::Logins { client, engine, .. }) => {
                 return write_logins(settings, dir, keys, client, engine);
@@ -276,15 +284,15 @@ fn write_logins(
     client_jwt: String,
     engine_jwt: String,
 ) -> Result<(), MeshError> {
-    let JoinSettings { mesh: MeshAddress { servers, pin, login }, node, .. } = settings;
+    let JoinSettings { mesh: MeshAddress { servers, pin, login, ca }, node, .. } = settings;
     write_private(dir, ENVIRONMENT, &format!("NODE={node}\nSERVERS={servers}\nPIN={pin}\n"))?;
 
     // With the shared login for joining, both can ask for new logins after their own have expired.
-    let mut engine = Credentials::new(&engine_key, engine_jwt);
+    let mut engine = Credentials::new(&engine_key, engine_jwt).trusting(ca.as_ref());
     engine.join_login = Some(login.clone());
     write_private(dir, ENGINE_CREDENTIALS, &engine.encode())?;
 
-    let mut client = Credentials::new(&client_key, client_jwt);
+    let mut client = Credentials::new(&client_key, client_jwt).trusting(ca.as_ref());
     client.join_login = Some(login.clone());
     client.vault_key = Some(vault_key);
     write_private(dir, CLIENT_CREDENTIALS, &client.encode())

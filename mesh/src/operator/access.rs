@@ -114,7 +114,8 @@ impl OwnBroker {
     async fn connect_system(&self) -> Result<Bus, MeshError> {
         let key = SigningNkey::generate();
         let login = self.user_of("system", &Account::System, key.public(), Value::Null);
-        Ok(connect(&self.servers, Account::System, Credentials::new(&key, login)).await?)
+        let credentials = Credentials::new(&key, login).trusting(self.ca.as_ref());
+        Ok(connect(&self.servers, Account::System, credentials).await?)
     }
 
     async fn newest_claims(&self, system: &Bus) -> Result<AccountClaims, MeshError> {

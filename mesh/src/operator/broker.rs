@@ -23,8 +23,8 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use super::{ServeSettings, Site, SiteSettings};
-use crate::bus::Credentials;
 use crate::bus::login::{MachineRole, unverified_claims};
+use crate::bus::{BrokerCa, Credentials};
 use crate::control::members::{AccessList, FOREVER};
 use crate::error::MeshError;
 use crate::format::{self, Versioned};
@@ -148,16 +148,19 @@ pub struct OwnBroker {
     pub site: Site,
     pub controller: SigningNkey,
     pub servers: String,
+    pub ca: Option<BrokerCa>,
     pub settings: BrokerSettings,
 }
 
 impl OwnBroker {
     /// Returns `None` if the mesh uses a broker with a fixed list of users.
     pub fn open(site: &Site) -> Result<Option<Self>, MeshError> {
-        let SiteSettings { servers: Some(servers), broker: Some(settings), .. } = site.settings()? else {
+        let SiteSettings { servers: Some(servers), broker: Some(settings), broker_ca: ca, .. } =
+            site.settings()?
+        else {
             return Ok(None);
         };
-        Ok(Some(Self { site: site.clone(), controller: site.signer()?, servers, settings }))
+        Ok(Some(Self { site: site.clone(), controller: site.signer()?, servers, ca, settings }))
     }
 
     pub(super) fn key(&self, name: &str) -> SigningNkey {
@@ -190,7 +193,12 @@ impl OwnBroker {
     pub fn address(&self) -> MeshAddress {
         let limits = json!({"bearer_token": true, "subs": 2, "payload": MAX_JOIN});
         let login = self.user_of("mesh", &Account::Join, self.key("join").public(), limits);
-        MeshAddress { servers: self.servers.clone(), pin: self.controller.public(), login }
+        MeshAddress {
+            servers: self.servers.clone(),
+            pin: self.controller.public(),
+            login,
+            ca: self.ca.clone(),
+        }
     }
 
     /// The settings of `serve`. Its private keys are the current generation's, and never the controller's, so
@@ -214,6 +222,7 @@ impl OwnBroker {
             // Not signed with a key of the generation, which a restored broker may not know.
             system_login: Some(self.user_of("system", &Account::System, key.public(), Value::Null)),
             key,
+            broker_ca: self.ca.clone(),
         }
     }
 
@@ -277,16 +286,13 @@ impl OwnBroker {
     pub(super) fn write_files(&self) -> Result<PathBuf, MeshError> {
         let site = &self.site;
         for account in site.accounts()? {
-            let path = site.path_of(&account);
-            let key = SigningNkey::read(&path)?;
+            let key = SigningNkey::read(&site.path_of(&account))?;
             let login = self.user_of("mesh", &account, key.public(), Value::Null);
-            let stored_login = Credentials::read(&path).ok().and_then(|found| found.jwt);
-            if stored_login.as_ref() != Some(&login) {
-                site.replace(&path, Credentials::new(&key, login).encode().as_bytes(), 0o600)?;
-            }
+            site.update_credentials(&account, Credentials::new(&key, login), self.ca.as_ref())?;
         }
 
-        let service = encode(&Versioned { format: format::CURRENT, content: &self.service() });
+        let format = if self.ca.is_some() { format::SERVICE_WITH_CA } else { format::CURRENT };
+        let service = encode(&Versioned { format, content: &self.service() });
         site.replace(&site.dir.join(ServeSettings::FILE), &Zeroizing::new(service), 0o600)?;
 
         let vault = site.dir.join("vault");

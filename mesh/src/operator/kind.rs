@@ -67,7 +67,7 @@ impl Site {
 
     /// What [`Self::leave_own_broker`] has kept, or empty settings.
     pub(crate) fn former_settings(&self) -> Result<SiteSettings, MeshError> {
-        format::check_file_up_to(format::STATE, &self.dir.join(FORMER_SETTINGS), format::MEMBER)?;
+        format::check_file_up_to(format::SITE_WITH_CA, &self.dir.join(FORMER_SETTINGS), format::MEMBER)?;
         self.settings_in(FORMER_SETTINGS)
     }
 }

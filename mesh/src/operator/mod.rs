@@ -9,6 +9,7 @@
 mod access;
 mod assign;
 mod broker;
+mod certificates;
 mod change;
 mod declare;
 pub(crate) mod folder;
@@ -41,6 +42,9 @@ pub(crate) use assign::{
 };
 pub use assign::{NewAssignment, assign, assign_unchecked, unassign};
 pub use broker::OwnBroker;
+pub(crate) use certificates::{
+    BROKER_CERTIFICATE, BROKER_KEY, CA_CERTIFICATE, CertificateChange, TlsRequest,
+};
 pub(crate) use change::{Change, ChangeOrigin, ModuleChange, Removal};
 pub(crate) use declare::{Declared, StartedRollout};
 pub(crate) use jinja_rules::{EarlierJinjaFile, StoredPlans};

@@ -14,6 +14,7 @@ use quartermaster_common::file::{DATA_FILE, decode_any, read_any_text};
 
 use super::OwnBroker;
 use super::broker::{ACCOUNTS, LONG_AGO, jwt};
+use super::certificates::{CA_CERTIFICATE, tls_settings};
 use crate::bus::{is_local, wants_tls};
 use crate::error::MeshError;
 use crate::files::encoding::{Encoding, lossless};
@@ -25,7 +26,7 @@ const SINGLE: &str = "nats.conf";
 const DEFAULT_PORT: u16 = 4222;
 
 /// The host and the port of each address.
-fn addresses(servers: &str) -> Vec<(&str, u16)> {
+pub(super) fn addresses(servers: &str) -> Vec<(&str, u16)> {
     let address = |server| {
         let server: &str = str::trim(server);
         let server = server.split_once("://").map_or(server, |(_, rest)| rest);
@@ -98,7 +99,7 @@ impl OwnBroker {
         let may_have_tls = text.lines().any(|line| line.starts_with("tls") || line.starts_with("include"));
         if wants_tls(&self.servers) && !may_have_tls {
             let note = "# Allows machines whose broker address still lacks tls://. Delete the next line once all of them use TLS.";
-            let tls = format!("tls {{ {} }}\n{note}\nallow_non_tls: true\n", certificate(dir));
+            let tls = format!("tls {{ {} }}\n{note}\nallow_non_tls: true\n", tls_settings(dir));
             content.extend_from_slice(tls.as_bytes());
             self.site.replace(path, &content, mode)?;
         }
@@ -191,10 +192,15 @@ impl OwnBroker {
             format!("resolver {{ type: full, dir: {accounts}, interval: \"2s\" }}"),
         ];
         if has_tls {
-            lines.push(format!("tls {{ {} }}", certificate(dir)));
+            lines.push(format!("tls {{ {} }}", tls_settings(dir)));
         }
 
         if let Some(number) = number {
+            // A cluster would otherwise announce IP addresses, which the certificate doesn't have.
+            if let Some((name, _)) = all.get(number - 1).filter(|_| self.ca.is_some()) {
+                lines.push(format!("client_advertise: \"{name}:{port}\""));
+            }
+
             let password = self.route_password();
             let route = |port: u16| port.saturating_add(ROUTE_OFFSET);
             lines.push(format!(
@@ -203,8 +209,8 @@ impl OwnBroker {
             ));
             lines.push(format!("  # Keep this file private: the route password gives full access to the brokers.\n  authorization {{ user: route, password: {password} }}"));
             if has_tls {
-                let authority = json!(dir.join("broker-ca.crt").to_string_lossy());
-                lines.push(format!("  tls {{ {}, ca_file: {authority} }}", certificate(dir)));
+                let authority = json!(dir.join(CA_CERTIFICATE).to_string_lossy());
+                lines.push(format!("  tls {{ {}, ca_file: {authority} }}", tls_settings(dir)));
             }
 
             lines.push("  routes: [".to_owned());
@@ -222,9 +228,4 @@ impl OwnBroker {
         lines.extend(trust.map(|line| format!("  {line}")));
         lines.join("\n") + "\n}\n"
     }
-}
-
-fn certificate(dir: &Path) -> String {
-    let [cert, key] = ["broker.crt", "broker.key"].map(|name| json!(dir.join(name).to_string_lossy()));
-    format!("cert_file: {cert}, key_file: {key}")
 }

@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::broker::{BrokerSettings, OwnBroker};
-use crate::bus::{BusSettings, Credentials};
+use super::certificates::tls_settings;
+use crate::bus::{BrokerCa, BusSettings, Credentials};
 use crate::control::members::FOREVER;
 use crate::error::MeshError;
 use crate::format;
@@ -50,6 +51,20 @@ pub struct SiteSettings {
     /// Set if the mesh has its own broker.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub broker: Option<BrokerSettings>,
+    /// The CA of the brokers, if `init` has created one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub broker_ca: Option<BrokerCa>,
+}
+
+impl SiteSettings {
+    /// The version of a folder with these settings.
+    const fn format(&self) -> u64 {
+        match (&self.broker_ca, &self.broker) {
+            (Some(_), _) => format::SITE_WITH_CA,
+            (None, Some(_)) => format::STATE,
+            (None, None) => format::CURRENT,
+        }
+    }
 }
 
 impl Site {
@@ -85,11 +100,7 @@ impl Site {
     /// an own broker, it is that of the state on the broker. Earlier releases wrote none, and their folders
     /// need no conversion.
     fn check_format(&self) -> Result<(), MeshError> {
-        let known = if self.settings().is_ok_and(|settings| settings.broker.is_some()) {
-            format::STATE
-        } else {
-            format::CURRENT
-        };
+        let known = self.settings().map_or(format::SITE_WITH_CA, |settings| settings.format());
         Ok(format::check_file_up_to(known, &self.dir.join(SETTINGS), format::MEMBER)?)
     }
 
@@ -112,8 +123,7 @@ impl Site {
     }
 
     pub(crate) fn remember(&self, settings: &SiteSettings) -> Result<(), MeshError> {
-        let format = if settings.broker.is_some() { format::STATE } else { format::CURRENT };
-        let file = format::Versioned { format, content: settings };
+        let file = format::Versioned { format: settings.format(), content: settings };
         let text = serde_json::to_string_pretty(&file).unwrap_or_default() + "\n";
         self.replace(&self.dir.join(SETTINGS), text.as_bytes(), 0o600)
     }
@@ -192,19 +202,46 @@ impl Site {
             return broker.write_files();
         }
 
+        let ca = self.settings()?.broker_ca;
         let user = |account: Account| {
-            let key = SigningNkey::read(&self.path_of(&account))?.public();
-            Ok(User { account, key })
+            let key = SigningNkey::read(&self.path_of(&account))?;
+            self.update_credentials(&account, Credentials::of_key(&key), ca.as_ref())?;
+            Ok(User { account, key: key.public() })
         };
         let users = self.accounts()?.into_iter().map(user).collect::<Result<Vec<_>, MeshError>>()?;
 
         let path = self.dir.join(BROKER);
-        let text = "# Written by `quartermaster-mesh`. Include this file in the broker's configuration, which must enable jetstream.\n"
+        let mut text = "# Written by `quartermaster-mesh`. Include this file in the broker's configuration, which must enable jetstream.\n"
             .to_owned()
             + &configuration(&users);
+        if ca.is_some() {
+            let dir = std::path::absolute(&self.dir).map_err(MeshError::read(&self.dir))?;
+            let note = "# For the broker's other applications. The mesh itself always uses TLS.";
+            let _ = write!(text, "tls {{ {} }}\n{note}\nallow_non_tls: true\n", tls_settings(&dir));
+        }
+
         // The file contains only public keys, and the broker runs as a different user.
         self.replace(&path, text.as_bytes(), 0o644)?;
         Ok(path)
+    }
+
+    /// Writes the file of an account, unless it has this JWT and CA already. The accounts of the operator's own
+    /// programs get no CA, because some NATS libraries take the whole file for the seed.
+    pub(super) fn update_credentials(
+        &self,
+        account: &Account,
+        credentials: Credentials,
+        ca: Option<&BrokerCa>,
+    ) -> Result<(), MeshError> {
+        let is_for_library = matches!(account, Account::ToolRunner { .. } | Account::Provider { .. });
+        let credentials = credentials.trusting(ca.filter(|_| !is_for_library));
+
+        let path = self.path_of(account);
+        let is_current = Credentials::read(&path).is_ok_and(|stored| {
+            let has_login = credentials.jwt.is_none() || stored.jwt == credentials.jwt;
+            has_login && stored.broker_ca == credentials.broker_ca
+        });
+        if is_current { Ok(()) } else { self.replace(&path, credentials.encode().as_bytes(), 0o600) }
     }
 
     /// Waits until no other command changes the mesh. The lock ends when the file is closed.
@@ -345,7 +382,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let site = Site::create(dir.path()).unwrap();
         assert_eq!(site.settings().unwrap(), SiteSettings::default());
-        let settings = SiteSettings { servers: Some("a:4222".to_owned()), box_key: None, broker: None };
+        let settings = SiteSettings { servers: Some("a:4222".to_owned()), ..SiteSettings::default() };
         site.remember(&settings).unwrap();
         assert_eq!(site.settings().unwrap(), settings);
         fs::write(dir.path().join(SETTINGS), "x").unwrap();

@@ -39,7 +39,7 @@ macro_rules! as_string {
         }
     };
 }
-pub(super) use as_string;
+pub(crate) use as_string;
 
 /// Maximum length of a place in messages, in characters.
 const MAX_PLACE: usize = 160;

@@ -46,6 +46,7 @@ mod stolen;
 mod support;
 mod taking_back;
 mod team;
+mod tls;
 mod versions;
 mod whole;
 mod works;

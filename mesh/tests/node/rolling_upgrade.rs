@@ -28,7 +28,7 @@ const STAGES: [(&str, [&str; 4]); 7] = [
     ("engine web2", [NEW, NEW, NEW, NEW]),
 ];
 
-fn last_release() -> PathBuf {
+pub fn last_release() -> PathBuf {
     let mut command = Command::new(repository().join("tools/get-release"));
     require::success(LAST_RELEASE, command.args([LAST_RELEASE, "quartermaster-mesh"])).into()
 }

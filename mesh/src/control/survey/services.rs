@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use async_nats::jetstream::stream::{Info, PeerInfo};
 use futures::TryStreamExt as _;
+use quartermaster_common::clock::now;
 
 use crate::bus::login::Connections;
 use crate::bus::{BrokerError, Bus};
@@ -15,6 +16,8 @@ use crate::control::state::Snapshot;
 use crate::error::MeshError;
 
 const INIT: &str = "quartermaster-mesh init";
+/// The part of the status that only a mesh with its own CA has.
+pub(super) const TLS: &str = "tls";
 /// A replica lags if its stream's leader hasn't heard from it for longer than this.
 const MAX_SILENT_SECONDS: u64 = 5;
 
@@ -42,7 +45,7 @@ impl ServiceProblem {
     }
 }
 
-/// By the names in [`super::MeshStatus::SERVICES`].
+/// By the names in [`super::MeshStatus::SERVICES`], and [`TLS`].
 #[derive(Default)]
 pub(super) struct ServiceStates {
     pub problems: BTreeMap<&'static str, ServiceProblem>,
@@ -95,6 +98,14 @@ impl ServiceStates {
             let what = "the service does not respond, so machines cannot join or renew their credentials, \
                  and rollouts make no progress";
             problems.insert("serve", ServiceProblem::new(what));
+        }
+
+        if let Some(certificates) = &mesh.certificates {
+            if let Some(what) = certificates.problem(now().seconds()).await {
+                problems.insert(TLS, ServiceProblem::with_command(what, INIT));
+            } else {
+                remarks.insert(TLS, "ok");
+            }
         }
 
         let of_mesh = replica_problem(mesh, replicas).await?;

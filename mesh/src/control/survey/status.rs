@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::services::{ServiceProblem, ServiceStates};
+use super::services::{ServiceProblem, ServiceStates, TLS};
 use super::{Condition, Finding, MachineView};
 use crate::control::state::{ModuleRolloutState, RolloutView};
 use crate::wire::join::MeshMember;
@@ -164,6 +164,11 @@ impl MeshStatus {
             views,
             away,
         };
+
+        let tls_problem = status.problems.get(TLS).map(ServiceProblem::text);
+        if tls_problem.is_some() || status.remarks.contains_key(TLS) {
+            status.services.insert(TLS, tls_problem);
+        }
 
         let faults = status.faults();
         status.ok = faults.is_empty();

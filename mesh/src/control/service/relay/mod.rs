@@ -16,8 +16,8 @@ use serde_json::Value;
 
 use self::queue::{MachineRead, ReadQueue};
 use super::Service;
+use crate::bus::Bus;
 use crate::bus::login::unverified_claims;
-use crate::bus::{Bus, Credentials};
 use crate::logged::OrLog as _;
 use crate::wire::accounts::Account;
 use crate::wire::relay::{QUEUED, READ};
@@ -40,7 +40,7 @@ impl Service {
 
         // The broker answers a direct get before it reads on from that connection, which would delay other
         // tasks.
-        let login = Credentials::new(&settings.key, settings.mesh_login.clone());
+        let login = settings.credentials(&settings.mesh_login);
         let bus = Bus::connect_as(&settings.servers, Account::Service, login, true).await;
         let bus = bus.map_err(|error| error.to_string())?;
 
