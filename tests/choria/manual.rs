@@ -202,7 +202,6 @@ fn a_mesh_is_declared() {
     let mut folder = mesh();
     fs::write(folder.file("site/mesh.yaml"), block("mesh/changes", "assignments:")).unwrap();
     folder.run("cp -r forge site/modules/");
-    folder.change("site/modules/forge/module.json", "{\"files\"", "{\"rollout\":{},\"files\"");
     has(&folder.run(&block("mesh/setup", "--secret")), "updated 1000 machines");
     folder.change("site/mesh.yaml", "workers: 4", "workers: 6");
     let shown = lines("mesh/changes", "diff site");

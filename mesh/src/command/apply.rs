@@ -42,10 +42,11 @@ use crate::wire::rollout::{StagedSecret, TextId};
 
 /// Changes are aligned up to this column.
 const MAX_WIDTH: usize = 60;
-/// Number of entries that `apply` names if they stay without `--prune`.
-const MAX_KEPT: usize = 20;
+/// Number of leftovers that `apply` names when it refuses a directory.
+const MAX_LEFTOVERS: usize = 20;
 
 #[derive(Debug, Clone, clap::Args)]
+#[expect(clippy::struct_excessive_bools, reason = "they are the flags of a command")]
 pub(super) struct FolderArgs {
     /// The directory with mesh.yaml and modules/
     #[arg(value_name = "DIR")]
@@ -53,6 +54,9 @@ pub(super) struct FolderArgs {
     /// Also remove the groups, assignments and values that are not in the directory
     #[arg(long)]
     prune: bool,
+    /// Keep the groups, assignments and values that are not in the directory
+    #[arg(long, conflicts_with = "prune")]
+    no_prune: bool,
     /// Restore the original files that modules replaced, even if --prune or an earlier command removes these
     /// modules
     #[arg(long)]
@@ -69,7 +73,7 @@ pub(super) struct FolderArgs {
 pub struct DiffArgs {
     #[command(flatten)]
     folder: FolderArgs,
-    /// Exit with 1 if `apply` would change something
+    /// Exit with 1 if `apply` would change something, or if the mesh has entries that are not in the directory
     #[arg(long)]
     exit_code: bool,
     /// Show only the files of this machine
@@ -208,26 +212,40 @@ impl Proposal {
         differences(&self.change.after, &self.desired.declared, &BTreeMap::new())
     }
 
-    /// Refuses certain failures before anything is stored, and says what stays.
-    async fn accept(&self) -> Result<(), MeshError> {
+    /// Refuses certain failures before anything is stored, and leftovers unless the operator keeps them.
+    async fn accept(&self, args: &FolderArgs) -> Result<(), MeshError> {
         let (_, found) = self.review(self.change.given_secrets.clone()).await?;
         found.accept()?;
 
         self.operator.check_restored(&self.snapshot, &self.change, &self.planned).await?;
+        if !args.no_prune {
+            refuse_leftovers(&self.kept())?;
+        }
 
-        let kept = self.kept();
-        warn(kept.iter().take(MAX_KEPT).map(|one| {
-            format!("{} is not in the directory, but is kept because --prune was not given", one.name())
-        }));
-        if kept.len() > MAX_KEPT {
-            warn([format!(
-                "{} more entries are kept because --prune was not given: list them with \
-                 `quartermaster-mesh diff DIR`",
-                kept.len() - MAX_KEPT
-            )]);
+        self.operator.check_staging(&self.planned).await?;
+        if !args.now {
+            let secrets: Vec<_> = self.change.given_secrets.iter().map(String::as_str).collect();
+            self.operator.check_secret_staging(&secrets).await?;
         }
         Ok(())
     }
+}
+
+/// What was deleted from the directory must not stay on the machines unnoticed.
+fn refuse_leftovers(leftovers: &[Difference]) -> Result<(), MeshError> {
+    if leftovers.is_empty() {
+        return Ok(());
+    }
+
+    let mut names: Vec<_> = leftovers.iter().take(MAX_LEFTOVERS).map(Difference::name).collect();
+    if leftovers.len() > MAX_LEFTOVERS {
+        names.push(format!("and {} more", leftovers.len() - MAX_LEFTOVERS));
+    }
+    Err(MeshError::refused(format!(
+        "nothing was changed, because the mesh has groups, assignments or values that are not in the directory \
+         ({}): remove them with --prune, or keep them with --no-prune",
+        names.join(", ")
+    )))
 }
 
 impl FolderArgs {
@@ -245,7 +263,7 @@ impl FolderArgs {
             site.desired(Some(&operator.connections.mesh), &snapshot.declared(), JinjaRules::Ansible).await?;
         let mut change = self.change(&desired, snapshot.declared());
         let planned =
-            change.plan_with_links(&snapshot, desired.archives(Some(&operator.connections.mesh))).await;
+            operator.plan(&mut change, &snapshot, desired.archives(Some(&operator.connections.mesh))).await?;
         change.check_readable(&snapshot, &planned)?;
         Ok(Proposal { operator, site, desired, members, snapshot, change, planned })
     }
@@ -369,7 +387,8 @@ pub(super) async fn diff(
     warn(&rejected);
 
     let is_same = found.is_empty() && secrets.is_empty() && !modules.values().any(|module| module.is_new);
-    let mut text = if is_same { "no changes\n".to_owned() } else { lines(&found) };
+    let has_leftovers = !kept.is_empty() && !folder.no_prune;
+    let mut text = if is_same && !has_leftovers { "no changes\n".to_owned() } else { lines(&found) };
     // The declaration is the same, but machines can still lack it, as after a rolled-back change of groups.
     if found.is_empty() && !is_same {
         for (name, module) in modules.iter().filter(|(_, module)| module.is_new) {
@@ -391,7 +410,7 @@ pub(super) async fn diff(
     });
     print(out, folder.json, &value, &text);
     findings.accept()?;
-    Ok(if *exit_code && !is_same { Exit::Failure } else { Exit::Success })
+    Ok(if *exit_code && (!is_same || has_leftovers) { Exit::Failure } else { Exit::Success })
 }
 
 pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out) -> CommandResult {
@@ -400,7 +419,7 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
     let mut proposal = folder.open(site_args, Intent::Change).await?;
     let given_secrets: BTreeSet<_> = values.iter().map(|(name, _)| name.clone()).collect();
     proposal.change.given_secrets.clone_from(&given_secrets);
-    proposal.accept().await?;
+    proposal.accept(folder).await?;
 
     let Proposal { operator, site, desired, members, snapshot, change, planned } = proposal;
     let names = site.secrets.keys().chain(&given_secrets);

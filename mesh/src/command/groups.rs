@@ -254,13 +254,19 @@ pub(super) fn describe(done: &Declared, has_heading: bool) -> (String, Map<Strin
                  `quartermaster-mesh rollout resume {name}`\n"
             ));
         } else if *machines > 0 || rollout.linked.is_empty() {
-            lines.push(format!("rolling out to {count}, {limit} at a time: see `quartermaster-mesh rollout status {name} --id {id} --watch`\n"));
+            let first = if rollout.starts_with_canary() && *limit > 1 && *machines > 1 {
+                "one first and then "
+            } else {
+                ""
+            };
+            let limit = if rollout.policy.is_default { limit.min(machines).max(&1) } else { limit };
+            lines.push(format!("rolling out to {count}, {first}{limit} at a time: see `quartermaster-mesh rollout status {name} --id {id} --watch`\n"));
         }
         if !rollout.linked.is_empty() {
             let others = escaped(&Vec::from_iter(rollout.linked.clone()).join(", "));
             lines.push(format!(
-                "{name} notifies the same service as {others}, so these modules can only be \
-                     rolled back together\n"
+                "{name} shares a service or a file with {others}, so these modules can only be \
+                 rolled back together\n"
             ));
         }
         rollouts.push(json!({"module": module, "machines": machines, "id": id}));

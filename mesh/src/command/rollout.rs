@@ -318,6 +318,7 @@ fn control(
         (Pause(_), Running) => rollout.state = Paused,
         (Resume { max_parallel, .. }, phase @ (Running | RollingBack)) => {
             rollout.state = phase;
+            rollout.has_chosen_limit |= max_parallel.is_some();
             rollout.policy.max_parallel = max_parallel.unwrap_or(rollout.policy.max_parallel);
         }
         (Finish(_), Running) => rollout.skips_offline = true,
@@ -386,11 +387,12 @@ fn waits_only_for_offline(view: &RolloutView) -> bool {
     view.state == ModuleRolloutState::Running && !is_busy && count(view, MachineState::Offline) > 0
 }
 
-/// Does what `rollout finish` does. Returns false instead if more than `max_parallel` machines would get a
-/// change that none has tried.
+/// Does what `rollout finish` does. It does nothing if more than `max_parallel` machines would get a change
+/// that none has tried, and then returns whether to keep following the rollout.
 async fn skip_offline(operator: &Operator, view: &RolloutView) -> Result<bool, MeshError> {
     if count(view, MachineState::Healthy) == 0 && count(view, MachineState::Offline) > view.max_parallel {
-        return Ok(false);
+        // That policy stores the change by itself, if no machine returns in time.
+        return Ok(view.default_policy);
     }
 
     let skip = |rollouts: &mut ModuleRollouts, _: &ModuleRevisions| {
@@ -440,8 +442,8 @@ async fn follow(
         if following == Following::WithoutOffline && waits_only_for_offline(&view) {
             let since = *stalled_since.get_or_insert_with(Instant::now);
             if since.elapsed() >= RECONNECT_TIME {
-                let has_skipped = skip_offline(operator, &view).await?;
-                if !has_skipped {
+                let will_finish = skip_offline(operator, &view).await?;
+                if !will_finish {
                     let exit = fail(&format!(
                         "no machine is online to test the change, so the rollout keeps waiting; to release \
                          the change without a health check, run `quartermaster-mesh rollout finish {module}`"

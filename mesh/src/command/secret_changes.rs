@@ -127,6 +127,7 @@ async fn update_vault(operator: &Operator) -> Result<(), MeshError> {
 /// Refuses a request that would deliver the values or secrets of a backup. The command checks that itself if it
 /// has the `site_args` of a mesh with its own broker, and otherwise has the vault do so. The vault's socket also
 /// works without any broker, and nothing is refused then.
+/// With `site_args`, it also refuses a request whose rollout an older `serve` or vault would skip.
 pub(super) async fn check_restored_secrets(
     site_args: Option<&SiteArgs>,
     route: &VaultRoute,
@@ -147,7 +148,11 @@ pub(super) async fn check_restored_secrets(
 
     let connect = async { site_args?.reader().await.or_log("connect to the broker") };
     if let Some(operator) = timeout(CONNECT_TIMEOUT, connect).await.or_log("wait for the broker").flatten() {
-        match operator.check_restored_secrets(&names, is_deletion).await {
+        let checks = async {
+            operator.check_secret_staging(&names_to_stage(request, &names)).await?;
+            operator.check_restored_secrets(&names, is_deletion).await
+        };
+        match checks.await {
             result @ (Ok(()) | Err(MeshError::Refused(_))) => return result,
             Err(error) => {
                 tracing::debug!(component = "mesh", %error, "could not check whether a backup was restored");
@@ -190,6 +195,22 @@ pub(super) async fn staged_names(operator: &Operator) -> Result<BTreeSet<String>
     let reply = operator.connections.ask_vault(ServiceRequest::ListStaged).await?;
     let ServiceReply::Staged(staged, _) = reply else { return Err(MeshError::NoVault) };
     Ok(staged.into_iter().map(|secret| secret.name).collect())
+}
+
+/// Those of a request's `names` that a rollout policy would stage.
+fn names_to_stage<'a>(request: &OperatorRequest, names: &[&'a str]) -> Vec<&'a str> {
+    let is_staged = |name: &&str| match request {
+        OperatorRequest::Admin(
+            AdminRequest::Set { at_once, .. }
+            | AdminRequest::SetAll { at_once, .. }
+            | AdminRequest::Rotate { at_once, .. },
+        )
+        | OperatorRequest::Revision(RevisionRequest::Undo { at_once, .. }) => !at_once,
+        // Only the value of a group has another that takes its place.
+        OperatorRequest::Revision(RevisionRequest::Withdraw { .. }) => group_of(name).is_some(),
+        _ => false,
+    };
+    names.iter().copied().filter(is_staged).collect()
 }
 
 /// The modules for which one of these names is that of a group's secret.

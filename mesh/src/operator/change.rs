@@ -63,7 +63,10 @@ pub(crate) struct Change {
     /// Without a rollout.
     pub at_once: bool,
     pub removal: Removal,
-    /// For each module whose items change, the policy of their collector. It applies if the module has none.
+    /// The machines that have joined the mesh. Only these need a rollout to get a module, so this is only
+    /// filled if the change assigns one.
+    pub joined: BTreeSet<String>,
+    /// For each module whose items change, the policy of their collector. It applies if the module declares none.
     pub collector_policies: BTreeMap<String, RolloutPolicy>,
     /// The modules whose rollouts are linked, because they notify the same program.
     pub links: BTreeMap<String, RolloutLink>,
@@ -94,7 +97,9 @@ pub(crate) struct ModuleChange {
     pub named: Touched,
     /// The machines that wait for their turn.
     pub staged: BTreeSet<String>,
-    /// The machines that get or lose the module at once, although it has a policy.
+    /// The machines that get the module, and didn't have it.
+    pub assigned: BTreeSet<String>,
+    /// The machines that lose the module at once, although it declares a policy.
     pub unstaged: BTreeSet<String>,
     /// The machines that get back the originals which an earlier removal has deleted.
     pub restored: BTreeSet<String>,
@@ -322,18 +327,18 @@ impl Planner<'_> {
             self.patch(module, &mut next, other, values, change.at_once)
         });
 
-        // A rollout begins if a rollout policy applies to the machines that change, in either revision.
-        let policy_of = |from: &Revision, patched: &Patched| {
-            let mut both = next.clone();
-            both.base = Some(from.clone());
-            both.target = patched.revision.clone();
+        let is_assigned =
+            |node: &&String| current.plan_of(node).is_none() && own.revision.plan_of(node).is_some();
+        let assigned: BTreeSet<_> = own.changed.keys().filter(is_assigned).cloned().collect();
+        // A machine that only joins a group during a rollout takes part in it, and starts from its base.
+        let joins_rollout = is_active && !is_undone && own.revision.values == current.values;
+        let first = if joins_rollout { BTreeSet::new() } else { &assigned & &change.joined };
 
-            let borrowed = change.collector_policies.get(module).filter(|_| !both.staged(&[]).is_empty());
-            both.policy_for(patched.changed.keys()).or_else(|| borrowed.cloned())
-        };
-        let policy = policy_of(&current, &own)
-            .or_else(|| policy_of(other.as_ref()?, patched_other.as_ref()?))
-            .or_else(|| self.linked_policy(module, &rollouts, &current, &own));
+        // A rollout begins if a rollout policy applies to the machines that change, in either revision.
+        let policy = self
+            .policy_of(module, &next, &current, &own, &first)
+            .or_else(|| self.policy_of(module, &next, other.as_ref()?, patched_other.as_ref()?, &first));
+        let policy = self.linked_policy(module, &rollouts, &current, &own, policy);
 
         let restored = self.restored(&next, &own);
         let unstaged = self.unstaged(&next, &current, &own);
@@ -395,6 +400,7 @@ impl Planner<'_> {
             changed,
             named,
             staged,
+            assigned,
             unstaged,
             restored,
             collectors: BTreeMap::new(),
@@ -404,18 +410,47 @@ impl Planner<'_> {
         }
     }
 
-    /// The policy of a module that only has a rollout because it is linked to others.
+    /// The policy of the machines that change, or of the collectors of their items. Of the machines that get the
+    /// module, only the `first` count.
+    fn policy_of(
+        &self,
+        module: &str,
+        texts: &ModuleRevisions,
+        from: &Revision,
+        patched: &Patched,
+        first: &BTreeSet<String>,
+    ) -> Option<RolloutPolicy> {
+        let mut both = texts.clone();
+        both.base = Some(from.clone());
+        both.target = patched.revision.clone();
+        both.stages_assignments = !first.is_empty();
+
+        let nodes =
+            patched.changed.keys().filter(|node| from.plan_of(node).is_some() || first.contains(*node));
+        let borrowed = self.change.collector_policies.get(module).filter(|_| !both.staged(&[]).is_empty());
+        both.policy_for(nodes).into_iter().chain(borrowed.cloned()).min_by_key(|policy| policy.is_default)
+    }
+
+    /// The policy of a module that has this `own` one, and may be linked to others.
     fn linked_policy(
         &self,
         module: &str,
         rollouts: &ModuleRollouts,
         current: &Revision,
         patched: &Patched,
+        own: Option<RolloutPolicy>,
     ) -> Option<RolloutPolicy> {
-        if let Some(link) = self.change.links.get(module) {
-            return Some(link.policy.clone());
-        }
+        let declared = own.clone().filter(|policy| !policy.is_default);
+        let linked = self.change.links.get(module).map(|link| link.policy.clone());
+        declared.or(linked).or_else(|| Self::running_linked_policy(rollouts, current, patched)).or(own)
+    }
 
+    /// The policy of a linked rollout that a later change of the module replaces.
+    fn running_linked_policy(
+        rollouts: &ModuleRollouts,
+        current: &Revision,
+        patched: &Patched,
+    ) -> Option<RolloutPolicy> {
         // A change at once would also become part of the old revision, and so outlast the rollback of the others.
         let running =
             rollouts.active().filter(|active| !active.linked.is_empty() && !active.state.is_undone())?;
@@ -458,13 +493,13 @@ impl Planner<'_> {
         without_module.filter(|node| revisions.was_deleted_on(node)).cloned().collect()
     }
 
-    /// The machines that get or lose a module with a policy. No rollout could take that back.
+    /// The machines that lose a module which declares a policy. No rollout could take that back.
     fn unstaged(&self, texts: &ModuleRevisions, current: &Revision, patched: &Patched) -> BTreeSet<String> {
         let mut unstaged = BTreeSet::new();
         let mut has_policy = BTreeMap::new();
 
         for node in patched.changed.keys().filter(|_| !self.change.at_once) {
-            let Some(id) = current.plan_of(node).xor(patched.revision.plan_of(node)) else { continue };
+            let (Some(id), None) = (current.plan_of(node), patched.revision.plan_of(node)) else { continue };
             let read = || read_plan(texts.text(id)).is_some_and(|plan| plan.contents.rollout.is_some());
             if *has_policy.entry(id).or_insert_with(read) {
                 unstaged.insert(node.clone());
@@ -491,10 +526,11 @@ impl Planner<'_> {
         regrouped
     }
 
-    /// Makes a revision the target of a rollout. A machine that gets the module now has the old values first.
+    /// Makes a revision the target of a rollout. A machine that gets the module waits for its turn. If it has
+    /// yet to join the mesh, it has the old revision of its groups until then.
     fn begin(&self, next: &mut ModuleRevisions, current: &Revision, target: Revision) {
         let mut base = next.base.take().unwrap_or_else(|| current.clone());
-        let was_linked = next.is_linked;
+        let were_staged = next.is_linked || next.stages_assignments;
         let mut plans = ScopedPlans::new(next, &self.before, &self.after);
         let nodes: BTreeSet<_> = base.machines.keys().chain(target.machines.keys()).cloned().collect();
         for node in nodes {
@@ -505,14 +541,14 @@ impl Planner<'_> {
 
             let mut inputs = self.after.resolve(&base.values, &node);
             plans.add_scope(&node, &mut inputs);
+            let is_new_member = will_have_module && !self.change.joined.contains(&node);
+            if base.plan_of(&node).is_none() && !is_new_member {
+                inputs.remove(PLAN);
+            }
+
             let mut inputs = Arc::new(inputs);
-            // The machine got the module from the target revision that is now replaced. A linked rollback
-            // must still take it away.
-            if will_have_module
-                && !was_linked
-                && !inputs.contains_key(PLAN)
-                && current.plan_of(&node).is_some()
-            {
+            // The machine got the module at once from the target revision that is now replaced.
+            if will_have_module && !were_staged && current.plan_of(&node).is_some() {
                 inputs = current.machines.get(&node).cloned().unwrap_or_default();
             }
             set_inputs(&mut base, &node, inputs);
@@ -534,6 +570,7 @@ impl Planner<'_> {
             .retain(|name, _| used.contains(name) && !self.change.after.groups.contains_key(name));
 
         next.base = Some(base);
+        next.stages_assignments = true;
         next.at_once = Touched::new();
     }
 

@@ -19,6 +19,7 @@ use std::time::Duration;
 use super::change::{Change, ModuleChange};
 use super::preview::{Archives, guard, machine_names};
 use super::{Operator, keep_archives};
+use crate::control::members::members;
 use crate::control::state::{
     DeclaredState, ModuleRevisions, ModuleRollout, ModuleRollouts, ModuleSetting, PLAN, Scope, Side,
     Snapshot, activate_batches, deliver, sign_transitions,
@@ -68,6 +69,29 @@ pub(crate) struct Declared {
 }
 
 impl Operator {
+    /// Works out what a change means for each module, with its rollouts.
+    pub(crate) async fn plan(
+        &self,
+        change: &mut Change,
+        snapshot: &Snapshot,
+        archives: Archives<'_>,
+    ) -> Result<BTreeMap<String, ModuleChange>, MeshError> {
+        let modules = change.plan_with_links(snapshot, archives).await;
+        // A rollout that replaces another also takes over its first assignments.
+        let concerns_new_machine = |(name, module): (&String, &ModuleChange)| {
+            !module.assigned.is_empty() || (module.is_started && snapshot.rollouts(name).active().is_some())
+        };
+        if change.at_once || !modules.iter().any(concerns_new_machine) {
+            return Ok(modules);
+        }
+
+        // The members are only read if they matter, because a mesh can have very many.
+        let (members, _) = members(&self.connections.state).await?;
+        let present = members.iter().filter(|member| member.removed.is_none());
+        change.joined = present.map(|member| member.node().to_owned()).collect();
+        Ok(change.plan_with_links(snapshot, archives).await)
+    }
+
     /// Stores the result of `edit`, which is called again if somebody else was faster. `check` may refuse its
     /// consequences. If this is interrupted afterwards, `serve` does the rest.
     pub(crate) async fn declare(
@@ -84,11 +108,12 @@ impl Operator {
             let before = self.store.load().await?;
             let mut change = edit(before.declared())?;
             let archives = Archives { bus: Some(&self.connections.mesh), known: &BTreeMap::new() };
-            let mut modules = change.plan_with_links(&before, archives).await;
+            let mut modules = self.plan(&mut change, &before, archives).await?;
 
             change.check_readable(&before, &modules)?;
             check_limits(&change, &modules)?;
             check(&modules)?;
+            self.check_staging(&modules).await?;
             let still_lost = self.check_restored(&before, &change, &modules).await?;
             // This fills the machines' files in memory, and refuses what is certain to fail.
             warnings = guard(&self.connections.mesh, &before, &modules).await?;
@@ -190,9 +215,8 @@ impl Operator {
 
             if !module.unstaged.is_empty() {
                 let names = machine_names(&Vec::from_iter(module.unstaged));
-                done.warnings.push(format!(
-                    "the module {name} is added or removed at once, without a rollout, on {names}"
-                ));
+                done.warnings
+                    .push(format!("the module {name} is removed at once, without a rollout, on {names}"));
             }
 
             if module.is_started

@@ -1,4 +1,5 @@
-//! Finds the modules of one `apply` that notify the same program, and whose rollouts must therefore be linked.
+//! Finds the modules of one `apply` that notify the same program, or between which a file moves, and whose
+//! rollouts must therefore be linked.
 //!
 //! A program reads the files of all these modules, so one's old revision may not work with another's new one.
 //! If any of them is rolled out, each gets a rollout that can be rolled back, even if it has no policy or is only
@@ -9,32 +10,39 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::preview::Archives;
 use super::{Change, ChangeOrigin, ModuleChange};
 use crate::control::state::{ALL, ModuleRevisions, Side, Snapshot};
-use crate::wire::plan::{Plan, ProgramName};
+use crate::wire::plan::{Plan, ProgramName, WriteMode};
 use crate::wire::rollout::{RolloutPolicy, TextId};
 
 #[derive(Debug, Clone)]
 pub(crate) struct RolloutLink {
     pub others: BTreeSet<String>,
-    /// The module's own policy, or else the strictest of the others.
+    /// The policy that the module declares, or else the strictest of the others.
     pub policy: RolloutPolicy,
 }
 
-/// The programs that a module notifies before and after a change.
-struct ModulePrograms<'a> {
+/// What two modules of a machine can have in common.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Resource {
+    Program(ProgramName),
+    File(String),
+}
+
+/// The programs that a module notifies and the files that it writes, before and after a change.
+struct ModuleResources<'a> {
     revisions: Vec<&'a ModuleRevisions>,
-    by_plan: BTreeMap<TextId, BTreeSet<ProgramName>>,
+    by_plan: BTreeMap<TextId, BTreeSet<Resource>>,
     /// The revision that counts in each of `revisions`.
     sides: Vec<Side>,
 }
 
-impl<'a> ModulePrograms<'a> {
+impl<'a> ModuleResources<'a> {
     fn new(snapshot: &'a Snapshot, planned: &'a BTreeMap<String, ModuleChange>, name: &str) -> Self {
         let old = snapshot.modules.get(name).map(|old| (&***old, snapshot.rollouts(name).side()));
         let new = planned.get(name).map(|new| (&new.revisions, new.rollouts.side()));
         let (revisions, sides): (Vec<&ModuleRevisions>, _) = old.into_iter().chain(new).unzip();
 
         let plans = revisions.iter().flat_map(|revisions| revisions.plans());
-        let by_plan = plans.map(|(id, plan)| (id, notified_programs(&plan))).collect();
+        let by_plan = plans.map(|(id, plan)| (id, resources(&plan))).collect();
         Self { revisions, by_plan, sides }
     }
 
@@ -42,21 +50,31 @@ impl<'a> ModulePrograms<'a> {
         self.revisions.iter().flat_map(|revisions| revisions.machines()).collect()
     }
 
-    fn on(&self, node: &str) -> impl Iterator<Item = &ProgramName> {
+    fn on(&self, node: &str) -> impl Iterator<Item = &Resource> {
         let declared = self.revisions.iter().zip(&self.sides);
         let plans = declared.filter_map(move |(revisions, side)| revisions.revision(*side).plan_of(node));
         plans.filter_map(|id| self.by_plan.get(&id)).flatten()
     }
 }
 
-fn notified_programs(plan: &Plan) -> BTreeSet<ProgramName> {
+fn resources(plan: &Plan) -> BTreeSet<Resource> {
     let files = plan.contents.files.iter().map(|file| &file.on_change);
     let secrets = plan.contents.secrets.iter().map(|secret| &secret.on_change);
     let credentials = plan.contents.provisions.iter().map(|provision| &provision.on_change);
-    files.chain(secrets).chain(credentials).filter_map(|action| action.as_ref()?.program()).collect()
+    let programs = files.chain(secrets).chain(credentials).filter_map(|action| action.as_ref()?.program());
+
+    // Several modules can each manage their part of one file.
+    let is_shared = |path: &&str| {
+        plan.contents
+            .files
+            .iter()
+            .any(|file| file.path == *path && matches!(file.write, WriteMode::Managed(_)))
+    };
+    let paths = plan.paths().filter(|path| !is_shared(path)).map(|path| Resource::File(path.to_owned()));
+    programs.map(Resource::Program).chain(paths).collect()
 }
 
-/// The groups of `changed` modules that notify the same program on some machine, also through a third module.
+/// The groups of `changed` modules that have a resource in common on some machine, also through a third module.
 fn sharing_groups<'a>(
     snapshot: &Snapshot,
     planned: &BTreeMap<String, ModuleChange>,
@@ -65,12 +83,12 @@ fn sharing_groups<'a>(
     let collectors = changed.values().flat_map(|module| module.collectors.keys());
     let names: BTreeSet<&String> = changed.keys().copied().chain(collectors).collect();
     let programs: BTreeMap<_, _> =
-        names.into_iter().map(|name| (name, ModulePrograms::new(snapshot, planned, name))).collect();
+        names.into_iter().map(|name| (name, ModuleResources::new(snapshot, planned, name))).collect();
 
-    let machines: BTreeSet<_> = programs.values().flat_map(ModulePrograms::machines).collect();
+    let machines: BTreeSet<_> = programs.values().flat_map(ModuleResources::machines).collect();
     let mut sharing = BTreeSet::new();
     for node in machines {
-        let mut notifiers = BTreeMap::<&ProgramName, BTreeSet<&String>>::new();
+        let mut notifiers = BTreeMap::<&Resource, BTreeSet<&String>>::new();
         for (name, module) in changed {
             // A changed item notifies the programs of the modules that collect it.
             let collectors = module.collectors.iter().filter(|(_, nodes)| nodes.contains(node));
@@ -106,11 +124,12 @@ fn own_policy(module: &ModuleChange, has_secrets: bool) -> Option<RolloutPolicy>
 
 impl Change {
     /// Like [`Self::plan_with_items`], with linked rollouts.
-    pub(crate) async fn plan_with_links(
+    pub(super) async fn plan_with_links(
         &mut self,
         snapshot: &Snapshot,
         archives: Archives<'_>,
     ) -> BTreeMap<String, ModuleChange> {
+        self.links.clear();
         let planned = self.plan_with_items(snapshot, archives).await;
 
         let with_secrets = self.batches.keys().map(String::as_str).collect();
@@ -144,14 +163,14 @@ impl Change {
         let mut links = BTreeMap::new();
         for group in sharing_groups(snapshot, planned, &changed) {
             let candidates = group.iter().filter_map(|name| policies.get(name));
-            let Some(policy) = candidates.min_by_key(|policy| policy.max_parallel.of(machines)) else {
+            let Some(policy) = candidates.min_by_key(|policy| policy.precedence(machines)) else {
                 continue;
             };
 
             for name in &group {
                 let others =
                     group.iter().filter(|other| *other != name).map(|other| (*other).clone()).collect();
-                let policy = policies.get(name).unwrap_or(policy).clone();
+                let policy = policies.get(name).filter(|own| !own.is_default).unwrap_or(policy).clone();
                 links.insert((*name).clone(), RolloutLink { others, policy });
             }
         }

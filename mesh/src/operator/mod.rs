@@ -19,6 +19,7 @@ mod links;
 mod members;
 mod migrate;
 mod nats_conf;
+mod old_peers;
 pub(crate) mod preview;
 mod restore_guard;
 mod scopes;

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::change::Targets;
-use crate::control::state::{Inputs, ModuleRevisions, PLAN, read_plan};
+use crate::control::state::{Inputs, ModuleRevisions, PLAN, Revision, Values, read_plan};
 use crate::wire::revision::AssignmentScope;
 use crate::wire::rollout::TextId;
 
@@ -111,27 +111,40 @@ impl<'a> ScopedPlans<'a> {
         let mut base = self.revisions.base.take();
         let mut moved = BTreeSet::new();
 
-        for (node, inputs) in base.iter_mut().chain([&mut target]).flat_map(|revision| &mut revision.machines)
-        {
-            let Some(&plan) = inputs.get(PLAN) else { continue };
-            let facts = self.facts(plan);
-            // A scope is updated at once if that can't change files. A plan of an earlier release only gets
-            // one when a group has a secret, because the vault then chooses the value by it.
-            let is_due =
-                if facts.has_scope { !facts.stages_groups } else { self.revisions.has_group_secrets };
-            if !facts.needs_groups || !is_due {
-                continue;
-            }
-
-            let regrouped = self.until_turn(plan, node);
-            if regrouped != plan {
-                Arc::make_mut(inputs).insert(PLAN.to_owned(), regrouped);
-                moved.insert(node.clone());
+        for Revision { values, machines, .. } in base.iter_mut().chain([&mut target]) {
+            for (node, inputs) in machines {
+                if let Some(plan) = self.regrouped_plan(values, node, inputs) {
+                    Arc::make_mut(inputs).insert(PLAN.to_owned(), plan);
+                    moved.insert(node.clone());
+                }
             }
         }
 
         self.revisions.target = target;
         self.revisions.base = base;
         moved
+    }
+
+    /// A machine's plan with other groups, if it gets them without a rollout.
+    fn regrouped_plan(&mut self, values: &Values, node: &str, inputs: &Inputs) -> Option<TextId> {
+        let plan = *inputs.get(PLAN)?;
+        let facts = self.facts(plan);
+        // A scope is updated at once if that can't change files. A plan of an earlier release only gets one
+        // when a group has a secret, because the vault then chooses the value by it.
+        let is_due = if facts.has_scope { !facts.stages_groups } else { self.revisions.has_group_secrets };
+        if !facts.needs_groups || !is_due {
+            return None;
+        }
+
+        let regrouped = self.until_turn(plan, node);
+        if regrouped == plan {
+            return None;
+        }
+
+        // While a machine has the values of its former groups, it keeps these groups. Otherwise a secret that
+        // is set for a new one later would be combined with those values.
+        let mut moved = self.after.resolve(values, node);
+        moved.insert(PLAN.to_owned(), plan);
+        (!facts.has_scope || moved == *inputs).then_some(regrouped)
     }
 }

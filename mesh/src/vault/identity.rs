@@ -181,6 +181,15 @@ impl Vault {
         Ok(std::str::from_utf8(stored.expose()).ok().and_then(|text| text.parse().ok()))
     }
 
+    pub(super) fn has_keys(&self) -> bool {
+        self.store.list_below(KEY_PREFIX).next().is_some()
+    }
+
+    /// Whether a machine has a key with which it can request secrets.
+    pub(super) fn has_joined(&self, node: &str) -> bool {
+        self.store.has(&key_row(&Account::Provisioner { node: node.to_owned() }.name()))
+    }
+
     /// Registers an account's public key and replaces an earlier one.
     ///
     /// # Errors

@@ -156,6 +156,11 @@ impl Vault {
         self.machines_with_policy(name).any(|node| self.would_get(node, name))
     }
 
+    /// The same for a secret that has no value yet. Only machines that have joined can be waiting for it.
+    pub(super) fn first_value_needs_turns(&self, name: &str) -> bool {
+        self.machines_with_policy(name).any(|node| self.has_joined(node) && self.would_get(node, name))
+    }
+
     /// Whether deleting this value must be rolled out, because a machine with a policy would get another.
     /// One that is left without a value keeps its files.
     pub(super) fn deletion_needs_turns(&self, name: &str) -> bool {
@@ -182,7 +187,7 @@ impl Vault {
                 return !is_for_one_machine && self.assignments.has_unreadable_plan(node, module);
             };
             let uses_secret = plan.contents.secrets.iter().any(|entry| entry.name == secret);
-            !is_for_one_machine && plan.contents.rollout.is_some() && uses_secret
+            !is_for_one_machine && plan.contents.rollout_policy().is_some() && uses_secret
         })
     }
 

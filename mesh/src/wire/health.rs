@@ -187,6 +187,11 @@ pub(crate) enum HealthCause {
     Skipped,
     /// Incomplete, because a restore from a backup has lost a value. An operator may have just set it again.
     Lost,
+    /// Pending, because a provider module has not published a value yet.
+    Provider,
+    /// Failed, because the client is too old to report its health. No client sends this.
+    #[serde(skip)]
+    Unsupported,
     /// Any other reason.
     #[default]
     #[serde(other)]
@@ -292,7 +297,8 @@ impl ChangeHealth {
     /// without a health check if it counted as offline.
     pub(crate) fn read(body: &[u8]) -> Result<Self, super::FieldError> {
         if is_from_unsupported_client(body) {
-            return Ok(Self::of(ModuleFacts::Failed(UNSUPPORTED_MACHINE.to_owned()), &[]));
+            let failed = Self::of(ModuleFacts::Failed(UNSUPPORTED_MACHINE.to_owned()), &[]);
+            return Ok(Self { cause: HealthCause::Unsupported, ..failed });
         }
         decode(body)
     }
@@ -361,6 +367,10 @@ impl<'a> PlannedPrograms<'a> {
         self.0.rollout.as_ref().map_or(&[], |policy| &policy.check)
     }
 
+    pub(crate) fn has_action(self) -> bool {
+        self.actions().next().is_some()
+    }
+
     pub(crate) fn has_unit(self) -> bool {
         self.actions().any(|action| action.unit().is_some())
     }
@@ -372,7 +382,7 @@ impl<'a> PlannedPrograms<'a> {
 
     /// Whether there is neither an action nor a check.
     pub(crate) fn is_empty(self) -> bool {
-        self.actions().next().is_none() && self.check().is_empty()
+        !self.has_action() && self.check().is_empty()
     }
 
     pub(crate) fn overlaps(self, other: Self) -> bool {

@@ -14,10 +14,12 @@ use std::{fmt, str::FromStr, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
+use super::FieldError;
+use super::health::PlannedPrograms;
 use super::join::MeshMember;
 use super::message::{Fields, as_string};
+use super::plan::{Contents, Digest};
 use super::version::ProgramVersion;
-use super::{FieldError, plan::Digest};
 
 /// How changes of a module reach its machines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,9 +33,38 @@ pub struct RolloutPolicy {
     pub offline_timeout: PolicyDuration,
     /// A command in the engine's folder of commands, with its arguments. It exits with 0 if the module works.
     pub check: Vec<String>,
+    /// This is [`DEFAULT_POLICY`]. Only the record of a rollout can have it, and never a plan.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_default: bool,
+}
+
+/// The policy of a module that has an `on-change` action and declares none. Its `max_parallel` applies once a
+/// machine is healthy; until then, one machine is updated at a time.
+pub(crate) static DEFAULT_POLICY: RolloutPolicy = RolloutPolicy {
+    max_parallel: MaxParallel::Percent(25),
+    min_healthy_time: PolicyDuration(Duration::from_secs(10)),
+    max_failures: 1,
+    // Longer than the longest pause of a machine that reconnects.
+    offline_timeout: PolicyDuration(Duration::from_mins(1)),
+    check: Vec::new(),
+    is_default: true,
+};
+
+impl Contents {
+    /// The declared policy, or else the default one if the module has an `on-change` action. Without a policy,
+    /// a change reaches all machines at once.
+    pub(crate) fn rollout_policy(&self) -> Option<&RolloutPolicy> {
+        self.rollout.as_ref().or_else(|| PlannedPrograms(self).has_action().then_some(&DEFAULT_POLICY))
+    }
 }
 
 impl RolloutPolicy {
+    /// Orders the policies that apply to one change of this many machines. The lowest is used: a declared one
+    /// before the default, and then the one that updates the fewest machines at once.
+    pub(crate) fn precedence(&self, machines: usize) -> (bool, usize) {
+        (self.is_default, self.max_parallel.of(machines))
+    }
+
     pub(super) fn read(mut fields: Fields<'_>) -> Result<Self, FieldError> {
         let policy = Self {
             max_parallel: parsed(&mut fields, "max_parallel", "1%")?,
@@ -41,6 +72,7 @@ impl RolloutPolicy {
             max_failures: fields.count("max_failures")?.unwrap_or(1),
             offline_timeout: parsed(&mut fields, "offline_timeout", "10m")?,
             check: fields.texts("check")?.into_iter().map(|(_, word)| word).collect(),
+            is_default: false,
         };
         fields.ensure(policy.max_failures > 0, "max_failures", "must be at least 1")?;
 
@@ -352,6 +384,20 @@ mod tests {
     }
 
     #[test]
+    fn action_brings_the_default_policy_without_changing_the_plan() {
+        let contents = |text: &str| read_module_file(text.as_bytes()).unwrap().0.contents;
+        let secret = r#""secrets":[{"name":"key","path":"/key","on-change":{"reload":"app.service"}}]"#;
+
+        let with_action = contents(&format!("{{{secret}}}"));
+        let policy = with_action.rollout_policy().unwrap();
+        assert_eq!((policy.max_parallel.of(100), policy.min_healthy_time.0.as_secs()), (25, 10));
+        assert!(!String::from_utf8(encode(&with_action)).unwrap().contains("rollout"));
+
+        assert!(!contents(&format!(r#"{{{secret},"rollout":{{}}}}"#)).rollout_policy().unwrap().is_default);
+        assert_eq!(contents(r#"{"secrets":[{"name":"key","path":"/key"}]}"#).rollout_policy(), None);
+    }
+
+    #[test]
     fn errors_in_a_policy_have_their_place() {
         for (member, value) in [
             ("max_parallel", "0"),
@@ -359,6 +405,7 @@ mod tests {
             ("min_healthy_time", "30"),
             ("max_failures", "0"),
             ("checks", "[]"),
+            ("is_default", "true"),
         ] {
             assert_eq!(read(&format!(r#"{{"{member}":{value}}}"#)), Err(format!("rollout.{member}")));
         }

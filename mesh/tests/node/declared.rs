@@ -31,7 +31,7 @@ async fn apply_makes_the_mesh_equal_to_the_folder() {
     Fleet::until(180_000, async || machines.files()[0].len()).await;
     assert_eq!(team.run("config get web1 app title --raw").await.out.len(), 180_000);
     assert!(team.run("config set @web ap title x").await.err.contains("warning"));
-    assert_eq!(team.ok("apply site").await, "no changes");
+    assert_eq!(team.ok("apply site --no-prune").await, "no changes");
     assert_eq!(team.ok("diff site").await.matches("(only with --prune)").count(), 2);
     team.ok("apply site --prune --wait").await;
     assert_eq!((machines.count("second"), team.ok("config list").await.lines().count()), (3, 1));

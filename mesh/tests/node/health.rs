@@ -213,7 +213,10 @@ async fn failed_action_ends_the_wait() {
     mesh.module("app", &json!({"command": [reload]}), &policy("200ms"));
     mesh.declare(&[("app", "one")]);
     mesh.0
-        .fails("apply site --wait --timeout 1h", "the files were written, but the change is not healthy")
+        .fails(
+            "apply site --now --wait --timeout 1h",
+            "the files were written, but the change is not healthy",
+        )
         .await;
 }
 
@@ -232,13 +235,13 @@ async fn check_that_failed_before_is_not_blamed() {
 }
 
 #[tokio::test]
-async fn first_assignment_is_checked_and_names_its_undo() {
+async fn unstaged_assignment_is_checked_and_names_its_undo() {
     let mesh = ServiceMesh::new().await;
     mesh.0.write("web1/root/etc/app", "original");
     mesh.module("app", &Value::Null, &policy("200ms"));
     mesh.declare(&[("app", "bad")]);
 
-    let ran = mesh.0.run(APPLY).await;
+    let ran = mesh.0.run("apply site --now --wait").await;
     assert!(ran.code == Some(1) && ran.err.contains("web1 app: failed: the health check failed"), "{ran:?}");
     mesh.0.fails("status --fail-on failed", "the health check failed").await;
 

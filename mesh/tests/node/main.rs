@@ -39,6 +39,7 @@ mod rotation;
 mod safeguards;
 mod secret_safety;
 mod secrets;
+mod staging;
 mod starting;
 mod states;
 mod status;

@@ -154,7 +154,7 @@ async fn a_fix_during_a_rollback_keeps_its_secret() {
 }
 
 #[tokio::test]
-async fn machines_that_get_the_module_in_a_rollout_get_its_secrets_and_later_wait_for_their_turn() {
+async fn machines_that_get_the_module_in_a_rollout_get_its_secrets_in_their_turn() {
     let team = Team::running("").await;
     let _web = four(&team, "1h").await;
     let db = team.machines_in("machines", "db[1-3]", "").await;
@@ -162,11 +162,10 @@ async fn machines_that_get_the_module_in_a_rollout_get_its_secrets_and_later_wai
     team.write("two", "two");
     team.write("site/mesh.yaml", "groups: {web: ['web[1-40]'], db: ['db[1-3]']}\nassignments: {'@web': [app], '@db': [app]}\nvalues: {'@web': {app: {title: second}}, '@db': {app: {title: db}}}\n");
     team.ok("apply site --secret own/app/key=two").await;
+    Fleet::until(1, async || db.count("db one two")).await;
+    never(std::time::Duration::from_secs(3), || (db.count("") < 2).then(String::new)).await;
+    team.ok("rollout resume app --max-parallel 7").await;
     Fleet::all_have(&db, "db one two").await;
-    assert!(team.ok("config set @db app title bad").await.starts_with("rolling out"));
-    never(std::time::Duration::from_secs(3), || db.files().into_iter().find(|file| file != "db one two"))
-        .await;
-    assert_eq!(db.count("db one two"), 3);
 }
 
 #[tokio::test]

@@ -93,6 +93,37 @@ async fn expect_versions(team: &Team, expected: [&str; 4]) {
 
 #[tokio::test]
 #[ignore = "long"]
+async fn default_policy_is_refused_until_serve_and_vault_are_upgraded() {
+    let mut team = Team::empty(1);
+    let new = std::mem::replace(&mut team.program, last_release());
+    team.ok(&format!("init --broker {}", team.servers())).await;
+    team.start_brokers();
+    start(&mut team, "serve leader").await;
+    start(&mut team, "vault").await;
+    team.wait_for(Ready::Vault).await;
+
+    let secret = json!({"name": "key", "path": "/etc/key", "on-change": {"reload": "app.service"}});
+    team.write("site/modules/app/module.json", json!({"secrets": [secret]}).to_string());
+    team.write("site/modules/app/templates/unused", "");
+    team.write_site("web1", "first");
+    team.ok("apply site").await;
+
+    team.program = new;
+    team.write_site("web1", "second");
+    for command in ["apply site", "config set @web app title second", "vault set own/app/key < word"] {
+        team.fails(command, "an instance of `serve` runs 0.6.0").await;
+    }
+    assert_eq!(team.ok("config get @web app title --raw").await, "first");
+    team.ok("config set @web app title urgent --now").await;
+    team.ok("vault set own/app/key --now < urgent").await;
+
+    start(&mut team, "serve leader").await;
+    team.ok("apply site --wait").await;
+    team.fails("vault set own/app/key < word", "the vault runs 0.6.0").await;
+}
+
+#[tokio::test]
+#[ignore = "long"]
 async fn mesh_delivers_changes_throughout_its_upgrade() {
     let mut team = Team::empty(1);
     let old = last_release();

@@ -124,13 +124,17 @@ async fn machines_that_are_offline_are_tried_later() {
 async fn failures_below_max_failures_do_not_stop_a_rollout() {
     let fleet = Fleet::with_app(3, json!({"min_healthy_time": "0s", "max_failures": 2})).await;
     let machines = fleet.machines("web[1-3]", "first good").await;
-    fleet.run("config set web1 app title bad --now").await;
-    fleet.run("vault set own/app/password < better").await;
+    let policy = json!({"min_healthy_time": "0s", "max_failures": 2});
+    for (node, value) in [("@web", "d"), ("web1", "bad"), ("web2", "b")] {
+        fleet.run(&format!("config set {node} app part {value} --now")).await;
+    }
+    fleet.assign("@web", "${config:part} one", policy.clone()).await;
     assert!(fleet.run(WATCH).await.contains("done; 1 failed, 2 healthy"));
-    fleet.run("config set web2 app title bad --now").await;
-    fleet.run("vault set own/app/password < best").await;
+
+    fleet.run("config set web1 app part b --now --wait").await;
+    fleet.assign("@web", "${config:part}ad two", policy).await;
     fleet.fails(WATCH, "rolled-back; 1 untouched, 2 restored").await;
-    assert_eq!(machines.files(), ["bad better", "bad better", "first better"]);
+    assert_eq!(machines.files(), ["b one", "b one", "d one"]);
 }
 
 /// Two workers share the rollouts. `QM_NODE_SEED` repeats a run.

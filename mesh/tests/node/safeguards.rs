@@ -337,7 +337,6 @@ async fn what_acts_at_once_says_so() {
         "vault delete own/app/cert",
         "unassign @web port",
         "group remove web web2",
-        "group add web web2",
         "unassign @web app",
     ] {
         let ran = mesh.team.run(line).await;

@@ -103,7 +103,7 @@ async fn invalid_file_is_never_live() {
     site.command("valid", r#"! grep typo "$1" >&2 || { echo "$1:1: syntax error" >&2; exit 3; }"#);
     site.assign("web");
 
-    site.0.ok("apply site").await;
+    site.0.ok("apply site --now").await;
     let report = site.report_with("/etc/main:1: syntax error").await;
     assert!(report.contains("exit status: 3: *** "), "{report}");
     assert_eq!(fs::read_to_string(site.0.at("web1/root/etc/main")).unwrap(), "packaged\n");
@@ -116,12 +116,12 @@ async fn invalid_file_is_never_live() {
     site.reloaded(&["one canary-77"]).await;
 
     site.command("reload", "echo cannot use $(cat main) after canary-77 >&2; exit 1");
-    site.0.ok("vault set own/web/pw < sparrow-88").await;
+    site.0.ok("vault set own/web/pw --now < sparrow-88").await;
     site.report_with("cannot use *** after ***").await;
 
     // By its next attempt, no file has the secret with which the program still runs.
     site.command("reload", "echo still using canary-77 >&2; exit 1");
-    site.0.ok("vault set own/web/pw < thrush-99").await;
+    site.0.ok("vault set own/web/pw --now < thrush-99").await;
     let report = site.report_with("still using").await;
     assert!(report.contains("still using ***"), "{report}");
     let log = site.0.programs["web1"].log();
@@ -140,7 +140,7 @@ async fn killed_background_process_is_reported() {
     // The validator's verdict holds, so only the log has the warning.
     let leave_process = "sleep 60 >/dev/null 2>&1 & until grep -qx sleep /proc/$!/comm; do :; done";
     site.command("valid", leave_process);
-    site.0.ok("config set web1 web word two --wait").await;
+    site.0.ok("config set web1 web word two --now --wait").await;
     let log = site.0.programs["web1"].log();
     assert!(log.lines().any(|line| line.contains("commands/valid") && line.contains(KILLED)), "{log}");
 
@@ -149,7 +149,7 @@ async fn killed_background_process_is_reported() {
         let output = site.0.command(line).output().unwrap();
         (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     };
-    let waited = run("config set web1 web word three --wait");
+    let waited = run("config set web1 web word three --now --wait");
     // An input that arrives after an action is debounced for a second, and the module is behind meanwhile.
     let settled = || Some(run("status --fail-on failed")).filter(|(_, shown)| !shown.contains("behind"));
     let status = eventually("the client has processed all inputs", settled).await;
@@ -289,7 +289,7 @@ async fn hanging_program_fails_only_its_own_module_slow() {
     site.0.write("site/mesh.yaml", format!("assignments: {{web1: [db, web]}}\n{values}\n"));
     site.0.ok(APPLY).await;
 
-    site.0.ok("config set web1 db word two").await;
+    site.0.ok("config set web1 db word two --now").await;
     eventually("the program hangs", || site.0.at("web1/hangs").exists()).await;
     site.0.ok("config set web1 web word two --wait").await;
     assert_ne!(site.0.states().await[0], "failed", "the rollout has waited for the other module");
@@ -345,7 +345,7 @@ async fn failed_removal_is_reported() {
 
     site.0.sh("cd web1/root/etc; ln -s main link; mv link b");
     site.module("web", &[("a", "one")], json!({}));
-    site.0.ok("apply site").await;
+    site.0.ok("apply site --now").await;
     site.report_with("no longer in the module's plan, but could not be removed: b is a symbolic link").await;
 
     site.0.ok("unassign web1 web").await;
@@ -380,6 +380,7 @@ async fn rollback_to_waiting_revision_restores_originals() {
     site.module("web", &[("a", "one"), ("main", "${config:word}")], staged());
     site.assign("web");
     site.0.ok("apply site").await;
+    site.0.ok("rollout status web --watch").await;
     site.report_with("word").await;
 
     site.0.fails("config set web1 web word bad --wait", "rolled").await;

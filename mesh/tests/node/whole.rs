@@ -122,7 +122,7 @@ async fn returning_machine_waits_for_a_late_value_slow() {
     // The bucket ends up as if the command had been killed before it wrote `b`.
     site.shut_down().await;
     site.write("2");
-    site.team.ok(APPLY).await;
+    site.team.ok(&format!("{APPLY} --now")).await;
     site.team.kill("serve");
     let mut headers = HeaderMap::new();
     headers.insert("Mesh-Declared", old.headers.get("Mesh-Declared").unwrap().as_str());

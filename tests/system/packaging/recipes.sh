@@ -67,7 +67,7 @@ try_sshd() {
     printf 'ListenAddress 127.0.0.1:%s\nHostKey /etc/ssh/test_key\n' "$ssh" | tee sshd.old > /etc/ssh/sshd_config
 
     { cat sshd.old; echo 'PermitRootLogn no'; } > templates/sshd
-    assign sshd "$(cat sshd.json)"
+    assign sshd "$(cat sshd.json)" '' --now
     eventually reports sshd 'Bad configuration option: PermitRootLogn'
     cmp sshd.old /etc/ssh/sshd_config
 
@@ -95,13 +95,13 @@ try_nginx() {
     sed "s|include /etc/nginx/conf.d/.*|server { listen 127.0.0.1:$http; include /etc/nginx/own/locations; }|" \
         nginx.old > templates/nginx
     echo 'location / { retrun 200 ours; }' > templates/locations
-    assign nginx "$locations, $(cat nginx.json)"
+    assign nginx "$locations, $(cat nginx.json)" '' --now
     eventually reports nginx 'unknown directive.*retrun.*/etc/nginx/own/locations:1'
     cmp nginx.old /etc/nginx/nginx.conf
     test ! -e /etc/nginx/own
 
     sed -i s/retrun/return/ templates/locations
-    assign nginx "$locations, $(cat nginx.json)"
+    assign nginx "$locations, $(cat nginx.json)" '' --now
     eventually serves '' ours
 
     quartermaster-mesh unassign web1 nginx --restore
@@ -114,7 +114,7 @@ try_nginx() {
 # A revision takes over nginx.conf and starts a unit of its own.
 try_rollback() {
     policy=', "rollout": {"min_healthy_time": "3s", "check": ["nginx-works"]}'
-    assign web "$locations" "$policy"
+    assign web "$locations" "$policy" --now
     eventually reports web '"applied"'
 
     printf '[Service]\nExecStart=/bin/sleep 1000\n' > templates/unit

@@ -62,8 +62,8 @@ failed_reload_is_noticed() {
     main one
     module new "$(file_of conf.d/new.conf reload)" new.conf "server { listen 127.0.0.1:$broker; }"
     assigned 'main, new'
-    fails 'unassign web1 new --restore' apply site --wait
-    quartermaster-mesh unassign web1 new --restore --wait
+    fails 'rolled-back; 1 restored' apply site --wait
+    test ! -e /etc/nginx/conf.d/new.conf
     rm -r site/modules/new
     assigned main
 }
@@ -90,7 +90,7 @@ stopped_units_stay_stopped() {
     systemctl stop java
     module java '{"path": "/etc/java.conf", "template": "t", "owner-at-runtime": "owned", "on-change": {"restart": "java.service"}}' t text
     assigned 'main, java'
-    fails 'web1 java: unchecked' apply site --wait --fail-on-unchecked
+    fails 'web1 is unchecked: java.service' apply site --wait --fail-on-unchecked
     test "$(state_of java)" = failed
 }
 

@@ -23,9 +23,10 @@ use super::rollout::{Following, follow_rollouts, patiently};
 use super::site::{CommandResult, SiteArgs, counted, escaped, fail, warn};
 use super::status::gather;
 use crate::control::members::members;
-use crate::control::state::{ALL, DeclaredState};
+use crate::control::state::{ALL, DeclaredState, MachineState, RolloutView};
 use crate::control::survey::{Condition, Finding, MachineReplies, MachineView, MeshStatus, SILENCE, survey};
-use crate::operator::{Declared, Operator};
+use crate::error::MeshError;
+use crate::operator::{Declared, Operator, StartedRollout};
 use crate::wire::vault::SecretName;
 
 /// Number of machines that are named when a change hasn't arrived.
@@ -204,8 +205,25 @@ pub(super) async fn follow_active<'a>(
         return Ok(exit);
     }
 
-    let affected_modules = done.affected.keys().cloned().collect();
-    wait_until_settled(operator, &done.updated, &affected_modules, done, unchecked).await
+    let mut nodes = done.updated.clone();
+    let mut affected_modules: BTreeSet<_> = done.affected.keys().cloned().collect();
+    for started in &done.rollouts {
+        nodes.extend(untried_machines(operator, started).await?);
+        affected_modules.insert(started.module.clone());
+    }
+    wait_until_settled(operator, &nodes, &affected_modules, done, unchecked).await
+}
+
+/// The machines for which a rollout has only stored the change, because they were offline or wait for a value.
+async fn untried_machines(operator: &Operator, started: &StartedRollout) -> Result<Vec<String>, MeshError> {
+    let store = &operator.store;
+    let load =
+        async || RolloutView::load(store, &store.latest(), &started.module, Some(&started.rollout.id)).await;
+    let Some(mut view) = patiently(true, load).await? else { return Ok(Vec::new()) };
+
+    let mut nodes = view.machines.remove(&MachineState::Unchecked).unwrap_or_default();
+    nodes.retain(|node| !view.unchecked.contains_key(node));
+    Ok(nodes)
 }
 
 /// Fails if a machine has kept its files in one of the rollouts, because of a restore. A rollout passes it

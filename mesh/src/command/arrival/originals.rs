@@ -1,4 +1,4 @@
-//! Names the commands that undo a first assignment. It acts at once, and no rollback follows if it fails.
+//! Names the commands that undo a first assignment. Without a rollout, no rollback follows if it fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,10 +38,7 @@ pub(super) fn restore_hints<'a>(
         } else {
             format!("run `quartermaster-mesh group remove {} {machines}`", quoted(&target))
         };
-        format!(
-            "the first assignment of a module is not rolled back automatically: to restore the files that \
-             {module} replaced, {how}"
-        )
+        format!("the assignment was not rolled back: to restore the files that {module} replaced, {how}")
     };
     added.into_iter().map(hint).collect()
 }

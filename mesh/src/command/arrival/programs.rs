@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::command::rollout::patiently;
-use crate::control::rollout::{HealthObserver, WatchResult, WatchTimes, ask_outside_rollout};
+use crate::control::rollout::{HealthObserver, SILENT, WatchResult, WatchTimes, ask_outside_rollout};
 use crate::control::state::{MachineProgress, Snapshot, read_plan};
 use crate::control::survey::{Condition, Finding, MachineView};
 use crate::error::MeshError;
@@ -63,6 +63,7 @@ impl Watch {
             None => Finding::of_programs(Condition::Behind, &progress),
             Some(WatchResult::Healthy) => Finding::of_programs(Condition::Applied, ""),
             Some(WatchResult::Failed(reason)) => Finding::of_programs(Condition::Failed, &reason),
+            Some(WatchResult::Silent) => Finding::of_programs(Condition::Failed, SILENT),
             Some(WatchResult::Unchecked(reason)) => Finding::of_programs(Condition::Unchecked, &reason),
             Some(WatchResult::Skipped(reason)) => Finding::skipped(&reason),
             Some(WatchResult::Incomplete) => {

@@ -12,11 +12,13 @@ use crate::wire::health::{ChangeHealth, HealthCause, Verdict, check_failure};
 
 /// A machine that answered before has failed if it is silent for this long.
 pub(super) const SILENCE_LIMIT: Duration = Duration::from_secs(30);
+pub(crate) const SILENT: &str = "the machine no longer responds";
 /// Time for writing the files and notifying the programs. It doesn't limit a job of systemd.
 const APPLY_LIMIT: Duration = Duration::from_mins(3);
-/// How long a machine counts toward `max_parallel` while it waits for a value that a restore has lost.
-/// Otherwise a rollout that begins right after the repair would reach all machines without a health check.
-const LOST_VALUE_LIMIT: Duration = Duration::from_secs(30);
+/// How long a machine counts toward `max_parallel` while it waits for a value that a restore has lost, or that a
+/// provider has yet to publish. Otherwise the rollout would reach all machines without a health check, although
+/// the value is on its way.
+const LATE_VALUE_LIMIT: Duration = Duration::from_secs(30);
 /// How long a rollback waits for a machine that is silent, or whose unit is not active. It is short, because
 /// only a few machines are restored at once, and the others wait.
 const RESTORE_GRACE: Duration = Duration::from_secs(5);
@@ -27,13 +29,26 @@ pub(super) fn prepared(mut machine: MachineProgress, health: Option<ChangeHealth
 
     // An `Unsettled` machine still has the change of a rollout that this one has replaced, and never was
     // healthy with it. Its reply doesn't say how it was doing originally, so the earlier record stays.
-    if machine.carried != Some(Carried::Unsettled) {
-        machine.was_incomplete = matches!(health.verdict, Verdict::Incomplete(_));
+    if machine.carried != Some(Carried::Unsettled) && !machine.is_newly_assigned {
+        machine.was_incomplete =
+            matches!(health.verdict, Verdict::Incomplete(_)) || health.cause == HealthCause::Provider;
+        machine.was_failing = is_failing(&health);
         machine.active_units = health
             .units
             .map(|units| units.into_iter().filter(|(_, id)| id.is_some()).map(|(unit, _)| unit).collect());
     }
     MachineProgress { state: MachineState::Changing, carried: None, ..machine }
+}
+
+/// Whether a machine is failing before its change. One that is still pending has had its time to settle.
+fn is_failing(health: &ChangeHealth) -> bool {
+    match health.verdict {
+        // No change could be checked on a machine of an unsupported release.
+        Verdict::Failed(_) => health.cause != HealthCause::Unsupported,
+        Verdict::CheckFailed(_) => true,
+        Verdict::Pending(_) => !matches!(health.cause, HealthCause::Job | HealthCause::Provider),
+        Verdict::Incomplete(_) | Verdict::Unchecked(_) | Verdict::Healthy => false,
+    }
 }
 
 /// Watches a machine during its rollback. Times count from when it was given its old revision.
@@ -93,6 +108,8 @@ pub(crate) struct WatchTimes {
 pub(crate) enum WatchResult {
     Healthy,
     Failed(String),
+    /// It has stopped responding.
+    Silent,
     Unchecked(String),
     /// Unchecked, because units are stopped or the machine doesn't run systemd.
     Skipped(String),
@@ -131,7 +148,7 @@ impl HealthObserver {
         let failed = |reason| Some(WatchResult::Failed(reason));
         let Some(ChangeHealth { verdict, cause, units, actions }) = health else {
             let is_gone = now >= self.last_reply + SILENCE_LIMIT;
-            return is_gone.then(|| WatchResult::Failed("the machine no longer responds".to_owned()));
+            return is_gone.then_some(WatchResult::Silent);
         };
         self.last_reply = now;
 
@@ -147,11 +164,14 @@ impl HealthObserver {
                 let is_lasting = self.unreadable_since.is_some_and(|since| now >= since + SILENCE_LIMIT);
                 return is_lasting.then_some(WatchResult::Unchecked(reason));
             }
+            Verdict::Pending(_) if cause == HealthCause::Provider && before.was_incomplete => {
+                return (now >= LATE_VALUE_LIMIT).then_some(WatchResult::Incomplete);
+            }
             Verdict::Pending(reason) if now >= deadline => return failed(reason),
             Verdict::Pending(_) => return None,
             // It lacked values before too, so the change is not to blame.
             Verdict::Incomplete(_) if before.was_incomplete => {
-                let may_arrive = cause == HealthCause::Lost && now < LOST_VALUE_LIMIT;
+                let may_arrive = cause == HealthCause::Lost && now < LATE_VALUE_LIMIT;
                 return (!may_arrive).then_some(WatchResult::Incomplete);
             }
             Verdict::Incomplete(reason) | Verdict::Failed(reason) => return failed(reason),
@@ -234,9 +254,9 @@ mod tests {
     use crate::wire::rollout::{ModuleHealth, ProgramHealth};
 
     /// Judges one reply every ten seconds: a digit is the ID of the active unit, `x` a stopped unit, `!` a
-    /// failed check, `p` pending, `i` incomplete, `l` a lost value, `f` failed, `j` a job of systemd, `?` a
-    /// failure of `systemctl show`, and `-` silence. A `+` before a reply is a restart by the engine.
-    /// The decision must come with the last reply.
+    /// failed check, `p` pending, `i` incomplete, `l` a lost value, `b` a provider's value,
+    /// `f` failed, `j` a job of systemd, `?` a failure of `systemctl show`, and `-` silence. A `+` before a
+    /// reply is a restart by the engine. The decision must come with the last reply.
     fn judge(before: &MachineProgress, replies: &str) -> String {
         let applied = |id: Option<char>, error: Option<&str>| {
             ModuleHealth::Applied(ProgramHealth {
@@ -250,7 +270,7 @@ mod tests {
         for ((at, reply), step) in replies.char_indices().filter(|(_, reply)| *reply != '+').zip(0..) {
             assert_eq!(result, None, "{replies} at {step}");
             let health = (reply != '-').then(|| match reply {
-                'p' | 'j' => ModuleHealth::Pending("pending".to_owned()),
+                'p' | 'j' | 'b' => ModuleHealth::Pending("pending".to_owned()),
                 'i' | 'l' => ModuleHealth::Incomplete("incomplete".to_owned()),
                 'f' => ModuleHealth::Failed("failed".to_owned()),
                 'x' | '?' => applied(None, None),
@@ -261,6 +281,7 @@ mod tests {
             let cause = match reply {
                 'j' => HealthCause::Job,
                 'l' => HealthCause::Lost,
+                'b' => HealthCause::Provider,
                 '?' => HealthCause::Unreadable,
                 _ => HealthCause::Other,
             };
@@ -271,6 +292,7 @@ mod tests {
         match result.unwrap() {
             WatchResult::Healthy => "healthy".to_owned(),
             WatchResult::Failed(reason) => reason,
+            WatchResult::Silent => SILENT.to_owned(),
             WatchResult::Unchecked(_) | WatchResult::Skipped(_) | WatchResult::Incomplete => {
                 "unchecked".to_owned()
             }
@@ -301,6 +323,7 @@ mod tests {
             ("i", "incomplete"),
             ("l", "incomplete"),
             (&"p".repeat(21), "pending"),
+            (&"b".repeat(21), "pending"),
             (&("j".repeat(100) + "p111"), "healthy"),
             ("1??1", "healthy"),
             ("1????", "unchecked"),
@@ -311,6 +334,8 @@ mod tests {
         for (replies, verdict) in [
             ("i", "unchecked"),
             ("llll", "unchecked"),
+            ("bbbb", "unchecked"),
+            ("bb111", "healthy"),
             ("ll111", "healthy"),
             ("ll!!!", "the health check failed: no"),
             ("xxx", "unchecked"),

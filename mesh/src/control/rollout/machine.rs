@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use async_nats::Request;
+use bytes::Bytes;
 
 use super::phase::RolloutPhase;
 use crate::bus::Bus;
@@ -19,18 +20,22 @@ use crate::control::state::{
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::wire::health::ChangeHealth;
-use crate::wire::message::encode;
+use crate::wire::message::{decode, encode};
 use crate::wire::plan::{Digest, Plan};
 use crate::wire::revision::{MANIFEST, is_for_other_machine};
 use crate::wire::rollout::{
-    ExpectedInput, HealthRequest, ServiceReply, ServiceRequest, StagedSecret, StagingAction,
+    ExpectedInput, HealthRequest, ModuleHealth, ProgramHealth, ServiceReply, ServiceRequest, StagedSecret,
+    StagingAction,
 };
+use crate::wire::survey::{Cause, SurveyReply};
 use crate::wire::{esc, key};
 
 /// Timeout for a client's reply, which includes the check command.
 const REPLY_LIMIT: Duration = Duration::from_secs(15);
 /// Largest reply of a client, in bytes.
 const MAX_REPLY: usize = 16 * 1024;
+/// The same for a reply that lists all its modules.
+const MAX_SURVEY_REPLY: usize = 1024 * 1024;
 
 impl RolloutPhase {
     /// Gives a machine the plan, the values and the secrets of a revision. Its client uses them together once
@@ -111,8 +116,8 @@ impl RolloutPhase {
         Ok(expected)
     }
 
-    /// Machines that get the target without waiting for a turn, such as those that are new to the module,
-    /// need its secrets too.
+    /// Machines that get the target without waiting for a turn, because their plan has no policy, need its
+    /// secrets too.
     pub(super) async fn give_secrets_to_others(
         &self,
         revisions: &ModuleRevisions,
@@ -132,8 +137,7 @@ impl RolloutPhase {
             .machines
             .iter()
             .filter(|(node, inputs)| has_new_batch || before.machines.get(*node) != Some(inputs));
-        let needs_no_turn = |node: &str| progress.machines.get(node).is_none_or(|one| one.is_newly_assigned);
-        let others: Vec<_> = changed.filter(|(node, _)| needs_no_turn(node)).collect();
+        let others: Vec<_> = changed.filter(|(node, _)| !progress.machines.contains_key(*node)).collect();
 
         if has_new_batch && !others.is_empty() {
             activate_batches(&self.connections, &self.store).await?;
@@ -175,6 +179,23 @@ impl RolloutPhase {
         };
         ask_health(&self.connections.mesh, node, &asked).await
     }
+
+    /// Asks a machine for its modules, and judges the removal of this one.
+    pub(super) async fn ask_removal(&self, node: &str) -> Result<Option<ChangeHealth>, MeshError> {
+        let asked = HealthRequest { survey: true, ..HealthRequest::default() };
+        let body = send_request(&self.connections.mesh, node, &asked, MAX_SURVEY_REPLY).await?;
+        let reply = body.and_then(|body| decode::<SurveyReply>(&body).or_log("read the reply of a machine"));
+
+        Ok(reply.map(|mut reply| {
+            let is_removing = reply.cause(&self.module) == Some(Cause::Removing);
+            let health = match reply.modules.remove(&self.module).map(|answer| answer.health) {
+                None if !reply.starting => ModuleHealth::Applied(ProgramHealth::default()),
+                Some(failed @ ModuleHealth::Failed(_)) if is_removing => failed,
+                _ => ModuleHealth::Pending("the machine still has the module".to_owned()),
+            };
+            health.into()
+        }))
+    }
 }
 
 fn may_get(node: &str, plan: Option<&Plan>, secret: &StagedSecret) -> bool {
@@ -187,7 +208,9 @@ pub(crate) async fn ask_health(
     node: &str,
     asked: &HealthRequest,
 ) -> Result<Option<ChangeHealth>, MeshError> {
-    send_request(bus, node, &HealthRequest { wants_verdict: true, ..asked.clone() }).await
+    let asked = HealthRequest { wants_verdict: true, ..asked.clone() };
+    let body = send_request(bus, node, &asked, MAX_REPLY).await?;
+    Ok(body.and_then(|body| ChangeHealth::read(&body).or_log("read the reply of a machine")))
 }
 
 /// Like [`ask_health`], but leaves a rollout of the module undisturbed.
@@ -205,7 +228,8 @@ async fn send_request(
     bus: &Bus,
     node: &str,
     asked: &HealthRequest,
-) -> Result<Option<ChangeHealth>, MeshError> {
+    max_reply: usize,
+) -> Result<Option<Bytes>, MeshError> {
     let node = esc(node);
     let inbox = format!("{}.{node}.{:x}", key::HEALTH_INBOX, rand::random::<u128>());
     let request = Request::new().inbox(inbox).timeout(Some(REPLY_LIMIT)).payload(encode(asked).into());
@@ -221,9 +245,7 @@ async fn send_request(
 
     match reply.or_log("check the health of a machine") {
         None if !bus.is_connected() => lost(),
-        Some(reply) if reply.payload.len() <= MAX_REPLY => {
-            Ok(ChangeHealth::read(&reply.payload).or_log("read the reply of a machine"))
-        }
+        Some(reply) if reply.payload.len() <= max_reply => Ok(Some(reply.payload)),
         _ => Ok(None),
     }
 }

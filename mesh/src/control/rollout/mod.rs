@@ -15,7 +15,7 @@ mod secrets;
 mod step;
 mod worker;
 
-pub(crate) use health::{HealthObserver, WatchResult, WatchTimes};
+pub(crate) use health::{HealthObserver, SILENT, WatchResult, WatchTimes};
 pub(crate) use machine::{ask_health, ask_outside_rollout};
 pub(crate) use phase::run_rollouts;
 pub(crate) use secrets::{has_staged_secrets, start_staged_secrets};

@@ -189,7 +189,7 @@ impl PhasePort for RolloutPhase {
     }
 
     /// Reads the rollout. If the module has changed since the `known` version, updates which machines need a
-    /// turn. The others, such as new ones, get the target at once, and so need its staged secrets now.
+    /// turn. The others get the target at once, and so need its staged secrets now.
     async fn refresh(
         &self,
         progress: &mut Progress,
@@ -256,6 +256,17 @@ impl PhasePort for RolloutPhase {
     ) -> Result<Option<ChangeHealth>, MeshError> {
         // `false`: the machine is only asked, and not told to hold its module back for further inputs.
         self.ask(node, expected, false).await
+    }
+
+    async fn removal(&self, node: &str) -> Result<Option<ChangeHealth>, MeshError> {
+        self.ask_removal(node).await
+    }
+
+    fn had_linked_module(&self, node: &str) -> bool {
+        let snapshot = self.store.latest();
+        let linked = snapshot.linked_rollouts(&self.module);
+        let mut modules = linked.keys().filter_map(|name| snapshot.modules.get(*name));
+        modules.any(|module| module.revision(Side::Before).plan_of(node).is_some())
     }
 
     fn unix_time(&self) -> i64 {

@@ -49,6 +49,12 @@ pub(super) trait PhasePort: 'static {
     async fn health(&self, node: &str, expected: &[ExpectedInput])
     -> Result<Option<ChangeHealth>, MeshError>;
 
+    /// Asks a machine whether the module is gone, which is then healthy. Returns `None` if it doesn't answer.
+    async fn removal(&self, node: &str) -> Result<Option<ChangeHealth>, MeshError>;
+
+    /// Whether a machine had a module before its rollout that is linked to this one.
+    fn had_linked_module(&self, node: &str) -> bool;
+
     /// In seconds.
     fn unix_time(&self) -> i64;
 

@@ -97,6 +97,8 @@ pub(super) struct Schedule {
     busy: BTreeSet<String>,
     /// Since when only machines that are offline are left.
     stalled_since: Option<Duration>,
+    /// Unsettled machines have stayed offline for too long to keep their places.
+    has_freed_places: bool,
 }
 
 impl Schedule {
@@ -109,12 +111,17 @@ impl Schedule {
             index: StageIndex::default(),
             busy: BTreeSet::new(),
             stalled_since: None,
+            has_freed_places: false,
         }
     }
 
     pub(crate) fn touch_all(&mut self) {
         let known = self.index.stages().flat_map(|(_, nodes)| nodes);
         self.touched.extend(known.chain(self.progress.machines.keys()).cloned());
+    }
+
+    pub(super) fn has_healthy_machine(&self) -> bool {
+        self.index.in_state(Healthy).next().is_some()
     }
 
     /// A step is no longer wanted when its machine has left the rollout.
@@ -207,7 +214,9 @@ impl Schedule {
         for machine in self.progress.machines.values_mut() {
             let was_watched = matches!(machine.state, Healthy | Failed) || machine.unchecked.is_some();
             if !was_watched {
-                *machine = MachineProgress { state: Unchecked, ..MachineProgress::default() };
+                let is_newly_assigned = machine.is_newly_assigned;
+                *machine =
+                    MachineProgress { state: Unchecked, is_newly_assigned, ..MachineProgress::default() };
             }
         }
     }
@@ -235,12 +244,15 @@ impl Schedule {
         let is_late = now >= stalled_since + rollout.policy.offline_timeout.0;
         let only_ephemeral = index.in_state(Offline).all(|node| self.call.ephemeral.contains(node));
         // Offline machines would get the change unwatched, so another one must have proved it first, unless
-        // an operator has decided otherwise.
-        let skips_offline = rollout.skips_offline || (has(Healthy) && (is_late || only_ephemeral));
+        // an operator has decided otherwise. The default policy never rolls a change back for lack of a proof.
+        let skips_offline = rollout.skips_offline
+            || (has(Healthy) && (is_late || only_ephemeral))
+            || (rollout.policy.is_default && is_late);
 
         if has(Waiting) {
             // All places are held by machines that are offline.
-            is_late.then_some(Ending::Untried)
+            self.has_freed_places = is_late && rollout.policy.is_default;
+            (is_late && !self.has_freed_places).then_some(Ending::Untried)
         } else if has(Failed) && !has(Healthy) {
             Some(Ending::NoneHealthy)
         } else if !has(Offline) || skips_offline {
@@ -253,8 +265,12 @@ impl Schedule {
     /// How many machines may have their turn at once. Unsettled ones that went offline keep their places,
     /// because the replaced target may be what broke them.
     fn places(&self, rollout: &ModuleRollout) -> usize {
-        let limit = rollout.limit(self.progress.machines.len(), self.progress.online);
-        if rollout.skips_offline || rollout.state == RollingBack {
+        let limit = if rollout.starts_with_canary() && !self.has_healthy_machine() {
+            1
+        } else {
+            rollout.limit(self.progress.machines.len(), self.progress.online)
+        };
+        if rollout.skips_offline || self.has_freed_places || rollout.state == RollingBack {
             return limit;
         }
 

@@ -12,7 +12,9 @@ use quartermaster_kit::text::escape_bounded;
 use tokio::time::{Instant, sleep};
 
 use super::POLL;
-use super::health::{HealthObserver, RestoreObserver, SILENCE_LIMIT, WatchResult, WatchTimes, prepared};
+use super::health::{
+    HealthObserver, RestoreObserver, SILENCE_LIMIT, SILENT, WatchResult, WatchTimes, prepared,
+};
 use super::port::PhasePort;
 use crate::control::state::{Carried, MachineProgress, MachineState, Side};
 use crate::error::MeshError;
@@ -21,19 +23,29 @@ use crate::wire::report::MAX_REASON;
 
 type StepResult = Result<MachineProgress, MeshError>;
 
+/// What a rollout expects of a machine that it changes.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct StepRules {
+    pub min_healthy: Duration,
+    /// A machine that stops responding is unchecked instead of failed.
+    pub tolerates_silence: bool,
+}
+
 pub(super) async fn next_step(
     port: &impl PhasePort,
     node: &str,
     machine: MachineProgress,
-    min_healthy: Duration,
+    rules: StepRules,
 ) -> StepResult {
     if machine.is_restoring {
         restore(port, node, machine).await
     } else if machine.state == MachineState::Changing {
-        change(port, node, machine, min_healthy).await
+        change(port, node, machine, rules).await
     } else if machine.is_newly_assigned {
-        // The module has no earlier state to compare with.
-        Ok(MachineProgress { state: MachineState::Changing, carried: None, ..machine })
+        // The module has no earlier state to compare with, and its values may be set later. It must not wait
+        // for them if it has taken files over from a linked module.
+        let machine = MachineProgress { was_incomplete: !port.had_linked_module(node), ..machine };
+        Ok(prepared(machine, port.health(node, &[]).await?))
     } else {
         prepare(port, node, machine).await
     }
@@ -48,8 +60,8 @@ async fn prepare(port: &impl PhasePort, node: &str, machine: MachineProgress) ->
 
     loop {
         match port.health(node, &[]).await? {
-            Some(ChangeHealth { verdict: Verdict::Pending(_), .. })
-                if may_settle && began.elapsed() < SILENCE_LIMIT =>
+            Some(ChangeHealth { verdict: Verdict::Pending(_), cause, .. })
+                if may_settle && cause != HealthCause::Provider && began.elapsed() < SILENCE_LIMIT =>
             {
                 pause(began, POLL).await;
             }
@@ -63,7 +75,7 @@ async fn change(
     port: &impl PhasePort,
     node: &str,
     machine: MachineProgress,
-    min_healthy: Duration,
+    StepRules { min_healthy, tolerates_silence }: StepRules,
 ) -> StepResult {
     let expected = port.give(node, Side::Target).await?;
 
@@ -90,6 +102,16 @@ async fn change(
         }
     };
 
+    let result = match result {
+        WatchResult::Failed(reason) if machine.was_failing => {
+            WatchResult::Unchecked(format!("it was already failing before the change: {reason}"))
+        }
+        WatchResult::Silent if tolerates_silence || machine.was_failing => {
+            WatchResult::Unchecked(SILENT.to_owned())
+        }
+        result => result,
+    };
+
     let is_skipped = matches!(result, WatchResult::Skipped(_));
     let machine = MachineProgress { job: None, ..machine };
     let stored = |reason: &str| Some(escape_bounded(reason, MAX_REASON));
@@ -98,6 +120,9 @@ async fn change(
         WatchResult::Incomplete => MachineProgress { state: MachineState::Unchecked, ..machine },
         WatchResult::Failed(reason) => {
             MachineProgress { state: MachineState::Failed, reason: stored(&reason), ..machine }
+        }
+        WatchResult::Silent => {
+            MachineProgress { state: MachineState::Failed, reason: stored(SILENT), ..machine }
         }
         WatchResult::Unchecked(reason) | WatchResult::Skipped(reason) => {
             let unchecked = stored(&reason);
@@ -120,7 +145,11 @@ async fn restore(port: &impl PhasePort, node: &str, machine: MachineProgress) ->
     let began = Instant::now();
     let mut observer = RestoreObserver::default();
     let unconfirmed = loop {
-        let health = port.health(node, &expected).await?;
+        let health = if machine.is_newly_assigned {
+            port.removal(node).await?
+        } else {
+            port.health(node, &expected).await?
+        };
         if let Some(next) = with_other_job(&machine, health.as_ref()) {
             return Ok(next);
         }
@@ -143,6 +172,7 @@ async fn restore(port: &impl PhasePort, node: &str, machine: MachineProgress) ->
         state: MachineState::Restored,
         reason: machine.reason,
         unconfirmed,
+        is_newly_assigned: machine.is_newly_assigned,
         ..MachineProgress::default()
     })
 }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::POLL;
 use super::port::PhasePort;
 use super::schedule::{Decision, Schedule};
-use super::step::next_step;
+use super::step::{StepRules, next_step};
 use crate::control::state::{MachineProgress, MachineState, Movement};
 use crate::error::MeshError;
 
@@ -93,8 +93,12 @@ async fn work(port: &Rc<impl PhasePort>) -> Result<(), MeshError> {
             Decision::End(ending) => return port.end(&ending).await,
             Decision::Start(turns) => turns,
         };
+        let rules = StepRules {
+            min_healthy: rollout.policy.min_healthy_time.0,
+            tolerates_silence: rollout.policy.is_default && schedule.has_healthy_machine(),
+        };
         for (node, machine) in turns {
-            steps.start(port, node, machine, rollout.policy.min_healthy_time.0);
+            steps.start(port, node, machine, rules);
         }
 
         if roll_call.is_terminated() {
@@ -137,18 +141,12 @@ struct Steps {
 }
 
 impl Steps {
-    fn start(
-        &mut self,
-        port: &Rc<impl PhasePort>,
-        node: String,
-        machine: MachineProgress,
-        min_healthy: Duration,
-    ) {
+    fn start(&mut self, port: &Rc<impl PhasePort>, node: String, machine: MachineProgress, rules: StepRules) {
         let port = Rc::clone(port);
         let name = node.clone();
 
         let step = self.tasks.spawn_local(async move {
-            match next_step(&*port, &node, machine, min_healthy).await {
+            match next_step(&*port, &node, machine, rules).await {
                 Ok(next) => return Some(next),
                 Err(error @ MeshError::Changed(_)) => {
                     tracing::debug!(machine = node, %error, "restarting the update of a machine in a rollout");

@@ -28,7 +28,7 @@ named_enum! {
         Offline = "offline",
         /// It has neither joined nor reported the module, or was removed from the mesh.
         NeverSeen = "never-seen",
-        /// It has the change, but was offline, lacks a value as before, or could not try it.
+        /// It has the change, but was offline, lacks a value or fails as before, or could not try it.
         Unchecked = "unchecked",
         /// A rollback has given it the old revision again.
         Restored = "restored",
@@ -60,10 +60,13 @@ pub(crate) struct MachineProgress {
     /// It lacked values before the change, so the change is not to blame if it still does.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub was_incomplete: bool,
+    /// It was failing before the change, so the change is not to blame if it still does.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub was_failing: bool,
     /// Set while it still has a replaced target.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub carried: Option<Carried>,
-    /// It gets the module with a linked rollout. It has the target at once, and is only watched in its turn.
+    /// It has no previous revision: it gets the module in its turn, and a rollback removes the module.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_newly_assigned: bool,
     /// It is getting its old state.
@@ -216,22 +219,15 @@ impl Progress {
         let before = module.revision(Side::Before);
         let is_in_both = |node: &str| module.target.plan_of(node).is_some() && before.plan_of(node).is_some();
 
-        // A rollback takes the module from these machines as it was given, at once.
-        let is_watching = module.is_linked && !rollout.state.is_undone();
-        let is_newly_assigned = |node: &str| {
-            is_watching && module.target.plan_of(node).is_some() && before.plan_of(node).is_none()
-        };
-
         self.machines.retain(|node, machine| {
-            machine.is_newly_assigned = is_newly_assigned(node);
             let is_touched = machine.is_changed() || machine.state == MachineState::Restored;
-            staged.contains(node) || machine.is_newly_assigned || (is_touched && is_in_both(node))
+            staged.contains(node) || (is_touched && is_in_both(node))
         });
         for node in staged {
             self.machines.entry(node).or_default();
         }
-        for node in module.target.machines.keys().filter(|node| is_newly_assigned(node)) {
-            self.machines.entry(node.clone()).or_default().is_newly_assigned = true;
+        for (node, machine) in &mut self.machines {
+            machine.is_newly_assigned = module.is_newly_assigned(node);
         }
     }
 
@@ -244,7 +240,7 @@ impl Progress {
             (RollingBack, Some(machine)) if machine.is_restoring => Some(Side::Undo),
             (Running | RollingBack, Some(machine)) if machine.has_target() => Some(Side::Target),
             (Running | RollingBack, Some(machine)) if machine.carried.is_some() => None,
-            (Running, Some(machine)) if !machine.is_newly_assigned => Some(Side::Before),
+            (Running, Some(_)) => Some(Side::Before),
             (RollingBack | RolledBack, _) => Some(Side::Undo),
             // The rollout has passed, or the machine needs no turn in it.
             _ => Some(Side::Target),
@@ -267,9 +263,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn skipped_action_and_job_are_stored() {
+    fn skipped_action_failure_and_job_are_stored() {
         for sample in [
             r#"{"state":"unchecked","unchecked":"app.service is not running","is_skipped":true}"#,
+            r#"{"state":"changing","was_failing":true}"#,
             r#"{"state":"changing","job":"waiting for systemd to finish the job of app.service"}"#,
         ] {
             let machine: MachineProgress = serde_json::from_str(sample).unwrap();

@@ -121,6 +121,9 @@ pub(crate) struct ModuleRevisions {
     /// The rollout from `base` is linked to others, so machines without a policy wait for their turn too.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_linked: bool,
+    /// Machines that only have the module in the target wait for their turn to get it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stages_assignments: bool,
 }
 
 impl ModuleRevisions {
@@ -223,14 +226,29 @@ impl ModuleRevisions {
             .collect()
     }
 
-    /// The machines that have the module in both revisions and a policy in one, with that of the newer plan.
+    /// Whether a machine gets the module in its turn, and has no previous revision.
+    pub(crate) fn is_newly_assigned(&self, node: &str) -> bool {
+        (self.stages_assignments || self.is_linked)
+            && self.target.plan_of(node).is_some()
+            && self.revision(Side::Before).plan_of(node).is_none()
+    }
+
+    /// The policy of each machine that keeps or gets the module. A declared one comes before the default, and
+    /// then that of the newer plan.
     pub(crate) fn policies<'a>(
         &self,
         plans: &'a BTreeMap<TextId, Plan>,
     ) -> BTreeMap<&String, &'a RolloutPolicy> {
+        let by_plan: BTreeMap<_, _> =
+            plans.iter().filter_map(|(id, plan)| Some((*id, plan.contents.rollout_policy()?))).collect();
+
         let policy = |node: &String| {
-            let both = [self.target.plan_of(node)?, self.revision(Side::Before).plan_of(node)?];
-            both.iter().find_map(|id| plans.get(id)?.contents.rollout.as_ref())
+            let old = self.revision(Side::Before).plan_of(node);
+            if old.is_none() && !self.is_newly_assigned(node) {
+                return None;
+            }
+            let ids = [self.target.plan_of(node)?].into_iter().chain(old);
+            ids.filter_map(|id| by_plan.get(&id).copied()).min_by_key(|policy| policy.is_default)
         };
         self.target.machines.keys().filter_map(|node| Some((node, policy(node)?))).collect()
     }
@@ -253,7 +271,9 @@ impl ModuleRevisions {
         };
         let is_in_both = |node: &&String| self.target.plan_of(node).and(base.plan_of(node)).is_some();
         let linked = self.target.machines.keys().filter(|_| self.is_linked).filter(is_in_both);
-        let with_policy = self.policies(&plans).into_keys().chain(linked).filter(is_changed);
+        let newly_assigned = self.target.machines.keys().filter(|node| self.is_newly_assigned(node));
+        let with_policy =
+            self.policies(&plans).into_keys().chain(linked).filter(is_changed).chain(newly_assigned);
 
         // The revisions only differ if a rollout has begun, which may follow the policy of a collector.
         let has_items = |id: &TextId| plans.get(id).is_some_and(|plan| !plan.contents.items.is_empty());
@@ -284,6 +304,7 @@ impl ModuleRevisions {
         }
         self.earlier.extend(dropped.values.into_keys());
         self.is_linked = false;
+        self.stages_assignments = false;
 
         for signatures in self.signatures.values_mut() {
             signatures.before = None;

@@ -82,6 +82,9 @@ pub(crate) struct ModuleRollout {
     /// Its machines have tried the target, and it stays `Running` until the linked rollouts have passed too.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_passed: bool,
+    /// An operator has chosen `max_parallel`, which then also applies before a machine is healthy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_chosen_limit: bool,
 }
 
 impl ModuleRollout {
@@ -90,6 +93,11 @@ impl ModuleRollout {
     pub(crate) fn limit(&self, machines: usize, online: usize) -> usize {
         let is_percent = matches!(self.policy.max_parallel, MaxParallel::Percent(_));
         self.policy.max_parallel.of(if is_percent { online } else { machines })
+    }
+
+    /// Whether it updates one machine at a time until one is healthy, whatever its limit.
+    pub(crate) fn starts_with_canary(&self) -> bool {
+        self.policy.is_default && !self.has_chosen_limit && self.state.phase() == ModuleRolloutState::Running
     }
 }
 
@@ -149,6 +157,7 @@ impl ModuleRollouts {
             fingerprint: None,
             linked: BTreeSet::new(),
             has_passed: false,
+            has_chosen_limit: false,
         };
 
         if let Some(mut last) = self.last.take() {
@@ -209,6 +218,6 @@ impl ModuleRevisions {
         let plans = self.plans();
         let policies = self.policies(&plans);
         let found = nodes.into_iter().filter_map(|node| policies.get(node).copied());
-        found.min_by_key(|policy| policy.max_parallel.of(policies.len())).cloned()
+        found.min_by_key(|policy| policy.precedence(policies.len())).cloned()
     }
 }

@@ -58,14 +58,17 @@ struct ModuleView<'a> {
     plans: BTreeMap<TextId, Paths>,
     /// All paths that it may have on any machine.
     all_paths: Paths,
+    /// The modules to which its active rollout is linked.
+    linked: BTreeSet<String>,
 }
 
 impl<'a> ModuleView<'a> {
-    fn new(name: &'a str, before: &'a Snapshot, new: &'a ModuleRevisions, side: Side) -> Self {
+    fn new(name: &'a str, before: &'a Snapshot, new: &'a ModuleRevisions, rollouts: &ModuleRollouts) -> Self {
         let old = before.modules.get(name).map(|old| (&***old, before.rollouts(name).side()));
         let plans = old.into_iter().flat_map(|(old, _)| old.plans()).chain(new.plans());
         let plans = plans.map(|(id, plan)| (id, plan.paths().map(TextId::of).collect())).collect();
-        let mut view = Self { name, old, new, side, plans, all_paths: Paths::new() };
+        let linked = rollouts.active().map(|active| active.linked.clone()).unwrap_or_default();
+        let mut view = Self { name, old, new, side: rollouts.side(), plans, all_paths: Paths::new(), linked };
 
         let given = new.signatures.keys().flat_map(|node| view.given(node));
         view.all_paths = view.plans.values().flatten().copied().chain(given).collect();
@@ -136,7 +139,14 @@ impl<'a> ModuleView<'a> {
             let other_paths = other.paths(other.side, node);
 
             let dropped = &self.held(node) - &own_paths;
-            transition.gives.extend(handover(&dropped & &other_paths, serial));
+            // A module is removed at once, but a linked one that takes its place only arrives in the machine's
+            // turn. All files stay until then, or the service would have those of neither.
+            let is_replaced = side == Side::Target
+                && self.new.target.plan_of(node).is_none()
+                && self.linked.contains(other.name)
+                && other.new.is_newly_assigned(node);
+            let given = if is_replaced { dropped } else { &dropped & &other_paths };
+            transition.gives.extend(handover(given, serial));
 
             let released = &other.held(node) - &other_paths;
             transition.takes.extend(handover(&released & &own_paths, serial));
@@ -167,17 +177,20 @@ pub(crate) fn sign_transitions(
 
     let mut views = Vec::new();
     for (name, (module, rollouts)) in &*changed {
-        views.push(ModuleView::new(name, before, module, rollouts.side()));
+        views.push(ModuleView::new(name, before, module, rollouts));
     }
     // Unchanged modules get no new transition, but can be the other end of a handover.
     for (name, module) in before.modules.iter().filter(|(name, _)| !changed.contains_key(*name)) {
-        views.push(ModuleView::new(name, before, module, before.rollouts(name).side()));
+        views.push(ModuleView::new(name, before, module, &before.rollouts(name)));
     }
 
     let mut found = Vec::new();
     for view in &views {
         let others = views.iter().filter(|other| other.name != view.name);
-        let others: Vec<_> = others.filter(|other| !other.all_paths.is_disjoint(&view.all_paths)).collect();
+        let is_related = |other: &&ModuleView<'_>| {
+            view.linked.contains(other.name) || !other.all_paths.is_disjoint(&view.all_paths)
+        };
+        let others: Vec<_> = others.filter(is_related).collect();
 
         for (node, side) in view.new.signed_with(serial) {
             let cause = view.cause(side, node, asked(view.name, node));

@@ -27,6 +27,8 @@ pub(crate) struct RolloutView {
     pub reason: Option<String>,
     /// How many machines may be changed and not yet healthy.
     pub max_parallel: usize,
+    /// The module declares no policy.
+    pub default_policy: bool,
     pub machines: BTreeMap<MachineState, Vec<String>>,
     pub failures: BTreeMap<String, String>,
     /// Why machines were not seen with their old state after a rollback.
@@ -82,7 +84,10 @@ impl RolloutView {
         let (mut progress, _) = store.progress(&module).await?;
         // The stored progress may still be that of the previous rollout, or lack machines.
         progress.follow(&last, revisions);
-        let max_parallel = last.limit(progress.machines.len(), progress.online);
+        let has_healthy = progress.machines.values().any(|one| one.state == MachineState::Healthy);
+        let awaits_canary = last.starts_with_canary() && !has_healthy;
+        let max_parallel =
+            if awaits_canary { 1 } else { last.limit(progress.machines.len(), progress.online) };
         let stalled_since = stalled_since(snapshot, last.state, &progress).filter(|_| !last.awaits_linked());
 
         let linked = snapshot.linked_rollouts(&module);
@@ -120,6 +125,7 @@ impl RolloutView {
             state: last.state,
             reason: last.reason,
             max_parallel,
+            default_policy: last.policy.is_default,
             machines,
             failures,
             unconfirmed,
@@ -140,6 +146,7 @@ impl RolloutView {
             state: rollout.state,
             reason: rollout.reason,
             max_parallel: 0,
+            default_policy: false,
             machines: BTreeMap::new(),
             failures: BTreeMap::new(),
             unconfirmed: BTreeMap::new(),

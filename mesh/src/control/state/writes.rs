@@ -160,6 +160,12 @@ impl MachineEntries<'_> {
         };
         let value = self.revisions.entry(side, self.node, name);
 
+        // A machine that waits for its turn to get the module needs no removal until then.
+        let awaits_module = side == Side::Before && self.revisions.is_newly_assigned(self.node);
+        if name == PLAN && awaits_module && self.has(PLAN, None) {
+            return Ok(None);
+        }
+
         // A removal must be signed even if the broker has lost the assignment.
         let is_missing = name == PLAN && self.row(name).is_none();
         let is_forced = self.scope.is_forced && self.named().is_none_or(|names| names.contains(name));

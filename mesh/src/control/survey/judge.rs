@@ -194,7 +194,8 @@ impl Expected<'_> {
     /// A confirmed module is applied, and has the declared plan and values.
     fn judge_confirmed(&self, module: &ExpectedModule<'_>, node: &str, reply: &SurveyReply) -> Finding {
         let Some(secrets) = reply.confirmed.get(module.name) else {
-            return lacking(Behind, "the machine has not received the module");
+            let missing = || lacking(Behind, "the machine has not received the module");
+            return module.wait_for_turn(node).unwrap_or_else(missing);
         };
 
         let secrets = self.judge_secrets(node, secrets);

@@ -63,9 +63,9 @@ enum MachineKind<'a> {
 }
 
 impl Planner<'_> {
-    /// Gives a revision new values. A machine's input only changes if what is declared for it does, so a
-    /// change of groups that was rolled back stays so. With `is_named`, the settings that the operator has
-    /// named are given out in any case.
+    /// Gives a revision new values. A machine's inputs only change if something that is declared for it does,
+    /// so a change of groups that was rolled back stays so until then. With `is_named`, the settings that the
+    /// operator has named are given out in any case.
     pub(super) fn patch(
         &self,
         module: &str,
@@ -121,14 +121,22 @@ impl Planner<'_> {
         let known = old.keys().chain(new.keys()).chain(current.keys()).map(String::as_str);
         let settings: BTreeSet<&str> = known.chain(wanted.iter().copied()).collect();
 
+        let is_given = |name: &str| edit.is_whole || wanted.contains(name) || old.get(name) != new.get(name);
+        // After the rollback of a move, the machine has the values of its former groups, and its plan selects
+        // their secrets. So whatever changes it brings all its inputs from the present groups.
+        let has_module = current.contains_key(PLAN) || is_given(PLAN);
+        let is_whole =
+            has_module && settings.iter().any(|name| is_given(name) && current.get(*name) != new.get(*name));
+
         let mut result = PatchedMachine { inputs: Arc::clone(&current), ..PatchedMachine::default() };
         for name in settings {
             let is_declared = old.get(name) != new.get(name);
-            if !is_declared && !edit.is_whole && !wanted.contains(name) {
+            let differs = current.get(name) != new.get(name);
+            if !(is_given(name) || (is_whole && differs)) {
                 continue;
             }
 
-            if current.get(name) != new.get(name) {
+            if differs {
                 result.has_new_inputs |= name != PLAN || !plans.is_same_plan(node, &current, &new);
                 result.is_declared |= is_declared;
                 result.changed.insert(name.to_owned());

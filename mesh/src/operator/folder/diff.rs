@@ -35,7 +35,7 @@ pub(crate) struct Difference {
     pub machines: usize,
     /// Some of them wait for their turn in a rollout.
     pub staged: bool,
-    /// Some of them get or lose a module at once, although it has a rollout policy.
+    /// Some of them lose a module at once, although it declares a rollout policy.
     pub at_once: bool,
 }
 

@@ -263,6 +263,7 @@ impl Operator {
             fingerprint: None,
             linked: BTreeSet::new(),
             has_passed: false,
+            has_chosen_limit: false,
         });
         Ok((module, rollouts))
     }

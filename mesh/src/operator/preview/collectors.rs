@@ -1,7 +1,7 @@
 //! Finds the modules whose files a change alters through items, so that their safeguards apply to it.
 //!
 //! A *collector* inserts the items that other modules of its machine contribute. A change of an item follows
-//! the collector's rollout policy if its own module has none, and `--wait` also waits for the collector.
+//! the collector's rollout policy if its own module declares none, and `--wait` also waits for the collector.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,9 +16,9 @@ use crate::wire::rollout::RolloutPolicy;
 struct ItemEffects {
     /// Machines by collector.
     collectors: BTreeMap<String, BTreeSet<String>>,
-    /// The most careful policy of a collector on a machine that keeps the module.
+    /// The most careful policy of a collector on a machine that keeps or gets the module.
     policy: Option<RolloutPolicy>,
-    /// The machines that get or lose the module, and already have a collector with a policy.
+    /// The machines that lose the module, and have a collector that declares a policy.
     unstaged: BTreeSet<String>,
 }
 
@@ -45,7 +45,10 @@ impl Change {
 
             // A change at once would also give out the items that a running rollout has yet to prove.
             let running = snapshot.rollouts(name).active().map(|rollout| rollout.policy.clone());
-            if let Some(policy) = effects.policy.or(running).filter(|_| !module.is_started) {
+            let own = module.rollouts.last.as_ref().filter(|_| module.is_started).map(|last| &last.policy);
+            let is_needed =
+                |policy: &RolloutPolicy| own.is_none_or(|own| own.is_default && !policy.is_default);
+            if let Some(policy) = effects.policy.or(running).filter(is_needed) {
                 self.collector_policies.insert(name.clone(), policy);
             }
         }
@@ -77,14 +80,14 @@ fn may_change_items(snapshot: &Snapshot, name: &str, module: &ModuleChange) -> b
 impl Preview<'_> {
     fn item_effects(&self, contributor: &str, module: &ModuleChange) -> ItemEffects {
         let (view, _) = &self.after;
-        let limit = |policy: &RolloutPolicy| policy.max_parallel.of(module.changed.len());
+        let limit = |policy: &RolloutPolicy| policy.precedence(module.changed.len());
         let mut effects = ItemEffects::default();
 
         for node in module.changed.keys() {
             let before = self.machine_before(node);
             let after = self.machine(node);
             let changed = changed_items(contributor, &before, &after);
-            let keeps_module = before.modules.contains(contributor) && after.modules.contains(contributor);
+            let had_module = before.modules.contains(contributor);
 
             for placed in view.on(node).filter(|placed| placed.module != contributor) {
                 let Some(plan) = self.plans.get(placed) else { continue };
@@ -93,10 +96,11 @@ impl Preview<'_> {
                 }
 
                 effects.collectors.entry(placed.module.to_owned()).or_default().insert(node.clone());
-                let Some(policy) = plan.contents.rollout.clone() else { continue };
-                if keeps_module {
+                let Some(policy) = plan.contents.rollout_policy().cloned() else { continue };
+                let had_collector = before.modules.contains(placed.module);
+                if after.modules.contains(contributor) && (had_module || had_collector) {
                     effects.policy = effects.policy.into_iter().chain([policy]).min_by_key(limit);
-                } else if before.modules.contains(placed.module) {
+                } else if had_collector && !policy.is_default {
                     effects.unstaged.insert(node.clone());
                 }
             }

@@ -62,7 +62,7 @@ impl<'a> SecretReaders<'a> {
 
                 for secret in &plan.contents.secrets {
                     let name = format!("own/{}/{}", setting.module, secret.name);
-                    if plan.contents.rollout.is_some() {
+                    if plan.contents.rollout_policy().is_some() {
                         with_policy.extend(machines.iter().map(|node| (name.clone(), node.clone())));
                     }
                     own.entry(name).or_default().extend(machines.iter().cloned());
@@ -167,7 +167,7 @@ impl<'a> SecretReaders<'a> {
             };
 
             let has_policy = self.with_policy.contains(&(general.to_owned(), node.clone()));
-            effect.staged |= has_policy && old.is_some() && !is_for_one_machine;
+            effect.staged |= has_policy && !is_for_one_machine;
             effect.replacements.extend(deleted.then_some(new));
             for (path, file) in preview.machine(node).files {
                 let has_secret = file.text.is_some_and(|text| text.stand_ins.contains(&label));

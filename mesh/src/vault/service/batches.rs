@@ -191,7 +191,7 @@ impl ModuleEditor<'_> {
     }
 
     /// Works out which values are new, and which of them are staged. If one needs a rollout, so do all that
-    /// replace another, because a machine must switch to them together.
+    /// replace another or are waited for, because a machine must switch to them together.
     async fn plan_values(
         &self,
         values: Vec<(String, SecretValue)>,
@@ -224,7 +224,10 @@ impl ModuleEditor<'_> {
         }
 
         for new in &mut planned.new {
-            if has_rollout && self.service.replaces_value(&new.name).await? {
+            let service = &self.service;
+            if has_rollout
+                && (service.replaces_value(&new.name).await? || service.needs_rollout(&new.name).await?)
+            {
                 new.staged_in = Some(batch);
                 planned.staged.push((new.name.clone(), batch.0));
             }

@@ -16,11 +16,20 @@ use crate::wire::revision::{BatchId, is_for_other_machine, module_of, split_targ
 use crate::wire::rollout::{ServiceReply, StagedSecret, StagingAction};
 
 impl VaultService {
-    /// Whether a new value of this secret needs a rollout, because a module that uses it asks for gradual
-    /// changes. The first value never does, since there is nothing to go back to.
+    /// Whether a new value of this secret needs a rollout, because a module that uses it has a policy. The first
+    /// value only does if machines are waiting for it.
     pub(super) async fn needs_rollout(self: &Arc<Self>, name: &str) -> Result<bool, SecretError> {
-        let may_need_one = self.has_rollouts && self.replaces_value(name).await?;
-        Ok(may_need_one && self.ask_policies(name, Vault::needs_turns).await?)
+        if !self.has_rollouts {
+            return Ok(false);
+        }
+
+        let is_first = !self.replaces_value(name).await?;
+        // A new vault takes values before it can reach a broker.
+        if is_first && !self.vault().has_keys() {
+            return Ok(false);
+        }
+        self.ask_policies(name, if is_first { Vault::first_value_needs_turns } else { Vault::needs_turns })
+            .await
     }
 
     /// The same for its deletion.

@@ -75,14 +75,14 @@ impl Month {
         let folder = match order.edit {
             Edit::Pruned { restores: true } => format!("{word} --prune --restore"),
             Edit::Pruned { restores: false } => format!("{word} --prune"),
-            _ => word.clone(),
+            _ => format!("{word} --no-prune"),
         };
         let (line, field) = match order.edit {
             Edit::Title => (format!("config set @all app title {word} {options}"), Field::Title),
             Edit::Secret => (format!("vault set own/app/key {options} < {word}"), Field::Secret),
             Edit::Folder | Edit::Pruned { .. } => (format!("apply {folder} {options}"), Field::Template),
             Edit::FolderAndSecret => {
-                (format!("apply {word} --secret own/app/key={word}.key {options}"), Field::Template)
+                (format!("apply {folder} --secret own/app/key={word}.key {options}"), Field::Template)
             }
         };
         let mut command = Command {

@@ -83,7 +83,7 @@ impl Month {
     /// The module `port` has no files and no policy. Both belong to `wall`, which collects its item.
     async fn change_item(&mut self, is_bad: bool) {
         self.write_item_folder();
-        let line = "apply items --wait";
+        let line = "apply items --no-prune --wait";
         let apply = if self.model.last_loss.is_some() {
             Command::patient(line, ITEMS_MAY_BE_LOST)
         } else {

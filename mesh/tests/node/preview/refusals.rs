@@ -57,12 +57,7 @@ async fn every_command_refuses() {
         &["config db is not set, so the module web is not applied on web2"],
     )
     .await;
-    warned(
-        &team,
-        "apply site",
-        &["web2 web is not in the directory, but is kept because --prune was not given"],
-    )
-    .await;
+    refused(&team, "apply site", &["not in the directory (web2 web)"]).await;
 }
 
 #[tokio::test]

@@ -47,14 +47,14 @@ async fn slowest_module_decides_for_all() {
     site.module("added", &[("added", "added")], json!({}));
     site.module("pruned", &[("pruned", "pruned")], json!({}));
     site.assign("fast, keyed, other, plain, pruned, slow");
-    site.0.ok(APPLY).await;
+    site.0.ok(&format!("{APPLY} --now")).await;
     site.has_files("fast-1 key-1 packaged other-1 plain-1 pruned slow-1").await;
 
     write("2");
     site.assign("added, fast, keyed, other, plain, slow");
     let printed = site.0.ok(APPLY).await;
     assert!(
-        printed.contains("slow notifies the same service as added, fast, keyed, plain, pruned"),
+        printed.contains("slow shares a service or a file with added, fast, keyed, plain, pruned"),
         "{printed}"
     );
     site.reach(&["other"], "state", json!("done")).await;
@@ -127,7 +127,7 @@ async fn linked_rollouts_skip_offline_machines_and_are_not_undone_alone() {
 
     write("1");
     site.0.write("site/mesh.yaml", "assignments: {web1: [a, b], web2: [a, b]}\n");
-    site.0.ok("apply site").await;
+    site.0.ok("apply site --now").await;
     site.has_files("1 1 packaged").await;
 
     write("2");

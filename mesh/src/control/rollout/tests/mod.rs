@@ -12,6 +12,7 @@
 //! Staged secrets, bucket entries and restored brokers are not simulated; `mesh/tests/node/month` has those.
 //! To run more seeds: `QM_SIM_SEEDS=1000 cargo test --workspace --lib control::`.
 
+mod tolerance;
 mod world;
 
 use std::cell::RefCell;

@@ -41,11 +41,13 @@ pub(super) enum Release {
     FillsDisk,
     /// The machine never answers again.
     CutsNetwork,
+    /// A good one, which also ends the damage that a machine has.
+    Repairs,
 }
 
 impl Release {
     pub(super) const fn is_good(self) -> bool {
-        matches!(self, Self::Old | Self::Good | Self::Fixed)
+        matches!(self, Self::Old | Self::Good | Self::Fixed | Self::Repairs)
     }
 }
 
@@ -56,6 +58,7 @@ pub(super) struct Machine {
     pub applied_at: Instant,
     /// The release whose lasting damage it has.
     pub damage: Option<Release>,
+    pub has_check: bool,
 }
 
 impl Machine {
@@ -80,7 +83,9 @@ impl Machine {
         }
 
         let is_active = self.damage != Some(Release::StopsUnit);
-        let fails = self.given == Release::FailsLate && self.applied_at.elapsed() > Duration::from_secs(2);
+        let fails = self.has_check
+            && self.given == Release::FailsLate
+            && self.applied_at.elapsed() > Duration::from_secs(2);
         ModuleHealth::Applied(ProgramHealth {
             units: [("app".to_owned(), is_active.then(|| format!("{:?}", self.given)))].into(),
             check_error: fails.then(|| "exit code 1".to_owned()),
@@ -114,7 +119,13 @@ pub(super) struct World {
 impl World {
     pub(super) fn new(random: StdRng, machines: usize) -> Self {
         let now = Instant::now();
-        let machine = || Machine { online_from: now, given: Release::Old, applied_at: now, damage: None };
+        let machine = || Machine {
+            online_from: now,
+            given: Release::Old,
+            applied_at: now,
+            damage: None,
+            has_check: true,
+        };
         Self {
             random,
             machines: (0..machines).map(|number| (format!("web{number}"), machine())).collect(),
@@ -144,6 +155,7 @@ impl World {
             max_failures,
             offline_timeout: PolicyDuration(OFFLINE_TIMEOUT),
             check: Vec::new(),
+            is_default: false,
         };
         self.rollouts.start(format!("{release:?}"), policy);
     }
@@ -171,6 +183,9 @@ impl World {
         }
         machine.given = release;
         machine.applied_at = Instant::now() + Duration::from_millis(self.random.random_range(10..2_000));
+        if release == Release::Repairs {
+            machine.damage = None;
+        }
         if matches!(release, Release::StopsUnit | Release::FillsDisk | Release::CutsNetwork) {
             machine.damage = Some(release);
         }
@@ -316,6 +331,14 @@ impl PhasePort for Phase {
     async fn health(&self, node: &str, _: &[ExpectedInput]) -> Result<Option<ChangeHealth>, MeshError> {
         self.exchange(|world| world.machines[node].is_online().then(|| world.machines[node].health().into()))
             .await
+    }
+
+    async fn removal(&self, node: &str) -> Result<Option<ChangeHealth>, MeshError> {
+        self.health(node, &[]).await
+    }
+
+    fn had_linked_module(&self, _: &str) -> bool {
+        false
     }
 
     fn unix_time(&self) -> i64 {

@@ -273,7 +273,7 @@ impl Module {
         if needs_no_files || self.undoes_items(&items) {
             self.publish_items(items.clone());
         }
-        complete?;
+        complete.inspect_err(|_| self.note_absent_secrets(assigned, &values.found))?;
 
         let files = self.fill(&prepared, &values)?;
         let inputs = self.inputs_of(assigned, &values.found);

@@ -24,7 +24,7 @@ const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 pub(super) struct Notices {
     /// The manifest, which lists the digests of a revision's inputs, for the values that were just read.
     pub manifest: Option<Manifest>,
-    /// See [`RevisionNotice::inputs`]. `None` until the files are filled.
+    /// See [`RevisionNotice::inputs`]. `None` until the files are filled, or a secret is known to be absent.
     pub inputs: Option<TextId>,
     /// See [`Module::is_undone`].
     pub is_undone: bool,

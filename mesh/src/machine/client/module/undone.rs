@@ -14,6 +14,7 @@ use crate::machine::client::OwnAssignment;
 use crate::machine::client::lookup::{StoredValue, ValueState};
 use crate::machine::client::service::DigestKey;
 use crate::wire::message::encode;
+use crate::wire::report::MissingReason;
 use crate::wire::rollout::TextId;
 use crate::wire::vault::SecretName;
 
@@ -94,6 +95,8 @@ impl Module {
                 (Want::Vault(name @ SecretName::Own { .. }), ValueState::Here(value)) => {
                     secrets.insert(name.to_string(), digest_of(key, value));
                 }
+                // The rollback of a secret's first value leads back to its absence.
+                (Want::Vault(SecretName::Own { .. }), ValueState::Missing(MissingReason::Absent)) => {}
                 (Want::Collection(name), ValueState::Here(StoredValue::Items(texts))) => {
                     // Its own items follow from its other inputs.
                     for (module, text) in texts.iter().filter(|(module, _)| **module != self.name) {
@@ -121,6 +124,26 @@ impl Module {
         contributors.retain(|module| self.has_rolled_back_items(module));
 
         next.undoes(earlier, &RolledBack { secrets, contributors })
+    }
+
+    /// Call this if the files can't be filled. If a secret is not set, the next notice names the inputs without
+    /// it, so that the engine keeps the present files for a rollback of its first value.
+    pub(super) fn note_absent_secrets(
+        &mut self,
+        assigned: &OwnAssignment,
+        found: &BTreeMap<Want, ValueState>,
+    ) {
+        let is_absent = |(want, state): (&Want, &ValueState)| {
+            matches!(want, Want::Vault(SecretName::Own { .. }))
+                && *state == ValueState::Missing(MissingReason::Absent)
+        };
+
+        if found.iter().any(is_absent)
+            && let Some(inputs) = self.inputs_of(assigned, found)
+        {
+            self.notices.inputs = Some(inputs.id());
+            self.notices.is_undone = self.is_undone(&inputs);
+        }
     }
 
     fn has_rolled_back_secret(&self, name: &str) -> bool {

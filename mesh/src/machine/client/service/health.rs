@@ -85,9 +85,11 @@ async fn change_health(node: &Node, settings: &Settings, request: &HealthRequest
     let files = health(node, request);
     let is_applied = matches!(files, ModuleHealth::Applied(_));
     if !(is_applied || (is_outside_rollout && has_recovered(node, settings, module).await)) {
-        let has_lost_value =
-            matches!(files, ModuleHealth::Incomplete(_)) && waits_for_lost_value(node, module);
-        let cause = if has_lost_value { HealthCause::Lost } else { HealthCause::Other };
+        let cause = match files {
+            ModuleHealth::Incomplete(_) if waits_for(node, module, is_lost) => HealthCause::Lost,
+            ModuleHealth::Pending(_) if waits_for(node, module, is_from_provider) => HealthCause::Provider,
+            _ => HealthCause::Other,
+        };
         return ChangeHealth { cause, ..files.into() };
     }
 
@@ -119,10 +121,14 @@ async fn change_health(node: &Node, settings: &Settings, request: &HealthRequest
     ChangeHealth::of(own, &affected)
 }
 
-fn waits_for_lost_value(node: &Node, module: &str) -> bool {
+fn waits_for(node: &Node, module: &str, is_meant: fn(&MissingValue) -> bool) -> bool {
     node.statuses.report(module).is_some_and(
-        |report| matches!(&report.outcome, Outcome::Waiting { waiting } if waiting.iter().any(is_lost)),
+        |report| matches!(&report.outcome, Outcome::Waiting { waiting } if waiting.iter().any(is_meant)),
     )
+}
+
+fn is_from_provider(value: &MissingValue) -> bool {
+    value.kind == "bound"
 }
 
 /// Whether a restore has lost the value, so that an operator has to set it again. `serve` repairs an outdated
@@ -340,9 +346,9 @@ fn judge_waiting(waiting: &[MissingValue]) -> (ModuleHealth, Option<Cause>) {
     // A rollout waits for a `Pending` module, but not for a value that nobody has set, and only briefly for a
     // lost one. A `bound` value doesn't count as unset, because it comes from another module, which may still
     // be preparing it.
-    let is_unset = waiting
-        .iter()
-        .any(|one| one.kind != "bound" && matches!(one.why, MissingReason::NoEntry | MissingReason::Absent));
+    let is_unset = waiting.iter().any(|one| {
+        !is_from_provider(one) && matches!(one.why, MissingReason::NoEntry | MissingReason::Absent)
+    });
     let needs_operator = is_unset || waiting.iter().any(is_lost);
     let health = if needs_operator { ModuleHealth::Incomplete(why) } else { ModuleHealth::Pending(why) };
     (health, Some(Cause::Missing))
