@@ -114,7 +114,9 @@ async fn undo_reverses_set_and_rotate() {
     assert_eq!(machines.count("first"), 0);
     team.start("vault", "vault");
     team.wait_for(Ready::Vault).await;
+    // This operator has no working socket, and reaches the vault over the broker.
     team.copy_keys("other");
+    team.write("other/vault/admin.sock", "");
     team.ok("vault undo own/app/key --site other --wait").await;
     assert_eq!(machines.count("first"), 2);
 
