@@ -18,8 +18,9 @@ use crate::wire::key;
 pub(crate) const CURRENT: u64 = 2;
 /// The version of the engine's ledger, its record of the files that it has written on a machine. It has the
 /// old values of managed keys since 3, replaced files since 4, and those of removed modules since 5.
-/// Since 6, it has unfinished changes.
-pub(crate) const LEDGER: u64 = 6;
+/// Since 6, it has unfinished changes. Since 7, it has absent files and directories, and files that wait for
+/// `--restore` or `--keep-files`, which an earlier release would delete.
+pub(crate) const LEDGER: u64 = 7;
 /// The version of the state of a mesh with its own broker, and of its operator's folder. Since 3, the broker
 /// has the revocations, and the declaration and the rollouts are one record with its parts.
 pub(crate) const STATE: u64 = 3;
@@ -44,7 +45,8 @@ pub(crate) const PROGRESS_KEYS: &str = "progress.";
 /// Since 4, the changes of a module's secrets are one record.
 pub(crate) const VAULT: u64 = 4;
 /// The version of the engine's copy of its assignments, which has the cause of each change since 3.
-pub(crate) const MIRROR: u64 = 3;
+/// Since 4, that can be `--keep-files`, and a rollback lists its paths.
+pub(crate) const MIRROR: u64 = 4;
 /// The version of the files of members, which state it since 2.
 pub(crate) const MEMBERS: u64 = 2;
 /// The member of a JSON file, or the key in a database's table `meta`, that has the version.

@@ -139,7 +139,7 @@ proptest! {
     #[test]
     fn a_line_of_the_socket_holds_any_content(content in prop::collection::vec(any::<u8>(), 0..300), id in any::<u64>()) {
         let sha256 = Digest::of(&content).hex();
-        let file = FillFile { path: "/a".to_owned(), content: Zeroizing::new(content), sha256, sensitive: true };
+        let file = FillFile { path: "/a".to_owned(), content: Zeroizing::new(content), sha256, sensitive: true, secrets: Vec::new() };
         let op = Op::Write(Write { module: "a".to_owned(), plan: Digest::of(b""), revision: id, files: vec![file] });
         let request = Request { id, op };
         let line = request.encode();

@@ -18,6 +18,7 @@ use serde_json::json;
 use super::arrival::{Arrival, UncheckedArgs};
 use super::file_changes::describe_files;
 use super::groups::describe;
+use super::removal::RemovalArgs;
 use super::rollout::{Following, follow_rollouts};
 use super::secret_changes::{SentSecrets, modules_with_group_secrets, staged_names};
 use super::secret_effects::{SecretDiffArgs, describe_secret};
@@ -32,9 +33,7 @@ use crate::operator::folder::{
     AppliedFolders, Desired, Difference, MeshFacts, SiteFolder, VaultNames, differences,
 };
 use crate::operator::preview::{Preview, PreviewFindings, SecretPreview, SecretReaders};
-use crate::operator::{
-    Change, ChangeOrigin, Declared, EarlierJinjaFile, Intent, ModuleChange, Operator, Removal,
-};
+use crate::operator::{Change, ChangeOrigin, Declared, EarlierJinjaFile, Intent, ModuleChange, Operator};
 use crate::vault::service::{AdminReply, AdminRequest};
 use crate::wire::plan::JinjaRules;
 use crate::wire::revision::module_of;
@@ -57,10 +56,8 @@ pub(super) struct FolderArgs {
     /// Keep the groups, assignments and values that are not in the directory
     #[arg(long, conflicts_with = "prune")]
     no_prune: bool,
-    /// Restore the original files that modules replaced, even if --prune or an earlier command removes these
-    /// modules
-    #[arg(long)]
-    restore: bool,
+    #[command(flatten)]
+    removal: RemovalArgs,
     /// Change all machines at once, without a rollout
     #[arg(long)]
     now: bool,
@@ -268,14 +265,6 @@ impl FolderArgs {
         Ok(Proposal { operator, site, desired, members, snapshot, change, planned })
     }
 
-    const fn removal(&self) -> Removal {
-        match (self.restore, self.prune) {
-            (true, _) => Removal::RestoreAll,
-            (false, true) => Removal::Delete,
-            (false, false) => Removal::Restore,
-        }
-    }
-
     fn change(&self, desired: &Desired, current: DeclaredState) -> Change {
         let name = std::path::absolute(&self.dir)
             .ok()
@@ -288,7 +277,7 @@ impl FolderArgs {
             // Machines get all that is declared for these modules, even where the declaration is unchanged.
             whole: desired.modules(),
             at_once: self.now,
-            removal: self.removal(),
+            removal: self.removal.choice(),
             what,
             ..Change::default()
         }
@@ -380,7 +369,7 @@ pub(super) async fn diff(
 
     let modules = &proposal.planned;
     let found = differences(&before, &proposal.change.after, modules);
-    let files = preview.changes(folder.removal() != Removal::Delete);
+    let files = preview.changes(folder.removal.choice());
     let secrets = proposal.secret_effects(secrets, folder.now, &preview).await?;
     let kept = proposal.kept();
     let rejected = rolled_back(modules.iter().filter(|(_, module)| module.was_rolled_back));

@@ -1,4 +1,5 @@
-//! `quartermaster-mesh engine`: writes the machine's files. `engine status` shows what it wrote.
+//! `quartermaster-mesh engine`: writes the machine's files. `engine status` shows what it wrote, and
+//! `engine overwritten` the manual edits that it has replaced.
 //!
 //! The engine has the rights to write files, and gets their contents from the machine's client. It reads the
 //! declarations by itself: from the broker, or from a folder.
@@ -11,11 +12,12 @@ use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
 use serde_json::json;
 
-use super::site::{counted, print};
+use super::site::{counted, escaped, fail, print};
 use crate::bus::BusSettings;
 use crate::command::daemon::{MetricsServer, failed, serve, watched};
+use crate::machine::engine::ledger::read_edit;
 use crate::machine::engine::service::{
-    self, DeclarationSource, EngineConfig, EngineError, EngineMetrics, EngineOptions, EngineStatus,
+    self, DeclarationSource, EngineConfig, EngineError, EngineMetrics, EngineOptions, EngineStatus, LEDGER,
     RunningEngine, STATE,
 };
 use crate::wire::accounts::Account;
@@ -64,11 +66,22 @@ pub enum EngineCommand {
         #[arg(long)]
         json: bool,
     },
+    /// Print the last manual edit of a file that the engine has overwritten or deleted
+    Overwritten {
+        /// The absolute path of the file
+        #[arg(value_name = "PATH")]
+        path: String,
+        /// The engine's state directory
+        #[arg(long = "state-dir", value_name = "DIR", default_value = STATE)]
+        state: PathBuf,
+    },
 }
 
 pub(super) fn engine(args: &EngineArgs, log: &LogArgs, out: &mut Out) -> Exit {
-    if let Some(EngineCommand::Status { state, json }) = &args.command {
-        return status(state, *json, out);
+    match &args.command {
+        Some(EngineCommand::Status { state, json }) => return status(state, *json, out),
+        Some(EngineCommand::Overwritten { path, state }) => return overwritten(state, path, out),
+        None => {}
     }
 
     let Some(node) = args.node.clone() else { return Exit::Usage };
@@ -112,6 +125,18 @@ fn systemd_status(modules: Option<usize>) -> String {
     match modules {
         Some(modules) => format!("{} declared", counted(modules, "module")),
         None => "waiting for the declared state".to_owned(),
+    }
+}
+
+fn overwritten(state: &Path, path: &str, out: &mut Out) -> Exit {
+    match read_edit(&state.join(LEDGER), path, |chunk| out.bytes(&chunk)) {
+        Ok(true) => Exit::Success,
+        Ok(false) => fail(&format!(
+            "no edit of {} is saved in {}: use the path that `quartermaster-mesh engine status` shows",
+            escaped(path),
+            state.display()
+        )),
+        Err(source) => failed(&EngineError::File { path: state.display().to_string(), source }),
     }
 }
 

@@ -59,6 +59,16 @@ pub(super) fn describe_files(changes: &[FileChange<'_>]) -> String {
 /// starts from known content. With `Write` that is unknown, for example because the module has failed.
 fn heading(FileChange { machines, effect }: &FileChange<'_>) -> String {
     let verb = match (effect.action, effect.owner_at_runtime) {
+        (FileAction::Leave, _) => "stop managing",
+        (FileAction::Restore, Ownership::Absent) => "restore the original, if any, of",
+        (_, Ownership::Absent) => "delete, if it exists,",
+        (FileAction::Delete, Ownership::Directory) => {
+            "delete, if the mesh created it and it is empty, the directory"
+        }
+        (FileAction::Restore, Ownership::Directory) => {
+            "delete if empty, or restore the owner and mode of, the directory"
+        }
+        (_, Ownership::Directory) => "create or adjust the directory",
         // The file becomes a seed. If it was one earlier, it gets back what it had then.
         (FileAction::Revert, _) => "restore, if it was a seed file before,",
         // `Keep` means that the text of a seed changes, which leaves an existing file alone.
@@ -79,6 +89,9 @@ fn heading(FileChange { machines, effect }: &FileChange<'_>) -> String {
 
     let mut notes = vec![effect.module];
     notes.extend(effect.attributes.iter().map(String::as_str));
+    if (effect.action, effect.owner_at_runtime) == (FileAction::Delete, Ownership::Owned) {
+        notes.push("needs --restore or --keep-files unless the mesh created all removed files");
+    }
     // A machine writes none of a module's files while a template lacks a value or has an error.
     if effect.waits {
         notes.push("only when all files of the module can be rendered");

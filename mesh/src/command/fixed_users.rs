@@ -27,7 +27,7 @@ use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::operator::preview::guard_direct;
 use crate::operator::{
-    AssignResult, OwnBroker, Removal, Selection, Site, assign, assigned_plans, check_assignment, needs,
+    AssignResult, OwnBroker, Selection, Site, assign_with, assigned_plans, check_assignment, needs,
     remove_assignment, set_config, unset_config,
 };
 use crate::wire::accounts::Account;
@@ -64,7 +64,7 @@ impl Mesh for FixedUsersMesh<'_> {
             warn(guard_direct(&bus, &order.node, &setting, Some(&String::from_utf8_lossy(&value))).await?);
 
             let AssignResult { serial, revision, digest, unserved, warnings, .. } =
-                assign(&bus, &site.signer()?, &order).await?;
+                assign_with(&bus, &site.signer()?, &order, change.removal).await?;
             // `unserved` names the services that the module needs, but that no assigned module provides yet.
             warn(unserved.iter().chain(&warnings));
 
@@ -95,8 +95,7 @@ impl Mesh for FixedUsersMesh<'_> {
         Box::pin(async move {
             refuse_group(target)?;
             let (site, bus) = self.site_args.connect(&Account::Controller).await?;
-            let restores = change.removal != Removal::Delete;
-            let revision = remove_assignment(&bus, &site.signer()?, target, module, restores).await?;
+            let revision = remove_assignment(&bus, &site.signer()?, target, module, change.removal).await?;
 
             let is_removed = revision.is_some();
             let value =

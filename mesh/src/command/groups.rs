@@ -12,6 +12,7 @@ use quartermaster_common::suggest::{hint, near};
 use serde_json::{Map, Value, json};
 
 use super::arrival::{UncheckedArgs, follow_active};
+use super::removal::RemovalArgs;
 use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};
 use crate::control::state::{ALL, DeclaredState, ModuleRolloutState, ModuleSetting};
 use crate::error::MeshError;
@@ -52,6 +53,8 @@ pub struct GroupArgs {
     #[arg(value_name = "NODES", required = true)]
     nodes: Vec<NamePattern>,
     #[command(flatten)]
+    removal: RemovalArgs,
+    #[command(flatten)]
     change: ChangeArgs,
 }
 
@@ -68,7 +71,7 @@ pub(super) struct ChangeArgs {
     /// Print JSON
     #[arg(long)]
     pub json: bool,
-    /// Only `unassign` chooses this.
+    /// Only `assign` and `unassign` choose this.
     #[arg(skip)]
     pub(super) removal: Removal,
 }
@@ -99,15 +102,24 @@ fn edit_group(
 ) -> Result<Change, MeshError> {
     let mut group = after.groups.remove(&args.group).unwrap_or_default();
     let nodes = args.nodes.iter().flat_map(NamePattern::names);
+    let removal = args.removal.choice();
+    let mut named = BTreeSet::new();
     if let GroupCommand::Add { priority, .. } = command {
         group.priority = priority.unwrap_or(group.priority);
         group.machines.extend(nodes);
     } else {
         let size_before = group.machines.len();
         for node in nodes {
-            group.machines.remove(&node);
+            // A machine that has left already may wait for a choice for the files of the group's modules.
+            if !group.machines.remove(&node) && removal != Removal::Undecided {
+                let assigned = after
+                    .values
+                    .iter()
+                    .filter(|(one, values)| one.config.is_none() && values.contains_key(&args.group));
+                named.extend(assigned.map(|(setting, _)| (setting.clone(), node.clone())));
+            }
         }
-        if group.machines.len() == size_before {
+        if group.machines.len() == size_before && named.is_empty() {
             return Err(MeshError::refused(format!("none of these machines is in {}", args.group)));
         }
     }
@@ -120,6 +132,8 @@ fn edit_group(
 
     Ok(Change {
         after,
+        named,
+        removal,
         at_once: args.change.now,
         what: format!("members of {}", args.group),
         ..Change::default()
@@ -173,7 +187,7 @@ pub(super) async fn change_value(
         if value.is_some() {
             check_group_exists(&after, target)?;
         } else {
-            check_removal(&after, target, &setting, args.now || args.removal == Removal::RestoreNamed)?;
+            check_removal(&after, target, &setting, args.now || args.removal != Removal::Undecided)?;
         }
 
         after.set(&setting, target, value.as_deref());
@@ -229,7 +243,7 @@ fn check_removal(
         Some((source, _)) if source != target => Err(MeshError::refused(format!(
             "{target} inherits {name} from the group {source}: change the group instead"
         ))),
-        // A removal is repeated for machines that have missed it, or that are to get their originals back.
+        // A removal is repeated for machines that have missed it, or that wait for a choice for their files.
         None if !may_repeat => Err(MeshError::refused(format!("{target} does not have {name}"))),
         _ => Ok(()),
     }

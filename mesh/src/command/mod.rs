@@ -19,6 +19,7 @@ mod kind;
 mod machines;
 mod modules;
 mod own_broker;
+mod removal;
 mod renamed;
 mod render;
 mod reports;

@@ -10,6 +10,7 @@ use quartermaster_common::exit::Exit;
 use serde_json::{Value, json};
 
 use super::groups::ChangeArgs;
+use super::removal::RemovalArgs;
 use super::render::{JinjaArgs, check_site};
 use super::site::{CommandResult, SiteArgs, block_on, counted, escaped, fail, print, print_json, warn};
 use crate::bus::Bus;
@@ -23,7 +24,7 @@ use crate::files::offline::{
     read_templates, read_templates_for,
 };
 use crate::operator::folder::SiteFolder;
-use crate::operator::{NewAssignment, Published, Removal, bundle, object_name, publish_archive};
+use crate::operator::{NewAssignment, Published, bundle, object_name, publish_archive};
 use crate::wire::accounts::Account;
 use crate::wire::plan::{Digest, ModuleFile, Placement, Reference};
 use crate::wire::value::Json;
@@ -63,6 +64,8 @@ pub struct AssignArgs {
     #[arg(long = "set", value_name = "KIND.NAME=VALUE", value_parser = parse_placement, requires = "file")]
     placement: Vec<(Kind, String, Json)>,
     #[command(flatten)]
+    removal: RemovalArgs,
+    #[command(flatten)]
     change: ChangeArgs,
 }
 
@@ -74,10 +77,8 @@ pub struct UnassignArgs {
     /// The module
     #[arg(value_name = "MODULE")]
     module: String,
-    /// Restore the original files that the module replaced instead of deleting them, and notify the services
-    /// that use them; this also works after the module was removed
-    #[arg(long)]
-    restore: bool,
+    #[command(flatten)]
+    removal: RemovalArgs,
     #[command(flatten)]
     change: ChangeArgs,
 }
@@ -155,7 +156,8 @@ pub(super) async fn assign(site_args: &SiteArgs, args: &AssignArgs, out: &mut Ou
     if knows_rules && let Some(archive) = &archive {
         archive.check(&order)?;
     }
-    site_args.mesh()?.assign(PackedAssignment { order, archive }, &args.change, out).await
+    let change = ChangeArgs { removal: args.removal.choice(), ..args.change.clone() };
+    site_args.mesh()?.assign(PackedAssignment { order, archive }, &change, out).await
 }
 
 /// An assignment whose templates may still have to be published.
@@ -217,8 +219,7 @@ fn module_file(path: &Path) -> Result<ModuleFile, MeshError> {
 }
 
 pub(super) async fn unassign(site_args: &SiteArgs, args: &UnassignArgs, out: &mut Out) -> CommandResult {
-    let removal = if args.restore { Removal::RestoreNamed } else { Removal::Delete };
-    let change = ChangeArgs { removal, ..args.change.clone() };
+    let change = ChangeArgs { removal: args.removal.choice(), ..args.change.clone() };
     site_args.mesh()?.unassign(&args.node, &args.module, &change, out).await
 }
 

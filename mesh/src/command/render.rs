@@ -150,7 +150,7 @@ pub(super) async fn render(args: &RenderArgs, out: &mut Out) -> CommandResult {
 }
 
 fn content_of<'m>(machine: &'m MachinePreview<'_>, path: &str) -> Result<&'m [u8], MeshError> {
-    let Some(file) = machine.files.get(path) else {
+    let Some(file) = machine.files.get(path).filter(|file| file.write.has_content()) else {
         let similar = hint(near(path, machine.files.keys().copied()));
         return Err(MeshError::refused(format!("no module of this machine has the file {path}{similar}")));
     };
@@ -198,11 +198,13 @@ fn files_json(machine: &MachinePreview<'_>) -> Value {
 
 fn files_text(machine: &MachinePreview<'_>) -> String {
     let files = machine.files.iter().map(|(path, file)| {
-        let doubt = if file.is_exact() { "" } else { ", depends on unknown values" };
+        let doubt =
+            if file.is_exact() || !file.write.has_content() { "" } else { ", depends on unknown values" };
         let heading = escaped(&format!("==> {path} ({}, {}{doubt}) <==", file.module, file.write.as_str()));
         match (file.as_text(), file.content()) {
             (Some(text), _) => format!("{heading}\n{}", printable(text)),
             (None, Some(bytes)) => format!("{heading}\n(binary, {})\n", counted(bytes.len(), "byte")),
+            (None, None) if !file.write.has_content() => format!("{heading}\n"),
             (None, None) => format!("{heading}\n(not rendered)\n"),
         }
     });

@@ -6,13 +6,14 @@
 
 use quartermaster_common::suggest::{hint, near};
 
-use super::StoredPlans;
+use super::removal::check_reported_support;
 use super::state::{Selection, reports};
+use super::{Removal, StoredPlans};
 use crate::bus::Bus;
-use crate::bus::entries::{EntryWrite, put, read_entries, serial_after};
+use crate::bus::entries::{BucketEntry, EntryWrite, put, read_entries, serial_after};
 use crate::bus::fetch::Fetcher;
 use crate::control::setup::prepare_bound;
-use crate::control::state::{DeclaredState, ModuleSetting, PLAN};
+use crate::control::state::{DeclaredState, ModuleSetting, PLAN, read_plan};
 use crate::error::MeshError;
 use crate::files::archive;
 use crate::files::check::plans::{assignment_faults, merge_warnings, plan_for, plan_warnings};
@@ -78,6 +79,16 @@ pub async fn assign(
     signer: &SigningNkey,
     order: &NewAssignment,
 ) -> Result<AssignResult, MeshError> {
+    assign_with(bus, signer, order, Removal::Undecided).await
+}
+
+/// Like [`assign`], with a choice for the files that leave the module.
+pub(crate) async fn assign_with(
+    bus: &Bus,
+    signer: &SigningNkey,
+    order: &NewAssignment,
+    removal: Removal,
+) -> Result<AssignResult, MeshError> {
     let mut order = order.clone();
     if order.file.as_ref().is_some_and(|file| !file.without_rules.is_empty()) {
         let current = assigned_plans(bus, &order).await?;
@@ -86,10 +97,39 @@ pub async fn assign(
 
     let (value, checked) = check_assignment(bus, signer, &order).await?;
     let own = key::module_key(&order.node, &order.module)?;
-    let revision =
-        put(bus, key::ASSIGNMENTS, &own, value, Some((signer, checked.serial)), Some(checked.revision))
-            .await?;
-    Ok(AssignResult { revision, ..checked })
+    let value = String::from_utf8_lossy(&value).into_owned();
+
+    let old = stored_plan(&read_entries(bus, key::ASSIGNMENTS, &own).await?);
+    let new = read_plan(&value);
+    check_reported_support(bus, &order.node, &order.module, [old.as_ref(), new.as_ref()], removal).await?;
+
+    let entry = signed_entry(&own, Some(value), signer, checked.serial, removal);
+    Ok(AssignResult { revision: entry.write(bus, Some(checked.revision)).await?, ..checked })
+}
+
+fn stored_plan(entries: &[BucketEntry]) -> Option<Plan> {
+    entries.iter().find_map(|row| read_plan(&String::from_utf8_lossy(row.value.as_deref()?)))
+}
+
+/// An assignment or its removal, with the header that tells the machine what becomes of the files that leave.
+fn signed_entry(
+    own: &str,
+    value: Option<String>,
+    signer: &SigningNkey,
+    serial: u64,
+    removal: Removal,
+) -> EntryWrite {
+    let subject = key::kv_subject(key::ASSIGNMENTS, own);
+    let cause = removal.cause().unwrap_or_default();
+
+    let mut entry = EntryWrite::new(key::ASSIGNMENTS, own, value, Some((signer, serial)));
+    entry.transition =
+        Transition { cause, ..Transition::default() }.header(signer.expose(), serial, &subject);
+    // The signature is for another subject, so that earlier releases, which would delete the files, refuse it.
+    if cause == ChangeCause::Restore && entry.value.is_none() {
+        entry.signature = Some(signer.sign(serial, &restoring(&subject), b""));
+    }
+    entry
 }
 
 /// Reads the assignments that decide the rules of a module's Jinja files, as if they were a declaration: the
@@ -205,16 +245,16 @@ pub async fn unassign(
     node: &str,
     module: &str,
 ) -> Result<Option<u64>, MeshError> {
-    remove_assignment(bus, signer, node, module, false).await
+    remove_assignment(bus, signer, node, module, Removal::Undecided).await
 }
 
-/// Like [`unassign`]. With `restore`, the node gets back the files that the module replaced.
+/// Like [`unassign`]. `removal` says what becomes of its files.
 pub(crate) async fn remove_assignment(
     bus: &Bus,
     signer: &SigningNkey,
     node: &str,
     module: &str,
-    restore: bool,
+    removal: Removal,
 ) -> Result<Option<u64>, MeshError> {
     check_names(node, module)?;
     let own = key::module_key(node, module)?;
@@ -222,25 +262,17 @@ pub(crate) async fn remove_assignment(
     let entries = read_entries(bus, key::ASSIGNMENTS, &own).await?;
     let selection = Selection { node: Some(node.to_owned()), module: Some(module.to_owned()) };
     let is_assigned = entries.iter().any(|row| row.value.is_some());
-    // An earlier removal may have left the originals in the engine's ledger.
-    let restores_earlier = restore && !entries.is_empty();
-    if !is_assigned && !restores_earlier && reports(bus, &selection).await?.is_empty() {
+    // The files of an earlier removal may wait for this choice.
+    let decides_earlier = removal != Removal::Undecided && !entries.is_empty();
+    if !is_assigned && !decides_earlier && reports(bus, &selection).await?.is_empty() {
         return Ok(None);
     }
 
     let last = entries.iter().filter_map(|row| row.serial(&signer.public()).ok()).max().unwrap_or_default();
     let serial = serial_after(last);
 
-    let mut removal = EntryWrite::new(key::ASSIGNMENTS, &own, None, Some((signer, serial)));
-    if restore {
-        // The transition is a header that tells the node why the module goes. The signature is for another
-        // subject, so that earlier releases, which would delete the files, refuse this removal.
-        let subject = key::kv_subject(key::ASSIGNMENTS, &own);
-        let transition = Transition { cause: ChangeCause::Restore, ..Transition::default() };
-        removal.signature = Some(signer.sign(serial, &restoring(&subject), b""));
-        removal.transition = transition.header(signer.expose(), serial, &subject);
-    }
-    Ok(Some(removal.write(bus, None).await?))
+    check_reported_support(bus, node, module, [stored_plan(&entries).as_ref(), None], removal).await?;
+    Ok(Some(signed_entry(&own, None, signer, serial, removal).write(bus, None).await?))
 }
 
 /// Fetches the templates and checks the module against them. Returns its plan and the warnings.

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use self::patch::Patched;
+use super::Removal;
 use super::links::RolloutLink;
 use super::scopes::ScopedPlans;
 use crate::control::state::{
@@ -24,20 +25,6 @@ use crate::wire::transition::ChangeCause;
 
 /// Settings by machine.
 pub(crate) type Touched = BTreeMap<String, BTreeSet<String>>;
-
-/// What becomes of the files that a module has replaced on a machine that loses it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Removal {
-    /// They get their originals back, and their programs are notified.
-    #[default]
-    Restore,
-    /// They are deleted. Their originals stay in the engine's ledger.
-    Delete,
-    /// Like `Restore`, also where the named assignments were removed with `Delete` before.
-    RestoreNamed,
-    /// The same for all modules and machines.
-    RestoreAll,
-}
 
 /// The kind of command that makes a change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -101,8 +88,8 @@ pub(crate) struct ModuleChange {
     pub assigned: BTreeSet<String>,
     /// The machines that lose the module at once, although it declares a policy.
     pub unstaged: BTreeSet<String>,
-    /// The machines that get back the originals which an earlier removal has deleted.
-    pub restored: BTreeSet<String>,
+    /// The machines that only get the operator's choice for files that were removed earlier.
+    pub decided: BTreeSet<String>,
     /// The machines on which its items change the files of other modules, by those modules.
     pub collectors: BTreeMap<String, BTreeSet<String>>,
     /// A rollout begins.
@@ -229,11 +216,14 @@ struct Planner<'a> {
 }
 
 impl Change {
-    /// Why a machine loses the module, if the operator has named its assignment.
+    /// What becomes of the files that leave the module on a machine, if the operator has chosen that.
     pub(crate) fn removal_cause(&self, module: &ModuleChange, node: &str) -> Option<ChangeCause> {
-        let cause =
-            if self.removal == Removal::Delete { ChangeCause::Ordinary } else { ChangeCause::Restore };
-        module.named.get(node)?.contains(PLAN).then_some(cause)
+        self.removal.cause().filter(|_| module.named.get(node).is_some_and(|names| names.contains(PLAN)))
+    }
+
+    /// Whether the operator's choice applies to the earlier removals of all modules, and not only the named ones.
+    fn decides_all(&self) -> bool {
+        self.origin == ChangeOrigin::Folder && self.removal != Removal::Undecided
     }
 
     /// Returns the modules that the change concerns.
@@ -260,7 +250,7 @@ impl Change {
             .chain(&self.whole)
             .chain(&self.group_secrets)
             .chain(self.batches.keys())
-            .chain(snapshot.modules.keys().filter(|_| self.removal == Removal::RestoreAll))
+            .chain(snapshot.modules.keys().filter(|_| self.decides_all()))
             .collect();
         modules.into_iter().map(|module| (module.clone(), planner.module(snapshot, module))).collect()
     }
@@ -303,6 +293,7 @@ impl Planner<'_> {
         let is_active = rollouts.active().is_some();
         let is_undone = rollouts.side() == Side::Undo;
         let blames_groups = is_undone && is_only_regrouping(&next, &rollouts);
+        let lacked_choice = is_undone && self.lacks_choice(&next);
         if !is_active {
             // The last rollout is over, so only the revision that machines ended up with is kept. `earlier`
             // and `at_once` are notes for that rollout's writes.
@@ -340,10 +331,10 @@ impl Planner<'_> {
             .or_else(|| self.policy_of(module, &next, other.as_ref()?, patched_other.as_ref()?, &first));
         let policy = self.linked_policy(module, &rollouts, &current, &own, policy);
 
-        let restored = self.restored(&next, &own);
+        let decided = self.decided(&next, &own);
         let unstaged = self.unstaged(&next, &current, &own);
         let is_new = own.revision != current
-            || !restored.is_empty()
+            || !decided.is_empty()
             || gets_group_secrets
             || batch.is_some()
             || !regrouped.is_empty()
@@ -360,7 +351,7 @@ impl Planner<'_> {
         };
 
         let Patched { revision, changed, mut named, .. } = own;
-        for node in regrouped.into_iter().chain(restored.iter().cloned()) {
+        for node in regrouped.into_iter().chain(decided.iter().cloned()) {
             named.entry(node).or_default().insert(PLAN.to_owned());
         }
 
@@ -393,7 +384,8 @@ impl Planner<'_> {
         };
         // With the same values, `is_repeated` can hold although no input changes, and only counts if a
         // rollout begins. Rejected values also count if the operator skips the rollout.
-        let was_rolled_back = is_repeated && (is_started || (change.at_once && is_replaced));
+        let was_rolled_back =
+            is_repeated && !lacked_choice && (is_started || (change.at_once && is_replaced));
         ModuleChange {
             revisions: next,
             rollouts,
@@ -402,7 +394,7 @@ impl Planner<'_> {
             staged,
             assigned,
             unstaged,
-            restored,
+            decided,
             collectors: BTreeMap::new(),
             is_started,
             is_new,
@@ -479,18 +471,23 @@ impl Planner<'_> {
         next.is_linked = !rollout.linked.is_empty();
     }
 
-    /// The machines whose earlier removal of the module is repeated, this time with its originals.
-    fn restored(&self, revisions: &ModuleRevisions, patched: &Patched) -> BTreeSet<String> {
-        let is_named = |node: &String| patched.named.get(node).is_some_and(|names| names.contains(PLAN));
-        let is_asked = |node: &&String| match self.change.removal {
-            Removal::RestoreAll => true,
-            Removal::RestoreNamed => is_named(node),
-            Removal::Restore | Removal::Delete => false,
-        };
+    /// Whether the target revision removes files without the choice that the operator has made now. With that, it
+    /// is another change than the one that was rolled back.
+    fn lacks_choice(&self, revisions: &ModuleRevisions) -> bool {
+        let Some(choice) = self.change.removal.cause() else { return false };
+        revisions.target.machines.keys().any(|node| revisions.lacks_choice(node, choice))
+    }
 
-        let asked = revisions.machines().into_iter().filter(is_asked);
-        let without_module = asked.filter(|node| patched.revision.plan_of(node).is_none());
-        without_module.filter(|node| revisions.was_deleted_on(node)).cloned().collect()
+    /// The machines whose assignment or removal stays the same, but is sent again with the operator's choice.
+    fn decided(&self, revisions: &ModuleRevisions, patched: &Patched) -> BTreeSet<String> {
+        let Some(choice) = self.change.removal.cause() else { return BTreeSet::new() };
+        let has_plan =
+            |touched: &Touched, node: &str| touched.get(node).is_some_and(|names| names.contains(PLAN));
+
+        let mut machines = revisions.machines();
+        machines.retain(|node| self.change.decides_all() || has_plan(&patched.named, node));
+        machines.retain(|node| !has_plan(&patched.changed, node) && revisions.lacks_choice(node, choice));
+        machines.into_iter().cloned().collect()
     }
 
     /// The machines that lose a module which declares a policy. No rollout could take that back.

@@ -63,6 +63,8 @@ pub(crate) struct Declared {
     pub changed: BTreeMap<String, BTreeSet<String>>,
     /// Those, and the modules whose files change because they collect another's items.
     pub affected: BTreeMap<String, BTreeSet<String>>,
+    /// Those that get the operator's choice for files that were removed earlier, by module.
+    pub decided: BTreeMap<String, BTreeSet<String>>,
     pub rollouts: Vec<StartedRollout>,
     /// What machines will wait for, or fail with as they did before.
     pub warnings: Vec<String>,
@@ -113,6 +115,7 @@ impl Operator {
             change.check_readable(&before, &modules)?;
             check_limits(&change, &modules)?;
             check(&modules)?;
+            self.check_file_support(&before, &change, &modules).await?;
             self.check_staging(&modules).await?;
             let still_lost = self.check_restored(&before, &change, &modules).await?;
             // This fills the machines' files in memory, and refuses what is certain to fail.
@@ -206,7 +209,9 @@ impl Operator {
         for (name, module) in modules.into_iter().filter(|(_, module)| !module.named.is_empty()) {
             let scope = Scope { only: Some(module.named), is_forced: change.at_once };
             let written = deliver(&self.connections, &self.store, &name, &scope).await?;
-            let changed: BTreeSet<String> = module.changed.into_keys().collect();
+            let changed: BTreeSet<String> =
+                module.changed.into_keys().chain(module.decided.clone()).collect();
+            done.decided.insert(name.clone(), module.decided);
             done.updated.extend(changed.difference(&module.staged).cloned().chain(written));
             for (affected, nodes) in module.collectors.into_iter().chain([(name.clone(), changed.clone())]) {
                 done.affected.entry(affected).or_default().extend(nodes);
@@ -314,7 +319,7 @@ fn machines_to_sign_again(
     old: &ModuleRevisions,
     signs_all: bool,
 ) -> BTreeSet<String> {
-    let mut machines = module.restored.clone();
+    let mut machines = module.decided.clone();
     for (node, settings) in &module.named {
         if change.at_once && settings.contains(PLAN) {
             machines.insert(node.clone());

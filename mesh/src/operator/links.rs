@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::preview::Archives;
 use super::{Change, ChangeOrigin, ModuleChange};
 use crate::control::state::{ALL, ModuleRevisions, Side, Snapshot};
-use crate::wire::plan::{Plan, ProgramName, WriteMode};
+use crate::wire::plan::{OnChange, Plan, ProgramName, WriteMode};
 use crate::wire::rollout::{RolloutPolicy, TextId};
 
 #[derive(Debug, Clone)]
@@ -58,10 +58,7 @@ impl<'a> ModuleResources<'a> {
 }
 
 fn resources(plan: &Plan) -> BTreeSet<Resource> {
-    let files = plan.contents.files.iter().map(|file| &file.on_change);
-    let secrets = plan.contents.secrets.iter().map(|secret| &secret.on_change);
-    let credentials = plan.contents.provisions.iter().map(|provision| &provision.on_change);
-    let programs = files.chain(secrets).chain(credentials).filter_map(|action| action.as_ref()?.program());
+    let programs = plan.contents.actions().filter_map(OnChange::program);
 
     // Several modules can each manage their part of one file.
     let is_shared = |path: &&str| {

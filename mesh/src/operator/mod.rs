@@ -21,6 +21,7 @@ mod migrate;
 mod nats_conf;
 mod old_peers;
 pub(crate) mod preview;
+mod removal;
 mod restore_guard;
 mod scopes;
 mod session;
@@ -39,18 +40,20 @@ pub(crate) use crate::control::serve_settings::{MAX_LOGIN_SECONDS, ServeSettings
 pub(crate) use crate::control::setup::{PreparedStore, prepare_service};
 pub use crate::control::setup::{prepare, register};
 pub(crate) use assign::{
-    AssignResult, assigned_plans, check_assignment, check_names, encode_assignment, paths, remove_assignment,
+    AssignResult, assign_with, assigned_plans, check_assignment, check_names, encode_assignment, paths,
+    remove_assignment,
 };
 pub use assign::{NewAssignment, assign, assign_unchecked, unassign};
 pub use broker::OwnBroker;
 pub(crate) use certificates::{
     BROKER_CERTIFICATE, BROKER_KEY, CA_CERTIFICATE, CertificateChange, TlsRequest,
 };
-pub(crate) use change::{Change, ChangeOrigin, ModuleChange, Removal};
+pub(crate) use change::{Change, ChangeOrigin, ModuleChange};
 pub(crate) use declare::{Declared, StartedRollout};
 pub(crate) use jinja_rules::{EarlierJinjaFile, StoredPlans};
 pub(crate) use kind::MeshKind;
 pub(crate) use migrate::{SignedAgain, sign_again};
+pub(crate) use removal::Removal;
 pub(crate) use restore_guard::check_secret_losses;
 pub(crate) use session::{Intent, Operator};
 pub(crate) use site::SiteSettings;

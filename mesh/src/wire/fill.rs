@@ -94,6 +94,9 @@ pub struct FillFile {
     pub sha256: String,
     /// Whether the content contains a secret.
     pub sensitive: bool,
+    /// The names of those secrets.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<String>,
 }
 
 impl fmt::Debug for FillFile {
@@ -153,9 +156,10 @@ fn read_file(file: &RawValue, place: String) -> Result<FillFile, FieldError> {
     let path = fields.needed("path")?;
     let sha256 = fields.needed("sha256")?;
     let sensitive = fields.flag("sensitive")?;
+    let secrets = fields.texts("secrets")?.into_iter().map(|(_, name)| name).collect();
     let content = read_content(&mut fields)?;
 
-    Ok(FillFile { path, content, sha256, sensitive })
+    Ok(FillFile { path, content, sha256, sensitive, secrets })
 }
 
 fn read_content(fields: &mut Fields<'_>) -> Result<Zeroizing<Vec<u8>>, FieldError> {

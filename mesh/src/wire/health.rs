@@ -356,10 +356,7 @@ pub(crate) struct PlannedPrograms<'a>(pub &'a Contents);
 
 impl<'a> PlannedPrograms<'a> {
     fn actions(self) -> impl Iterator<Item = &'a OnChange> {
-        let files = self.0.files.iter().map(|file| &file.on_change);
-        let secrets = self.0.secrets.iter().map(|secret| &secret.on_change);
-        let credentials = self.0.provisions.iter().map(|provision| &provision.on_change);
-        files.chain(secrets).chain(credentials).flatten()
+        self.0.actions()
     }
 
     /// The command with its arguments; empty if there is none.

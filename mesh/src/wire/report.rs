@@ -103,7 +103,7 @@ named_enum! {
 impl Action {
     /// Whether the file changed, so that its program must be notified.
     pub(crate) const fn is_change(self) -> bool {
-        matches!(self, Self::Written | Self::Restored | Self::Seeded)
+        matches!(self, Self::Written | Self::Restored | Self::Seeded | Self::Removed)
     }
 }
 

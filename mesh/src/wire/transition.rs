@@ -29,8 +29,11 @@ pub(crate) enum ChangeCause {
     Ordinary,
     /// A rollback or an undo.
     Rollback,
-    /// A removal with `--restore`, which brings back the files that the module has replaced.
+    /// A change with `--restore`: files that leave the module get their originals back.
     Restore,
+    /// A change with `--keep-files`: files that leave the module stay as they are. Releases that would delete
+    /// them can't read this cause, and refuse the entry.
+    Keep,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +46,13 @@ pub(crate) struct Transition {
     /// Paths that may be written although another module still declares them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub takes: Vec<Handover>,
+    /// The digests of the paths that only a revision which was rolled back has declared. A rollback without this
+    /// list applies to all paths.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub undone: Option<BTreeSet<TextId>>,
+    /// This plan or an earlier one has dropped a file, so the machine may wait for `--restore` or `--keep-files`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_dropped_files: bool,
 }
 
 /// Paths that move to or from another module.
@@ -69,18 +79,26 @@ pub(crate) struct Arrival {
 }
 
 impl Transition {
+    /// Whether a rollback takes this path away. Other paths were dropped before the change that it takes back.
+    pub(crate) fn undoes(&self, path: &str) -> bool {
+        self.undone
+            .as_ref()
+            .map_or(self.cause == ChangeCause::Rollback, |paths| paths.contains(&TextId::of(path)))
+    }
+
     /// The header for the entry with this serial number and subject; `None` if there is nothing to say.
     pub(crate) fn header(mut self, seed: &[u8; 32], serial: u64, subject: &str) -> Option<String> {
         if self == Self::default() {
             return None;
         }
 
-        // A handover whose paths no longer fit goes without them, and then applies to all paths.
+        // A list of paths that no longer fits is left out, and then applies to all paths.
         let mut remaining = MAX_PATHS;
-        for handover in self.gives.iter_mut().chain(&mut self.takes) {
-            let count = handover.paths.as_ref().map_or(0, BTreeSet::len);
+        let handovers = self.gives.iter_mut().chain(&mut self.takes).map(|handover| &mut handover.paths);
+        for paths in std::iter::once(&mut self.undone).chain(handovers) {
+            let count = paths.as_ref().map_or(0, BTreeSet::len);
             if count > remaining {
-                handover.paths = None;
+                *paths = None;
             } else {
                 remaining -= count;
             }

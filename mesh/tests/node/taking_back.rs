@@ -1,6 +1,7 @@
 //! Validation, and files that leave a module: by a rollback, a removal, or a move to another module.
 
 mod linked;
+mod removals;
 mod vetoes;
 
 use std::fs;
@@ -187,13 +188,14 @@ async fn unassign_restores_only_if_asked() {
 
     site.0.ok(APPLY).await;
     site.0.ok("unassign web1 web").await;
-    eventually("the files are deleted", || site.files().is_empty().then_some(())).await;
-    site.0.ok(APPLY).await;
-    site.reloaded(&["one ours", "packaged", "one ours", "one ours"]).await;
+    site.report_with("/etc/main (existed before), /etc/a").await;
+    site.0.ok("unassign web1 web --keep-files --wait").await;
+    assert_eq!(site.files(), "one ours");
+    assert_eq!(site.reloads(), ["one ours", "packaged", "one ours"]);
 }
 
 #[tokio::test]
-async fn leaving_a_group_brings_the_originals_back() {
+async fn leaving_a_group_can_bring_the_originals_back() {
     let site = OneMachineMesh::new().await;
     site.module("web", &[("a", "one"), ("main", "ours")], json!({}));
     let members = |names: &str| {
@@ -204,17 +206,17 @@ async fn leaving_a_group_brings_the_originals_back() {
     site.0.ok(APPLY).await;
 
     members("spare");
-    let shown = site.0.json("diff site").await;
+    let shown = site.0.json("diff site --restore").await;
     let action = |file: &Value| format!("{} {}", file["path"], file["action"]);
     let actions: Vec<_> = shown["files"].as_array().unwrap().iter().map(action).collect();
     assert_eq!(actions, [r#""/etc/a" "restore""#, r#""/etc/main" "restore""#]);
 
-    site.0.ok("apply site --wait").await;
+    site.0.ok("apply site --restore --wait").await;
     site.reloaded(&["one ours", "packaged"]).await;
 }
 
 #[tokio::test]
-async fn original_outlives_its_deletion_slow() {
+async fn original_outlives_a_removal_without_a_choice_slow() {
     let mut site = OneMachineMesh::new().await;
     site.module("web", &[("a", "one"), ("main", "ours")], json!({}));
 
@@ -225,8 +227,9 @@ async fn original_outlives_its_deletion_slow() {
         site.assign("web");
         site.0.ok(APPLY).await;
         site.assign("");
-        site.0.ok(&format!("{removal} --wait")).await;
-        assert_eq!(site.files(), "");
+        site.0.ok(removal).await;
+        site.report_with("existed before").await;
+        assert_eq!(site.files(), "one ours");
 
         site.0.kill("web1");
         site.start();
@@ -237,7 +240,7 @@ async fn original_outlives_its_deletion_slow() {
     // Another module that takes the path inherits the original.
     site.assign("web");
     site.0.ok(APPLY).await;
-    site.0.ok("unassign web1 web --wait").await;
+    site.0.fails("unassign web1 web --wait", "existed before").await;
     site.module("heir", &[("main", "theirs")], json!({}));
     site.assign("heir");
     site.0.ok(APPLY).await;

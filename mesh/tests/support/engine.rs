@@ -171,6 +171,7 @@ impl Engine {
             content: Zeroizing::new(content.to_vec()),
             sha256: Digest::of(content).hex(),
             sensitive: true,
+            secrets: Vec::new(),
         }
     }
 

@@ -53,7 +53,7 @@ fn engine_keeps_declarations_and_pending_action() {
         assert_eq!(stored["modules"]["owed"]["owed"], 1);
         let engine = sample.start_engine(&sample.engine());
         eventually_blocking("the copy of the declarations is saved", || {
-            sample.json("web1/engine/mirror.json")["/format"] == 3
+            sample.json("web1/engine/mirror.json")["/format"] == 4
         });
         eventually_blocking("the status is the stored one", || {
             sample.engine_status()["modules"] == stored["modules"]
@@ -210,7 +210,7 @@ fn wrong_key_converts_nothing() {
 fn newer_stores_are_refused_unchanged() {
     let mut sample = Sample::unpack(SECOND);
     sample.start_broker();
-    let next_format = |file: &str| if file.ends_with("mirror.json") { 4 } else { 3 };
+    let next_format = |file: &str| if file.ends_with("mirror.json") { 5 } else { 3 };
     let is_refused = |line: &str, file: &str, code| {
         let output = sample.run(line);
         let said = String::from_utf8_lossy(&output.stderr);

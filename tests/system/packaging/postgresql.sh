@@ -48,7 +48,7 @@ crashed_cluster_fails() {
     systemctl kill --signal=KILL "$cluster"
     eventually systemctl is-failed "$cluster"
     fails "web1 db: failed: .*$cluster.service has stopped" apply site --wait
-    quartermaster-mesh unassign web1 db --wait
+    quartermaster-mesh unassign web1 db --keep-files --wait
     rm -r site/modules/db
 }
 

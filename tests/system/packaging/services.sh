@@ -101,7 +101,7 @@ crash_loop_fails() {
     systemctl kill --signal=KILL java
     eventually sh -c 'systemctl show java | grep -x NRestarts=1 && systemctl is-active java'
     fails 'java.service has stopped, and was restarted' apply site --wait --timeout 20s
-    quartermaster-mesh unassign web1 java --wait
+    quartermaster-mesh unassign web1 java --keep-files --wait
     rm -r site/modules/java
 }
 

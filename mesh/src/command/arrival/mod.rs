@@ -371,6 +371,10 @@ impl Settling<'_> {
 
             for (module, found) in self.open_findings(view) {
                 timeout = timeout.max(timeout_for(found));
+                // The failure may still be the one that `--restore` or `--keep-files` is about to end.
+                if has(&self.done.decided, node, module) {
+                    timeout = timeout.max(SERVICE_TIMEOUT);
+                }
                 // A collector that waits keeps the item of the changed module from being tried.
                 let is_collector =
                     has(&self.done.affected, node, module) && !has(&self.done.changed, node, module);

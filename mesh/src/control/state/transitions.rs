@@ -52,6 +52,8 @@ struct UnsignedTransition {
 struct ModuleView<'a> {
     name: &'a str,
     old: Option<(&'a ModuleRevisions, Side)>,
+    /// A rollout was under way before the change.
+    was_active: bool,
     new: &'a ModuleRevisions,
     side: Side,
     /// The paths of each plan, old and new.
@@ -68,7 +70,9 @@ impl<'a> ModuleView<'a> {
         let plans = old.into_iter().flat_map(|(old, _)| old.plans()).chain(new.plans());
         let plans = plans.map(|(id, plan)| (id, plan.paths().map(TextId::of).collect())).collect();
         let linked = rollouts.active().map(|active| active.linked.clone()).unwrap_or_default();
-        let mut view = Self { name, old, new, side: rollouts.side(), plans, all_paths: Paths::new(), linked };
+        let was_active = before.rollouts(name).active().is_some();
+        let side = rollouts.side();
+        let mut view = Self { name, old, was_active, new, side, plans, all_paths: Paths::new(), linked };
 
         let given = new.signatures.keys().flat_map(|node| view.given(node));
         view.all_paths = view.plans.values().flatten().copied().chain(given).collect();
@@ -104,26 +108,47 @@ impl<'a> ModuleView<'a> {
         paths
     }
 
-    /// Why the assignment changes. The cause that the operator has `asked` for, such as putting the original
-    /// files back, only applies to a removal.
-    fn cause(&self, side: Side, node: &str, asked: Option<ChangeCause>) -> ChangeCause {
-        if side == Side::Undo {
-            return ChangeCause::Rollback;
-        }
-
-        let is_removal = side == Side::Target && self.paths_in(self.new, side, node).is_none();
+    /// Why the assignment changes, and what that means for the files that leave it. `asked` is what the operator
+    /// has chosen for them.
+    fn reason(&self, side: Side, node: &str, asked: Option<ChangeCause>) -> Transition {
+        let old = self.old_transition(node);
         let old_plan = self.old.and_then(|(old, side)| old.revision(side).plan_of(node));
-        match asked {
-            Some(cause) if is_removal => cause,
-            // It is only signed again, and the machine may not have it yet.
-            _ if old_plan == self.new.revision(side).plan_of(node) => self.old_transition(node).cause,
-            _ => ChangeCause::Ordinary,
+        let old_paths = old_plan.and_then(|id| self.plans.get(&id));
+        let drops_files =
+            side == Side::Target && old_paths.is_some_and(|old| !old.is_subset(&self.paths(side, node)));
+        let mut reason =
+            Transition { has_dropped_files: old.has_dropped_files || drops_files, ..Transition::default() };
+
+        if side == Side::Undo {
+            return Transition { cause: ChangeCause::Rollback, undone: self.undone(node), ..reason };
         }
+        // It is only signed again, and the machine may not have it yet.
+        if old_plan == self.new.revision(side).plan_of(node) {
+            reason.cause = old.cause;
+            reason.undone = old.undone;
+        }
+        if let Some(cause) = asked.filter(|_| side == Side::Target) {
+            reason.cause = cause;
+        }
+        reason
     }
 
-    /// Finds the paths that move between this module and the `others` on a machine.
-    fn transition(&self, side: Side, node: &str, cause: ChangeCause, others: &[&Self]) -> Transition {
-        let mut transition = Transition { cause, ..Transition::default() };
+    /// The paths that a rollback takes away: those that the target adds, or the targets that it has replaced.
+    fn undone(&self, node: &str) -> Option<Paths> {
+        let mut added = self.paths(Side::Target, node);
+
+        let replaced =
+            self.old.filter(|_| self.was_active).and_then(|(old, _)| old.transition(Side::Undo, node));
+        if let Some(earlier) = replaced.and_then(Transition::read)
+            && earlier.cause == ChangeCause::Rollback
+        {
+            added.extend(earlier.undone?);
+        }
+        Some(&added - &self.paths(Side::Undo, node))
+    }
+
+    /// Adds the paths that move between this module and the `others` on a machine.
+    fn transition(&self, side: Side, node: &str, mut transition: Transition, others: &[&Self]) -> Transition {
         for other in others {
             let Some((_, serial)) = other.new.signature(other.side, node) else { continue };
             // A handover lasts until the machine has the other module's assignment with this serial number.
@@ -163,7 +188,7 @@ impl<'a> ModuleView<'a> {
 }
 
 /// Adds the transitions to the assignments in `changed` that were just signed with `serial`. `asked` gives
-/// the cause for a module and a machine whose assignment the operator has named.
+/// the operator's choice for the files that leave a module on a machine.
 pub(crate) fn sign_transitions(
     before: &Snapshot,
     changed: &mut BTreeMap<String, (ModuleRevisions, ModuleRollouts)>,
@@ -193,12 +218,12 @@ pub(crate) fn sign_transitions(
         let others: Vec<_> = others.filter(is_related).collect();
 
         for (node, side) in view.new.signed_with(serial) {
-            let cause = view.cause(side, node, asked(view.name, node));
+            let reason = view.reason(side, node, asked(view.name, node));
             found.push(UnsignedTransition {
                 module: view.name.to_owned(),
                 node: node.clone(),
                 side,
-                transition: view.transition(side, node, cause, &others),
+                transition: view.transition(side, node, reason, &others),
             });
         }
     }
@@ -222,13 +247,19 @@ impl ModuleRevisions {
         }
     }
 
-    /// Whether a machine's last entry is a removal that leaves the originals of its files in the ledger.
-    pub(crate) fn was_deleted_on(&self, node: &str) -> bool {
+    /// The transition of a machine's assignment or removal in the target revision.
+    pub(crate) fn target_transition(&self, node: &str) -> Transition {
+        self.transition(Side::Target, node).and_then(Transition::read).unwrap_or_default()
+    }
+
+    /// Whether files have left the module on a machine, which has not been given this `choice` for them.
+    pub(crate) fn lacks_choice(&self, node: &str, choice: ChangeCause) -> bool {
         let is_assigned =
             [Side::Before, Side::Target].iter().any(|side| self.revision(*side).plan_of(node).is_some());
-        let transition = self.transition(Side::Target, node).and_then(Transition::read).unwrap_or_default();
+        let is_removed = self.signatures.contains_key(node) && !is_assigned;
 
-        self.signatures.contains_key(node) && !is_assigned && transition.cause == ChangeCause::Ordinary
+        let transition = self.target_transition(node);
+        (is_removed || transition.has_dropped_files) && transition.cause != choice
     }
 
     /// The machines and sides that have a signature from the change with this serial number.

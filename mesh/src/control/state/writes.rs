@@ -17,6 +17,7 @@ use crate::wire::message::{decode, encode};
 use crate::wire::nkey::PublicNkey;
 use crate::wire::revision::{MANIFEST, Manifest};
 use crate::wire::rollout::TextId;
+use crate::wire::transition::ChangeCause;
 
 pub(super) struct PendingWrite {
     pub setting: String,
@@ -129,8 +130,14 @@ impl MachineEntries<'_> {
         self.row(name).is_some_and(|row| row.mark != self.mark)
     }
 
-    /// Whether the removal was signed again since it was written, for example to bring originals back.
-    fn has_older_removal(&self, side: Side) -> bool {
+    /// Whether the operator has passed `--restore` or `--keep-files` for this assignment.
+    fn has_choice(&self, side: Side) -> bool {
+        let cause = || self.revisions.target_transition(self.node).cause;
+        side == Side::Target && matches!(cause(), ChangeCause::Restore | ChangeCause::Keep)
+    }
+
+    /// Whether the assignment or its removal was signed again since it was written.
+    fn has_older_signature(&self, side: Side) -> bool {
         let stored = self.row(PLAN).and_then(|row| row.serial(&self.pin).ok());
         let signed = self.revisions.signature(side, self.node);
         stored.zip(signed).is_some_and(|(stored, (_, serial))| stored < serial)
@@ -170,7 +177,8 @@ impl MachineEntries<'_> {
         let is_missing = name == PLAN && self.row(name).is_none();
         let is_forced = self.scope.is_forced && self.named().is_none_or(|names| names.contains(name));
         let is_renewed = self.is_stale(name) && (value.is_some() || name == PLAN);
-        let is_repeated = name == PLAN && value.is_none() && self.has_older_removal(side);
+        let is_repeated =
+            name == PLAN && (value.is_none() || self.has_choice(side)) && self.has_older_signature(side);
         if self.has(name, value.as_deref()) && !is_missing && !is_forced && !is_renewed && !is_repeated {
             return Ok(None);
         }

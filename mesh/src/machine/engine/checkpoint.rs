@@ -12,10 +12,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::absent::deletion;
 use super::declaration::Declarations;
+use super::directory::{adjustment, attributes_on_disk};
 use super::disk::{ExistingFile, FilePath, OpenFolder};
-use super::job::{Change, FileChange, Job, JobResult, NewContent};
-use super::ledger::{Checkpoint, DisplacedFile, EarlierFile, FileState, LedgerError};
+use super::job::{Change, FileChange, Job, JobResult};
+use super::ledger::{Checkpoint, DisplacedFile, EarlierFile, FileEntry, FileState, LedgerError};
 use super::program::reload_for;
 use super::writer::{FileWriter, ModuleRequest};
 use crate::wire::fill::{FileCode, FileFailure, RevisionId};
@@ -128,6 +130,9 @@ impl FileWriter {
         // `Foreign` means that the module had no file here, so a rollback removes what it writes.
         let own = job.previous.as_ref().filter(|entry| entry.record.module == module);
         let Some(entry) = own else { return Ok(EarlierFile::Foreign) };
+        if !entry.record.write.has_content() {
+            return Ok(EarlierFile::Empty(Box::new(entry.clone())));
+        }
         let Some(found) = self.read_file(&job.path)? else { return Ok(EarlierFile::Foreign) };
 
         let mut file = Box::new(self.store.displace(entry.clone(), &found)?);
@@ -155,13 +160,15 @@ impl FileWriter {
             files.into_iter().partition(|(_, earlier)| *earlier == EarlierFile::Foreign);
         let foreign: Vec<_> = foreign.into_iter().map(|(path, _)| path).collect();
         let mut removals = self.plan_removals(&mut change.folders, request, &foreign);
-        let freed = self.make_room(&mut removals, &own.iter().map(|(path, _)| path).collect::<Vec<_>>());
+        let with_content = own.iter().filter(|(_, earlier)| !matches!(earlier, EarlierFile::Empty(_)));
+        let freed = self.make_room(&mut removals, &with_content.map(|(path, _)| path).collect::<Vec<_>>());
 
         for (path, earlier) in own {
             let job = match earlier {
                 EarlierFile::Saved { file, unedited } => {
                     self.plan_earlier(&path, &file, &unedited, freed.contains(&path))
                 }
+                EarlierFile::Empty(entry) => self.plan_empty(&path, *entry),
                 EarlierFile::Lost(failure) => Err(failure),
                 EarlierFile::Foreign => continue,
             };
@@ -204,12 +211,25 @@ impl FileWriter {
 
         let is_new = match earlier {
             EarlierFile::Saved { file, .. } => file.entry.history.on_change != entry.history.on_change,
+            EarlierFile::Empty(earlier) => earlier.history.on_change != entry.history.on_change,
             EarlierFile::Foreign | EarlierFile::Lost(_) => true,
         };
         let others = declarations.iter().filter(|other| other.module != entry.record.module);
         let is_needed =
             others.flat_map(|other| other.actions()).any(|action| action.started_unit() == Some(unit));
         (is_new && entry.history.was_stopped && !is_needed).then(|| OnChange::stop(unit))
+    }
+
+    /// Plans the return of a directory, or of the absence of a file.
+    fn plan_empty(&self, path: &FilePath, entry: FileEntry) -> JobResult {
+        self.roots.admit(path)?;
+        let job = Job::new(self.ledger(), path.clone());
+
+        if entry.record.write == WriteMode::Directory {
+            let found = attributes_on_disk(&job)?;
+            return Ok(adjustment(job, entry, found));
+        }
+        Ok(deletion(job, entry, self.read_file(path)?.is_some()))
     }
 
     /// Plans the return of a file's saved state. `unedited` has the hashes that it can have if nobody else
@@ -258,7 +278,7 @@ impl FileWriter {
         job.action = Action::Written;
         job.sha256 = file.sha256();
 
-        job.content = Some(NewContent { file, is_private: entry.record.is_private });
+        job.content = Some(file);
         Ok(job)
     }
 }

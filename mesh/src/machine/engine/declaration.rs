@@ -18,16 +18,16 @@ use crate::wire::{FieldError, key};
 
 /// Default mode of files that contain secrets.
 const PRIVATE: u32 = 0o600;
+/// The same if they declare a group.
+const PRIVATE_WITH_GROUP: u32 = 0o640;
 /// Default mode of other new files.
 const ORDINARY: u32 = 0o644;
 /// Permission bits for other users.
 const OTHERS: u32 = 0o007;
-/// Permission bits for the group.
-const GROUP: u32 = 0o070;
 /// The set-user-ID and set-group-ID bits.
 const SET_ID: u32 = 0o6000;
 
-/// A file that a module's plan lists. Attributes that are not declared keep their current values.
+/// A path that a module's plan lists. Attributes that are not declared keep their current values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DeclaredFile {
     pub path: FilePath,
@@ -39,6 +39,15 @@ pub(crate) struct DeclaredFile {
     pub is_secret: bool,
     /// The command that must accept new content; may be empty.
     pub validate: Vec<String>,
+}
+
+impl DeclaredFile {
+    /// The mode of a file that contains a secret and declares none. It keeps its `current` one if that excludes
+    /// other users.
+    pub(super) fn private_mode(&self, current: Option<u32>) -> u32 {
+        let default = if self.attributes.group.is_some() { PRIVATE_WITH_GROUP } else { PRIVATE };
+        current.filter(|mode| mode & OTHERS == 0).unwrap_or(default)
+    }
 }
 
 /// The part of a module's assignment that the engine needs.
@@ -143,6 +152,9 @@ fn declared_files(contents: &Contents, validators: &Validators) -> Result<Vec<De
 
     for file in &contents.files {
         add(&file.path, merge_mode(&file.write), &file.attributes, &file.on_change, false)?;
+    }
+    for entry in &contents.paths {
+        add(&entry.path, entry.write.clone(), &entry.attributes, &entry.on_change, false)?;
     }
     Ok(files)
 }
@@ -251,7 +263,7 @@ impl DeclaredAttributes {
             return Err(FileFailure::new(FileCode::NotDeclared, reason));
         }
 
-        Ok(Self { user, group, mode: mode.or(is_private.then_some(PRIVATE)) })
+        Ok(Self { user, group, mode })
     }
 
     /// Returns the attributes that the file gets.
@@ -273,12 +285,6 @@ impl DeclaredAttributes {
 
         let has_new_owner = before.is_some_and(|before| before.user != user || before.group != group);
         FileAttributes { user, group, mode: if has_new_owner { mode & !SET_ID } else { mode } }
-    }
-
-    /// The mode for an existing managed file with a secret: its own, unless other users have access. Then
-    /// only the owner keeps access.
-    pub(crate) const fn private_mode(mode: u32) -> u32 {
-        if mode & OTHERS == 0 { mode } else { mode & !(GROUP | OTHERS) }
     }
 
     /// Updates the replaced attributes in `self`: adds those that a file has now and is about to lose, unless

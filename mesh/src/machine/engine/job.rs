@@ -62,7 +62,9 @@ pub(super) struct Job {
     /// For a new file: its path is only free when such old files have gone.
     pub needs_room: bool,
     /// What the file becomes, until it is staged.
-    pub content: Option<NewContent>,
+    pub content: Option<FileState>,
+    /// For a declared directory that changes: the attributes that it gets.
+    pub directory: Option<FileAttributes>,
     /// The folder in which the file was found or staged, if it has to be written.
     pub folder: Option<Arc<OpenFolder>>,
     /// Where the old file is kept during the change.
@@ -70,12 +72,6 @@ pub(super) struct Job {
     unsynced: Option<UnsyncedFile>,
     /// The new content after it was synced.
     staged: Option<StagedFile>,
-}
-
-pub(super) struct NewContent {
-    pub file: FileState,
-    /// Decides the mode of folders that are created for it.
-    pub is_private: bool,
 }
 
 impl Change {
@@ -103,6 +99,13 @@ impl Change {
 impl FileChange {
     pub(super) fn write(path: &str, job: JobResult) -> Self {
         Self { path: path.to_owned(), job, is_removal: false, is_optional: false }
+    }
+
+    /// Whether the file leaves its module, or is deleted because it must be absent.
+    pub(super) fn takes_away(&self) -> bool {
+        self.job
+            .as_ref()
+            .is_ok_and(|job| job.changes_content() && (self.is_removal || job.action == Action::Removed))
     }
 
     pub(crate) fn blocking_failure(&self) -> Option<&FileFailure> {
@@ -141,6 +144,7 @@ impl Job {
             makes_room_for: None,
             needs_room: false,
             content: None,
+            directory: None,
             folder: None,
             backup: None,
             unsynced: None,
@@ -150,6 +154,11 @@ impl Job {
 
     pub(crate) const fn changes_file(&self) -> bool {
         !matches!(self.action, Action::Unchanged | Action::Kept)
+    }
+
+    /// Whether a regular file is written or deleted.
+    pub(super) const fn changes_content(&self) -> bool {
+        self.changes_file() && self.directory.is_none()
     }
 
     /// Folders that were created for this file.
@@ -164,13 +173,11 @@ impl Job {
         store: &LedgerStore,
         folders: &mut FolderCache,
     ) -> Result<(), FileFailure> {
-        let Some(NewContent { file, is_private }) = self.content.take() else { return Ok(()) };
+        let Some(file) = self.content.take() else { return Ok(()) };
 
-        // Programs must be able to reach the file, but other users can't list the folder of a secret.
-        let mode = if is_private { 0o711 } else { 0o755 };
         let folder = match self.folder.take() {
             Some(folder) => folder,
-            None => folders.open_or_make(&self.path, FileAttributes { mode, ..file.attributes })?,
+            None => folders.open_or_make(&self.path, FileAttributes::of_new_directory())?,
         };
 
         self.unsynced = Some(store.stage_any(&folder, &self.path, &file)?);

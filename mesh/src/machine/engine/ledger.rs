@@ -6,6 +6,7 @@
 
 mod changes;
 mod checkpoints;
+mod edits;
 mod history;
 mod large;
 mod migrate;
@@ -14,6 +15,7 @@ mod units;
 
 pub(crate) use changes::{ChangeRecord, StartedCommand, UndoStep, UnnotifiedFile};
 pub(crate) use checkpoints::{Checkpoint, EarlierFile};
+pub(crate) use edits::read_edit;
 pub(crate) use history::{DisplacedFile, FileEntry, FileHistory, FileState, LedgerBatch, Original};
 pub(crate) use units::{ExpectedUnit, SentJob, UnitFault, UnitMark, UnitRecord, UnitRole, UnitWatch};
 
@@ -51,7 +53,7 @@ pub(crate) struct FileRecord {
     pub sha256: String,
     /// Owner, group and mode after the last write.
     pub attributes: FileAttributes,
-    /// The engine created the file. False if it already existed.
+    /// The engine created the file. False if it already existed. For an absent file: there has never been one.
     pub created: bool,
     /// What a managed file had where the engine's part is now. It is stored encrypted, in its own table.
     #[serde(skip)]
@@ -73,6 +75,11 @@ impl FileRecord {
     pub(crate) fn set_claims(&mut self, claims: FileClaims) {
         self.keys = claims.keys;
         self.taken = claims.taken;
+    }
+
+    /// The attributes that the file had last; `None` if there has never been one.
+    pub(crate) fn last_attributes(&self) -> Option<FileAttributes> {
+        (self.write != WriteMode::Absent || !self.created).then_some(self.attributes)
     }
 
     pub(crate) const fn is_block(&self) -> bool {
@@ -213,10 +220,11 @@ impl EngineLedger {
         self.folders.iter().rev()
     }
 
-    /// True if a recorded file is in this folder or below it, even if its record can't be read.
+    /// True if the folder is declared, or a recorded file is below it, even if its record can't be read.
     pub(crate) fn is_used(&self, folder: &FilePath) -> bool {
         let mut unreadable = self.unreadable.iter().filter_map(|row| FilePath::parse(row.file()?).ok());
-        self.files.keys().any(|path| path.is_below(folder.as_str()))
+        self.file(folder).is_some_and(|record| record.write == WriteMode::Directory)
+            || self.files.keys().any(|path| path.is_below(folder.as_str()))
             || unreadable.any(|path| path.is_below(folder.as_str()))
     }
 

@@ -1,13 +1,16 @@
 //! The engine: the only program that writes a machine's managed files.
 //!
 //! Suggested reading order: `FileWriter::write` writes the files of one request, as far as `declaration` and
-//! `ownership` allow. `staging` and `removal` decide what each file becomes, and `placement` changes all of
-//! them or none; `disk`, `ledger` and `crate::files::managed` are their tools. [`service`] receives the
+//! `ownership` allow. `staging`, `absent`, `directory` and `removal` decide what each path becomes, and
+//! `placement` changes all of them or none; `disk`, `ledger` and `crate::files::managed` are their tools. [`service`] receives the
 //! requests, gives each its turn, and notifies programs ([`program`]).
 
+mod absent;
 mod checkpoint;
 mod declaration;
+mod directory;
 mod job;
+mod leaving;
 mod masking;
 mod obstacles;
 mod originals;

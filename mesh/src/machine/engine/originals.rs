@@ -5,11 +5,12 @@
 
 use super::declaration::Declarations;
 use super::disk::{ExistingFile, FilePath, OpenFolder};
-use super::job::{Job, JobResult, NewContent};
+use super::job::{Job, JobResult};
 use super::ledger::{FileEntry, FileHistory, Original};
 use super::program::reload_for;
 use super::removal::RemovalOutcome;
 use super::writer::FileWriter;
+use crate::wire::plan::WriteMode;
 use crate::wire::report::Action;
 use crate::wire::transition::ChangeCause;
 
@@ -19,7 +20,8 @@ pub(super) fn kept_original(FileEntry { record, history }: &FileEntry) -> Option
         original: history.original.clone(),
         on_change: history.on_change.clone(),
         validate: history.validate.clone(),
-        left_by: Some(record.module.clone()),
+        // A file that was declared absent was deleted on purpose, so no later command brings it back.
+        left_by: (record.write != WriteMode::Absent).then(|| record.module.clone()),
         ..FileHistory::default()
     })
 }
@@ -58,7 +60,7 @@ impl FileWriter {
         job.action = Action::Seeded;
         job.removal = RemovalOutcome::Restored;
         job.sha256 = file.sha256();
-        job.content = Some(NewContent { file, is_private: false });
+        job.content = Some(file);
         job.kept_next = None;
         Ok(job)
     }

@@ -30,10 +30,15 @@ impl Declarations {
         self.get(module).is_some_and(|declaration| declaration.has_plan)
     }
 
-    /// Whether files that leave this module get their original back, and their programs are notified. That is
-    /// always so, except when the whole module leaves without a rollback or `--restore`.
-    pub(super) fn restores(&self, module: &str) -> bool {
-        self.has_plan(module) || self.cause(module) != ChangeCause::Ordinary
+    /// Whether the programs of a module are notified. They are left alone if the whole module leaves with
+    /// `--keep-files`.
+    pub(super) fn notifies(&self, module: &str) -> bool {
+        self.has_plan(module) || self.cause(module) != ChangeCause::Keep
+    }
+
+    /// Whether a rollback takes this path away from the module.
+    pub(super) fn undoes(&self, module: &str, path: &FilePath) -> bool {
+        self.arrivals.get(module).is_some_and(|arrival| arrival.transition.undoes(self.planned_path(path)))
     }
 
     /// Whether any plan starts this unit.
@@ -152,7 +157,7 @@ impl Declarations {
     }
 
     /// The path as plans have it, without the folder that `--prefix` puts in front of all paths.
-    fn planned_path<'a>(&self, path: &'a FilePath) -> &'a str {
+    pub(super) fn planned_path<'a>(&self, path: &'a FilePath) -> &'a str {
         path.as_str().strip_prefix(&self.prefix).unwrap_or(path.as_str())
     }
 }

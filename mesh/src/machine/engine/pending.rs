@@ -192,13 +192,13 @@ impl FileWriter {
         Ok(())
     }
 
-    /// Forgets the pending actions of modules that were unassigned without `--restore`, and the records of
+    /// Forgets the pending actions of modules that were unassigned with `--keep-files`, and the records of
     /// units that no action names. systemd must still learn that unit files have changed.
     pub(super) fn drop_notifications(&mut self, declarations: &Declarations) -> Result<(), LedgerError> {
         let (kept, dropped): (Vec<_>, Vec<_>) = self
             .ledger()
             .all_pending()
-            .partition(|pending| declarations.restores(&pending.module) || pending.action == daemon_reload());
+            .partition(|pending| declarations.notifies(&pending.module) || pending.action == daemon_reload());
         self.complete(dropped)?;
 
         // A plan that can't be read may name any unit.

@@ -10,17 +10,21 @@
 
 use std::collections::BTreeSet;
 
-use super::disk::{ExistingFile, FilePath, FolderCache, backup_path, missing_folders, remove_folder};
+use super::directory::attributes_on_disk;
+use super::disk::{
+    ExistingFile, FilePath, FolderCache, OpenFolder, backup_path, missing_folders, remove_folder,
+};
 use super::job::{Change, FileChange, Job, sync_files};
 use super::ledger::{ChangeRecord, LedgerBatch, LedgerChange, LedgerError, UndoStep};
+use super::removal::RemovalOutcome;
 use super::writer::FileWriter;
 use crate::logged::OrLog as _;
 use crate::wire::fill::{FileCode, FileFailure};
-use crate::wire::plan::WriteMode;
 use crate::wire::report::Action;
 
 /// Number of files that are staged together. Each needs a file descriptor.
 const AT_ONCE: usize = 256;
+const EDIT_SAVED: &str = "a manual edit was overwritten: to see it, run `quartermaster-mesh engine overwritten PATH` on the machine";
 
 impl FileWriter {
     /// Changes all files, unless [`Change::failure`] names one before or afterwards.
@@ -50,12 +54,14 @@ impl FileWriter {
             return Ok(());
         }
 
-        // The files that are in the way go first, so they return last.
+        // The files that are in the way go first, so they return last. Directories follow, before their files.
         let is_obstacle = |step: &UndoStep| {
             let mut obstacles = change.jobs().filter(|job| job.makes_room_for.is_some());
             step.sha256.is_none() && obstacles.any(|job| job.path == step.path)
         };
-        steps.sort_by_cached_key(|step| !is_obstacle(step));
+        steps.sort_by_cached_key(|step| {
+            (!is_obstacle(step), !step.is_directory, step.is_directory.then(|| step.path.clone()))
+        });
 
         // Save the present files for a rollback to an earlier version that could not be written.
         self.extend_checkpoints(change)?;
@@ -65,6 +71,7 @@ impl FileWriter {
     /// Changes the files on disk, and stops at the first failure.
     pub(super) fn place(&self, change: &mut Change) -> Option<()> {
         let Change { files, folders, .. } = change;
+        each(files, |job| self.save_edit(job, folders))?;
         each(files, |job| back_up(job, folders))?;
         // After a power failure, no new file may be there without the backup of the old one.
         sync_folders(files, folders, |job| job.backup.is_some())?;
@@ -78,6 +85,16 @@ impl FileWriter {
             }
         }
 
+        // Parents come first, and all directories before the files that they protect.
+        let mut directories: Vec<_> = files
+            .iter_mut()
+            .filter(|file| file.job.as_ref().is_ok_and(|job| job.directory.is_some()))
+            .collect();
+        directories.sort_by(|one, other| one.path.cmp(&other.path));
+        for directory in directories {
+            each(std::slice::from_mut(directory), Job::place_directory)?;
+        }
+
         for batch in files.chunks_mut(AT_ONCE) {
             each(batch, |job| job.stage(&self.store, folders))?;
             sync_files(batch);
@@ -87,6 +104,25 @@ impl FileWriter {
         // Other files go last, because the old ones may have included them.
         each(files, |job| if job.makes_room_for.is_none() { delete(job, folders) } else { Ok(()) })?;
         sync_folders(files, folders, Job::changes_file)
+    }
+
+    /// Saves a file that is about to be replaced or deleted, if somebody else has edited it.
+    fn save_edit(&self, job: &mut Job, folders: &mut FolderCache) -> Result<(), FileFailure> {
+        let Some(record) = job.previous.as_ref().map(|previous| &previous.record) else { return Ok(()) };
+        // In a managed file, edits are only lost if they concern the module's part.
+        let may_lose_edit = record.write.is_exclusive() || job.action == Action::Restored;
+        if job.backup.is_none() || !may_lose_edit {
+            return Ok(());
+        }
+
+        let found = folders.fingerprint(&job.path)?;
+        let is_edited =
+            found.is_some_and(|found| found.sha256 != record.sha256 && found.sha256 != job.sha256);
+        if is_edited && let Some(file) = folders.existing(&job.path)? {
+            self.store.save_edit(&job.path, file)?;
+            job.note.get_or_insert_with(|| EDIT_SAVED.to_owned());
+        }
+        Ok(())
     }
 
     /// The engine's own folders that have to go for a new file, deepest first.
@@ -126,6 +162,11 @@ impl FileWriter {
 
             let gone = self.folders_in_the_way(job).into_iter().cloned();
             batch.changes.extend(gone.map(|path| LedgerChange::Folder { path, is_ours: false }));
+
+            // A directory that was left with `--keep-files` stays even if it is empty.
+            if job.removal == RemovalOutcome::Kept {
+                batch.changes.push(LedgerChange::Folder { path: job.path.clone(), is_ours: false });
+            }
         }
         batch
             .changes
@@ -234,6 +275,10 @@ fn undo_step(job: &mut Job, folders: &mut FolderCache) -> Result<Option<UndoStep
         return Ok(None);
     }
 
+    if job.directory.is_some() {
+        return directory_step(job).map(Some);
+    }
+
     let may_replace = job.action != Action::Seeded && !job.needs_room;
     let old = if may_replace { folders.existing(&job.path)? } else { None };
     if old.as_ref().is_some_and(ExistingFile::is_locked) {
@@ -257,10 +302,26 @@ fn undo_step(job: &mut Job, folders: &mut FolderCache) -> Result<Option<UndoStep
         path: job.path.clone(),
         backup: job.backup.clone(),
         sha256: (!is_deletion).then(|| job.sha256.clone()),
-        is_owned: job.next.is_some() && entries.all(|entry| entry.record.write == WriteMode::Owned),
+        is_owned: job.next.is_some() && entries.all(|entry| entry.record.write.is_exclusive()),
+        is_directory: false,
         old_folder: old_folder.map(|folder| folder.attributes()).transpose()?,
         new_folders: if has_folder { Vec::new() } else { missing_folders(&job.path) },
     }))
+}
+
+fn directory_step(job: &Job) -> Result<UndoStep, FileFailure> {
+    let old_folder = attributes_on_disk(job)?;
+    let missing = || std::iter::once(job.path.clone()).chain(missing_folders(&job.path)).collect();
+
+    Ok(UndoStep {
+        path: job.path.clone(),
+        backup: None,
+        sha256: None,
+        is_owned: false,
+        is_directory: true,
+        old_folder,
+        new_folders: if old_folder.is_some() { Vec::new() } else { missing() },
+    })
 }
 
 fn back_up(job: &Job, folders: &mut FolderCache) -> Result<(), FileFailure> {
@@ -280,12 +341,16 @@ fn delete(job: &Job, folders: &mut FolderCache) -> Result<(), FileFailure> {
 /// Gives a path what it had before the change. After a crash, another program may have edited a file that is
 /// also its own. Such a file stays.
 fn undo(step: &UndoStep, folders: &mut FolderCache) -> Result<(), FileFailure> {
-    let UndoStep { path, backup, sha256, is_owned, old_folder, new_folders } = step;
+    let UndoStep { path, backup, sha256, is_owned, is_directory, old_folder, new_folders } = step;
+    if let Some(attributes) = old_folder.filter(|_| *is_directory) {
+        return OpenFolder::at(path)?.map_or(Ok(()), |folder| folder.change_attributes(attributes));
+    }
+
     let found = folders.fingerprint(path)?;
     let is_as_placed = found.as_ref().map(|found| &found.sha256) == sha256.as_ref();
 
     let Some(backup) = backup else {
-        if is_as_placed {
+        if is_as_placed && !is_directory {
             folders.unlink(path)?;
         }
         for folder in new_folders {

@@ -1,17 +1,21 @@
 //! Removes files that no module declares any more, or gives them back as they were.
 //!
-//! What remains depends on how the file was written. An owned file is deleted, or gets back the original that
-//! it replaced. A managed file loses only the engine's keys or block. A seed stays if its program has changed
-//! it. The ledger has what is needed to decide this.
+//! What remains depends on how the file was written. An owned file is deleted, restored or kept, as `leaving`
+//! decides. A managed file loses only the engine's keys or block. A seed stays if its program has changed it.
+//! The ledger has what is needed to decide this.
 //!
 //! If a request of the client is expected, the old files go in the same change as its new ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::declaration::{Declaration, Declarations};
+use super::directory::plan_release;
 use super::disk::{ExistingFile, FilePath, FolderCache, RemoveEffect, remove_folder};
-use super::job::{FileChange, Job, JobResult, NewContent};
-use super::ledger::{DisplacedFile, FileEntry, FileRecord, FileState, LedgerChange, LedgerError, Original};
+use super::job::{FileChange, Job, JobResult};
+use super::leaving::Disposal;
+use super::ledger::{
+    DisplacedFile, FileEntry, FileHistory, FileRecord, FileState, LedgerChange, LedgerError, Original,
+};
 use super::originals::kept_original;
 use super::program::reload_for;
 use super::shared::damaged;
@@ -45,6 +49,8 @@ pub(super) enum RemovalOutcome {
     StillPrivate,
     /// The seed file was changed by its program, so it was kept.
     Left,
+    /// It stays as it is, and is no longer managed.
+    Kept,
     /// The file no longer existed.
     Absent,
 }
@@ -71,7 +77,7 @@ impl FileWriter {
     }
 
     /// The file as another module had it, if its move to the present one is being rolled back.
-    fn predecessor(&self, declarations: &Declarations, path: &FilePath) -> Option<&DisplacedFile> {
+    pub(super) fn predecessor(&self, declarations: &Declarations, path: &FilePath) -> Option<&DisplacedFile> {
         let module = &self.ledger().file(path)?.module;
         let displaced = self.ledger().history(path)?.displaced.as_deref()?;
         let former = &displaced.entry.record.module;
@@ -117,15 +123,18 @@ impl FileWriter {
         request: &ModuleRequest,
         paths: &[FilePath],
     ) -> Vec<FileChange> {
-        let restores = request.declarations.restores(&request.declaration.module);
+        let mut removals = self.held(folders, request, paths);
+        let held: BTreeSet<_> = removals.iter().map(|file| file.path.clone()).collect();
 
-        let plan = |path: &FilePath| {
-            let job = self.plan_removal(folders, &request.declarations, path);
-            let returns_content = restores && job.as_ref().is_ok_and(|job| job.content.is_some());
+        for path in paths.iter().filter(|path| !held.contains(path.as_str())) {
+            let disposal = request.disposal(path);
+            let job = self.plan_removal(folders, &request.declarations, path, disposal);
+            let returns_content =
+                disposal == Disposal::Restore && job.as_ref().is_ok_and(|job| job.content.is_some());
             let is_optional = request.is_forced && !returns_content;
-            FileChange { path: path.to_string(), job, is_removal: true, is_optional }
-        };
-        paths.iter().map(plan).collect()
+            removals.push(FileChange { path: path.to_string(), job, is_removal: true, is_optional });
+        }
+        removals
     }
 
     /// Keeps the result of a removal for the log and the status, and explains a failure for the report.
@@ -148,10 +157,14 @@ impl FileWriter {
         folders: &mut FolderCache,
         declarations: &Declarations,
         path: &FilePath,
+        disposal: Disposal,
     ) -> JobResult {
-        self.roots.admit(path)?;
-
         let mut job = Job::new(self.ledger(), path.clone());
+        if disposal == Disposal::Keep && self.is_kept(folders, path) {
+            return Ok(keep(job));
+        }
+
+        self.roots.admit(path)?;
         if self.owes_original(declarations, path).is_some() {
             return self.plan_return(job);
         }
@@ -160,6 +173,13 @@ impl FileWriter {
         let Some(mut entry) = job.next.take() else { return Ok(job) };
         job.kept_next = kept_original(&entry);
         job.validate.clone_from(&entry.history.validate);
+        if entry.record.write == WriteMode::Directory {
+            return plan_release(job, &entry, disposal);
+        }
+        let predecessor = self.predecessor(declarations, path);
+        if entry.record.write == WriteMode::Absent && predecessor.is_none() {
+            return if disposal == Disposal::Restore { self.plan_reappearance(job) } else { Ok(job) };
+        }
         let Some(folder) = folders.open(path)? else { return Ok(job) };
 
         let existing = ExistingFile::open(&folder, path.name())?;
@@ -176,15 +196,12 @@ impl FileWriter {
         // happened. This corrects it.
         self.store.recover(&mut entry, found.as_ref())?;
 
-        // Originals return and programs are told, unless the whole module leaves without a rollback or
-        // `--restore`.
-        let restores = declarations.restores(&entry.record.module);
-        let remains = if let Some(displaced) = self.predecessor(declarations, path) {
+        let remains = if let Some(displaced) = predecessor {
             let (former, file) = self.store.recall(displaced)?;
             job.next = Some(former);
             Remains::File(file, RemovalOutcome::Restored)
         } else {
-            self.remains(&entry, found.as_ref(), links, restores)?
+            self.remains(&entry, found.as_ref(), links, disposal == Disposal::Restore)?
         };
 
         if matches!(remains, Remains::File(_, RemovalOutcome::Restored)) {
@@ -200,7 +217,7 @@ impl FileWriter {
                 job.action = Action::Written;
                 job.removal = outcome;
                 job.sha256 = file.sha256();
-                job.content = Some(NewContent { file, is_private: false });
+                job.content = Some(file);
                 job.folder = Some(folder);
             }
             Remains::Untouched(outcome) | Remains::File(_, outcome) => {
@@ -213,10 +230,26 @@ impl FileWriter {
         }
 
         job.notifications.extend(reload_for(path.as_str()));
-        if restores {
+        if declarations.notifies(&entry.record.module) {
             job.notifications.extend(undo_action(declarations, &entry));
         }
         Ok(job)
+    }
+
+    /// Whether `--keep-files` applies to a path. A seed or managed file is only kept if it would be held otherwise.
+    fn is_kept(&self, folders: &mut FolderCache, path: &FilePath) -> bool {
+        self.ledger().entry(path).is_some_and(|entry| match entry.record.write {
+            WriteMode::Owned | WriteMode::Directory => true,
+            WriteMode::Absent => false,
+            WriteMode::Seed | WriteMode::Managed(_) => entry.has_replaced_file(folders, path),
+        })
+    }
+
+    /// Brings back the file that was deleted because it had to be absent.
+    fn plan_reappearance(&self, mut job: Job) -> JobResult {
+        // `plan_return` works with the original of a path that has no record any more.
+        job.kept.clone_from(&job.kept_next);
+        self.plan_return(job)
     }
 
     /// Decides what is left of a file. `links`, the number of its hard links, is set if the file exists, and
@@ -229,13 +262,7 @@ impl FileWriter {
         restores: bool,
     ) -> Result<Remains, FileFailure> {
         let FileEntry { record, history } = entry;
-        let has_hash = |sha256: &String| found.is_some_and(|found| found.sha256() == *sha256);
-        let is_all_ours = match record.write {
-            WriteMode::Owned => true,
-            WriteMode::Seed => has_hash(&record.sha256),
-            // Only a managed file that was owned before has this hash of its whole content.
-            WriteMode::Managed(_) => history.whole_sha256.as_ref().is_some_and(has_hash),
-        };
+        let is_all_ours = entry.is_all_ours(found.map(FileState::sha256).as_deref());
 
         // The original must not replace what others have written. `Intact` means that none is brought back.
         let original = if restores && is_all_ours { &history.original } else { &Original::Intact };
@@ -269,6 +296,16 @@ impl FileWriter {
         }
         self.store.write(changes)
     }
+}
+
+/// Makes the job forget a file without touching it. A rollback that finds it unchanged inherits its original.
+fn keep(mut job: Job) -> Job {
+    if let Some(entry) = job.next.take() {
+        let whole_sha256 = Some(entry.record.sha256.clone());
+        job.kept_next = kept_original(&entry).map(|kept| FileHistory { left_by: None, whole_sha256, ..kept });
+    }
+    job.removal = RemovalOutcome::Kept;
+    job
 }
 
 /// What is left of a file without what the engine has written.
@@ -305,7 +342,9 @@ pub(super) fn without_our_part(
 /// How to tell a file's program that a change is taken back. A unit that only ran because of it is stopped.
 pub(super) fn undo_action(declarations: &Declarations, entry: &FileEntry) -> Option<OnChange> {
     let action = entry.history.on_change.as_ref()?;
-    let is_undone = declarations.cause(&entry.record.module) != ChangeCause::Ordinary;
+    let module = &entry.record.module;
+    let is_restored = matches!(declarations.cause(module), ChangeCause::Rollback | ChangeCause::Restore);
+    let is_undone = is_restored || !declarations.has_plan(module);
 
     Some(match action.started_unit() {
         Some(unit) if is_undone && entry.history.was_stopped && !declarations.starts(unit) => {

@@ -6,7 +6,7 @@
 
 use zeroize::Zeroizing;
 
-use super::declaration::{DeclaredAttributes, DeclaredFile};
+use super::declaration::DeclaredFile;
 use super::disk::FileAttributes;
 use super::ledger::FileRecord;
 use crate::files::managed::{self, FileClaims};
@@ -134,7 +134,7 @@ impl SharedFile<'_> {
     /// gone.
     fn choose_mode(&self, record: &mut FileRecord, current_mode: u32, content: &[u8], fragment: &[u8]) {
         if record.is_private {
-            record.attributes.mode = DeclaredAttributes::private_mode(current_mode);
+            record.attributes.mode = self.file.private_mode(Some(current_mode));
             return;
         }
 

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use super::declaration::{DeclaredAttributes, DeclaredFile};
 use super::disk::{ExistingFile, FileAttributes, FilePath, FolderCache, OpenFolder};
-use super::job::{Job, JobResult, NewContent};
+use super::job::{Job, JobResult};
 use super::ledger::{FileEntry, FileHistory, FileRecord, FileState, LedgerStore, Original};
 use super::ownership::PathAccess;
 use super::program::reload_for;
@@ -53,7 +53,7 @@ struct Wanted {
 
 /// Records a file's new `on-change` action, and whether its unit was stopped, so that a rollback can stop it
 /// again.
-fn record_on_change(history: &mut FileHistory, file: &DeclaredFile, request: &ModuleRequest) {
+pub(super) fn record_on_change(history: &mut FileHistory, file: &DeclaredFile, request: &ModuleRequest) {
     if history.on_change == file.on_change {
         return;
     }
@@ -64,6 +64,38 @@ fn record_on_change(history: &mut FileHistory, file: &DeclaredFile, request: &Mo
 }
 
 impl FileWriter {
+    /// Finds the declaration of a job's path, and checks that the module may write it. Returns `None`, and notes
+    /// why, if the path has moved to another module.
+    fn admit<'a>(
+        &self,
+        request: &'a ModuleRequest,
+        job: &mut Job,
+    ) -> Result<Option<&'a DeclaredFile>, FileFailure> {
+        let holder = self.ledger().file(&job.path).map(|record| record.module.as_str());
+        match request.declarations.access(&request.declaration, &job.path, holder)? {
+            PathAccess::Write(file) => self.roots.admit(&job.path).map(|()| Some(file)),
+            PathAccess::MovedTo(module) => {
+                job.note = Some(format!("the file now belongs to the module {module}"));
+                Ok(None)
+            }
+        }
+    }
+
+    /// Like [`Self::plan`], for a directory or a file that must be absent.
+    pub(super) fn plan_without_content(
+        &self,
+        folders: &mut FolderCache,
+        request: &ModuleRequest,
+        path: &FilePath,
+    ) -> JobResult {
+        let mut job = Job::new(self.ledger(), path.clone());
+        match self.admit(request, &mut job)? {
+            None => Ok(job),
+            Some(file) if file.write == WriteMode::Directory => self.plan_directory(request, file, job),
+            Some(file) => self.plan_absence(folders, request, file, job),
+        }
+    }
+
     /// Compares a file with the requested content. The job has the new content if they differ. The paths in
     /// `freed` count as empty.
     pub(super) fn plan(
@@ -80,15 +112,13 @@ impl FileWriter {
             .map_err(|error| FileFailure::new(FileCode::PathRefused, error.to_string()))?;
 
         let mut job = Job::new(self.ledger(), path.clone());
-        let holder = self.ledger().file(&path).map(|record| record.module.as_str());
-        let file = match request.declarations.access(&request.declaration, &path, holder)? {
-            PathAccess::Write(file) => file,
-            PathAccess::MovedTo(module) => {
-                job.note = Some(format!("the file now belongs to the module {module}"));
-                return Ok(job);
-            }
-        };
-        self.roots.admit(&path)?;
+        let Some(file) = self.admit(request, &mut job)? else { return Ok(job) };
+        if !file.write.has_content() {
+            return Err(FileFailure::new(
+                FileCode::NotDeclared,
+                "the module's plan has no content for this path",
+            ));
+        }
 
         let module = &request.declaration.module;
         let mut draft = Draft {
@@ -98,7 +128,7 @@ impl FileWriter {
             requested,
             declared: DeclaredAttributes::new(&self.accounts, file, requested.sensitive || file.is_secret)?,
             is_rollback: request.declarations.cause(module) == ChangeCause::Rollback,
-            previous: job.previous.clone(),
+            previous: job.previous.clone().filter(|entry| entry.record.write != WriteMode::Directory),
             existing: None,
             found: None,
             links: 1,
@@ -116,10 +146,14 @@ impl FileWriter {
             self.store.recover(previous, on_disk.as_ref())?;
         }
         draft.rewind()?;
+        let explicit = draft.declared;
+        draft.protect_secret();
 
         let Wanted { mut entry, file: wanted, note } = draft.wanted()?;
         record_on_change(&mut entry.history, file, request);
         entry.history.validate.clone_from(&file.validate);
+        entry.history.secrets.clone_from(&requested.secrets);
+        entry.history.declared = Some(explicit);
         job.validate.clone_from(&file.validate);
         job.planned.clone_from(&file.on_change);
         job.note = note;
@@ -145,9 +179,33 @@ impl FileWriter {
             job.notifications.extend(undo_action(&request.declarations, previous));
         }
 
-        job.content = Some(NewContent { file: wanted, is_private: draft.is_private() });
+        job.content = Some(wanted);
         job.folder = folder;
         Ok(job)
+    }
+}
+
+impl LedgerStore {
+    /// Saves what a path would have without the engine. `record` is that of the file that was `found` there.
+    pub(super) fn original(
+        &self,
+        path: &FilePath,
+        record: Option<&FileRecord>,
+        found: &FileState,
+        links: u64,
+    ) -> Result<Original, FileFailure> {
+        // With an unreadable record, the content may be the engine's own.
+        if self.ledger().is_unreadable(path) {
+            return Ok(Original::Unknown);
+        }
+
+        // `without_our_part` gives what would remain if the file's earlier module were removed.
+        Ok(match record.map(|record| without_our_part(record, found, links)) {
+            Some(Ok(Remains::Nothing)) => Original::Absent,
+            Some(Ok(Remains::File(rest, _))) => Original::Saved(self.save(&rest)?),
+            // A managed file that is damaged is saved as it is.
+            Some(Ok(Remains::Untouched(_)) | Err(_)) | None => Original::Saved(self.save(found)?),
+        })
     }
 }
 
@@ -163,6 +221,12 @@ impl Draft<'_> {
     /// The record, unless the file was written in a different way.
     fn same_mode_record(&self) -> Option<&FileRecord> {
         self.record().filter(|record| record.is_written_as(&self.file.write))
+    }
+
+    /// The attributes that the file gets back if it is missing.
+    fn recorded_attributes(&self) -> Option<FileAttributes> {
+        let deleted = self.record().filter(|record| record.write == WriteMode::Absent);
+        self.same_mode_record().or(deleted)?.last_attributes()
     }
 
     /// Whether this module has written the file in the same way before.
@@ -188,6 +252,7 @@ impl Draft<'_> {
             WriteMode::Owned => !existing.is_too_large(),
             // An existing seed is left alone, unless a managed part may have to be taken out of it.
             WriteMode::Seed => self.was_managed() && !existing.is_too_large(),
+            WriteMode::Absent | WriteMode::Directory => false,
         };
         if needs_content {
             self.found = Some(FileState::new(existing.read(name)?, attributes));
@@ -203,7 +268,11 @@ impl Draft<'_> {
         let displaced = self.previous.as_ref().and_then(|previous| previous.history.displaced.as_deref());
         let Some(displaced) = displaced else { return Ok(()) };
         let FileEntry { record, history } = &displaced.entry;
-        if self.file.write == WriteMode::Owned || record.write == WriteMode::Owned {
+        if self.file.write == WriteMode::Owned || record.write.is_exclusive() {
+            return Ok(());
+        }
+        // Only a rollback brings back content that was deleted on purpose.
+        if !self.is_rollback && self.record().is_some_and(|record| record.write == WriteMode::Absent) {
             return Ok(());
         }
 
@@ -228,16 +297,34 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// The attributes that count as the file's own. A rollback takes back those that the failed plan
-    /// declared.
+    /// Gives a file with a secret its mode, unless it declares one.
+    fn protect_secret(&mut self) {
+        if self.is_private() && self.declared.mode.is_none() {
+            let current = self.own_attributes().or_else(|| self.recorded_attributes());
+            self.declared.mode = Some(self.file.private_mode(current.map(|current| current.mode)));
+        }
+    }
+
+    /// The attributes that count as the file's own. For an owned file, those exclude drift. A rollback takes back
+    /// those that the failed plan declared.
     fn own_attributes(&self) -> Option<FileAttributes> {
-        let existing = self.existing?;
+        let mut existing = self.existing?;
         let Some(previous) = &self.previous else { return Some(existing) };
+
+        let stays_owned = self.file.write == WriteMode::Owned && previous.record.write == WriteMode::Owned;
+        if stays_owned && previous.history.declared.is_some() {
+            existing = existing.without_drift(previous.record.attributes);
+        }
         if !self.is_rollback {
             return Some(existing);
         }
 
         let mut earlier = previous.history.undeclared;
+        let had_declared_mode = previous.history.declared.is_some_and(|declared| declared.mode.is_some());
+        if self.is_private() && previous.record.is_private && !had_declared_mode {
+            // The mode comes from the secret, which stays.
+            earlier.mode = None;
+        }
         if self.found.as_ref().is_some_and(|found| has_leftover_secret(&previous.record, &found.content)) {
             // The earlier mode could expose the secret.
             earlier.mode = None;
@@ -249,8 +336,7 @@ impl Draft<'_> {
     fn wanted(&self) -> Result<Wanted, FileFailure> {
         let own = self.own_attributes();
         let engine = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-        let attributes =
-            self.declared.resolve(own, self.same_mode_record().map(|record| record.attributes), engine);
+        let attributes = self.declared.resolve(own, self.recorded_attributes(), engine);
         let record = FileRecord {
             module: self.module.to_owned(),
             write: self.file.write.clone(),
@@ -274,7 +360,7 @@ impl Draft<'_> {
         match &self.file.write {
             WriteMode::Managed(managed) => return self.managed(managed, entry, own),
             WriteMode::Seed if self.existing.is_some() => return self.existing_seed(entry),
-            WriteMode::Seed => {}
+            WriteMode::Seed | WriteMode::Absent | WriteMode::Directory => {}
             WriteMode::Owned => self.take_over(&mut entry.history)?,
         }
 
@@ -282,13 +368,19 @@ impl Draft<'_> {
         Ok(Wanted { entry, file: Some(file), note: None })
     }
 
-    /// The history so far. A file that is created where an earlier one was deleted inherits its original.
+    /// The history so far. A file that is created where an earlier one was deleted inherits its original, and so
+    /// does one whose removal with `--keep-files` is rolled back.
     fn history(&self) -> FileHistory {
         if let Some(previous) = &self.previous {
             return previous.history.clone();
         }
 
-        let kept = self.store.ledger().kept_original(&self.file.path).filter(|_| self.existing.is_none());
+        let is_taken_back = |kept: &FileHistory| {
+            self.is_rollback
+                && self.found.as_ref().is_some_and(|found| Some(found.sha256()) == kept.whole_sha256)
+        };
+        let kept = self.store.ledger().kept_original(&self.file.path);
+        let kept = kept.filter(|kept| self.existing.is_none() || is_taken_back(kept));
         FileHistory {
             original: kept.map(|kept| kept.original.clone()).unwrap_or_default(),
             ..FileHistory::default()
@@ -315,18 +407,7 @@ impl Draft<'_> {
         let Some(found) = &self.found else {
             return Ok(if self.existing.is_some() { Original::Unknown } else { Original::Absent });
         };
-        // With an unreadable record, the content may be the engine's own.
-        if self.store.ledger().is_unreadable(&self.file.path) {
-            return Ok(Original::Unknown);
-        }
-
-        // `without_our_part` gives what would remain if the file's earlier module were removed.
-        Ok(match self.record().map(|record| without_our_part(record, found, self.links)) {
-            Some(Ok(Remains::Nothing)) => Original::Absent,
-            Some(Ok(Remains::File(rest, _))) => Original::Saved(self.store.save(&rest)?),
-            // A managed file that is damaged is saved as it is.
-            Some(Ok(Remains::Untouched(_)) | Err(_)) | None => Original::Saved(self.store.save(found)?),
-        })
+        self.store.original(&self.file.path, self.record(), found, self.links)
     }
 
     /// A seed file that exists belongs to its program. It only changes to take back another write mode.
@@ -441,8 +522,9 @@ impl Draft<'_> {
     /// The note for the report, if a secret changes the mode of a file that declares none.
     fn tightened_note(&self, wanted: FileAttributes) -> Option<String> {
         let existing = self.existing?;
+        let is_new_secret = self.is_private() && !self.record().is_some_and(|record| record.is_private);
         let is_tightened =
-            self.is_private() && self.file.attributes.mode.is_none() && existing.mode != wanted.mode;
+            is_new_secret && self.file.attributes.mode.is_none() && existing.mode != wanted.mode;
         is_tightened.then(|| tightened(existing.mode, wanted.mode))
     }
 }

@@ -1,4 +1,7 @@
+mod attributes;
+mod paths;
 mod pending;
+mod removals;
 mod rollbacks;
 mod shared;
 mod whole;
@@ -101,6 +104,7 @@ impl Machine {
             content: Zeroizing::new(content.as_bytes().to_vec()),
             sha256: digest(content.as_bytes()),
             sensitive: false,
+            secrets: Vec::new(),
         }
     }
 
@@ -205,10 +209,9 @@ fn an_owned_file_is_written_kept_and_put_back() {
 
 #[test]
 fn a_mode_is_kept_or_as_declared_and_never_wider() {
-    let mut machine = Machine::new();
     for mode in [0o440, 0o600, 0o2755] {
+        let mut machine = Machine::new();
         machine.declare("forge", vec![machine.file("x", WriteMode::Owned)]);
-        let _ = fs::remove_file(machine.path("x"));
         fs::write(machine.path("x"), "theirs").unwrap();
         fs::set_permissions(machine.path("x"), fs::Permissions::from_mode(mode)).unwrap();
         machine.write("x", &format!("{mode}")).unwrap();
@@ -217,6 +220,8 @@ fn a_mode_is_kept_or_as_declared_and_never_wider() {
         assert_eq!(machine.write("x", &format!("{mode}")), Ok(Action::Restored));
         assert_eq!(machine.mode("x"), mode, "also when it comes back");
     }
+
+    let mut machine = Machine::new();
     let declared = DeclaredFile { attributes: mode("0640"), ..machine.file("x", WriteMode::Owned) };
     machine.declare("forge", vec![declared]);
     assert_eq!(machine.write("x", "a"), Ok(Action::Written));
@@ -265,7 +270,7 @@ fn a_sensitive_file_is_private_and_never_declared_open() {
     assert_eq!(machine.request("forge", &[filled])[0].1, Ok(Action::Written));
     assert_eq!(machine.mode("ordinary"), 0o600);
     assert_eq!(machine.write("deep/secret", "pw"), Ok(Action::Written));
-    assert_eq!((machine.mode("deep/secret"), machine.mode("deep")), (0o600, 0o711));
+    assert_eq!((machine.mode("deep/secret"), machine.mode("deep")), (0o600, 0o755));
 }
 
 #[test]
@@ -372,9 +377,10 @@ fn a_folder_of_ours_with_something_of_others_stays() {
     machine.declare("forge", vec![machine.file("made/x", WriteMode::Owned)]);
     machine.write("made/x", "x").unwrap();
     fs::write(machine.path("made/theirs"), "").unwrap();
+    machine.owed();
     machine.declared.clear();
     assert_eq!(machine.remove_undeclared(), [Ok(RemovalOutcome::Removed)]);
-    assert!(machine.owed().is_empty(), "nobody is told of a removal");
+    assert_eq!(machine.owed(), [restart("forge.service")]);
     assert!(fs::exists(machine.path("made/theirs")).unwrap());
 }
 

@@ -85,7 +85,7 @@ impl ModuleRequest {
         let Ok(job) = &file.job else { return false };
         let has_validators = || self.declaration.files.iter().flatten().any(|file| !file.validate.is_empty());
 
-        job.changes_file() && (!job.validate.is_empty() || (file.is_removal && has_validators()))
+        job.changes_content() && (!job.validate.is_empty() || (file.takes_away() && has_validators()))
     }
 
     /// Fails a job unless exactly its result was accepted. In a forced change, an objection is only noted.
@@ -120,7 +120,7 @@ impl FileWriter {
             return Ok(CandidateSet::default());
         }
 
-        let jobs: Vec<&Job> = change.jobs().filter(|job| job.changes_file()).collect();
+        let jobs: Vec<&Job> = change.jobs().filter(|job| job.changes_content()).collect();
         let prepared = match self.neighbours(request, &change) {
             Ok(neighbours) => {
                 let paths = jobs.iter().map(|job| &job.path).chain(neighbours.iter().map(|file| file.path));
@@ -184,8 +184,8 @@ impl FileWriter {
         let mut files = Vec::new();
         let mut validations = Vec::new();
         let mut deleted = BTreeSet::new();
-        for (job, folder) in change.jobs().filter(|job| job.changes_file()).zip(&mut hidden) {
-            let written = job.content.as_ref().map(|new| self.write_candidate(folder, &job.path, &new.file));
+        for (job, folder) in change.jobs().filter(|job| job.changes_content()).zip(&mut hidden) {
+            let written = job.content.as_ref().map(|new| self.write_candidate(folder, &job.path, new));
             let candidate = written.transpose()?;
             if candidate.is_none() {
                 deleted.insert(job.path.as_str());
@@ -240,8 +240,8 @@ impl FileWriter {
 }
 
 fn first_removal(change: &Change) -> Option<&FilePath> {
-    let removals = change.files.iter().filter(|file| file.is_removal);
-    removals.filter_map(|file| file.job.as_ref().ok()).find(|job| job.changes_file()).map(|job| &job.path)
+    let removal = change.files.iter().find(|file| file.takes_away())?;
+    removal.job.as_ref().ok().map(|job| &job.path)
 }
 
 /// A deleted file has no content to judge, so its command only runs if it doesn't for another file.

@@ -128,8 +128,8 @@ impl FileWriter {
         self.remove_folders()
     }
 
-    /// Carries out a request. Returns the results in its order, followed by those of removals that need
-    /// attention.
+    /// Carries out a request. Returns the results in its order, followed by those of paths without content, and
+    /// of removals that need attention.
     ///
     /// If one file isn't valid or can't be changed, no file gets new content or is removed. Files that were
     /// changed locally are still restored.
@@ -180,12 +180,18 @@ impl FileWriter {
 
         let mut change = Change::new(&declaration.module);
         let mut removals = self.plan_removals(&mut change.folders, request, &leaving);
-        let declared: Vec<_> = declaration.files.iter().flatten().map(|file| &file.path).collect();
-        let freed = self.make_room(&mut removals, &declared);
+        let (with_content, without_content): (Vec<_>, Vec<_>) =
+            declaration.files.iter().flatten().partition(|file| file.write.has_content());
+        let freed =
+            self.make_room(&mut removals, &with_content.iter().map(|file| &file.path).collect::<Vec<_>>());
 
         for requested in &request.files {
             let job = self.plan(&mut change.folders, request, requested, &freed);
             change.files.push(FileChange::write(&requested.path, job));
+        }
+        for file in without_content.into_iter().filter(|_| request.kind == RequestKind::Write) {
+            let job = self.plan_without_content(&mut change.folders, request, &file.path);
+            change.files.push(FileChange::write(file.path.as_str(), job));
         }
         change.files.extend(removals);
         change
@@ -255,7 +261,7 @@ fn reply(FileChange { path, job, .. }: FileChange) -> FileReply {
     let (action, sha256, err) = match job {
         // A seed file only gets its first content from the engine, so one that existed wasn't checked.
         Ok(Job { action: Action::Kept, .. }) => (Some(Action::Kept), None, None),
-        Ok(Job { action, sha256, .. }) => (Some(action), Some(sha256), None),
+        Ok(Job { action, sha256, .. }) => (Some(action), (!sha256.is_empty()).then_some(sha256), None),
         Err(failure) => (None, None, Some(failure)),
     };
     FileReply { path, action, sha256, err, note }

@@ -75,8 +75,8 @@ pub(crate) fn differences(
         found.extend(setting_differences(before, after, setting, modules.get(&setting.module)));
     }
 
-    for (name, module) in modules.iter().filter(|(_, module)| !module.restored.is_empty()) {
-        let machines: Vec<_> = module.restored.iter().cloned().collect();
+    for (name, module) in modules.iter().filter(|(_, module)| !module.decided.is_empty()) {
+        let machines: Vec<_> = module.decided.iter().cloned().collect();
         found.push(Difference {
             change: '~',
             target: machine_names(&machines),
@@ -84,8 +84,8 @@ pub(crate) fn differences(
             key: None,
             old: None,
             new: None,
-            what: "restore the original files that were deleted when the module was removed".to_owned(),
-            machines: module.restored.len(),
+            what: "restore or keep the files that were removed earlier".to_owned(),
+            machines: module.decided.len(),
             staged: false,
             at_once: false,
         });

@@ -13,6 +13,7 @@ use serde::Serialize;
 use super::machine::{MachinePreview, PreviewFile};
 use super::stand_ins::PreviewText;
 use super::unified::unified;
+use crate::operator::Removal;
 use crate::wire::plan::{OnChange, WriteMode};
 
 /// Unchanged lines around a change.
@@ -32,8 +33,10 @@ pub(crate) enum FileAction {
     Keep,
     /// A file becomes a seed. If it was one before, it gets back what it had then; otherwise it stays.
     Revert,
-    /// Its module leaves the machine without giving its files back. No program is notified.
+    /// It must be absent, or it leaves its module. Owned files then only go if the mesh has created them all.
     Delete,
+    /// It is no longer declared, and stays as it is.
+    Leave,
     /// The file from before the module returns. If there was none, it is deleted.
     Restore,
 }
@@ -45,6 +48,8 @@ pub(crate) enum Ownership {
     Owned,
     Seed,
     Managed,
+    Absent,
+    Directory,
 }
 
 /// What happens to a file.
@@ -89,13 +94,13 @@ type TextAddress = Option<*const PreviewText>;
 pub(super) struct ChangeList<'a>(BTreeMap<(FileEffect<'a>, [TextAddress; 2]), FilePair<'a>>);
 
 impl<'a> ChangeList<'a> {
-    /// With `restores`, a module that leaves the machine gives its files back.
+    /// `removal` is what the operator has chosen for the files that leave their modules.
     pub(super) fn add(
         &mut self,
         node: &str,
         before: &MachinePreview<'a>,
         after: &MachinePreview<'a>,
-        restores: bool,
+        removal: Removal,
     ) {
         let deleted = before.files.iter().filter(|(path, _)| !after.files.contains_key(*path));
         for (path, file) in after.files.iter().chain(deleted) {
@@ -116,10 +121,9 @@ impl<'a> ChangeList<'a> {
             }
 
             let action = match (old, new) {
+                (_, None) => leaving_action(file.write, removal),
+                _ if *file.write == WriteMode::Absent => FileAction::Delete,
                 (None, _) => FileAction::Create,
-                // A module that stays on the machine always gives back a file that it drops.
-                (_, None) if restores || after.modules.contains(file.module) => FileAction::Restore,
-                (_, None) => FileAction::Delete,
                 // Only its attributes differ.
                 _ if is_same => FileAction::Change,
                 _ if is_released => FileAction::Write,
@@ -127,11 +131,12 @@ impl<'a> ChangeList<'a> {
                 (Some(old), _) if old.content().is_none() => FileAction::Write,
                 _ => FileAction::Change,
             };
-            let action = switch.unwrap_or(action);
+            let action = switch.filter(|_| action != FileAction::Delete).unwrap_or(action);
 
             let is_rewritten = !is_same || old.is_some_and(|old| has_new_access(old, file));
-            let is_notified =
-                is_rewritten && !waits && !matches!(action, FileAction::Keep | FileAction::Delete);
+            let is_left_alone = matches!(action, FileAction::Keep | FileAction::Leave)
+                || (removal == Removal::KeepFiles && !after.modules.contains(file.module));
+            let is_notified = is_rewritten && !waits && !is_left_alone;
             let texts = || [old, new].into_iter().filter_map(|file| file?.text.as_ref());
             let effect = FileEffect {
                 path,
@@ -141,14 +146,16 @@ impl<'a> ChangeList<'a> {
                     WriteMode::Owned => Ownership::Owned,
                     WriteMode::Seed => Ownership::Seed,
                     WriteMode::Managed(_) => Ownership::Managed,
+                    WriteMode::Absent => Ownership::Absent,
+                    WriteMode::Directory => Ownership::Directory,
                 },
                 // Real diffs are left to `grouped`, which computes them once for each pair of texts.
-                diff: is_same.then(String::new),
+                diff: (is_same || action == FileAction::Leave || !file.write.has_content()).then(String::new),
                 attributes,
                 notifies: if is_notified { file.on_change.map(notification) } else { None },
                 stand_ins: texts().flat_map(|text| text.stand_ins.iter().cloned()).collect(),
                 // Only the machine knows what a reverted file gets back.
-                exact: file.is_exact() && action != FileAction::Revert,
+                exact: (file.is_exact() || !file.write.has_content()) && action != FileAction::Revert,
                 waits,
             };
 
@@ -225,6 +232,17 @@ impl PreviewFile<'_> {
     }
 }
 
+/// What happens to a path that leaves its module.
+const fn leaving_action(write: &WriteMode, removal: Removal) -> FileAction {
+    match (write, removal) {
+        (_, Removal::Restore) => FileAction::Restore,
+        (WriteMode::Absent, _) | (WriteMode::Owned | WriteMode::Directory, Removal::KeepFiles) => {
+            FileAction::Leave
+        }
+        _ => FileAction::Delete,
+    }
+}
+
 /// With another write mode, the same text can give another file, because programs write to it too.
 fn switch_of_mode(old: &WriteMode, new: &WriteMode) -> Option<FileAction> {
     let action = if *new == WriteMode::Seed { FileAction::Revert } else { FileAction::Write };
@@ -235,7 +253,7 @@ fn switch_of_mode(old: &WriteMode, new: &WriteMode) -> Option<FileAction> {
 fn has_same_content(old: &PreviewFile<'_>, new: &PreviewFile<'_>) -> bool {
     match (&old.text, &new.text) {
         (Some(old), Some(new)) => Rc::ptr_eq(old, new) || old.content.is_some() && old.content == new.content,
-        (None, None) => old.inputs == new.inputs,
+        (None, None) => !new.write.has_content() || old.inputs == new.inputs,
         _ => false,
     }
 }

@@ -136,8 +136,10 @@ impl<'a> MachinePreview<'a> {
             Some((path.as_ref()?, &WriteMode::Owned, attributes, on_change))
         });
         let files = contents.files.iter().map(|one| (&one.path, &one.write, &one.attributes, &one.on_change));
+        let others =
+            contents.paths.iter().map(|one| (&one.path, &one.write, &one.attributes, &one.on_change));
 
-        for (path, write, attributes, on_change) in whole.chain(files) {
+        for (path, write, attributes, on_change) in whole.chain(files).chain(others) {
             let file =
                 PreviewFile { module, write, attributes, on_change: on_change.as_ref(), inputs, text: None };
             let owner = self.files.entry(path).or_insert(file).module;
@@ -154,7 +156,9 @@ impl<'a> MachinePreview<'a> {
         for (path, file) in &self.files {
             let mut rest = *path;
             while let Some((folder, _)) = rest.rsplit_once('/') {
-                if let Some(taken) = self.files.get(folder) {
+                if let Some(taken) =
+                    self.files.get(folder).filter(|taken| *taken.write != WriteMode::Directory)
+                {
                     let other = taken.module.to_owned();
                     let conflict =
                         Problem::Conflict { path: (*path).to_owned(), other, taken: folder.to_owned() };

@@ -35,7 +35,7 @@ use self::changes::ChangeList;
 use self::plans::Plans;
 use self::problems::{Locate, Problem, ProblemList};
 use self::view::{MeshView, Placed};
-use super::{Change, ModuleChange};
+use super::{Change, ModuleChange, Removal};
 use crate::control::state::{DeclaredState, Snapshot};
 use crate::files::fill::Consumers;
 use crate::wire::plan::{Contents, FilePlan};
@@ -170,11 +170,11 @@ impl<'a> Preview<'a> {
         problems
     }
 
-    /// With `restores`, a module that leaves a machine gives its files back.
-    pub(crate) fn changes(&self, restores: bool) -> Vec<FileChange<'_>> {
+    /// `removal` is what the operator has chosen for the files that leave their modules.
+    pub(crate) fn changes(&self, removal: Removal) -> Vec<FileChange<'_>> {
         let mut changes = ChangeList::default();
         for node in &self.machines {
-            changes.add(node, &self.machine_before(node), &self.machine(node), restores);
+            changes.add(node, &self.machine_before(node), &self.machine(node), removal);
         }
         changes.grouped()
     }

@@ -30,6 +30,7 @@ fn requests_are_written_as_the_page_shows() {
         content: Zeroizing::new(b"a\0\xff".to_vec()),
         sha256: "00ff".to_owned(),
         sensitive: true,
+        secrets: Vec::new(),
     };
     assert!(!format!("{file:?}").contains('\0'));
     let write = Write { module: "forge".to_owned(), plan, revision: 81, files: vec![file] };

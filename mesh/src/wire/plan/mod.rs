@@ -5,6 +5,7 @@
 //! encodes them.
 
 mod machine;
+mod path;
 mod program;
 mod read;
 mod shape;
@@ -13,6 +14,7 @@ mod validators;
 mod write;
 
 pub(crate) use machine::ANSIBLE_NAMES;
+pub use path::PathPlan;
 pub(crate) use program::{ProgramName, full_unit_name};
 pub(crate) use read::ModuleFile;
 pub use read::{read_assignment, read_module_file};

@@ -14,7 +14,7 @@ use super::shape::{
     TemplateEngine, Templates, WriteMode,
 };
 use super::validators::{self, MODE_SUFFIX, Validators};
-use super::{Digest, ModuleSource, Reference};
+use super::{Digest, ModuleSource, PathPlan, Reference};
 use crate::wire::key::{is_bucket_name, is_name};
 use crate::wire::message::{Fields, ensure};
 use crate::wire::registry::Kind;
@@ -108,6 +108,9 @@ fn paths_without_rules(mut module: Fields<'_>) -> Result<BTreeSet<String>, Field
     let mut paths = BTreeSet::new();
     for (place, file) in module.list("files")? {
         let mut file = Fields::of(file, place)?;
+        if mode_without_template(&file.needed("owner-at-runtime")?).is_some() {
+            continue;
+        }
         let choice = file_template(&mut file, Origin::ModuleFile)?;
         if choice.engine == TemplateEngine::Jinja && !choice.names_rules {
             paths.insert(file.needed("path")?);
@@ -180,7 +183,20 @@ impl UsedNames {
 
 fn contents(origin: Origin, fields: &mut Fields<'_>, unknown: &mut Unknown) -> Result<Contents, FieldError> {
     let mut seen = UsedNames::default();
-    let files = each(fields, "files", unknown, |inner, unknown| file(origin, inner, unknown, &mut seen))?;
+    let mut files = Vec::new();
+    let mut paths = Vec::new();
+    each(fields, "files", unknown, |inner, unknown| {
+        let path = inner.needed_checked("path", check_path)?;
+        seen.path(inner, &path)?;
+
+        let mode = inner.needed("owner-at-runtime")?;
+        match mode_without_template(&mode) {
+            Some(write) => paths.push(path_without_template(path, write, inner, unknown)?),
+            None => files.push(file(origin, path, &mode, inner, unknown)?),
+        }
+        Ok(())
+    })?;
+
     let secrets = each(fields, "secrets", unknown, |inner, unknown| secret(inner, unknown, &mut seen))?;
     let provisions =
         each(fields, "provisions", unknown, |inner, unknown| provision(inner, unknown, &mut seen))?;
@@ -195,7 +211,7 @@ fn contents(origin: Origin, fields: &mut Fields<'_>, unknown: &mut Unknown) -> R
     let collections = each(fields, "collections", unknown, |inner, _| collection(inner, &mut seen))?;
     let rollout = fields.object("rollout")?.map(RolloutPolicy::read).transpose()?;
 
-    Ok(Contents { files, secrets, provisions, provides, items, collections, rollout })
+    Ok(Contents { files, paths, secrets, provisions, provides, items, collections, rollout })
 }
 
 /// Reads an item that the module contributes to a collection.
@@ -245,26 +261,57 @@ fn each<T>(
     Ok(found)
 }
 
-fn file(
-    origin: Origin,
+fn mode_without_template(mode: &str) -> Option<WriteMode> {
+    [WriteMode::Absent, WriteMode::Directory].into_iter().find(|write| write.as_str() == mode)
+}
+
+/// Reads an entry of `files` that is a directory, or that must be absent.
+fn path_without_template(
+    path: String,
+    write: WriteMode,
     fields: &mut Fields<'_>,
     unknown: &mut Unknown,
-    seen: &mut UsedNames,
+) -> Result<PathPlan, FieldError> {
+    let for_content = ["template", "jinja", "jinja2", "engine", "filters", "format", "managed"];
+    let others: &[&str] =
+        if write == WriteMode::Absent { &["owner", "group", "mode"] } else { &["validate"] };
+    for member in for_content.iter().chain(others) {
+        if fields.take(member).is_some() {
+            return Err(
+                fields.fault(member, format!("is not allowed with owner-at-runtime `{}`", write.as_str()))
+            );
+        }
+    }
+    validators::of_file(fields)?;
+
+    let attributes = Attributes {
+        owner: fields.checked("owner", check_account)?,
+        group: fields.checked("group", check_account)?,
+        mode: fields.parsed("mode", |text| {
+            Mode::parse_for_directory(text).ok_or("must be an octal mode up to 3777, such as 0750")
+        })?,
+    };
+    Ok(PathPlan { path, write, on_change: on_change(fields, unknown)?, attributes })
+}
+
+fn file(
+    origin: Origin,
+    path: String,
+    mode: &str,
+    fields: &mut Fields<'_>,
+    unknown: &mut Unknown,
 ) -> Result<FilePlan, FieldError> {
-    let path = fields.needed_checked("path", check_path)?;
-    seen.path(fields, &path)?;
     let TemplateChoice { template, engine, filters, .. } = file_template(fields, origin)?;
     // The command is only checked here, because it is not part of a `FilePlan`.
     validators::of_file(fields)?;
 
-    let mode = fields.needed("owner-at-runtime")?;
     let managed = fields.object("managed")?;
     let format = text_format(fields)?;
     fields.ensure(format.is_none() || managed.is_none(), "format", "is already set in `managed`")?;
 
     // The module writes the whole file (`owned`), only its first content (`seed`), or a part of it
     // (`managed`). The suffix only serves to make releases without `validate` refuse the plan.
-    let write = match (mode.strip_suffix(MODE_SUFFIX).unwrap_or(&mode), managed) {
+    let write = match (mode.strip_suffix(MODE_SUFFIX).unwrap_or(mode), managed) {
         ("owned", None) => WriteMode::Owned,
         ("seed", None) => WriteMode::Seed,
         ("managed", Some(inner)) => WriteMode::Managed(managed_part(inner, unknown)?),
@@ -272,7 +319,9 @@ fn file(
         ("owned" | "seed", Some(_)) => {
             return Err(fields.fault("managed", "requires owner-at-runtime `managed`"));
         }
-        _ => return Err(fields.fault("owner-at-runtime", "must be owned, seed or managed")),
+        _ => {
+            return Err(fields.fault("owner-at-runtime", "must be owned, seed, managed, absent or directory"));
+        }
     };
 
     Ok(FilePlan {

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, fmt};
 use quartermaster_kit::{json, named_enum};
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::{Digest, Reference, write};
+use super::{Digest, PathPlan, Reference, write};
 use crate::wire::FieldError;
 use crate::wire::registry::Kind;
 use crate::wire::rollout::RolloutPolicy;
@@ -52,12 +52,18 @@ pub struct Plan {
 pub type Placement = BTreeMap<Kind, BTreeMap<String, Json>>;
 
 impl Plan {
-    /// Every path that the plan writes.
+    /// Every path that the plan declares.
     pub(crate) fn paths(&self) -> impl Iterator<Item = &str> {
-        let files = self.contents.files.iter().map(|file| file.path.as_str());
+        self.write_modes().map(|(path, _)| path)
+    }
+
+    /// The same, each with the way in which it is written.
+    pub(crate) fn write_modes(&self) -> impl Iterator<Item = (&str, &WriteMode)> {
+        let files = self.contents.files.iter().map(|file| (file.path.as_str(), &file.write));
         let secrets = self.contents.secrets.iter().filter_map(|secret| secret.path.as_deref());
         let credentials = self.contents.provisions.iter().filter_map(|entry| entry.path.as_deref());
-        files.chain(secrets).chain(credentials)
+        let others = self.contents.paths.iter().map(|entry| (entry.path.as_str(), &entry.write));
+        files.chain(secrets.chain(credentials).map(|path| (path, &WriteMode::Owned))).chain(others)
     }
 
     /// A provider counts too, because it reads the credentials of the modules that use it.
@@ -85,6 +91,9 @@ pub struct Contents {
     /// Encoded separately, because they come before the placement.
     #[serde(skip)]
     pub files: Vec<FilePlan>,
+    /// The entries of `files` that have no template.
+    #[serde(skip)]
+    pub paths: Vec<PathPlan>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<SecretPlan>,
     /// What this module uses of other modules.
@@ -100,6 +109,17 @@ pub struct Contents {
     /// Without a policy, a change reaches all machines at once.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutPolicy>,
+}
+
+impl Contents {
+    /// All `on-change` actions.
+    pub(crate) fn actions(&self) -> impl Iterator<Item = &OnChange> {
+        let files = self.files.iter().map(|file| &file.on_change);
+        let paths = self.paths.iter().map(|entry| &entry.on_change);
+        let secrets = self.secrets.iter().map(|secret| &secret.on_change);
+        let credentials = self.provisions.iter().map(|provision| &provision.on_change);
+        files.chain(paths).chain(secrets).chain(credentials).flatten()
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -160,6 +180,10 @@ pub enum WriteMode {
     Seed,
     /// Only our keys or our block; the rest of the file is kept.
     Managed(Managed),
+    /// The file is deleted whenever it exists.
+    Absent,
+    /// A directory, of which only the owner, group and mode are set.
+    Directory,
 }
 
 impl WriteMode {
@@ -169,7 +193,18 @@ impl WriteMode {
             Self::Owned => "owned",
             Self::Seed => "seed",
             Self::Managed(_) => "managed",
+            Self::Absent => "absent",
+            Self::Directory => "directory",
         }
+    }
+
+    pub(crate) const fn has_content(&self) -> bool {
+        !matches!(self, Self::Absent | Self::Directory)
+    }
+
+    /// Whether the module alone decides what is in the file, or that there is none.
+    pub(crate) const fn is_exclusive(&self) -> bool {
+        matches!(self, Self::Owned | Self::Absent)
     }
 }
 
@@ -270,7 +305,7 @@ impl Format {
     }
 }
 
-/// Unix attributes. Missing ones are not changed; a new file gets root, root, 0644 (0600 if sensitive).
+/// Unix attributes. For those that are missing, an existing file keeps its own.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Attributes {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -281,7 +316,7 @@ pub struct Attributes {
     pub mode: Option<Mode>,
 }
 
-/// Permissions from 0 to 0777.
+/// Permissions from 0 to 0777. Those of a directory may also have the set-group-ID and sticky bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mode(u16);
 
@@ -299,6 +334,16 @@ impl Mode {
         }
 
         u16::from_str_radix(text, 8).ok().map(Self)
+    }
+
+    /// Like [`Self::parse`], but the first of four digits may be up to `3`.
+    pub(super) fn parse_for_directory(text: &str) -> Option<Self> {
+        match text.split_at_checked(1) {
+            Some(("1" | "2" | "3", rest)) if rest.len() == 3 => {
+                Self::parse(rest).and(u16::from_str_radix(text, 8).ok().map(Self))
+            }
+            _ => Self::parse(text),
+        }
     }
 
     pub const fn bits(self) -> u16 {

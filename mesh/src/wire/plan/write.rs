@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use quartermaster_kit::json::to_secret_bytes;
 use serde::{Serialize, Serializer, ser::SerializeMap as _};
 
+use super::path::PathOut;
 use super::shape::{
     Assignment, Attributes, Contents, FilePlan, Format, MarkerPlace, MergeMode, OnChange, Plan,
     ProvisionPlan, SecretPlan, TemplateEngine, Templates, WriteMode,
@@ -25,7 +26,10 @@ impl Assignment {
     pub(crate) fn encode_with(&self, validators: &Validators) -> Vec<u8> {
         let provisioning = self.plan().map(|Plan { templates, placement, contents }| {
             let placement = placement.iter().map(|(kind, values)| (kind.name(), values)).collect();
-            let files = contents.files.iter().map(|file| file.out(validators.get(&file.path))).collect();
+            let files =
+                contents.files.iter().map(|file| EntryOut::File(file.out(validators.get(&file.path))));
+            let paths = contents.paths.iter().map(|one| EntryOut::Path(one.out(validators.get(&one.path))));
+            let files = files.chain(paths).collect();
 
             let mut contents = contents.clone();
             let secrets = contents.secrets.drain(..).map(|mut entry| {
@@ -56,7 +60,7 @@ struct AssignmentOut<'a> {
 #[derive(Serialize)]
 struct PlanOut<'a> {
     templates: &'a Templates,
-    files: Vec<FileOut<'a>>,
+    files: Vec<EntryOut<'a>>,
     /// The values that the plan carries itself, such as ports, by kind and name.
     placement: BTreeMap<&'static str, &'a BTreeMap<String, Json>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -66,6 +70,14 @@ struct PlanOut<'a> {
     /// The other members.
     #[serde(flatten)]
     contents: Contents,
+}
+
+/// An entry of `files`.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum EntryOut<'a> {
+    File(FileOut<'a>),
+    Path(PathOut<'a>),
 }
 
 /// An entry that may have a file with only a secret.

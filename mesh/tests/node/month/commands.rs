@@ -72,15 +72,15 @@ impl Month {
             Manner::AtOnce => format!("--now --site {site}"),
         };
 
-        let folder = match order.edit {
-            Edit::Pruned { restores: true } => format!("{word} --prune --restore"),
-            Edit::Pruned { restores: false } => format!("{word} --prune"),
-            _ => format!("{word} --no-prune"),
-        };
+        // Each folder gives a file of a package back.
+        let folder = format!(
+            "{word} --restore{}",
+            if order.edit == Edit::Pruned { " --prune" } else { " --no-prune" }
+        );
         let (line, field) = match order.edit {
             Edit::Title => (format!("config set @all app title {word} {options}"), Field::Title),
             Edit::Secret => (format!("vault set own/app/key {options} < {word}"), Field::Secret),
-            Edit::Folder | Edit::Pruned { .. } => (format!("apply {folder} {options}"), Field::Template),
+            Edit::Folder | Edit::Pruned => (format!("apply {folder} {options}"), Field::Template),
             Edit::FolderAndSecret => {
                 (format!("apply {folder} --secret own/app/key={word}.key {options}"), Field::Template)
             }
@@ -99,7 +99,7 @@ impl Month {
             command.words.push((Field::Secret, good.clone()));
         }
         if field == Field::Template {
-            self.write_folder(&word, &good, matches!(order.edit, Edit::Pruned { .. }));
+            self.write_folder(&word, &good, order.edit == Edit::Pruned);
             command.preview = Some(format!("diff {folder}"));
             command.words.push((Field::Title, good));
             command.group = Some(format!("@{word}"));

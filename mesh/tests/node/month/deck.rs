@@ -21,9 +21,7 @@ pub enum Edit {
     /// The same with a new secret.
     FolderAndSecret,
     /// `apply --prune` with a new template and title.
-    Pruned {
-        restores: bool,
-    },
+    Pruned,
 }
 
 /// A change that doesn't name the new content of the file that it changes.
@@ -40,9 +38,7 @@ pub enum Indirect {
 pub enum Reshape {
     Add,
     Rename,
-    /// It is removed with `--restore`.
     Restore,
-    Delete,
 }
 
 /// One for each week. Each needs the one before it, so they are not shuffled.

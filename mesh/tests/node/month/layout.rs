@@ -38,8 +38,6 @@ pub enum Tenant {
     Absent,
     /// Its name is also the content of its file.
     Named(String),
-    /// It was removed without `--restore`.
-    Deleted,
 }
 
 #[derive(Default)]
@@ -72,7 +70,6 @@ impl Layout {
         match &self.tenant {
             Tenant::Absent => {}
             Tenant::Named(word) => drop(disk.insert(MOTD.to_owned(), written(word))),
-            Tenant::Deleted => drop(disk.remove(MOTD)),
         }
         disk
     }

@@ -190,6 +190,6 @@ async fn changes_and_faults_match_the_model() {
 
     // The faults of the last week must leave a mesh that works, too.
     Box::pin(month.change_alone(Order::good(Edit::FolderAndSecret, Manner::Awaited))).await;
-    Box::pin(month.reshape(Reshape::Delete)).await;
+    Box::pin(month.reshape(Reshape::Restore)).await;
     month.tally.assert_complete();
 }

@@ -93,12 +93,10 @@ impl Month {
         self.layout.tenant = match reshape {
             Reshape::Add | Reshape::Rename => Tenant::Named(format!("tenant{}", self.number)),
             Reshape::Restore => Tenant::Absent,
-            Reshape::Delete => Tenant::Deleted,
         };
 
         let site = self.operator();
-        let edit = Edit::Pruned { restores: reshape == Reshape::Restore };
-        let command = self.prepare(Order::good(edit, Manner::AtOnce), site);
+        let command = self.prepare(Order::good(Edit::Pruned, Manner::AtOnce), site);
         let before = self.disks();
         let shown = self.list(command.preview.as_ref().unwrap()).await;
 

@@ -187,15 +187,15 @@ async fn item_follows_its_files_both_ways_slow() {
 #[tokio::test]
 async fn lost_module_goes_and_the_objection_is_shown() {
     let site = OneMachineMesh::new().await;
-    site.module("web", &[("a", "one"), ("main", "ours")], json!({}));
+    site.module("web", &[("a", "one"), ("b", "two")], json!({}));
     site.assign("web");
     site.0.ok(APPLY).await;
 
-    site.command("valid", "! grep -q 'main\t$' || { echo main is missing >&2; exit 1; }");
-    site.0.fails("unassign web1 web --wait", "main is missing").await;
-    assert_eq!(site.files(), "");
+    site.command("valid", "! grep -q '/b\t$' || { echo b is missing >&2; exit 1; }");
+    site.0.fails("unassign web1 web --wait", "b is missing").await;
+    assert_eq!(site.files(), "packaged");
 
-    site.0.ok("unassign web1 web --restore").await;
-    site.has_files("packaged").await;
-    Fleet::until(0, async || site.0.states().await.len()).await;
+    site.command("valid", "true");
+    site.0.ok(APPLY).await;
+    assert_eq!(site.0.states().await, ["applied"]);
 }

@@ -54,8 +54,13 @@ impl FakeEngine {
 
 fn write(module: &str) -> Write {
     let content = Zeroizing::new(b"a\0b".to_vec());
-    let file =
-        FillFile { path: "/a".to_owned(), sha256: Digest::of(&content).hex(), content, sensitive: true };
+    let file = FillFile {
+        path: "/a".to_owned(),
+        sha256: Digest::of(&content).hex(),
+        content,
+        sensitive: true,
+        secrets: Vec::new(),
+    };
     Write { module: module.to_owned(), plan: Digest::of(b""), revision: 1, files: vec![file] }
 }
 

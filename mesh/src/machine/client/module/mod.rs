@@ -391,7 +391,7 @@ impl Module {
         let mut files = Vec::new();
         for file in &prepared.files {
             let content = values.fill(&file.filled, &mut skipped).map_err(refused)?;
-            files.push(Filled { path: file.path.clone(), content, sensitive: file.sensitive });
+            files.push(Filled::new(file, content));
         }
         for item in &prepared.items {
             values.fill_item(&item.collection, &item.filled).map_err(refused)?;

@@ -4,13 +4,14 @@
 //! *round*, all files are sent, so that the engine can restore those that somebody has edited. Until the
 //! engine has answered, it isn't known what was written, so a lost answer also causes all files to be sent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quartermaster_kit::text::escape_bounded;
 use zeroize::Zeroizing;
 
 use super::Blocked;
+use crate::files::check::{ContentSource, Meaning, PreparedFile, Want};
 use crate::machine::client::engine::EngineReply;
 use crate::machine::client::service::DigestKey;
 use crate::wire::fill::{Failure, FileCode, FillFile, RequestCode, Written};
@@ -29,6 +30,22 @@ pub(super) struct Filled {
     pub content: Zeroizing<Vec<u8>>,
     /// True if the content includes a secret.
     pub sensitive: bool,
+    /// The names of its secrets in the vault.
+    secrets: Vec<String>,
+}
+
+impl Filled {
+    pub(super) fn new(file: &PreparedFile, content: Zeroizing<Vec<u8>>) -> Self {
+        let name = |want: &Want| if let Want::Vault(name) = want { Some(name.to_string()) } else { None };
+        let secrets: BTreeSet<_> = match &file.filled {
+            ContentSource::Value(want) => name(want).into_iter().collect(),
+            ContentSource::Template(_, meanings) => meanings
+                .iter()
+                .filter_map(|meaning| if let Meaning::Want(want) = meaning { name(want) } else { None })
+                .collect(),
+        };
+        Self { path: file.path.clone(), content, sensitive: file.sensitive, secrets: Vec::from_iter(secrets) }
+    }
 }
 
 /// What the engine knows of a module's files.
@@ -100,7 +117,7 @@ impl Writing {
     ) -> Option<(SentFiles, Vec<FillFile>)> {
         let mut selected = Vec::new();
         let mut sent = SentFiles { hashes: BTreeMap::new(), digests: Vec::new() };
-        for &Filled { ref path, ref content, sensitive } in files {
+        for &Filled { ref path, ref content, sensitive, ref secrets } in files {
             let hash = Digest::of(content);
             // The plain hash of a short secret could be found by guessing, so reports get a keyed one.
             let digest = if sensitive { key.digest(content, true) } else { hash.to_string() };
@@ -109,7 +126,13 @@ impl Writing {
             let sha256 = hash.hex();
             if self.all || self.accepted.get(path) != Some(&sha256) {
                 sent.hashes.insert(path.clone(), sha256.clone());
-                selected.push(FillFile { path: path.clone(), content: content.clone(), sha256, sensitive });
+                selected.push(FillFile {
+                    path: path.clone(),
+                    content: content.clone(),
+                    sha256,
+                    sensitive,
+                    secrets: secrets.clone(),
+                });
             }
         }
 
@@ -185,15 +208,15 @@ impl Writing {
         }
         self.all = false;
 
-        // Files that have left the plan are only reported if the engine left them on disk, with a note why.
+        // The engine adds the paths that have no content, and files that have left the plan with a note.
         let mut reported = sent.digests;
-        let leftovers: Vec<_> = written
+        let added: Vec<_> = written
             .files
             .iter()
-            .filter(|file| file.note.is_some() && reported.iter().all(|(path, _)| *path != file.path))
+            .filter(|file| reported.iter().all(|(path, _)| *path != file.path))
             .map(|file| (file.path.clone(), String::new()))
             .collect();
-        reported.extend(leftovers);
+        reported.extend(added);
 
         let files = reported.into_iter().map(|(path, digest)| FileReport {
             action: actions.get(path.as_str()).copied().unwrap_or(Action::Unchanged),

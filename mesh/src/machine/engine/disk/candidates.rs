@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use rustix::fs::{self, Dir};
 use rustix::io::Errno;
-use rustix::process::{getegid, geteuid};
 
 use super::file::{is_temporary, temporary_name};
 use super::folder::system_error;
@@ -84,8 +83,7 @@ impl CandidateFolder {
         })?;
 
         // A command may give up its privileges before it reads the file, which has its own mode.
-        let attributes = FileAttributes { user: geteuid().as_raw(), group: getegid().as_raw(), mode: 0o755 };
-        let folder = OpenFolder::open_or_make(&path, attributes)?;
+        let folder = OpenFolder::open_or_make(&path, FileAttributes::of_new_directory())?;
         Ok((path, Arc::new(folder)))
     }
 

@@ -30,6 +30,22 @@ pub(crate) struct FileAttributes {
     pub mode: u32,
 }
 
+impl FileAttributes {
+    /// The attributes of a directory that the engine creates, as far as no module declares others.
+    pub(crate) fn of_new_directory() -> Self {
+        Self {
+            user: rustix::process::geteuid().as_raw(),
+            group: rustix::process::getegid().as_raw(),
+            mode: 0o755,
+        }
+    }
+
+    /// Takes back the changes since the file had the `recorded` attributes, but adds no permission.
+    pub(crate) const fn without_drift(self, recorded: Self) -> Self {
+        Self { mode: self.mode & recorded.mode, ..recorded }
+    }
+}
+
 /// An existing regular file, opened for reading.
 #[derive(Debug)]
 pub(crate) struct ExistingFile {

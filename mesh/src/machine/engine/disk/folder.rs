@@ -62,6 +62,38 @@ impl OpenFolder {
         made.ok_or_else(|| system_error(&format!("opening the directory of {path}"), Errno::NOENT))
     }
 
+    /// Opens the folder at `path` itself, or returns `None` if it doesn't exist.
+    pub(crate) fn at(path: &FilePath) -> Result<Option<Self>, FileFailure> {
+        let mut parts = path.folder_parts();
+        parts.push(path.name());
+        walk(&parts, None)
+    }
+
+    /// Like [`Self::at`], but creates the folder with these attributes, and missing parents with the default ones.
+    pub(crate) fn make_at(path: &FilePath, new: FileAttributes) -> Result<Self, FileFailure> {
+        let Self { fd: parent, mut made } = Self::open_or_make(path, FileAttributes::of_new_directory())?;
+        let (fd, is_new) = make(&parent, path.name(), new)?;
+        if is_new {
+            made.push(path.to_string());
+        }
+        Ok(Self { fd, made })
+    }
+
+    /// Changes the owner, group and mode of this folder alone, and waits until they are on disk.
+    pub(crate) fn change_attributes(&self, new: FileAttributes) -> Result<(), FileFailure> {
+        let fault = |error| system_error("setting the owner and mode of the directory", error);
+        let old = self.attributes()?;
+        if old == new {
+            return Ok(());
+        }
+
+        // Meanwhile, neither the old owners nor the new ones get a permission that is meant for the others.
+        fs::fchmod(&self.fd, Mode::from_raw_mode(old.mode & new.mode)).map_err(fault)?;
+        fs::fchown(&self.fd, Some(Uid::from_raw(new.user)), Some(Gid::from_raw(new.group))).map_err(fault)?;
+        fs::fchmod(&self.fd, Mode::from_raw_mode(new.mode)).map_err(fault)?;
+        self.sync()
+    }
+
     pub(crate) fn attributes(&self) -> Result<FileAttributes, FileFailure> {
         let stat = fs::fstat(&self.fd).map_err(|error| system_error("checking a directory", error))?;
         Ok(FileAttributes { user: stat.st_uid, group: stat.st_gid, mode: stat.st_mode & 0o7777 })

@@ -60,7 +60,10 @@ pub(crate) struct UndoStep {
     pub sha256: Option<String>,
     /// The file is the engine's alone, so no edit of another program has to be preserved.
     pub is_owned: bool,
-    /// The attributes of the old file's folder, if that has to make room for a file.
+    /// The path is a declared directory, and not a file.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_directory: bool,
+    /// The old attributes of that directory, or of the old file's folder if that has to make room for a file.
     pub old_folder: Option<FileAttributes>,
     /// The folders that are created for the new file, deepest first.
     pub new_folders: Vec<FilePath>,

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use redb::{ReadTransaction, ReadableTable as _, TableDefinition};
 use serde::{Deserialize, Serialize};
 
-use super::{DisplacedFile, EngineLedger, LedgerBatch, LedgerError, LedgerStore, UnreadableRow};
+use super::{DisplacedFile, EngineLedger, FileEntry, LedgerBatch, LedgerError, LedgerStore, UnreadableRow};
 use crate::wire::fill::{FileFailure, RevisionId};
 
 /// The checkpoints of each module as a JSON list, by module.
@@ -37,6 +37,8 @@ pub(crate) enum EarlierFile {
         /// missing file is empty. A rollback takes any other hash as a sign that somebody has edited it.
         unedited: [String; 2],
     },
+    /// The module declared a directory there, or that the file is absent.
+    Empty(Box<FileEntry>),
     /// It could not be saved.
     Lost(FileFailure),
 }

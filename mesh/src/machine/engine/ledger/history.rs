@@ -47,11 +47,19 @@ pub(crate) struct FileHistory {
     pub was_stopped: bool,
     /// The value that each attribute, such as owner or permissions, had before the module declared it.
     pub undeclared: DeclaredAttributes,
+    /// The attributes that the plan declared at the last write. It is `None` if that write was by an earlier
+    /// release, which let the others drift, so the record's attributes are no baseline yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub declared: Option<DeclaredAttributes>,
+    /// The names of the secrets in the file.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<String>,
     /// For a managed file that was a seed: the SHA-256 in its record then. If it becomes a seed again, this
     /// shows whether it is still unedited.
     pub seed_sha256: Option<String>,
     /// For a managed file that was owned: the SHA-256 of all of it, as long as only the engine has changed
-    /// it. Only then can the original return without losing the edits of others.
+    /// it. Only then can the original return without losing the edits of others. Also for a file that was
+    /// left with `--keep-files`.
     pub whole_sha256: Option<String>,
     /// For an owned file: its last state in another write mode or another module.
     pub displaced: Option<Box<DisplacedFile>>,

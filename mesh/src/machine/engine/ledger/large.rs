@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quartermaster_common::durable;
@@ -22,7 +22,7 @@ use crate::machine::engine::disk::{ExistingFile, FilePath, OpenFolder, UnsyncedF
 use crate::wire::fill::{FileCode, FileFailure};
 use crate::wire::vault::BOX_OVERHEAD;
 
-const CHUNK_BYTES: usize = 1 << 20;
+pub(super) const CHUNK_BYTES: usize = 1 << 20;
 
 impl LedgerStore {
     fn large_folder(&self) -> PathBuf {
@@ -91,9 +91,16 @@ impl LedgerStore {
     /// Returns the name of the copy, once it is on disk.
     fn copy_large(&self, source: &File) -> io::Result<String> {
         let folder = self.large_folder();
-        durable::create_private_folder(&folder)?;
+        let (copy, name) = self.encrypt_into(&folder, source)?;
+        durable::persist(copy, &folder.join(&name))?;
+        Ok(name)
+    }
 
-        let mut copy = NamedTempFile::new_in(&folder)?;
+    /// Encrypts a file into a temporary one in `folder`. Also returns the SHA-256 of its content.
+    pub(super) fn encrypt_into(&self, folder: &Path, source: &File) -> io::Result<(NamedTempFile, String)> {
+        durable::create_private_folder(folder)?;
+
+        let mut copy = NamedTempFile::new_in(folder)?;
         let mut key = TakenKey::beside(&self.path);
         let mut hash = Sha256::new();
         for chunk in chunks(source, CHUNK_BYTES) {
@@ -103,9 +110,7 @@ impl LedgerStore {
             copy.as_file_mut().write_all(&sealed)?;
         }
 
-        let name = hex::encode(hash.finalize());
-        durable::persist(copy, &folder.join(&name))?;
-        Ok(name)
+        Ok((copy, hex::encode(hash.finalize())))
     }
 
     /// Deletes the copies that the ledger doesn't refer to.
@@ -124,8 +129,10 @@ impl LedgerStore {
         }
         let checkpoints = self.ledger.checkpoints.values().flatten();
         for earlier in checkpoints.flat_map(|checkpoint| checkpoint.files.values()) {
-            if let EarlierFile::Saved { file, .. } = earlier {
-                file.list_large(&mut used);
+            match earlier {
+                EarlierFile::Saved { file, .. } => file.list_large(&mut used),
+                EarlierFile::Empty(entry) => entry.history.list_large(&mut used),
+                EarlierFile::Foreign | EarlierFile::Lost(_) => {}
             }
         }
 

@@ -6,6 +6,7 @@
 //! give back. Format 4 adds the table of histories. For a file without one, `EngineLedger::entry` says what
 //! is known. Format 5 keeps the history of a deleted file if it has an original, which format 4 would drop.
 //! Format 6 adds unfinished changes. A ledger of format 5 may have them too, and needs no conversion.
+//! Format 7 only adds to format 6.
 //!
 //! The engine writes the files of modules, and has a row for each. It says whether the engine `created` the
 //! file and which keys in it are the engine's, so that only those are taken away when the module is removed.
@@ -276,7 +277,7 @@ mod tests {
             let backed_up = steps.iter().filter(|step| step.backup.is_some());
             assert_eq!(backed_up.map(|step| step.path.name()).collect::<Vec<_>>(), ["crt", "key"], "{name}");
             assert_eq!((store.ledger().files().count(), store.ledger().unreadable.len()), (2, 0), "{name}");
-            assert_eq!(store.stored_format(), 6, "{name}");
+            assert_eq!(store.stored_format(), 7, "{name}");
         }
     }
 
@@ -284,12 +285,12 @@ mod tests {
     fn newer_ledger_is_refused_unchanged() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("ledger");
-        ledger_with(&path, 7, &old_ini(), None);
+        ledger_with(&path, 8, &old_ini(), None);
         let error = LedgerStore::open(&path).err().unwrap().to_string();
-        assert!(error.contains("ledger has format 7"), "{error}");
+        assert!(error.contains("ledger has format 8"), "{error}");
         let database = Database::open(&path).unwrap();
         let transaction = database.begin_read().unwrap();
         assert_eq!(transaction.list_tables().unwrap().count(), 2);
-        assert_eq!(transaction.open_table(META).unwrap().get("format").unwrap().unwrap().value(), 7);
+        assert_eq!(transaction.open_table(META).unwrap().get("format").unwrap().unwrap().value(), 8);
     }
 }

@@ -28,7 +28,7 @@ mod status;
 #[cfg(test)]
 pub(crate) use self::status::ModuleFiles;
 pub use run::{DeclarationSource, EngineConfig, EngineOptions, run};
-pub(crate) use run::{EngineError, RunningEngine, STATE, run_unsupervised};
+pub(crate) use run::{EngineError, LEDGER, RunningEngine, STATE, run_unsupervised};
 pub use status::{EngineMetrics, EngineStatus};
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -69,8 +69,8 @@ impl Engine {
             return Ok(RemovalPass { modules: Vec::new(), is_settled });
         };
 
-        // Modules that have left lose what was saved for rollbacks and, unless their originals are restored,
-        // their pending actions.
+        // Modules that have left lose what was saved for rollbacks and, with `--keep-files`, their
+        // pending actions.
         writer.drop_checkpoints(&declarations)?;
         writer.drop_rollbacks(&declarations)?;
         writer.drop_notifications(&declarations)?;

@@ -35,7 +35,7 @@ use crate::wire::fill::FileFailure;
 use crate::wire::nkey::PublicNkey;
 
 /// File name of the ledger in the state folder.
-const LEDGER: &str = "ledger";
+pub(crate) const LEDGER: &str = "ledger";
 /// Stop timeout of each task.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Mode of the socket: read and write for its owner and the client's group.

@@ -1,7 +1,8 @@
 //! Declarations from a folder, instead of the assignments in NATS.
 //!
 //! The folder has one file `<escaped module name>.json` for each module, in the format of an assignment, and
-//! is polled. Deleting that file removes the module; making it invalid changes nothing.
+//! is polled. Deleting that file removes the module; making it invalid changes nothing. The field
+//! `removal` stands for the options `--restore` and `--keep-files`.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -10,9 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use serde::Deserialize;
 use tokio::sync::watch;
 
 use crate::machine::engine::declaration::{Declaration, Declarations};
+use crate::wire::message::decode;
+use crate::wire::transition::{Arrival, ChangeCause, Transition};
 use crate::wire::{is_name, unesc};
 
 /// Maximum size of a declaration file, in bytes.
@@ -20,6 +24,18 @@ const MAX_DECLARATION: u64 = 8 * 1024 * 1024;
 
 /// Publishes the current declarations.
 pub(super) type DeclarationsSender = watch::Sender<Option<Arc<Declarations>>>;
+
+#[derive(Deserialize)]
+struct RemovalField {
+    removal: Option<RemovalChoice>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+enum RemovalChoice {
+    Restore,
+    KeepFiles,
+}
 
 /// What is compared to detect that a file has changed.
 #[derive(PartialEq, Eq)]
@@ -53,13 +69,21 @@ struct FolderReader {
     folder: PathBuf,
     versions: Option<BTreeMap<String, FileVersion>>,
     declared: BTreeMap<String, Arc<Declaration>>,
+    arrivals: BTreeMap<String, Arrival>,
     /// The last attempt to list the folder failed, so another failure isn't logged.
     is_unreadable: bool,
 }
 
 impl FolderReader {
     const fn new(node: String, folder: PathBuf) -> Self {
-        Self { node, folder, versions: None, declared: BTreeMap::new(), is_unreadable: false }
+        Self {
+            node,
+            folder,
+            versions: None,
+            declared: BTreeMap::new(),
+            arrivals: BTreeMap::new(),
+            is_unreadable: false,
+        }
     }
 
     /// Reads changed files. Returns `None` if nothing changed or the folder can't be read.
@@ -82,6 +106,7 @@ impl FolderReader {
 
         let before = self.versions.take().unwrap_or_default();
         self.declared.retain(|module, _| versions.contains_key(module));
+        self.arrivals.retain(|module, _| versions.contains_key(module));
         for (module, version) in &versions {
             if before.get(module) != Some(version) {
                 self.read(module, version);
@@ -89,7 +114,9 @@ impl FolderReader {
         }
 
         self.versions = Some(versions);
-        Some(Declarations::new(self.declared.clone()))
+        let mut declarations = Declarations::new(self.declared.clone());
+        declarations.arrivals.clone_from(&self.arrivals);
+        Some(declarations)
     }
 
     fn list(&self) -> io::Result<BTreeMap<String, FileVersion>> {
@@ -112,19 +139,31 @@ impl FolderReader {
         Ok(versions)
     }
 
-    fn parse(&self, module: &str, file: &FileVersion) -> Result<Declaration, String> {
+    fn parse(&self, module: &str, file: &FileVersion) -> Result<(Declaration, ChangeCause), String> {
         if file.size > MAX_DECLARATION {
             return Err(format!("the file is larger than {MAX_DECLARATION} bytes"));
         }
 
         let text = fs::read(&file.path).map_err(|error| error.to_string())?;
         // The 0 takes the place of the revision that an assignment has in its bucket.
-        Declaration::read(&self.node, module, &text, 0).map_err(|fault| fault.to_string())
+        let declaration =
+            Declaration::read(&self.node, module, &text, 0).map_err(|fault| fault.to_string())?;
+
+        let field =
+            decode::<RemovalField>(&text).map_err(|_| "removal: must be `restore` or `keep-files`")?;
+        let cause = match field.removal {
+            None => ChangeCause::Ordinary,
+            Some(RemovalChoice::Restore) => ChangeCause::Restore,
+            Some(RemovalChoice::KeepFiles) => ChangeCause::Keep,
+        };
+        Ok((declaration, cause))
     }
 
     fn read(&mut self, module: &str, file: &FileVersion) {
         match self.parse(module, file) {
-            Ok(declaration) => {
+            Ok((declaration, cause)) => {
+                let transition = Transition { cause, ..Transition::default() };
+                self.arrivals.insert(module.to_owned(), Arrival { serial: 0, transition });
                 self.declared.insert(module.to_owned(), Arc::new(declaration));
             }
             Err(error) => {

@@ -101,6 +101,7 @@ impl EngineStatus {
                 "withdrawn; its mode stays, because it has a copy of a value that may be secret".to_owned()
             }
             Ok(RemovalOutcome::Left) => "left to its program".to_owned(),
+            Ok(RemovalOutcome::Kept) => "kept".to_owned(),
             Ok(RemovalOutcome::Absent) => return,
             Err(error) => format!("not removed: {error}"),
         };
@@ -123,7 +124,7 @@ impl EngineStatus {
 }
 
 /// Label values for files.
-const ACTIONS: [&str; 6] = ["written", "restored", "unchanged", "seeded", "kept", "refused"];
+const ACTIONS: [&str; 7] = ["written", "restored", "unchanged", "seeded", "kept", "removed", "refused"];
 /// Label values for notified programs.
 const RESULTS: [&str; 3] = ["done", "skipped", "failed"];
 /// Histogram buckets for the duration of a request, in seconds.

@@ -7,11 +7,11 @@ use crate::wire::fill::RevisionId;
 use crate::wire::rollout::TextId;
 use crate::wire::transition::{ChangeCause, Handover, Transition};
 
-const PACKAGED: &str = "[main]\nport=packaged-value\n";
+pub(super) const PACKAGED: &str = "[main]\nport=packaged-value\n";
 
 /// Where the engine dies during a request.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Crash {
+pub(super) enum Crash {
     Never,
     BeforePlacing,
     AfterPlacing,
@@ -19,17 +19,17 @@ enum Crash {
 }
 
 impl Machine {
-    fn install(&self, name: &str) {
+    pub(super) fn install(&self, name: &str) {
         fs::write(self.path(name), PACKAGED).unwrap();
         fs::set_permissions(self.path(name), fs::Permissions::from_mode(0o664)).unwrap();
     }
 
-    fn state_of(&self, name: &str) -> Option<(String, u32, u32)> {
+    pub(super) fn state_of(&self, name: &str) -> Option<(String, u32, u32)> {
         let found = fs::metadata(self.path(name)).ok()?;
         Some((self.read(name), found.mode(), found.gid()))
     }
 
-    fn arrive(&mut self, module: &str, serial: u64, transition: Transition) {
+    pub(super) fn arrive(&mut self, module: &str, serial: u64, transition: Transition) {
         self.arrivals.insert(module.to_owned(), Arrival { serial, transition });
     }
 
@@ -37,7 +37,7 @@ impl Machine {
         self.request(module, &[self.filled("f", content)]).remove(0).1
     }
 
-    fn apply(mut self, revision: &[(DeclaredFile, FillFile)], crash: Crash) -> Self {
+    pub(super) fn apply(mut self, revision: &[(DeclaredFile, FillFile)], crash: Crash) -> Self {
         let (files, filled): (Vec<_>, Vec<_>) = revision.iter().cloned().unzip();
         self.declare("forge", files);
         let request = self.module_request("forge", &filled);
@@ -59,7 +59,7 @@ impl Machine {
     }
 }
 
-fn because(cause: ChangeCause) -> Transition {
+pub(super) fn because(cause: ChangeCause) -> Transition {
     Transition { cause, ..Transition::default() }
 }
 
@@ -122,6 +122,7 @@ fn rollback_restores_every_write_mode() {
         machine = machine.apply(&good, Crash::Never);
         let before = states(&machine);
 
+        machine.arrive("forge", 2, because(ChangeCause::Restore));
         machine.owed();
         machine = machine.apply(&bad, crash);
         let is_undone = matches!(crash, Crash::BeforePlacing | Crash::AfterPlacing);
@@ -143,7 +144,7 @@ fn rollback_restores_every_write_mode() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-fn owning(write: WriteMode) -> Machine {
+pub(super) fn owning(write: WriteMode) -> Machine {
     let mut machine = Machine::new();
     machine.install("f");
     machine.declare("forge", vec![machine.file("f", write)]);
@@ -159,6 +160,7 @@ fn original_needs_the_key() {
     let backup = key.with_extension("backup");
     fs::rename(&key, &backup).unwrap();
 
+    machine.arrive("forge", 2, because(ChangeCause::Restore));
     machine.declare("forge", Vec::new());
     assert_eq!(machine.request("forge", &[]), [("f".to_owned(), Err(FileCode::Io))]);
     assert_eq!(machine.read("f"), "old\n");
@@ -180,6 +182,7 @@ fn unknown_original_is_not_deleted() {
 
         machine.declare("forge", vec![file]);
         machine.write("f", "new").unwrap();
+        machine.arrive("forge", 2, because(ChangeCause::Restore));
         machine.declare("forge", Vec::new());
         assert_eq!(machine.remove_undeclared(), [Ok(outcome)]);
         assert_eq!(machine.names().is_empty(), created);
@@ -212,6 +215,7 @@ fn path_moves_in_either_order() {
             assert_eq!(machine.read("f"), before.replace("old", "new").replace("forge", "hub"));
 
             machine.declare("hub", Vec::new());
+            machine.arrive("hub", 11, because(ChangeCause::Restore));
             machine.remove_undeclared();
             assert_eq!(machine.read("f"), PACKAGED);
         }
@@ -292,13 +296,13 @@ impl Machine {
     const WAITING: RevisionId = RevisionId { plan: TextId(1), values: Some(TextId(1)) };
 
     /// The module waits, and then gets another revision.
-    fn wait_and_go_on(&mut self) {
+    pub(super) fn wait_and_go_on(&mut self) {
         self.writer.begin_checkpoint("forge", Self::WAITING).unwrap();
         self.writer.enter("forge", RevisionId { values: Some(TextId(2)), ..Self::WAITING }, None).unwrap();
     }
 
     /// Returns the paths that have failed.
-    fn return_to_waiting(&mut self) -> Vec<String> {
+    pub(super) fn return_to_waiting(&mut self) -> Vec<String> {
         self.writer.enter("forge", Self::WAITING, None).unwrap();
         let request =
             ModuleRequest::checkpoint(Arc::new(self.declarations()), self.declared["forge"].clone());
@@ -315,6 +319,7 @@ fn checkpoint_restores_every_write_mode() {
     let before: Vec<_> = names.iter().map(|name| machine.state_of(name)).collect();
 
     machine.wait_and_go_on();
+    machine.arrive("forge", 2, because(ChangeCause::Restore));
     let mut machine = machine.apply(&bad, Crash::Never);
     machine.owed();
 
