@@ -18,20 +18,22 @@ use serde_json::json;
 use super::arrival::{Arrival, UncheckedArgs};
 use super::file_changes::describe_files;
 use super::groups::describe;
+use super::removal::RemovalArgs;
 use super::rollout::{Following, follow_rollouts};
-use super::secret_changes::{SentSecrets, modules_with_group_secrets};
+use super::secret_changes::{SentSecrets, modules_with_group_secrets, staged_names};
 use super::secret_effects::{SecretDiffArgs, describe_secret};
-use super::secrets::{SecretFile, ask_remote, read_secret_files, secret_file, start_rollouts};
+use super::secret_input::{SecretFile, TrimArgs, secret_file};
+use super::secrets::{ask_remote, start_rollouts};
 use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};
 use crate::control::members::{MemberRoll, members};
 use crate::control::state::{ALL, DeclaredState, Snapshot};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::operator::folder::{Desired, Difference, MeshFacts, SiteFolder, VaultNames, differences};
-use crate::operator::preview::{Preview, PreviewFindings, SecretPreview, SecretReaders};
-use crate::operator::{
-    Change, ChangeOrigin, Declared, EarlierJinjaFile, Intent, ModuleChange, Operator, Removal,
+use crate::operator::folder::{
+    AppliedFolders, Desired, Difference, MeshFacts, SiteFolder, VaultNames, differences,
 };
+use crate::operator::preview::{Preview, PreviewFindings, SecretPreview, SecretReaders};
+use crate::operator::{Change, ChangeOrigin, Declared, EarlierJinjaFile, Intent, ModuleChange, Operator};
 use crate::vault::service::{AdminReply, AdminRequest};
 use crate::wire::plan::JinjaRules;
 use crate::wire::revision::module_of;
@@ -39,10 +41,11 @@ use crate::wire::rollout::{StagedSecret, TextId};
 
 /// Changes are aligned up to this column.
 const MAX_WIDTH: usize = 60;
-/// Number of entries that `apply` names if they stay without `--prune`.
-const MAX_KEPT: usize = 20;
+/// Number of leftovers that `apply` names when it refuses a directory.
+const MAX_LEFTOVERS: usize = 20;
 
 #[derive(Debug, Clone, clap::Args)]
+#[expect(clippy::struct_excessive_bools, reason = "they are the flags of a command")]
 pub(super) struct FolderArgs {
     /// The directory with mesh.yaml and modules/
     #[arg(value_name = "DIR")]
@@ -50,10 +53,11 @@ pub(super) struct FolderArgs {
     /// Also remove the groups, assignments and values that are not in the directory
     #[arg(long)]
     prune: bool,
-    /// Restore the original files that modules replaced, even if --prune or an earlier command removes these
-    /// modules
-    #[arg(long)]
-    restore: bool,
+    /// Keep the groups, assignments and values that are not in the directory
+    #[arg(long, conflicts_with = "prune")]
+    no_prune: bool,
+    #[command(flatten)]
+    removal: RemovalArgs,
     /// Change all machines at once, without a rollout
     #[arg(long)]
     now: bool,
@@ -66,7 +70,7 @@ pub(super) struct FolderArgs {
 pub struct DiffArgs {
     #[command(flatten)]
     folder: FolderArgs,
-    /// Exit with 1 if `apply` would change something
+    /// Exit with 1 if `apply` would change something, or if the mesh has entries that are not in the directory
     #[arg(long)]
     exit_code: bool,
     /// Show only the files of this machine
@@ -86,9 +90,8 @@ pub struct ApplyArgs {
     /// Set a secret to the content of a file, as part of the same rollout; may be given more than once
     #[arg(long = "secret", value_name = "NAME=FILE", value_parser = secret_file)]
     secrets: Vec<SecretFile>,
-    /// Remove spaces and line breaks from the start and end of these secrets
-    #[arg(long, requires = "secrets")]
-    trim: bool,
+    #[command(flatten)]
+    trim: TrimArgs,
     /// Wait for the rollouts and the machines; exit with 0 only if the whole change has been applied
     #[arg(long)]
     wait: bool,
@@ -149,18 +152,26 @@ impl Proposal {
             VaultNames::NotAsked
         };
 
+        let applied = AppliedFolders::load(&connections.state).await;
+        let newly_listed = applied.newly_listed(&self.site, &self.snapshot);
+        let is_asked = !newly_listed.is_empty() && matches!(vault, VaultNames::Known(_));
+        let staged = if is_asked { staged_names(&self.operator).await? } else { BTreeSet::new() };
+
         let (joined, _) = members(&connections.state).await?;
         let facts = MeshFacts {
             declared: self.snapshot.declared(),
             joined: joined.iter().map(|member| member.node().to_owned()).collect(),
             vault,
             given,
+            newly_listed,
+            staged,
         };
 
         let archives = self.desired.archives(Some(&connections.mesh));
         let preview = Preview::new(&self.snapshot, &self.planned, archives).await;
         let mut found = self.site.review(&preview, &self.change.after, &facts);
         found.warnings.extend(self.desired.warnings.iter().cloned());
+        applied.review(&self.desired, &mut found);
         warn(&found.warnings);
         Ok((preview, found))
     }
@@ -198,26 +209,40 @@ impl Proposal {
         differences(&self.change.after, &self.desired.declared, &BTreeMap::new())
     }
 
-    /// Refuses certain failures before anything is stored, and says what stays.
-    async fn accept(&self) -> Result<(), MeshError> {
+    /// Refuses certain failures before anything is stored, and leftovers unless the operator keeps them.
+    async fn accept(&self, args: &FolderArgs) -> Result<(), MeshError> {
         let (_, found) = self.review(self.change.given_secrets.clone()).await?;
         found.accept()?;
 
         self.operator.check_restored(&self.snapshot, &self.change, &self.planned).await?;
+        if !args.no_prune {
+            refuse_leftovers(&self.kept())?;
+        }
 
-        let kept = self.kept();
-        warn(kept.iter().take(MAX_KEPT).map(|one| {
-            format!("{} is not in the directory, but is kept because --prune was not given", one.name())
-        }));
-        if kept.len() > MAX_KEPT {
-            warn([format!(
-                "{} more entries are kept because --prune was not given: list them with \
-                 `quartermaster-mesh diff DIR`",
-                kept.len() - MAX_KEPT
-            )]);
+        self.operator.check_staging(&self.planned).await?;
+        if !args.now {
+            let secrets: Vec<_> = self.change.given_secrets.iter().map(String::as_str).collect();
+            self.operator.check_secret_staging(&secrets).await?;
         }
         Ok(())
     }
+}
+
+/// What was deleted from the directory must not stay on the machines unnoticed.
+fn refuse_leftovers(leftovers: &[Difference]) -> Result<(), MeshError> {
+    if leftovers.is_empty() {
+        return Ok(());
+    }
+
+    let mut names: Vec<_> = leftovers.iter().take(MAX_LEFTOVERS).map(Difference::name).collect();
+    if leftovers.len() > MAX_LEFTOVERS {
+        names.push(format!("and {} more", leftovers.len() - MAX_LEFTOVERS));
+    }
+    Err(MeshError::refused(format!(
+        "nothing was changed, because the mesh has groups, assignments or values that are not in the directory \
+         ({}): remove them with --prune, or keep them with --no-prune",
+        names.join(", ")
+    )))
 }
 
 impl FolderArgs {
@@ -235,17 +260,9 @@ impl FolderArgs {
             site.desired(Some(&operator.connections.mesh), &snapshot.declared(), JinjaRules::Ansible).await?;
         let mut change = self.change(&desired, snapshot.declared());
         let planned =
-            change.plan_with_links(&snapshot, desired.archives(Some(&operator.connections.mesh))).await;
+            operator.plan(&mut change, &snapshot, desired.archives(Some(&operator.connections.mesh))).await?;
         change.check_readable(&snapshot, &planned)?;
         Ok(Proposal { operator, site, desired, members, snapshot, change, planned })
-    }
-
-    const fn removal(&self) -> Removal {
-        match (self.restore, self.prune) {
-            (true, _) => Removal::RestoreAll,
-            (false, true) => Removal::Delete,
-            (false, false) => Removal::Restore,
-        }
     }
 
     fn change(&self, desired: &Desired, current: DeclaredState) -> Change {
@@ -260,7 +277,7 @@ impl FolderArgs {
             // Machines get all that is declared for these modules, even where the declaration is unchanged.
             whole: desired.modules(),
             at_once: self.now,
-            removal: self.removal(),
+            removal: self.removal.choice(),
             what,
             ..Change::default()
         }
@@ -352,14 +369,15 @@ pub(super) async fn diff(
 
     let modules = &proposal.planned;
     let found = differences(&before, &proposal.change.after, modules);
-    let files = preview.changes(folder.removal() != Removal::Delete);
+    let files = preview.changes(folder.removal.choice());
     let secrets = proposal.secret_effects(secrets, folder.now, &preview).await?;
     let kept = proposal.kept();
     let rejected = rolled_back(modules.iter().filter(|(_, module)| module.was_rolled_back));
     warn(&rejected);
 
     let is_same = found.is_empty() && secrets.is_empty() && !modules.values().any(|module| module.is_new);
-    let mut text = if is_same { "no changes\n".to_owned() } else { lines(&found) };
+    let has_leftovers = !kept.is_empty() && !folder.no_prune;
+    let mut text = if is_same && !has_leftovers { "no changes\n".to_owned() } else { lines(&found) };
     // The declaration is the same, but machines can still lack it, as after a rolled-back change of groups.
     if found.is_empty() && !is_same {
         for (name, module) in modules.iter().filter(|(_, module)| module.is_new) {
@@ -381,16 +399,16 @@ pub(super) async fn diff(
     });
     print(out, folder.json, &value, &text);
     findings.accept()?;
-    Ok(if *exit_code && !is_same { Exit::Failure } else { Exit::Success })
+    Ok(if *exit_code && (!is_same || has_leftovers) { Exit::Failure } else { Exit::Success })
 }
 
 pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out) -> CommandResult {
     let folder = &args.folder;
-    let values = read_secret_files(&args.secrets, args.trim)?;
+    let values = args.trim.read_files(&args.secrets)?;
     let mut proposal = folder.open(site_args, Intent::Change).await?;
     let given_secrets: BTreeSet<_> = values.iter().map(|(name, _)| name.clone()).collect();
     proposal.change.given_secrets.clone_from(&given_secrets);
-    proposal.accept().await?;
+    proposal.accept(folder).await?;
 
     let Proposal { operator, site, desired, members, snapshot, change, planned } = proposal;
     let names = site.secrets.keys().chain(&given_secrets);
@@ -452,6 +470,7 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
     };
     let mut done = operator.declare(edit, check).await?;
     roll_out_secrets(&operator, &secrets, fingerprints, &mut done).await?;
+    AppliedFolders::record(&operator.connections.state, &site, &desired, &done.after).await;
 
     let found = std::mem::take(&mut last_attempt.lock().differences);
     print_applied(&done, &found, &new_secrets, folder.json, out);

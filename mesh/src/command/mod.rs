@@ -19,12 +19,14 @@ mod kind;
 mod machines;
 mod modules;
 mod own_broker;
+mod removal;
 mod renamed;
 mod render;
 mod reports;
 mod rollout;
 mod secret_changes;
 mod secret_effects;
+mod secret_input;
 mod secrets;
 mod service;
 mod show;
@@ -32,6 +34,7 @@ mod site;
 mod status;
 mod values;
 mod vault;
+mod vault_route;
 
 pub use reports::summarize;
 

@@ -5,11 +5,12 @@
 
 use std::path::{Path, PathBuf};
 
-use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
 use serde_json::{Value, json};
 
 use super::groups::ChangeArgs;
+use super::removal::RemovalArgs;
 use super::render::{JinjaArgs, check_site};
 use super::site::{CommandResult, SiteArgs, block_on, counted, escaped, fail, print, print_json, warn};
 use crate::bus::Bus;
@@ -17,15 +18,15 @@ use crate::command::daemon::failed;
 use crate::control::state::DeclaredState;
 use crate::error::MeshError;
 use crate::files::archive::Templates;
-use crate::files::check::plans::{plan_faults, plan_for};
+use crate::files::check::plans::{assignment_faults, plan_for};
 use crate::files::offline::{
-    Findings, MODULE, OfflineError, check as check_modules, check_template, read_file, read_templates,
-    read_templates_for,
+    Findings, MODULE, OfflineError, check as check_modules, check_template, read_document, read_file,
+    read_templates, read_templates_for,
 };
 use crate::operator::folder::SiteFolder;
-use crate::operator::{NewAssignment, Published, Removal, bundle, object_name, publish_archive};
+use crate::operator::{NewAssignment, Published, bundle, object_name, publish_archive};
 use crate::wire::accounts::Account;
-use crate::wire::plan::{Digest, ModuleFile, Placement, Reference, read_module_file};
+use crate::wire::plan::{Digest, ModuleFile, Placement, Reference};
 use crate::wire::value::Json;
 use crate::wire::{Kind, key};
 
@@ -63,6 +64,8 @@ pub struct AssignArgs {
     #[arg(long = "set", value_name = "KIND.NAME=VALUE", value_parser = parse_placement, requires = "file")]
     placement: Vec<(Kind, String, Json)>,
     #[command(flatten)]
+    removal: RemovalArgs,
+    #[command(flatten)]
     change: ChangeArgs,
 }
 
@@ -74,10 +77,8 @@ pub struct UnassignArgs {
     /// The module
     #[arg(value_name = "MODULE")]
     module: String,
-    /// Restore the original files that the module replaced instead of deleting them, and notify the services
-    /// that use them; this also works after the module was removed
-    #[arg(long)]
-    restore: bool,
+    #[command(flatten)]
+    removal: RemovalArgs,
     #[command(flatten)]
     change: ChangeArgs,
 }
@@ -155,7 +156,8 @@ pub(super) async fn assign(site_args: &SiteArgs, args: &AssignArgs, out: &mut Ou
     if knows_rules && let Some(archive) = &archive {
         archive.check(&order)?;
     }
-    site_args.mesh()?.assign(PackedAssignment { order, archive }, &args.change, out).await
+    let change = ChangeArgs { removal: args.removal.choice(), ..args.change.clone() };
+    site_args.mesh()?.assign(PackedAssignment { order, archive }, &change, out).await
 }
 
 /// An assignment whose templates may still have to be published.
@@ -207,25 +209,17 @@ impl PackedTemplates {
         let reference = Reference::NatsObject { bucket: key::TEMPLATES.to_owned(), name: self.name.clone() };
         let plan = plan_for(file, &order.placement, reference, Digest::of(&self.bytes));
 
-        let faults = plan_faults(&order.node, &order.module, &plan, &self.templates);
+        let faults = assignment_faults(&order.node, &order.module, &file.source, &plan, &self.templates);
         if faults.is_empty() { Ok(()) } else { Err(MeshError::Refused(faults)) }
     }
 }
 
-/// Reads a module's file. Unknown members are printed.
 fn module_file(path: &Path) -> Result<ModuleFile, MeshError> {
-    let (file, unknown) = read_module_file(&crate::files::offline::read_document(path)?)
-        .map_err(|fault| MeshError::refused(format!("{}: {fault}", path.display())))?;
-    for place in unknown {
-        let place = escaped(&place);
-        say(&format!("warning: {}: {place}: unknown field, ignored\n", path.display()));
-    }
-    Ok(file)
+    ModuleFile::read_named(&path.display().to_string(), &read_document(path)?).map_err(MeshError::refused)
 }
 
 pub(super) async fn unassign(site_args: &SiteArgs, args: &UnassignArgs, out: &mut Out) -> CommandResult {
-    let removal = if args.restore { Removal::RestoreNamed } else { Removal::Delete };
-    let change = ChangeArgs { removal, ..args.change.clone() };
+    let change = ChangeArgs { removal: args.removal.choice(), ..args.change.clone() };
     site_args.mesh()?.unassign(&args.node, &args.module, &change, out).await
 }
 
@@ -245,7 +239,7 @@ pub struct CheckModulesArgs {
     /// With --template: allow filters in placeholders
     #[arg(long, requires = "template")]
     filters: bool,
-    /// Also fail for warnings and unknown fields
+    /// Also fail for warnings
     #[arg(long)]
     strict: bool,
     #[command(flatten)]
@@ -273,7 +267,9 @@ pub(super) fn check(args: &CheckModulesArgs, out: &mut Out) -> Exit {
         )),
         Ok(mut found) => {
             if args.strict {
-                found.iter_mut().for_each(make_strict);
+                for found in &mut found {
+                    found.faults.append(&mut found.warnings);
+                }
             }
             print_findings(&found, args.json, out)
         }
@@ -288,12 +284,6 @@ fn findings(args: &CheckModulesArgs) -> Result<Vec<Findings>, OfflineError> {
 
     let findings = check_template(&read_file(&args.path)?, args.filters);
     Ok(vec![Findings { file: args.path.clone(), ..findings }])
-}
-
-/// Turns warnings and unknown members into faults.
-fn make_strict(found: &mut Findings) {
-    found.faults.append(&mut found.warnings);
-    found.faults.extend(found.unknown.drain(..).map(|place| format!("{place}: unknown field")));
 }
 
 /// Prints the result of `check`. The `needs` are the values that the templates use; only faults fail it.
@@ -314,12 +304,7 @@ fn print_findings(found: &[Findings], is_json: bool, out: &mut Out) -> Exit {
     } else {
         for found in found {
             let needs = needs(found);
-            let sections = [
-                ("fault:", &found.faults),
-                ("warning:", &found.warnings),
-                ("unknown member:", &found.unknown),
-                ("needs", &needs),
-            ];
+            let sections = [("fault:", &found.faults), ("warning:", &found.warnings), ("needs", &needs)];
             for (label, lines) in sections {
                 for line in lines {
                     out.text(&format!("{}: {label} {}\n", found.file.display(), escaped(line)));

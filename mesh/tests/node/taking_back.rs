@@ -1,6 +1,7 @@
 //! Validation, and files that leave a module: by a rollback, a removal, or a move to another module.
 
 mod linked;
+mod removals;
 mod vetoes;
 
 use std::fs;
@@ -103,7 +104,7 @@ async fn invalid_file_is_never_live() {
     site.command("valid", r#"! grep typo "$1" >&2 || { echo "$1:1: syntax error" >&2; exit 3; }"#);
     site.assign("web");
 
-    site.0.ok("apply site").await;
+    site.0.ok("apply site --now").await;
     let report = site.report_with("/etc/main:1: syntax error").await;
     assert!(report.contains("exit status: 3: *** "), "{report}");
     assert_eq!(fs::read_to_string(site.0.at("web1/root/etc/main")).unwrap(), "packaged\n");
@@ -116,12 +117,12 @@ async fn invalid_file_is_never_live() {
     site.reloaded(&["one canary-77"]).await;
 
     site.command("reload", "echo cannot use $(cat main) after canary-77 >&2; exit 1");
-    site.0.ok("vault set own/web/pw < sparrow-88").await;
+    site.0.ok("vault set own/web/pw --now < sparrow-88").await;
     site.report_with("cannot use *** after ***").await;
 
     // By its next attempt, no file has the secret with which the program still runs.
     site.command("reload", "echo still using canary-77 >&2; exit 1");
-    site.0.ok("vault set own/web/pw < thrush-99").await;
+    site.0.ok("vault set own/web/pw --now < thrush-99").await;
     let report = site.report_with("still using").await;
     assert!(report.contains("still using ***"), "{report}");
     let log = site.0.programs["web1"].log();
@@ -140,7 +141,7 @@ async fn killed_background_process_is_reported() {
     // The validator's verdict holds, so only the log has the warning.
     let leave_process = "sleep 60 >/dev/null 2>&1 & until grep -qx sleep /proc/$!/comm; do :; done";
     site.command("valid", leave_process);
-    site.0.ok("config set web1 web word two --wait").await;
+    site.0.ok("config set web1 web word two --now --wait").await;
     let log = site.0.programs["web1"].log();
     assert!(log.lines().any(|line| line.contains("commands/valid") && line.contains(KILLED)), "{log}");
 
@@ -149,7 +150,7 @@ async fn killed_background_process_is_reported() {
         let output = site.0.command(line).output().unwrap();
         (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     };
-    let waited = run("config set web1 web word three --wait");
+    let waited = run("config set web1 web word three --now --wait");
     // An input that arrives after an action is debounced for a second, and the module is behind meanwhile.
     let settled = || Some(run("status --fail-on failed")).filter(|(_, shown)| !shown.contains("behind"));
     let status = eventually("the client has processed all inputs", settled).await;
@@ -187,13 +188,14 @@ async fn unassign_restores_only_if_asked() {
 
     site.0.ok(APPLY).await;
     site.0.ok("unassign web1 web").await;
-    eventually("the files are deleted", || site.files().is_empty().then_some(())).await;
-    site.0.ok(APPLY).await;
-    site.reloaded(&["one ours", "packaged", "one ours", "one ours"]).await;
+    site.report_with("/etc/main (existed before), /etc/a").await;
+    site.0.ok("unassign web1 web --keep-files --wait").await;
+    assert_eq!(site.files(), "one ours");
+    assert_eq!(site.reloads(), ["one ours", "packaged", "one ours"]);
 }
 
 #[tokio::test]
-async fn leaving_a_group_brings_the_originals_back() {
+async fn leaving_a_group_can_bring_the_originals_back() {
     let site = OneMachineMesh::new().await;
     site.module("web", &[("a", "one"), ("main", "ours")], json!({}));
     let members = |names: &str| {
@@ -204,17 +206,17 @@ async fn leaving_a_group_brings_the_originals_back() {
     site.0.ok(APPLY).await;
 
     members("spare");
-    let shown = site.0.json("diff site").await;
+    let shown = site.0.json("diff site --restore").await;
     let action = |file: &Value| format!("{} {}", file["path"], file["action"]);
     let actions: Vec<_> = shown["files"].as_array().unwrap().iter().map(action).collect();
     assert_eq!(actions, [r#""/etc/a" "restore""#, r#""/etc/main" "restore""#]);
 
-    site.0.ok("apply site --wait").await;
+    site.0.ok("apply site --restore --wait").await;
     site.reloaded(&["one ours", "packaged"]).await;
 }
 
 #[tokio::test]
-async fn original_outlives_its_deletion_slow() {
+async fn original_outlives_a_removal_without_a_choice_slow() {
     let mut site = OneMachineMesh::new().await;
     site.module("web", &[("a", "one"), ("main", "ours")], json!({}));
 
@@ -225,8 +227,9 @@ async fn original_outlives_its_deletion_slow() {
         site.assign("web");
         site.0.ok(APPLY).await;
         site.assign("");
-        site.0.ok(&format!("{removal} --wait")).await;
-        assert_eq!(site.files(), "");
+        site.0.ok(removal).await;
+        site.report_with("existed before").await;
+        assert_eq!(site.files(), "one ours");
 
         site.0.kill("web1");
         site.start();
@@ -237,7 +240,7 @@ async fn original_outlives_its_deletion_slow() {
     // Another module that takes the path inherits the original.
     site.assign("web");
     site.0.ok(APPLY).await;
-    site.0.ok("unassign web1 web --wait").await;
+    site.0.fails("unassign web1 web --wait", "existed before").await;
     site.module("heir", &[("main", "theirs")], json!({}));
     site.assign("heir");
     site.0.ok(APPLY).await;
@@ -262,7 +265,7 @@ async fn validator_sees_the_real_name_and_its_neighbours() {
 }
 
 #[tokio::test]
-async fn strict_check_fails_for_a_misspelled_safeguard() {
+async fn check_fails_for_a_misspelled_safeguard() {
     let site = OneMachineMesh::new().await;
     site.module("web", &[("a", "${secret:pw}")], json!({"secrets": [{"name": "pw"}]}));
     site.assign("web");
@@ -273,8 +276,7 @@ async fn strict_check_fails_for_a_misspelled_safeguard() {
 
     site.0.sh("sed -i s/validate/validat/ site/modules/web/module.json");
     for path in ["site", "site/modules/web"] {
-        site.0.ok(&format!("check {path}")).await;
-        site.0.fails(&format!("check {path} --strict"), "validat").await;
+        site.0.fails(&format!("check {path}"), "validat").await;
     }
 }
 
@@ -290,7 +292,7 @@ async fn hanging_program_fails_only_its_own_module_slow() {
     site.0.write("site/mesh.yaml", format!("assignments: {{web1: [db, web]}}\n{values}\n"));
     site.0.ok(APPLY).await;
 
-    site.0.ok("config set web1 db word two").await;
+    site.0.ok("config set web1 db word two --now").await;
     eventually("the program hangs", || site.0.at("web1/hangs").exists()).await;
     site.0.ok("config set web1 web word two --wait").await;
     assert_ne!(site.0.states().await[0], "failed", "the rollout has waited for the other module");
@@ -346,7 +348,7 @@ async fn failed_removal_is_reported() {
 
     site.0.sh("cd web1/root/etc; ln -s main link; mv link b");
     site.module("web", &[("a", "one")], json!({}));
-    site.0.ok("apply site").await;
+    site.0.ok("apply site --now").await;
     site.report_with("no longer in the module's plan, but could not be removed: b is a symbolic link").await;
 
     site.0.ok("unassign web1 web").await;
@@ -381,6 +383,7 @@ async fn rollback_to_waiting_revision_restores_originals() {
     site.module("web", &[("a", "one"), ("main", "${config:word}")], staged());
     site.assign("web");
     site.0.ok("apply site").await;
+    site.0.ok("rollout status web --watch").await;
     site.report_with("word").await;
 
     site.0.fails("config set web1 web word bad --wait", "rolled").await;

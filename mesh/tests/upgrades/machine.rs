@@ -53,7 +53,7 @@ fn engine_keeps_declarations_and_pending_action() {
         assert_eq!(stored["modules"]["owed"]["owed"], 1);
         let engine = sample.start_engine(&sample.engine());
         eventually_blocking("the copy of the declarations is saved", || {
-            sample.json("web1/engine/mirror.json")["/format"] == 3
+            sample.json("web1/engine/mirror.json")["/format"] == 4
         });
         eventually_blocking("the status is the stored one", || {
             sample.engine_status()["modules"] == stored["modules"]
@@ -210,7 +210,7 @@ fn wrong_key_converts_nothing() {
 fn newer_stores_are_refused_unchanged() {
     let mut sample = Sample::unpack(SECOND);
     sample.start_broker();
-    let next_format = |file: &str| if file.ends_with("mirror.json") { 4 } else { 3 };
+    let next_format = |file: &str| if file.ends_with("mirror.json") { 5 } else { 3 };
     let is_refused = |line: &str, file: &str, code| {
         let output = sample.run(line);
         let said = String::from_utf8_lossy(&output.stderr);
@@ -272,7 +272,11 @@ fn ledger_error_reaches_report() {
 fn vault_recovers_from_a_full_disk() {
     let sample = Sample::upgraded(SECOND);
     let vault = sample.start(&sample.vault());
-    let set = || sample.run("vault set own/new/value --socket vault.sock");
+    let set = || {
+        // A value that is the same as before would not be written.
+        fs::write(sample.at("value"), rand::random::<u64>().to_string()).unwrap();
+        sample.run("vault set --file own/new/value=value --socket vault.sock")
+    };
     eventually_blocking("the vault listens", || set().status.success());
     let limit_files = |bytes| {
         let limit = Rlimit { current: bytes, ..getrlimit(Resource::Fsize) };

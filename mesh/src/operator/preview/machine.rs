@@ -13,6 +13,7 @@ use super::problems::Problem;
 use super::stand_ins::{KnownItems, KnownValues, PreviewText};
 use super::view::{MeshView, Placed};
 use crate::control::state::Inputs;
+use crate::files::check::ContentSource;
 use crate::files::fill::Consumers;
 use crate::wire::plan::{Attributes, OnChange, Plan, WriteMode};
 use crate::wire::revision::AssignmentScope;
@@ -135,8 +136,10 @@ impl<'a> MachinePreview<'a> {
             Some((path.as_ref()?, &WriteMode::Owned, attributes, on_change))
         });
         let files = contents.files.iter().map(|one| (&one.path, &one.write, &one.attributes, &one.on_change));
+        let others =
+            contents.paths.iter().map(|one| (&one.path, &one.write, &one.attributes, &one.on_change));
 
-        for (path, write, attributes, on_change) in whole.chain(files) {
+        for (path, write, attributes, on_change) in whole.chain(files).chain(others) {
             let file =
                 PreviewFile { module, write, attributes, on_change: on_change.as_ref(), inputs, text: None };
             let owner = self.files.entry(path).or_insert(file).module;
@@ -153,7 +156,9 @@ impl<'a> MachinePreview<'a> {
         for (path, file) in &self.files {
             let mut rest = *path;
             while let Some((folder, _)) = rest.rsplit_once('/') {
-                if let Some(taken) = self.files.get(folder) {
+                if let Some(taken) =
+                    self.files.get(folder).filter(|taken| *taken.write != WriteMode::Directory)
+                {
                     let other = taken.module.to_owned();
                     let conflict =
                         Problem::Conflict { path: (*path).to_owned(), other, taken: folder.to_owned() };
@@ -169,7 +174,12 @@ impl<'a> MachinePreview<'a> {
         let text = source.fill(known);
         let mut note = |problem| self.problems.insert((module, problem));
 
-        for warning in pitfalls::of_template(&source.source, known.placed, known.plan) {
+        if let ContentSource::Template(parsed, _) = &source.source {
+            for hidden in parsed.hidden_values(known.plan, |name| known.placed.inputs.contains_key(name)) {
+                note(Problem::Hidden(hidden));
+            }
+        }
+        for warning in pitfalls::of_template(&source.source, known.placed) {
             note(Problem::Pitfall(warning));
         }
         for (kind, name) in text.missing.iter().cloned() {

@@ -12,12 +12,11 @@ use super::operations::VaultService;
 use super::restore::MAX_NAMED;
 use crate::vault::record::{ChangeEvent, NewValue, StagedState, WriteIntent};
 use crate::vault::withheld::misfits;
-use crate::vault::{SecretError, SecretValue, StorageError, Vault, secret_name};
+use crate::vault::{SecretError, SecretValue, StorageError, Vault, check_value, secret_name};
 use crate::wire::is_bucket_name;
 use crate::wire::restore::ModuleHistory;
 use crate::wire::revision::{BatchId, BatchRequest, ListedModule, group_of, module_of, split_target};
 use crate::wire::rollout::TextId;
-use crate::wire::vault::MAX_VALUE;
 
 /// When machines get new values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -192,7 +191,7 @@ impl ModuleEditor<'_> {
     }
 
     /// Works out which values are new, and which of them are staged. If one needs a rollout, so do all that
-    /// replace another, because a machine must switch to them together.
+    /// replace another or are waited for, because a machine must switch to them together.
     async fn plan_values(
         &self,
         values: Vec<(String, SecretValue)>,
@@ -204,15 +203,16 @@ impl ModuleEditor<'_> {
 
         for (name, value) in values {
             let name = secret_name(&name)?;
-            if value.expose().len() > MAX_VALUE {
-                return Err(SecretError::TooLong);
-            }
+            check_value(&name, &value)?;
 
             // With `AtOnce`, even an equal value is written: it may only be staged, and all are to get it
             // now.
             if pace != SecretPace::AtOnce && self.already_has(&name, &value).await? {
                 if let Some(staged) = self.record().staged.get(&name) {
                     planned.staged.push((name, staged.version));
+                } else {
+                    // After a rollback, this says that the operator wants the old value.
+                    self.service.accept_rollback(&name).await?;
                 }
                 continue;
             }
@@ -224,7 +224,10 @@ impl ModuleEditor<'_> {
         }
 
         for new in &mut planned.new {
-            if has_rollout && self.service.replaces_value(&new.name).await? {
+            let service = &self.service;
+            if has_rollout
+                && (service.replaces_value(&new.name).await? || service.needs_rollout(&new.name).await?)
+            {
                 new.staged_in = Some(batch);
                 planned.staged.push((new.name.clone(), batch.0));
             }

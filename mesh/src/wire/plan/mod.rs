@@ -5,13 +5,16 @@
 //! encodes them.
 
 mod machine;
+mod path;
 mod program;
 mod read;
 mod shape;
+mod source;
 mod validators;
 mod write;
 
 pub(crate) use machine::ANSIBLE_NAMES;
+pub use path::PathPlan;
 pub(crate) use program::{ProgramName, full_unit_name};
 pub(crate) use read::ModuleFile;
 pub use read::{read_assignment, read_module_file};
@@ -20,6 +23,7 @@ pub use shape::{
     Plan, Planned, ProvisionPlan, SecretPlan, TemplateEngine, Templates, WriteMode,
 };
 pub(crate) use shape::{CollectionPlan, JinjaRules, Managed, MarkerPlace, MergeMode};
+pub(crate) use source::ModuleSource;
 pub(crate) use validators::{CANDIDATE, Validators, read_validators};
 
 #[cfg(test)]
