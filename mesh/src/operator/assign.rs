@@ -6,16 +6,17 @@
 
 use quartermaster_common::suggest::{hint, near};
 
-use super::StoredPlans;
+use super::removal::check_reported_support;
 use super::state::{Selection, reports};
+use super::{Removal, StoredPlans};
 use crate::bus::Bus;
-use crate::bus::entries::{EntryWrite, put, read_entries, serial_after};
+use crate::bus::entries::{BucketEntry, EntryWrite, put, read_entries, serial_after};
 use crate::bus::fetch::Fetcher;
 use crate::control::setup::prepare_bound;
-use crate::control::state::{DeclaredState, ModuleSetting, PLAN};
+use crate::control::state::{DeclaredState, ModuleSetting, PLAN, read_plan};
 use crate::error::MeshError;
 use crate::files::archive;
-use crate::files::check::plans::{merge_warnings, plan_faults, plan_for, plan_warnings};
+use crate::files::check::plans::{assignment_faults, merge_warnings, plan_for, plan_warnings};
 use crate::signer::SigningNkey;
 use crate::wire::plan::{
     Assignment, Digest, FilePlan, JinjaRules, ModuleFile, Placement, Plan, Planned, Reference, Validators,
@@ -78,6 +79,16 @@ pub async fn assign(
     signer: &SigningNkey,
     order: &NewAssignment,
 ) -> Result<AssignResult, MeshError> {
+    assign_with(bus, signer, order, Removal::Undecided).await
+}
+
+/// Like [`assign`], with a choice for the files that leave the module.
+pub(crate) async fn assign_with(
+    bus: &Bus,
+    signer: &SigningNkey,
+    order: &NewAssignment,
+    removal: Removal,
+) -> Result<AssignResult, MeshError> {
     let mut order = order.clone();
     if order.file.as_ref().is_some_and(|file| !file.without_rules.is_empty()) {
         let current = assigned_plans(bus, &order).await?;
@@ -86,10 +97,39 @@ pub async fn assign(
 
     let (value, checked) = check_assignment(bus, signer, &order).await?;
     let own = key::module_key(&order.node, &order.module)?;
-    let revision =
-        put(bus, key::ASSIGNMENTS, &own, value, Some((signer, checked.serial)), Some(checked.revision))
-            .await?;
-    Ok(AssignResult { revision, ..checked })
+    let value = String::from_utf8_lossy(&value).into_owned();
+
+    let old = stored_plan(&read_entries(bus, key::ASSIGNMENTS, &own).await?);
+    let new = read_plan(&value);
+    check_reported_support(bus, &order.node, &order.module, [old.as_ref(), new.as_ref()], removal).await?;
+
+    let entry = signed_entry(&own, Some(value), signer, checked.serial, removal);
+    Ok(AssignResult { revision: entry.write(bus, Some(checked.revision)).await?, ..checked })
+}
+
+fn stored_plan(entries: &[BucketEntry]) -> Option<Plan> {
+    entries.iter().find_map(|row| read_plan(&String::from_utf8_lossy(row.value.as_deref()?)))
+}
+
+/// An assignment or its removal, with the header that tells the machine what becomes of the files that leave.
+fn signed_entry(
+    own: &str,
+    value: Option<String>,
+    signer: &SigningNkey,
+    serial: u64,
+    removal: Removal,
+) -> EntryWrite {
+    let subject = key::kv_subject(key::ASSIGNMENTS, own);
+    let cause = removal.cause().unwrap_or_default();
+
+    let mut entry = EntryWrite::new(key::ASSIGNMENTS, own, value, Some((signer, serial)));
+    entry.transition =
+        Transition { cause, ..Transition::default() }.header(signer.expose(), serial, &subject);
+    // The signature is for another subject, so that earlier releases, which would delete the files, refuse it.
+    if cause == ChangeCause::Restore && entry.value.is_none() {
+        entry.signature = Some(signer.sign(serial, &restoring(&subject), b""));
+    }
+    entry
 }
 
 /// Reads the assignments that decide the rules of a module's Jinja files, as if they were a declaration: the
@@ -163,8 +203,10 @@ pub(crate) async fn check_assignment(
         }
 
         let providers = providers(plan, &others);
-        if !providers.wrong.is_empty() {
-            return Err(MeshError::Refused(providers.wrong));
+        if let Some(file) = order.file.as_ref().filter(|_| !providers.wrong.is_empty()) {
+            return Err(MeshError::Refused(
+                providers.wrong.iter().map(|fault| file.source.describe(fault)).collect(),
+            ));
         }
         unserved = providers.missing;
     }
@@ -203,16 +245,16 @@ pub async fn unassign(
     node: &str,
     module: &str,
 ) -> Result<Option<u64>, MeshError> {
-    remove_assignment(bus, signer, node, module, false).await
+    remove_assignment(bus, signer, node, module, Removal::Undecided).await
 }
 
-/// Like [`unassign`]. With `restore`, the node gets back the files that the module replaced.
+/// Like [`unassign`]. `removal` says what becomes of its files.
 pub(crate) async fn remove_assignment(
     bus: &Bus,
     signer: &SigningNkey,
     node: &str,
     module: &str,
-    restore: bool,
+    removal: Removal,
 ) -> Result<Option<u64>, MeshError> {
     check_names(node, module)?;
     let own = key::module_key(node, module)?;
@@ -220,25 +262,17 @@ pub(crate) async fn remove_assignment(
     let entries = read_entries(bus, key::ASSIGNMENTS, &own).await?;
     let selection = Selection { node: Some(node.to_owned()), module: Some(module.to_owned()) };
     let is_assigned = entries.iter().any(|row| row.value.is_some());
-    // An earlier removal may have left the originals in the engine's ledger.
-    let restores_earlier = restore && !entries.is_empty();
-    if !is_assigned && !restores_earlier && reports(bus, &selection).await?.is_empty() {
+    // The files of an earlier removal may wait for this choice.
+    let decides_earlier = removal != Removal::Undecided && !entries.is_empty();
+    if !is_assigned && !decides_earlier && reports(bus, &selection).await?.is_empty() {
         return Ok(None);
     }
 
     let last = entries.iter().filter_map(|row| row.serial(&signer.public()).ok()).max().unwrap_or_default();
     let serial = serial_after(last);
 
-    let mut removal = EntryWrite::new(key::ASSIGNMENTS, &own, None, Some((signer, serial)));
-    if restore {
-        // The transition is a header that tells the node why the module goes. The signature is for another
-        // subject, so that earlier releases, which would delete the files, refuse this removal.
-        let subject = key::kv_subject(key::ASSIGNMENTS, &own);
-        let transition = Transition { cause: ChangeCause::Restore, ..Transition::default() };
-        removal.signature = Some(signer.sign(serial, &restoring(&subject), b""));
-        removal.transition = transition.header(signer.expose(), serial, &subject);
-    }
-    Ok(Some(removal.write(bus, None).await?))
+    check_reported_support(bus, node, module, [stored_plan(&entries).as_ref(), None], removal).await?;
+    Ok(Some(signed_entry(&own, None, signer, serial, removal).write(bus, None).await?))
 }
 
 /// Fetches the templates and checks the module against them. Returns its plan and the warnings.
@@ -248,9 +282,9 @@ async fn checked_plan(
     file: &ModuleFile,
 ) -> Result<(Plan, Vec<String>), MeshError> {
     let Some(reference) = order.reference.clone().or_else(|| file.reference.clone()) else {
-        return Err(MeshError::refused(
-            "templates.reference: is missing: add it to the file, or use --templates",
-        ));
+        let fault =
+            FieldError::new("templates.reference", "is missing: add it to the file, or use --templates");
+        return Err(MeshError::refused(file.source.describe(&fault)));
     };
 
     let fetched = Fetcher::new(Some(bus.clone())).fetch(&reference).await;
@@ -262,14 +296,13 @@ async fn checked_plan(
     if order.reference.is_none()
         && let Some(declared) = file.digest.filter(|declared| *declared != digest)
     {
-        return Err(MeshError::refused(format!(
-            "templates.digest: is {declared}, but {reference} has the digest {digest}"
-        )));
+        let what = format!("is {declared}, but {reference} has the digest {digest}");
+        return Err(MeshError::refused(file.source.describe(&FieldError::new("templates.digest", what))));
     }
 
     let templates = archive::read(&bytes).map_err(|error| MeshError::refused(error.to_string()))?;
     let plan = plan_for(file, &order.placement, reference, digest);
-    let faults = plan_faults(&order.node, &order.module, &plan, &templates);
+    let faults = assignment_faults(&order.node, &order.module, &file.source, &plan, &templates);
     let warnings = [merge_warnings(&file.contents), plan_warnings(&plan, &templates)].concat();
     if faults.is_empty() { Ok((plan, warnings)) } else { Err(MeshError::Refused(faults)) }
 }
@@ -321,7 +354,7 @@ pub(crate) fn paths(plan: &Plan) -> Vec<&str> {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ProviderFaults {
     /// Providers that are assigned but don't provide what is requested. Waiting doesn't help.
-    pub(super) wrong: Vec<String>,
+    pub(super) wrong: Vec<FieldError>,
     /// Providers that are not assigned yet.
     pub(super) missing: Vec<String>,
 }
@@ -356,7 +389,8 @@ pub(super) fn providers(plan: &Plan, others: &[Assignment]) -> ProviderFaults {
         if !offered.contains(&entry.provision.as_str()) {
             let like = hint(near(&entry.provision, offered));
             let wanted = &entry.provision;
-            found.wrong.push(format!("{place}.provision: `{provider}` does not provide `{wanted}`{like}"));
+            let what = format!("`{provider}` does not provide `{wanted}`{like}");
+            found.wrong.push(FieldError::new(format!("{place}.provision"), what));
         }
     }
     found
@@ -367,7 +401,7 @@ mod tests {
     use std::sync::Arc;
 
     use crate::files::archive::Templates;
-    use crate::files::check::plans::provision_faults;
+    use crate::files::check::plans::{plan_faults, provision_faults};
     use crate::wire::plan::read_module_file;
 
     use super::*;
@@ -383,7 +417,7 @@ mod tests {
     fn faults(module: &str, text: &str, template: &str) -> Vec<String> {
         let templates: Templates = [("t".to_owned(), Arc::from(template.as_bytes()))].into();
         let plan = plan_for(&file(text), &Placement::new(), reference(), Digest::of(b""));
-        plan_faults("web1", module, &plan, &templates)
+        plan_faults("web1", module, &plan, &templates).iter().map(ToString::to_string).collect()
     }
 
     #[test]
@@ -439,9 +473,10 @@ mod tests {
             ])
         };
         assert_eq!(uses("db", "sql"), []);
-        let fault = |what: &str| vec![("forge".to_owned(), format!("provisions[0].{what}"))];
-        assert_eq!(uses("pg", "sql"), fault("provider: the module catalog has no module `pg`"));
-        assert_eq!(uses("db", "kv"), fault("provision: `db` does not provide `kv`"));
+        let fault =
+            |field, what| vec![("forge".to_owned(), FieldError::new(format!("provisions[0].{field}"), what))];
+        assert_eq!(uses("pg", "sql"), fault("provider", "the module catalog has no module `pg`"));
+        assert_eq!(uses("db", "kv"), fault("provision", "`db` does not provide `kv`"));
     }
 
     fn assignment(key: &str, plan: &str) -> Assignment {
@@ -466,10 +501,8 @@ mod tests {
         let text = format!(r#""provisions":[{{"credential":"none",{entry}}}]"#);
         let consumer = assignment("web1.web", &text);
         let found = providers(consumer.plan().unwrap(), &others);
-        assert_eq!(
-            (found.wrong.as_slice(), found.missing.as_slice()),
-            (&owned(wrong)[..], &owned(missing)[..])
-        );
+        let messages: Vec<_> = found.wrong.iter().map(ToString::to_string).collect();
+        assert_eq!((messages.as_slice(), found.missing.as_slice()), (&owned(wrong)[..], &owned(missing)[..]));
     }
 
     fn owned(texts: &[&str]) -> Vec<String> {

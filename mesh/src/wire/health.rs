@@ -187,6 +187,11 @@ pub(crate) enum HealthCause {
     Skipped,
     /// Incomplete, because a restore from a backup has lost a value. An operator may have just set it again.
     Lost,
+    /// Pending, because a provider module has not published a value yet.
+    Provider,
+    /// Failed, because the client is too old to report its health. No client sends this.
+    #[serde(skip)]
+    Unsupported,
     /// Any other reason.
     #[default]
     #[serde(other)]
@@ -292,7 +297,8 @@ impl ChangeHealth {
     /// without a health check if it counted as offline.
     pub(crate) fn read(body: &[u8]) -> Result<Self, super::FieldError> {
         if is_from_unsupported_client(body) {
-            return Ok(Self::of(ModuleFacts::Failed(UNSUPPORTED_MACHINE.to_owned()), &[]));
+            let failed = Self::of(ModuleFacts::Failed(UNSUPPORTED_MACHINE.to_owned()), &[]);
+            return Ok(Self { cause: HealthCause::Unsupported, ..failed });
         }
         decode(body)
     }
@@ -350,15 +356,16 @@ pub(crate) struct PlannedPrograms<'a>(pub &'a Contents);
 
 impl<'a> PlannedPrograms<'a> {
     fn actions(self) -> impl Iterator<Item = &'a OnChange> {
-        let files = self.0.files.iter().map(|file| &file.on_change);
-        let secrets = self.0.secrets.iter().map(|secret| &secret.on_change);
-        let credentials = self.0.provisions.iter().map(|provision| &provision.on_change);
-        files.chain(secrets).chain(credentials).flatten()
+        self.0.actions()
     }
 
     /// The command with its arguments; empty if there is none.
     pub(crate) fn check(self) -> &'a [String] {
         self.0.rollout.as_ref().map_or(&[], |policy| &policy.check)
+    }
+
+    pub(crate) fn has_action(self) -> bool {
+        self.actions().next().is_some()
     }
 
     pub(crate) fn has_unit(self) -> bool {
@@ -372,7 +379,7 @@ impl<'a> PlannedPrograms<'a> {
 
     /// Whether there is neither an action nor a check.
     pub(crate) fn is_empty(self) -> bool {
-        self.actions().next().is_none() && self.check().is_empty()
+        !self.has_action() && self.check().is_empty()
     }
 
     pub(crate) fn overlaps(self, other: Self) -> bool {

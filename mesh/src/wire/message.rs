@@ -39,7 +39,7 @@ macro_rules! as_string {
         }
     };
 }
-pub(super) use as_string;
+pub(crate) use as_string;
 
 /// Maximum length of a place in messages, in characters.
 const MAX_PLACE: usize = 160;
@@ -74,7 +74,7 @@ pub(super) const fn ensure(is_good: bool, what: &'static str) -> Result<(), &'st
 }
 
 /// Maximum length of a member's name in errors, in characters.
-const MAX_MEMBER: usize = 60;
+pub(super) const MAX_MEMBER: usize = 60;
 
 /// The members of an object that have not been read yet. `null` counts as missing.
 #[derive(Debug)]

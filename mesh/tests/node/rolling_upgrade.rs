@@ -28,7 +28,7 @@ const STAGES: [(&str, [&str; 4]); 7] = [
     ("engine web2", [NEW, NEW, NEW, NEW]),
 ];
 
-fn last_release() -> PathBuf {
+pub fn last_release() -> PathBuf {
     let mut command = Command::new(repository().join("tools/get-release"));
     require::success(LAST_RELEASE, command.args([LAST_RELEASE, "quartermaster-mesh"])).into()
 }
@@ -93,6 +93,37 @@ async fn expect_versions(team: &Team, expected: [&str; 4]) {
 
 #[tokio::test]
 #[ignore = "long"]
+async fn default_policy_is_refused_until_serve_and_vault_are_upgraded() {
+    let mut team = Team::empty(1);
+    let new = std::mem::replace(&mut team.program, last_release());
+    team.ok(&format!("init --broker {}", team.servers())).await;
+    team.start_brokers();
+    start(&mut team, "serve leader").await;
+    start(&mut team, "vault").await;
+    team.wait_for(Ready::Vault).await;
+
+    let secret = json!({"name": "key", "path": "/etc/key", "on-change": {"reload": "app.service"}});
+    team.write("site/modules/app/module.json", json!({"secrets": [secret]}).to_string());
+    team.write("site/modules/app/templates/unused", "");
+    team.write_site("web1", "first");
+    team.ok("apply site").await;
+
+    team.program = new;
+    team.write_site("web1", "second");
+    for command in ["apply site", "config set @web app title second", "vault set own/app/key < word"] {
+        team.fails(command, "an instance of `serve` runs 0.6.0").await;
+    }
+    assert_eq!(team.ok("config get @web app title --raw").await, "first");
+    team.ok("config set @web app title urgent --now").await;
+    team.ok("vault set own/app/key --now < urgent").await;
+
+    start(&mut team, "serve leader").await;
+    team.ok("apply site --wait").await;
+    team.fails("vault set own/app/key < word", "the vault runs 0.6.0").await;
+}
+
+#[tokio::test]
+#[ignore = "long"]
 async fn mesh_delivers_changes_throughout_its_upgrade() {
     let mut team = Team::empty(1);
     let old = last_release();
@@ -134,4 +165,39 @@ async fn mesh_delivers_changes_throughout_its_upgrade() {
     // A machine that is offline has the version of its last report.
     team.programs.remove("node web1").unwrap().stop().await;
     expect_versions(&team, [NEW; 4]).await;
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn secrets_are_safe_with_services_of_the_last_release() {
+    let mut team = Team::empty(1);
+    let new = std::mem::replace(&mut team.program, last_release());
+    team.ok(&format!("init --broker {}", team.servers())).await;
+    team.start_brokers();
+    start(&mut team, "serve old").await;
+    start(&mut team, "vault").await;
+    team.wait_for(Ready::Services).await;
+
+    team.write_app("site", "{{ secret.key }} ${secret:key}", json!(null));
+    team.write_site("web1", "first");
+    team.write("secret", "stored\n");
+    team.ok("apply site --secret own/app/key=secret").await;
+
+    // The old vault can't show its pin, so it is only reached over the broker.
+    team.program = new;
+    let on_socket = "vault set own/app/key --socket mesh/vault/admin.sock";
+    team.ok("vault set own/app/other < value").await;
+    team.fails(&format!("{on_socket} < value"), "upgrade quartermaster-mesh and restart the vault").await;
+    team.fails("vault undo own/app/other", "upgrade quartermaster-mesh and restart the vault").await;
+    assert!(team.run("apply site").await.err.contains("already wrong before this change"));
+
+    // Only a `serve` of this release makes the check after a restore for the vault.
+    start(&mut team, "vault").await;
+    team.wait_for(Ready::Vault).await;
+    team.fails(&format!("{on_socket} --site none < value"), "start or upgrade `serve`").await;
+    let machines = team.machines("web1", "{{ secret.key }} stored\n").await;
+
+    team.ok(&format!("{on_socket} --wait < wrong")).await;
+    team.ok("vault undo own/app/key --wait").await;
+    assert_eq!(machines.files(), ["{{ secret.key }} stored\n"]);
 }

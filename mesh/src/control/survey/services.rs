@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use async_nats::jetstream::stream::{Info, PeerInfo};
 use futures::TryStreamExt as _;
+use quartermaster_common::clock::now;
 
 use crate::bus::login::Connections;
 use crate::bus::{BrokerError, Bus};
@@ -15,6 +16,8 @@ use crate::control::state::Snapshot;
 use crate::error::MeshError;
 
 const INIT: &str = "quartermaster-mesh init";
+/// The part of the status that only a mesh with its own CA has.
+pub(super) const TLS: &str = "tls";
 /// A replica lags if its stream's leader hasn't heard from it for longer than this.
 const MAX_SILENT_SECONDS: u64 = 5;
 
@@ -42,11 +45,13 @@ impl ServiceProblem {
     }
 }
 
-/// By the names in [`super::MeshStatus::SERVICES`].
+/// By the names in [`super::MeshStatus::SERVICES`], and [`TLS`].
 #[derive(Default)]
 pub(super) struct ServiceStates {
     pub problems: BTreeMap<&'static str, ServiceProblem>,
     pub remarks: BTreeMap<&'static str, &'static str>,
+    /// The secrets whose latest change was rolled back.
+    pub rolled_back_secrets: Vec<String>,
 }
 
 impl ServiceStates {
@@ -59,6 +64,7 @@ impl ServiceStates {
         let Connections { mesh, state } = connections;
         let mut problems = BTreeMap::new();
         let mut remarks = BTreeMap::new();
+        let mut rolled_back_secrets = Vec::new();
 
         // Only an operator's key can sign these revocations again, so `serve` can't repair this.
         if needs_controller(state).await? {
@@ -75,6 +81,10 @@ impl ServiceStates {
             if let Some(what) = status.problem {
                 problems.insert("vault", ServiceProblem::new(what));
             }
+            if status.version.is_unstated() {
+                remarks.insert("vault", "0.6.0 or older: upgrade it to see which secrets were rolled back");
+            }
+            rolled_back_secrets = status.rolled_back;
         } else if snapshot.needs_vault() {
             problems.insert(
                 "vault",
@@ -90,6 +100,14 @@ impl ServiceStates {
             problems.insert("serve", ServiceProblem::new(what));
         }
 
+        if let Some(certificates) = &mesh.certificates {
+            if let Some(what) = certificates.problem(now().seconds()).await {
+                problems.insert(TLS, ServiceProblem::with_command(what, INIT));
+            } else {
+                remarks.insert(TLS, "ok");
+            }
+        }
+
         let of_mesh = replica_problem(mesh, replicas).await?;
         let of_state = replica_problem(state, replicas).await?;
         if let Some(problem) = mesh.too_old().map(ServiceProblem::new).or(of_mesh).or(of_state) {
@@ -98,7 +116,7 @@ impl ServiceStates {
             remarks.insert("replicas", "none: each stream is on one broker");
         }
 
-        Ok(Self { problems, remarks })
+        Ok(Self { problems, remarks, rolled_back_secrets })
     }
 }
 

@@ -35,7 +35,7 @@ pub(crate) struct Difference {
     pub machines: usize,
     /// Some of them wait for their turn in a rollout.
     pub staged: bool,
-    /// Some of them get or lose a module at once, although it has a rollout policy.
+    /// Some of them lose a module at once, although it declares a rollout policy.
     pub at_once: bool,
 }
 
@@ -75,8 +75,8 @@ pub(crate) fn differences(
         found.extend(setting_differences(before, after, setting, modules.get(&setting.module)));
     }
 
-    for (name, module) in modules.iter().filter(|(_, module)| !module.restored.is_empty()) {
-        let machines: Vec<_> = module.restored.iter().cloned().collect();
+    for (name, module) in modules.iter().filter(|(_, module)| !module.decided.is_empty()) {
+        let machines: Vec<_> = module.decided.iter().cloned().collect();
         found.push(Difference {
             change: '~',
             target: machine_names(&machines),
@@ -84,8 +84,8 @@ pub(crate) fn differences(
             key: None,
             old: None,
             new: None,
-            what: "restore the original files that were deleted when the module was removed".to_owned(),
-            machines: module.restored.len(),
+            what: "restore or keep the files that were removed earlier".to_owned(),
+            machines: module.decided.len(),
             staged: false,
             at_once: false,
         });

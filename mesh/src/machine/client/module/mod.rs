@@ -273,7 +273,7 @@ impl Module {
         if needs_no_files || self.undoes_items(&items) {
             self.publish_items(items.clone());
         }
-        complete?;
+        complete.inspect_err(|_| self.note_absent_secrets(assigned, &values.found))?;
 
         let files = self.fill(&prepared, &values)?;
         let inputs = self.inputs_of(assigned, &values.found);
@@ -391,7 +391,7 @@ impl Module {
         let mut files = Vec::new();
         for file in &prepared.files {
             let content = values.fill(&file.filled, &mut skipped).map_err(refused)?;
-            files.push(Filled { path: file.path.clone(), content, sensitive: file.sensitive });
+            files.push(Filled::new(file, content));
         }
         for item in &prepared.items {
             values.fill_item(&item.collection, &item.filled).map_err(refused)?;
