@@ -1,4 +1,5 @@
-//! YAML files as people write and mistype them. What the Choria Provisioner's library reads must have the same values here.
+//! YAML files as people write and mistype them. What the Choria Provisioner's library reads must have the same values here, or
+//! be one of the documented errors.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -19,8 +20,8 @@ const ENTRIES: &[&str] = &[
     "map: {\n  pki: true,\njwt: no\n}\n",
     "site: \"a\nb\"\n",
     "site: 'a''s\n\n  b'\n",
-    "site: \"a\"#comment\n",
-    "list: [a, b]#comment\n",
+    "site: \"a\" #comment\n",
+    "list: [a, b] #comment\n",
     "token:\ts3cret\t# comment\n",
     "helper: /usr/bin/helper --url http://a/b?c=d#e\n",
     "helper: a\n  b\n",
@@ -59,8 +60,18 @@ const INSERTIONS: &[&str] = &[
 ];
 
 /// Where the libraries differ, as docs/reference/differences.md lists: inside of brackets, a colon directly before `,`, `]` or `}` and
-/// punctuation directly after a tag or anchor; and a key that looks like a number or a boolean.
-const DIFFERENCES: &str = r"(?m):[,\]}]|[!&*][\w!]*[^\w\s!,\]]|![\w!]*[,\]]|(^|[\s,\[{])([-+.\d][\w.+-]*|(?i:y|n|no|on))\s*:(\s|$)|,no\s*\}";
+/// punctuation directly after a tag or anchor; a key that looks like a number or a boolean; and a block's `|` or `>` in the first column.
+const DIFFERENCES: &str = r"(?m):[,\]}]|[!&*][\w!]*[^\w\s!,\]]|![\w!]*[,\]]|(^|[\s,\[{])([-+.\d][\w.+-]*|(?i:y|n|no|on))\s*:(\s|$)|,no\s*\}|^[|>]";
+
+/// Parts of the errors for the spellings that the section "YAML" of the same page lists.
+const REJECTIONS: &[&str] = &[
+    "comments must be separated",
+    "unknown escape character",
+    "indented with a tab",
+    "cannot start with '-'",
+    "placement of ':'",
+    "wrongly indented line in block scalar",
+];
 
 fn mistyped(random: &mut StdRng) -> String {
     let mut text: String = (0..random.random_range(1..4)).map(|_| *ENTRIES.choose(random).unwrap()).collect();
@@ -97,15 +108,17 @@ fn read(bytes: &[u8]) -> Result<Value, String> {
 }
 
 /// Compares the files that Go reads, and returns their number.
-fn compare(files: &[Vec<u8>]) -> usize {
+fn compare(files: &[Vec<u8>], may_reject: bool) -> usize {
     let answers = ask_go("yaml", &files.iter().map(|file| json!(STANDARD.encode(file))).collect());
     let read_by_go: Vec<_> =
         files.iter().zip(&answers).filter_map(|(file, answer)| Some((file, answer.get("value")?))).collect();
     let differing = read_by_go.iter().filter_map(|(file, go)| {
         let ours = read(file);
-        // Go ignores what follows a quoted text at the top. Neither takes that for a configuration.
-        let is_quoted_text = file.starts_with(b"\"") && go.is_string() && ours.is_err();
-        (ours.as_ref() != Ok(*go) && !is_quoted_text).then(|| {
+        // Go ignores what follows a scalar at the top. Neither takes that for a configuration.
+        let is_scalar = !go.is_object() && !go.is_array() && ours.is_err();
+        let is_rejected =
+            ours.as_ref().is_err_and(|error| REJECTIONS.iter().any(|part| error.contains(part)));
+        (ours.as_ref() != Ok(*go) && !is_scalar && !(may_reject && is_rejected)).then(|| {
             format!("{}\n  Go: {go}\n  ours: {}", file.escape_ascii(), ours.unwrap_or_else(Value::from))
         })
     });
@@ -125,9 +138,9 @@ fn encodings_are_read_as_in_go() {
             marked.clone().into_bytes(),
         ]
     };
-    let apostrophes = r#"{a: "it\'s \\'ä\'", b: 'c\', d: e\'f}"#;
+    let apostrophes = r#"{a: "it's \\'ä'", b: 'c\', d: e\'f}"#;
     let files: Vec<Vec<u8>> = ENTRIES.iter().chain([&apostrophes]).flat_map(forms).collect();
-    assert_eq!(compare(&files), files.len());
+    assert_eq!(compare(&files, false), files.len());
 }
 
 #[test]
@@ -137,5 +150,5 @@ fn mistyped_files_are_read_as_in_go() {
     let texts = (0..sized(10_000, 200_000)).map(|_| mistyped(&mut random));
     let files: Vec<Vec<u8>> =
         texts.filter(|text| !differences.is_match(text)).map(String::into_bytes).collect();
-    assert!(compare(&files) > sized(5_000, 100_000));
+    assert!(compare(&files, true) > sized(5_000, 100_000));
 }

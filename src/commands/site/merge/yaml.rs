@@ -40,7 +40,8 @@ pub(in crate::commands::site) fn flow(value: &Value) -> String {
             if is_plain && values(text).is_ok_and(|read| read == *value) {
                 text.clone()
             } else {
-                value.to_string()
+                // Unlike serde_json, this also escapes the characters that YAML refuses in quotes.
+                quartermaster_kit::provider::Value::from(text.as_str()).to_json()
             }
         }
         Value::Array(items) => format!("[{}]", items.iter().map(flow).collect::<Vec<_>>().join(", ")),

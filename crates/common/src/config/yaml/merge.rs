@@ -1,8 +1,9 @@
-//! Merge keys as YAML defines them: a map's own entries win, wherever `<<` stands.
+//! Resolves merge keys (`<<`). YAML lets a map's own entries win wherever `<<` stands, but in Choria Provisioner
+//! the merged entries replace those before them.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
-use super::{YamlKey, YamlNode};
+use super::{YamlError, YamlKey, YamlNode, YamlValue};
 
 pub(super) type Entries = Vec<(YamlKey, YamlNode)>;
 
@@ -28,4 +29,33 @@ fn put(entries: &mut Entries, place: usize, entry: (YamlKey, YamlNode)) {
         Some(earlier) => *earlier = entry,
         None => entries.push(entry),
     }
+}
+
+/// The value of a merge key: a map, or a list of maps.
+pub(super) fn merged_maps(node: YamlNode) -> Result<Vec<Entries>, YamlError> {
+    let maps = match node.value {
+        YamlValue::List(maps) => maps,
+        _ => vec![node],
+    };
+
+    let entries = |map: YamlNode| match map.value {
+        YamlValue::Map(found) => Ok(found),
+        YamlValue::Null => Ok(Vec::new()),
+        _ => Err(YamlError::merge_needs_map(map.place)),
+    };
+    maps.into_iter().map(entries).collect()
+}
+
+/// Appends the entries of `maps`, and removes earlier ones with the same keys. The first map takes precedence.
+pub(super) fn replace_entries(entries: &mut Entries, maps: Vec<Entries>) {
+    let (mut names, mut merged) = (HashSet::new(), Vec::new());
+    for found in maps {
+        // Within one map, the last entry of a key counts.
+        let first_new = merged.len();
+        merged.extend(found.into_iter().rev().filter(|(key, _)| names.insert(key.text.clone())));
+        merged.get_mut(first_new..).unwrap_or_default().reverse();
+    }
+
+    entries.retain(|(key, _)| !names.contains(&key.text));
+    entries.append(&mut merged);
 }

@@ -1,19 +1,14 @@
 //! Parses YAML into a tree that records the position of every value.
 //!
-//! `parsers` reads the syntax, `tree` builds the values within limits, and `scalar` gives them their types.
+//! `events` reads the syntax, `tree` builds the values within limits, and `scalar` gives them their types.
 //! Only the first document is used; aliases and merge keys are resolved.
-//!
-//! There are two parsers, and a text that either one reads is accepted. The strict one follows YAML 1.2.
-//! The lenient one tolerates what the Choria Provisioner does, whose configuration files must keep working.
 
+pub mod events;
 mod merge;
-mod parsers;
 mod scalar;
 mod tree;
 
-use std::borrow::Cow;
-
-use self::tree::{Dialect, TreeBuilder};
+use self::tree::{Dialect, build};
 use super::fault::TextPosition;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -117,6 +112,39 @@ pub struct YamlError {
     pub help: Option<&'static str>,
 }
 
+impl YamlError {
+    pub fn new(what: impl Into<String>, place: TextPosition, help: &'static str) -> Self {
+        Self { what: what.into(), place, help: Some(help) }
+    }
+
+    pub fn undefined_alias(place: TextPosition) -> Self {
+        let what = "this alias refers to an anchor that is not defined earlier, or to a value that contains the alias";
+        Self::new(
+            what,
+            place,
+            "define the anchor with `&name` first, or put text that begins with `*` in quotes",
+        )
+    }
+
+    pub fn key_is_not_text(place: TextPosition) -> Self {
+        Self::new(
+            "a list or mapping cannot be a key",
+            place,
+            "put text that begins with `{` or `[` in quotes",
+        )
+    }
+
+    pub fn merge_needs_map(place: TextPosition) -> Self {
+        let what = "the merge key `<<` needs a mapping or a list of mappings";
+        Self::new(what, place, "write `<<: *name`, where `&name` is the anchor of a mapping")
+    }
+
+    pub fn expands_too_much(place: TextPosition) -> Self {
+        let what = "the anchors, aliases and merge keys of the YAML document expand to too much data";
+        Self::new(what, place, "use fewer aliases, or use them for smaller values")
+    }
+}
+
 #[derive(Debug, Clone, PartialEq)]
 pub struct YamlDocument {
     /// The first document; `None` if there is none.
@@ -129,7 +157,6 @@ pub struct YamlDocument {
 // limit: the YAML configuration: {} values, where an alias counts as a copy
 // limit: a rules file: {} values, where an alias counts as a copy
 const MAX_NODES: usize = 20_000;
-const LARGE_TEXT: usize = 256 * 1024;
 
 /// Parses `text`.
 ///
@@ -141,53 +168,18 @@ pub fn parse(text: &str) -> Result<YamlDocument, YamlError> {
 
 /// Like [`parse`], for data with up to this many values.
 pub fn parse_up_to(text: &str, max_nodes: usize) -> Result<YamlDocument, YamlError> {
-    parse_in(Dialect::Choria, text, max_nodes)
+    build(Dialect::Choria, text, max_nodes)
 }
 
 /// Like [`parse_up_to`], for data that is passed on. Unknown tags are errors, and a map's own entries
 /// override those of a merge key.
 pub fn parse_data(text: &str, max_nodes: usize) -> Result<YamlDocument, YamlError> {
-    parse_in(Dialect::Data, text, max_nodes)
+    build(Dialect::Data, text, max_nodes)
 }
 
 /// Like [`parse_data`], but it accepts unknown tags, such as those of Ansible.
 pub fn parse_inventory(text: &str, max_nodes: usize) -> Result<YamlDocument, YamlError> {
-    parse_in(Dialect::Inventory, text, max_nodes)
-}
-
-fn parse_in(dialect: Dialect, text: &str, max_nodes: usize) -> Result<YamlDocument, YamlError> {
-    // Both parsers mishandle a block scalar in a last line without a line end.
-    let ended = if text.ends_with('\n') { Cow::Borrowed(text) } else { Cow::Owned(format!("{text}\n")) };
-    parsers::check_tag_prefixes(text)?;
-
-    let mut tree = TreeBuilder::new(dialect, text, max_nodes);
-    // The strict parser reads all that is in brackets before it reports the first value, with a hundred bytes
-    // for each. So a large text goes to the lenient one first, where the limits apply in time.
-    if text.len() > LARGE_TEXT {
-        match parsers::read_leniently(&ended, &mut tree) {
-            Ok(()) => return Ok(tree.finish()),
-            // After a syntax error, the strict parser may try if the commas show that there are few values.
-            Err(error) if error.help.is_none() && text.matches(',').count() <= MAX_NODES => {}
-            Err(error) => return Err(parsers::explain(text, error)),
-        }
-        tree = TreeBuilder::new(dialect, text, max_nodes);
-    }
-
-    // Only a syntax error, which has no `help`, is worth a second parser. The limits are the same for both.
-    let strict = match parsers::read_strictly(&ended, &mut tree) {
-        Err(error) if error.help.is_none() => error,
-        read => return read.map(|()| tree.finish()),
-    };
-
-    tree = TreeBuilder::new(dialect, text, max_nodes);
-    match parsers::read_leniently(&ended, &mut tree) {
-        Ok(()) => Ok(tree.finish()),
-        // What the strict parser stopped at is not the mistake if the other one got past it.
-        Err(error) if error.help.is_some() || tree.last_line() > strict.place.line => {
-            Err(parsers::explain(text, error))
-        }
-        Err(_) => Err(parsers::explain(text, strict)),
-    }
+    build(Dialect::Inventory, text, max_nodes)
 }
 
 #[cfg(test)]

@@ -38,6 +38,37 @@ mod scalars {
     #[test] fn tags_decide() { assert_eq!(value("!!str 60"), text("60")); assert_eq!(value("!!int \"60\""), YamlValue::Integer(60)); assert_eq!(value("!site 60"), text("60")) }
 }
 
+/// The expected values are those of release 0.6.0.
+#[test]
+fn rare_spellings_keep_their_meaning() {
+    assert_eq!(value("089"), YamlValue::Float(89.0));
+    assert_eq!(value("!!str"), text(""));
+    assert_eq!(value("?b"), text("?b"));
+    assert_eq!(value("'a\u{2028}b'"), text("a\u{2028}b"));
+    assert_eq!(root("|\n  a"), text("a"));
+    assert_eq!(root("|\n  a\n"), text("a\n"));
+    assert_eq!(root("|\n  a\n  "), text("a\n"));
+    assert!(matches!(root(": a"), YamlValue::Map(entries) if entries[0].0.text.is_empty()));
+    assert!(matches!(value("[\n'a',\n'b'\n]"), YamlValue::List(items) if items.len() == 2));
+}
+
+#[test]
+fn places_include_tags_and_anchors() {
+    let YamlValue::Map(entries) = root("!!str yes: &x !!int 1\n") else { panic!() };
+    let places = [entries[0].0.place, entries[0].1.place].map(|place| (place.offset, place.length));
+    assert_eq!(places, [(0, 9), (11, 10)]);
+}
+
+#[test]
+fn syntax_errors_do_not_quote_values() {
+    for text in
+        ["token: \"s3cret", "token: s3cret: a", "token: *s3cret", "token: 's3cret'x", "token: !s3cret!a b"]
+    {
+        let error = parse(text).unwrap_err();
+        assert!(!format!("{error:?}").contains("s3cret"), "{error}");
+    }
+}
+
 #[test]
 fn values_know_their_place() {
     let YamlValue::Map(entries) = root("# é\nfeatures:\n  pki: yes\n") else { panic!() };
@@ -95,6 +126,15 @@ mod syntax {
     #[test] fn an_unclosed_bracket() { refused("a: [1, 2\nb: 3\n", 2, 2, "YAML") }
     #[test] fn an_unclosed_quote() { refused("a: \"b\n", 1, 4, "YAML") }
     #[test] fn a_map_as_key() { refused("? {a: 1}\n: 2\n", 1, 3, "key") }
+    #[test] fn a_comment_without_a_space() { refused("a: \"b\"#c\n", 1, 7, "comments must be separated"); refused("a: [b]#c\n", 1, 7, "comments must be separated") }
+    #[test] fn an_escaped_apostrophe() { assert!(parse("a: \"it\\'s\"\n").unwrap_err().help.unwrap().contains("apostrophe")) }
+    #[test] fn a_tab_indent_after_plain_text() { refused("- a: b\n\tc: d\n", 2, 1, "indented with a tab") }
+    #[test] fn a_tab_indent_in_brackets() { refused("a: [\n\tb\n]\n", 2, 1, "tab") }
+    #[test] fn a_control_character() { assert!(parse("a: b\u{1b}c\n").unwrap_err().help.unwrap().contains("control character")) }
+    #[test] fn a_question_mark_in_brackets() { refused("a: [?b]\n", 1, 5, "`?`") }
+    #[test] fn an_anchor_inside_of_its_namesake() { refused("a: &x [&x b]\n", 1, 8, "same name") }
+    #[test] fn an_alias_without_a_complete_anchor() { refused("a: *x\n", 1, 4, "not defined"); refused("a: &x [*x]\n", 1, 8, "contains the alias") }
+    #[test] fn line_ends_of_yaml_1_1() { for text in ["a: 1\n# é\u{2028}b: 2\n", "a:\n 'é\u{85}b'\n", "a:\n 'é\u{2029} b'\n", "a:\n- é\u{2028}- b\n"] { refused(text, 2, 4, "ends a line") } }
     #[test] fn endless_nesting() { refused(&"[".repeat(40), 1, 33, "nested") }
     #[test] fn endless_aliases() {
         let mut bomb = "a0: &a0 [x, x, x, x, x, x, x, x, x]\n".to_owned();
