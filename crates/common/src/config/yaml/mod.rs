@@ -177,10 +177,5 @@ pub fn parse_data(text: &str, max_nodes: usize) -> Result<YamlDocument, YamlErro
     build(Dialect::Data, text, max_nodes)
 }
 
-/// Like [`parse_data`], but it accepts unknown tags, such as those of Ansible.
-pub fn parse_inventory(text: &str, max_nodes: usize) -> Result<YamlDocument, YamlError> {
-    build(Dialect::Inventory, text, max_nodes)
-}
-
 #[cfg(test)]
 mod tests;

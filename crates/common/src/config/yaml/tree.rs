@@ -20,8 +20,6 @@ pub(super) enum Dialect {
     Choria,
     /// For [`super::parse_data`]: unknown tags are errors, and a map's own entries override merged ones.
     Data,
-    /// For inventories: unknown tags are accepted, and a map's own entries override merged ones.
-    Inventory,
 }
 
 #[derive(Clone, Copy)]
