@@ -200,6 +200,30 @@ fn write_sorted(text: &str, out: &mut String) -> Result<(), JsonError> {
     Ok(())
 }
 
+/// The names and values of a JSON object as slices of `text`, in their order and including repeated names.
+/// Names keep their quotes and escapes.
+///
+/// # Errors
+/// `text` is not exactly one JSON object.
+pub fn members(text: &str) -> Result<Vec<(&RawValue, &RawValue)>, serde_json::Error> {
+    struct InOrder;
+    impl<'de> Visitor<'de> for InOrder {
+        type Value = Vec<(&'de RawValue, &'de RawValue)>;
+
+        fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+            out.write_str("an object")
+        }
+
+        fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+            std::iter::from_fn(|| map.next_entry().transpose()).collect()
+        }
+    }
+
+    let mut parser = serde_json::Deserializer::from_str(text);
+    let members = parser.deserialize_map(InOrder)?;
+    parser.end().map(|()| members)
+}
+
 /// Decodes a JSON object within `limits`. Unlike serde, it doesn't accept a list for a struct.
 pub fn object<'de, T: Deserialize<'de>>(bytes: &'de [u8], limits: &Limits) -> Result<T, JsonError> {
     check(bytes, limits)?;
@@ -240,7 +264,7 @@ fn write<T: Serialize + ?Sized>(out: impl io::Write, value: &T) {
 }
 
 /// Counts the bytes written.
-struct Count(usize);
+pub(crate) struct Count(pub(crate) usize);
 
 impl io::Write for Count {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {

@@ -139,15 +139,19 @@ fn expand(parts: &NumberParts<'_>, exponent: &str) -> Result<String, NumberError
     Ok(format!("{sign}{zero}{kept}"))
 }
 
+/// See [`Number::normal`]. `text` has no exponent.
+pub(super) fn normal(mut text: &str) -> &str {
+    if text.contains('.') {
+        text = text.trim_end_matches('0').trim_end_matches('.');
+    }
+    if text == "-0" { "0" } else { text }
+}
+
 impl Number {
     /// The canonical form, without trailing zeros after the decimal point and without `-0`. Equal numbers
     /// have the same text.
     pub fn normal(&self) -> &str {
-        let mut text = &*self.0;
-        if text.contains('.') {
-            text = text.trim_end_matches('0').trim_end_matches('.');
-        }
-        if text == "-0" { "0" } else { text }
+        normal(&self.0)
     }
 
     /// The digits as written, without exponent.

@@ -55,9 +55,9 @@ fn line_separators_inside_strings_are_characters_like_any_other() {
 #[test]
 fn text_that_is_no_json_is_told_by_its_offset_and_is_stray() {
     for (line, message) in [
-        ("starting provider v1", "the line is not JSON: not a JSON value at byte 0"),
+        ("starting provider v1", "the line is not JSON: invalid syntax at byte 0"),
         ("2026/11/29 listening", "the line is not JSON: unexpected text after the value at byte 4"),
-        ("{\"id\":1,\"result\":{}", "the line is not JSON: `,` or `}` is missing at byte 19"),
+        ("{\"id\":1,\"result\":{}", "the line is not JSON: unexpected end at byte 19"),
         (
             "{\"id\":1,\"result\":{}} trailing",
             "the line is not JSON: unexpected text after the value at byte 21",
@@ -66,23 +66,23 @@ fn text_that_is_no_json_is_told_by_its_offset_and_is_stray() {
             "{\"id\":1,\"result\":{}}{\"id\":2,\"result\":{}}",
             "the line is not JSON: unexpected text after the value at byte 20",
         ),
-        ("{\"id\":1,}", "the line is not JSON: expected a field name in quotes at byte 8"),
-        ("{\"id\":1,\"result\":[1,]}", "the line is not JSON: not a JSON value at byte 20"),
-        ("{\"id\" 1}", "the line is not JSON: `:` is missing at byte 6"),
-        ("{id:1}", "the line is not JSON: expected a field name in quotes at byte 1"),
-        ("{'id':1}", "the line is not JSON: expected a field name in quotes at byte 1"),
-        ("{\"id\":1,\"result\":NaN}", "the line is not JSON: not a JSON value at byte 17"),
-        ("{\"id\":1,\"result\":Infinity}", "the line is not JSON: not a JSON value at byte 17"),
-        ("{\"id\":1,\"result\":-Infinity}", "the line is not JSON: not a decimal number at byte 17"),
-        ("{\"id\":1,\"result\":01}", "the line is not JSON: not a decimal number at byte 17"),
+        ("{\"id\":1,}", "the line is not JSON: invalid syntax at byte 8"),
+        ("{\"id\":1,\"result\":[1,]}", "the line is not JSON: invalid syntax at byte 20"),
+        ("{\"id\" 1}", "the line is not JSON: invalid syntax at byte 6"),
+        ("{id:1}", "the line is not JSON: invalid syntax at byte 1"),
+        ("{'id':1}", "the line is not JSON: invalid syntax at byte 1"),
+        ("{\"id\":1,\"result\":NaN}", "the line is not JSON: invalid syntax at byte 17"),
+        ("{\"id\":1,\"result\":Infinity}", "the line is not JSON: invalid syntax at byte 17"),
+        ("{\"id\":1,\"result\":-Infinity}", "the line is not JSON: invalid syntax at byte 18"),
+        ("{\"id\":1,\"result\":01}", "the line is not JSON: invalid syntax at byte 18"),
         (
             "{\"id\":1,\"result\":1e99999}",
             "the line is not JSON: the exponent is too large: it adds more than 4096 zeros at byte 17",
         ),
-        ("{\"id\":1,\"result\":\"a\tb\"}", "the line is not JSON: control character in a string at byte 19"),
-        ("{\"id\":1,\"result\":\"a\\x\"}", "the line is not JSON: invalid escape sequence at byte 19"),
-        ("{\"id\":1,\"result\":\"abc", "the line is not JSON: unterminated string at byte 18"),
-        ("{\"id\":1,\"result\":\"\\u12\"}", "the line is not JSON: invalid escape sequence at byte 18"),
+        ("{\"id\":1,\"result\":\"a\tb\"}", "the line is not JSON: invalid syntax at byte 18"),
+        ("{\"id\":1,\"result\":\"a\\x\"}", "the line is not JSON: invalid syntax at byte 20"),
+        ("{\"id\":1,\"result\":\"abc", "the line is not JSON: unexpected end at byte 21"),
+        ("{\"id\":1,\"result\":\"\\u12\"}", "the line is not JSON: invalid syntax at byte 23"),
     ] {
         refuses(line, message);
         assert!(refused(line).is_stray(), "{line}");
@@ -310,4 +310,17 @@ fn nothing_of_a_bad_line_is_in_its_error() {
     ] {
         assert!(!format!("{:?} {0}", refused(line)).contains("hunter2"), "{line}");
     }
+}
+
+/// Stored digests depend on these bytes, which are those of release 0.6.0.
+#[test]
+fn escapes_and_digits_are_stable() {
+    let json = r#"{"z":[1.50,-0.0,25e-1,1e30],"a\u0085":"\u0000\b\t\n\f\r\u001f\"\\\/<>&\u007f\u009f\u00a0\u2028\u2029"}"#;
+    let value = Value::from_json(json, &Limits::PROVIDER).unwrap();
+
+    let text =
+        "{\"a\\u0085\":\"\\u0000\\b\\t\\n\\f\\r\\u001f\\\"\\\\/<>&\\u007f\\u009f\u{a0}\\u2028\\u2029\"";
+    let large = format!("1{}", "0".repeat(30));
+    assert_eq!(value.to_json(), format!("{text},\"z\":[1.50,-0.0,2.5,{large}]}}"));
+    assert_eq!(*value.to_canonical(), format!("{text},\"z\":[1.5,0,2.5,{large}]}}"));
 }

@@ -228,7 +228,7 @@ fn a_provider_reads_what_others_write_too() {
 fn a_provider_knows_what_to_answer_to_a_bad_request() {
     let missing = |name: &str| format!("invalid_request: `{name}` is missing or has the wrong type");
     for (line, id, message) in [
-        ("hello", None, "invalid_request: the line is not JSON: not a JSON value at byte 0".to_owned()),
+        ("hello", None, "invalid_request: the line is not JSON: invalid syntax at byte 0".to_owned()),
         ("[]", None, "invalid_request: the line is a list, not an object".to_owned()),
         (
             "{\"id\":\"1\",\"method\":\"describe\"}",

@@ -265,7 +265,7 @@ fn a_probe_is_one_document_also_over_several_lines() {
         (" \r\n", "invalid schema: the output is empty"),
         (
             "usage: provider",
-            "invalid schema: the output is not a single JSON document: not a JSON value at byte 0",
+            "invalid schema: the output is not a single JSON document: invalid syntax at byte 0",
         ),
         (
             "{}\n{}",

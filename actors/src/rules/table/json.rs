@@ -6,10 +6,8 @@
 //! depth.
 
 use std::borrow::Cow;
-use std::fmt;
 
 use quartermaster_kit::provider::{Limits, Members, Number, Value};
-use serde::de::{Deserializer as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::index::RowDefect;
@@ -32,25 +30,8 @@ pub(super) fn members(json: &str) -> Option<Vec<Member<'_>>> {
     if !json.starts_with('{') {
         return None;
     }
-    serde_json::Deserializer::from_str(json).deserialize_map(MemberVisitor).ok()
-}
-
-struct MemberVisitor;
-
-impl<'t> Visitor<'t> for MemberVisitor {
-    type Value = Vec<Member<'t>>;
-
-    fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'t>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        let mut members = Vec::new();
-        while let Some((name, value)) = map.next_entry::<&RawValue, &RawValue>()? {
-            members.push((scalar(name.get()).unwrap_or_default(), value.get()));
-        }
-        Ok(members)
-    }
+    let members = quartermaster_kit::json::members(json).ok()?.into_iter();
+    Some(members.map(|(name, value)| (scalar(name.get()).unwrap_or_default(), value.get())).collect())
 }
 
 /// `None` if this is not a list.
@@ -83,7 +64,7 @@ pub(super) fn scalar(json: &str) -> Option<Cow<'_, str>> {
         return Some(json.trim_matches('"').into());
     }
 
-    // Unlike serde_json, this parser accepts half of a surrogate pair, as in a note that was cut off.
+    // Unlike a `String`, a `Value` accepts half of a surrogate pair, as in a note that was cut off.
     let value = Value::from_json(json, &Limits::PROVIDER).ok()?;
     Some(value.as_str()?.to_owned().into())
 }
