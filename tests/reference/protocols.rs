@@ -39,7 +39,7 @@ fn shapes(source: &str) -> String {
     for line in lines {
         let derives =
             line.starts_with("#[derive(") && (line.contains("Serialize") || line.contains("Deserialize"));
-        if derives || line.starts_with("named_enum!") || line.starts_with("impl ActionOutput for") {
+        if derives || line.starts_with("named_enum!") {
             taking = true;
         }
         let constant = !line.starts_with(' ') && line.contains("const ") && line.contains(": &str =");

@@ -10,10 +10,12 @@ use std::fmt;
 
 use quartermaster_kit::json::{self, Limits};
 use quartermaster_kit::text::escape_bounded;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use zeroize::Zeroizing;
 
+use crate::choria::fields::{self, FieldError};
 use crate::choria::rpc::{RpcError, RpcReply, StatusCode};
 
 /// The inputs of `choria_provision#jwt`, which returns the login that the host has for provisioning.
@@ -147,7 +149,8 @@ pub fn decode_input<'de, T: Deserialize<'de>>(data: &'de RawValue) -> Result<T, 
     json::object(data.get().as_bytes(), &Limits::FRAME).map_err(RpcError::Json)
 }
 
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Default, Deserialize)]
+#[serde(default)]
 pub struct JwtReply {
     /// The host's provisioning.jwt, as stored on its disk. Empty if missing.
     pub jwt: String,
@@ -184,142 +187,69 @@ pub struct CsrReply {
     pub ssldir: String,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Deserialize)]
 pub struct InventoryReply {
     pub version: String,
     /// Whether the host supports `release_update`; false if missing.
+    #[serde(default)]
     pub upgradable: bool,
     /// All outputs, unchanged.
+    #[serde(skip)]
     pub raw: Box<RawValue>,
 }
 
 /// The output of `configure`, `restart`, `shutdown` and `release_update`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct MessageReply {
     /// What the host did, in its own words.
     pub message: String,
 }
 
-/// The members of a JSON object. If a key is repeated, the last value counts.
-pub struct OutputFields<'a> {
-    /// The whole object, unchanged.
-    raw: &'a RawValue,
-    values: BTreeMap<Cow<'a, str>, &'a RawValue>,
-}
-
-impl<'a> OutputFields<'a> {
-    fn read(raw: &'a RawValue) -> Result<Self, RpcError> {
-        if !raw.get().starts_with('{') {
-            let found = json::type_name(raw.get());
-            return Err(RpcError::Output { key: "data", expected: "object", found });
-        }
-        json::check(raw.get().as_bytes(), &Limits::FRAME).map_err(RpcError::Json)?;
-
-        let values = serde_json::from_str(raw.get()).map_err(|error| RpcError::invalid(&error))?;
-        Ok(Self { raw, values })
-    }
-
-    /// The string `key`.
-    ///
-    /// # Errors
-    /// [`RpcError::Output`] if it is missing or not a string.
-    pub fn string(&self, key: &'static str) -> Result<String, RpcError> {
-        self.value(key, "string")
-    }
-
-    /// The string `key`; empty if missing.
-    ///
-    /// # Errors
-    /// [`RpcError::Output`] if it is not a string.
-    pub(crate) fn string_or_empty(&self, key: &'static str) -> Result<String, RpcError> {
-        self.or_default(key, "string")
-    }
-
-    /// The value `key`, whose JSON type is `expected`; the default if missing.
-    ///
-    /// # Errors
-    /// [`RpcError::Output`] if it has another type.
-    pub fn or_default<T: Deserialize<'a> + Default>(
-        &self,
-        key: &'static str,
-        expected: &'static str,
-    ) -> Result<T, RpcError> {
-        if self.values.contains_key(key) { self.value(key, expected) } else { Ok(T::default()) }
-    }
-
-    fn value<T: Deserialize<'a>>(&self, key: &'static str, expected: &'static str) -> Result<T, RpcError> {
-        let Some(raw) = self.values.get(key) else {
-            return Err(RpcError::Output { key, expected, found: "missing" });
-        };
-
-        let found = json::type_name(raw.get());
-        if found != expected {
-            return Err(RpcError::Output { key, expected, found });
-        }
-        serde_json::from_str(raw.get()).map_err(|_| RpcError::Output { key, expected, found: "unreadable" })
+pub trait ActionOutput: DeserializeOwned {
+    /// `data` is within the limits.
+    fn decode(data: &RawValue) -> Result<Self, FieldError> {
+        fields::decode(data.get())
     }
 }
 
-pub trait ActionOutput: Sized {
-    /// Reads the outputs from the reply's data.
-    ///
-    /// # Errors
-    /// [`RpcError::Output`] for the first field that is missing or has the wrong type.
-    fn from_fields(fields: &OutputFields<'_>) -> Result<Self, RpcError>;
+impl ActionOutput for JwtReply {}
+impl ActionOutput for CsrReply {}
+impl ActionOutput for MessageReply {}
+
+impl ActionOutput for InventoryReply {
+    fn decode(data: &RawValue) -> Result<Self, FieldError> {
+        Ok(Self { raw: data.to_owned(), ..fields::decode(data.get())? })
+    }
 }
 
-impl ActionOutput for JwtReply {
-    fn from_fields(fields: &OutputFields<'_>) -> Result<Self, RpcError> {
-        Ok(Self { jwt: fields.string_or_empty("jwt")?, ecdh_public: fields.string_or_empty("ecdh_public")? })
-    }
+/// A host may omit the fields of a [`Gen25519Reply`], but stored data must have them.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Gen25519Outputs {
+    public_key: String,
+    directory: String,
+    signature: String,
 }
 
 impl ActionOutput for Gen25519Reply {
-    fn from_fields(fields: &OutputFields<'_>) -> Result<Self, RpcError> {
-        Ok(Self {
-            public_key: fields.string_or_empty("public_key")?,
-            directory: fields.string_or_empty("directory")?,
-            signature: fields.string_or_empty("signature")?,
-        })
-    }
-}
-
-impl ActionOutput for CsrReply {
-    fn from_fields(fields: &OutputFields<'_>) -> Result<Self, RpcError> {
-        Ok(Self {
-            csr: fields.string("csr")?,
-            public_key: fields.string("public_key")?,
-            ssldir: fields.string("ssldir")?,
-        })
-    }
-}
-
-impl ActionOutput for InventoryReply {
-    fn from_fields(fields: &OutputFields<'_>) -> Result<Self, RpcError> {
-        Ok(Self {
-            version: fields.string("version")?,
-            upgradable: fields.or_default("upgradable", "bool")?,
-            raw: fields.raw.to_owned(),
-        })
-    }
-}
-
-impl ActionOutput for MessageReply {
-    fn from_fields(fields: &OutputFields<'_>) -> Result<Self, RpcError> {
-        Ok(Self { message: fields.string("message")? })
+    fn decode(data: &RawValue) -> Result<Self, FieldError> {
+        let Gen25519Outputs { public_key, directory, signature } = fields::decode(data.get())?;
+        Ok(Self { public_key, directory, signature })
     }
 }
 
 /// Decodes the outputs of a successful action.
 ///
 /// # Errors
-/// [`RpcError::Refused`] for any status except 0, otherwise the errors of [`ActionOutput::from_fields`].
+/// [`RpcError::Refused`] for any status except 0, and [`RpcError::Output`] for the first invalid field.
 pub fn decode_output<T: ActionOutput>(reply: &RpcReply) -> Result<T, RpcError> {
     if reply.statuscode != StatusCode::Ok {
         let message = escape_bounded(&reply.statusmsg, 200);
         return Err(RpcError::Refused { code: reply.statuscode, message });
     }
-    T::from_fields(&OutputFields::read(&reply.data)?)
+
+    json::check(reply.data.get().as_bytes(), &Limits::FRAME).map_err(RpcError::Json)?;
+    T::decode(&reply.data).map_err(RpcError::Output)
 }
 
 #[cfg(test)]
@@ -408,7 +338,8 @@ mod tests {
 
     fn bad<T: ActionOutput + fmt::Debug>(data: &str, expected: &str) {
         let error = decode_output::<T>(&reply(StatusCode::Ok, "OK", data)).expect_err(data);
-        assert_eq!(error.to_string(), expected);
+        let shown = error.to_string();
+        assert!(shown.starts_with(expected) && !shown.contains("s3cret"), "{shown}");
     }
 
     #[test]
@@ -428,24 +359,25 @@ mod tests {
 
     #[test]
     fn what_has_no_default_must_be_there() {
-        bad::<MessageReply>("{}", "`message` should be string but is missing");
-        bad::<InventoryReply>("{}", "`version` should be string but is missing");
-        bad::<CsrReply>(r#"{"csr":"","public_key":""}"#, "`ssldir` should be string but is missing");
+        bad::<MessageReply>("{}", "missing field `message`");
+        bad::<InventoryReply>("{}", "missing field `version`");
+        bad::<CsrReply>(r#"{"csr":"","public_key":""}"#, "missing field `ssldir`");
     }
 
     #[test]
     fn wrong_types_are_named() {
-        bad::<MessageReply>(r#"{"message":7}"#, "`message` should be string but is number");
-        bad::<MessageReply>(r#"{"message":null}"#, "`message` should be string but is null");
-        bad::<JwtReply>(r#"{"jwt":["a"]}"#, "`jwt` should be string but is list");
-        bad::<Gen25519Reply>(r#"{"public_key":{}}"#, "`public_key` should be string but is object");
+        bad::<MessageReply>(r#"{"message":7}"#, "`message`: invalid type integer, expected a string");
+        bad::<MessageReply>(r#"{"message":null}"#, "`message`: invalid type null, expected a string");
+        bad::<JwtReply>(r#"{"jwt":["a"]}"#, "`jwt`: invalid type sequence, expected a string");
+        bad::<Gen25519Reply>(r#"{"public_key":{}}"#, "`public_key`: invalid type map, expected a string");
         bad::<InventoryReply>(
-            r#"{"version":"1","upgradable":"yes"}"#,
-            "`upgradable` should be bool but is string",
+            r#"{"version":"1","upgradable":"s3cret"}"#,
+            "`upgradable`: invalid type string, expected a boolean",
         );
-        bad::<MessageReply>("[]", "`data` should be object but is list");
-        bad::<MessageReply>("\"\"", "`data` should be object but is string");
-        bad::<MessageReply>(r#"{"message":"\ud800"}"#, "`message` should be string but is unreadable");
+        bad::<MessageReply>("[]", "invalid type sequence, expected an object");
+        bad::<MessageReply>("\"\"", "invalid type string, expected an object");
+        bad::<MessageReply>(r#"{"message":"\ud800"}"#, "`message`: ");
+        bad::<JwtReply>(r#"{"jwt":"s3cret","jwt":"b"}"#, "duplicate field `jwt`");
     }
 
     #[test]

@@ -15,6 +15,7 @@ pub mod ecdh;
 pub mod envelope;
 pub mod event;
 pub mod evidence;
+pub mod fields;
 pub mod filter;
 pub mod identity;
 pub mod ksuid;

@@ -67,14 +67,8 @@ pub enum RpcError {
     },
     #[error("unknown RPC status code {number}")]
     Status { number: u8 },
-    /// An input or output is missing or has the wrong type.
-    #[error("`{key}` should be {expected} but is {found}")]
-    Output {
-        key: &'static str,
-        expected: &'static str,
-        /// The actual type; `missing` if absent.
-        found: &'static str,
-    },
+    #[error(transparent)]
+    Output(super::fields::FieldError),
 }
 
 impl RpcError {

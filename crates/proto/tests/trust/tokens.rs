@@ -360,7 +360,10 @@ fn a_provisioning_token_with_chain_data_needs_a_live_chain_issuer() {
 
 fn wrong_type(claim: &str, value: Value) {
     let error = verify(&with(claim, value)).unwrap_err();
-    assert!(matches!(&error, TokenError::Type { claim: named, .. } if *named == claim), "{claim}: {error}");
+    assert!(
+        matches!(&error, TokenError::Claim(field) if field.path.as_deref() == Some(claim)),
+        "{claim}: {error}"
+    );
 }
 
 #[test]
@@ -399,6 +402,36 @@ fn null_counts_as_absent() {
     let claims = verify(&with("chs", json!(null))).unwrap();
     assert!(!claims.chs);
     assert!(verify(&with("exp", json!(null))).unwrap().standard.exp.is_none());
+}
+
+fn verify_text(claims: &str) -> Result<ProvisioningClaims, TokenError> {
+    let text = format!(r#"{{"purpose":"choria_provisioning",{claims}}}"#);
+    let raw: Box<serde_json::value::RawValue> = serde_json::from_str(&text).unwrap();
+    verify_provisioning(&sign_claims(&raw, &ed_key()).unwrap(), &ed_verify(), RECORDED)
+}
+
+#[test]
+fn null_and_empty_claims_get_defaults() {
+    for claims in [r#""cht":null,"ou":null,"tcs":null,"extensions":null,"v2":null"#, r#""ou":"","tcs":"""#] {
+        assert_eq!(
+            verify_text(claims).unwrap().helper_json().unwrap().get(),
+            r#"{"cht":"","chs":false,"chpd":false,"extensions":null,"ou":"choria","purpose":"choria_provisioning"}"#
+        );
+    }
+}
+
+#[test]
+fn fractional_times_are_rounded_down() {
+    let standard = verify_text(r#""iat":1.9,"nbf":-0.5,"exp":4e9"#).unwrap().standard;
+    assert_eq!([standard.iat, standard.nbf, standard.exp], [Some(1), Some(-1), Some(4_000_000_000)]);
+}
+
+#[test]
+fn claim_errors_name_the_claim_but_not_its_value() {
+    for (claims, named) in [(r#""cht":"s3cret","cht":"b""#, "`cht`"), (r#""chs":"s3cret""#, "`chs`")] {
+        let error = verify_text(claims).unwrap_err().to_string();
+        assert!(error.contains(named) && !error.contains("s3cret"), "{error}");
+    }
 }
 
 // What the helper sees.

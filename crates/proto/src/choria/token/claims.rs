@@ -1,9 +1,7 @@
-//! Reads the claims of Choria's JSON Web Tokens, and reports each claim with a wrong type.
+//! Reads the claims of Choria's JSON Web Tokens. As in Go, a claim that is `null` counts as missing.
 //!
 //! `decode` verifies the signature, and only with an algorithm of the given key. Its caller must still check
 //! the times and the purpose.
-
-use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -11,11 +9,13 @@ use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, Validation};
 use quartermaster_kit::json::{self, Limits};
 use quartermaster_kit::time::WallClock;
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
 use super::{TokenError, VerifyKey};
 use crate::choria::chain::CHAIN_PREFIX;
+use crate::choria::fields;
 use crate::choria::token::shown;
 
 /// Maximum length of a token, in bytes.
@@ -35,55 +35,42 @@ const MAX_DEPTH: usize = 32;
 const LIMITS: Limits = Limits { max_bytes: MAX_TOKEN, max_depth: MAX_DEPTH, max_items: 4_096 };
 
 /// The claims that all Choria tokens have, in the order in which they are written.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct StandardClaims {
+    #[serde(deserialize_with = "or_default")]
     pub purpose: String,
     /// Trust chain signatures: the organisation's for the chain issuer, and in a token from that issuer also
     /// a dot and the issuer's own.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "non_empty", skip_serializing_if = "Option::is_none")]
     pub tcs: Option<String>,
     /// The owner's Ed25519 public key: 64 hex digits.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "non_empty", skip_serializing_if = "Option::is_none")]
     pub public_key: Option<String>,
     /// Expiry of the issuer's own token, in Unix seconds.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "unix_seconds", skip_serializing_if = "Option::is_none")]
     pub issexp: Option<i64>,
     /// Issuer: free text, `I-…` for the organisation's key, or `C-…` for a chain issuer.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "non_empty", skip_serializing_if = "Option::is_none")]
     pub iss: Option<String>,
     /// Provisioning tokens repeat the purpose here.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "non_empty", skip_serializing_if = "Option::is_none")]
     pub sub: Option<String>,
     /// Expiry, in Unix seconds.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "unix_seconds", skip_serializing_if = "Option::is_none")]
     pub exp: Option<i64>,
     /// Start of the validity, in Unix seconds.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "unix_seconds", skip_serializing_if = "Option::is_none")]
     pub nbf: Option<i64>,
     /// Time of issue, in Unix seconds.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "unix_seconds", skip_serializing_if = "Option::is_none")]
     pub iat: Option<i64>,
     /// The token's id: a KSUID with the timestamp `iat`.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "non_empty", skip_serializing_if = "Option::is_none")]
     pub jti: Option<String>,
 }
 
 impl StandardClaims {
-    pub(super) fn read(claims: &Claims) -> Result<Self, TokenError> {
-        Ok(Self {
-            purpose: claims.text("purpose")?,
-            tcs: claims.text_given("tcs")?,
-            public_key: claims.text_given("public_key")?,
-            issexp: claims.time("issexp")?,
-            iss: claims.text_given("iss")?,
-            sub: claims.text_given("sub")?,
-            exp: claims.time("exp")?,
-            nbf: claims.time("nbf")?,
-            iat: claims.time("iat")?,
-            jti: claims.text_given("jti")?,
-        })
-    }
-
     /// Whether `iss` names a chain issuer: a key that the organisation's own key has allowed to sign tokens.
     pub fn is_chained(&self) -> bool {
         self.iss.as_deref().is_some_and(|iss| iss.starts_with(CHAIN_PREFIX))
@@ -114,8 +101,8 @@ pub(crate) fn check_times(claims: &StandardClaims, now: WallClock) -> Result<(),
     Ok(())
 }
 
-/// The claims of a token, not parsed yet. If a claim is repeated, the last one counts.
-pub(crate) struct Claims(BTreeMap<String, Box<RawValue>>);
+/// The claims of a token: a JSON object within the limits.
+pub(crate) struct Claims(Box<RawValue>);
 
 /// Verifies the signature and returns the claims. The caller must check times and purpose.
 pub(crate) fn decode(jwt: &str, key: &VerifyKey) -> Result<Claims, TokenError> {
@@ -135,7 +122,7 @@ pub(crate) fn decode(jwt: &str, key: &VerifyKey) -> Result<Claims, TokenError> {
     validation.required_spec_claims.clear();
 
     match jsonwebtoken::decode::<Box<RawValue>>(jwt, &key.decoding_key(), &validation) {
-        Ok(token) => Claims::read(token.claims.get()),
+        Ok(token) => Claims::new(token.claims.get()),
         Err(error) => Err(match error.kind() {
             ErrorKind::InvalidSignature => TokenError::Signature,
             ErrorKind::Base64(_) => malformed("not base64"),
@@ -151,7 +138,7 @@ pub(crate) fn decode_unverified(jwt: &str) -> Result<Claims, TokenError> {
     let payload = jwt.split('.').nth(1).unwrap_or_default();
     let bytes = URL_SAFE_NO_PAD.decode(payload).map_err(|_| malformed("the claims are not base64"))?;
     let text = std::str::from_utf8(&bytes).map_err(|_| malformed("the claims are not UTF-8"))?;
-    Claims::read(text)
+    Claims::new(text)
 }
 
 #[derive(Deserialize)]
@@ -180,92 +167,47 @@ fn token_and_algorithm(jwt: &str) -> Result<(&str, String), TokenError> {
 }
 
 impl Claims {
-    fn read(text: &str) -> Result<Self, TokenError> {
+    fn new(text: &str) -> Result<Self, TokenError> {
         json::check(text.as_bytes(), &LIMITS)
             .map_err(|_| malformed("the claims are not JSON within limits"))?;
-        serde_json::from_str(text).map(Self).map_err(|_| malformed("the claims are not an object"))
+        let object =
+            serde_json::from_str::<Box<RawValue>>(text).ok().filter(|raw| raw.get().starts_with('{'));
+        object.map(Self).ok_or(malformed("the claims are not an object"))
     }
 
-    fn get(&self, claim: &str) -> Option<&RawValue> {
-        self.0.get(claim).map(AsRef::as_ref).filter(|raw| raw.get() != "null")
-    }
-
-    fn typed<'a, T: Deserialize<'a>>(
-        &'a self,
-        claim: &'static str,
-        expected: &'static str,
-    ) -> Result<Option<T>, TokenError> {
-        let Some(raw) = self.get(claim) else { return Ok(None) };
-        match serde_json::from_str(raw.get()) {
-            Ok(value) => Ok(Some(value)),
-            Err(_) => Err(TokenError::Type { claim, expected, found: kind(raw) }),
-        }
-    }
-
-    /// A string; empty if missing.
-    pub(super) fn text(&self, claim: &'static str) -> Result<String, TokenError> {
-        Ok(self.typed(claim, "a string")?.unwrap_or_default())
-    }
-
-    /// A string; `None` if missing or empty.
-    pub(super) fn text_given(&self, claim: &'static str) -> Result<Option<String>, TokenError> {
-        Ok(self.typed::<String>(claim, "a string")?.filter(|text| !text.is_empty()))
-    }
-
-    /// A boolean; false if missing.
-    pub(super) fn flag(&self, claim: &'static str) -> Result<bool, TokenError> {
-        Ok(self.typed(claim, "true or false")?.unwrap_or_default())
-    }
-
-    /// A list of strings; empty if missing.
-    pub(super) fn texts(&self, claim: &'static str) -> Result<Vec<String>, TokenError> {
-        Ok(self.typed(claim, "a list of strings")?.unwrap_or_default())
-    }
-
-    /// A value of type `T`; its default if missing.
-    pub(super) fn object<'a, T: Deserialize<'a> + Default>(
-        &'a self,
-        claim: &'static str,
-        expected: &'static str,
-    ) -> Result<T, TokenError> {
-        Ok(self.typed(claim, expected)?.unwrap_or_default())
-    }
-
-    /// An object with sorted keys, like in the Choria Provisioner; `None` if missing or null.
-    pub(super) fn sorted_object(&self, claim: &'static str) -> Result<Option<Box<RawValue>>, TokenError> {
-        let Some(raw) = self.get(claim) else { return Ok(None) };
-        let wrong = || TokenError::Type { claim, expected: "an object", found: kind(raw) };
-        if !raw.get().starts_with('{') {
-            return Err(wrong());
-        }
-
-        let text = json::sorted(raw.get()).map_err(|_| wrong())?;
-        RawValue::from_string(text).map(Some).map_err(|_| wrong())
-    }
-
-    /// A NumericDate, rounded down to whole seconds; `None` if missing.
-    pub(super) fn time(&self, claim: &'static str) -> Result<Option<i64>, TokenError> {
-        let Some(raw) = self.get(claim) else { return Ok(None) };
-        if let Ok(seconds) = serde_json::from_str::<i64>(raw.get()) {
-            return Ok(Some(seconds));
-        }
-
-        let wrong = TokenError::Type { claim, expected: "a number of Unix seconds", found: kind(raw) };
-        let seconds = serde_json::from_str::<f64>(raw.get()).map_err(|_| wrong)?;
-        #[expect(clippy::cast_possible_truncation, reason = "a time beyond i64 saturates")]
-        Ok(Some(seconds.floor() as i64))
+    /// Decodes the claims that `T` has. [`StandardClaims`] are read by a call of their own, because an error in
+    /// a flattened struct would not name the claim.
+    pub(super) fn read<'a, T: Deserialize<'a>>(&'a self) -> Result<T, TokenError> {
+        fields::decode(self.0.get()).map_err(TokenError::Claim)
     }
 }
 
-fn kind(raw: &RawValue) -> &'static str {
-    match raw.get().as_bytes().first() {
-        Some(b'"') => "a string",
-        Some(b'{') => "an object",
-        Some(b'[') => "a list",
-        Some(b't' | b'f') => "true or false",
-        Some(b'n') => "null",
-        _ => "a number",
+pub(super) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+    claim: D,
+) -> Result<T, D::Error> {
+    Option::deserialize(claim).map(Option::unwrap_or_default)
+}
+
+fn non_empty<'de, D: Deserializer<'de>>(claim: D) -> Result<Option<String>, D::Error> {
+    Ok(Option::<String>::deserialize(claim)?.filter(|text| !text.is_empty()))
+}
+
+/// A NumericDate, rounded down to whole seconds.
+#[expect(clippy::cast_possible_truncation, reason = "a time beyond i64 saturates")]
+fn unix_seconds<'de, D: Deserializer<'de>>(claim: D) -> Result<Option<i64>, D::Error> {
+    let number = Option::<serde_json::Number>::deserialize(claim)?;
+    Ok(number.and_then(|number| number.as_i64().or_else(|| Some(number.as_f64()?.floor() as i64))))
+}
+
+/// An object with sorted keys, like in the Choria Provisioner.
+pub(super) fn sorted_object<'de, D: Deserializer<'de>>(claim: D) -> Result<Option<Box<RawValue>>, D::Error> {
+    let Some(raw) = Option::<&RawValue>::deserialize(claim)? else { return Ok(None) };
+    if !raw.get().starts_with('{') {
+        return Err(D::Error::custom("expected an object"));
     }
+
+    let sorted = json::sorted(raw.get()).map_err(D::Error::custom)?;
+    RawValue::from_string(sorted).map(Some).map_err(D::Error::custom)
 }
 
 const fn malformed(what: &'static str) -> TokenError {

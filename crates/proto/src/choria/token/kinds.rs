@@ -14,6 +14,7 @@ use quartermaster_kit::time::WallClock;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use super::claims::{or_default, sorted_object};
 use super::{
     Claims, DEFAULT_OU, PURPOSE_CLIENT, PURPOSE_PROVISIONING, PURPOSE_SERVER, StandardClaims, TokenError,
     VerifyKey, check_times, decode, decode_unverified,
@@ -23,42 +24,48 @@ use crate::choria::token::shown;
 
 /// The claims of a provisioning token, with the names and the order of the Choria Provisioner. `Debug` shows
 /// neither the token nor the password.
-#[derive(Clone, Serialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ProvisioningClaims {
     /// The shared provisioning token in clear text. Secret.
+    #[serde(deserialize_with = "or_default")]
     pub cht: String,
     /// Protocol security. Current servers ignore it.
+    #[serde(deserialize_with = "or_default")]
     pub chs: bool,
     /// Brokers, separated by commas.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "String::is_empty")]
     pub chu: String,
     /// SRV domain for finding brokers.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "String::is_empty")]
     pub chsrv: String,
     /// Whether the server provisions by default.
+    #[serde(deserialize_with = "or_default")]
     pub chpd: bool,
     /// Path of the registration file.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "String::is_empty")]
     pub chrd: String,
     /// Paths of the facts files.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "String::is_empty")]
     pub chf: String,
     /// NATS user name.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "String::is_empty")]
     pub chusr: String,
     /// NATS password. Secret.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "String::is_empty")]
     pub chpwd: String,
     /// Custom data: an object with sorted keys, or `None`.
+    #[serde(deserialize_with = "sorted_object")]
     pub extensions: Option<Box<RawValue>>,
+    #[serde(deserialize_with = "or_default")]
     pub ou: String,
     /// Whether the server uses protocol 2.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "std::ops::Not::not")]
     pub v2: bool,
     /// Whether `release_update` is allowed.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "std::ops::Not::not")]
     pub update: bool,
-    #[serde(flatten)]
+    #[serde(flatten, skip_deserializing)]
     pub standard: StandardClaims,
 }
 
@@ -75,22 +82,10 @@ impl fmt::Debug for ProvisioningClaims {
 
 impl ProvisioningClaims {
     fn read(claims: &Claims) -> Result<Self, TokenError> {
-        let read = Self {
-            cht: claims.text("cht")?,
-            chs: claims.flag("chs")?,
-            chu: claims.text("chu")?,
-            chsrv: claims.text("chsrv")?,
-            chpd: claims.flag("chpd")?,
-            chrd: claims.text("chrd")?,
-            chf: claims.text("chf")?,
-            chusr: claims.text("chusr")?,
-            chpwd: claims.text("chpwd")?,
-            extensions: claims.sorted_object("extensions")?,
-            ou: claims.text_given("ou")?.unwrap_or_else(|| DEFAULT_OU.to_owned()),
-            v2: claims.flag("v2")?,
-            update: claims.flag("update")?,
-            standard: StandardClaims::read(claims)?,
-        };
+        let mut read = Self { standard: claims.read()?, ..claims.read()? };
+        if read.ou.is_empty() {
+            DEFAULT_OU.clone_into(&mut read.ou);
+        }
 
         // A provisioning token may state its purpose in `sub` instead.
         if read.standard.sub.as_deref() != Some(PURPOSE_PROVISIONING) {
@@ -171,31 +166,31 @@ pub struct ServerPermissions {
 }
 
 /// The claims of a server token, in the order in which they are written.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ServerClaims {
+    #[serde(deserialize_with = "or_default")]
     pub identity: String,
     /// At least one.
+    #[serde(deserialize_with = "or_default")]
     pub collectives: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub permissions: Option<ServerPermissions>,
+    #[serde(deserialize_with = "or_default")]
     pub ou: String,
     /// Additional subjects that the server may publish to.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub pub_subjects: Vec<String>,
-    #[serde(flatten)]
+    #[serde(flatten, skip_deserializing)]
     pub standard: StandardClaims,
 }
 
 impl ServerClaims {
     fn read(claims: &Claims) -> Result<Self, TokenError> {
-        let read = Self {
-            identity: claims.text_given("identity")?.ok_or(TokenError::Missing { claim: "identity" })?,
-            collectives: claims.texts("collectives")?,
-            permissions: claims.object("permissions", "an object with boolean values")?,
-            ou: claims.text("ou")?,
-            pub_subjects: claims.texts("pub_subjects")?,
-            standard: StandardClaims::read(claims)?,
-        };
+        let read = Self { standard: claims.read()?, ..claims.read()? };
+        if read.identity.is_empty() {
+            return Err(TokenError::Missing { claim: "identity" });
+        }
         read.standard.check_purpose(PURPOSE_SERVER)?;
         Ok(read)
     }
@@ -205,7 +200,7 @@ impl ServerClaims {
 /// key, through a chain issuer.
 pub fn verify_server(jwt: &str, key: &VerifyKey, now: WallClock) -> Result<ServerClaims, TokenError> {
     // The unverified claims only serve to find the signer's key, whose chain `signer_of` verifies.
-    let issuer = StandardClaims::read(&decode_unverified(jwt)?)?;
+    let issuer: StandardClaims = decode_unverified(jwt)?.read()?;
     if issuer.tcs.is_some() && !issuer.is_chained() {
         return Err(TokenError::Chain(ChainError::NotChained));
     }
@@ -258,35 +253,34 @@ pub struct ClientPermissions {
 }
 
 /// The claims of a client token that are used here, in the order in which they are written.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ClientClaims {
     /// Can have any format.
+    #[serde(deserialize_with = "or_default")]
     pub callerid: String,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub agents: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
     pub ou: String,
+    #[serde(deserialize_with = "or_default")]
     pub permissions: ClientPermissions,
     /// Additional subjects that the client may publish to.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub pub_subjects: Vec<String>,
     /// Additional subjects that the client may subscribe to.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub sub_subjects: Vec<String>,
-    #[serde(flatten)]
+    #[serde(flatten, skip_deserializing)]
     pub standard: StandardClaims,
 }
 
 impl ClientClaims {
     fn read(claims: &Claims) -> Result<Self, TokenError> {
-        let read = Self {
-            callerid: claims.text_given("callerid")?.ok_or(TokenError::Missing { claim: "callerid" })?,
-            agents: claims.texts("agents")?,
-            ou: claims.text("ou")?,
-            permissions: claims.object("permissions", "an object with boolean values")?,
-            pub_subjects: claims.texts("pub_subjects")?,
-            sub_subjects: claims.texts("sub_subjects")?,
-            standard: StandardClaims::read(claims)?,
-        };
+        let read = Self { standard: claims.read()?, ..claims.read()? };
+        if read.callerid.is_empty() {
+            return Err(TokenError::Missing { claim: "callerid" });
+        }
         read.standard.check_purpose(PURPOSE_CLIENT)?;
         Ok(read)
     }

@@ -22,6 +22,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 use x509_parser::x509::SubjectPublicKeyInfo;
 
 use crate::choria::chain::ChainError;
+use crate::choria::fields::FieldError;
 use crate::choria::pem::{PemError, find_block};
 use crate::choria::sign::MAX_KEY_TEXT;
 
@@ -136,9 +137,9 @@ pub enum TokenError {
     Signature,
     #[error("token has no claim `{claim}`")]
     Missing { claim: &'static str },
-    /// A claim has the wrong type.
-    #[error("token claim `{claim}` must be {expected} but is {found}")]
-    Type { claim: &'static str, expected: &'static str, found: &'static str },
+    /// A claim is repeated or has the wrong type.
+    #[error("token has an invalid claim: {0}")]
+    Claim(FieldError),
     #[error("token purpose is `{found}`, expected `{expected}`")]
     Purpose {
         /// Escaped and shortened.
