@@ -2,7 +2,8 @@
 
 use std::fmt::Write as _;
 
-use miette::{GraphicalReportHandler, GraphicalTheme, LabeledSpan, MietteDiagnostic, NamedSource, Report};
+use annotate_snippets::renderer::DecorStyle;
+use annotate_snippets::{Annotation, AnnotationKind, Group, Level, Renderer, Snippet};
 use quartermaster_common::cli::out::allows_color;
 use quartermaster_common::config::{Fault, Faults, Severity};
 use quartermaster_common::telemetry::plain_text;
@@ -68,47 +69,32 @@ fn message(fault: &Fault) -> String {
     }
 }
 
-/// Converts a fault for `miette`. Its place is underlined if the text of its file is known.
-fn report_of(fault: &Fault, faults: &Faults) -> Report {
-    let mut diagnostic = MietteDiagnostic::new(message(fault)).with_severity(match fault.severity {
-        Severity::Error => miette::Severity::Error,
-        Severity::Warning => miette::Severity::Warning,
-    });
-    diagnostic.help = fault.help.as_deref().map(|help| plain_text(help, false));
+/// The source lines with the fault's place underlined, if the text of its file is known.
+fn snippet<'a>(fault: &Fault, faults: &'a Faults) -> Option<Snippet<'a, Annotation<'a>>> {
+    let (file, place) = fault.file.as_deref().zip(fault.place)?;
+    let content = faults.text(file)?;
+    let span = place.offset..place.offset.saturating_add(place.length).min(content.len());
+    // The renderer panics on a range that is not part of the text.
+    content.get(span.clone())?;
 
-    if let Some(file) = fault.file.as_deref()
-        && let Some(place) = fault.place
-        && let Some(content) = faults.text(file)
-        && place.offset <= content.len()
-    {
-        let end = place.offset.saturating_add(place.length).min(content.len());
-        let label = LabeledSpan::underline(place.offset..end);
-        let source = NamedSource::new(file.to_string_lossy(), content.to_owned());
-        return Report::new(diagnostic.and_label(label)).with_source_code(source);
-    }
-
-    // `miette` only shows the location above a source line, so here it has to be part of the message.
-    diagnostic.message.insert_str(0, &location(fault));
-    Report::new(diagnostic)
+    let path = plain_text(&file.to_string_lossy(), false);
+    Some(Snippet::source(content).path(path).annotation(AnnotationKind::Primary.span(span)))
 }
 
-/// Appends the fault with its source line, or as a single line if it can't be drawn.
 fn excerpt(text: &mut String, fault: &Fault, faults: &Faults, color: bool) {
-    let report = report_of(fault, faults);
-    let theme = if color { GraphicalTheme::unicode() } else { GraphicalTheme::unicode_nocolor() };
-    let handler = GraphicalReportHandler::new_themed(theme)
-        .with_context_lines(1)
-        .with_links(false)
-        .with_wrap_lines(false)
-        .without_cause_chain();
+    let level = match fault.severity {
+        Severity::Error => Level::ERROR,
+        Severity::Warning => Level::WARNING,
+    };
+    let snippet = snippet(fault, faults);
+    // A snippet shows the location itself.
+    let location = if snippet.is_some() { String::new() } else { location(fault) };
+    let help = fault.help.as_deref().map(|help| Level::HELP.message(plain_text(help, false)));
+    let report =
+        Group::with_title(level.primary_title(location + &message(fault))).elements(snippet).elements(help);
 
-    let mut shown = String::new();
-    if handler.render_report(&mut shown, report.as_ref()).is_ok() {
-        text.push_str(&shown);
-        text.push('\n');
-    } else {
-        line(text, fault);
-    }
+    let renderer = if color { Renderer::styled() } else { Renderer::plain() };
+    let _ = writeln!(text, "{}\n", renderer.decor_style(DecorStyle::Unicode).render(&[report]));
 }
 
 #[cfg(test)]
@@ -117,19 +103,35 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn fault_without_an_excerpt_names_its_line() {
+    fn shown(content: &str, place: TextPosition) -> String {
         let mut faults = Faults::default();
+        faults.add_text("rules.yaml".as_ref(), content);
         faults.push(Fault {
             severity: Severity::Error,
             kind: FaultKind::Config,
             file: Some("rules.yaml".into()),
-            place: Some(TextPosition { line: 9, column: 34, offset: 200, length: 1 }),
+            place: Some(place),
             key: None,
             what: "wrong".to_owned(),
-            help: None,
+            help: Some("correct it".to_owned()),
         });
-        let shown = render(&faults, Style::Excerpts { color: false });
-        assert!(shown.contains("rules.yaml:9:34: wrong"), "{shown}");
+        render(&faults, Style::Excerpts { color: false })
+    }
+
+    #[test]
+    fn excerpt_underlines_the_place() {
+        let shown = shown("a: 1\nb: two\n", TextPosition { line: 2, column: 4, offset: 8, length: 3 });
+        for part in ["error: wrong", "rules.yaml:2:4", "b: two", "━━━", "help: correct it"] {
+            assert!(shown.contains(part), "{shown}");
+        }
+    }
+
+    #[test]
+    fn fault_without_an_excerpt_names_its_line() {
+        // Beyond the text, and inside of a character.
+        for offset in [200, 1] {
+            let shown = shown("é", TextPosition { line: 9, column: 34, offset, length: 1 });
+            assert!(shown.contains("rules.yaml:9:34: wrong"), "{shown}");
+        }
     }
 }
