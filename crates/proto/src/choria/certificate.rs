@@ -6,7 +6,7 @@ use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::pem::{Block, PemError, all_blocks, find_block};
+use super::pem::{Block, PemError, all_blocks, find_block, write_block};
 use super::trust::signature::has_signed;
 
 /// The label of PEM blocks.
@@ -57,8 +57,7 @@ pub fn signer(pem: &str) -> Option<(String, Vec<u8>)> {
 
 /// A DER certificate in PEM.
 pub fn armour(der: &[u8]) -> String {
-    let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
-    pem::encode_config(&pem::Pem::new(CERTIFICATE, der), config)
+    write_block(CERTIFICATE, &[], der).to_string()
 }
 
 pub(super) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
