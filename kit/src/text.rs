@@ -50,11 +50,11 @@ pub fn escape_bounded(text: &str, max: usize) -> String {
 }
 
 /// Control characters, line and paragraph separators, and invisible characters that reorder or hide text.
-fn is_unsafe(character: char) -> bool {
+pub fn is_unsafe(character: char) -> bool {
     character.is_control()
         || matches!(character,
-            '\u{ad}' | '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'
-            | '\u{fff9}'..='\u{fffb}')
+            '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'
+            | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e007f}')
 }
 
 #[cfg(test)]
@@ -76,6 +76,7 @@ mod tests {
         check("a\r\nb\tc", 80, "a\\r\\nb\\tc");
         check("\u{1b}[2J\u{7f}\u{9b}", 80, "\\u{1b}[2J\\u{7f}\\u{9b}");
         check("a\u{2028}b\u{202e}c\u{feff}", 80, "a\\u{2028}b\\u{202e}c\\u{feff}");
+        check("\u{180e}\u{e0041}", 80, "\\u{180e}\\u{e0041}");
         check("\0", 80, "\\u{0}");
     }
 

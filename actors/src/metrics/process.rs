@@ -5,14 +5,7 @@
 
 use prometheus::core::{Collector, Desc, Describer as _};
 use prometheus::{Counter, Gauge, Opts, Registry};
-
-/// The kernel reports CPU and start times to user space in units of 1/100 s on every architecture.
-const TICKS_PER_SECOND: f64 = 100.0;
-
-// The numbers of fields in `/proc/self/stat`, as in proc(5).
-const USER_TIME_FIELD: usize = 14;
-const SYSTEM_TIME_FIELD: usize = 15;
-const START_TIME_FIELD: usize = 22;
+use quartermaster_common::process_stat::ProcessStat;
 
 /// Registers the metrics of the process and the build.
 pub(super) fn register(registry: &Registry) -> prometheus::Result<()> {
@@ -89,13 +82,11 @@ fn read(path: &str) -> Option<String> {
 }
 
 fn cpu_seconds() -> Option<f64> {
-    let stat = read("/proc/self/stat")?;
-    let ticks = stat_field(&stat, USER_TIME_FIELD)? + stat_field(&stat, SYSTEM_TIME_FIELD)?;
-    Some(ticks / TICKS_PER_SECOND)
+    Some(ProcessStat::read("self")?.cpu.as_secs_f64())
 }
 
 fn start_time() -> Option<f64> {
-    let after_boot = stat_field(&read("/proc/self/stat")?, START_TIME_FIELD)? / TICKS_PER_SECOND;
+    let after_boot = ProcessStat::read("self")?.started.as_secs_f64();
     let boot_time = status_field(&read("/proc/stat")?, "btime")?;
     Some(boot_time + after_boot)
 }
@@ -115,13 +106,6 @@ fn max_files() -> Option<f64> {
     status_field(&read("/proc/self/limits")?, "Max open files")
 }
 
-/// A field of `/proc/self/stat` by its number in proc(5). The process name may contain spaces and parentheses, so the
-/// fields are counted from the last parenthesis, which is followed by field 3.
-fn stat_field(stat: &str, number: usize) -> Option<f64> {
-    let (_, rest) = stat.rsplit_once(')')?;
-    rest.split_ascii_whitespace().nth(number.checked_sub(3)?)?.parse().ok()
-}
-
 /// The first number in the line that starts with `name`.
 fn status_field(text: &str, name: &str) -> Option<f64> {
     text.lines().find_map(|line| line.strip_prefix(name))?.split_ascii_whitespace().next()?.parse().ok()
@@ -130,14 +114,6 @@ fn status_field(text: &str, name: &str) -> Option<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const STAT: &str = "7 (a )( b) S 1 7 7 0 -1 4194560 1 2 3 4 150 50 0 0 20 0 5 0 12345 999 10";
-
-    #[test]
-    fn fields_are_counted_past_a_program_name_with_parentheses_and_blanks() {
-        assert_eq!([stat_field(STAT, 14), stat_field(STAT, 15)], [Some(150.0), Some(50.0)]);
-        assert_eq!(stat_field(STAT, 22), Some(12345.0));
-    }
 
     #[test]
     fn a_line_is_found_by_its_name_and_read_to_its_first_number() {

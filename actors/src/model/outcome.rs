@@ -6,6 +6,7 @@
 //! message text.
 
 use quartermaster_common::supervise::ExitCause;
+use quartermaster_common::text::counted;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::evidence::MachineKey;
 
@@ -272,7 +273,7 @@ pub enum CycleError {
 }
 
 pub(super) fn attempts(count: u32) -> String {
-    if count == 1 { "1 attempt".to_owned() } else { format!("{count} attempts") }
+    counted(count, "attempt", "attempts")
 }
 
 impl CycleError {

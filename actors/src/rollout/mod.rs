@@ -81,6 +81,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use quartermaster_common::supervise::{ChildSpec, RestartPolicy, Task, task};
+use quartermaster_common::text::counted;
 use quartermaster_proto::choria::Identity;
 
 use self::canary::CanaryRollout;
@@ -362,12 +363,6 @@ impl Rollout {
     pub async fn wait_until_duplicate_is_gone(&self, host: &Identity) -> bool {
         self.fleet_scan.wait_until_duplicate_is_gone(host).await
     }
-}
-
-/// A count with the words that agree with it, such as "1 server is" or "2 servers are".
-fn counted(count: usize, singular: &str, plural: &str) -> String {
-    let words = if count == 1 { singular } else { plural };
-    format!("{count} {words}")
 }
 
 fn seconds(duration: Duration) -> i64 {

@@ -20,6 +20,7 @@ pub mod login;
 pub mod notify;
 pub mod page;
 pub mod port;
+pub mod process_stat;
 pub mod quote;
 pub mod shell;
 pub mod signals;

@@ -1,8 +1,8 @@
-//! Formats an error with all its causes as one line, for logs and messages in all packages. [`chain`] also escapes
-//! and truncates the line, which is needed if an error may contain untrusted text.
+//! Formats parts of logs and messages for all packages: an error with its causes, a count with its noun, and
+//! escapes in JSON. Use [`chain`] for an error that may contain untrusted text.
 
 use std::error::Error;
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 
 use quartermaster_kit::text::escape_bounded;
 
@@ -30,6 +30,21 @@ pub fn chain(error: &dyn Error) -> String {
     escape_bounded(&causes(error), MAX_ERROR)
 }
 
+/// A count with the words that agree with it, such as "1 server is" or "2 servers are".
+pub fn counted<N: Copy + Display + PartialEq + From<u8>>(count: N, singular: &str, plural: &str) -> String {
+    let words = if count == N::from(1) { singular } else { plural };
+    format!("{count} {words}")
+}
+
+/// `\uXXXX`, or a surrogate pair of them.
+pub(crate) fn json_escape(character: char) -> String {
+    let mut escape = String::new();
+    for unit in character.encode_utf16(&mut [0; 2]) {
+        let _ = write!(escape, "\\u{unit:04x}");
+    }
+    escape
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -42,6 +57,19 @@ mod tests {
         Keeps(#[source] Box<Self>),
         #[error("no route")]
         Root,
+    }
+
+    #[test]
+    fn only_one_is_singular() {
+        assert_eq!(
+            [0, 1, 2].map(|count| counted(count, "crash", "crashes")),
+            ["0 crashes", "1 crash", "2 crashes"]
+        );
+    }
+
+    #[test]
+    fn json_escapes_cover_all_planes() {
+        assert_eq!(['\u{ad}', '\u{e0041}'].map(json_escape), [r"\u00ad", r"\udb40\udc41"]);
     }
 
     #[test]

@@ -11,3 +11,4 @@ mod date;
 pub mod escape;
 pub mod fuzzing;
 pub mod helper;
+pub mod wildcard;

@@ -9,6 +9,7 @@ use quartermaster_actors::admission::{InvitationView, Labels, ListedInvitation, 
 use quartermaster_actors::fleet::HostView;
 use quartermaster_common::cli::{list, table};
 use quartermaster_common::clock::rfc3339;
+use quartermaster_common::text::counted;
 
 use super::ask::InstanceReplies;
 use super::show::readable;
@@ -82,7 +83,7 @@ fn invite_remarks(replies: &InstanceReplies) -> Vec<String> {
     let mut lines = Vec::new();
     if let Some(NewInvitation { invitation, .. }) = invited(replies) {
         let InvitationView { id, name, uses, expires, .. } = invitation;
-        let machines = if uses == 1 { "1 machine".to_owned() } else { format!("{uses} machines") };
+        let machines = counted(uses, "machine", "machines");
         lines.push(format!(
             "invitation {id} admits {machines} as {name} until {}; install this join token as \
              /etc/choria/invitation.json on each machine",

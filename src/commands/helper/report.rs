@@ -12,6 +12,7 @@ use quartermaster_common::cli::screen::Terminal;
 use quartermaster_common::exit::Exit;
 use quartermaster_common::fold::fold_for_stdout;
 use quartermaster_common::quote::quoted;
+use quartermaster_common::text::counted;
 use quartermaster_kit::time::whole_ms;
 use quartermaster_proto::choria::identity::Identity;
 use serde::{Serialize, Serializer};
@@ -226,7 +227,7 @@ impl HelperReport {
         let mut command: Vec<String> = self.command.iter().map(|word| quoted(&printable(word))).collect();
         if self.is_redacted && command.len() > 1 {
             let count = command.split_off(1).len();
-            command.push(if count == 1 { "(1 argument)".to_owned() } else { format!("({count} arguments)") });
+            command.push(format!("({})", counted(count, "argument", "arguments")));
         }
 
         let ms = self.took.as_millis();

@@ -7,6 +7,7 @@ use std::process::{ExitStatus, Output};
 use std::time::Duration;
 
 use quartermaster_kit::provider::Mask;
+use quartermaster_kit::text::is_unsafe;
 use rustix::process::Signal;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{ChildStderr, ChildStdin, ChildStdout};
@@ -340,14 +341,12 @@ impl StderrLines {
     }
 }
 
-/// Converts `bytes` to text that is safe for logs and terminals. Replaces invalid UTF-8 and escapes control
-/// characters except tab, and Unicode characters that separate lines or change the text direction.
+/// Converts `bytes` to text that is safe for logs and terminals. Replaces invalid UTF-8, and escapes
+/// unsafe characters except tab.
 pub fn printable(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for c in String::from_utf8_lossy(bytes).chars() {
-        let harmful = (c.is_control() && c != '\t')
-            || matches!(c, '\u{2028}' | '\u{2029}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        if harmful {
+        if c != '\t' && is_unsafe(c) {
             text.extend(c.escape_unicode());
         } else {
             text.push(c);

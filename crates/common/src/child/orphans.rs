@@ -19,6 +19,7 @@ use rustix::process::{
 };
 
 use super::leader::MARK;
+use crate::process_stat::ProcessStat;
 
 /// How often to look for orphans if no run has ended.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -59,7 +60,7 @@ struct OwnProcess {
 
 impl OwnProcess {
     fn now() -> Self {
-        let stat = read_stat(getpid().as_raw_nonzero().get());
+        let stat = ProcessStat::read(getpid().as_raw_nonzero().get());
         stat.map_or(Self { group: 0, session: 0 }, |stat| Self { group: stat.group, session: stat.session })
     }
 }
@@ -239,7 +240,7 @@ impl OrphanRegistry {
             let Some(stat) = self.unregistered_stat(*pid) else { continue };
             // Reading the environment of a hung process may block, so don't hold the lock.
             let run = read_variable(*pid, MARK.as_bytes()).and_then(|mark| self.run_of(&mark));
-            busy |= self.handle(*pid, stat, run);
+            busy |= self.handle(*pid, &stat, run);
         }
 
         self.lock().unregistered.retain(|pid, _| children.contains(pid));
@@ -248,7 +249,7 @@ impl OrphanRegistry {
 
     fn unregistered_stat(&self, pid: i32) -> Option<ProcessStat> {
         let state = self.lock();
-        if state.own.contains(&pid) { None } else { read_stat(pid) }
+        if state.own.contains(&pid) { None } else { ProcessStat::read(pid) }
     }
 
     fn run_of(&self, mark: &[u8]) -> Option<u64> {
@@ -256,12 +257,12 @@ impl OrphanRegistry {
         if instance == self.instance { run.parse().ok() } else { None }
     }
 
-    fn handle(&self, pid: i32, seen: ProcessStat, run: Option<u64>) -> bool {
+    fn handle(&self, pid: i32, seen: &ProcessStat, run: Option<u64>) -> bool {
         let Some(id) = Pid::from_raw(pid) else { return false };
         let mut state = self.lock();
 
         // The process may have been reaped in the meantime and its pid reused for a child of ours.
-        if state.own.contains(&pid) || read_stat(pid).is_none_or(|now| now.started != seen.started) {
+        if state.own.contains(&pid) || ProcessStat::read(pid).is_none_or(|now| now.started != seen.started) {
             return false;
         }
 
@@ -275,10 +276,10 @@ impl OrphanRegistry {
 
         // A mark that was read once is kept, because a zombie has no environment any more.
         child.run = child.run.or(run);
-        child.note(seen.defunct, now);
+        child.note(seen.is_zombie, now);
         let child = *child;
 
-        match choose_action(&seen, self.process, &child, &state.active, now) {
+        match choose_action(seen, self.process, &child, &state.active, now) {
             OrphanAction::Leave => false,
             OrphanAction::Kill => {
                 tracing::debug!(pid, "killing an orphaned process that a helper left behind");
@@ -321,7 +322,7 @@ fn choose_action(
         || stat.session != own.session
         || (stat.group != stat.pid && stat.group != own.group);
 
-    if stat.defunct {
+    if stat.is_zombie {
         let unclaimed = child.defunct_since.is_some_and(|since| now.duration_since(since) >= UNCLAIMED);
         return if adopted || unclaimed { OrphanAction::Reap } else { OrphanAction::Leave };
     }
@@ -334,17 +335,6 @@ fn choose_action(
     if over { OrphanAction::Kill } else { OrphanAction::Leave }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct ProcessStat {
-    pid: i32,
-    /// A zombie: exited but not reaped.
-    defunct: bool,
-    group: i32,
-    session: i32,
-    /// Start time in clock ticks since boot. Together with the pid, it identifies a process uniquely.
-    started: u64,
-}
-
 /// All children of this process, of all its threads.
 fn child_pids() -> BTreeSet<i32> {
     let Ok(threads) = fs::read_dir("/proc/self/task") else { return BTreeSet::new() };
@@ -353,25 +343,6 @@ fn child_pids() -> BTreeSet<i32> {
         .filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok())
         .flat_map(|list| list.split_ascii_whitespace().filter_map(|pid| pid.parse().ok()).collect::<Vec<_>>())
         .collect()
-}
-
-/// Reads `/proc/<pid>/stat`. Returns `None` if there is no such process.
-fn read_stat(pid: i32) -> Option<ProcessStat> {
-    parse_stat(pid, &fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
-}
-
-/// The process name is in parentheses and may itself contain parentheses and spaces, so the fields are
-/// counted from the last parenthesis.
-fn parse_stat(pid: i32, text: &str) -> Option<ProcessStat> {
-    let (_, fields) = text.rsplit_once(')')?;
-    let fields: Vec<&str> = fields.split_ascii_whitespace().collect();
-    Some(ProcessStat {
-        pid,
-        defunct: matches!(*fields.first()?, "Z" | "X"),
-        group: fields.get(2)?.parse().ok()?,
-        session: fields.get(3)?.parse().ok()?,
-        started: fields.get(19)?.parse().ok()?,
-    })
 }
 
 /// Reads a variable from the initial environment of a process. Returns `None` if it isn't set or not
@@ -401,7 +372,7 @@ mod tests {
         expected: OrphanAction,
     ) {
         let [pid, group, session] = ids;
-        let stat = ProcessStat { pid, defunct, group, session, started: 1 };
+        let stat = ProcessStat { pid, is_zombie: defunct, group, session, ..ProcessStat::default() };
         let first_seen = Instant::now();
         let mut child = UnregisteredChild { defunct_since: None, run, before: 5 };
         child.note(defunct, first_seen);
@@ -445,24 +416,16 @@ mod tests {
         child.note(true, died);
         child.note(true, died + UNCLAIMED / 2);
 
-        let stat = ProcessStat { pid: 20, defunct: true, group: 10, session: 10, started: 1 };
+        let stat = ProcessStat { pid: 20, is_zombie: true, group: 10, session: 10, ..ProcessStat::default() };
         let action = |now| choose_action(&stat, OWN, &child, &BTreeSet::new(), now);
         assert_eq!(action(died + UNCLAIMED / 2), OrphanAction::Leave);
         assert_eq!(action(died + UNCLAIMED), OrphanAction::Reap);
     }
 
     #[test]
-    fn process_names_may_contain_parentheses_and_spaces() {
-        let text = "7 (a) b (c) Z 1 5 6 0 -1 4228100 0 0 0 0 0 0 0 0 20 0 1 0 991 0 0";
-        let expected = ProcessStat { pid: 7, defunct: true, group: 5, session: 6, started: 991 };
-        assert_eq!(parse_stat(7, text), Some(expected));
-        assert_eq!(parse_stat(7, "7 (a) Z 1"), None);
-    }
-
-    #[test]
     fn this_process_can_be_read() {
         let pid = i32::try_from(std::process::id()).unwrap();
-        assert!(read_stat(pid).is_some_and(|stat| !stat.defunct && stat.started > 0));
+        assert!(ProcessStat::read(pid).is_some_and(|stat| !stat.is_zombie && !stat.started.is_zero()));
         assert!(read_variable(pid, b"PATH").is_some());
         assert_eq!(read_variable(pid, b"PAT"), None);
     }

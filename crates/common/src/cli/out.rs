@@ -1,6 +1,5 @@
 //! Writes to standard output and standard error, and formats tables for terminals and other programs.
 
-use std::fmt::Write as _;
 use std::io;
 use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -9,8 +8,10 @@ use comfy_table::{Attribute, Cell, ColumnConstraint, ContentArrangement, Row, Ta
 use rustix::fs::fstat;
 
 use super::columns::fitted;
-use crate::telemetry::is_harmful;
+use quartermaster_kit::text::is_unsafe;
+
 pub use crate::telemetry::say;
+use crate::text::json_escape;
 
 /// Writes to standard output until its reader closes it. Later output is discarded; the command continues and
 /// its exit code is unaffected.
@@ -38,8 +39,8 @@ impl Out {
         let mut safe = String::with_capacity(text.len());
         for c in text.chars() {
             // ASCII is left alone: JSON has escaped it in strings, and line feeds between them must stay.
-            if c > '~' && is_harmful(c) {
-                let _ = write!(safe, "\\u{:04x}", u32::from(c));
+            if c > '~' && is_unsafe(c) {
+                safe.push_str(&json_escape(c));
             } else {
                 safe.push(c);
             }

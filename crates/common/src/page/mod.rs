@@ -7,6 +7,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use maud::{DOCTYPE, Markup, Render, html};
+use quartermaster_kit::text::is_unsafe;
 use quartermaster_kit::time::rounded;
 
 pub use self::messages::{remedy, with_code};
@@ -50,14 +51,6 @@ pub fn document(title: &Markup, kind: &str, body: &Markup) -> Markup {
     }
 }
 
-/// True for characters that could hide or reorder text: control characters, separators and bidirectional
-/// marks.
-fn is_harmful(c: char) -> bool {
-    (c.is_control() && c != '\n')
-        || matches!(c, '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
-            | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e007f}')
-}
-
 /// Escapes `text` for HTML text and for attribute values in double quotes.
 fn escape(text: &str, out: &mut String) {
     let end = text.floor_char_boundary(MAX_TEXT);
@@ -71,7 +64,7 @@ fn escape(text: &str, out: &mut String) {
             '"' => out.push_str("&quot;"),
             '\'' => out.push_str("&#39;"),
             '\t' => out.push(' '),
-            c if is_harmful(c) => {
+            c if c != '\n' && is_unsafe(c) => {
                 // Writing to a string can't fail.
                 let _ = write!(out, "\\u{{{:x}}}", c as u32);
             }

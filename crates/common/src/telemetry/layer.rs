@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
+use quartermaster_kit::text::is_unsafe;
 use tracing::callsite::Identifier;
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
@@ -19,6 +20,7 @@ use tracing_subscriber::registry::LookupSpan;
 use super::LogFormat;
 use super::sink::{Sink, priority_prefix};
 use crate::telemetry::LogLevel;
+use crate::text::json_escape;
 
 /// Writes every event as one line.
 pub(crate) struct LogLayer {
@@ -326,13 +328,6 @@ impl LineLimit {
 /// Maximum length of a value in a log line, in bytes. Longer values are truncated.
 const MAX_VALUE: usize = 8 * 1024;
 
-/// True for characters that could end a line, move the cursor or reorder text: control characters, line
-/// separators and bidirectional marks.
-pub(crate) fn is_harmful(c: char) -> bool {
-    c.is_control()
-        || matches!(c, '\u{2028}' | '\u{2029}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}')
-}
-
 /// Truncates `text` and returns the number of removed bytes.
 fn bounded(text: &str) -> (&str, usize) {
     let end = text.floor_char_boundary(MAX_VALUE);
@@ -344,14 +339,13 @@ fn bounded(text: &str) -> (&str, usize) {
 pub fn plain_text(text: &str, quote: bool) -> String {
     let (shown, _) = bounded(text);
     let quote =
-        quote && (shown.is_empty() || shown.contains([' ', '"', '=', '\\']) || shown.contains(is_harmful));
+        quote && (shown.is_empty() || shown.contains([' ', '"', '=', '\\']) || shown.contains(is_unsafe));
     escaped(text, quote, |c| format!("\\u{{{:x}}}", c as u32))
 }
 
 /// Formats `text` as a JSON string with quotes.
 pub(crate) fn json_text(text: &str) -> String {
-    // All harmful characters are below U+10000, so four digits are enough.
-    escaped(text, true, |c| format!("\\u{:04x}", c as u32))
+    escaped(text, true, json_escape)
 }
 
 fn escaped(text: &str, quote: bool, escape: fn(char) -> String) -> String {
@@ -368,7 +362,7 @@ fn escaped(text: &str, quote: bool, escape: fn(char) -> String) -> String {
             '\r' => out.push_str("\\r"),
             '\t' => out.push_str("\\t"),
             '"' | '\\' if quote => out.extend(['\\', c]),
-            c if is_harmful(c) => out.push_str(&escape(c)),
+            c if is_unsafe(c) => out.push_str(&escape(c)),
             c => out.push(c),
         }
     }

@@ -19,8 +19,8 @@ use std::sync::Arc;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+pub(crate) use self::layer::LogLayer;
 pub use self::layer::plain_text;
-pub(crate) use self::layer::{LogLayer, is_harmful};
 pub use self::settings::{LogConfig, LogLevel, LogTarget};
 pub use self::sink::say;
 pub(crate) use self::sink::{LogFile, Sink, is_journal};

@@ -13,11 +13,10 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::Instant;
 
 use super::StageError;
+use quartermaster_common::process_stat::ProcessStat;
 
 /// How much of a child's log is read at most.
 const TAIL_BYTES: u64 = 64 * 1024;
-/// The kernel's unit for CPU time in milliseconds, the same on all architectures that Rust supports.
-const TICK_MS: u64 = 10;
 /// Time limit for becoming ready.
 const START_LIMIT: Duration = Duration::from_secs(30);
 
@@ -169,9 +168,9 @@ pub(crate) struct Usage {
 impl Usage {
     /// The usage of a process; `None` if it doesn't exist.
     pub(crate) fn of(pid: u32) -> Option<Self> {
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        let stat = ProcessStat::read(pid)?;
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-        let mut usage = Self::read(&stat, &status)?;
+        let mut usage = Self::read(&stat, &status);
         // Since Linux 6.2, the directory's size is the number of descriptors. Listing it may need root
         // rights.
         let folder = format!("/proc/{pid}/fd");
@@ -181,26 +180,19 @@ impl Usage {
         Some(usage)
     }
 
-    /// Fields are counted from the last closing parenthesis, because the process name before it may contain
-    /// anything.
-    fn read(stat: &str, status: &str) -> Option<Self> {
-        let (_, rest) = stat.rsplit_once(')')?;
-        let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
-        let number =
-            |position: usize| fields.get(position).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
+    fn read(stat: &ProcessStat, status: &str) -> Self {
         let kib = |name: &str| {
             let line = status.lines().find_map(|line| line.strip_prefix(name))?;
             line.trim().strip_suffix("kB")?.trim().parse().ok()
         };
-        // In proc(5), these fields are `utime` and `stime`, `cutime` and `cstime`, and `num_threads`.
-        Some(Self {
-            cpu: Duration::from_millis((number(11) + number(12)) * TICK_MS),
-            children_cpu: Duration::from_millis((number(13) + number(14)) * TICK_MS),
-            threads: number(17),
+        Self {
+            cpu: stat.cpu,
+            children_cpu: stat.children_cpu,
+            threads: stat.threads,
             rss_kib: kib("VmRSS:"),
             peak_kib: kib("VmHWM:"),
             descriptors: None,
-        })
+        }
     }
 }
 
@@ -263,9 +255,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_count_from_the_last_bracket() {
+    fn usage_combines_stat_and_status() {
         let stat = "7 (a) b (c) S 1 5 6 0 -1 4228100 0 0 0 0 250 50 7 3 20 0 12 0 991 0 0";
-        let usage = Usage::read(stat, "Name:\tx\nVmHWM:\t  2048 kB\nVmRSS:\t 1024 kB\n").unwrap();
+        let usage = Usage::read(
+            &ProcessStat::parse(stat).unwrap(),
+            "Name:\tx\nVmHWM:\t  2048 kB\nVmRSS:\t 1024 kB\n",
+        );
         let expected = Usage {
             cpu: Duration::from_secs(3),
             children_cpu: Duration::from_millis(100),

@@ -80,12 +80,7 @@ impl Identity {
 }
 
 pub(super) fn matches_pattern(name: &str, pattern: &str) -> bool {
-    let [name, pattern] = [name, pattern].map(str::to_ascii_lowercase);
-    let mut parts = pattern.split('*');
-    let Some(rest) = parts.next().and_then(|first| name.strip_prefix(first)) else { return false };
-    let Some(last) = parts.next_back() else { return rest.is_empty() };
-
-    parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1)).is_some_and(|rest| rest.ends_with(last))
+    crate::wildcard::matches(&pattern.to_ascii_lowercase(), &name.to_ascii_lowercase())
 }
 
 impl fmt::Display for Identity {

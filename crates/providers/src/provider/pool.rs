@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{LocalBoxFuture, select};
+use quartermaster_common::text::counted;
 use quartermaster_kit::provider::{HostCode, Schema};
 use quartermaster_kit::time::rounded;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -453,7 +454,7 @@ impl Pool {
             }
             // Too many crashes within the restart policy's window.
             Err(crashes) => {
-                let crashes = if crashes == 1 { "1 crash".to_owned() } else { format!("{crashes} crashes") };
+                let crashes = counted(crashes, "crash", "crashes");
                 let window = rounded(restart.window);
                 error.error.message =
                     format!("{} (disabled after {crashes} within {window})", error.message());
