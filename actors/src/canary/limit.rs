@@ -37,7 +37,7 @@ use quartermaster_common::backoff::Backoff;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::Identity;
 
-use crate::servers::counted;
+use quartermaster_common::text::counted;
 use crate::servers::record::ServerChange;
 use crate::servers::results::{ChangeOutcome, ChangeResult, ChangeResults};
 use crate::servers::settings::CanarySettings;

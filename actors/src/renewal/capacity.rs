@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::schedule::is_running;
 use crate::renewal::window::RenewalWindow;
-use crate::servers::counted;
+use quartermaster_common::text::counted;
 use crate::servers::settings::Percent;
 use crate::servers::state::RolloutState;
 

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use quartermaster_proto::choria::Identity;
 
 use super::diffs::ReplyDiff;
-use crate::servers::counted;
+use quartermaster_common::text::counted;
 use crate::servers::record::{LossInsight, ServerRecord};
 use crate::servers::state::RolloutState;
 use crate::servers::time::UnixMillis;

@@ -256,12 +256,6 @@ impl Rollout {
     }
 }
 
-/// A count with the words that agree with it, such as "1 server is" or "2 servers are".
-pub(crate) fn counted(count: usize, singular: &str, plural: &str) -> String {
-    let words = if count == 1 { singular } else { plural };
-    format!("{count} {words}")
-}
-
 pub(crate) fn seconds(duration: Duration) -> i64 {
     i64::try_from(duration.as_secs()).unwrap_or(i64::MAX)
 }

@@ -24,7 +24,8 @@ use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
 
 use super::time::{DAY, UnixSeconds, summary_lifetime};
-use super::{Rollout, counted, seconds};
+use super::{Rollout, seconds};
+use quartermaster_common::text::counted;
 use crate::canary::limit::CanaryPause;
 use crate::model::{
     CredentialsView, EXPIRY_DAYS, OwnCredential, RENEW_CREDENTIALS_FIX, RolloutView, VAULT_CA, expiry_fix,

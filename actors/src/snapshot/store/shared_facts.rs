@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cluster::mirror::{BucketError, ROUND};
 use crate::cluster::stored::decode;
 use crate::digest::short_digest;
-use crate::servers::counted;
+use quartermaster_common::text::counted;
 use crate::servers::record::ServerRecord;
 use crate::servers::replication::RECORD;
 use crate::servers::state::RolloutState;

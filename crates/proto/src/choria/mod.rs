@@ -16,6 +16,7 @@ pub mod discovery;
 pub mod ecdh;
 pub mod envelope;
 pub mod event;
+pub mod fields;
 pub mod filter;
 pub mod identity;
 pub mod ksuid;
