@@ -37,11 +37,11 @@ use quartermaster_common::backoff::Backoff;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::Identity;
 
-use quartermaster_common::text::counted;
 use crate::servers::record::ServerChange;
 use crate::servers::results::{ChangeOutcome, ChangeResult, ChangeResults};
 use crate::servers::settings::CanarySettings;
 use crate::servers::time::UnixMillis;
+use quartermaster_common::text::counted;
 
 /// Number of remembered revisions.
 const MAX_REVISIONS: usize = 32;

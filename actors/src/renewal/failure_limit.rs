@@ -22,10 +22,10 @@ use std::sync::Arc;
 use quartermaster_proto::choria::Identity;
 
 use super::diffs::ReplyDiff;
-use quartermaster_common::text::counted;
 use crate::servers::record::{LossInsight, ServerRecord};
 use crate::servers::state::RolloutState;
 use crate::servers::time::UnixMillis;
+use quartermaster_common::text::counted;
 
 /// Number of failed servers that the message about a stop names.
 const NAMED: usize = 5;

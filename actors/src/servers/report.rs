@@ -25,7 +25,6 @@ use tokio::time::Instant;
 
 use super::time::{DAY, UnixSeconds, summary_lifetime};
 use super::{Rollout, seconds};
-use quartermaster_common::text::counted;
 use crate::canary::limit::CanaryPause;
 use crate::model::{
     CredentialsView, EXPIRY_DAYS, OwnCredential, RENEW_CREDENTIALS_FIX, RolloutView, VAULT_CA, expiry_fix,
@@ -34,6 +33,7 @@ use crate::servers::record::{RecordPhase, ServerRecord};
 use crate::servers::state::RolloutState;
 use crate::servers::store::ServerStore;
 use crate::vault::CA_CERTIFICATE;
+use quartermaster_common::text::counted;
 
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 /// Number of weeks for which expiries are counted.

@@ -29,13 +29,13 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cluster::mirror::{BucketError, ROUND};
 use crate::cluster::stored::decode;
 use crate::digest::short_digest;
-use quartermaster_common::text::counted;
 use crate::servers::record::ServerRecord;
 use crate::servers::replication::RECORD;
 use crate::servers::state::RolloutState;
 use crate::servers::store::ServerStore;
 use crate::servers::store::bucket::{SharedStore, TIMEOUT};
 use crate::snapshot::{SealedFacts, SealedSnapshot};
+use quartermaster_common::text::counted;
 
 /// The key prefix of a server's facts. The server's name follows.
 pub(crate) const FACTS: &str = "facts.";
