@@ -11,7 +11,7 @@ use quartermaster_proto::fuzzing::Body;
 
 const READERS: [Body; 4] = [
     ("memory", readers::stay_within_bounds),
-    ("jinja", quartermaster_mesh::files::fuzz_jinja),
+    ("jinja", quartermaster_mesh_render::fuzz_jinja),
     ("inventory", quartermaster_actors::rules::fuzz_inventory),
     ("site", quartermaster::fuzz_site),
 ];
@@ -38,7 +38,7 @@ static BODY: LazyLock<fn(&[u8])> = LazyLock::new(|| {
 
     let name = std::env::var("FUZZ_BODY").unwrap_or_default();
     let bodies =
-        [&quartermaster_proto::fuzzing::BODIES[..], &quartermaster_mesh::wire::fuzzing::BODIES, &READERS]
+        [&quartermaster_proto::fuzzing::BODIES[..], &quartermaster_mesh_proto::fuzzing::BODIES, &READERS]
             .concat();
     let names = bodies.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(" ");
     let found = bodies.into_iter().find(|(known, _)| *known == name);

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use async_nats::ConnectError;
 use quartermaster_proto::choria::authority::AuthorityError;
 
-use crate::files::archive::FetchError;
-use crate::files::offline::OfflineError;
+use quartermaster_mesh_render::archive::FetchError;
+use quartermaster_mesh_render::offline::OfflineError;
 use crate::format::NewerFormat;
-use crate::wire::FieldError;
+use quartermaster_mesh_proto::FieldError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum MeshError {

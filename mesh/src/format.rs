@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::wire::key;
+use quartermaster_mesh_proto::key;
 
 /// The version that this program writes.
 pub(crate) const CURRENT: u64 = 2;

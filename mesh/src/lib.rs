@@ -5,16 +5,18 @@
 //! This package is the binary `quartermaster-mesh`, which also has the operator's commands. It doesn't depend on
 //! the provisioner.
 //!
-//! Reading order for the client: `files::template`, [`files::archive`], `files::check` (validates a plan with its
-//! templates), and `machine::client::module`, whose `Module::reconcile` brings the files of one module up to date.
+//! Client and engine are separate so that the client, which handles templates and values from the network, needs
+//! no privileges. It sends the rendered content to the engine over a Unix socket. Start reading at
+//! `Module::reconcile` in `client::module`, which brings the files of one module up to date.
 
 #![warn(unreachable_pub)]
 
-pub mod bus;
-pub mod command;
+pub mod broker;
+pub mod cli;
+pub mod client;
 pub mod control;
+pub mod engine;
 pub mod error;
-pub mod files;
 mod format;
 pub mod join;
 mod local;
@@ -24,4 +26,3 @@ pub mod operator;
 pub mod sealed;
 pub mod signer;
 pub mod vault;
-pub mod wire;

@@ -12,5 +12,5 @@ static ALLOCATOR: zeroizing_alloc::ZeroAlloc<std::alloc::System> =
     zeroizing_alloc::ZeroAlloc(std::alloc::System);
 
 fn main() -> ExitCode {
-    quartermaster_common::cli::start::<quartermaster_mesh::command::MeshCommand>()
+    quartermaster_common::cli::start::<quartermaster_mesh::cli::MeshCommand>()
 }

@@ -76,7 +76,7 @@ mod tests {
     #[test]
     fn a_box_opens_with_its_own_key_alone_and_only_whole() {
         let sealed = seal(&key().public(), b"value").unwrap();
-        assert_eq!(sealed.len(), 5 + crate::wire::vault::BOX_OVERHEAD);
+        assert_eq!(sealed.len(), 5 + quartermaster_mesh_proto::vault::BOX_OVERHEAD);
         assert_eq!(key().open(&sealed).unwrap().as_slice(), b"value");
         assert_ne!(seal(&key().public(), b"value").unwrap(), sealed);
         assert_eq!(BoxKey::generate().open(&sealed), Err(SealedError));

@@ -15,9 +15,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
 use crate::error::MeshError;
-use crate::wire::nkey::PublicNkey;
-use crate::wire::rollout::SignedText;
-use crate::wire::signature::{HEADER, next_serial, public_of, sign, verify};
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::rollout::SignedText;
+use quartermaster_mesh_proto::signature::{HEADER, next_serial, public_of, sign, verify};
 use serde::de::DeserializeOwned;
 
 /// Precedes a seed that must only be used over TLS, on a broker that also accepts connections without. Releases

@@ -8,18 +8,18 @@ use base64::Engine as _;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use quartermaster_common::clock::now;
-use quartermaster_mesh::bus::fetch::Fetcher;
-use quartermaster_mesh::bus::{Bus, StreamEvent, StreamFilter, watch};
-use quartermaster_mesh::files::archive::FetchError;
-use quartermaster_mesh::machine::client::vault::{VaultClient, VaultReply};
+use quartermaster_mesh::broker::fetch::Fetcher;
+use quartermaster_mesh::broker::{Bus, StreamEvent, StreamFilter, watch};
+use quartermaster_mesh::client::vault::{VaultClient, VaultReply};
 use quartermaster_mesh::sealed::seal;
-use quartermaster_mesh::wire::accounts::Account;
-use quartermaster_mesh::wire::key;
-use quartermaster_mesh::wire::plan::Reference;
-use quartermaster_mesh::wire::registry::{RegistryEntry, ValueSource, VaultSource};
-use quartermaster_mesh::wire::report::MissingReason;
-use quartermaster_mesh::wire::signature::next_serial;
-use quartermaster_mesh::wire::vault::{GetReply, GetRequest};
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::plan::Reference;
+use quartermaster_mesh_proto::registry::{RegistryEntry, ValueSource, VaultSource};
+use quartermaster_mesh_proto::report::MissingReason;
+use quartermaster_mesh_proto::signature::next_serial;
+use quartermaster_mesh_proto::vault::{GetReply, GetRequest};
+use quartermaster_mesh_render::archive::FetchError;
 use tokio::sync::mpsc;
 
 use crate::support::{MeshBroker, vault_site::machine_key};
@@ -77,7 +77,7 @@ impl Watcher {
 
     async fn next(&mut self) -> String {
         let told = tokio::time::timeout(LIMIT, self.0.recv()).await.expect("nothing came").expect("it ended");
-        let shown = |entry: &quartermaster_mesh::bus::StreamEntry| {
+        let shown = |entry: &quartermaster_mesh::broker::StreamEntry| {
             let key = entry.subject.splitn(3, '.').nth(2).unwrap().to_owned();
             let body = entry.body.as_ref().map(|body| String::from_utf8_lossy(body).into_owned());
             body.map_or(format!("{key} deleted"), |body| format!("{key}={body}"))

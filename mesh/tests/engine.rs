@@ -12,10 +12,10 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
-use quartermaster_mesh::machine::engine::service::{EngineStatus, run};
-use quartermaster_mesh::wire::fill::{Body, FileCode, Reply, RequestCode, Written};
-use quartermaster_mesh::wire::plan::Digest;
-use quartermaster_mesh::wire::report::Action;
+use quartermaster_mesh::engine::service::{EngineStatus, run};
+use quartermaster_mesh_proto::engine_socket::{Body, FileCode, Reply, RequestCode, Written};
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_proto::report::Action;
 use rustix::{
     fs::{CWD, FileType, RenameFlags, mknodat},
     process::Signal,

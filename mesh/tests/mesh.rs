@@ -4,22 +4,22 @@ use std::sync::Arc;
 
 use async_nats::HeaderMap;
 use quartermaster_kit::time::WallClock;
-use quartermaster_mesh::bus::Bus;
-use quartermaster_mesh::bus::entries::read_entries;
-use quartermaster_mesh::bus::fetch::Fetcher;
+use quartermaster_mesh::broker::Bus;
+use quartermaster_mesh::broker::entries::read_entries;
+use quartermaster_mesh::broker::fetch::Fetcher;
 use quartermaster_mesh::error::MeshError;
-use quartermaster_mesh::files::archive::{self, Templates};
 use quartermaster_mesh::operator::{
     NewAssignment, Published, Selection, assign, assign_unchecked, bundle, modules, needs, prepare,
     publish_archive, register, registry_faults, reports, unassign,
 };
 use quartermaster_mesh::signer::SigningNkey;
-use quartermaster_mesh::wire::accounts::Account;
-use quartermaster_mesh::wire::plan::{Digest, Placement, read_assignment, read_module_file};
-use quartermaster_mesh::wire::records::Need;
-use quartermaster_mesh::wire::report::{Outcome, Report};
-use quartermaster_mesh::wire::version::ProgramVersion;
-use quartermaster_mesh::wire::{Kind, key};
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::plan::{Digest, Placement, read_assignment, read_module_file};
+use quartermaster_mesh_proto::records::Need;
+use quartermaster_mesh_proto::report::{Outcome, Report};
+use quartermaster_mesh_proto::version::ProgramVersion;
+use quartermaster_mesh_proto::{Kind, key};
+use quartermaster_mesh_render::archive::{self, Templates};
 
 use crate::support::MeshBroker;
 

@@ -3,9 +3,9 @@
 
 use std::{env, process::Command, sync::Arc};
 
-use quartermaster_mesh::bus::fetch::Fetcher;
-use quartermaster_mesh::files::archive::FetchError;
-use quartermaster_mesh::wire::plan::Reference;
+use quartermaster_mesh::broker::fetch::Fetcher;
+use quartermaster_mesh_proto::plan::Reference;
+use quartermaster_mesh_render::archive::FetchError;
 
 use crate::support::web::{Asked, Web, fixture};
 

@@ -7,10 +7,10 @@ use std::{
     process::{Command, Stdio},
 };
 
-use quartermaster_mesh::machine::engine::program::{ActionError, SystemRunner};
-use quartermaster_mesh::wire::plan::OnChange;
-use quartermaster_mesh::wire::report::ProgramResult::{Done, Failed};
-use quartermaster_mesh::wire::report::{Action, ProgramResult};
+use quartermaster_mesh::engine::program::{ActionError, SystemRunner};
+use quartermaster_mesh_proto::plan::OnChange;
+use quartermaster_mesh_proto::report::ProgramResult::{Done, Failed};
+use quartermaster_mesh_proto::report::{Action, ProgramResult};
 use quartermaster_test_support::files::{set_mode, write_script};
 use quartermaster_test_support::require;
 use rustix::process::Signal;

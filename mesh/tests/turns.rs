@@ -6,7 +6,7 @@ use std::io::{BufRead as _, BufReader};
 use std::os::unix::net::UnixStream;
 use std::process::Command;
 
-use quartermaster_mesh::wire::fill::{Body, Reply, Written};
+use quartermaster_mesh_proto::engine_socket::{Body, Reply, Written};
 use quartermaster_test_support::files::write_script;
 use quartermaster_test_support::require;
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 use std::{env, fs, thread};
 
 use quartermaster_common::clock::now;
-use quartermaster_mesh::wire::plan::Digest;
-use quartermaster_mesh::wire::report::ProgramResult::{self, Done, Failed};
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_proto::report::ProgramResult::{self, Done, Failed};
 use quartermaster_test_support::date::clock_at;
 use quartermaster_test_support::files::write_script;
 use rustix::process::Signal;

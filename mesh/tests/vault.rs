@@ -17,8 +17,8 @@ use quartermaster_mesh::vault::{
     kv::KvSettings,
     service::{AdminReply, AdminRequest, run},
 };
-use quartermaster_mesh::wire::key;
-use quartermaster_mesh::wire::vault::GetReply;
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::vault::GetReply;
 use quartermaster_test_support::wait::eventually;
 use serde_json::json;
 

@@ -1,7 +1,7 @@
 //! Runs the fuzz targets of the wire formats over valid, malformed and random inputs.
 
 use proptest::prelude::*;
-use quartermaster_mesh::wire::fuzzing::BODIES;
+use quartermaster_mesh_proto::fuzzing::BODIES;
 use quartermaster_test_support::fuzzing::{documents, survives};
 
 /// Keys and values of the mesh.

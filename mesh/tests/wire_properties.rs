@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use quartermaster_kit::time::WallClock;
-use quartermaster_mesh::wire::accounts::Account;
-use quartermaster_mesh::wire::fill::{FillFile, Op, Request, Write};
-use quartermaster_mesh::wire::plan::{
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::engine_socket::{Op, RenderedFile, Request, Write};
+use quartermaster_mesh_proto::plan::{
     Assignment, Attributes, Contents, Credential, Digest, FilePlan, Format, ItemPlan, Mode, OnChange, Plan,
     Planned, ProvisionPlan, Reference, SecretPlan, Templates, WriteMode, read_assignment,
 };
-use quartermaster_mesh::wire::report::{Outcome, Report};
-use quartermaster_mesh::wire::value::Json;
-use quartermaster_mesh::wire::vault::{Binding, SecretName};
-use quartermaster_mesh::wire::version::ProgramVersion;
-use quartermaster_mesh::wire::{Kind, accounts, esc, key, signature, unesc};
+use quartermaster_mesh_proto::report::{Outcome, Report};
+use quartermaster_mesh_proto::value::Json;
+use quartermaster_mesh_proto::vault::{Binding, SecretName};
+use quartermaster_mesh_proto::version::ProgramVersion;
+use quartermaster_mesh_proto::{Kind, accounts, esc, key, signature, unesc};
 use zeroize::Zeroizing;
 
 /// Names with dots, spaces, wildcards and non-ASCII characters.
@@ -44,7 +44,7 @@ fn plans() -> impl Strategy<Value = Plan> {
             attributes: Attributes { mode: Mode::parse(&format!("{mode:04o}")), ..Attributes::default() },
             on_change: seed.then(|| OnChange::Command(vec!["/bin/x".to_owned(), String::new()])),
             filters: seed,
-            engine: quartermaster_mesh::wire::plan::TemplateEngine::ALL[usize::from(mode % 2)],
+            engine: quartermaster_mesh_proto::plan::TemplateEngine::ALL[usize::from(mode % 2)],
             format: Format::ALL.get(usize::from(mode % 15)).copied(),
         });
         let secrets = secrets.into_iter().enumerate().map(|(at, has_path)| SecretPlan {
@@ -139,7 +139,7 @@ proptest! {
     #[test]
     fn a_line_of_the_socket_holds_any_content(content in prop::collection::vec(any::<u8>(), 0..300), id in any::<u64>()) {
         let sha256 = Digest::of(&content).hex();
-        let file = FillFile { path: "/a".to_owned(), content: Zeroizing::new(content), sha256, sensitive: true, secrets: Vec::new() };
+        let file = RenderedFile { path: "/a".to_owned(), content: Zeroizing::new(content), sha256, sensitive: true, secrets: Vec::new() };
         let op = Op::Write(Write { module: "a".to_owned(), plan: Digest::of(b""), revision: id, files: vec![file] });
         let request = Request { id, op };
         let line = request.encode();

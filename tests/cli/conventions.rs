@@ -108,10 +108,7 @@ fn assert_fits(shown: &str, columns: usize) {
 fn help_fits_narrow_terminals() {
     let programs = [
         (commands::<quartermaster::cli::Command>(), quartermaster::cli::Command::EXAMPLES),
-        (
-            commands::<quartermaster_mesh::command::MeshCommand>(),
-            quartermaster_mesh::command::MeshCommand::EXAMPLES,
-        ),
+        (commands::<quartermaster_mesh::cli::MeshCommand>(), quartermaster_mesh::cli::MeshCommand::EXAMPLES),
     ];
 
     for (commands, examples) in programs {

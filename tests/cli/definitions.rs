@@ -47,7 +47,7 @@ fn check_help(command: &mut clap::Command, examples: &str) {
 #[test]
 fn every_command_has_a_description_and_examples_that_work() {
     check::<quartermaster::cli::Command>();
-    check::<quartermaster_mesh::command::MeshCommand>();
+    check::<quartermaster_mesh::cli::MeshCommand>();
     check::<quartermaster_emulator::command::Command>();
 }
 
@@ -72,7 +72,7 @@ fn refusal(line: &str) -> Option<String> {
         "quartermaster-lab" => {
             definition::<quartermaster_emulator::command::Command>().try_get_matches_from(&words)
         }
-        _ => definition::<quartermaster_mesh::command::MeshCommand>().try_get_matches_from(&words),
+        _ => definition::<quartermaster_mesh::cli::MeshCommand>().try_get_matches_from(&words),
     };
     let is_about_a_value = |error: &clap::Error| {
         matches!(

@@ -48,7 +48,7 @@ pub fn proto_is_pure(tree: &Tree) -> Vec<Offence> {
         !["kit/src/provider/kit.rs", "kit/src/provider/pipes.rs"].contains(&file)
             && (any(path, &IMPURE) || path.ends_with("Instant::now") || path.ends_with("SystemTime::now"))
     };
-    let folders = ["crates/proto/src/", "kit/src/", "mesh/src/wire/"];
+    let folders = ["crates/proto/src/", "kit/src/", "crates/mesh-proto/src/"];
     folders.into_iter().flat_map(|folder| names(tree, folder, rule, impure)).collect()
 }
 
@@ -151,8 +151,7 @@ pub fn outside_world_has_keepers(tree: &Tree) -> Vec<Offence> {
 pub fn programs_start_processes_through_child(tree: &Tree) -> Vec<Offence> {
     let rule = "start a process through `child`, which withholds our credentials";
     // The first two replace this process; the engine's commands get an empty environment.
-    let exceptions =
-        ["src/cli/provider/confined.rs", "src/cli/moved.rs", "mesh/src/machine/engine/program.rs"];
+    let exceptions = ["src/cli/provider/confined.rs", "src/cli/moved.rs", "mesh/src/engine/program.rs"];
     let starts = |file: &str, path: &str| {
         any(path, &["std::process::Command", "tokio::process::Command"]) && !exceptions.contains(&file)
     };
@@ -192,22 +191,8 @@ pub fn one_place_wires(tree: &Tree) -> Vec<Offence> {
     })
 }
 
-pub fn mesh_files_need_no_broker(tree: &Tree) -> Vec<Offence> {
-    let rule = "mesh/src/files works without a broker: pass it the templates and the values";
-    let connected = [
-        "async_nats",
-        "crate::bus",
-        "crate::control",
-        "crate::join",
-        "crate::machine",
-        "crate::operator",
-        "crate::vault",
-    ];
-    names(tree, "mesh/src/files/", rule, |_, path| any(path, &connected))
-}
-
 /// The folders that only group parts, with their packages. Between these parts, imports point one way too.
-const GROUPS: [(&str, &str); 3] = [("mesh/", "control"), ("mesh/", "files"), ("mesh/", "machine")];
+const GROUPS: [(&str, &str); 1] = [("mesh/", "control")];
 
 /// The part of its package to which a module belongs. That is its top-level directory, with these exceptions.
 fn part<'a>(package: &str, module: &[&'a str]) -> Option<&'a str> {

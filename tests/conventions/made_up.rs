@@ -403,9 +403,3 @@ fn circle_inside_a_group_offends() {
     ];
     check(dependencies::imports_point_one_way, &files, &circle);
 }
-
-#[test]
-fn broker_in_mesh_files_offends() {
-    let files = [("mesh/src/files/a.rs", "use crate::wire::key;\nuse crate::bus::Bus;")];
-    check(dependencies::mesh_files_need_no_broker, &files, &["mesh/src/files/a.rs:2 crate::bus::Bus"]);
-}

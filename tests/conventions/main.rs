@@ -66,11 +66,6 @@ fn imports_point_one_way() {
 }
 
 #[test]
-fn mesh_files_need_no_broker() {
-    check(dependencies::mesh_files_need_no_broker);
-}
-
-#[test]
 fn actors_are_wired_in_one_place() {
     check(dependencies::one_place_wires);
 }

@@ -36,8 +36,10 @@ pub fn check(packages: &Packages) -> Vec<String> {
         let allowed: &[&str] = match package.trim_start_matches("quartermaster") {
             "" => &["actors", "providers", "vault-client", "proto", "common", "kit"],
             "-actors" => &["providers", "vault-client", "proto", "common", "kit"],
-            "-emulator" => &["mesh", "proto", "common", "kit"],
-            "-mesh" => &["vault-client", "proto", "common", "kit"],
+            "-emulator" => &["mesh", "mesh-proto", "mesh-render", "proto", "common", "kit"],
+            "-mesh" => &["mesh-proto", "mesh-render", "vault-client", "proto", "common", "kit"],
+            "-mesh-render" => &["mesh-proto", "proto", "common", "kit"],
+            "-mesh-proto" => &["proto", "kit"],
             "-providers" => &["common", "kit"],
             "-proto" | "-common" => &["kit"],
             "-test-support" | "-vault-client" => &["common"],
@@ -55,7 +57,8 @@ pub fn check(packages: &Packages) -> Vec<String> {
             {
                 offences.push(format!("{package} depends on {name}: packages depend downwards only"));
             }
-            let is_pure = ["quartermaster-proto", "quartermaster-kit"].contains(&package.as_str());
+            let is_pure = ["quartermaster-proto", "quartermaster-mesh-proto", "quartermaster-kit"]
+                .contains(&package.as_str());
             // The kit redirects standard input and output with it.
             let is_exception = package == "quartermaster-kit" && name == "rustix";
             if is_pure && !is_exception && IMPURE.iter().any(|impure| name.starts_with(impure)) {

@@ -3,7 +3,7 @@
 use quartermaster_common::config::yaml;
 use quartermaster_kit::json::{self, Limits};
 use quartermaster_kit::provider::{self, Schema, Type, Value};
-use quartermaster_mesh::wire::plan::read_module_file;
+use quartermaster_mesh_proto::plan::read_module_file;
 use quartermaster_proto::choria::{certificate, envelope, pem};
 use quartermaster_proto::helper::decode_reply;
 

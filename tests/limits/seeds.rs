@@ -2,7 +2,7 @@
 
 use quartermaster::fuzz_site;
 use quartermaster_actors::rules::fuzz_inventory;
-use quartermaster_mesh::files::fuzz_jinja;
+use quartermaster_mesh_render::fuzz_jinja;
 use quartermaster_test_support::fuzzing::survives;
 
 /// One template in each line. `¶` is a line break, and `$name` is `config.name`.

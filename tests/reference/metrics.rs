@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use prometheus::{Registry, TextEncoder};
 use quartermaster_actors::metrics::Recorder;
+use quartermaster_mesh::client::service::NodeMetrics;
 use quartermaster_mesh::control::service::ServeMetrics;
-use quartermaster_mesh::machine::client::service::NodeMetrics;
-use quartermaster_mesh::machine::engine::service::EngineMetrics;
+use quartermaster_mesh::engine::service::EngineMetrics;
 use quartermaster_mesh::vault::service::VaultMetrics;
 use quartermaster_providers::provider::{CallEnded, ProviderEvent};
 use regex::Regex;

@@ -60,7 +60,7 @@ fn modules() -> BTreeMap<String, String> {
     let folders = [
         ("choria", "crates/proto/src/choria"),
         ("helper", "crates/proto/src/helper"),
-        ("mesh", "mesh/src/wire"),
+        ("mesh", "crates/mesh-proto/src"),
         ("provider", "kit/src/provider"),
     ];
     let files = folders.into_iter().flat_map(|(subject, folder)| {

@@ -15,14 +15,14 @@ use sha2::{Digest as _, Sha256};
 use tar::{Builder, EntryType, Header};
 use uuid::Uuid;
 
-use crate::bus::entries::publish;
-use crate::bus::{Bus, ConsumerError, StreamFilter, read_current};
+use crate::broker::entries::publish;
+use crate::broker::{Bus, ConsumerError, StreamFilter, read_current};
 use crate::error::MeshError;
-use crate::files::archive;
-use crate::files::archive::{MAX_FETCHED, Templates};
+use quartermaster_mesh_render::archive;
+use quartermaster_mesh_render::archive::{MAX_FETCHED, Templates};
 use crate::logged::OrLog as _;
-use crate::wire::key;
-use crate::wire::plan::{Digest, Reference};
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::plan::{Digest, Reference};
 
 /// Creates a plain tar archive of these templates, sorted by name, without owners and times. Fails if a
 /// client would refuse it.

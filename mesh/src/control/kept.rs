@@ -7,17 +7,17 @@
 
 use std::collections::BTreeMap;
 
-use crate::bus::Bus;
-use crate::bus::entries::{EntryWrite, read_entries};
-use crate::bus::fetch::Fetcher;
+use crate::broker::Bus;
+use crate::broker::entries::{EntryWrite, read_entries};
+use crate::broker::fetch::Fetcher;
 use crate::control::archives::{has_archive, publish_archive};
 use crate::control::setup::prepare_bound;
 use crate::control::state::{Snapshot, StateCopy, StateStore};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::wire::key::{REGISTRY, TEMPLATES};
-use crate::wire::message::{decode, encode};
-use crate::wire::plan::{Digest, Reference};
+use quartermaster_mesh_proto::key::{REGISTRY, TEMPLATES};
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::plan::{Digest, Reference};
 
 /// The folder of the archives in the copy.
 const ARCHIVES: &str = "archives";

@@ -1,7 +1,7 @@
 //! The control plane of a mesh with its own broker: the declared state, which machines are members, and how changes
 //! are rolled out to them. The operator's commands and `quartermaster-mesh serve` (`service`) use it.
 //!
-//! In `rollout`, `survey` (status polls) and `service`, the code that decides has neither I/O nor a clock, so that
+//! In `rollout`, `status_poll` (status polls) and `service`, the code that decides has neither I/O nor a clock, so that
 //! unit tests can run it in simulated time. The other files act on its decisions.
 
 pub(crate) mod archives;
@@ -13,7 +13,7 @@ pub(crate) mod serve_settings;
 pub mod service;
 pub(crate) mod setup;
 pub(crate) mod state;
-pub(crate) mod survey;
+pub(crate) mod status_poll;
 pub mod versions;
 
 /// The seeds of a simulation. `QM_SIM_SEEDS` sets another number of them. The last one printed has failed.

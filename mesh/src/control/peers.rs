@@ -1,13 +1,13 @@
 //! Requests to the mesh's two services: `serve`, which lets machines join and runs rollouts, and the vault,
 //! which has the secrets.
 
-use crate::bus::login::Connections;
-use crate::bus::request::request;
+use crate::broker::login::Connections;
+use crate::broker::request::request;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::wire::join::{JoinReply, RenewRequest};
-use crate::wire::key;
-use crate::wire::rollout::{ServiceReply, ServiceRequest, VaultStatus};
+use quartermaster_mesh_proto::join::{JoinReply, RenewRequest};
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, VaultStatus};
 
 impl Connections {
     /// Whether a `quartermaster-mesh serve` responds. It first writes back what the broker has lost.

@@ -6,13 +6,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::bus::login::{Connections, recent_enough};
-use crate::bus::{BrokerCa, BrokerError, Bus, Credentials};
+use crate::broker::login::{Connections, recent_enough};
+use crate::broker::{BrokerCa, BrokerError, Bus, Credentials};
 use crate::error::MeshError;
 use crate::join::JoinTrust;
 use crate::signer::SigningNkey;
-use crate::wire::accounts::Account;
-use crate::wire::nkey::PublicNkey;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::nkey::PublicNkey;
 
 /// The longest and the default lifetime of a machine's logins.
 pub(crate) const MAX_LOGIN_SECONDS: i64 = 7 * 86_400;

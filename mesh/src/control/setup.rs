@@ -12,24 +12,24 @@ use async_nats::jetstream::{
 };
 use futures::TryStreamExt as _;
 
-use crate::bus::Bus;
-use crate::bus::entries::{put, read_entries, serial_after};
-use crate::bus::login::Connections;
-use crate::bus::request::stream_config;
+use crate::broker::Bus;
+use crate::broker::entries::{put, read_entries, serial_after};
+use crate::broker::login::Connections;
+use crate::broker::request::stream_config;
 use crate::error::MeshError;
 use crate::signer::SigningNkey;
-use crate::wire::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
-use crate::wire::registry::{RegistryEntry, ValueSource};
-use crate::wire::relay::notice_subject;
-use crate::wire::signature::SignatureError;
-use crate::wire::{Kind, key};
+use quartermaster_mesh_proto::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
+use quartermaster_mesh_proto::registry::{RegistryEntry, ValueSource};
+use quartermaster_mesh_proto::relay::notice_subject;
+use quartermaster_mesh_proto::signature::SignatureError;
+use quartermaster_mesh_proto::{Kind, key};
 
 /// The buckets of every mesh. Each keeps only the latest value of a key.
 pub(crate) const BUCKETS: [&str; 6] =
     [key::ASSIGNMENTS, key::REGISTRY, key::NEEDS, key::COLLECT, key::APPLIED, key::CONFIG];
 
 /// Maximum number of consumers per stream; the broker's default is 1,000. A node has at most two, which the
-/// broker enforces ([`crate::wire::accounts`]).
+/// broker enforces ([`quartermaster_mesh_proto::accounts`]).
 const MAX_CONSUMERS: i32 = 1_000_000;
 
 /// Maximum size of each bucket that clients write.

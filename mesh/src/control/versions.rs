@@ -11,18 +11,18 @@ use futures::StreamExt as _;
 use quartermaster_proto::choria::subject::is_inbox;
 use tokio::time::timeout;
 
-use super::survey::{SILENCE, ask_releases};
-use crate::bus::entries::read_entries;
-use crate::bus::login::Connections;
-use crate::bus::{BrokerError, Bus};
+use super::status_poll::{SILENCE, ask_releases};
+use crate::broker::entries::read_entries;
+use crate::broker::login::Connections;
+use crate::broker::{BrokerError, Bus};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::wire::esc;
-use crate::wire::key::{APPLIED, SERVE_0_6, SERVE_VERSION};
-use crate::wire::message::{decode, encode};
-use crate::wire::report::Report;
-use crate::wire::restore::UnheardRequest;
-use crate::wire::version::{ProgramVersion, Release};
+use quartermaster_mesh_proto::esc;
+use quartermaster_mesh_proto::key::{APPLIED, SERVE_0_6, SERVE_VERSION};
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::report::Report;
+use quartermaster_mesh_proto::restore::UnheardRequest;
+use quartermaster_mesh_proto::version::{ProgramVersion, Release};
 
 /// How long to wait for another instance of `serve` after a reply.
 const NEXT_INSTANCE: Duration = Duration::from_millis(100);

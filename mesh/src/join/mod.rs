@@ -26,16 +26,16 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
-use crate::bus::backoff::RetryDelays;
-use crate::bus::login::connect_to_join;
-use crate::bus::request::request;
-use crate::bus::{BrokerCa, BrokerError, Credentials};
+use crate::broker::backoff::RetryDelays;
+use crate::broker::login::connect_to_join;
+use crate::broker::request::request;
+use crate::broker::{BrokerCa, BrokerError, Credentials};
 use crate::error::MeshError;
 use crate::signer::SigningNkey;
-use crate::wire::join::{IdentityDocument, Invitation, JoinReply, JoinRequest, MachineKeys, purpose};
-use crate::wire::key;
-use crate::wire::message::{decode, encode};
-use crate::wire::nkey::PublicNkey;
+use quartermaster_mesh_proto::join::{IdentityDocument, Invitation, JoinReply, JoinRequest, MachineKeys, purpose};
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::nkey::PublicNkey;
 
 /// The key from which a machine's other keys are derived. It is stored before they are sent, so that a retry
 /// has the same.

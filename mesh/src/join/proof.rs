@@ -18,12 +18,12 @@ use zeroize::Zeroizing;
 
 use crate::error::MeshError;
 use crate::signer::SigningNkey;
-use crate::wire::join::{
+use quartermaster_mesh_proto::join::{
     IdentityDocument, Invitation, JoinProof, JoinRequest, MachineKeys, is_host_name, purpose,
 };
-use crate::wire::message::encode;
-use crate::wire::nkey::PublicNkey;
-use crate::wire::signature::verify;
+use quartermaster_mesh_proto::message::encode;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::signature::verify;
 
 /// A document with a machine's name, and the private key that belongs to it.
 #[derive(Clone)]

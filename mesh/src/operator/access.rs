@@ -16,21 +16,21 @@ use serde_json::Value;
 use super::broker::ACCOUNTS;
 use super::succession::NEXT;
 use super::{Intent, MAX_LOGIN_SECONDS, OwnBroker, prepare_service};
-use crate::bus::entries::{get_in_any_format, load, load_readable, save};
-use crate::bus::login::{Connections, connect, unverified_claims};
-use crate::bus::request::stream_config;
-use crate::bus::{BrokerError, Bus, Credentials};
+use crate::broker::entries::{get_in_any_format, load, load_readable, save};
+use crate::broker::login::{Connections, connect, unverified_claims};
+use crate::broker::request::stream_config;
+use crate::broker::{BrokerError, Bus, Credentials};
 use crate::control::members::{
     ACCESS, Access, AccessList, DISPLACED, UNMERGED, account_jwts, erase, send_accounts,
 };
 use crate::error::MeshError;
 use crate::signer::SigningNkey;
-use crate::wire::accounts::Account;
-use crate::wire::join::{JoinRequest, purpose};
-use crate::wire::key::{MACHINES, MEMBERS};
-use crate::wire::message::decode;
-use crate::wire::nkey::PublicNkey;
-use crate::wire::rollout::SignedText;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::join::{JoinRequest, purpose};
+use quartermaster_mesh_proto::key::{MACHINES, MEMBERS};
+use quartermaster_mesh_proto::message::decode;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::rollout::SignedText;
 
 /// How often other copies of the folder may have replaced the service's keys since this one was used.
 const MAX_MISSED_GENERATIONS: u32 = 100;

@@ -9,22 +9,22 @@ use quartermaster_common::suggest::{hint, near};
 use super::removal::check_reported_support;
 use super::state::{Selection, reports};
 use super::{Removal, StoredPlans};
-use crate::bus::Bus;
-use crate::bus::entries::{BucketEntry, EntryWrite, put, read_entries, serial_after};
-use crate::bus::fetch::Fetcher;
+use crate::broker::Bus;
+use crate::broker::entries::{BucketEntry, EntryWrite, put, read_entries, serial_after};
+use crate::broker::fetch::Fetcher;
 use crate::control::setup::prepare_bound;
 use crate::control::state::{DeclaredState, ModuleSetting, PLAN, read_plan};
 use crate::error::MeshError;
-use crate::files::archive;
-use crate::files::check::plans::{assignment_faults, merge_warnings, plan_for, plan_warnings};
+use quartermaster_mesh_render::archive;
+use quartermaster_mesh_render::check::plans::{assignment_faults, merge_warnings, plan_for, plan_warnings};
 use crate::signer::SigningNkey;
-use crate::wire::plan::{
+use quartermaster_mesh_proto::plan::{
     Assignment, Digest, FilePlan, JinjaRules, ModuleFile, Placement, Plan, Planned, Reference, Validators,
     read_assignment,
 };
-use crate::wire::signature::restoring;
-use crate::wire::transition::{ChangeCause, Transition};
-use crate::wire::{FieldError, esc, is_name, key};
+use quartermaster_mesh_proto::signature::restoring;
+use quartermaster_mesh_proto::transition::{ChangeCause, Transition};
+use quartermaster_mesh_proto::{FieldError, esc, is_name, key};
 
 #[derive(Debug, Clone)]
 pub struct NewAssignment {
@@ -400,9 +400,9 @@ pub(super) fn providers(plan: &Plan, others: &[Assignment]) -> ProviderFaults {
 mod tests {
     use std::sync::Arc;
 
-    use crate::files::archive::Templates;
-    use crate::files::check::plans::{plan_faults, provision_faults};
-    use crate::wire::plan::read_module_file;
+    use quartermaster_mesh_render::archive::Templates;
+    use quartermaster_mesh_render::check::plans::{plan_faults, provision_faults};
+    use quartermaster_mesh_proto::plan::read_module_file;
 
     use super::*;
 

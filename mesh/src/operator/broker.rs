@@ -23,18 +23,18 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use super::{ServeSettings, Site, SiteSettings};
-use crate::bus::login::{MachineRole, unverified_claims};
-use crate::bus::{BrokerCa, Credentials};
+use crate::broker::login::{MachineRole, unverified_claims};
+use crate::broker::{BrokerCa, Credentials};
 use crate::control::members::{AccessList, FOREVER};
 use crate::error::MeshError;
 use crate::format::{self, Versioned};
 use crate::join::{JoinTrust, MeshAddress};
 use crate::signer::SigningNkey;
-use crate::wire::accounts::{Account, Grant};
-use crate::wire::esc;
-use crate::wire::message::encode;
-use crate::wire::nkey::PublicNkey;
-use crate::wire::plan::Digest;
+use quartermaster_mesh_proto::accounts::{Account, Grant};
+use quartermaster_mesh_proto::esc;
+use quartermaster_mesh_proto::message::encode;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::plan::Digest;
 
 /// The time of issue of JWTs that are the same whenever they are created. The broker keeps the latest JWT of
 /// an account, so the one in its configuration doesn't replace a later one.

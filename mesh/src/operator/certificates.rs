@@ -17,9 +17,9 @@ use zeroize::Zeroizing;
 
 use super::nats_conf::addresses;
 use super::{Site, SiteSettings};
-use crate::bus::{BrokerCa, Credentials, is_local, offers_tls, wants_tls};
+use crate::broker::{BrokerCa, Credentials, is_local, offers_tls, wants_tls};
 use crate::error::MeshError;
-use crate::wire::accounts::Account;
+use quartermaster_mesh_proto::accounts::Account;
 
 pub(crate) const CA_CERTIFICATE: &str = "broker-ca.crt";
 const CA_KEY: &str = "broker-ca.key";

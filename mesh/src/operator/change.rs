@@ -19,9 +19,9 @@ use crate::control::state::{
     ALL, DeclaredState, Groups, Inputs, ModuleRevisions, ModuleRolloutState, ModuleRollouts, ModuleSetting,
     PLAN, Revision, Side, Snapshot, Values, read_plan,
 };
-use crate::wire::revision::BatchId;
-use crate::wire::rollout::{RolloutPolicy, StagedSecret};
-use crate::wire::transition::ChangeCause;
+use quartermaster_mesh_proto::revision::BatchId;
+use quartermaster_mesh_proto::rollout::{RolloutPolicy, StagedSecret};
+use quartermaster_mesh_proto::transition::ChangeCause;
 
 /// Settings by machine.
 pub(crate) type Touched = BTreeMap<String, BTreeSet<String>>;

@@ -24,13 +24,13 @@ use crate::control::state::{
     DeclaredState, ModuleRevisions, ModuleRollout, ModuleRollouts, ModuleSetting, PLAN, Scope, Side,
     Snapshot, activate_batches, deliver, sign_transitions,
 };
-use crate::control::survey::online;
+use crate::control::status_poll::online;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::vault::SecretValue;
-use crate::wire::plan::Digest;
-use crate::wire::revision::{BatchId, MANIFEST};
-use crate::wire::rollout::TextId;
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_proto::revision::{BatchId, MANIFEST};
+use quartermaster_mesh_proto::rollout::TextId;
 
 /// Attempts while other operators and rollouts change the state.
 const TRIES: usize = 50;

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::control::state::{DeclaredState, ModuleSetting, PLAN, read_plan};
 use crate::error::MeshError;
-use crate::wire::plan::{FilePlan, JinjaRules, ModuleFile, Plan};
+use quartermaster_mesh_proto::plan::{FilePlan, JinjaRules, ModuleFile, Plan};
 
 /// Number of targets that a message names.
 const MAX_NAMED: usize = 5;

@@ -10,11 +10,11 @@ use zeroize::Zeroizing;
 
 use super::site::SETTINGS;
 use super::{ServeSettings, Site, SiteSettings};
-use crate::bus::Credentials;
+use crate::broker::Credentials;
 use crate::error::MeshError;
 use crate::format;
 use crate::signer::SigningNkey;
-use crate::wire::accounts::Account;
+use quartermaster_mesh_proto::accounts::Account;
 
 /// The last settings of a mesh that has left its own broker. They have its revocations.
 const FORMER_SETTINGS: &str = "site.own-broker.json";

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::preview::Archives;
 use super::{Change, ChangeOrigin, ModuleChange};
 use crate::control::state::{ALL, ModuleRevisions, Side, Snapshot};
-use crate::wire::plan::{OnChange, Plan, ProgramName, WriteMode};
-use crate::wire::rollout::{RolloutPolicy, TextId};
+use quartermaster_mesh_proto::plan::{OnChange, Plan, ProgramName, WriteMode};
+use quartermaster_mesh_proto::rollout::{RolloutPolicy, TextId};
 
 #[derive(Debug, Clone)]
 pub(crate) struct RolloutLink {

@@ -2,7 +2,7 @@
 //!
 //! The broker has a record with the keys of each member. An operator can accept new keys for it or remove it;
 //! both decisions are signed with the controller's key. The records can also be exported to a file, a
-//! [`MemberRoll`], and written back when the broker has lost them.
+//! [`MemberCache`], and written back when the broker has lost them.
 //!
 //! `catch_up` comes before a change, so that it doesn't build on the old records of a broker that was
 //! restored from a backup. `has_its_keys` checks that a machine owns the keys in its request.
@@ -13,20 +13,20 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quartermaster_common::clock::now;
 
 use super::{MAX_LOGIN_SECONDS, Operator};
-use crate::bus::Bus;
-use crate::bus::entries::{get_in_any_format, load, load_all, serial_after};
+use crate::broker::Bus;
+use crate::broker::entries::{get_in_any_format, load, load_all, serial_after};
 use crate::control::members::{
-    ACCESS, Access, AccessList, MemberRoll, UNMERGED, dated_members, delete_records, erase, member_key,
+    ACCESS, Access, AccessList, MemberCache, UNMERGED, dated_members, delete_records, erase, member_key,
     members, pending_key, restore_member, save_member,
 };
 use crate::control::state::{Scope, deliver};
 use crate::error::MeshError;
-use crate::wire::join::{JoinRequest, MeshMember, purpose};
-use crate::wire::key::MEMBERS;
-use crate::wire::message::{decode, encode};
-use crate::wire::nkey::PublicNkey;
-use crate::wire::rollout::{ServiceRequest, SignedText};
-use crate::wire::signature::verify;
+use quartermaster_mesh_proto::join::{JoinRequest, MeshMember, purpose};
+use quartermaster_mesh_proto::key::MEMBERS;
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::rollout::{ServiceRequest, SignedText};
+use quartermaster_mesh_proto::signature::verify;
 
 /// Number of machines that are handled at once.
 const AT_ONCE: usize = 16;
@@ -175,7 +175,7 @@ impl Operator {
     }
 
     /// The members in a file of `export` that the broker has lost.
-    async fn lost_members<'r>(&self, roll: &'r MemberRoll) -> Result<Vec<&'r MeshMember>, MeshError> {
+    async fn lost_members<'r>(&self, member_cache: &'r MemberCache) -> Result<Vec<&'r MeshMember>, MeshError> {
         let state = &self.connections.state;
         let stored: BTreeMap<_, _> =
             members(state).await?.0.into_iter().map(|member| (member.node().to_owned(), member)).collect();
@@ -183,25 +183,25 @@ impl Operator {
         // `decided` is the serial number of the operator's last decision. Anybody may have edited the file,
         // so a record needs such a decision or a valid proof.
         let is_lost = |member: &&MeshMember| {
-            stored.get(member.node()).is_none_or(|stored| roll.decided(member) > roll.decided(stored))
-                && roll.is_proven(member, &self.broker.settings.trust)
+            stored.get(member.node()).is_none_or(|stored| member_cache.decided(member) > member_cache.decided(stored))
+                && member_cache.is_proven(member, &self.broker.settings.trust)
         };
-        Ok(roll.members.values().filter(is_lost).collect())
+        Ok(member_cache.members.values().filter(is_lost).collect())
     }
 
     /// Writes back the members and revocations in a file of `export` that the broker has lost. Returns the
     /// number of members.
-    pub(crate) async fn restore_members(&self, roll: &MemberRoll) -> Result<usize, MeshError> {
-        if roll.members.is_empty() && roll.access.is_empty() {
+    pub(crate) async fn restore_members(&self, member_cache: &MemberCache) -> Result<usize, MeshError> {
+        if member_cache.members.is_empty() && member_cache.access.is_empty() {
             return Ok(0);
         }
 
         let state = &self.connections.state;
-        let restoring = stream::iter(self.lost_members(roll).await?)
+        let restoring = stream::iter(self.lost_members(member_cache).await?)
             .map(|member| restore_member(state, self.store.pin, member));
         let restored: Vec<bool> = restoring.buffer_unordered(AT_ONCE).try_collect().await?;
 
-        let kept: Vec<_> = roll.access.iter().map(|(access, _)| &access.list).collect();
+        let kept: Vec<_> = member_cache.access.iter().map(|(access, _)| &access.list).collect();
         let current =
             load(state, MEMBERS, ACCESS).await?.0.and_then(|signed| Access::open(&signed, &[self.store.pin]));
         let has_all_revocations = kept
@@ -223,9 +223,9 @@ impl Operator {
 
     /// Returns the file with the members and revocations. It keeps those of the `earlier` file and of the
     /// operator's folder that the broker has lost.
-    pub(crate) async fn export_members(&self, earlier: &MemberRoll) -> Result<Vec<u8>, MeshError> {
+    pub(crate) async fn export_members(&self, earlier: &MemberCache) -> Result<Vec<u8>, MeshError> {
         let state = &self.connections.state;
-        let mut roll = MemberRoll::new(&[self.store.pin]);
+        let mut member_cache = MemberCache::new(&[self.store.pin]);
 
         let mut lists = Vec::from_iter(load::<SignedText>(state, MEMBERS, ACCESS).await?.0);
         // A restore can leave older lists with revocations that the current one lacks.
@@ -233,7 +233,7 @@ impl Operator {
         lists.extend(earlier.access.iter().map(|(_, signed)| signed.clone()));
         lists.push(self.broker.signed_access());
         for signed in &lists {
-            roll.offer_access(signed);
+            member_cache.offer_access(signed);
         }
 
         let stored = dated_members(state).await?;
@@ -248,9 +248,9 @@ impl Operator {
         }
         // Ephemeral machines come and go, and are forgotten when they stay away.
         for member in stored.iter().chain(lost).filter(|member| !member.is_ephemeral()) {
-            roll.offer(member);
+            member_cache.offer(member);
         }
-        Ok(roll.text())
+        Ok(member_cache.text())
     }
 
     async fn revoke(&mut self, members: &[MeshMember]) -> Result<(), MeshError> {

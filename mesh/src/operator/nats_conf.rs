@@ -15,10 +15,10 @@ use quartermaster_common::file::{DATA_FILE, decode_any, read_any_text};
 use super::OwnBroker;
 use super::broker::{ACCOUNTS, LONG_AGO, jwt};
 use super::certificates::{CA_CERTIFICATE, tls_settings};
-use crate::bus::{is_local, wants_tls};
+use crate::broker::{is_local, wants_tls};
 use crate::error::MeshError;
-use crate::files::encoding::{Encoding, lossless};
-use crate::wire::plan::Digest;
+use quartermaster_mesh_render::encoding::{Encoding, lossless};
+use quartermaster_mesh_proto::plan::Digest;
 
 /// The brokers of a cluster reach each other at their ports plus this.
 const ROUTE_OFFSET: u16 = 2_000;

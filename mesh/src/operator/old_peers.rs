@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use super::{ModuleChange, Operator};
 use crate::control::state::Snapshot;
 use crate::error::MeshError;
-use crate::wire::revision::{group_of, module_of, split_target};
-use crate::wire::rollout::StagedSecret;
+use quartermaster_mesh_proto::revision::{group_of, module_of, split_target};
+use quartermaster_mesh_proto::rollout::StagedSecret;
 
 impl Operator {
     /// `modules` is the result of planning a change.

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use super::change::Targets;
 use crate::control::state::{Inputs, ModuleRevisions, PLAN, Revision, Values, read_plan};
-use crate::wire::revision::AssignmentScope;
-use crate::wire::rollout::TextId;
+use quartermaster_mesh_proto::revision::AssignmentScope;
+use quartermaster_mesh_proto::rollout::TextId;
 
 #[derive(Debug, Clone, Copy)]
 struct PlanFacts {

@@ -11,15 +11,15 @@ use std::time::Duration;
 use quartermaster_common::text::causes;
 
 use super::{OwnBroker, prepare_service, publish_archive, register};
-use crate::bus::entries::{get, read_entries, serial_after};
-use crate::bus::login::Connections;
+use crate::broker::entries::{get, read_entries, serial_after};
+use crate::broker::login::Connections;
 use crate::control::members::needs_controller;
 use crate::control::setup::prepare_bound;
 use crate::control::state::{DeclaredState, Snapshot, StateCopy, StateStore, read_plan};
 use crate::error::MeshError;
-use crate::wire::key::{LEADER, REGISTRY, ROLLOUTS};
-use crate::wire::registry::{RegistryEntry, ValueSource};
-use crate::wire::restore::ModuleLoss;
+use quartermaster_mesh_proto::key::{LEADER, REGISTRY, ROLLOUTS};
+use quartermaster_mesh_proto::registry::{RegistryEntry, ValueSource};
+use quartermaster_mesh_proto::restore::ModuleLoss;
 
 /// How often, and with what pause, a command asks for a `serve` that may be connecting to a restarted broker.
 const SERVE_TRIES: usize = 12;

@@ -16,13 +16,13 @@ use zeroize::Zeroizing;
 
 use super::broker::{BrokerSettings, OwnBroker};
 use super::certificates::tls_settings;
-use crate::bus::{BrokerCa, BusSettings, Credentials};
+use crate::broker::{BrokerCa, BusSettings, Credentials};
 use crate::control::members::FOREVER;
 use crate::error::MeshError;
 use crate::format;
 use crate::signer::SigningNkey;
-use crate::wire::accounts::Account;
-use crate::wire::nkey::PublicNkey;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::nkey::PublicNkey;
 
 pub(super) const CONTROLLER: &str = "controller.nk";
 const ACCOUNTS: &str = "accounts";

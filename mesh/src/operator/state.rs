@@ -6,17 +6,17 @@ use std::collections::BTreeMap;
 
 use quartermaster_common::suggest::{hint, near};
 
-use crate::bus::Bus;
-use crate::bus::entries::{BucketEntry, read_entries};
-use crate::control::survey::Finding;
+use crate::broker::Bus;
+use crate::broker::entries::{BucketEntry, read_entries};
+use crate::control::status_poll::Finding;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::wire::nkey::PublicNkey;
-use crate::wire::plan::{Assignment, Planned, read_assignment};
-use crate::wire::records::Need;
-use crate::wire::registry::RegistryEntry;
-use crate::wire::report::Report;
-use crate::wire::{Kind, esc, is_name, key};
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::plan::{Assignment, Planned, read_assignment};
+use quartermaster_mesh_proto::records::Need;
+use quartermaster_mesh_proto::registry::RegistryEntry;
+use quartermaster_mesh_proto::report::Report;
+use quartermaster_mesh_proto::{Kind, esc, is_name, key};
 
 /// Selects modules. The comments of the fields are help texts of the command line.
 #[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]

@@ -15,17 +15,17 @@ use quartermaster_common::durable;
 use super::broker::ACCOUNTS;
 use super::site::{ALWAYS, CONTROLLER};
 use super::{Operator, OwnBroker};
-use crate::bus::entries::{load, put, read_entries, serial_after};
-use crate::control::members::{AccessList, MemberRoll, dated_members, member_key, members, save_member};
+use crate::broker::entries::{load, put, read_entries, serial_after};
+use crate::control::members::{AccessList, MemberCache, dated_members, member_key, members, save_member};
 use crate::control::state::{ModuleRevisions, Scope, StateStore, deliver, sign_transitions};
-use crate::control::survey::MachineReplies;
+use crate::control::status_poll::MachineReplies;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::signer::SigningNkey;
-use crate::wire::accounts::Account;
-use crate::wire::join::{KeySuccession, MeshMember, purpose};
-use crate::wire::key::{MEMBERS, REGISTRY};
-use crate::wire::nkey::PublicNkey;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::join::{KeySuccession, MeshMember, purpose};
+use quartermaster_mesh_proto::key::{MEMBERS, REGISTRY};
+use quartermaster_mesh_proto::nkey::PublicNkey;
 
 /// The file of the new key until the old one is retired.
 pub(super) const NEXT: &str = "controller.next.nk";
@@ -217,12 +217,12 @@ impl Operator {
     /// A member that is `decided` with the new key was dealt with by an earlier run.
     async fn sign_members_again(&self, former: PublicNkey) -> Result<(), MeshError> {
         let state = &self.connections.state;
-        let roll = MemberRoll::new(&[former]);
+        let member_cache = MemberCache::new(&[former]);
 
         for known in dated_members(state).await?.iter().filter(|member| !member.is_ephemeral()) {
-            if !roll.is_proven(known, &self.broker.settings.trust) {
+            if !member_cache.is_proven(known, &self.broker.settings.trust) {
                 if known.request.keys.mesh == former
-                    && MemberRoll::new(&[self.store.pin]).decided(known).is_none()
+                    && MemberCache::new(&[self.store.pin]).decided(known).is_none()
                 {
                     tracing::warn!(
                         component = "mesh",

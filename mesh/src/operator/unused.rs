@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_common::suggest::{hint, near};
 
-use crate::bus::Bus;
-use crate::bus::fetch::Fetcher;
+use crate::broker::Bus;
+use crate::broker::fetch::Fetcher;
 use crate::control::state::{DeclaredState, ModuleSetting, PLAN, read_plan};
-use crate::files::archive::{self, Templates};
-use crate::files::check;
+use quartermaster_mesh_render::archive::{self, Templates};
+use quartermaster_mesh_render::check;
 use crate::logged::OrLog as _;
-use crate::wire::Kind;
-use crate::wire::plan::Digest;
+use quartermaster_mesh_proto::Kind;
+use quartermaster_mesh_proto::plan::Digest;
 
 /// Returns a warning for each of these settings that no plan needs. Templates that are not `known` are
 /// fetched.

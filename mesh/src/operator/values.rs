@@ -5,13 +5,13 @@
 //! entry's revision.
 
 use super::assign::check_names;
-use crate::bus::Bus;
-use crate::bus::entries::{delete, put};
+use crate::broker::Bus;
+use crate::broker::entries::{delete, put};
 use crate::error::MeshError;
-use crate::wire::records::Bound;
-use crate::wire::value::Json;
-use crate::wire::vault::Binding;
-use crate::wire::{FieldError, is_bucket_name, is_name, key};
+use quartermaster_mesh_proto::records::Bound;
+use quartermaster_mesh_proto::value::Json;
+use quartermaster_mesh_proto::vault::Binding;
+use quartermaster_mesh_proto::{FieldError, is_bucket_name, is_name, key};
 
 /// Writes a config value, with the account `mesh-config`.
 pub async fn set_config(

@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use super::identity::Requester;
 use crate::logged::OrLog as _;
-use crate::wire::stamp;
+use quartermaster_mesh_proto::stamp;
 
 const MODE: u32 = 0o640;
 /// Maximum number of rejections per account and minute that are recorded.

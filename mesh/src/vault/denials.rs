@@ -7,9 +7,9 @@
 use quartermaster_kit::time::WallClock;
 
 use super::{Announcement, StorageError, Vault};
-use crate::wire::accounts::Account;
-use crate::wire::plan::Plan;
-use crate::wire::vault::{Binding, SecretName};
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::plan::Plan;
+use quartermaster_mesh_proto::vault::{Binding, SecretName};
 
 impl Vault {
     /// Announces a version that no machine has. Clients then ask for it, and report the refusal.

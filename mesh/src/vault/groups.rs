@@ -7,7 +7,7 @@
 use quartermaster_kit::time::WallClock;
 
 use super::{Announcement, StorageError, UNADDRESSED, Vault};
-use crate::wire::accounts::Account;
+use quartermaster_mesh_proto::accounts::Account;
 
 impl Vault {
     /// Whether any group has its own value of this secret.

@@ -9,10 +9,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::wire::accounts::Account;
-use crate::wire::plan::{Assignment, Credential, Plan, Planned, ProvisionPlan};
-use crate::wire::revision::secret_names;
-use crate::wire::vault::{Binding, SecretName};
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::plan::{Assignment, Credential, Plan, Planned, ProvisionPlan};
+use quartermaster_mesh_proto::revision::secret_names;
+use quartermaster_mesh_proto::vault::{Binding, SecretName};
 
 /// All assignments of the mesh.
 #[derive(Debug, Default)]

@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use super::SecretValue;
 use super::withheld::{Withheld, WithheldSecrets};
-use crate::wire::restore::ModuleHistory;
-use crate::wire::revision::{ActiveBatches, BatchId, MAX_BATCHES, ModuleBatches};
+use quartermaster_mesh_proto::restore::ModuleHistory;
+use quartermaster_mesh_proto::revision::{ActiveBatches, BatchId, MAX_BATCHES, ModuleBatches};
 
 /// How long `serve` leaves a held value to the operator's command, in seconds. That may have been killed.
 const HOLD_SECONDS: u64 = 30;

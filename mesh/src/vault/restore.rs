@@ -13,13 +13,13 @@ use zeroize::Zeroizing;
 
 use super::staging::{STAGED, SecretSource, record_row};
 use super::{Announcement, LAST_CHANGE, StorageError, Vault, may_get, readers};
-use crate::wire::accounts::Account;
-use crate::wire::key::{SECRET_CHANGED, secret_changed_subject};
-use crate::wire::message::encode;
-use crate::wire::restore::UsedSecret;
-use crate::wire::revision::module_of;
-use crate::wire::rollout::TextId;
-use crate::wire::vault::SecretName;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::key::{SECRET_CHANGED, secret_changed_subject};
+use quartermaster_mesh_proto::message::encode;
+use quartermaster_mesh_proto::restore::UsedSecret;
+use quartermaster_mesh_proto::revision::module_of;
+use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::vault::SecretName;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ChangeMark {

@@ -21,14 +21,14 @@ use super::{
     ADMIN, AuditEntry, AuditOutcome, Operation, ReadAccess, SecretError, SecretValue, StorageError, Vault,
     may_get,
 };
-use crate::wire::accounts::Account;
-use crate::wire::message::encode;
-use crate::wire::revision::{
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::message::encode;
+use quartermaster_mesh_proto::revision::{
     SecretContext, group_of, is_for_other_machine, module_of, secret_names, split_target,
 };
-use crate::wire::rollout::StagedSecret;
-use crate::wire::survey::DENIED;
-use crate::wire::vault::SecretName;
+use quartermaster_mesh_proto::rollout::StagedSecret;
+use quartermaster_mesh_proto::status_poll::DENIED;
+use quartermaster_mesh_proto::vault::SecretName;
 
 const RECORDS: &str = "changes/";
 pub(super) const STAGED: &str = "staged/";

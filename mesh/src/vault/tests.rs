@@ -14,12 +14,12 @@ use super::service::operations::VaultService;
 use super::store::{SecretStore, SecretValue};
 use super::{SecretError, Vault};
 use crate::sealed::{BoxKey, seal};
-use crate::wire::accounts::Account;
-use crate::wire::key::SECRET_CHANGED;
-use crate::wire::nkey::PublicNkey;
-use crate::wire::plan::read_assignment;
-use crate::wire::signature::{public_of, sign};
-use crate::wire::vault::{GetReply, GetRequest, PutReply, PutRequest, SecretChanged};
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::key::SECRET_CHANGED;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::plan::read_assignment;
+use quartermaster_mesh_proto::signature::{public_of, sign};
+use quartermaster_mesh_proto::vault::{GetReply, GetRequest, PutReply, PutRequest, SecretChanged};
 
 const NOW: WallClock = WallClock::from_seconds(1_795_975_200);
 

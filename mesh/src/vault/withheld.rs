@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use super::Vault;
 use super::record::ModuleChanges;
 use super::staging::{STAGED, staged_row};
-use crate::wire::restore::{ModuleHistory, lacks_change};
-use crate::wire::rollout::TextId;
+use quartermaster_mesh_proto::restore::{ModuleHistory, lacks_change};
+use quartermaster_mesh_proto::rollout::TextId;
 
 /// By the name of the secret.
 pub(super) type WithheldSecrets = BTreeMap<String, Withheld>;

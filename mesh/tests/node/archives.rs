@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quartermaster_mesh::wire::plan::Digest;
+use quartermaster_mesh_proto::plan::Digest;
 use serde_json::json;
 
 use crate::support::{Entry, Module, Site, archive, gzip_of_zeros};

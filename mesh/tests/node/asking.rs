@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use async_nats::Client;
 use bytes::Bytes;
-use quartermaster_mesh::wire::accounts::Account;
-use quartermaster_mesh::wire::key;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::key;
 use serde_json::{Value, json};
 
 use crate::support::{Site, eventually};

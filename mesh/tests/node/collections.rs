@@ -1,6 +1,6 @@
 //! Tests items that modules contribute to collections, and files filled from collections.
 
-use quartermaster_mesh::wire::key;
+use quartermaster_mesh_proto::key;
 use serde_json::json;
 
 use crate::support::{Site, eventually, eventually_equals};

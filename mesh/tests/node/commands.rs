@@ -9,11 +9,11 @@ use std::process::{Command, Output, Stdio};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quartermaster_kit::time::WallClock;
-use quartermaster_mesh::bus::{Bus, BusSettings};
-use quartermaster_mesh::wire::accounts::Account;
-use quartermaster_mesh::wire::key;
-use quartermaster_mesh::wire::report::{Outcome, Report};
-use quartermaster_mesh::wire::version::ProgramVersion;
+use quartermaster_mesh::broker::{Bus, BusSettings};
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::report::{Outcome, Report};
+use quartermaster_mesh_proto::version::ProgramVersion;
 use serde_json::{Value, json};
 
 use quartermaster_test_support::broker::{Broker, BrokerOptions};
@@ -108,7 +108,7 @@ fn a_mesh_begins_with_an_empty_folder() {
     assert_eq!(made["pin"], first["pin"]);
     assert_eq!(
         (made["made"].as_array().unwrap().len(), made["registered"].as_array().unwrap().len()),
-        (8, quartermaster_mesh::wire::Kind::ALL.len())
+        (8, quartermaster_mesh_proto::Kind::ALL.len())
     );
     operator.servers = None;
     let again = operator.json("init");

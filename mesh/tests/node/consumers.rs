@@ -4,7 +4,7 @@
 use std::fs;
 use std::process::Command;
 
-use quartermaster_mesh::wire::key;
+use quartermaster_mesh_proto::key;
 use serde_json::{Value, json};
 
 use crate::support::{Machine, Module, Options, Site, eventually, eventually_equals};

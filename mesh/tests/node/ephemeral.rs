@@ -1,6 +1,6 @@
 //! Machines that come and go.
 
-use quartermaster_mesh::wire::nkey::PublicNkey;
+use quartermaster_mesh_proto::nkey::PublicNkey;
 use serde_json::{Value, json};
 
 use crate::support::{Fleet, Team};

@@ -3,8 +3,8 @@
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::process::Command;
 
-use quartermaster_mesh::wire::plan::Digest;
-use quartermaster_mesh::wire::{Kind, esc, key, registry, unesc};
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_proto::{Kind, esc, key, registry, unesc};
 use quartermaster_test_support::wait::eventually_equals;
 use serde_json::json;
 

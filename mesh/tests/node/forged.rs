@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use async_nats::HeaderMap;
 use bytes::Bytes;
-use quartermaster_mesh::wire::key;
-use quartermaster_mesh::wire::signature::{HEADER, sign};
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::signature::{HEADER, sign};
 
 use crate::support::{Site, eventually, never};
 

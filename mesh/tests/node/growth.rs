@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use async_nats::jetstream::{self, Context, stream};
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
-use quartermaster_mesh::wire::key::{CONFIG, NEEDS};
+use quartermaster_mesh_proto::key::{CONFIG, NEEDS};
 use serde_json::{Value, json};
 
 use crate::support::{Fleet, Ready, Team};

@@ -7,8 +7,8 @@ use futures::StreamExt as _;
 use quartermaster_common::clock::now;
 use quartermaster_mesh::signer::SigningNkey;
 use quartermaster_mesh::vault::service::{AdminReply, AdminRequest};
-use quartermaster_mesh::wire::key;
-use quartermaster_mesh::wire::vault::{GetReply, GetRequest};
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::vault::{GetReply, GetRequest};
 use zeroize::Zeroizing;
 
 use crate::support::{Site, eventually};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use async_nats::HeaderMap;
-use quartermaster_mesh::wire::key::CONFIG;
+use quartermaster_mesh_proto::key::CONFIG;
 use serde_json::Value;
 use tokio::time::sleep;
 

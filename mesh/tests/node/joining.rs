@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
-use quartermaster_mesh::wire::accounts::Account;
+use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_test_support::{repository, require};
 use serde_json::{Value, json};
 

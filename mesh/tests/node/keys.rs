@@ -2,9 +2,9 @@
 
 use futures::StreamExt as _;
 use quartermaster_emulator::mesh::fleet::EmulatedMachines;
-use quartermaster_mesh::bus::entries::read_entries;
-use quartermaster_mesh::wire::key::{CONFIG, MEMBERS, kv_subject};
-use quartermaster_mesh::wire::rollout::HealthRequest;
+use quartermaster_mesh::broker::entries::read_entries;
+use quartermaster_mesh_proto::key::{CONFIG, MEMBERS, kv_subject};
+use quartermaster_mesh_proto::rollout::HealthRequest;
 use quartermaster_test_support::authority::Authority;
 use serde_json::{Value, json};
 

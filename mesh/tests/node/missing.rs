@@ -3,8 +3,8 @@
 
 use std::fs;
 
-use quartermaster_mesh::wire::Kind;
-use quartermaster_mesh::wire::registry::{RegistryEntry, ValueSource, VaultSource};
+use quartermaster_mesh_proto::Kind;
+use quartermaster_mesh_proto::registry::{RegistryEntry, ValueSource, VaultSource};
 use serde_json::{Value, json};
 
 use crate::support::{Module, Options, Site, eventually, eventually_equals};

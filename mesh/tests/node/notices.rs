@@ -6,8 +6,8 @@ use std::time::Duration;
 use async_nats::jetstream::stream::Config;
 use futures::StreamExt as _;
 use quartermaster_emulator::mesh::fleet::EmulatedMachines;
-use quartermaster_mesh::bus::Bus;
-use quartermaster_mesh::wire::key::{CONFIG, MACHINES, kv_subject};
+use quartermaster_mesh::broker::Bus;
+use quartermaster_mesh_proto::key::{CONFIG, MACHINES, kv_subject};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use quartermaster_mesh::wire::key;
+use quartermaster_mesh_proto::key;
 use serde_json::json;
 
 use crate::support::{Site, eventually, never};

@@ -8,8 +8,8 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 
 use quartermaster_common::telemetry::{self, LogConfig, LogFormat, LogLevel, LogTarget};
-use quartermaster_mesh::machine::client::service::{self, NodeMetrics, Settings};
-use quartermaster_mesh::wire::vault::GetRequest;
+use quartermaster_mesh::client::service::{self, NodeMetrics, Settings};
+use quartermaster_mesh_proto::vault::GetRequest;
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 

@@ -1,9 +1,9 @@
 //! A broker that is still catching up with its cluster doesn't hide entries from commands and `serve`.
 
 use futures::future::join_all;
-use quartermaster_mesh::bus::Bus;
-use quartermaster_mesh::bus::entries::read_entries;
-use quartermaster_mesh::wire::key::{MEMBERS, kv_subject};
+use quartermaster_mesh::broker::Bus;
+use quartermaster_mesh::broker::entries::read_entries;
+use quartermaster_mesh_proto::key::{MEMBERS, kv_subject};
 use tokio::time::{Duration, Instant};
 
 use crate::support::{Ready, Team};

@@ -5,10 +5,10 @@ use std::fs;
 use std::time::Duration;
 
 use async_nats::HeaderMap;
-use quartermaster_mesh::wire::key;
-use quartermaster_mesh::wire::rollout::{ServiceReply, ServiceRequest};
-use quartermaster_mesh::wire::signature::{HEADER, sign};
-use quartermaster_mesh::wire::vault::GetReply;
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest};
+use quartermaster_mesh_proto::signature::{HEADER, sign};
+use quartermaster_mesh_proto::vault::GetReply;
 use rustix::process::Signal;
 use serde_json::json;
 

@@ -2,10 +2,10 @@
 #![expect(clippy::disallowed_types, reason = "compares the times of files")]
 
 use quartermaster_emulator::mesh::fleet::EmulatedMachines;
-use quartermaster_mesh::wire::accounts::kv_stream;
-use quartermaster_mesh::wire::key::CONFIG;
-use quartermaster_mesh::wire::plan::Digest;
-use quartermaster_mesh::wire::rollout::{ExpectedInput, HealthRequest};
+use quartermaster_mesh_proto::accounts::kv_stream;
+use quartermaster_mesh_proto::key::CONFIG;
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_proto::rollout::{ExpectedInput, HealthRequest};
 use serde_json::{Value, json};
 
 use crate::support::{Fleet, Ready, Team, never};

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_nats::{Client, ConnectOptions, Event};
-use quartermaster_mesh::bus::{Bus, BusSettings};
+use quartermaster_mesh::broker::{Bus, BusSettings};
 use quartermaster_mesh::operator::prepare;
-use quartermaster_mesh::wire::accounts::{self, Account, matches};
-use quartermaster_mesh::wire::key;
+use quartermaster_mesh_proto::accounts::{self, Account, matches};
+use quartermaster_mesh_proto::key;
 use tempfile::TempDir;
 
 use crate::support::MeshBroker;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use quartermaster_mesh::wire::version::{ProgramVersion, Release};
+use quartermaster_mesh_proto::version::{ProgramVersion, Release};
 use quartermaster_test_support::files::write_program;
 use quartermaster_test_support::{repository, require};
 use rustix::process::geteuid;

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use quartermaster_mesh::vault::SecretValue;
 use quartermaster_mesh::vault::service::AdminRequest;
-use quartermaster_mesh::wire::plan::Digest;
-use quartermaster_mesh::wire::vault::PutReply;
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_proto::vault::PutReply;
 use rustix::process::Signal;
 use serde_json::json;
 

@@ -5,8 +5,8 @@ use std::fs;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use quartermaster_mesh::wire::key;
-use quartermaster_mesh::wire::vault::{GetReply, GetRequest};
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::vault::{GetReply, GetRequest};
 use rustix::process::Signal;
 use serde_json::json;
 

@@ -2,14 +2,14 @@
 //! `quartermaster-mesh serve`.
 
 use async_nats::HeaderMap;
-use quartermaster_mesh::bus::{Bus, Credentials};
+use quartermaster_mesh::broker::{Bus, Credentials};
 use quartermaster_mesh::join::{JoinSettings, MachineIdentity};
 use quartermaster_mesh::operator::members;
 use quartermaster_mesh::signer::SigningNkey;
-use quartermaster_mesh::wire::accounts::{Account, create, kv_stream};
-use quartermaster_mesh::wire::join::{IdentityDocument, JoinRequest, MeshMember};
-use quartermaster_mesh::wire::key;
-use quartermaster_mesh::wire::rollout::{ServiceReply, ServiceRequest};
+use quartermaster_mesh_proto::accounts::{Account, create, kv_stream};
+use quartermaster_mesh_proto::join::{IdentityDocument, JoinRequest, MeshMember};
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest};
 use serde_json::{Value, json};
 
 use crate::support::{Fleet, eventually};

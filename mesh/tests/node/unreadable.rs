@@ -5,8 +5,8 @@ use std::io::Read as _;
 use async_nats::HeaderMap;
 use flate2::read::{GzDecoder, GzEncoder};
 use quartermaster_mesh::operator::Site;
-use quartermaster_mesh::wire::key::{DECLARED, MEMBERS};
-use quartermaster_mesh::wire::plan::Digest;
+use quartermaster_mesh_proto::key::{DECLARED, MEMBERS};
+use quartermaster_mesh_proto::plan::Digest;
 use serde_json::{Value, json};
 
 use crate::growth::{accounts, bucket};
@@ -118,7 +118,7 @@ async fn rollout_of_unreadable_plan_waits() {
 
     assert!(team.logged("serve2", "a rollout cannot continue").await.contains(REFUSAL));
     let [mesh, _] = accounts(&team).await;
-    let name = quartermaster_mesh::wire::key::CONFIG;
+    let name = quartermaster_mesh_proto::key::CONFIG;
     let subject = format!("$KV.{name}.web3.app.title");
     let entry = bucket(&mesh, name).await.get_last_raw_message_by_subject(&subject).await.unwrap();
     assert_eq!(entry.payload, r#""first""#);

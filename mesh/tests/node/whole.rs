@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use async_nats::HeaderMap;
 use quartermaster_emulator::mesh::fleet::EmulatedMachines;
-use quartermaster_mesh::wire::accounts::kv_stream;
-use quartermaster_mesh::wire::key::CONFIG;
-use quartermaster_mesh::wire::rollout::{ServiceReply, ServiceRequest};
+use quartermaster_mesh_proto::accounts::kv_stream;
+use quartermaster_mesh_proto::key::CONFIG;
+use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest};
 use serde_json::{Value, json};
 
 use crate::support::{Fleet, Ready, Team};

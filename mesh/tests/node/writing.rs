@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::time::Duration;
 
-use quartermaster_mesh::wire::key;
+use quartermaster_mesh_proto::key;
 use quartermaster_test_support::files::set_mode;
 use serde_json::json;
 

@@ -12,9 +12,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quartermaster_mesh::machine::engine::service::{DeclarationSource, EngineConfig, EngineOptions, run};
-use quartermaster_mesh::wire::fill::{Body, FillFile, Op, Reply, Request, Write, Written};
-use quartermaster_mesh::wire::plan::Digest;
+use quartermaster_mesh::engine::service::{DeclarationSource, EngineConfig, EngineOptions, run};
+use quartermaster_mesh_proto::engine_socket::{Body, Op, RenderedFile, Reply, Request, Write, Written};
+use quartermaster_mesh_proto::plan::Digest;
 use quartermaster_test_support::files::write_script;
 use quartermaster_test_support::require;
 use zeroize::Zeroizing;
@@ -165,8 +165,8 @@ impl Engine {
         format!(r#"{{"path":"{}","template":"t",{members}}}"#, self.path(name))
     }
 
-    pub fn filled(&self, name: &str, content: &[u8]) -> FillFile {
-        FillFile {
+    pub fn filled(&self, name: &str, content: &[u8]) -> RenderedFile {
+        RenderedFile {
             path: self.path(name),
             content: Zeroizing::new(content.to_vec()),
             sha256: Digest::of(content).hex(),
@@ -176,12 +176,17 @@ impl Engine {
     }
 
     /// Sends a write request without waiting for the reply.
-    pub fn send(&self, module: &str, plan: Digest, files: Vec<FillFile>) -> UnixStream {
+    pub fn send(&self, module: &str, plan: Digest, files: Vec<RenderedFile>) -> UnixStream {
         self.try_send(module, plan, files).unwrap()
     }
 
     /// Like [`Self::send`], but the engine may reject it before everything is sent.
-    pub fn try_send(&self, module: &str, plan: Digest, files: Vec<FillFile>) -> std::io::Result<UnixStream> {
+    pub fn try_send(
+        &self,
+        module: &str,
+        plan: Digest,
+        files: Vec<RenderedFile>,
+    ) -> std::io::Result<UnixStream> {
         let mut stream = UnixStream::connect(self.at("fill.sock")).unwrap();
         let write = Write { module: module.to_owned(), plan, revision: 7, files };
         stream.write_all(&Request { id: 5, op: Op::Write(write) }.encode())?;
@@ -189,7 +194,7 @@ impl Engine {
     }
 
     /// Sends a write request and returns the reply.
-    pub fn ask(&self, module: &str, plan: Digest, files: Vec<FillFile>) -> Body {
+    pub fn ask(&self, module: &str, plan: Digest, files: Vec<RenderedFile>) -> Body {
         let mut line = String::new();
         BufReader::new(self.send(module, plan, files)).read_line(&mut line).unwrap();
         Reply::read(line.trim_end().as_bytes()).unwrap().body
@@ -206,7 +211,7 @@ impl Engine {
     }
 
     /// Writes files. Panics if the request is rejected.
-    pub fn write(&self, module: &str, plan: Digest, files: Vec<FillFile>) -> Written {
+    pub fn write(&self, module: &str, plan: Digest, files: Vec<RenderedFile>) -> Written {
         match self.ask(module, plan, files) {
             Body::Written(written) => written,
             other => panic!("{other:?}"),

@@ -11,9 +11,9 @@ pub mod web;
 use std::{fs, path::Path};
 
 use nkeys::KeyPair;
-use quartermaster_mesh::bus::{Bus, BusSettings};
+use quartermaster_mesh::broker::{Bus, BusSettings};
 use quartermaster_mesh::operator::{User, configuration};
-use quartermaster_mesh::wire::accounts::Account;
+use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_test_support::broker::{Broker, BrokerOptions};
 pub use quartermaster_test_support::kv_lab;
 use tempfile::TempDir;

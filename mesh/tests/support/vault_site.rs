@@ -9,7 +9,7 @@ use std::{
 
 use async_nats::{HeaderMap, jetstream};
 use quartermaster_common::clock::now;
-use quartermaster_mesh::bus::{Bus, BusSettings};
+use quartermaster_mesh::broker::{Bus, BusSettings};
 use quartermaster_mesh::sealed::BoxKey;
 use quartermaster_mesh::signer::SigningNkey;
 use quartermaster_mesh::vault::SecretValue;
@@ -17,11 +17,11 @@ use quartermaster_mesh::vault::kv::{KvClient, KvSettings};
 use quartermaster_mesh::vault::service::{
     AdminClient, AdminReply, AdminRequest, ServiceError, VaultConfig, VaultOptions, run,
 };
-use quartermaster_mesh::wire::accounts::Account;
-use quartermaster_mesh::wire::key;
-use quartermaster_mesh::wire::plan::Digest;
-use quartermaster_mesh::wire::signature::{HEADER, next_serial, public_of, sign};
-use quartermaster_mesh::wire::vault::{GetReply, GetRequest, SecretChanged};
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_proto::signature::{HEADER, next_serial, public_of, sign};
+use quartermaster_mesh_proto::vault::{GetReply, GetRequest, SecretChanged};
 use quartermaster_test_support::files::write_private;
 use tokio::{sync::oneshot, task::JoinHandle};
 use zeroize::Zeroizing;

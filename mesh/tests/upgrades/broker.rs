@@ -8,9 +8,9 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use nkeys::KeyPair;
 use quartermaster_common::clock::now;
-use quartermaster_mesh::bus::entries::read_entries;
-use quartermaster_mesh::wire::accounts::Account;
-use quartermaster_mesh::wire::key::{self, ASSIGNMENTS, CONFIG, REGISTRY};
+use quartermaster_mesh::broker::entries::read_entries;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::key::{self, ASSIGNMENTS, CONFIG, REGISTRY};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 

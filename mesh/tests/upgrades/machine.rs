@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use quartermaster_mesh::bus::seen::Seen;
-use quartermaster_mesh::wire::key;
+use quartermaster_mesh::broker::seen::Seen;
+use quartermaster_mesh_proto::key;
 use quartermaster_test_support::repository;
 use redb::TableDefinition;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};

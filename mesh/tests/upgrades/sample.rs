@@ -7,9 +7,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use quartermaster_mesh::bus::Bus;
+use quartermaster_mesh::broker::Bus;
 use quartermaster_mesh::operator::Site;
-use quartermaster_mesh::wire::accounts::Account;
+use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_test_support::process::KillOnDrop;
 use quartermaster_test_support::samples;
 use redb::{Database, ReadableTable as _, TableDefinition, TableHandle as _, WriteTransaction};

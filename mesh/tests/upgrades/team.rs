@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quartermaster_mesh::operator::Site;
-use quartermaster_mesh::wire::join::Invitation;
+use quartermaster_mesh_proto::join::Invitation;
 use quartermaster_test_support::broker::free_port;
 use quartermaster_test_support::process::KillOnDrop;
 use quartermaster_test_support::wait::eventually_blocking;

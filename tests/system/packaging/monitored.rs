@@ -7,9 +7,9 @@ use std::sync::LazyLock;
 
 use prometheus::{Registry, TextEncoder};
 use quartermaster_emulator::emulate::{PrepareSettings, prepare};
+use quartermaster_mesh::client::service::NodeMetrics;
 use quartermaster_mesh::control::service::ServeMetrics;
-use quartermaster_mesh::machine::client::service::NodeMetrics;
-use quartermaster_mesh::machine::engine::service::EngineMetrics;
+use quartermaster_mesh::engine::service::EngineMetrics;
 use quartermaster_mesh::vault::service::VaultMetrics;
 use quartermaster_test_support::require;
 use regex::Regex;

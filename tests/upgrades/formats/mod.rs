@@ -13,8 +13,8 @@ use self::members::StoredTypes;
 use crate::interface::read;
 
 const PROVISIONER: &[&str] = &["actors/src", "crates/providers/src", "crates/proto/src", "kit/src"];
-const CONTROL: &[&str] = &["mesh/src/control", "mesh/src/wire"];
-const ENGINE: &[&str] = &["mesh/src/machine/engine", "mesh/src/wire"];
+const CONTROL: &[&str] = &["mesh/src/control", "crates/mesh-proto/src"];
+const ENGINE: &[&str] = &["mesh/src/engine", "crates/mesh-proto/src"];
 const MESH: &str = "mesh/src/format.rs";
 
 struct Store {
@@ -88,13 +88,13 @@ const STORES: &[Store] = &[
     Store {
         name: "mesh-folder",
         number: (MESH, "STATE"),
-        folders: &["mesh/src"],
+        folders: &["mesh/src", "crates/mesh-proto/src"],
         values: "settings=SiteSettings",
     },
     Store {
         name: "mesh-files",
         number: (MESH, "CURRENT"),
-        folders: &["mesh/src"],
+        folders: &["mesh/src", "crates/mesh-proto/src"],
         values: "seen=SeenFile pins=LearnedPins service=ServeSettings",
     },
     Store {
@@ -112,7 +112,7 @@ const STORES: &[Store] = &[
     Store {
         name: "vault",
         number: (MESH, "VAULT"),
-        folders: &["mesh/src/vault", "mesh/src/wire"],
+        folders: &["mesh/src/vault", "crates/mesh-proto/src"],
         values: "changes=ModuleChanges mark=ChangeMark external=ExternalVersion",
     },
 ];

@@ -232,6 +232,11 @@ where
 fn component_of(target: &str) -> &str {
     let mut parts = target.split("::");
     match (parts.next(), parts.next()) {
+        // Operators filter logs by these names, so they don't follow the layout of the code.
+        (Some("quartermaster_mesh"), Some("broker")) => "bus",
+        (Some("quartermaster_mesh"), Some("cli")) => "command",
+        (Some("quartermaster_mesh"), Some("client" | "engine")) => "machine",
+        (Some("quartermaster_mesh_render"), _) => "files",
         (Some(ours), Some(module)) if ours.starts_with("quartermaster") => module,
         (Some(name), _) => name,
         _ => target,

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use quartermaster_common::quote::command_line;
 use quartermaster_common::telemetry::plain_text;
-use quartermaster_mesh::wire::join::NamePattern;
+use quartermaster_mesh_proto::join::NamePattern;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 use zeroize::Zeroizing;

@@ -16,10 +16,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::future::select_all;
-use quartermaster_mesh::bus::Bus;
-use quartermaster_mesh::machine::client::service::NodeError;
+use quartermaster_mesh::broker::Bus;
+use quartermaster_mesh::client::service::NodeError;
 use quartermaster_mesh::operator::Site;
-use quartermaster_mesh::wire::accounts::Account;
+use quartermaster_mesh_proto::accounts::Account;
 use rustix::process::Signal;
 use tokio::process::Command;
 

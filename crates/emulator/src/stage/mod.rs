@@ -20,8 +20,8 @@ use tokio::time::Instant;
 use crate::emulate::PrepareError;
 use crate::terminal::{complain, interrupted};
 
+use quartermaster_mesh::client::service::NodeError;
 use quartermaster_mesh::error::MeshError;
-use quartermaster_mesh::machine::client::service::NodeError;
 
 /// Why a demo or measurement failed.
 #[derive(Debug, thiserror::Error)]

@@ -12,14 +12,14 @@ use futures::StreamExt as _;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::bus::Bus;
+use crate::broker::Bus;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::wire::accounts::{CLAIMS_UPDATE, claims_lookup};
-use crate::wire::join::{KeySuccession, purpose};
-use crate::wire::message::decode;
-use crate::wire::nkey::PublicNkey;
-use crate::wire::rollout::SignedText;
+use quartermaster_mesh_proto::accounts::{CLAIMS_UPDATE, claims_lookup};
+use quartermaster_mesh_proto::join::{KeySuccession, purpose};
+use quartermaster_mesh_proto::message::decode;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::rollout::SignedText;
 
 /// The key of the signed [`Access`] in the bucket of members.
 pub(crate) const ACCESS: &str = "access";

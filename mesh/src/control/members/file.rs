@@ -1,4 +1,4 @@
-//! The file in which a [`MemberRoll`](super::MemberRoll) keeps the mesh's members and revoked keys: a line
+//! The file in which a [`MemberCache`](super::MemberCache) keeps the mesh's members and revoked keys: a line
 //! with its format, and then one line of JSON for each record.
 //!
 //! Format 1 lacks the first line and has the same records, so writing the file again converts it. The release
@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Access;
 use crate::format::{self, Version};
-use crate::wire::join::MeshMember;
-use crate::wire::message::encode;
-use crate::wire::rollout::SignedText;
+use quartermaster_mesh_proto::join::MeshMember;
+use quartermaster_mesh_proto::message::encode;
+use quartermaster_mesh_proto::rollout::SignedText;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

@@ -1,32 +1,32 @@
 //! Who may use the mesh's own broker: the machines that have joined, and the keys that are revoked.
 //!
-//! Both are entries on the broker. `serve`, the vault and `export` each keep a [`MemberRoll`], from which
+//! Both are entries on the broker. `serve`, the vault and `export` each keep a [`MemberCache`], from which
 //! they are written back if the broker loses them.
 //!
 //! The `state` connection is to the NATS account with these entries, and `mesh` to that of the machines.
 
 mod access;
 mod file;
-mod roll;
+mod cache;
 mod write_back;
 
 pub(crate) use access::{ACCESS, Access, AccessList, FOREVER, UNMERGED, account_jwts, send_accounts};
-pub(crate) use roll::MemberRoll;
+pub(crate) use cache::MemberCache;
 pub(crate) use write_back::{restore_access, restore_member};
 
 use std::time::Duration;
 
-use crate::bus::Bus;
-use crate::bus::entries::{load_all, put, read_entries, save};
-use crate::bus::login::Connections;
-use crate::bus::request::purge;
+use crate::broker::Bus;
+use crate::broker::entries::{load_all, put, read_entries, save};
+use crate::broker::login::Connections;
+use crate::broker::request::purge;
 use crate::control::state::removed_key;
 use crate::error::MeshError;
-use crate::wire::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
-use crate::wire::esc;
-use crate::wire::join::{JoinRequest, MeshMember};
-use crate::wire::key::{self, MEMBERS};
-use crate::wire::message::decode;
+use quartermaster_mesh_proto::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
+use quartermaster_mesh_proto::esc;
+use quartermaster_mesh_proto::join::{JoinRequest, MeshMember};
+use quartermaster_mesh_proto::key::{self, MEMBERS};
+use quartermaster_mesh_proto::message::decode;
 
 /// The key of a [`MeshMember`].
 pub(crate) fn member_key(node: &str) -> String {

@@ -1,20 +1,20 @@
 //! Gives the broker the members and revocations that it has lost, for example in a restore from a backup.
-//! They come from a [`MemberRoll`].
+//! They come from a [`MemberCache`].
 //!
 //! A record is never written over a newer one. Revocations need the controller's key, which only operators
 //! have, so an intruder's keys and unmerged lists are kept until an operator's command deals with them.
 
-use super::roll::joined_before;
-use super::{ACCESS, Access, DISPLACED, MemberRoll, UNMERGED, member_key, save_member};
-use crate::bus::Bus;
-use crate::bus::entries::{get, save};
+use super::cache::joined_before;
+use super::{ACCESS, Access, DISPLACED, MemberCache, UNMERGED, member_key, save_member};
+use crate::broker::Bus;
+use crate::broker::entries::{get, save};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::wire::join::MeshMember;
-use crate::wire::key::MEMBERS;
-use crate::wire::message::decode;
-use crate::wire::nkey::PublicNkey;
-use crate::wire::rollout::SignedText;
+use quartermaster_mesh_proto::join::MeshMember;
+use quartermaster_mesh_proto::key::MEMBERS;
+use quartermaster_mesh_proto::message::decode;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::rollout::SignedText;
 
 /// Stores a member unless the broker has the same or a newer record. Returns true if it was stored.
 pub(crate) async fn restore_member(
@@ -25,7 +25,7 @@ pub(crate) async fn restore_member(
     let (stored, revision) = get(state, MEMBERS, &member_key(member.node())).await?;
     let stored = stored.and_then(|stored| decode::<MeshMember>(&stored).or_log("read a member"));
 
-    let is_lost = stored.as_ref().is_none_or(|stored| MemberRoll::new(&[pin]).outranks(member, stored));
+    let is_lost = stored.as_ref().is_none_or(|stored| MemberCache::new(&[pin]).outranks(member, stored));
     if !is_lost {
         return Ok(false);
     }

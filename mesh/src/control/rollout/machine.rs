@@ -11,31 +11,31 @@ use async_nats::Request;
 use bytes::Bytes;
 
 use super::phase::RolloutPhase;
-use crate::bus::Bus;
-use crate::bus::entries::get;
+use crate::broker::Bus;
+use crate::broker::entries::get;
 use crate::control::state::{
     MachineDelivery, ModuleRevisions, ModuleRolloutState, PLAN, Progress, Scope, Side, activate_batches,
     read_module, read_plan, removed_key, write_differences,
 };
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::wire::health::ChangeHealth;
-use crate::wire::message::{decode, encode};
-use crate::wire::plan::{Digest, Plan};
-use crate::wire::revision::{MANIFEST, is_for_other_machine};
-use crate::wire::rollout::{
+use quartermaster_mesh_proto::health::ChangeHealth;
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::plan::{Digest, Plan};
+use quartermaster_mesh_proto::revision::{MANIFEST, is_for_other_machine};
+use quartermaster_mesh_proto::rollout::{
     ExpectedInput, HealthRequest, ModuleHealth, ProgramHealth, ServiceReply, ServiceRequest, StagedSecret,
     StagingAction,
 };
-use crate::wire::survey::{Cause, SurveyReply};
-use crate::wire::{esc, key};
+use quartermaster_mesh_proto::status_poll::{Cause, StatusPollReply};
+use quartermaster_mesh_proto::{esc, key};
 
 /// Timeout for a client's reply, which includes the check command.
 const REPLY_LIMIT: Duration = Duration::from_secs(15);
 /// Largest reply of a client, in bytes.
 const MAX_REPLY: usize = 16 * 1024;
 /// The same for a reply that lists all its modules.
-const MAX_SURVEY_REPLY: usize = 1024 * 1024;
+const MAX_STATUS_POLL_REPLY: usize = 1024 * 1024;
 
 impl RolloutPhase {
     /// Gives a machine the plan, the values and the secrets of a revision. Its client uses them together once
@@ -182,9 +182,9 @@ impl RolloutPhase {
 
     /// Asks a machine for its modules, and judges the removal of this one.
     pub(super) async fn ask_removal(&self, node: &str) -> Result<Option<ChangeHealth>, MeshError> {
-        let asked = HealthRequest { survey: true, ..HealthRequest::default() };
-        let body = send_request(&self.connections.mesh, node, &asked, MAX_SURVEY_REPLY).await?;
-        let reply = body.and_then(|body| decode::<SurveyReply>(&body).or_log("read the reply of a machine"));
+        let asked = HealthRequest { status_poll: true, ..HealthRequest::default() };
+        let body = send_request(&self.connections.mesh, node, &asked, MAX_STATUS_POLL_REPLY).await?;
+        let reply = body.and_then(|body| decode::<StatusPollReply>(&body).or_log("read the reply of a machine"));
 
         Ok(reply.map(|mut reply| {
             let is_removing = reply.cause(&self.module) == Some(Cause::Removing);

@@ -18,20 +18,20 @@ use super::port::PhasePort;
 use super::schedule::{Ending, RollCall};
 use super::worker::run_phase;
 use super::{POLL, start_staged_secrets};
-use crate::bus::entries::{read_entries, serial_after};
-use crate::bus::login::Connections;
-use crate::control::members::MemberRoll;
+use crate::broker::entries::{read_entries, serial_after};
+use crate::broker::login::Connections;
+use crate::control::members::MemberCache;
 use crate::control::state::ModuleRolloutState::{Done, Finishing, RolledBack};
 use crate::control::state::{
     ModuleRevisions, ModuleRollout, ModuleRollouts, ModuleVersion, Progress, ProgressUpdate, Scope, Side,
     Snapshot, StateStore, StoredProgress, activate_batches, deliver, removed_machines,
 };
-use crate::control::survey::online;
+use crate::control::status_poll::online;
 use crate::error::MeshError;
-use crate::wire::esc;
-use crate::wire::health::ChangeHealth;
-use crate::wire::key::{self, APPLIED};
-use crate::wire::rollout::{ExpectedInput, ServiceRequest, StagedSecret, StagingAction};
+use quartermaster_mesh_proto::esc;
+use quartermaster_mesh_proto::health::ChangeHealth;
+use quartermaster_mesh_proto::key::{self, APPLIED};
+use quartermaster_mesh_proto::rollout::{ExpectedInput, ServiceRequest, StagedSecret, StagingAction};
 
 /// How long rollouts wait after the state was written back into a broker that had lost it, in milliseconds.
 /// Another `serve` (the mesh's central service) may still have to write back their progress.
@@ -41,13 +41,13 @@ const AFTER_RESTORE: u64 = 4_000;
 pub(crate) async fn run_rollouts(
     connections: &Connections,
     store: &Arc<StateStore>,
-    roll: &Arc<Mutex<MemberRoll>>,
+    member_cache: &Arc<Mutex<MemberCache>>,
 ) {
-    tokio::join!(run_phases(connections, store, roll), follow_staged_secrets(connections, store));
+    tokio::join!(run_phases(connections, store, member_cache), follow_staged_secrets(connections, store));
 }
 
 /// Keeps one worker running for each module that has an active rollout.
-async fn run_phases(connections: &Connections, store: &Arc<StateStore>, roll: &Arc<Mutex<MemberRoll>>) {
+async fn run_phases(connections: &Connections, store: &Arc<StateStore>, member_cache: &Arc<Mutex<MemberCache>>) {
     let mut workers = FuturesUnordered::new();
     let mut busy_modules = BTreeSet::<String>::new();
 
@@ -63,7 +63,7 @@ async fn run_phases(connections: &Connections, store: &Arc<StateStore>, roll: &A
             let phase = RolloutPhase {
                 connections: connections.clone(),
                 store: Arc::clone(store),
-                roll: Arc::clone(roll),
+                member_cache: Arc::clone(member_cache),
                 module: module.clone(),
                 rollout: active.clone(),
             };
@@ -97,7 +97,7 @@ pub(super) struct RolloutPhase {
     pub(super) connections: Connections,
     pub(super) store: Arc<StateStore>,
     /// The machines that have joined the mesh.
-    roll: Arc<Mutex<MemberRoll>>,
+    member_cache: Arc<Mutex<MemberCache>>,
     pub(super) module: String,
     /// As it was when the phase began.
     pub(super) rollout: ModuleRollout,
@@ -227,8 +227,8 @@ impl PhasePort for RolloutPhase {
         known.extend(online.iter().cloned());
 
         let mut ephemeral = BTreeSet::new();
-        let roll = self.roll.lock();
-        for member in asked.iter().filter_map(|node| roll.members.get(node)) {
+        let member_cache = self.member_cache.lock();
+        for member in asked.iter().filter_map(|node| member_cache.members.get(node)) {
             known.insert(member.node().to_owned());
             if member.is_ephemeral() {
                 ephemeral.insert(member.node().to_owned());

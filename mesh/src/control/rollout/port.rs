@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use super::schedule::{Ending, RollCall};
 use crate::control::state::{ModuleRollout, ModuleVersion, Progress, ProgressUpdate, Side};
 use crate::error::MeshError;
-use crate::wire::health::ChangeHealth;
-use crate::wire::rollout::ExpectedInput;
+use quartermaster_mesh_proto::health::ChangeHealth;
+use quartermaster_mesh_proto::rollout::ExpectedInput;
 
 pub(super) trait PhasePort: 'static {
     /// A version of the stored progress.

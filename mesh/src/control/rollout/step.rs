@@ -18,8 +18,8 @@ use super::health::{
 use super::port::PhasePort;
 use crate::control::state::{Carried, MachineProgress, MachineState, Side};
 use crate::error::MeshError;
-use crate::wire::health::{ChangeHealth, HealthCause, Verdict};
-use crate::wire::report::MAX_REASON;
+use quartermaster_mesh_proto::health::{ChangeHealth, HealthCause, Verdict};
+use quartermaster_mesh_proto::report::MAX_REASON;
 
 type StepResult = Result<MachineProgress, MeshError>;
 

@@ -12,15 +12,15 @@ use tokio::time::{MissedTickBehavior, sleep};
 
 use super::policy::FeedLag;
 use super::{FailureLog, Service, stream_info};
-use crate::bus::request::stream;
-use crate::bus::{BrokerError, Bus};
+use crate::broker::request::stream;
+use crate::broker::{BrokerError, Bus};
 use crate::control::setup::prepare_service;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::wire::accounts::{Account, kv_stream};
-use crate::wire::key::{ASSIGNMENTS, CONFIG, MACHINES, REGISTRY, kv_subject};
-use crate::wire::message::encode;
-use crate::wire::relay::{StreamEnds, ends_subject};
+use quartermaster_mesh_proto::accounts::{Account, kv_stream};
+use quartermaster_mesh_proto::key::{ASSIGNMENTS, CONFIG, MACHINES, REGISTRY, kv_subject};
+use quartermaster_mesh_proto::message::encode;
+use quartermaster_mesh_proto::relay::{StreamEnds, ends_subject};
 
 const CHECK_EVERY: Duration = Duration::from_secs(3);
 

@@ -17,16 +17,16 @@ use quartermaster_proto::choria::subject::is_inbox;
 use tokio::time::timeout;
 
 use super::Service;
-use crate::bus::entries::{get, load, save};
-use crate::bus::login::MachineRole;
+use crate::broker::entries::{get, load, save};
+use crate::broker::login::MachineRole;
 use crate::control::members::{member_key, pending_key, save_member};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::wire::join::{JoinReply, JoinRequest, MeshMember, RenewRequest, is_host_name};
-use crate::wire::key::{self, MEMBERS};
-use crate::wire::message::{decode, encode};
-use crate::wire::plan::read_assignment;
-use crate::wire::rollout::ServiceRequest;
+use quartermaster_mesh_proto::join::{JoinReply, JoinRequest, MeshMember, RenewRequest, is_host_name};
+use quartermaster_mesh_proto::key::{self, MEMBERS};
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::plan::read_assignment;
+use quartermaster_mesh_proto::rollout::ServiceRequest;
 
 /// Maximum number of concurrent requests of each kind. Further ones wait in the NATS client.
 const MAX_REQUESTS: usize = 64;
@@ -103,12 +103,12 @@ impl Service {
         let (stored, revision) =
             load::<MeshMember>(&self.connections.state, MEMBERS, &member_key(node)).await?;
 
-        let mut roll = self.roll();
+        let mut member_cache = self.member_cache();
         let member = match stored {
             // `offer` returns the roll's own record if that is newer.
-            Some(stored) => Some(roll.offer(&stored).unwrap_or(stored)),
+            Some(stored) => Some(member_cache.offer(&stored).unwrap_or(stored)),
             // A deletion would have left a marker, so the broker may have lost the entry.
-            None if revision == 0 => roll.members.get(node).cloned(),
+            None if revision == 0 => member_cache.members.get(node).cloned(),
             None => None,
         };
         Ok((member, revision))
@@ -139,7 +139,7 @@ impl Service {
                 let member =
                     MeshMember { request, accepted: None, removed: None, joined: Some(now().seconds()) };
                 save_member(state, &member, revision).await?;
-                self.roll().offer(&member);
+                self.member_cache().offer(&member);
                 tracing::info!(machine, key = %keys.client, "a machine has joined");
                 member
             }
@@ -209,8 +209,8 @@ impl Service {
     /// writes the files.
     fn logins(&self, member: &MeshMember, client: MachineRole) -> JoinReply {
         let keys = &member.request.keys;
-        let roll = self.roll();
-        if member.removed.is_some() || roll.is_revoked(&keys.client) {
+        let member_cache = self.member_cache();
+        if member.removed.is_some() || member_cache.is_revoked(&keys.client) {
             return JoinReply::Removed;
         }
 
@@ -223,7 +223,7 @@ impl Service {
             self.away.lock().remove(&keys.node);
         }
 
-        let access = roll.newest_access().map(|access| &access.list);
+        let access = member_cache.newest_access().map(|access| &access.list);
         // The epoch selects the signing keys that the broker accepts now. A succession tells the machine that
         // the operator's key is being replaced.
         let epoch = access.map_or(0, |list| list.epoch);

@@ -22,9 +22,9 @@ use tokio::time::sleep;
 
 use super::deliveries::{BrokerEpoch, BucketCounters, Counters, Deliveries, Delivery, DeliveryResult};
 use super::{FailureLog, Service, TICK, stream_info};
-use crate::bus::entries::{MARK, read_entries};
-use crate::bus::request::stream;
-use crate::bus::{BrokerError, Bus};
+use crate::broker::entries::{MARK, read_entries};
+use crate::broker::request::stream;
+use crate::broker::{BrokerError, Bus};
 use crate::control::kept::{keep_archives, restore_kept};
 use crate::control::setup::prepare_service;
 use crate::control::state::{
@@ -32,11 +32,11 @@ use crate::control::state::{
 };
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::wire::accounts::kv_stream;
-use crate::wire::esc;
-use crate::wire::join::RenewRequest;
-use crate::wire::key::{ASSIGNMENTS, CONFIG, DECLARED, RENEW, kv_subject};
-use crate::wire::message::decode;
+use quartermaster_mesh_proto::accounts::kv_stream;
+use quartermaster_mesh_proto::esc;
+use quartermaster_mesh_proto::join::RenewRequest;
+use quartermaster_mesh_proto::key::{ASSIGNMENTS, CONFIG, DECLARED, RENEW, kv_subject};
+use quartermaster_mesh_proto::message::decode;
 
 /// Up to this many waiting requests cause only one update of the copy.
 const MAX_BATCH: usize = 1_024;

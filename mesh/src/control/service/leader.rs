@@ -10,12 +10,12 @@ use tokio::time::sleep;
 
 use super::policy::Election;
 use super::{FailureLog, Service};
-use crate::bus::BrokerError;
-use crate::bus::entries::{get, put};
+use crate::broker::BrokerError;
+use crate::broker::entries::{get, put};
 use crate::control::rollout::run_rollouts;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::wire::key::{LEADER, ROLLOUTS};
+use quartermaster_mesh_proto::key::{LEADER, ROLLOUTS};
 
 /// How often the leader writes its entry.
 const HEARTBEAT: Duration = Duration::from_secs(1);
@@ -88,7 +88,7 @@ impl Service {
         while leadership.wait_for(|is_leader| *is_leader).await.is_ok() {
             tracing::info!("this instance of `serve` is now the leader, and runs the rollouts");
             tokio::select! {
-                () = run_rollouts(&self.connections, &self.store, &self.roll) => {}
+                () = run_rollouts(&self.connections, &self.store, &self.member_cache) => {}
                 _ = leadership.wait_for(|is_leader| !*is_leader) => {}
             }
         }

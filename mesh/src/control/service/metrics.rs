@@ -6,7 +6,7 @@ use prometheus::{IntGauge, IntGaugeVec, Opts, Registry};
 
 use super::RunningService;
 use crate::control::state::{MachineState, ModuleRolloutState, RolloutView};
-use crate::control::survey::{Condition, MeshStatus};
+use crate::control::status_poll::{Condition, MeshStatus};
 
 /// The label of `quartermaster_mesh_problem` for a rollout that has stalled, or has rolled back a secret.
 const ROLLOUTS: &str = "rollouts";
@@ -31,7 +31,7 @@ fn active_states() -> impl Iterator<Item = ModuleRolloutState> {
 pub struct ServeMetrics {
     connected: IntGauge,
     leader: IntGauge,
-    surveyed: IntGauge,
+    polled: IntGauge,
     machines: IntGaugeVec,
     modules: IntGaugeVec,
     rollouts: IntGaugeVec,
@@ -59,7 +59,7 @@ impl ServeMetrics {
                 "quartermaster_mesh_leader",
                 "1 while this instance of `serve` is the leader, which runs the rollouts",
             )?,
-            surveyed: gauge(
+            polled: gauge(
                 "quartermaster_mesh_surveyed",
                 "1 if the last status poll of the machines succeeded. Otherwise, the numbers of machines, \
                  modules, rollouts and problems are missing",
@@ -99,7 +99,7 @@ impl ServeMetrics {
 
         self.connected.set(is_connected.into());
         self.leader.set(is_leader.into());
-        self.surveyed.set(status.is_some().into());
+        self.polled.set(status.is_some().into());
 
         if let Some(status) = status {
             self.set_status(&status);

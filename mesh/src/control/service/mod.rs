@@ -17,7 +17,7 @@ mod metrics;
 mod page;
 mod policy;
 mod relay;
-mod roll;
+mod member_cache;
 mod room;
 mod watcher;
 
@@ -35,13 +35,13 @@ use quartermaster_common::supervise::Heartbeat;
 use quartermaster_common::text::causes;
 use tokio::sync::watch;
 
-use crate::bus::login::Connections;
-use crate::bus::request::stream;
-use crate::bus::{BrokerError, Bus};
-use crate::control::members::MemberRoll;
+use crate::broker::login::Connections;
+use crate::broker::request::stream;
+use crate::broker::{BrokerError, Bus};
+use crate::control::members::MemberCache;
 use crate::control::serve_settings::ServeSettings;
 use crate::control::state::{StateCopy, StateStore};
-use crate::control::survey::MeshStatus;
+use crate::control::status_poll::MeshStatus;
 use crate::control::versions::tell_version;
 use crate::error::MeshError;
 use crate::local::tasks::Tasks;
@@ -75,7 +75,7 @@ struct Service {
     system: Option<Bus>,
     store: Arc<StateStore>,
     /// This instance's own copy of the members and the revoked keys.
-    roll: Arc<Mutex<MemberRoll>>,
+    member_cache: Arc<Mutex<MemberCache>>,
     /// The members that the vault hasn't got yet.
     unsent: Mutex<BTreeSet<String>>,
     /// True while the broker has all members of the roll.
@@ -114,8 +114,8 @@ pub(crate) async fn run(
     on_start: impl FnOnce(RunningService),
     stop: impl Future<Output = ()>,
 ) -> Result<(), MeshError> {
-    let members = options.state.join(MemberRoll::FILE);
-    let roll = MemberRoll::open(&members, &[settings.pin]).map_err(MeshError::read(&members))?;
+    let members = options.state.join(MemberCache::FILE);
+    let member_cache = MemberCache::open(&members, &[settings.pin]).map_err(MeshError::read(&members))?;
     StateCopy::new(&options.state).check()?;
 
     let connections = settings.connect(true).await?;
@@ -124,7 +124,7 @@ pub(crate) async fn run(
 
     let service = Arc::new(Service {
         store: Arc::new(store),
-        roll: Arc::new(Mutex::new(roll)),
+        member_cache: Arc::new(Mutex::new(member_cache)),
         settings,
         options,
         connections,
@@ -188,8 +188,8 @@ impl Service {
         self.connections.mesh.connection_number() + self.connections.state.connection_number()
     }
 
-    fn roll(&self) -> parking_lot::MutexGuard<'_, MemberRoll> {
-        self.roll.lock()
+    fn member_cache(&self) -> parking_lot::MutexGuard<'_, MemberCache> {
+        self.member_cache.lock()
     }
 }
 

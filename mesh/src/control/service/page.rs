@@ -16,8 +16,8 @@ use zeroize::Zeroizing;
 
 use super::RunningService;
 use crate::control::state::RolloutView;
-use crate::control::survey::{Condition, MeshStatus};
-use crate::wire::plan::Digest;
+use crate::control::status_poll::{Condition, MeshStatus};
+use quartermaster_mesh_proto::plan::Digest;
 
 /// Number of findings, and of machines in each, that are shown.
 const MAX_FINDINGS: usize = 100;

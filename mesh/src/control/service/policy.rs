@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use crate::control::survey::{MachineView, Repair};
+use crate::control::status_poll::{MachineView, Repair};
 
 /// Another service takes over when the leader's entry hasn't changed for this long.
 const LEASE: Duration = Duration::from_secs(3);

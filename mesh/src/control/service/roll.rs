@@ -19,21 +19,21 @@ use tokio::time::sleep;
 
 use super::policy::{AccountChecks, AccountTask, Revocations};
 use super::{FailureLog, Service, TICK};
-use crate::bus::entries::get;
-use crate::bus::login::unverified_claims;
-use crate::bus::{Bus, StreamEntry, StreamEvent, StreamFilter, watch};
+use crate::broker::entries::get;
+use crate::broker::login::unverified_claims;
+use crate::broker::{Bus, StreamEntry, StreamEvent, StreamFilter, watch};
 use crate::control::members::{
     ACCESS, account_jwts, mark_removed, member_key, restore_access, restore_member, send_accounts,
 };
 use crate::control::state::removed_machines;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::wire::accounts::BROKER_IDS;
-use crate::wire::join::{MachineKeys, MeshMember};
-use crate::wire::key::{MEMBERS, kv_subject};
-use crate::wire::message::decode;
-use crate::wire::rollout::{ServiceReply, ServiceRequest};
-use crate::wire::unesc;
+use quartermaster_mesh_proto::accounts::BROKER_IDS;
+use quartermaster_mesh_proto::join::{MachineKeys, MeshMember};
+use quartermaster_mesh_proto::key::{MEMBERS, kv_subject};
+use quartermaster_mesh_proto::message::decode;
+use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest};
+use quartermaster_mesh_proto::unesc;
 
 /// Number of concurrent requests.
 const AT_ONCE: usize = 16;
@@ -158,29 +158,29 @@ impl Service {
     fn offer_to_roll(&self, node: &str, entry: &StreamEntry) -> Option<MeshMember> {
         let member = entry.body.as_deref().and_then(decode_member).filter(|member| member.node() == node);
         let stored_at = i64::try_from(Duration::from_nanos(entry.time).as_secs()).unwrap_or_default();
-        let mut roll = self.roll();
+        let mut member_cache = self.member_cache();
 
         // A deletion doesn't apply to a machine that has joined after it.
         let is_deleted = entry.body.is_none();
         let joined_before = |known: &MeshMember| known.joined.is_none_or(|joined| joined <= stored_at);
-        if is_deleted && roll.members.get(node).is_some_and(joined_before) {
-            roll.forget(node);
+        if is_deleted && member_cache.members.get(node).is_some_and(joined_before) {
+            member_cache.forget(node);
         }
 
         match member {
             // Earlier releases didn't record the time.
-            Some(member) => roll.offer(&MeshMember { joined: member.joined.or(Some(stored_at)), ..member }),
-            None => roll.members.get(node).cloned(),
+            Some(member) => member_cache.offer(&MeshMember { joined: member.joined.or(Some(stored_at)), ..member }),
+            None => member_cache.members.get(node).cloned(),
         }
     }
 
     async fn restore_access(&self) -> Result<(), MeshError> {
         restore_access(&self.connections.state, |stored| {
-            let mut roll = self.roll();
+            let mut member_cache = self.member_cache();
             if let Some(stored) = stored {
-                roll.offer_access(stored);
+                member_cache.offer_access(stored);
             }
-            roll.access.clone()
+            member_cache.access.clone()
         })
         .await
     }
@@ -189,7 +189,7 @@ impl Service {
     async fn write_back(&self, same: &BTreeSet<String>) -> Result<(), MeshError> {
         self.restore_access().await?;
 
-        let has_access = !self.roll().access.is_empty();
+        let has_access = !self.member_cache().access.is_empty();
         if has_access && let Some(system) = &self.system {
             self.send_if_older(system).await?;
         }
@@ -201,7 +201,7 @@ impl Service {
     async fn restore_lost_members(&self, same: &BTreeSet<String>) -> Result<(), MeshError> {
         let state = &self.connections.state;
         let lost: Vec<_> =
-            self.roll().members.values().filter(|member| !same.contains(member.node())).cloned().collect();
+            self.member_cache().members.values().filter(|member| !same.contains(member.node())).cloned().collect();
         let restoring = stream::iter(&lost).map(|member| restore_member(state, self.settings.pin, member));
         let restored: Vec<bool> = restoring.buffer_unordered(AT_ONCE).try_collect().await?;
 
@@ -222,7 +222,7 @@ impl Service {
         let marked = removed_machines(state).await?;
         let is_wrong = |member: &&MeshMember| member.removed.is_some() != marked.contains(member.node());
         let wrong: Vec<_> =
-            self.roll().members.values().filter(is_wrong).map(|member| member.node().to_owned()).collect();
+            self.member_cache().members.values().filter(is_wrong).map(|member| member.node().to_owned()).collect();
 
         for node in wrong {
             // The record is read again, because an operator may be changing it at this moment.
@@ -240,7 +240,7 @@ impl Service {
             return Ok(());
         }
 
-        let revoked = self.roll().newest_access().map(|access| access.list.updated);
+        let revoked = self.member_cache().newest_access().map(|access| access.list.updated);
         let lacks_nothing = sync.access == revoked && self.unsent.lock().is_empty();
         if lacks_nothing && sync.answered.is_some_and(|at| at.elapsed() < ASK_EVERY) {
             return Ok(());
@@ -258,13 +258,13 @@ impl Service {
             self.vault_runs.send_modify(|runs| *runs += 1);
             self.take_from_vault().await?;
             *sync = VaultSync { key: status.key.text, ..VaultSync::default() };
-            let all: Vec<_> = self.roll().members.keys().cloned().collect();
+            let all: Vec<_> = self.member_cache().members.keys().cloned().collect();
             self.unsent.lock().extend(all);
         }
         self.has_asked_vault.send_replace(true);
         sync.answered = Some(Instant::now());
 
-        let access = self.roll().access.first().map(|(access, signed)| (access.list.updated, signed.clone()));
+        let access = self.member_cache().access.first().map(|(access, signed)| (access.list.updated, signed.clone()));
         if let Some((updated, signed)) = access
             && sync.access != Some(updated)
         {
@@ -309,18 +309,18 @@ impl Service {
             self.connections.ask_vault(ServiceRequest::ListKept(after.clone())).await?
         {
             for signed in &access {
-                self.roll().offer_access(signed);
+                self.member_cache().offer_access(signed);
             }
 
             // Only a record with an operator's signature or a valid proof of its name is believed.
             let is_news = |member: &&MeshMember| {
-                let roll = self.roll();
-                roll.members.get(member.node()).is_none_or(|known| roll.outranks(member, known))
-                    && roll.is_proven(member, &self.settings.trust)
+                let member_cache = self.member_cache();
+                member_cache.members.get(member.node()).is_none_or(|known| member_cache.outranks(member, known))
+                    && member_cache.is_proven(member, &self.settings.trust)
             };
             for member in members.iter().filter(is_news) {
                 restore_member(&self.connections.state, self.settings.pin, member).await?;
-                self.roll().offer(member);
+                self.member_cache().offer(member);
             }
 
             match members.last().filter(|last| last.node() > after.as_str()) {
@@ -334,7 +334,7 @@ impl Service {
 
     /// Returns true if the vault has accepted it.
     async fn send_member(&self, node: &str) -> Result<bool, MeshError> {
-        let Some(member) = self.roll().members.get(node).cloned() else { return Ok(false) };
+        let Some(member) = self.member_cache().members.get(node).cloned() else { return Ok(false) };
         let MachineKeys { client, .. } = member.request.keys;
 
         let reply = self.connections.ask_vault(ServiceRequest::Member(Box::new(member))).await?;
@@ -382,7 +382,7 @@ impl Service {
     /// due. `None` if there is no list, or the brokers can't be asked.
     async fn revocations(&self, system: &Bus) -> Option<Revocations> {
         let (updated, is_empty) = self
-            .roll()
+            .member_cache()
             .newest_access()
             .map(|access| (access.list.updated, access.list.revoked.is_empty()))?;
         if !system.is_connected() {
@@ -400,7 +400,7 @@ impl Service {
         let jwts = account_jwts(system, &self.settings.account).await?;
         // Read after the lookup, so that an older list doesn't overwrite a revocation that was made
         // meanwhile.
-        let Some(access) = self.roll().newest_access().cloned() else { return Ok(()) };
+        let Some(access) = self.member_cache().newest_access().cloned() else { return Ok(()) };
 
         let is_roll_behind = jwts.iter().filter_map(|jwt| issued_at(jwt)).any(|at| at > access.list.updated);
         if is_roll_behind {
@@ -427,7 +427,7 @@ impl Service {
             let has_newer = issued.iter().flatten().any(|at| *at > updated);
             has_older && !has_newer
         };
-        let access = self.roll().newest_access().filter(|access| is_needed(access.list.updated)).cloned();
+        let access = self.member_cache().newest_access().filter(|access| is_needed(access.list.updated)).cloned();
         let Some(access) = access else { return Ok(()) };
 
         tracing::info!("a broker has an outdated list of revoked keys; sending the current list");

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::{FailureLog, Service, stream_info};
 use crate::error::MeshError;
-use crate::wire::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
+use quartermaster_mesh_proto::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
 
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// No limit is raised beyond this many bytes for each member.
@@ -37,7 +37,7 @@ impl Service {
     async fn make_room(&self, bucket: &str) -> Result<(), MeshError> {
         let mesh = &self.connections.mesh;
         let info = stream_info(mesh, &kv_stream(bucket)).await?;
-        let members = self.roll().members.len() as u64;
+        let members = self.member_cache().members.len() as u64;
         let Some(max_bytes) = raised_limit(info.config.max_bytes, info.state.bytes, members) else {
             return Ok(());
         };

@@ -14,18 +14,18 @@ use tokio::time::sleep;
 
 use super::policy::Repairs;
 use super::{FailureLog, Service};
-use crate::bus::entries::{EntryWrite, load};
+use crate::broker::entries::{EntryWrite, load};
 use crate::control::members::{delete_records, erase, member_key};
 use crate::control::rollout::ask_health;
 use crate::control::state::{Scope, Snapshot, deliver};
-use crate::control::survey::{
+use crate::control::status_poll::{
     MachineReplies, MeshStatus, Repair, RestoreLosses, Standing, last_seen, online, save_last_seen,
 };
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::wire::join::MeshMember;
-use crate::wire::key::MEMBERS;
-use crate::wire::rollout::{ExpectedInput, HealthRequest, ServiceRequest};
+use quartermaster_mesh_proto::join::MeshMember;
+use quartermaster_mesh_proto::key::MEMBERS;
+use quartermaster_mesh_proto::rollout::{ExpectedInput, HealthRequest, ServiceRequest};
 
 /// The pause between two surveys is this, plus `PER_MACHINE` for each machine.
 const PAUSE: Duration = Duration::from_secs(2);
@@ -36,7 +36,7 @@ const AT_ONCE: usize = 16;
 const RECHECK_EVERY: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-struct SurveyMemory {
+struct StatusPollMemory {
     repairs: Repairs,
     /// The ephemeral machines that were forgotten in the last round. Deleting a member leaves a marker in the
     /// bucket, from which the other instances learn of it. They have seen it by now, so it can be erased.
@@ -47,7 +47,7 @@ struct SurveyMemory {
 
 impl Service {
     pub(super) async fn watch_machines(&self) -> Result<(), String> {
-        let mut memory = SurveyMemory::default();
+        let mut memory = StatusPollMemory::default();
         let mut replies = MachineReplies::default();
         let mut losses = RestoreLosses::default();
         let mut failures = FailureLog::default();
@@ -58,24 +58,24 @@ impl Service {
             let epoch = self.restore_epoch();
             let members = self.member_standings();
             let replicas = self.settings.replicas;
-            let survey = MeshStatus::gather(&self.connections, &self.store, &members, replicas, &mut replies)
+            let status_poll = MeshStatus::gather(&self.connections, &self.store, &members, replicas, &mut replies)
                 .await
                 .map(Arc::new);
-            *self.status.lock() = survey.as_ref().map(Arc::clone).map_err(|error| causes(error));
+            *self.status.lock() = status_poll.as_ref().map(Arc::clone).map_err(|error| causes(error));
 
-            let away = survey.iter().flat_map(|status| status.away.keys());
+            let away = status_poll.iter().flat_map(|status| status.away.keys());
             self.away.lock().update(self.connection_number(), away, Instant::now());
 
-            if let Ok(status) = &survey {
+            if let Ok(status) = &status_poll {
                 let recorded = self.record_losses(epoch, status, &replies.losses, &mut losses).await;
                 recording_failures.note("record what was lost when a backup was restored", recorded);
             }
 
             // Declared names are asked too, even if no machine has joined with them.
-            let asked = survey.as_ref().map_or(members.len(), |status| status.machines.values().sum());
+            let asked = status_poll.as_ref().map_or(members.len(), |status| status.machines.values().sum());
 
             let is_leader = *self.is_leader.borrow();
-            let result = match survey {
+            let result = match status_poll {
                 Ok(status) if is_leader => self.look_after(&self.store.latest(), &status, &mut memory).await,
                 Ok(_) => Ok(()),
                 Err(error) => Err(error),
@@ -87,8 +87,8 @@ impl Service {
     }
 
     fn member_standings(&self) -> BTreeMap<String, Standing> {
-        let roll = self.roll();
-        roll.members.iter().map(|(node, member)| (node.clone(), Standing::of(member))).collect()
+        let member_cache = self.member_cache();
+        member_cache.members.iter().map(|(node, member)| (node.clone(), Standing::of(member))).collect()
     }
 
     /// What the leader does after each survey.
@@ -96,7 +96,7 @@ impl Service {
         &self,
         snapshot: &Snapshot,
         status: &MeshStatus,
-        memory: &mut SurveyMemory,
+        memory: &mut StatusPollMemory,
     ) -> Result<(), MeshError> {
         if status.has_intruder && memory.rechecked.is_none_or(|at| at.elapsed() > RECHECK_EVERY) {
             memory.rechecked = Some(Instant::now());
@@ -116,17 +116,17 @@ impl Service {
     async fn forget_away_machines(
         &self,
         status: &MeshStatus,
-        memory: &mut SurveyMemory,
+        memory: &mut StatusPollMemory,
     ) -> Result<(), MeshError> {
         for node in std::mem::take(&mut memory.forgotten) {
-            let has_joined_again = self.roll().members.contains_key(&node);
+            let has_joined_again = self.member_cache().members.contains_key(&node);
             if !has_joined_again {
                 erase(&self.connections.state, &member_key(&node)).await?;
             }
         }
 
         for node in status.away.keys() {
-            let Some(member) = self.roll().members.get(node).cloned() else { continue };
+            let Some(member) = self.member_cache().members.get(node).cloned() else { continue };
             let is_forgotten = self.forget_if_away(&member, self.options.forget_after).await?;
             if is_forgotten {
                 memory.forgotten.insert(node.clone());
@@ -162,7 +162,7 @@ impl Service {
         &self,
         snapshot: &Snapshot,
         status: &MeshStatus,
-        memory: &mut SurveyMemory,
+        memory: &mut StatusPollMemory,
     ) -> Result<(), MeshError> {
         // By module and machine: the name of the config value in which the machine differs, if any.
         let mut entries = BTreeMap::<_, BTreeMap<_, _>>::new();
@@ -254,7 +254,7 @@ impl Service {
 
         delete_records(&self.connections, node).await?;
         EntryWrite::new(MEMBERS, &member_key(node), None, None).write(state, Some(revision)).await?;
-        self.roll().forget(node);
+        self.member_cache().forget(node);
         self.away.lock().remove(node);
 
         tracing::info!(machine = node, "deleted the records of an ephemeral machine that has stayed offline");

@@ -10,12 +10,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{ModuleRolloutState, Side, Snapshot, StateStore};
-use crate::bus::login::Connections;
-use crate::bus::request::request;
+use crate::broker::login::Connections;
+use crate::broker::request::request;
 use crate::error::MeshError;
-use crate::wire::key::VAULT_SERVICE;
-use crate::wire::restore::ModuleHistory;
-use crate::wire::revision::{ActiveBatches, BatchRequest, ListedModule};
+use quartermaster_mesh_proto::key::VAULT_SERVICE;
+use quartermaster_mesh_proto::restore::ModuleHistory;
+use quartermaster_mesh_proto::revision::{ActiveBatches, BatchRequest, ListedModule};
 
 /// Attempts for each module while others change the vault or the state.
 const TRIES: usize = 10;

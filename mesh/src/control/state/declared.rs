@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::PLAN;
-use crate::wire::{FieldError, key};
+use quartermaster_mesh_proto::{FieldError, key};
 
 /// The group of all machines that are in any group or have a value of their own.
 pub(crate) const ALL: &str = "@all";

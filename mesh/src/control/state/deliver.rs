@@ -12,14 +12,14 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::writes::{MachineEntries, PendingWrite};
 use super::{ModuleRevisions, ModuleRolloutState, ModuleSetting, PLAN, Progress, Snapshot, StateStore};
-use crate::bus::entries::{BucketEntry, get_entry, read_entries};
-use crate::bus::login::Connections;
-use crate::bus::{BrokerError, Bus};
+use crate::broker::entries::{BucketEntry, get_entry, read_entries};
+use crate::broker::login::Connections;
+use crate::broker::{BrokerError, Bus};
 use crate::error::MeshError;
-use crate::wire::key::{self, ASSIGNMENTS, CONFIG, MEMBERS};
-use crate::wire::nkey::PublicNkey;
-use crate::wire::revision::MANIFEST;
-use crate::wire::{esc, unesc};
+use quartermaster_mesh_proto::key::{self, ASSIGNMENTS, CONFIG, MEMBERS};
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::revision::MANIFEST;
+use quartermaster_mesh_proto::{esc, unesc};
 
 /// Number of concurrent reads and writes.
 const AT_ONCE: usize = 256;

@@ -87,7 +87,7 @@ pub(super) fn align_linked(all: &mut BTreeMap<String, ModuleRollouts>, has_base:
 mod tests {
     use super::*;
     use crate::control::state::ModuleRolloutState::{RolledBack, RollingBack};
-    use crate::wire::plan::read_module_file;
+    use quartermaster_mesh_proto::plan::read_module_file;
 
     /// Aligns rollouts such as `a:passed:bc`: the module, its state, and the modules that it is linked to.
     fn aligned(text: &str) -> String {

@@ -45,7 +45,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::wire::rollout::SignedText;
+use quartermaster_mesh_proto::rollout::SignedText;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Head {

@@ -8,11 +8,11 @@ use serde::Serialize;
 
 use super::store::CHUNK;
 use super::{ModuleRevisions, PartName};
-use crate::bus::entries::pack;
+use crate::broker::entries::pack;
 use crate::error::MeshError;
-use crate::wire::FieldError;
-use crate::wire::plan::Digest;
-use crate::wire::rollout::TextId;
+use quartermaster_mesh_proto::FieldError;
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_proto::rollout::TextId;
 
 /// A part of the declaration.
 #[derive(Debug, Default)]

@@ -18,11 +18,11 @@ use serde::{Deserialize, Serialize};
 use super::transitions::SignedTransitions;
 use super::{Groups, Side};
 use crate::signer::SigningNkey;
-use crate::wire::message::decode;
-use crate::wire::plan::{Plan, Planned, read_assignment};
-use crate::wire::revision::{AssignmentScope, BatchId, MAX_BATCHES, split_target};
-use crate::wire::rollout::{RolloutPolicy, StagedSecret, TextId};
-use crate::wire::{FieldError, key};
+use quartermaster_mesh_proto::message::decode;
+use quartermaster_mesh_proto::plan::{Plan, Planned, read_assignment};
+use quartermaster_mesh_proto::revision::{AssignmentScope, BatchId, MAX_BATCHES, split_target};
+use quartermaster_mesh_proto::rollout::{RolloutPolicy, StagedSecret, TextId};
+use quartermaster_mesh_proto::{FieldError, key};
 
 /// The name of the assignment among the settings of a module. The others are config values.
 pub(crate) const PLAN: &str = "";

@@ -12,7 +12,7 @@ use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
 
 use super::{ModuleRevisions, Side};
-use crate::wire::rollout::{MaxParallel, RolloutPolicy, StagedSecret, TextId};
+use quartermaster_mesh_proto::rollout::{MaxParallel, RolloutPolicy, StagedSecret, TextId};
 
 /// Number of earlier rollouts of a module whose results are kept.
 const MAX_EARLIER: usize = 10;

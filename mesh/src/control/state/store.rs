@@ -23,19 +23,19 @@ use super::{
     Declaration, DeclaredState, Groups, Head, ModuleRevisions, ModuleRollout, ModuleRolloutState,
     ModuleRollouts, ModuleSetting, PartName, StateCopy,
 };
-use crate::bus::entries::{get, get_entry, put, serial_after, unpack};
-use crate::bus::request::purge;
-use crate::bus::{BrokerError, Bus};
+use crate::broker::entries::{get, get_entry, put, serial_after, unpack};
+use crate::broker::request::purge;
+use crate::broker::{BrokerError, Bus};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::signer::SigningNkey;
-use crate::wire::accounts::kv_stream;
-use crate::wire::join::purpose;
-use crate::wire::key::{DECLARED, kv_subject};
-use crate::wire::message::{decode, encode};
-use crate::wire::nkey::PublicNkey;
-use crate::wire::plan::{Digest, Plan};
-use crate::wire::rollout::SignedText;
+use quartermaster_mesh_proto::accounts::kv_stream;
+use quartermaster_mesh_proto::join::purpose;
+use quartermaster_mesh_proto::key::{DECLARED, kv_subject};
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::plan::{Digest, Plan};
+use quartermaster_mesh_proto::rollout::SignedText;
 
 /// The key of the head. Those of format 2 have at most three tokens.
 const HEAD: &str = "state.of.the.mesh";

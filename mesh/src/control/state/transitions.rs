@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{ModuleRevisions, ModuleRollouts, PLAN, Side, Snapshot};
 use crate::signer::SigningNkey;
-use crate::wire::key;
-use crate::wire::rollout::TextId;
-use crate::wire::signature::restoring;
-use crate::wire::transition::{ChangeCause, Handover, Transition};
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::signature::restoring;
+use quartermaster_mesh_proto::transition::{ChangeCause, Handover, Transition};
 
 /// Digests of paths.
 type Paths = BTreeSet<TextId>;

@@ -11,13 +11,13 @@ use std::collections::BTreeSet;
 
 use super::deliver::Entries;
 use super::{Inputs, ModuleRevisions, ModuleSetting, PLAN, Scope, Side};
-use crate::bus::entries::{BucketEntry, EntryWrite};
+use crate::broker::entries::{BucketEntry, EntryWrite};
 use crate::error::MeshError;
-use crate::wire::message::{decode, encode};
-use crate::wire::nkey::PublicNkey;
-use crate::wire::revision::{MANIFEST, Manifest};
-use crate::wire::rollout::TextId;
-use crate::wire::transition::ChangeCause;
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::revision::{MANIFEST, Manifest};
+use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::transition::ChangeCause;
 
 pub(super) struct PendingWrite {
     pub setting: String,

@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::{Desired, SiteFolder};
-use crate::bus::Bus;
-use crate::bus::entries::{get, pack, put, unpack};
+use crate::broker::Bus;
+use crate::broker::entries::{get, pack, put, unpack};
 use crate::control::state::{DeclaredState, Snapshot};
 use crate::logged::OrLog as _;
 use crate::operator::preview::PreviewFindings;
-use crate::wire::key::ROLLOUTS;
-use crate::wire::revision::{group_of, module_of};
+use quartermaster_mesh_proto::key::ROLLOUTS;
+use quartermaster_mesh_proto::revision::{group_of, module_of};
 
 /// The key of the record.
 const APPLIED: &str = "applied-folders";

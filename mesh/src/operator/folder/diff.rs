@@ -11,9 +11,9 @@ use serde::Serialize;
 use crate::control::state::{DeclaredState, MachineGroup, ModuleSetting, read_plan};
 use crate::operator::ModuleChange;
 use crate::operator::preview::machine_names;
-use crate::wire::join::NamePattern;
-use crate::wire::plan::read_validators;
-use crate::wire::value::{self, Json};
+use quartermaster_mesh_proto::join::NamePattern;
+use quartermaster_mesh_proto::plan::read_validators;
+use quartermaster_mesh_proto::value::{self, Json};
 
 /// Maximum length of a value or a list of machines in the text, in characters.
 const MAX_SHOWN: usize = 60;

@@ -12,20 +12,20 @@ use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Map, Value};
 
 use super::{ARCHIVE, FILE, MODULES, TEMPLATES};
-use crate::bus::Bus;
-use crate::bus::fetch::Fetcher;
+use crate::broker::Bus;
+use crate::broker::fetch::Fetcher;
 use crate::control::state::{DeclaredState, ModuleSetting, read_plan};
 use crate::error::MeshError;
-use crate::files::archive::{self, Templates};
-use crate::files::check::mistakes::sign_of_jinja;
-use crate::files::offline::{MODULE, is_editor_file};
-use crate::files::yaml_value::read_value;
+use quartermaster_mesh_render::archive::{self, Templates};
+use quartermaster_mesh_render::check::mistakes::sign_of_jinja;
+use quartermaster_mesh_render::offline::{MODULE, is_editor_file};
+use quartermaster_mesh_render::yaml_value::read_value;
 use crate::operator::bundle;
-use crate::wire::esc;
-use crate::wire::join::NamePattern;
-use crate::wire::message::decode;
-use crate::wire::plan::{Plan, Reference};
-use crate::wire::value::{Json, shown};
+use quartermaster_mesh_proto::esc;
+use quartermaster_mesh_proto::join::NamePattern;
+use quartermaster_mesh_proto::message::decode;
+use quartermaster_mesh_proto::plan::{Plan, Reference};
+use quartermaster_mesh_proto::value::{Json, shown};
 
 /// Longer values get a file of their own.
 const MAX_INLINE: usize = 200;

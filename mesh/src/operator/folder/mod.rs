@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::control::state::DeclaredState;
-use crate::wire::plan::Placement;
+use quartermaster_mesh_proto::plan::Placement;
 
 const FILE: &str = "mesh.yaml";
 const MODULES: &str = "modules";

@@ -11,14 +11,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::bus::Bus;
-use crate::bus::entries::{BucketEntry, put, read_entries};
+use crate::broker::Bus;
+use crate::broker::entries::{BucketEntry, put, read_entries};
 use crate::error::MeshError;
 use crate::signer::SigningNkey;
-use crate::wire::key;
-use crate::wire::nkey::PublicNkey;
-use crate::wire::plan::{Plan, read_assignment};
-use crate::wire::signature::{SignatureError, serial_in_assignment};
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::plan::{Plan, read_assignment};
+use quartermaster_mesh_proto::signature::{SignatureError, serial_in_assignment};
 
 /// Longest time between the signing of an assignment and its arrival at the broker, including the difference
 /// of the clocks.

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 
-use crate::bus::entries::{BucketEntry, EntryWrite, load_all, read_entries};
-use crate::bus::request::purge;
+use crate::broker::entries::{BucketEntry, EntryWrite, load_all, read_entries};
+use crate::broker::request::purge;
 use crate::control::state::{
     ANY_NODE, DeclaredState, MachineProgress, ModuleRevisions, ModuleRollout, ModuleRolloutState,
     ModuleRollouts, ModuleSetting, PLAN, Progress, Revision, Scope, deliver, read_module, with_node,
@@ -21,13 +21,13 @@ use crate::format::check_readable;
 use crate::logged::OrLog as _;
 use crate::operator::Operator;
 use crate::operator::change::{Targets, set_inputs, values_of};
-use crate::wire::accounts::kv_stream;
-use crate::wire::key::{DECLARED, ROLLOUT_QUEUE, ROLLOUTS, kv_subject};
-use crate::wire::message::decode;
-use crate::wire::misdirected::is_broker_answer;
-use crate::wire::nkey::PublicNkey;
-use crate::wire::rollout::{RolloutPolicy, StagedSecret};
-use crate::wire::unesc;
+use quartermaster_mesh_proto::accounts::kv_stream;
+use quartermaster_mesh_proto::key::{DECLARED, ROLLOUT_QUEUE, ROLLOUTS, kv_subject};
+use quartermaster_mesh_proto::message::decode;
+use quartermaster_mesh_proto::misdirected::is_broker_answer;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::rollout::{RolloutPolicy, StagedSecret};
+use quartermaster_mesh_proto::unesc;
 
 /// The file in the operator's folder with the last serial number of each declared entry.
 const VERSIONS: &str = "versions.json";

@@ -14,7 +14,7 @@ use super::machine::{MachinePreview, PreviewFile};
 use super::stand_ins::PreviewText;
 use super::unified::unified;
 use crate::operator::Removal;
-use crate::wire::plan::{OnChange, WriteMode};
+use quartermaster_mesh_proto::plan::{OnChange, WriteMode};
 
 /// Unchanged lines around a change.
 const CONTEXT: usize = 3;

@@ -9,7 +9,7 @@ use super::machine::MachinePreview;
 use super::{Archives, Preview};
 use crate::control::state::Snapshot;
 use crate::operator::{Change, ModuleChange};
-use crate::wire::rollout::RolloutPolicy;
+use quartermaster_mesh_proto::rollout::RolloutPolicy;
 
 /// What the items of one module change.
 #[derive(Default)]

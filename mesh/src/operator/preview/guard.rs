@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use super::problems::PreviewFindings;
 use super::view::MeshView;
 use super::{Archives, Preview, from_nothing};
-use crate::bus::Bus;
-use crate::bus::entries::read_entries;
+use crate::broker::Bus;
+use crate::broker::entries::read_entries;
 use crate::control::state::{DeclaredState, ModuleSetting, PLAN, Snapshot};
 use crate::error::MeshError;
 use crate::operator::{ModuleChange, check_names};
-use crate::wire::esc;
-use crate::wire::key::{self, ASSIGNMENTS, CONFIG, ConfigKey};
+use quartermaster_mesh_proto::esc;
+use quartermaster_mesh_proto::key::{self, ASSIGNMENTS, CONFIG, ConfigKey};
 
 /// Checks a change of the declaration, and returns its warnings.
 pub(crate) async fn guard(

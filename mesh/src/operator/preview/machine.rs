@@ -13,10 +13,10 @@ use super::problems::Problem;
 use super::stand_ins::{KnownItems, KnownValues, PreviewText};
 use super::view::{MeshView, Placed};
 use crate::control::state::Inputs;
-use crate::files::check::ContentSource;
-use crate::files::fill::Consumers;
-use crate::wire::plan::{Attributes, OnChange, Plan, WriteMode};
-use crate::wire::revision::AssignmentScope;
+use quartermaster_mesh_render::check::ContentSource;
+use quartermaster_mesh_render::render::Consumers;
+use quartermaster_mesh_proto::plan::{Attributes, OnChange, Plan, WriteMode};
+use quartermaster_mesh_proto::revision::AssignmentScope;
 
 #[derive(Debug, Clone)]
 pub(crate) struct PreviewFile<'a> {
@@ -42,7 +42,7 @@ pub(crate) struct MachinePreview<'a> {
 }
 
 /// A module of the machine whose templates are loaded.
-struct FillableModule<'a> {
+struct RenderableModule<'a> {
     placed: Placed<'a>,
     /// With the machine's name and groups, if a template reads them.
     plan: Cow<'a, Plan>,
@@ -52,7 +52,7 @@ struct FillableModule<'a> {
 impl<'a> MachinePreview<'a> {
     pub(super) fn new(node: &'a str, view: &MeshView<'a>, plans: &'a Plans, consumers: &Consumers) -> Self {
         let mut machine = Self::default();
-        let mut modules: Vec<FillableModule<'a>> = Vec::new();
+        let mut modules: Vec<RenderableModule<'a>> = Vec::new();
         let mut collections = BTreeMap::<String, KnownItems>::new();
 
         for placed in view.on(node) {
@@ -63,10 +63,10 @@ impl<'a> MachinePreview<'a> {
                 Some(LoadedModule::Ready(sources)) if sources.iter().any(CachedSource::reads_machine) => {
                     let scope = AssignmentScope::read(placed.texts.text(placed.plan).as_bytes());
                     let groups = scope.and_then(|scope| scope.groups).unwrap_or_default();
-                    modules.push(FillableModule { placed, plan: plan.for_machine(node, &groups), sources });
+                    modules.push(RenderableModule { placed, plan: plan.for_machine(node, &groups), sources });
                 }
                 Some(LoadedModule::Ready(sources)) => {
-                    modules.push(FillableModule { placed, plan: Cow::Borrowed(plan), sources });
+                    modules.push(RenderableModule { placed, plan: Cow::Borrowed(plan), sources });
                 }
                 Some(LoadedModule::Invalid(error)) => {
                     machine
@@ -87,22 +87,22 @@ impl<'a> MachinePreview<'a> {
         machine.check_folders();
 
         // Items come first, because files contain them. They contain neither collections nor consumers.
-        for &FillableModule { placed, ref plan, sources } in &modules {
+        for &RenderableModule { placed, ref plan, sources } in &modules {
             let known =
                 KnownValues { placed, plan, collections: &BTreeMap::new(), consumers: BTreeMap::new() };
             for source in sources.iter().filter(|source| source.is_item()) {
-                let text = machine.fill(placed.module, source, &known);
+                let text = machine.render(placed.module, source, &known);
                 collections.entry(source.place.clone()).or_default().add(placed.module, &text);
                 machine.items.insert((placed.module, &source.place), Some(text));
             }
         }
 
-        for FillableModule { placed, plan, sources } in modules {
+        for RenderableModule { placed, plan, sources } in modules {
             let offers = plan.contents.provides.iter().map(|name| (placed.module.to_owned(), name.clone()));
             let consumers = offers.map(|offer| (offer.1.clone(), consumers.of(node, &offer))).collect();
             let known = KnownValues { placed, plan: &plan, collections: &collections, consumers };
             for source in sources.iter().filter(|source| !source.is_item()) {
-                let text = machine.fill(placed.module, source, &known);
+                let text = machine.render(placed.module, source, &known);
                 // In a conflict, the path is shown with another module, whose text must stay.
                 if let Some(file) = machine.files.get_mut(source.place.as_str())
                     && file.module == placed.module
@@ -170,8 +170,8 @@ impl<'a> MachinePreview<'a> {
     }
 
     /// Fills a file or an item, and records its problems.
-    fn fill(&mut self, module: &'a str, source: &CachedSource, known: &KnownValues<'_>) -> Rc<PreviewText> {
-        let text = source.fill(known);
+    fn render(&mut self, module: &'a str, source: &CachedSource, known: &KnownValues<'_>) -> Rc<PreviewText> {
+        let text = source.render(known);
         let mut note = |problem| self.problems.insert((module, problem));
 
         if let ContentSource::Template(parsed, _) = &source.source {

@@ -11,15 +11,15 @@ use std::time::Duration;
 use super::computed::Computations;
 use super::stand_ins::{Destination, KnownValues, PreviewText};
 use super::view::{MeshView, Placed};
-use crate::bus::Bus;
-use crate::bus::fetch::Fetcher;
+use crate::broker::Bus;
+use crate::broker::fetch::Fetcher;
 use crate::control::state::{ANY_NODE, read_plan};
-use crate::files::archive::{self, Templates};
-use crate::files::check::{self, CheckError, ContentSource, Meaning};
-use crate::files::fill::Consumers;
-use crate::wire::plan::{Assignment, Digest, Plan, Planned, TemplateEngine, Templates as TemplatesPlan};
-use crate::wire::rollout::TextId;
-use crate::wire::{Kind, key};
+use quartermaster_mesh_render::archive::{self, Templates};
+use quartermaster_mesh_render::check::{self, CheckError, ContentSource, Meaning};
+use quartermaster_mesh_render::render::Consumers;
+use quartermaster_mesh_proto::plan::{Assignment, Digest, Plan, Planned, TemplateEngine, Templates as TemplatesPlan};
+use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::{Kind, key};
 
 /// An archive that is out of reach must not hold up a repair for long.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
@@ -70,9 +70,9 @@ impl CachedSource {
         meanings.iter().any(|meaning| matches!(meaning, Meaning::Placement(Kind::Machine, _)))
     }
 
-    pub(super) fn fill(&self, known: &KnownValues<'_>) -> Rc<PreviewText> {
-        let fill = || Rc::new(known.fill(&self.source, &self.destination, &self.computed));
-        Rc::clone(self.results.borrow_mut().entry(known.key(&self.source)).or_insert_with(fill))
+    pub(super) fn render(&self, known: &KnownValues<'_>) -> Rc<PreviewText> {
+        let render = || Rc::new(known.render(&self.source, &self.destination, &self.computed));
+        Rc::clone(self.results.borrow_mut().entry(known.key(&self.source)).or_insert_with(render))
     }
 }
 
@@ -170,7 +170,7 @@ fn sources(module: &str, plan: &Plan, templates: &Templates) -> Result<Vec<Cache
         CachedSource {
             place: file.path,
             destination: Destination::File(entry.map(|entry| entry.write.clone()).unwrap_or_default()),
-            source: file.filled,
+            source: file.rendered,
             computed: jinja.map(|entry| Computations::of(&entry.template, templates)).unwrap_or_default(),
             results: RefCell::default(),
         }
@@ -178,7 +178,7 @@ fn sources(module: &str, plan: &Plan, templates: &Templates) -> Result<Vec<Cache
     let items = prepared.items.into_iter().map(|item| CachedSource {
         place: item.collection.clone(),
         destination: Destination::Item(item.collection),
-        source: item.filled,
+        source: item.rendered,
         computed: Computations::default(),
         results: RefCell::default(),
     });

@@ -14,17 +14,17 @@ use base64::engine::general_purpose::STANDARD;
 
 use super::computed::Computations;
 use super::view::Placed;
-use crate::files::check::{CheckError, ContentSource, Meaning, Want};
-use crate::files::encoding::{Encoding, lossless};
-use crate::files::fill::{ConsumerRef, RegistryView, Skipped, StoredValue, ValueState, Values};
-use crate::files::managed::{self, FileClaims};
-use crate::files::template::{Placeholder, Value};
-use crate::wire::Kind;
-use crate::wire::fill::MAX_FILE;
-use crate::wire::plan::{Plan, WriteMode};
-use crate::wire::records::Served;
-use crate::wire::rollout::TextId;
-use crate::wire::value::Json;
+use quartermaster_mesh_render::check::{CheckError, ContentSource, Meaning, Want};
+use quartermaster_mesh_render::encoding::{Encoding, lossless};
+use quartermaster_mesh_render::render::{ConsumerRef, RegistryView, Skipped, StoredValue, ValueState, Values};
+use quartermaster_mesh_render::managed::{self, FileClaims};
+use quartermaster_mesh_render::template::{Placeholder, Value};
+use quartermaster_mesh_proto::Kind;
+use quartermaster_mesh_proto::engine_socket::MAX_FILE;
+use quartermaster_mesh_proto::plan::{Plan, WriteMode};
+use quartermaster_mesh_proto::records::Served;
+use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::value::Json;
 
 /// A label such as `<secret:key>` isn't valid in every format. So a template is filled with words, or else
 /// with numbers, which begin like this and are replaced afterwards.
@@ -106,7 +106,7 @@ impl KnownValues<'_> {
         meanings.iter().map(id).collect()
     }
 
-    pub(super) fn fill(
+    pub(super) fn render(
         &self,
         source: &ContentSource,
         destination: &Destination,
@@ -265,9 +265,9 @@ impl Attempt<'_> {
     ) -> PreviewText {
         let found = std::mem::take(&mut self.found);
         let values = Values { plan: &self.plan, registry: RegistryView::default(), found };
-        let filled = match destination {
-            Destination::Item(collection) => values.fill_item(collection, source).map(String::into_bytes),
-            Destination::File(write) => values.fill(source, &mut Skipped::new()).and_then(|content| {
+        let rendered = match destination {
+            Destination::Item(collection) => values.render_item(collection, source).map(String::into_bytes),
+            Destination::File(write) => values.render(source, &mut Skipped::new()).and_then(|content| {
                 if self.unknown.is_empty() {
                     check_merge(source, write, &content)?;
                 }
@@ -276,7 +276,7 @@ impl Attempt<'_> {
         };
 
         self.text.is_exact &= !computed.depends_on(&self.unknown, None);
-        match filled {
+        match rendered {
             Ok(content) if content.len() > MAX_FILE => {
                 self.text.fault =
                     Some(format!("the rendered file is larger than {MAX_FILE} bytes: split the file"));

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use crate::control::state::{Inputs, ModuleRevisions, PLAN, Revision, Snapshot};
 use crate::operator::ModuleChange;
-use crate::wire::rollout::TextId;
+use quartermaster_mesh_proto::rollout::TextId;
 
 /// The declared revision of each module.
 #[derive(Clone, Default)]

@@ -13,7 +13,7 @@ use serde_json::{json, value::RawValue};
 use zeroize::Zeroizing;
 
 use crate::vault::SecretValue;
-use crate::wire::stamp::unix_nanos;
+use quartermaster_mesh_proto::stamp::unix_nanos;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExternalValue {

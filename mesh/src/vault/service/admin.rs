@@ -22,8 +22,8 @@ use crate::local::lines::LineReader;
 use crate::local::peers;
 use crate::logged::OrLog as _;
 use crate::vault::SecretValue;
-use crate::wire::message::encode;
-use crate::wire::revision::BatchId;
+use quartermaster_mesh_proto::message::encode;
+use quartermaster_mesh_proto::revision::BatchId;
 
 /// Maximum number of connections. Further ones wait until one is closed.
 const MAX_CONNECTIONS: usize = 8;

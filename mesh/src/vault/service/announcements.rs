@@ -14,11 +14,11 @@ use async_nats::jetstream;
 use quartermaster_common::text::causes;
 
 use super::operations::VaultService;
-use crate::bus::Bus;
-use crate::bus::assigned::{Assigned, AssignmentWatcher};
+use crate::broker::Bus;
+use crate::broker::assigned::{Assigned, AssignmentWatcher};
 use crate::vault::{Announcement, SecretError};
-use crate::wire::key::{self, SECRET_CHANGED};
-use crate::wire::revision::AssignmentScope;
+use quartermaster_mesh_proto::key::{self, SECRET_CHANGED};
+use quartermaster_mesh_proto::revision::AssignmentScope;
 
 /// Number of changes read from the store at a time.
 const UNSENT_AT_ONCE: usize = 64;

@@ -13,10 +13,10 @@ use super::restore::MAX_NAMED;
 use crate::vault::record::{ChangeEvent, NewValue, StagedState, WriteIntent};
 use crate::vault::withheld::misfits;
 use crate::vault::{SecretError, SecretValue, StorageError, Vault, check_value, secret_name};
-use crate::wire::is_bucket_name;
-use crate::wire::restore::ModuleHistory;
-use crate::wire::revision::{BatchId, BatchRequest, ListedModule, group_of, module_of, split_target};
-use crate::wire::rollout::TextId;
+use quartermaster_mesh_proto::is_bucket_name;
+use quartermaster_mesh_proto::restore::ModuleHistory;
+use quartermaster_mesh_proto::revision::{BatchId, BatchRequest, ListedModule, group_of, module_of, split_target};
+use quartermaster_mesh_proto::rollout::TextId;
 
 /// When machines get new values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

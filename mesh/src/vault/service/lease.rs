@@ -15,12 +15,12 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use super::operations::VaultService;
-use crate::bus::entries::publish;
-use crate::bus::{BrokerError, Bus, DeliverPolicy, StreamFilter, read_all};
+use crate::broker::entries::publish;
+use crate::broker::{BrokerError, Bus, DeliverPolicy, StreamFilter, read_all};
 use crate::logged::OrLog as _;
-use crate::wire::key::{CHANGED_STREAM, SECRET_CHANGED, secret_changed_subject};
-use crate::wire::message::{decode, encode};
-use crate::wire::rollout::TextId;
+use quartermaster_mesh_proto::key::{CHANGED_STREAM, SECRET_CHANGED, secret_changed_subject};
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::rollout::TextId;
 
 /// The interval at which the lease is renewed, or read by a standby.
 const HEARTBEAT: Duration = Duration::from_secs(1);

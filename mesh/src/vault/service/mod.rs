@@ -51,10 +51,10 @@ use self::queries::QueryResponder;
 use self::requests::serve_requests;
 use self::restore::{compare_with_broker, keep_marks};
 use self::serve::{ServeSide, answer_service};
-use crate::bus::assigned::AssignmentWatcher;
-use crate::bus::seen::Seen;
-use crate::bus::{Bus, BusError, BusSettings, Credentials};
-use crate::control::members::MemberRoll;
+use crate::broker::assigned::AssignmentWatcher;
+use crate::broker::seen::Seen;
+use crate::broker::{Bus, BusError, BusSettings, Credentials};
+use crate::control::members::MemberCache;
 use crate::format::NewerFormat;
 use crate::join::JoinTrust;
 use crate::local::peers::bind;
@@ -64,7 +64,7 @@ use crate::signer::SigningNkey;
 use crate::vault::{
     AuditLog, KeyError, Rules, RulesError, SecretStore, StorageError, StoreKey, Vault, box_key,
 };
-use crate::wire::nkey::PublicNkey;
+use quartermaster_mesh_proto::nkey::PublicNkey;
 
 /// Stop timeout of each task.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -202,8 +202,8 @@ pub async fn run(
     // One that they couldn't read must stop the start.
     let seen = settings.store.with_extension(SEEN);
     Seen::check_format(&seen)?;
-    let roll = settings.store.with_extension(MemberRoll::FILE);
-    MemberRoll::open(&roll, &[]).map_err(ServiceError::file(&roll))?;
+    let member_cache = settings.store.with_extension(MemberCache::FILE);
+    MemberCache::open(&member_cache, &[]).map_err(ServiceError::file(&member_cache))?;
 
     let mut store = open_store(&settings.store, &settings.key_file)?;
     check_location(&mut store, settings.external.is_some())?;
@@ -225,7 +225,7 @@ pub async fn run(
     // What the vault needs to answer `serve`, and to verify by itself which machines have joined.
     let side = match login {
         Some(login) if service.has_rollouts => {
-            Some(ServeSide { trust: settings.trust, pins: pins.clone(), login, roll })
+            Some(ServeSide { trust: settings.trust, pins: pins.clone(), login, member_cache })
         }
         _ => None,
     };

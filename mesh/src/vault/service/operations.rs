@@ -24,8 +24,8 @@ use crate::vault::{
     AuditEntry, AuditOutcome, ExternalError, FoundValue, MAX_RANDOM_BYTES, Operation, ReadAccess, Requester,
     SecretError, SecretValue, Vault, check_value, may_get, random_value, secret_name,
 };
-use crate::wire::revision::{BatchId, SecretAnswer, SecretContext, module_of};
-use crate::wire::vault::{GetReply, GetRequest, PutReply, PutRequest, SecretName};
+use quartermaster_mesh_proto::revision::{BatchId, SecretAnswer, SecretContext, module_of};
+use quartermaster_mesh_proto::vault::{GetReply, GetRequest, PutReply, PutRequest, SecretName};
 
 /// The vault's state. Restarted tasks share it, because the store can only be opened once.
 pub(in crate::vault) struct VaultService {

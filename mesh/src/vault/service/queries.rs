@@ -12,12 +12,12 @@ use serde::{Deserialize, Serialize};
 
 use super::lease::VaultRole;
 use super::operations::VaultService;
-use crate::bus::Bus;
+use crate::broker::Bus;
 use crate::logged::OrLog as _;
-use crate::wire::key::{SERVE_LOSSES, VAULT_SERVICE};
-use crate::wire::message::{decode, encode};
-use crate::wire::nkey::PublicNkey;
-use crate::wire::restore::{LossesAnswer, LossesRequest, ModuleLoss};
+use quartermaster_mesh_proto::key::{SERVE_LOSSES, VAULT_SERVICE};
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::restore::{LossesAnswer, LossesRequest, ModuleLoss};
 
 /// How long `serve` may take, which may have to ask machines. The socket's client waits longer.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(20);

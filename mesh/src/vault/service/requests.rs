@@ -17,13 +17,13 @@ use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::subject::is_inbox;
 
 use super::operations::VaultService;
-use crate::bus::Bus;
+use crate::broker::Bus;
 use crate::vault::{AuditOutcome, Operation, Requester, RequesterError, SecretError, SignedRequest};
-use crate::wire::accounts::Account;
-use crate::wire::key::{VAULT_GET, VAULT_PUT};
-use crate::wire::message::encode;
-use crate::wire::signature::HEADER;
-use crate::wire::vault::{GetReply, GetRequest, PutReply, PutRequest};
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::key::{VAULT_GET, VAULT_PUT};
+use quartermaster_mesh_proto::message::encode;
+use quartermaster_mesh_proto::signature::HEADER;
+use quartermaster_mesh_proto::vault::{GetReply, GetRequest, PutReply, PutRequest};
 
 /// Maximum number of concurrent requests. Further ones wait in the NATS client.
 const MAX_REQUESTS: usize = 256;

@@ -18,17 +18,17 @@ use tokio::time::{sleep, timeout};
 
 use super::announcements::publish_confirmed;
 use super::operations::VaultService;
-use crate::bus::{Bus, ConsumerError, DeliverPolicy, StreamEntry, StreamFilter, read_all};
+use crate::broker::{Bus, ConsumerError, DeliverPolicy, StreamEntry, StreamFilter, read_all};
 use crate::logged::OrLog as _;
 use crate::vault::record::ChangeEvent;
 use crate::vault::restore::{ChangeMark, MarkComparison};
 use crate::vault::{Announcement, LAST_CHANGE, SecretError};
-use crate::wire::key::{CHANGED_STREAM, SECRET_CHANGED, secret_changed_subject};
-use crate::wire::message::decode;
-use crate::wire::restore::{RestoreRequest, set_again_command};
-use crate::wire::revision::module_of;
-use crate::wire::stamp;
-use crate::wire::vault::SecretChanged;
+use quartermaster_mesh_proto::key::{CHANGED_STREAM, SECRET_CHANGED, secret_changed_subject};
+use quartermaster_mesh_proto::message::decode;
+use quartermaster_mesh_proto::restore::{RestoreRequest, set_again_command};
+use quartermaster_mesh_proto::revision::module_of;
+use quartermaster_mesh_proto::stamp;
+use quartermaster_mesh_proto::vault::SecretChanged;
 
 /// Maximum size of all marks, in bytes.
 const MAX_MARKS: usize = 256 << 20;

@@ -11,9 +11,9 @@ use super::operations::VaultService;
 use crate::vault::record::{ChangeEvent, ModuleChanges, NewValue, WriteIntent};
 use crate::vault::staging::TAKEN_OVER;
 use crate::vault::{SecretError, Vault};
-use crate::wire::accounts::Account;
-use crate::wire::revision::{BatchId, is_for_other_machine, module_of, split_target};
-use crate::wire::rollout::{ServiceReply, StagedSecret, StagingAction};
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::revision::{BatchId, is_for_other_machine, module_of, split_target};
+use quartermaster_mesh_proto::rollout::{ServiceReply, StagedSecret, StagingAction};
 
 impl VaultService {
     /// Whether a new value of this secret needs a rollout, because a module that uses it has a policy. The first

@@ -20,22 +20,22 @@ use quartermaster_kit::time::WallClock;
 use super::operations::VaultService;
 use super::restore::MAX_NAMED;
 use super::{AdminReply, OperatorRequest};
-use crate::bus::Bus;
-use crate::bus::login::Connections;
-use crate::control::members::MemberRoll;
+use crate::broker::Bus;
+use crate::broker::login::Connections;
+use crate::control::members::MemberCache;
 use crate::error::MeshError;
 use crate::join::JoinTrust;
 use crate::logged::OrLog as _;
 use crate::sealed::{BoxKey, seal};
 use crate::signer::SigningNkey;
 use crate::vault::{SecretError, Vault};
-use crate::wire::accounts::Account;
-use crate::wire::join::{MeshMember, purpose};
-use crate::wire::key::VAULT_SERVICE;
-use crate::wire::message::{decode, encode};
-use crate::wire::nkey::PublicNkey;
-use crate::wire::rollout::{ServiceReply, ServiceRequest, SignedText, TextId, VaultStatus};
-use crate::wire::version::ProgramVersion;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::join::{MeshMember, purpose};
+use quartermaster_mesh_proto::key::VAULT_SERVICE;
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, SignedText, TextId, VaultStatus};
+use quartermaster_mesh_proto::version::ProgramVersion;
 
 /// Maximum number of concurrent requests. Further ones wait in the NATS client.
 const MAX_REQUESTS: usize = 16;
@@ -55,14 +55,14 @@ pub(super) struct ServeSide {
     pub pins: Vec<PublicNkey>,
     /// The key of the vault's login.
     pub login: SigningNkey,
-    /// The file of the [`MemberRoll`].
-    pub roll: PathBuf,
+    /// The file of the [`MemberCache`].
+    pub member_cache: PathBuf,
 }
 
 struct Responder<'a> {
     service: &'a Arc<VaultService>,
     side: &'a ServeSide,
-    roll: Mutex<MemberRoll>,
+    member_cache: Mutex<MemberCache>,
     /// For operators' requests. It only exists in memory, so that recorded requests can't be read or repeated
     /// later.
     key: BoxKey,
@@ -79,9 +79,9 @@ pub(super) async fn answer_service(
     let requests = bus.client().subscribe(VAULT_SERVICE).await.map_err(|error| error.to_string())?;
     let inbox = Account::Service.inbox_prefix();
 
-    let unreadable = |error| format!("failed to read {}: {error}", side.roll.display());
-    let roll = Mutex::new(MemberRoll::open(&side.roll, &side.pins).map_err(unreadable)?);
-    let responder = Responder { service, side, roll, key: BoxKey::generate(), recent: Mutex::default() };
+    let unreadable = |error| format!("failed to read {}: {error}", side.member_cache.display());
+    let member_cache = Mutex::new(MemberCache::open(&side.member_cache, &side.pins).map_err(unreadable)?);
+    let responder = Responder { service, side, member_cache, key: BoxKey::generate(), recent: Mutex::default() };
 
     let answer = async |message: Message| {
         // A machine can make the broker deliver entries that it has written to this subject, but not with an
@@ -154,7 +154,7 @@ impl Responder<'_> {
             }
             // `access` is the signed list of revoked keys, which is kept in case the broker loses it.
             ServiceRequest::Keep(access) => {
-                self.roll.lock().offer_access(&access);
+                self.member_cache.lock().offer_access(&access);
                 ServiceReply::Done
             }
             ServiceRequest::ListKept(after) => self.list_kept(&after),
@@ -213,29 +213,29 @@ impl Responder<'_> {
     /// account whose key must be removed: an operator has removed its name, and it has joined again with
     /// other keys while that was not known.
     fn add_to_roll(&self, member: &MeshMember) -> Option<String> {
-        let mut roll = self.roll.lock();
+        let mut member_cache = self.member_cache.lock();
 
         let mut displaced = None;
-        if let Some(known) = roll.members.get(member.node()) {
+        if let Some(known) = member_cache.members.get(member.node()) {
             let has_rejoined = known.removed.is_none() && known.request.keys != member.request.keys;
-            if has_rejoined && roll.outranks(member, known) && member.removed.is_some() {
+            if has_rejoined && member_cache.outranks(member, known) && member.removed.is_some() {
                 displaced = Some(Account::Provisioner { node: known.node().to_owned() }.name());
             }
         }
 
-        roll.offer(member);
+        member_cache.offer(member);
         displaced
     }
 
     /// One page of the roll: the members after this name. The first page also has the newest list of
     /// revoked keys.
     fn list_kept(&self, after: &str) -> ServiceReply {
-        let roll = self.roll.lock();
-        let following = roll.members.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
+        let member_cache = self.member_cache.lock();
+        let following = member_cache.members.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
         let members = following.take(PAGE).map(|(_, member)| member.clone()).collect();
 
         // A list can exceed a megabyte, so several may not fit in one reply.
-        let access = match roll.access.first() {
+        let access = match member_cache.access.first() {
             Some((_, signed)) if after.is_empty() => vec![signed.clone()],
             _ => Vec::new(),
         };

@@ -10,7 +10,7 @@ use super::AdminReply;
 use super::operations::VaultService;
 use crate::vault::record::{NewValue, WriteIntent};
 use crate::vault::{SecretError, SecretValue, secret_name};
-use crate::wire::revision::module_of;
+use quartermaster_mesh_proto::revision::module_of;
 
 /// How the latest change of a secret is reversed.
 enum Reversal {

@@ -37,7 +37,7 @@ use self::summary::{RowSum, SecretSummary};
 use crate::format::{self, NewerFormat};
 use crate::vault::key;
 use crate::vault::key::{SealError, StoreKey};
-use crate::wire::signature::next_serial;
+use quartermaster_mesh_proto::signature::next_serial;
 
 /// Size of the page cache.
 const CACHE_BYTES: usize = 8 << 20;

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 
 use super::{RowState, Rows};
 use crate::vault::key::StoreKey;
-use crate::wire::rollout::TextId;
-use crate::wire::vault::SecretName;
+use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::vault::SecretName;
 
 /// The XOR of the MACs of all rows. It detects rows that are missing, added or outdated.
 ///

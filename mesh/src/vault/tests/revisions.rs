@@ -1,7 +1,7 @@
 //! Values for groups, and values that change together.
 
 use super::*;
-use crate::wire::revision::BatchId;
+use quartermaster_mesh_proto::revision::BatchId;
 
 #[test]
 fn only_members_get_a_group_value() {

@@ -3,7 +3,7 @@ use quartermaster_kit::time::WallClock;
 use super::*;
 use crate::vault::SecretValue;
 use crate::vault::record::{ChangeEvent, NewValue, WriteIntent};
-use crate::wire::revision::BatchId;
+use quartermaster_mesh_proto::revision::BatchId;
 
 const NOW: WallClock = WallClock::from_seconds(1_000);
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use quartermaster_mesh::wire::rollout::{ServiceReply, ServiceRequest};
+use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest};
 use serde_json::Value;
 
 use super::deck::MachineEvent;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use async_nats::{Client, ConnectOptions};
 use nkeys::KeyPair;
-use quartermaster_mesh::wire::accounts::Account;
+use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_test_support::broker::{Broker, BrokerOptions};
 
 /// The end of the list of users in the broker's configuration.

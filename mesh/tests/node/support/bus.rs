@@ -6,8 +6,8 @@ use async_nats::jetstream::{self, stream};
 use async_nats::{Client, HeaderMap};
 use base64::Engine as _;
 use bytes::Bytes;
-use quartermaster_mesh::wire::key;
-use quartermaster_mesh::wire::signature::{HEADER, sign};
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::signature::{HEADER, sign};
 
 /// The seed of the controller's signing key.
 pub const SEED: [u8; 32] = [7; 32];

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use quartermaster_emulator::mesh::fleet::{APP, EmulatedMachines, FleetMesh, write_app};
-use quartermaster_mesh::bus::{Bus, BusSettings};
+use quartermaster_mesh::broker::{Bus, BusSettings};
 use quartermaster_mesh::operator::{OwnBroker, Site};
-use quartermaster_mesh::wire::accounts::Account;
+use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_test_support::require;
 use serde_json::Value;
 use tempfile::TempDir;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quartermaster_mesh::wire::accounts::Account;
+use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_test_support::files::write_program;
 use serde_json::Value;
 

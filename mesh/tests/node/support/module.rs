@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use quartermaster_mesh::wire::plan::Digest;
+use quartermaster_mesh_proto::plan::Digest;
 use serde_json::{Map, Value, json};
 
 use super::archive::{Entry, archive};

@@ -2,7 +2,7 @@
 //! change until it succeeds: the test waits here, and then runs its command once.
 
 use quartermaster_mesh::operator::{OwnBroker, Site};
-use quartermaster_mesh::wire::rollout::{ServiceReply, ServiceRequest};
+use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest};
 use tokio::net::TcpStream;
 
 use super::{Fleet, Team};

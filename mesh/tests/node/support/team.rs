@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use quartermaster_emulator::mesh::fleet::EmulatedMachines;
-use quartermaster_mesh::wire::join::NamePattern;
-use quartermaster_mesh::wire::key::HEALTH_INBOX;
-use quartermaster_mesh::wire::rollout::HealthRequest;
+use quartermaster_mesh_proto::join::NamePattern;
+use quartermaster_mesh_proto::key::HEALTH_INBOX;
+use quartermaster_mesh_proto::rollout::HealthRequest;
 use quartermaster_test_support::broker::free_port;
 pub use quartermaster_test_support::process::Ran;
 use quartermaster_test_support::require;

@@ -1,6 +1,6 @@
 //! What a `validate` command can refuse, and what it can only object to.
 
-use quartermaster_mesh::wire::rollout::HealthRequest;
+use quartermaster_mesh_proto::rollout::HealthRequest;
 
 use super::*;
 

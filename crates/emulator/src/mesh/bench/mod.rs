@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 use futures::StreamExt as _;
 use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
-use quartermaster_mesh::machine::client::service::machine_key;
-use quartermaster_mesh::machine::client::vault::{VaultClient, VaultReply};
+use quartermaster_mesh::client::service::machine_key;
+use quartermaster_mesh::client::vault::{VaultClient, VaultReply};
 use quartermaster_mesh::operator::set_config;
-use quartermaster_mesh::wire::registry::{RegistryEntry, ValueSource};
-use quartermaster_mesh::wire::report::{Outcome, Report};
-use quartermaster_mesh::wire::value::Json;
+use quartermaster_mesh_proto::registry::{RegistryEntry, ValueSource};
+use quartermaster_mesh_proto::report::{Outcome, Report};
+use quartermaster_mesh_proto::value::Json;
 use serde_json::json;
 
 use self::setup::{BenchMesh, BenchSize, NODE, module, secret};

@@ -5,16 +5,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use quartermaster_mesh::bus::Bus;
-use quartermaster_mesh::files::archive::Templates;
-use quartermaster_mesh::machine::client::service::machine_key;
+use quartermaster_mesh::broker::Bus;
+use quartermaster_mesh::client::service::machine_key;
 use quartermaster_mesh::operator::{Site, assign_unchecked, bundle, prepare, register, set_config};
 use quartermaster_mesh::signer::SigningNkey;
 use quartermaster_mesh::vault::SecretValue;
 use quartermaster_mesh::vault::service::{AdminClient, AdminReply, AdminRequest};
-use quartermaster_mesh::wire::accounts::Account;
-use quartermaster_mesh::wire::plan::Digest;
-use quartermaster_mesh::wire::value::Json;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_proto::value::Json;
+use quartermaster_mesh_render::archive::Templates;
 use tempfile::TempDir;
 
 use crate::mesh::{LocalMesh, Programs, write_vault_key};

@@ -134,7 +134,7 @@ pub(super) const COLLECTED: &str =
 
 #[cfg(test)]
 mod tests {
-    use quartermaster_mesh::files::offline::check;
+    use quartermaster_mesh_render::offline::check;
 
     use super::*;
 

@@ -17,7 +17,7 @@ use std::{fs, io};
 
 use quartermaster_common::cli::table;
 use quartermaster_common::exit::Exit;
-use quartermaster_mesh::wire::accounts::Account;
+use quartermaster_mesh_proto::accounts::Account;
 use rustix::fs::Mode;
 use rustix::process::umask;
 use serde::Serialize;

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use async_nats::Subscriber;
 use futures::StreamExt as _;
-use quartermaster_mesh::bus::Bus;
-use quartermaster_mesh::command::summarize;
-use quartermaster_mesh::wire::report::{Action, FileReport, MissingReason, Outcome, ProgramResult, Report};
+use quartermaster_mesh::broker::Bus;
+use quartermaster_mesh::cli::summarize;
+use quartermaster_mesh_proto::report::{Action, FileReport, MissingReason, Outcome, ProgramResult, Report};
 use tokio::time::Instant;
 
 use crate::mesh::cli::ProgressLog;

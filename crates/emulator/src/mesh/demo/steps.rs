@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use quartermaster_mesh::wire::report::Action;
+use quartermaster_mesh_proto::report::Action;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 

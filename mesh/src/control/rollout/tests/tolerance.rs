@@ -8,7 +8,7 @@ use super::world::Release;
 use super::{NEVER, Run, simulate};
 use crate::control::state::MachineState::{self, Changing, Healthy, Unchecked};
 use crate::control::state::ModuleRolloutState::{Done, RolledBack};
-use crate::wire::rollout::{DEFAULT_POLICY, MaxParallel};
+use quartermaster_mesh_proto::rollout::{DEFAULT_POLICY, MaxParallel};
 
 impl Run {
     fn start_by_default(&self, release: Release) {

@@ -17,9 +17,9 @@ use crate::control::state::{
     ProgressUpdate, Revision, Side,
 };
 use crate::error::MeshError;
-use crate::wire::health::ChangeHealth;
-use crate::wire::plan::Digest;
-use crate::wire::rollout::{
+use quartermaster_mesh_proto::health::ChangeHealth;
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_proto::rollout::{
     ExpectedInput, MaxParallel, ModuleHealth, PolicyDuration, ProgramHealth, RolloutPolicy,
 };
 

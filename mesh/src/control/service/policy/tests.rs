@@ -1,7 +1,7 @@
 //! The service's decisions, second by second.
 
 use super::*;
-use crate::control::survey::{Condition, Finding};
+use crate::control::status_poll::{Condition, Finding};
 
 /// The seconds up to `last` at which something is decided.
 fn seconds_when(last: u64, mut decides: impl FnMut(u64, Instant) -> bool) -> Vec<u64> {

@@ -1,4 +1,4 @@
-//! Passes the machines' reads on to the broker, as [`crate::wire::relay`] describes. Every instance does
+//! Passes the machines' reads on to the broker, as [`quartermaster_mesh_proto::relay`] describes. Every instance does
 //! this.
 //!
 //! A machine asks `serve` for entries. `serve` checks that it may read them, and sends the broker a direct
@@ -16,11 +16,11 @@ use serde_json::Value;
 
 use self::queue::{MachineRead, ReadQueue};
 use super::Service;
-use crate::bus::Bus;
-use crate::bus::login::unverified_claims;
+use crate::broker::Bus;
+use crate::broker::login::unverified_claims;
 use crate::logged::OrLog as _;
-use crate::wire::accounts::Account;
-use crate::wire::relay::{QUEUED, READ};
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::relay::{QUEUED, READ};
 
 /// Number of reads that wait in the broker. The others wait here, where repeated ones are merged.
 const IN_FLIGHT: usize = 32;

@@ -7,10 +7,10 @@ use std::collections::{HashMap, VecDeque};
 
 use quartermaster_proto::choria::subject::is_publishable;
 
-use crate::wire::FieldError;
-use crate::wire::accounts::Account;
-use crate::wire::message::decode;
-use crate::wire::relay::{READ, ReadRequest};
+use quartermaster_mesh_proto::FieldError;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::message::decode;
+use quartermaster_mesh_proto::relay::{READ, ReadRequest};
 
 /// Largest request, in bytes.
 const MAX_REQUEST: usize = 4_096;

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{MachineProgress, Progress, ProgressUpdate};
-use crate::bus::entries::{pack, unpack};
+use crate::broker::entries::{pack, unpack};
 use crate::control::state::PartName;
 use crate::control::state::store::CHUNK;
 use crate::logged::OrLog as _;
-use crate::wire::plan::Digest;
+use quartermaster_mesh_proto::plan::Digest;
 
 /// With more machines than this in the record, they move to a layer.
 const MAX_RECENT: usize = 32;

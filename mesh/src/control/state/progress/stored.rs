@@ -8,19 +8,19 @@ use std::io;
 
 use super::layers::{Layer, ProgressRecord};
 use super::{Progress, ProgressUpdate, StoredProgress};
-use crate::bus::BrokerError;
-use crate::bus::entries::{get, pack, put, unpack};
-use crate::bus::request::purge;
+use crate::broker::BrokerError;
+use crate::broker::entries::{get, pack, put, unpack};
+use crate::broker::request::purge;
 use crate::control::state::copy::PROGRESS;
 use crate::control::state::store::CHUNK;
 use crate::control::state::{PartName, StateStore};
 use crate::error::MeshError;
 use crate::format::PROGRESS_KEYS;
 use crate::logged::OrLog as _;
-use crate::wire::accounts::kv_stream;
-use crate::wire::esc;
-use crate::wire::key::{ROLLOUTS, kv_subject};
-use crate::wire::rollout::TextId;
+use quartermaster_mesh_proto::accounts::kv_stream;
+use quartermaster_mesh_proto::esc;
+use quartermaster_mesh_proto::key::{ROLLOUTS, kv_subject};
+use quartermaster_mesh_proto::rollout::TextId;
 
 fn record_file(module: &str) -> String {
     format!("{PROGRESS}/{:016x}", TextId::of(module).0)

@@ -14,7 +14,7 @@ use std::time::Duration;
 use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
 use quartermaster_common::text::causes;
-use quartermaster_mesh::wire::join::NamePattern;
+use quartermaster_mesh_proto::join::NamePattern;
 
 use self::phases::{Measurement, MeshPhase};
 use self::results::MeshRun;

@@ -1,0 +1,241 @@
+//! Encodes and decodes the JSON messages of the mesh.
+//!
+//! `encode` and `decode` go by a message's serde type. `Fields` reads an object member by member instead, so
+//! that each error can name its *place*: the path to the value, such as `files[2].path`.
+
+use std::collections::BTreeMap;
+
+use quartermaster_kit::json;
+use quartermaster_kit::json::{JsonError, Limits, Object, to_secret_bytes, type_name};
+use quartermaster_kit::text::escape_bounded;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
+
+pub fn encode(message: &impl Serialize) -> Vec<u8> {
+    // Taking the buffer out of its wiping wrapper saves a copy.
+    std::mem::take(&mut to_secret_bytes(message))
+}
+
+/// Decodes a message after checking it against [`Limits::FRAME`].
+pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, FieldError> {
+    json::check(body, &Limits::FRAME).map_err(|error| FieldError::json("", &error))?;
+    serde_json::from_slice(body).map_err(|error| FieldError::json("", &JsonError::invalid(&error)))
+}
+
+/// Implements `Serialize` and `Deserialize` with `Display` and `FromStr`.
+macro_rules! as_string {
+    ($name:ty) => {
+        impl serde::Serialize for $name {
+            fn serialize<S: serde::Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+                out.collect_str(self)
+            }
+        }
+
+        impl<'de> serde::Deserialize<'de> for $name {
+            fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+                <String as serde::Deserialize>::deserialize(from)?.parse().map_err(serde::de::Error::custom)
+            }
+        }
+    };
+}
+pub use as_string;
+
+/// Maximum length of a place in messages, in characters.
+const MAX_PLACE: usize = 160;
+
+/// An error and its place, such as `provisioning.files[2].path: is not absolute`. Doesn't repeat the value.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}{what}", shown(place))]
+pub struct FieldError {
+    /// The path to the value; empty for the whole document.
+    pub place: String,
+    pub what: String,
+}
+
+fn shown(place: &str) -> String {
+    if place.is_empty() { String::new() } else { format!("{}: ", escape_bounded(place, MAX_PLACE)) }
+}
+
+impl FieldError {
+    pub fn new(place: impl Into<String>, what: impl Into<String>) -> Self {
+        Self { place: place.into(), what: what.into() }
+    }
+
+    /// The document is not valid JSON or has the wrong fields.
+    pub(super) fn json(place: &str, error: &JsonError) -> Self {
+        Self::new(place, error.to_string())
+    }
+}
+
+/// Returns `what` as the problem with a value unless it `is_good`. For [`Fields::checked`].
+pub(super) const fn ensure(is_good: bool, what: &'static str) -> Result<(), &'static str> {
+    if is_good { Ok(()) } else { Err(what) }
+}
+
+/// Maximum length of a member's name in errors, in characters.
+pub(super) const MAX_MEMBER: usize = 60;
+
+/// The members of an object that have not been read yet. `null` counts as missing.
+#[derive(Debug)]
+pub(super) struct Fields<'a> {
+    place: String,
+    members: BTreeMap<String, &'a RawValue>,
+}
+
+impl<'a> Fields<'a> {
+    /// Parses a whole document within `limits`.
+    pub(super) fn read(bytes: &'a [u8], limits: &Limits) -> Result<Self, FieldError> {
+        json::object(bytes, limits)
+            .map(|members| Self { place: String::new(), members })
+            .map_err(|error| FieldError::json("", &error))
+    }
+
+    /// Reads an object inside a document that was already checked against limits.
+    pub(super) fn of(value: &'a RawValue, place: String) -> Result<Self, FieldError> {
+        if type_name(value.get()) != "object" {
+            return Err(FieldError::new(place, wrong_type(value.get(), "an object")));
+        }
+
+        match serde_json::from_str::<Object<_>>(value.get()) {
+            Ok(Object(members)) => Ok(Self { place, members }),
+            Err(error) => Err(FieldError::json(&place, &JsonError::invalid(&error))),
+        }
+    }
+
+    /// The place of a member, for errors.
+    pub(super) fn at(&self, member: &str) -> String {
+        let member = escape_bounded(member, MAX_MEMBER);
+        if self.place.is_empty() { member } else { format!("{}.{member}", self.place) }
+    }
+
+    /// An error about a member.
+    pub(super) fn fault(&self, member: &str, what: impl Into<String>) -> FieldError {
+        FieldError::new(self.at(member), what)
+    }
+
+    pub fn ensure(&self, is_good: bool, member: &str, what: &str) -> Result<(), FieldError> {
+        if is_good { Ok(()) } else { Err(self.fault(member, what)) }
+    }
+
+    /// The JSON of a member, which counts as read from then on.
+    pub(super) fn take(&mut self, member: &str) -> Option<&'a RawValue> {
+        self.members.remove(member).filter(|value| type_name(value.get()) != "null")
+    }
+
+    /// An optional string.
+    pub(super) fn text(&mut self, member: &str) -> Result<Option<String>, FieldError> {
+        let Some(value) = self.take(member) else { return Ok(None) };
+        if type_name(value.get()) != "string" {
+            return Err(self.fault(member, wrong_type(value.get(), "a string")));
+        }
+
+        serde_json::from_str(value.get()).map(Some).map_err(|_| self.fault(member, "is not a valid string"))
+    }
+
+    /// A required string.
+    pub(super) fn needed(&mut self, member: &str) -> Result<String, FieldError> {
+        self.text(member)?.ok_or_else(|| self.fault(member, "is missing"))
+    }
+
+    /// An optional string that must pass `is_good`, which returns the problem otherwise.
+    pub(super) fn checked(
+        &mut self,
+        member: &str,
+        is_good: impl FnOnce(&str) -> Result<(), &'static str>,
+    ) -> Result<Option<String>, FieldError> {
+        let Some(text) = self.text(member)? else { return Ok(None) };
+
+        is_good(&text).map_err(|what| self.fault(member, what))?;
+        Ok(Some(text))
+    }
+
+    /// An optional string, converted by `parse`.
+    pub(super) fn parsed<T>(
+        &mut self,
+        member: &str,
+        parse: impl FnOnce(&str) -> Result<T, &'static str>,
+    ) -> Result<Option<T>, FieldError> {
+        let Some(text) = self.text(member)? else { return Ok(None) };
+
+        parse(&text).map(Some).map_err(|what| self.fault(member, what))
+    }
+
+    /// Like [`Self::checked`], for a required string.
+    pub(crate) fn needed_checked(
+        &mut self,
+        member: &str,
+        is_good: impl FnOnce(&str) -> Result<(), &'static str>,
+    ) -> Result<String, FieldError> {
+        self.checked(member, is_good)?.ok_or_else(|| self.fault(member, "is missing"))
+    }
+
+    /// A boolean; false if missing.
+    pub(super) fn flag(&mut self, member: &str) -> Result<bool, FieldError> {
+        match self.take(member).map(RawValue::get) {
+            None | Some("false") => Ok(false),
+            Some("true") => Ok(true),
+            Some(other) => Err(self.fault(member, wrong_type(other, "a boolean"))),
+        }
+    }
+
+    /// An integer from 0 to 2^64-1.
+    pub(super) fn count(&mut self, member: &str) -> Result<Option<u64>, FieldError> {
+        let Some(value) = self.take(member) else { return Ok(None) };
+        match value.get().parse() {
+            Ok(count) if type_name(value.get()) == "number" => Ok(Some(count)),
+            _ => Err(self.fault(member, "is not a non-negative integer")),
+        }
+    }
+
+    pub(crate) fn needed_count(&mut self, member: &str) -> Result<u64, FieldError> {
+        self.count(member)?.ok_or_else(|| self.fault(member, "is missing"))
+    }
+
+    /// The items of a list with their places; empty if missing.
+    pub(super) fn list(&mut self, member: &str) -> Result<Vec<(String, &'a RawValue)>, FieldError> {
+        let Some(value) = self.take(member) else { return Ok(Vec::new()) };
+        let place = self.at(member);
+        if type_name(value.get()) != "list" {
+            return Err(FieldError::new(place, wrong_type(value.get(), "a list")));
+        }
+
+        let items = serde_json::from_str::<Vec<&RawValue>>(value.get());
+        let items = items.map_err(|error| FieldError::json(&place, &JsonError::invalid(&error)))?;
+        Ok(items.into_iter().enumerate().map(|(at, item)| (format!("{place}[{at}]"), item)).collect())
+    }
+
+    /// A list of strings with their places; empty if missing.
+    pub(super) fn texts(&mut self, member: &str) -> Result<Vec<(String, String)>, FieldError> {
+        let text = |(place, item): (String, &RawValue)| match serde_json::from_str(item.get()) {
+            Ok(text) => Ok((place, text)),
+            Err(_) => Err(FieldError::new(place, wrong_type(item.get(), "a string"))),
+        };
+        self.list(member)?.into_iter().map(text).collect()
+    }
+
+    /// An object; `None` if missing.
+    pub(super) fn object(&mut self, member: &str) -> Result<Option<Fields<'a>>, FieldError> {
+        let place = self.at(member);
+        self.take(member).map(|value| Fields::of(value, place)).transpose()
+    }
+
+    /// All members that have not been read yet, including `null`.
+    pub(super) fn rest(self) -> impl Iterator<Item = (String, &'a RawValue)> {
+        self.members.into_iter()
+    }
+
+    /// Adds the places of all members that have not been read to `unknown`.
+    pub(crate) fn note_unknown(&self, unknown: &mut Vec<String>) {
+        unknown.extend(self.members.keys().map(|member| self.at(member)));
+    }
+}
+
+/// Says which type the JSON text `found` has instead of the expected one.
+fn wrong_type(found: &str, expected: &str) -> String {
+    match type_name(found) {
+        "null" => format!("is null, not {expected}"),
+        "object" => format!("is an object, not {expected}"),
+        other => format!("is a {other}, not {expected}"),
+    }
+}

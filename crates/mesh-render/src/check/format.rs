@@ -1,0 +1,354 @@
+//! Fills a template, and ensures that each value changes only its own setting.
+//!
+//! If a plan declares the format of a text, the template is also filled with stand-ins: harmless numbers, one
+//! for each placeholder. Both texts are parsed and must have the same settings. A value that *spreads*, for
+//! example by closing a quote or by adding a line with another key, is refused.
+//!
+//! A value is `written` with the quotes and escapes of its filter, and `meant` is what the program should
+//! read. The value of a collection consists of whole lines from several modules.
+
+use std::borrow::Cow;
+
+use zeroize::Zeroizing;
+
+use super::secrets::{first_changed, remedy};
+use super::{CheckError, Meaning, ParsedTemplate};
+use crate::encoding::lossless;
+use crate::managed::{self, FileClaims, ManagedError, Setting, settings};
+use crate::template::jinja::Rendered;
+use crate::template::{Inserted, Template, Value, ValueFilter, chomped};
+use quartermaster_mesh_proto::Kind;
+use quartermaster_mesh_proto::plan::Format;
+
+/// Number that stands in for the first value; the other values get the numbers that follow. A number is valid
+/// in every format, quoted or not, and this one is too long to be in a template by chance.
+const STAND_IN: usize = 900_000_000;
+/// Prefix of all stand-ins, and their number of digits.
+const STAND_IN_START: &str = "900";
+const STAND_IN_DIGITS: usize = 9;
+/// First number of a second set of stand-ins. Settings that differ between the two sets contain a
+/// placeholder.
+const OTHER_STAND_IN: usize = 800_000_000;
+
+/// The index of a value that cannot be written, and the reason.
+pub(super) type Refusal = (usize, &'static str);
+
+/// A template with a value for each placeholder.
+#[derive(Clone)]
+pub(super) struct RenderContext<'a> {
+    pub format: Format,
+    template: &'a Template,
+    /// Each with its kind, as far as it matters: a secret, a collection, or config for all others.
+    pub values: Vec<(Inserted, Kind)>,
+}
+
+impl RenderContext<'_> {
+    /// The text with stand-ins, from `first` on, for the values with these indexes. Collections may add
+    /// lines, so they have none.
+    fn numbered(&self, first: usize, is_replaced: impl Fn(usize) -> bool) -> Zeroizing<Vec<u8>> {
+        let mut texts: Vec<Cow<'_, [u8]>> = Vec::new();
+        for (at, (value, kind)) in self.values.iter().enumerate() {
+            if is_replaced(at) && *kind != Kind::Collected {
+                // A stand-in keeps what the value's filter puts around it, such as quotes.
+                let [open, close] = &value.around;
+                let text = format!("{open}{}{}{close}", letter(self.format), first + at);
+                texts.push(Cow::Owned(text.into_bytes()));
+            } else {
+                texts.push(Cow::Borrowed(value.written.as_bytes()));
+            }
+        }
+
+        self.template.join(texts.iter().map(|text| &**text))
+    }
+
+    pub(crate) fn with_stand_ins(&self, is_replaced: impl Fn(usize) -> bool) -> Zeroizing<Vec<u8>> {
+        self.numbered(STAND_IN, is_replaced)
+    }
+
+    pub(super) fn text(&self) -> Zeroizing<Vec<u8>> {
+        self.with_stand_ins(|_| false)
+    }
+
+    /// Finds the first value that can't be written safely. `path` is that of the file.
+    pub(crate) fn first_refusal(&self, path: &str) -> Result<Option<Refusal>, ManagedError> {
+        if let Some(at) = self.first_spreading()? {
+            return Ok(Some((at, "the value would change other settings or make the file invalid")));
+        }
+        // A secret that stays in its setting must also be read back exactly as it was meant.
+        Ok(first_changed(self, path)
+            .map(|at| (at, "the application would read a different value from the file")))
+    }
+
+    /// The index of the first value that changes more than its own setting.
+    fn first_spreading(&self) -> Result<Option<usize>, ManagedError> {
+        let template = settings(self.format, &self.with_stand_ins(|_| true))?;
+        let others = settings(self.format, &self.numbered(OTHER_STAND_IN, |_| true))?;
+        // Settings that are equal for both sets contain no placeholder and must not change.
+        let is_fixed: Vec<bool> = template.iter().zip(&others).map(|(a, b)| a.value == b.value).collect();
+
+        // Whether the settings are intact if the first `rendered` placeholders have their real values.
+        let is_kept = |rendered: usize| {
+            let values = self.values.get(..rendered).unwrap_or_default();
+            let found = settings(self.format, &self.with_stand_ins(|at| at >= rendered));
+            found.is_ok_and(|found| is_alike(self.format, &template, &is_fixed, &found, values))
+        };
+        if is_kept(self.values.len()) {
+            return Ok(None);
+        }
+
+        // The settings are right with none of the values and wrong with all of them. A binary search finds
+        // the value that makes the difference.
+        let mut good = 0;
+        let mut bad = self.values.len();
+        while bad.saturating_sub(good) > 1 {
+            let middle = good.midpoint(bad);
+            if is_kept(middle) {
+                good = middle;
+            } else {
+                bad = middle;
+            }
+        }
+        Ok(Some(good))
+    }
+}
+
+impl ParsedTemplate {
+    /// Fills the template with one value per placeholder, in order. `meanings` say where each comes from.
+    ///
+    /// # Errors
+    /// A filter rejects a value, a value would change more than its own setting, or a secret would be read as
+    /// another text. The error names the first such value.
+    pub fn render(&self, meanings: &[Meaning], values: &[Value]) -> Result<Zeroizing<Vec<u8>>, CheckError> {
+        let Some(jinja) = &self.jinja else {
+            let values = self.inserted(meanings, values)?;
+            return self.verified(&self.template, values, |line| line);
+        };
+
+        let failed = |error| CheckError::jinja(&self.name, error);
+        let content = jinja.render(values).map_err(failed)?;
+        if self.format.is_none() {
+            return Ok(content);
+        }
+
+        // Each output of an expression is checked like the value of a placeholder.
+        let Rendered { template, outputs } = jinja.split(values, &content).map_err(failed)?;
+        let outputs = outputs.into_iter().map(|(output, is_secret)| {
+            let kind = if is_secret {
+                Kind::Secret
+            } else if is_collection(&output, meanings, values) {
+                Kind::Collected
+            } else {
+                Kind::Config
+            };
+            (output, kind)
+        });
+        self.verified(&template, outputs.collect(), |index| jinja.line_of(values, index))
+    }
+
+    /// Applies the filters of each placeholder to its value.
+    fn inserted(&self, meanings: &[Meaning], values: &[Value]) -> Result<Vec<(Inserted, Kind)>, CheckError> {
+        let mut filtered = Vec::new();
+        for (at, (placeholder, meaning)) in self.template.placeholders().zip(meanings).enumerate() {
+            let value = values.get(at).cloned().unwrap_or_default();
+            let inserted = Inserted::new(value, &placeholder.filters)
+                .map_err(|error| CheckError::value(placeholder, error.into()))?;
+            filtered.push((inserted, meaning.kind()));
+        }
+        Ok(filtered)
+    }
+
+    /// Returns the filled text if it passes the checks of its format. `line` converts the position that a
+    /// placeholder has stored to its line in the template.
+    fn verified(
+        &self,
+        template: &Template,
+        values: Vec<(Inserted, Kind)>,
+        line: impl Fn(usize) -> usize,
+    ) -> Result<Zeroizing<Vec<u8>>, CheckError> {
+        let Some(format) = self.format else {
+            return Ok(template.join(values.iter().map(|(value, _)| value.written.as_bytes())));
+        };
+
+        let filling = RenderContext { format, template, values };
+        // This applies `first_refusal`. If a secret's final line break is the cause, it is left out instead.
+        let (at, what) = match filling.checked_text(&self.path).map_err(|error| self.unreadable(error))? {
+            Ok(text) => return Ok(text),
+            Err(refusal) => refusal,
+        };
+
+        let Some((found, (value, kind))) = template.placeholders().zip(&filling.values).nth(at) else {
+            return Err(self.unreadable(ManagedError::Broken { format: format.as_text_str() }));
+        };
+        // The usual advice is to add a filter, which is of no use if the value has the right one already.
+        let has_line_break = chomped(value.meant.as_bytes()).is_some();
+        let help = if value.filter == Some(ValueFilter::Quote(format)) && !has_line_break {
+            "the filter cannot escape this value at this position; remove any quotes around it, or use the \
+             filter `base64`"
+                .to_owned()
+        } else {
+            remedy(
+                format,
+                self.jinja.is_some(),
+                has_line_break || found.filters.contains(&ValueFilter::Chomp),
+            )
+        };
+        let trim = if *kind == Kind::Secret && is_padded(value.meant.as_bytes()) {
+            ". If the whitespace around the secret is unintended, store the secret again with `vault set --trim`"
+        } else {
+            ""
+        };
+
+        let mut found = found.clone();
+        found.line = line(found.line);
+        Err(self.fault(&found, &format!("{what}: {help}{trim}"), None))
+    }
+
+    /// Checks that the template has the declared format and can be merged into a file, before any value is
+    /// known.
+    pub(super) fn check_format(&self, meanings: &[Meaning]) -> Result<(), CheckError> {
+        let Some(format) = self.format else { return Ok(()) };
+        if self.jinja.is_some() {
+            // The text of a Jinja template depends on its values.
+            return Ok(());
+        }
+
+        let filling =
+            RenderContext { format, template: &self.template, values: self.inserted(meanings, &[])? };
+        let text = filling.with_stand_ins(|_| true);
+        settings(format, &text).map_err(|error| self.unreadable(error))?;
+
+        // A `managed` text is merged into a file that has other keys too. If one value is the whole text,
+        // there are no keys to merge yet.
+        let is_single_value = text.trim_ascii() == stand_in(format, 0).as_bytes();
+        if let Some(managed) = &self.managed
+            && !is_single_value
+        {
+            managed::merge(managed, "", None, &text, &FileClaims::default())
+                .map_err(|error| self.unreadable(error))?;
+        }
+        Ok(())
+    }
+
+    /// A warning for each secret that has no filter although the format is known.
+    pub(super) fn unfiltered_secrets(&self) -> Vec<String> {
+        let Some(format) = self.format else { return Vec::new() };
+        let found: Vec<_> = match &self.jinja {
+            Some(jinja) => jinja.unfiltered.iter().collect(),
+            None => self
+                .template
+                .placeholders()
+                .filter(|found| {
+                    found.kind == Kind::Secret.name()
+                        && matches!(found.filters[..], [] | [ValueFilter::Chomp])
+                })
+                .collect(),
+        };
+
+        let help = remedy(format, self.jinja.is_some(), false);
+        found
+            .iter()
+            .map(|found| {
+                format!(
+                    "line {}: secret {}: some values cannot be written safely without a filter: {help}. If \
+                     the secret may end with a newline, put `chomp|` before the filter to remove the newline",
+                    found.line, found.name
+                )
+            })
+            .collect()
+    }
+
+    fn unreadable(&self, error: ManagedError) -> CheckError {
+        CheckError::Format { template: self.name.clone(), error }
+    }
+}
+
+/// Whether an output of a Jinja template is the text of one of its collections.
+fn is_collection(output: &Inserted, meanings: &[Meaning], values: &[Value]) -> bool {
+    meanings.iter().zip(values).any(|(meaning, value)| {
+        meaning.kind() == Kind::Collected && value.as_bytes() == output.meant.as_bytes()
+    })
+}
+
+/// Whether a value is one line with white space around it.
+fn is_padded(value: &[u8]) -> bool {
+    let line = value.trim_ascii();
+    line.len() < value.len() && !line.contains(&b'\n')
+}
+
+/// Compares the settings of a filled text with those of its template, after replacing the stand-ins in the
+/// template's keys with values. A value may be a list or an object and have settings of its own. Fixed
+/// settings must not change.
+fn is_alike(
+    format: Format,
+    template: &[Setting],
+    is_fixed: &[bool],
+    found: &[Setting],
+    values: &[(Inserted, Kind)],
+) -> bool {
+    let mut found = found.iter().peekable();
+    for (setting, is_fixed) in template.iter().zip(is_fixed) {
+        let path: Vec<String> = setting
+            .path
+            .iter()
+            .map(|part| restored(format, part, |at| Some(lossless(values.get(at)?.0.meant.as_bytes()))))
+            .collect();
+        let is_within = |other: &Setting| starts_with_path(&other.path, &path, &setting.path);
+
+        let Some(next) = found.next().filter(|next| is_within(next)) else { return false };
+        let is_nested = next.path.len() > path.len();
+        if *is_fixed && (is_nested || next.value != setting.value) {
+            return false;
+        }
+
+        // The value is a list or an object, so its other members follow.
+        if is_nested {
+            while found.next_if(|member| is_within(member)).is_some() {}
+        }
+    }
+
+    found.next().is_none()
+}
+
+/// Whether `path` begins with `prefix`, which is `template_path` with values in place of its stand-ins.
+fn starts_with_path(path: &[String], prefix: &[String], template_path: &[String]) -> bool {
+    // Some formats ignore the case of a key, and the difference between `_` and `-`.
+    let normalized = |part: &str| part.trim().to_lowercase().replace('_', "-");
+
+    path.len() >= prefix.len()
+        && path.iter().zip(prefix).zip(template_path).all(|((found, expected), in_template)| {
+            let contains_value = expected != in_template;
+            found == expected || (contains_value && normalized(found) == normalized(expected))
+        })
+}
+
+/// Replaces the stand-ins in a text with the values for their indexes.
+pub(super) fn restored(format: Format, text: &str, mut value: impl FnMut(usize) -> Option<String>) -> String {
+    let mut out = String::new();
+    let mut rest = text;
+    while let Some(at) = rest.find(STAND_IN_START) {
+        let (before, from) = rest.split_at(at);
+        let number = from.get(..STAND_IN_DIGITS).and_then(|digits| digits.parse::<usize>().ok());
+        let value = number.and_then(|number| value(number.checked_sub(STAND_IN)?));
+
+        if let Some(value) = value {
+            out.push_str(before.strip_suffix(letter(format)).unwrap_or(before));
+            out.push_str(&value);
+            rest = from.split_at(STAND_IN_DIGITS).1;
+        } else {
+            // This is another number. A stand-in may still begin at one of its later digits.
+            let (digit, after) = from.split_at(1);
+            out.extend([before, digit]);
+            rest = after;
+        }
+    }
+    out + rest
+}
+
+/// What a stand-in begins with. In several dialects of INI, no key begins with a digit.
+const fn letter(format: Format) -> &'static str {
+    if format.is_ini() { "k" } else { "" }
+}
+
+pub(super) fn stand_in(format: Format, at: usize) -> String {
+    format!("{}{}", letter(format), STAND_IN + at)
+}

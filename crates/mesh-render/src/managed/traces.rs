@@ -1,0 +1,63 @@
+//! Finds out whether a secret may remain in a shared file, because a program or a person has copied it. The
+//! file must then stay private when the engine takes out its fragment.
+//!
+//! The engine isn't told which values are secret. So it notes every value, and every long word of one, that
+//! is new to the file. A *trace* is the hash of such a value or word.
+
+use std::collections::BTreeSet;
+
+use sha2::{Digest as _, Sha256};
+
+use super::{FileClaims, settings};
+use crate::encoding::Encoding;
+use quartermaster_mesh_proto::plan::Format;
+
+/// Shorter words occur in a file by chance.
+const SHORTEST: usize = 6;
+const MAX_TRACES: usize = 10_000;
+
+/// The hashes of these texts and of their words.
+fn hashes<'t>(texts: impl IntoIterator<Item = &'t str>) -> BTreeSet<u64> {
+    let words = texts.into_iter().flat_map(|text| {
+        text.split(|c: char| !c.is_alphanumeric()).chain(text.split_whitespace()).chain([text])
+    });
+    let hash = |word: &str| Sha256::digest(word).as_slice().first_chunk().copied().map(u64::from_be_bytes);
+    words.filter(|word| word.len() >= SHORTEST).filter_map(hash).collect()
+}
+
+/// The traces of the values in a text.
+fn in_values(format: Format, text: &[u8]) -> BTreeSet<u64> {
+    let settings = settings(format, text).unwrap_or_default();
+    let values = settings.iter().map(|setting| match format {
+        // Each setting of a block is a whole line, whose first word is probably a name.
+        Format::Block => setting
+            .value
+            .trim_start()
+            .split_once(['=', ' ', '\t'])
+            .map_or(setting.value.as_str(), |(_, rest)| rest),
+        _ => &setting.value,
+    });
+    hashes(values)
+}
+
+/// The traces of a text's values and of all its lines.
+fn anywhere(format: Format, text: &[u8]) -> BTreeSet<u64> {
+    &in_values(format, text) | &hashes(Encoding::decode(text).1.lines())
+}
+
+impl FileClaims {
+    /// Notes a fragment with a secret, before it is merged into `target`.
+    pub fn trace(&mut self, format: Format, fragment: &[u8], target: &[u8]) {
+        let in_fragment = in_values(format, fragment);
+        let in_target = anywhere(format, target);
+        let capacity = MAX_TRACES.saturating_sub(self.taken.traces.len());
+        self.taken.traces.extend(in_fragment.difference(&in_target).take(capacity));
+    }
+
+    /// True if `text` has a trace that doesn't come from `fragment`, which has no secret.
+    pub fn has_trace(&self, format: Format, text: &[u8], fragment: &[u8]) -> bool {
+        let in_text = anywhere(format, text);
+        let harmless = anywhere(format, fragment);
+        in_text.difference(&harmless).any(|hash| self.taken.traces.contains(hash))
+    }
+}

@@ -1,0 +1,393 @@
+//! Fills files and collection items with values, and determines which ones are missing or refused. Machines
+//! and previews both use this; they differ only in where their values come from.
+//!
+//! The caller looks up each [`Want`], and puts the results into [`Values`]. It calls `complete` to learn
+//! whether anything is missing, and only then `render` for each file.
+
+mod consumers;
+mod state;
+
+pub use self::consumers::Consumers;
+pub use self::state::{ConsumerRef, RegistryView, StoredValue, ValueState};
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quartermaster_kit::time::WallClock;
+use zeroize::Zeroizing;
+
+use crate::check::{CheckError, ContentSource, Meaning, ParsedTemplate, Prepared, ValueFault, Want};
+use crate::template::{Placeholder, Value};
+use quartermaster_mesh_proto::Kind;
+use quartermaster_mesh_proto::plan::{CollectionPlan, Plan};
+use quartermaster_mesh_proto::records::{Consumer, encode_list};
+use quartermaster_mesh_proto::report::MissingReason;
+use quartermaster_mesh_proto::value::{Json, ValueError};
+use quartermaster_mesh_proto::vault::SecretName;
+
+/// Consumers that are left out of a list because of their credential: its name in the vault, and the reason.
+pub type Skipped = BTreeSet<(String, String)>;
+
+/// A missing value: kind, name and reason.
+pub type MissingKey = (String, String, MissingReason);
+
+/// Why the files of a module can't be filled yet.
+#[derive(Debug)]
+pub enum Incomplete {
+    Missing(BTreeSet<MissingKey>),
+    Refused {
+        reason: String,
+        /// When the vault is asked again, if it refused the value.
+        retry_at: Option<WallClock>,
+    },
+}
+
+/// Everything that is known to fill the files of a module.
+pub struct Values<'a> {
+    pub plan: &'a Plan,
+    pub registry: RegistryView,
+    pub found: BTreeMap<Want, ValueState>,
+}
+
+/// What prevents files from being filled.
+#[derive(Default)]
+struct Gap {
+    missing: BTreeSet<MissingKey>,
+    /// The first refusal; later ones are not recorded.
+    refused: Option<Incomplete>,
+}
+
+impl Gap {
+    fn miss(&mut self, kind: &str, name: &str, why: MissingReason) {
+        self.missing.insert((kind.to_owned(), name.to_owned(), why));
+    }
+
+    fn refuse(&mut self, reason: String, retry_at: Option<WallClock>) {
+        self.refused.get_or_insert(Incomplete::Refused { reason, retry_at });
+    }
+
+    fn result(self) -> Result<(), Incomplete> {
+        match self.refused {
+            Some(refused) => Err(refused),
+            None if self.missing.is_empty() => Ok(()),
+            None => Err(Incomplete::Missing(self.missing)),
+        }
+    }
+}
+
+impl Values<'_> {
+    /// Checks that no value is missing or refused for the files, including those that only the plan names.
+    pub fn complete(&self, prepared: &Prepared) -> Result<(), Incomplete> {
+        let mut gap = Gap::default();
+        for want in &prepared.wants {
+            let is_absent = matches!(
+                self.found.get(want),
+                Some(ValueState::Missing(MissingReason::Absent | MissingReason::NoEntry))
+            );
+            // A default only applies if the value is known not to exist, and not while it is still loading.
+            if prepared.required.contains(want) || !is_absent {
+                self.check(want, &mut gap);
+            }
+        }
+
+        for file in &prepared.files {
+            self.check_keys(&file.rendered, &mut gap);
+        }
+
+        // Which branches a Jinja template takes is only known once it has the other values.
+        if gap.missing.is_empty() {
+            for found in prepared.files.iter().filter_map(|file| self.missing_in_branch(&file.rendered)) {
+                gap.miss(&found.kind, &found.name, MissingReason::Absent);
+            }
+        }
+
+        gap.result()
+    }
+
+    /// Like `complete`, for a single item.
+    pub fn complete_for(&self, rendered: &ContentSource) -> Result<(), Incomplete> {
+        let mut gap = Gap::default();
+        if let ContentSource::Template(_, meanings) = rendered {
+            for meaning in meanings {
+                if let Meaning::Want(want) | Meaning::Bound(want, _) = meaning {
+                    self.check(want, &mut gap);
+                }
+            }
+        }
+
+        self.check_keys(rendered, &mut gap);
+        gap.result()
+    }
+
+    /// Checks placement values, such as ports, which the plan itself has, and the keys of bound values.
+    fn check_keys(&self, rendered: &ContentSource, gap: &mut Gap) {
+        let ContentSource::Template(source, meanings) = rendered else { return };
+        for (placeholder, meaning) in source.template.placeholders().zip(meanings) {
+            let is_missing = match meaning {
+                Meaning::Placement(kind, name) => {
+                    self.check_registry(*kind, gap);
+                    self.plan.placement.get(kind).is_none_or(|values| !values.contains_key(name))
+                }
+                Meaning::Bound(want, key) => match self.found.get(want) {
+                    Some(ValueState::Here(StoredValue::Bound(served))) => served.get(key).is_none(),
+                    _ => false,
+                },
+                Meaning::Want(_) => false,
+            };
+            if is_missing && !placeholder.is_optional {
+                gap.miss(&placeholder.kind, &placeholder.name, MissingReason::Absent);
+            }
+        }
+    }
+
+    /// Checks that the registry has this kind of placeholder, such as `config` or `secret`. The registry is
+    /// the mesh's table of where each kind is stored, so without an entry the value has no source.
+    fn check_registry(&self, kind: Kind, gap: &mut Gap) -> bool {
+        let why = match self.registry.unknown {
+            Some(why) => why,
+            None if self.registry.entries.contains_key(&kind) => return true,
+            None => MissingReason::NoEntry,
+        };
+        gap.miss("registry", kind.name(), why);
+        false
+    }
+
+    fn check(&self, want: &Want, gap: &mut Gap) {
+        if !self.check_registry(want.kind(), gap) {
+            return;
+        }
+
+        let kind = want.kind().name();
+        let name = self.name(want);
+        match self.found.get(want) {
+            None => gap.miss(kind, &name, MissingReason::NotLoaded),
+            Some(ValueState::Missing(why)) => gap.miss(kind, &name, *why),
+            Some(ValueState::Refused { reason, retry_at }) => {
+                let whose = if matches!(want, Want::Vault(_)) { "the vault" } else { "the provider" };
+                gap.refuse(format!("{kind} {name}: {whose} refused: {reason}"), *retry_at);
+            }
+            Some(ValueState::Unproven(reason)) => gap.refuse(format!("{kind} {name}: {reason}"), None),
+            Some(ValueState::Here(StoredValue::Consumers(consumers))) => {
+                self.check_credentials(&name, consumers, gap);
+            }
+            Some(ValueState::Here(_)) => {}
+        }
+    }
+
+    /// A consumer whose credential is absent or refused is left out of the list, so that it doesn't block the
+    /// others. Any other missing credential counts as a gap: it may well exist, and the list would drop a
+    /// working consumer. That includes `Unproven`, where the vault can't verify this machine at all.
+    fn check_credentials(&self, provision: &str, consumers: &[ConsumerRef], gap: &mut Gap) {
+        for name in consumers.iter().filter_map(ConsumerRef::pair) {
+            match self.found.get(&Want::Vault(name)) {
+                None => gap.miss("consumers", provision, MissingReason::NotLoaded),
+                Some(ValueState::Missing(why)) if *why != MissingReason::Absent => {
+                    gap.miss("consumers", provision, *why);
+                }
+                Some(ValueState::Unproven(why)) => gap.refuse(format!("consumers {provision}: {why}"), None),
+                Some(ValueState::Missing(_) | ValueState::Here(_) | ValueState::Refused { .. }) => {}
+            }
+        }
+    }
+
+    /// Returns the name of a value as it is written in the template or plan.
+    fn name(&self, want: &Want) -> String {
+        if let Want::Vault(SecretName::Provision(binding)) = want {
+            let entry = self.plan.contents.provisions.iter().find(|entry| {
+                entry.provider == binding.provider
+                    && entry.provision == binding.provision
+                    && entry.local == binding.local
+            });
+            return entry.and_then(|entry| entry.name.clone()).unwrap_or_else(|| want.name());
+        }
+        want.name()
+    }
+
+    /// Returns the content of a file or an item. Nothing that it needs may be missing. Consumers that are
+    /// left out of a list are added to `skipped`.
+    pub fn render(
+        &self,
+        rendered: &ContentSource,
+        skipped: &mut Skipped,
+    ) -> Result<Zeroizing<Vec<u8>>, CheckError> {
+        match rendered {
+            // The file has no template, and consists of one secret.
+            ContentSource::Value(want) => Ok(match self.found.get(want) {
+                Some(ValueState::Here(StoredValue::Secret(value))) => {
+                    Zeroizing::new(value.as_bytes().to_vec())
+                }
+                _ => Zeroizing::default(),
+            }),
+            ContentSource::Template(source, meanings) => {
+                source.render(meanings, &self.values_for(source, meanings, skipped)?)
+            }
+        }
+    }
+
+    pub fn render_item(&self, collection: &str, rendered: &ContentSource) -> Result<String, CheckError> {
+        let content = self.render(rendered, &mut Skipped::new())?;
+        String::from_utf8(content.to_vec()).map_err(|_| CheckError::Value {
+            kind: "item".to_owned(),
+            name: collection.to_owned(),
+            error: ValueFault::NotText,
+        })
+    }
+
+    fn values_for(
+        &self,
+        source: &ParsedTemplate,
+        meanings: &[Meaning],
+        skipped: &mut Skipped,
+    ) -> Result<Vec<Value>, CheckError> {
+        let found = source.template.placeholders().zip(meanings);
+        let values = found.map(|(placeholder, meaning)| match self.value(meaning, skipped) {
+            // Only templates with Ansible's rules accept null. For others it is an error.
+            Err(ValueError::Null) if source.follows_ansible() => Ok(Value::null()),
+            value => value.map_err(|error| CheckError::value(placeholder, error.into())),
+        });
+        values.collect()
+    }
+
+    /// Runs a Jinja template to see whether it takes a branch that needs a missing value. `render` reports
+    /// other errors.
+    pub fn missing_in_branch<'s>(&self, rendered: &'s ContentSource) -> Option<&'s Placeholder> {
+        match rendered {
+            ContentSource::Template(source, meanings) if source.follows_ansible() => {
+                source.first_missing(&self.values_for(source, meanings, &mut Skipped::new()).ok()?)
+            }
+            _ => None,
+        }
+    }
+
+    fn value(&self, meaning: &Meaning, skipped: &mut Skipped) -> Result<Value, ValueError> {
+        let stored = |value: Option<&Json>| value.map_or(Ok(Value::default()), Value::stored);
+        let (want, key) = match meaning {
+            Meaning::Placement(kind, name) => {
+                return stored(self.plan.placement.get(kind).and_then(|values| values.get(name)));
+            }
+            Meaning::Want(want) => (want, ""),
+            Meaning::Bound(want, key) => (want, key.as_str()),
+        };
+
+        // Callers make sure that only values with a default are missing.
+        let Some(ValueState::Here(value)) = self.found.get(want) else { return Ok(Value::default()) };
+        match value {
+            StoredValue::Json(value) => Value::stored(value),
+            StoredValue::Bound(served) => stored(served.get(key)),
+            StoredValue::Secret(value) => Ok(value.clone()),
+            StoredValue::Items(items) => {
+                let text = self.collected(want).map(|plan| join(plan, items)).unwrap_or_default();
+                Ok(Value::bytes(Zeroizing::new(text.into_bytes())))
+            }
+            StoredValue::Consumers(consumers) => Ok(self.consumers(consumers, skipped)),
+        }
+    }
+
+    fn collected(&self, want: &Want) -> Option<&CollectionPlan> {
+        let Want::Collection(name) = want else { return None };
+        self.plan.contents.collections.iter().find(|plan| plan.collection == *name)
+    }
+
+    /// Returns the credential of a consumer, or the reason why the consumer is left out of the list.
+    fn credential(&self, name: SecretName) -> Result<&str, String> {
+        match self.found.get(&Want::Vault(name)) {
+            Some(ValueState::Here(StoredValue::Secret(value))) => std::str::from_utf8(value.as_bytes())
+                .map_err(|_| {
+                    "the consumer's credential is not UTF-8 \
+                    text"
+                        .to_owned()
+                }),
+            Some(ValueState::Refused { reason, .. }) => Err(format!("the vault refused: {reason}")),
+            _ => Err("the vault does not have the consumer's credential yet".to_owned()),
+        }
+    }
+
+    /// Encodes the list of a provision's consumers with their credentials.
+    fn consumers(&self, consumers: &[ConsumerRef], skipped: &mut Skipped) -> Value {
+        // The list borrows the values, so that it is the only copy of them.
+        let mut list = Vec::new();
+        for consumer in consumers {
+            // The vault's name of the credential that both sides share. `None` if the consumer has none.
+            let name = consumer.pair();
+            let credential = name.as_ref().map(SecretName::to_string).unwrap_or_default();
+            let value = match name {
+                Some(name) => self.credential(name),
+                None => Ok(""),
+            };
+            match value {
+                Ok(value) => list.push((consumer, credential, value)),
+                Err(why) => {
+                    skipped.insert((credential, why));
+                }
+            }
+        }
+
+        let list: Vec<Consumer<'_>> = list
+            .iter()
+            .map(|(consumer, credential, value)| Consumer {
+                consumer: &consumer.binding.node,
+                module: &consumer.binding.module,
+                local: consumer.binding.local.as_deref().unwrap_or_default(),
+                credential,
+                value,
+            })
+            .collect();
+        let mut text = encode_list(&list);
+        Value::bytes(Zeroizing::new(std::mem::take(&mut *text).into_bytes()))
+    }
+}
+
+/// Concatenates the items in byte order of their contributors' names. If the collection has a comment prefix,
+/// a comment line with the contributor's name precedes each item. Every non-empty item ends with a line feed.
+fn join(plan: &CollectionPlan, items: &BTreeMap<String, String>) -> String {
+    let mut out = String::new();
+    for (contributor, text) in items {
+        if !plan.comment.is_empty() {
+            out.extend([plan.comment.as_str(), " ", contributor]);
+            if let Some(end) = &plan.comment_end {
+                out.extend([" ", end]);
+            }
+            out.push('\n');
+        }
+
+        out.push_str(text);
+        if !text.is_empty() && !text.ends_with('\n') {
+            out.push('\n');
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[track_caller]
+    fn check(comment: &str, end: Option<&str>, items: &[(&str, &str)], expected: &str) {
+        let plan = CollectionPlan {
+            collection: "c".to_owned(),
+            comment: comment.to_owned(),
+            comment_end: end.map(str::to_owned),
+        };
+        let items = items.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect();
+        assert_eq!(join(&plan, &items), expected);
+    }
+
+    #[test]
+    fn items_stand_in_the_order_of_their_contributors_under_their_names() {
+        check(
+            "#",
+            None,
+            &[("forge", "b\n"), ("Blog", "a"), ("é", "c\n\n")],
+            "# Blog\na\n# forge\nb\n# é\nc\n\n",
+        );
+        check("/*", Some("*/"), &[("forge", "b")], "/* forge */\nb\n");
+        check("", None, &[("forge", "b"), ("a", "a")], "a\nb\n");
+    }
+
+    #[test]
+    fn no_item_is_no_text_and_an_empty_item_only_its_name() {
+        check("#", None, &[], "");
+        check("#", None, &[("a", ""), ("b", "x")], "# a\n# b\nx\n");
+    }
+}

@@ -1,0 +1,71 @@
+//! The values that a template changes in place: namespaces, lists and maps.
+//!
+//! Changes can link these into a ring, which would never be freed, or into a chain that is too long to be
+//! dropped by recursion. So a run keeps each value that it has changed, and empties all of them at its end.
+
+use std::collections::BTreeMap;
+use std::mem::take;
+
+use minijinja::{ErrorKind, Value};
+use parking_lot::Mutex;
+
+use super::python::{Dict, List, Outcome};
+use crate::template::jinja::JinjaRun;
+use crate::template::jinja::extent::{is_contained, measure, record, walk};
+use crate::template::jinja::namespace::Namespace;
+
+/// By their addresses.
+#[derive(Default)]
+pub(in crate::template::jinja) struct ChangedValues(BTreeMap<usize, Value>);
+
+impl Drop for ChangedValues {
+    fn drop(&mut self) {
+        for value in self.0.values() {
+            if let Some(list) = value.downcast_object_ref::<List>() {
+                take(&mut *list.0.lock());
+            } else if let Some(map) = value.downcast_object_ref::<Dict>() {
+                take(&mut *map.0.lock());
+            } else if let Some(namespace) = value.downcast_object_ref::<Namespace>() {
+                take(&mut *namespace.members.lock());
+            }
+        }
+    }
+}
+
+fn address<T: 'static>(value: &Value) -> Option<usize> {
+    value.downcast_object_ref::<T>().map(|object| std::ptr::from_ref(object).addr())
+}
+
+fn keep_changed(run: &Mutex<JinjaRun>, receiver: &Value) {
+    let addresses = [address::<List>(receiver), address::<Dict>(receiver), address::<Namespace>(receiver)];
+    for address in addresses.into_iter().flatten() {
+        run.lock().changed.0.insert(address, receiver.clone());
+    }
+}
+
+/// Must be called before the parts of the list or map `added` are put into `receiver`.
+pub(super) fn prepare_change(run: &Mutex<JinjaRun>, receiver: &Value, added: &Value) -> Outcome<()> {
+    let extent = measure(receiver)?.joined(measure(added)?);
+    record(receiver, extent);
+    keep_changed(run, receiver);
+    Ok(())
+}
+
+/// Must be called after that change. Refuses a value that has come to contain itself, which only a part of
+/// another value can.
+pub(super) fn check_change(receiver: &Value, added: &Value) -> Outcome<()> {
+    if is_contained(receiver) {
+        walk(added)?;
+    }
+    Ok(())
+}
+
+/// `{% set receiver.name = value %}`
+pub(super) fn assign(run: &Mutex<JinjaRun>, receiver: &Value, name: &str, value: &Value) -> Outcome<()> {
+    let namespace = receiver.downcast_object_ref::<Namespace>().ok_or(ErrorKind::InvalidOperation)?;
+    measure(value)?;
+    keep_changed(run, receiver);
+
+    namespace.members.lock().insert(name.to_owned(), value.clone());
+    Ok(())
+}

@@ -1,0 +1,273 @@
+//! Follows the assignments bucket. If keys of the controller are pinned, only entries signed with one of them
+//! are accepted.
+//!
+//! The last serial number of each key is saved in a file before a change takes effect, so that nobody can
+//! replay an older assignment, even after a crash. Changes are returned in batches, because each batch writes
+//! that file.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::broker::bucket::{BucketEvent, BucketWatcher};
+use crate::broker::seen::{EntryError, Seen};
+use crate::broker::{Bus, StreamEntry};
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::plan::{Assignment, read_assignment};
+use quartermaster_mesh_proto::signature::{HEADER, SignatureError, claimed_serial};
+use quartermaster_mesh_proto::transition::{self, Arrival, Transition};
+use quartermaster_mesh_proto::{FieldError, esc, key};
+
+/// Each batch of changes rewrites the file of serial numbers. To avoid quadratic time, a batch grows until it
+/// has one change for this many known serial numbers.
+const SERIALS_PER_CHANGE: usize = 16;
+/// A batch ends early if no change arrives for this long.
+const FLOOD_PAUSE: Duration = Duration::from_millis(20);
+/// The least time between two batches, for each known serial number. It limits the cost of changes that
+/// trickle in.
+const REST_PER_SERIAL: Duration = Duration::from_micros(10);
+const MAX_REST: Duration = Duration::from_secs(1);
+
+/// A change in the assignments bucket.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Assigned {
+    /// An assignment is new or changed.
+    Put {
+        /// Key in the bucket.
+        key: String,
+        assignment: Box<Assignment>,
+        /// The value as stored.
+        value: Bytes,
+        revision: u64,
+    },
+    /// An invalid entry was ignored; the previous assignment stays in use.
+    Refused {
+        key: String,
+        /// Set if the signature has the version of another release. Assigning the module again is then not
+        /// the remedy.
+        version: Option<SignatureError>,
+    },
+    /// An assignment was removed. If keys are pinned, only a signed removal counts.
+    Gone(String),
+    /// All existing assignments have been sent.
+    Loaded,
+    /// The bucket was lost or restored from a backup; only sent if keys are pinned. Its valid entries have
+    /// been sent, but others may be missing.
+    Restored {
+        /// Last revision of the bucket after the restore.
+        revision: u64,
+    },
+}
+
+/// Why an entry of the bucket is ignored.
+#[derive(Debug, thiserror::Error)]
+enum AssignmentRefusal {
+    #[error(transparent)]
+    Content(FieldError),
+    #[error(transparent)]
+    Transition(SignatureError),
+    #[error(transparent)]
+    Entry(EntryError),
+    /// The watcher of the bucket has already found it invalid.
+    #[error("{0}")]
+    Unreadable(&'static str),
+}
+
+impl AssignmentRefusal {
+    /// The `version` for [`Assigned::Refused`].
+    const fn version(&self) -> Option<SignatureError> {
+        match self {
+            Self::Entry(EntryError::Signature(
+                version @ (SignatureError::Outdated | SignatureError::Newer(_)),
+            )) => Some(*version),
+            _ => None,
+        }
+    }
+}
+
+/// Watches the assignments bucket.
+pub(crate) struct AssignmentWatcher {
+    bucket: BucketWatcher,
+    bus: Bus,
+    pins: Vec<PublicNkey>,
+    seen: Seen,
+    /// The events of the next batch.
+    received: Vec<BucketEvent>,
+    /// That batch doesn't end before this.
+    rest_until: Instant,
+    /// By module: the serial number of its last accepted entry, why it changed, and which files move. `None`
+    /// if the assignments of all machines are watched.
+    arrivals: Option<BTreeMap<String, Arrival>>,
+}
+
+impl AssignmentWatcher {
+    /// Watches the assignments of a node, or of all nodes.
+    ///
+    /// `pins` are the public keys of the controller. If there are any, entries must be signed with one of
+    /// them. `seen` is the state saved by earlier runs, which is used to detect replayed entries and restored
+    /// buckets.
+    pub(crate) fn new(bus: Bus, node: Option<&str>, pins: Vec<PublicNkey>, seen: Seen) -> Self {
+        if pins.is_empty() {
+            tracing::warn!(
+                "no controller key is pinned, so assignments on the broker are trusted without a signature; \
+                 set `--pin` to the controller's public key"
+            );
+        }
+
+        let keys = node.map_or_else(|| ">".to_owned(), |node| format!("{}.>", esc(node)));
+        Self {
+            bucket: BucketWatcher::new(bus.clone(), key::ASSIGNMENTS, &keys, seen.clone()),
+            bus,
+            pins,
+            seen,
+            received: Vec::new(),
+            rest_until: Instant::now(),
+            arrivals: node.is_some().then(BTreeMap::new),
+        }
+    }
+
+    /// Waits for changes and returns them in order. It is cancel safe.
+    pub(crate) async fn next(&mut self) -> Vec<Assigned> {
+        if self.received.is_empty() {
+            self.received = self.bucket.next().await;
+        }
+
+        while Instant::now() < self.rest_until
+            && let Ok(more) = timeout_at(self.rest_until, self.bucket.next()).await
+        {
+            self.received.extend(more);
+        }
+        while self.received.len() < self.seen.serials() / SERIALS_PER_CHANGE
+            && let Ok(more) = timeout(FLOOD_PAUSE, self.bucket.next()).await
+        {
+            self.received.extend(more);
+        }
+
+        let events = std::mem::take(&mut self.received).into_iter();
+        let changes = events.filter_map(|event| self.read(event)).collect();
+        // Save before the changes take effect, so that no older assignment is accepted after a crash.
+        self.seen.save();
+
+        let rest = REST_PER_SERIAL.saturating_mul(self.seen.serials().try_into().unwrap_or(u32::MAX));
+        self.rest_until = Instant::now() + rest.min(MAX_REST);
+        changes
+    }
+
+    /// What came with the entries that were accepted since the last call, by module.
+    pub(crate) fn take_arrivals(&mut self) -> BTreeMap<String, Arrival> {
+        self.arrivals.as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
+    /// Reads the serial number of an entry, and its header that says why it changes and which files move.
+    fn read_arrival(&self, entry: &StreamEntry) -> Result<Arrival, SignatureError> {
+        let serial = entry.headers.get(HEADER).and_then(|header| claimed_serial(header.as_str()));
+        let mut arrival = Arrival { serial: serial.unwrap_or_default(), ..Arrival::default() };
+        let Some(header) = entry.headers.get(transition::HEADER) else { return Ok(arrival) };
+
+        // `trusted` gives the configured pins, or their successors if the controller's key was replaced.
+        if !self.pins.is_empty() {
+            Transition::verify(
+                header.as_str(),
+                &self.bus.trusted(&self.pins),
+                arrival.serial,
+                &entry.subject,
+            )?;
+        }
+        arrival.transition = Transition::read(header.as_str()).ok_or(SignatureError::Malformed)?;
+        Ok(arrival)
+    }
+
+    fn read(&mut self, event: BucketEvent) -> Option<Assigned> {
+        let is_pinned = !self.pins.is_empty();
+        match event {
+            // It would be refused for its missing signature, but there is no assignment to protect or to warn
+            // about.
+            BucketEvent::Put { key, entry: Ok(entry), .. }
+                if is_pinned && self.removes_nothing(&key, &entry) =>
+            {
+                None
+            }
+            BucketEvent::Put { key, revision, entry } => {
+                let entry = entry.map_err(AssignmentRefusal::Unreadable);
+                match entry.and_then(|entry| self.read_entry(&key, revision, &entry)) {
+                    Ok(change) => Some(change),
+                    Err(refusal) => {
+                        let why = refusal.to_string();
+                        tracing::warn!(
+                            key,
+                            why,
+                            "ignoring an invalid module assignment; the previous assignment stays in use"
+                        );
+                        Some(Assigned::Refused { key, version: refusal.version() })
+                    }
+                }
+            }
+            // Deleting an entry takes no signing key, so it must not remove a machine's files.
+            BucketEvent::Deleted(key) if is_pinned => {
+                tracing::warn!(
+                    key,
+                    "a module assignment disappeared from the broker without a signed removal; the previous \
+                     assignment stays in use"
+                );
+                None
+            }
+            BucketEvent::Deleted(key) => Some(Assigned::Gone(key)),
+            BucketEvent::Loaded => Some(Assigned::Loaded),
+            // The watcher holds back the removals of `keys` entries, because the broker may only have lost
+            // them.
+            BucketEvent::Held { keys, wait, revision } => {
+                tracing::warn!(
+                    keys,
+                    seconds = wait.as_secs(),
+                    "the broker's bucket of assignments was lost or restored from a backup, so module \
+                     removals are paused for a while. Repeat the assignments made since the backup"
+                );
+
+                // With pins, the delayed removals will be ignored anyway, so callers needn't wait for them.
+                is_pinned.then_some(Assigned::Restored { revision })
+            }
+            // `Outdated`: a restored bucket has an older entry than the last one seen, which stays valid.
+            BucketEvent::NoBucket | BucketEvent::Outdated(_) => None,
+        }
+    }
+
+    /// True for an unsigned removal of an assignment that was never accepted here.
+    fn removes_nothing(&self, key: &str, entry: &StreamEntry) -> bool {
+        entry.body.is_none() && entry.headers.get(HEADER).is_none() && !self.seen.has_serial(key)
+    }
+
+    /// Parses and verifies an assignment, or its removal if the entry is empty.
+    fn read_entry(
+        &mut self,
+        key: &str,
+        revision: u64,
+        entry: &StreamEntry,
+    ) -> Result<Assigned, AssignmentRefusal> {
+        let value = entry.body.clone().filter(|body| !body.is_empty());
+        let read = value.as_deref().map(|value| read_assignment(key, value)).transpose();
+        let read = read.map_err(AssignmentRefusal::Content)?;
+        let arrival = self.read_arrival(entry).map_err(AssignmentRefusal::Transition)?;
+
+        // This check comes last, because it also records the serial number.
+        if !self.pins.is_empty() {
+            let trusted = self.bus.trusted(&self.pins);
+            self.seen.verify_entry(&trusted, key, entry).map_err(AssignmentRefusal::Entry)?;
+        }
+
+        if let Some(arrivals) = &mut self.arrivals
+            && let Some([_, module]) = key::parts(key)
+        {
+            arrivals.insert(module, arrival);
+        }
+
+        let (Some(value), Some((assignment, unknown))) = (value, read) else {
+            return Ok(Assigned::Gone(key.to_owned()));
+        };
+        for place in unknown {
+            tracing::warn!(key, place, "ignoring an unknown field in a module's plan");
+        }
+        Ok(Assigned::Put { key: key.to_owned(), assignment: Box::new(assignment), value, revision })
+    }
+}

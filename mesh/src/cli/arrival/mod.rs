@@ -1,0 +1,630 @@
+//! `--wait`: waits until machines have a change, by the states that `status` shows.
+//!
+//! It repeats a survey, and asks the machines that have the files how their programs are doing.
+//! `apply --wait` is strict, and fails unless the whole change has arrived and is healthy ([`Arrival`]).
+//! Commands that make a single change only warn of machines that are offline, or whose changed module waits
+//! for a value ([`follow_active`]).
+//!
+//! A finding is *settled* if nothing on its way will change it, *expected* if the machine only waits for a
+//! rollout or has skipped an action, and a leftover if the module should be gone.
+
+mod originals;
+mod programs;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use quartermaster_common::cli::out::{Out, say};
+use quartermaster_common::exit::Exit;
+
+use self::originals::restore_hints;
+use self::programs::{Interest, ProgramWatch};
+use super::rollout::{Following, follow_rollouts, patiently};
+use super::site::{CommandResult, SiteArgs, counted, escaped, fail, warn};
+use super::status::gather;
+use crate::control::members::members;
+use crate::control::state::{ALL, DeclaredState, MachineState, RolloutView};
+use crate::control::status_poll::{Condition, Finding, MachineReplies, MachineView, MeshStatus, SILENCE, status_poll};
+use crate::error::MeshError;
+use crate::operator::{Declared, Operator, StartedRollout};
+use quartermaster_mesh_proto::vault::SecretName;
+
+/// Number of machines that are named when a change hasn't arrived.
+const MAX_NAMED: usize = 10;
+/// How long commands without `--timeout` wait for machines that are applying a change.
+const APPLY_TIMEOUT: Duration = Duration::from_mins(2);
+/// How long they wait for machines that lack templates, a provider or another service.
+const SERVICE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long they wait for members that are not connected. A machine that renews its login or loses its broker
+/// tries to connect again within this time.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long they wait for machines that are connected but silent, or that have stopped answering.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long they wait even for a settled finding: a survey can't see that a secret is on its way to a machine
+/// that has no version of it yet.
+const SECRET_TIME: Duration = Duration::from_secs(2);
+
+/// The option of all commands that have `--wait`.
+#[derive(Debug, Clone, Copy, Default, clap::Args)]
+pub struct UncheckedArgs {
+    /// Also exit with 1 if a module's health cannot be checked because its unit is stopped or the machine has
+    /// no systemd
+    #[arg(long, requires = "wait")]
+    pub fail_on_unchecked: bool,
+}
+
+impl UncheckedArgs {
+    fn allows(self, found: &Finding) -> bool {
+        found.is_skipped() && !self.fail_on_unchecked
+    }
+}
+
+/// What `apply --wait` waits for.
+pub(super) struct Arrival<'a> {
+    pub done: &'a Declared,
+    /// Secrets were set, and have reached their machines at once.
+    pub has_unstaged_secrets: bool,
+    /// The modules that count on all machines. These are all of the folder if secrets were set, or if nothing
+    /// has changed, because an earlier `apply` may not have arrived. Otherwise there are none.
+    pub modules: BTreeSet<String>,
+    /// Every unfinished removal counts, even that of an earlier command.
+    pub is_pruned: bool,
+    pub allows_offline: bool,
+    pub unchecked: UncheckedArgs,
+    pub timeout: Duration,
+}
+
+impl Arrival<'_> {
+    /// `is_declared` says whether the mesh's desired state still has the change, which another operator or a
+    /// rollback may undo meanwhile.
+    pub(super) async fn wait(
+        &self,
+        operator: &Operator,
+        is_declared: impl Fn(DeclaredState) -> bool,
+    ) -> CommandResult {
+        let began = Instant::now();
+        let mut programs = ProgramWatch::default();
+        loop {
+            // `patiently` repeats the survey while the broker may be failing over.
+            let mut status = patiently(true, async || gather(operator).await).await?;
+            let is_late = began.elapsed() >= self.timeout;
+            programs
+                .update(operator, &mut status.views, |node, module| self.interest(node, module, is_late))
+                .await?;
+
+            if !is_declared(operator.store.latest().declared()) {
+                return Ok(fail(
+                    "the declared state was changed or rolled back while this command was waiting: see \
+                     `quartermaster-mesh diff DIR`",
+                ));
+            }
+
+            let (allowed, lacking): (Vec<_>, Vec<_>) = self
+                .lacking(&status)
+                .into_iter()
+                .partition(|lack| lack.is_skipped && !self.unchecked.fail_on_unchecked);
+            if lacking.is_empty() {
+                warn(allowed.iter().take(MAX_NAMED).map(|lack| &lack.line));
+                say(&match self.reached(&status) {
+                    0 => "the change is stored, but none of the affected machines is online\n".to_owned(),
+                    reached => format!("the change has arrived on {}\n", counted(reached, "machine")),
+                });
+                return Ok(Exit::Success);
+            }
+
+            // Once a machine has failed, only those that are still at work are worth waiting for.
+            let is_decided =
+                lacking.iter().any(|lack| lack.is_final) && lacking.iter().all(|lack| lack.is_settled);
+            if is_late || is_decided {
+                return Ok(not_arrived(&lacking, self.done));
+            }
+            pause(status.views.len()).await;
+        }
+    }
+
+    fn concerns(&self, node: &str, module: &str) -> bool {
+        self.modules.contains(module) || has(&self.done.affected, node, module)
+    }
+
+    /// When the time is up, a machine that is healthy so far counts as healthy.
+    fn interest(&self, node: &str, module: &str, is_late: bool) -> Interest {
+        let is_fresh = self.has_unstaged_secrets || self.done.updated.contains(node);
+        if !self.concerns(node, module) {
+            Interest::None
+        } else if is_fresh && !is_late {
+            Interest::Fresh
+        } else {
+            Interest::Settled
+        }
+    }
+
+    /// The machines that don't have the change, with a line for each of their modules.
+    fn lacking<'a>(&self, status: &'a MeshStatus) -> Vec<Lack<'a>> {
+        let is_served = |module: &str| {
+            status.views.values().any(|view| view.is_online && view.modules.contains_key(module))
+        };
+
+        let mut lacking = Vec::new();
+        for (node, view) in status.views.iter().chain(&status.away) {
+            if self.allows_offline && !view.is_online {
+                continue;
+            }
+
+            // Machines that were invited to come and go are `away` while offline. They are only missed if no
+            // other has the module.
+            let is_away = status.away.contains_key(node);
+            for (module, found) in view.modules.iter().filter(|(_, found)| found.state != Condition::Applied)
+            {
+                let counts = self.concerns(node, module) || (self.is_pruned && found.is_leftover);
+                if counts && !(is_away && is_served(module)) {
+                    lacking.push(Lack::of_module(node, module, found));
+                }
+            }
+
+            let removals = unconfirmed_removals(&self.done.affected, node, view);
+            if view.is_starting && (self.is_pruned || !removals.is_empty()) {
+                lacking.push(Lack::new(node, starting_line(node)));
+            } else if !is_away {
+                lacking.extend(removals.into_iter().map(|line| Lack::new(node, line)));
+            }
+        }
+        lacking
+    }
+
+    /// The number of machines that are online and that the change concerns.
+    fn reached(&self, status: &MeshStatus) -> usize {
+        let reached = status.views.iter().filter(|(node, view)| {
+            let mut modules = view.modules.keys().chain(self.done.affected.keys());
+            let has_change = |module: &String| {
+                let is_changed = has(&self.done.affected, node, module);
+                is_changed || self.modules.contains(module) && view.modules.contains_key(module)
+            };
+            view.is_online && modules.any(has_change)
+        });
+        reached.count()
+    }
+}
+
+/// For the commands that make one change: follows the rollouts, and waits for the machines that got it at
+/// once.
+pub(super) async fn follow_active<'a>(
+    operator: &Operator,
+    done: &Declared,
+    modules: impl IntoIterator<Item = &'a String>,
+    unchecked: UncheckedArgs,
+    json: bool,
+    out: &mut Out,
+) -> CommandResult {
+    let exit = follow_rollouts(operator, done, modules, Following::ToEnd, unchecked, json, out).await?;
+    if exit != Exit::Success {
+        return Ok(exit);
+    }
+
+    let exit = refuse_kept_files(operator, done).await?;
+    if exit != Exit::Success {
+        return Ok(exit);
+    }
+
+    let mut nodes = done.updated.clone();
+    let mut affected_modules: BTreeSet<_> = done.affected.keys().cloned().collect();
+    for started in &done.rollouts {
+        nodes.extend(untried_machines(operator, started).await?);
+        affected_modules.insert(started.module.clone());
+    }
+    wait_until_settled(operator, &nodes, &affected_modules, done, unchecked).await
+}
+
+/// The machines for which a rollout has only stored the change, because they were offline or wait for a value.
+async fn untried_machines(operator: &Operator, started: &StartedRollout) -> Result<Vec<String>, MeshError> {
+    let store = &operator.store;
+    let load =
+        async || RolloutView::load(store, &store.latest(), &started.module, Some(&started.rollout.id)).await;
+    let Some(mut view) = patiently(true, load).await? else { return Ok(Vec::new()) };
+
+    let mut nodes = view.machines.remove(&MachineState::Unchecked).unwrap_or_default();
+    nodes.retain(|node| !view.unchecked.contains_key(node));
+    Ok(nodes)
+}
+
+/// Fails if a machine has kept its files in one of the rollouts, because of a restore. A rollout passes it
+/// like one that lacks a value.
+async fn refuse_kept_files(operator: &Operator, done: &Declared) -> CommandResult {
+    let Operator { connections, store, .. } = operator;
+    let snapshot = store.latest();
+    let modules: BTreeSet<_> = done.rollouts.iter().map(|started| &started.module).collect();
+    let revisions = modules.iter().filter_map(|module| snapshot.modules.get(*module));
+    let nodes: BTreeSet<_> = revisions.flat_map(|module| module.target.machines.keys()).cloned().collect();
+    if nodes.is_empty() {
+        return Ok(Exit::Success);
+    }
+
+    let views =
+        patiently(true, async || status_poll(connections, store, &nodes, &mut MachineReplies::default()).await)
+            .await?;
+
+    let mut lacking = Vec::new();
+    for (node, view) in &views {
+        for (module, found) in &view.modules {
+            if modules.contains(module) && found.restore_command().is_some() {
+                lacking.push(Lack::of_module(node, module, found));
+            }
+        }
+    }
+    Ok(if lacking.is_empty() { Exit::Success } else { not_arrived(&lacking, done) })
+}
+
+/// Waits for the machines that get these secrets of modules without a rollout.
+pub(super) async fn wait_for_secrets(
+    site_args: &SiteArgs,
+    names: &[impl AsRef<str>],
+    unchecked: UncheckedArgs,
+) -> CommandResult {
+    let operator = site_args.reader().await?;
+    let declared = operator.store.load().await?.declared();
+
+    let mut nodes = BTreeSet::new();
+    let mut modules = BTreeSet::new();
+    for name in names {
+        if let Ok(SecretName::Own { module, node: target, .. }) = name.as_ref().parse() {
+            nodes.extend(declared.machines(target.as_deref().unwrap_or(ALL)));
+            modules.insert(module);
+        }
+    }
+    wait_until_settled(&operator, &nodes, &modules, &Declared::default(), unchecked).await
+}
+
+/// Fails if one of these modules fails, stays behind, or is unchecked and that is not allowed. Other states are only a warning,
+/// because the next command may set what a module waits for, and scripts for version 0.2.0 expect success
+/// while a machine is offline.
+async fn wait_until_settled(
+    operator: &Operator,
+    nodes: &BTreeSet<String>,
+    modules: &BTreeSet<String>,
+    done: &Declared,
+    unchecked: UncheckedArgs,
+) -> CommandResult {
+    if nodes.is_empty() {
+        return Ok(Exit::Success);
+    }
+
+    let began = Instant::now();
+    let mut settling = Settling { modules, done, unchecked, members: None, answers: BTreeMap::new() };
+    let mut programs = ProgramWatch::default();
+    loop {
+        let asked = began.elapsed();
+        let Operator { connections, store, .. } = operator;
+        let mut views =
+            patiently(true, async || status_poll(connections, store, nodes, &mut MachineReplies::default()).await)
+                .await?;
+
+        // A survey gives up after `SILENCE` without a reply, and only a connected machine makes it wait that
+        // long. That machine counts as offline, but may just be busy with the change.
+        let may_be_busy = began.elapsed() >= asked + SILENCE;
+
+        let interest =
+            |_: &str, module: &str| if modules.contains(module) { Interest::Fresh } else { Interest::None };
+        programs.update(operator, &mut views, interest).await?;
+
+        if settling.members.is_none() && views.values().any(|view| !view.is_online) {
+            let (joined, _) = patiently(true, async || members(&operator.connections.state).await).await?;
+            let present = joined.iter().filter(|member| member.removed.is_none());
+            settling.members = Some(present.map(|member| member.node().to_owned()).collect());
+        }
+
+        if let Some(ArrivalVerdict { faults, warnings, skipped }) = settling.judge(&views, asked, may_be_busy)
+        {
+            warn(skipped.iter().take(MAX_NAMED).map(|lack| &lack.line));
+            warn_unconfirmed(&warnings);
+            return Ok(if faults.is_empty() { Exit::Success } else { not_arrived(&faults, done) });
+        }
+        pause(nodes.len()).await;
+    }
+}
+
+/// Decides when the wait for a single change ends. A machine that is offline is only a warning, so one missed
+/// survey must not make it count as offline. Times count from the start of the wait.
+struct Settling<'a> {
+    modules: &'a BTreeSet<String>,
+    done: &'a Declared,
+    unchecked: UncheckedArgs,
+    /// The machines that have joined. They are only read once a machine doesn't answer.
+    members: Option<BTreeSet<String>>,
+    /// The last answer of each machine, with the time of its survey.
+    answers: BTreeMap<String, (Duration, MachineView)>,
+}
+
+#[derive(Default)]
+struct ArrivalVerdict<'a> {
+    faults: Vec<Lack<'a>>,
+    warnings: Vec<Lack<'a>>,
+    skipped: Vec<Lack<'a>>,
+}
+
+impl Settling<'_> {
+    /// Takes the survey that began at the time `asked`. Returns `None` if another one is needed.
+    fn judge<'v>(
+        &mut self,
+        views: &'v BTreeMap<String, MachineView>,
+        asked: Duration,
+        may_be_busy: bool,
+    ) -> Option<ArrivalVerdict<'v>> {
+        for (node, view) in views.iter().filter(|(_, view)| view.is_online) {
+            self.answers.insert(node.clone(), (asked, view.clone()));
+        }
+
+        let mut verdict = ArrivalVerdict::default();
+        let mut timeout = Duration::ZERO;
+        for (node, view) in views {
+            let view = self.last_answer(node, asked).unwrap_or(view);
+            if !view.is_online {
+                timeout = timeout.max(self.offline_timeout(node, may_be_busy));
+            }
+
+            let omits_module = self.modules.iter().any(|module| !view.modules.contains_key(module));
+            if view.is_starting && omits_module {
+                timeout = timeout.max(APPLY_TIMEOUT);
+                verdict.faults.push(Lack::new(node, starting_line(node)));
+            } else {
+                let removals = unconfirmed_removals(&self.done.changed, node, view);
+                verdict.warnings.extend(removals.into_iter().map(|line| Lack::new(node, line)));
+            }
+
+            for (module, found) in self.open_findings(view) {
+                timeout = timeout.max(timeout_for(found));
+                // The failure may still be the one that `--restore` or `--keep-files` is about to end.
+                if has(&self.done.decided, node, module) {
+                    timeout = timeout.max(SERVICE_TIMEOUT);
+                }
+                // A collector that waits keeps the item of the changed module from being tried.
+                let is_collector =
+                    has(&self.done.affected, node, module) && !has(&self.done.changed, node, module);
+                let holds_item = is_collector && found.state == Condition::Waiting;
+                let list = if self.unchecked.allows(found) {
+                    &mut verdict.skipped
+                } else if is_fault(found) || holds_item {
+                    &mut verdict.faults
+                } else {
+                    &mut verdict.warnings
+                };
+                list.push(Lack::of_module(node, module, found));
+            }
+        }
+        (asked >= timeout).then_some(verdict)
+    }
+
+    /// An answer holds for a while. A failure holds until the machine says something else.
+    fn last_answer(&self, node: &str, asked: Duration) -> Option<&MachineView> {
+        let (answered, view) = self.answers.get(node)?;
+        let is_recent = asked < *answered + BUSY_TIMEOUT;
+        let has_failed = self
+            .open_findings(view)
+            .any(|(_, found)| found.is_settled && is_fault(found) && !self.unchecked.allows(found));
+        (is_recent || has_failed).then_some(view)
+    }
+
+    fn offline_timeout(&self, node: &str, may_be_busy: bool) -> Duration {
+        if may_be_busy {
+            return BUSY_TIMEOUT;
+        }
+
+        let has_joined = self.members.as_ref().is_some_and(|members| members.contains(node));
+        if has_joined { RECONNECT_TIMEOUT } else { Duration::ZERO }
+    }
+
+    /// The modules of the change that a machine hasn't applied, although it should have.
+    fn open_findings<'v>(&self, view: &'v MachineView) -> impl Iterator<Item = (&'v String, &'v Finding)> {
+        view.modules.iter().filter(|(module, found)| {
+            let is_open = found.state != Condition::Applied && (!found.is_expected || found.is_skipped());
+            self.modules.contains(*module) && is_open
+        })
+    }
+}
+
+fn has(nodes_by_module: &BTreeMap<String, BTreeSet<String>>, node: &str, module: &str) -> bool {
+    nodes_by_module.get(module).is_some_and(|nodes| nodes.contains(node))
+}
+
+fn is_fault(found: &Finding) -> bool {
+    let is_bad = matches!(found.state, Condition::Failed | Condition::Behind | Condition::Unchecked);
+    is_bad || found.is_leftover || found.restore_command().is_some()
+}
+
+fn timeout_for(found: &Finding) -> Duration {
+    match found.state {
+        Condition::Offline | Condition::Unknown => Duration::ZERO,
+        _ if found.is_settled => SECRET_TIME,
+        _ if is_fault(found) => APPLY_TIMEOUT,
+        _ => SERVICE_TIMEOUT,
+    }
+}
+
+fn starting_line(node: &str) -> String {
+    format!(
+        "{node}: the client does not know yet which modules are still installed: check that the engine \
+         (quartermaster-engine) is running there"
+    )
+}
+
+/// A line for each module that a change has taken from a machine that can't say whether it is gone.
+fn unconfirmed_removals(
+    changed: &BTreeMap<String, BTreeSet<String>>,
+    node: &str,
+    view: &MachineView,
+) -> Vec<String> {
+    // A complete view lists all modules that the machine has.
+    if view.is_complete {
+        return Vec::new();
+    }
+
+    let state = if view.is_online { Condition::Unknown } else { Condition::Offline };
+    let removed =
+        changed.iter().filter(|(module, nodes)| nodes.contains(node) && !view.modules.contains_key(*module));
+    removed
+        .map(|(module, _)| {
+            format!("{node} {module}: {}: the machine may still have the module", state.name())
+        })
+        .collect()
+}
+
+/// Why a change is not confirmed on a machine.
+struct Lack<'a> {
+    node: &'a str,
+    line: String,
+    /// The module, if it has failed or its programs don't come up.
+    harmful: Option<String>,
+    /// The files have arrived, and their programs have been judged.
+    is_final: bool,
+    is_settled: bool,
+    is_skipped: bool,
+}
+
+impl<'a> Lack<'a> {
+    const fn new(node: &'a str, line: String) -> Self {
+        Self { node, line, harmful: None, is_final: false, is_settled: false, is_skipped: false }
+    }
+
+    fn of_module(node: &'a str, module: &str, found: &Finding) -> Self {
+        let is_harmful =
+            found.state == Condition::Failed || (found.has_files && found.state == Condition::Behind);
+        Self {
+            node,
+            line: format!("{node} {module}: {}: {}", found.state.name(), found.reason),
+            harmful: is_harmful.then(|| module.to_owned()),
+            is_final: found.has_files && found.is_settled,
+            is_settled: found.is_settled,
+            is_skipped: found.is_skipped(),
+        }
+    }
+}
+
+fn count_machines(lacking: &[Lack<'_>]) -> String {
+    let machines: BTreeSet<_> = lacking.iter().map(|lack| lack.node).collect();
+    counted(machines.len(), "machine")
+}
+
+fn warn_unconfirmed(lacking: &[Lack<'_>]) {
+    if lacking.is_empty() {
+        return;
+    }
+
+    warn(lacking.iter().take(MAX_NAMED).map(|lack| &lack.line));
+    warn([format!(
+        "the change is stored, but not confirmed on {}: to require confirmation, use \
+         `quartermaster-mesh apply DIR --wait`",
+        count_machines(lacking)
+    )]);
+}
+
+fn not_arrived(lacking: &[Lack<'_>], done: &Declared) -> Exit {
+    for lack in lacking.iter().take(MAX_NAMED) {
+        say(&format!("{}\n", escaped(&lack.line)));
+    }
+
+    let failed = lacking.iter().filter_map(|lack| Some((lack.node, lack.harmful.as_deref()?)));
+    for hint in restore_hints(&done.before.declared(), &done.after, failed) {
+        say(&format!("{}\n", escaped(&hint)));
+    }
+
+    let machines = count_machines(lacking);
+    if lacking.iter().all(|lack| lack.is_final) {
+        fail(&format!("the files were written, but the change is not healthy on {machines}"))
+    } else {
+        fail(&format!("the change has not arrived on {machines}"))
+    }
+}
+
+/// Waits before the next survey. Larger meshes are asked less often.
+async fn pause(machines: usize) {
+    tokio::time::sleep(Duration::from_millis(300 + machines as u64)).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What a survey finds on a machine that should lose `app`.
+    #[derive(Clone, Copy)]
+    enum Seen {
+        NotJoined,
+        Disconnected,
+        Silent,
+        Starting,
+        Removing,
+        Failed,
+        Removed,
+    }
+
+    use Seen::{Disconnected, Failed, NotJoined, Removed, Removing, Silent, Starting};
+
+    fn view(seen: Seen) -> MachineView {
+        let state = match seen {
+            NotJoined | Disconnected | Silent => return MachineView::default(),
+            Starting => return MachineView { is_online: true, is_starting: true, ..MachineView::default() },
+            Removing => Some(Condition::Waiting),
+            Failed => Some(Condition::Failed),
+            Removed => None,
+        };
+
+        let found = state.map(|state| Finding {
+            state,
+            reason: String::new(),
+            is_expected: false,
+            is_settled: state == Condition::Failed,
+            is_leftover: true,
+            has_files: false,
+            repair: None,
+        });
+        let modules = found.into_iter().map(|found| ("app".to_owned(), found)).collect();
+        MachineView { is_online: true, is_complete: true, modules, ..MachineView::default() }
+    }
+
+    /// The second at which the wait ends after surveys at these seconds, and how.
+    fn end(status_polls: &[(u64, Seen)]) -> Option<(u64, &'static str)> {
+        let nodes = BTreeSet::from(["web1".to_owned()]);
+        let modules = ["app".to_owned()].into();
+        let changed = [("app".to_owned(), nodes.clone())].into();
+        let done = Declared { changed, ..Declared::default() };
+        let members = Some(if matches!(status_polls, [(_, NotJoined)]) { BTreeSet::new() } else { nodes });
+        let mut settling = Settling {
+            modules: &modules,
+            done: &done,
+            unchecked: UncheckedArgs::default(),
+            members,
+            answers: BTreeMap::new(),
+        };
+
+        status_polls.iter().find_map(|(second, seen)| {
+            let views = [("web1".to_owned(), view(*seen))].into();
+            let verdict = settling.judge(&views, Duration::from_secs(*second), matches!(seen, Silent))?;
+            let how = match (verdict.faults.len(), verdict.warnings.len()) {
+                (0, 0) => "confirmed",
+                (0, _) => "unconfirmed",
+                _ => "failed",
+            };
+            Some((*second, how))
+        })
+    }
+
+    #[test]
+    fn missed_survey_hides_no_failure() {
+        assert_eq!(end(&[(0, Disconnected), (2, Failed)]), Some((2, "failed")));
+        assert_eq!(end(&[(0, Removing), (9, Disconnected), (10, Failed)]), Some((10, "failed")));
+        assert_eq!(end(&[(29, Removing), (31, Silent), (35, Failed)]), Some((35, "failed")));
+        assert_eq!(end(&[(0, Failed), (40, Disconnected)]), Some((40, "failed")));
+    }
+
+    #[test]
+    fn starting_client_is_awaited() {
+        assert_eq!(end(&[(0, Starting), (5, Failed)]), Some((5, "failed")));
+        assert_eq!(end(&[(0, Starting), (1, Removed)]), Some((1, "confirmed")));
+        assert_eq!(end(&[(119, Starting), (120, Starting)]), Some((120, "failed")));
+    }
+
+    #[test]
+    fn lasting_absence_is_a_warning() {
+        assert_eq!(end(&[(0, NotJoined)]), Some((0, "unconfirmed")));
+        assert_eq!(end(&[(2, Disconnected), (3, Disconnected)]), Some((3, "unconfirmed")));
+        assert_eq!(end(&[(29, Silent), (30, Silent)]), Some((30, "unconfirmed")));
+        assert_eq!(end(&[(5, Removing), (34, Silent), (35, Silent)]), Some((35, "unconfirmed")));
+    }
+}

@@ -1,0 +1,48 @@
+//! Checks a value on the command line that a Jinja template would read differently than it looks.
+//!
+//! `config set` reads its argument as JSON, or else as text. So `no` becomes a text, which counts as true,
+//! and `1.10` becomes a number, which loses its spelling.
+
+use crate::control::state::{DeclaredState, ModuleSetting, PLAN, read_plan};
+use crate::error::MeshError;
+use quartermaster_mesh_render::yaml_value::respelling;
+use quartermaster_mesh_proto::plan::FilePlan;
+use quartermaster_mesh_proto::scalar::Scalar;
+use quartermaster_mesh_proto::value::Json;
+
+/// Each variant has the message for the operator.
+pub(super) enum Ambiguity {
+    /// A word such as `no`, which is stored as text.
+    Denial(String),
+    /// A number such as `1.10`.
+    Spelling(String),
+}
+
+impl Ambiguity {
+    pub(super) fn of(argument: &str) -> Option<Self> {
+        let as_text = format!("'\"{argument}\"' to store it as a string");
+        if Json::read(argument).is_some() {
+            return Some(Self::Spelling(format!("{}: write {as_text}", respelling(argument)?)));
+        }
+
+        let what = format!("`{argument}` would count as true in Jinja templates: write false, or {as_text}");
+        (Scalar::of(argument) == Scalar::Bool(false)).then_some(Self::Denial(what))
+    }
+
+    /// Returns a warning, unless the module is known to have only other templates. If it is known to have
+    /// Jinja templates, a denial is refused.
+    pub(super) fn check(self, declared: &DeclaredState, module: &str) -> Result<Option<String>, MeshError> {
+        // The setting `PLAN` has the module's assignments, which describe its files. Without one, nothing is
+        // known about its templates yet.
+        let has_jinja = declared.values.get(&ModuleSetting::new(module, PLAN)).map(|assignments| {
+            let mut plans = assignments.values().filter_map(|text| read_plan(text));
+            plans.any(|plan| plan.contents.files.iter().any(FilePlan::follows_ansible))
+        });
+
+        match (self, has_jinja) {
+            (_, Some(false)) => Ok(None),
+            (Self::Denial(what), Some(true)) => Err(MeshError::refused(what)),
+            (Self::Denial(what) | Self::Spelling(what), _) => Ok(Some(what)),
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Commands in a mesh with its own broker: changes are declared first, and machines can be asked.
+//!
+//! An [`Operator`] stores each change in the mesh's signed declaration, from where machines get it at once or
+//! in a rollout. `fixed_users` implements [`Mesh`] for the other kind of mesh.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use quartermaster_common::cli::out::Out;
+use quartermaster_common::exit::Exit;
+
+use super::groups::{ChangeArgs, change_value};
+use super::kind::{Mesh, MeshFuture};
+use super::modules::PackedAssignment;
+use super::site::{SiteArgs, warn};
+use super::status::{Findings, present};
+use super::values::ConfigArgs;
+use crate::control::state::{ANY_NODE, DeclaredState, ModuleSetting, PLAN, with_node};
+use crate::error::MeshError;
+use crate::operator::{Intent, Operator, OwnBroker, Selection, check_assignment, prepare_service, register};
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::value::Json;
+
+pub(super) struct OwnBrokerMesh<'a> {
+    pub site_args: &'a SiteArgs,
+    pub broker: OwnBroker,
+}
+
+impl OwnBrokerMesh<'_> {
+    async fn connect(&self, intent: Intent) -> Result<Operator, MeshError> {
+        Box::pin(Operator::connect(self.broker.clone(), intent)).await
+    }
+}
+
+impl Mesh for OwnBrokerMesh<'_> {
+    fn own_broker(&self) -> Result<OwnBroker, MeshError> {
+        Ok(self.broker.clone())
+    }
+
+    fn assign<'a>(
+        &'a self,
+        packed: PackedAssignment,
+        change: &'a ChangeArgs,
+        out: &'a mut Out,
+    ) -> MeshFuture<'a, Exit> {
+        Box::pin(async move {
+            let operator = self.connect(Intent::Change).await?;
+            let Operator { broker, connections, .. } = &operator;
+            let (_, bus) = self.site_args.connect(&Account::Controller).await?;
+
+            // The plan depends on the stored ones, so `serve` first writes back what the broker has lost.
+            operator.wait_for_serve().await?;
+            let current = operator.store.load().await?.declared();
+            let order = packed.publish(&bus, &current).await?;
+            let (value, checked) = check_assignment(&bus, &broker.controller, &order).await?;
+            // `unserved` names the services that the module needs, but that no assigned module provides yet.
+            warn(checked.unserved.iter().chain(&checked.warnings));
+
+            // `init` may have run before the broker did. So this creates what machines need there: the
+            // streams, and the registry, which says where each kind of value is and has the vault's public
+            // key.
+            let box_key = operator.missing_box_key().await?;
+            register(&bus, &broker.controller, box_key.as_deref(), false).await?;
+            prepare_service(connections, broker.settings.replicas).await?;
+
+            // An assignment is declared as the setting `PLAN`. Its text names no machine, so that a group can
+            // share it.
+            let setting = ModuleSetting::new(&order.module, PLAN);
+            let value = with_node(&String::from_utf8_lossy(&value), ANY_NODE);
+            change_value(&operator, &order.node, setting, Some(value), change, out).await
+        })
+    }
+
+    fn unassign<'a>(
+        &'a self,
+        target: &'a str,
+        module: &'a str,
+        change: &'a ChangeArgs,
+        out: &'a mut Out,
+    ) -> MeshFuture<'a, Exit> {
+        Box::pin(async move {
+            let operator = self.connect(Intent::Change).await?;
+            change_value(&operator, target, ModuleSetting::new(module, PLAN), None, change, out).await
+        })
+    }
+
+    fn set_value<'a>(
+        &'a self,
+        args: &'a ConfigArgs,
+        value: Option<Json>,
+        out: &'a mut Out,
+    ) -> MeshFuture<'a, Exit> {
+        Box::pin(async move {
+            let operator = self.connect(Intent::Change).await?;
+            let setting = ModuleSetting { module: args.module.clone(), config: Some(args.key.clone()) };
+            let value = value.map(|value| value.get().to_owned());
+
+            change_value(&operator, &args.node, setting, value, &args.change, out).await
+        })
+    }
+
+    fn values<'a>(&'a self, _: Option<&'a str>) -> MeshFuture<'a, DeclaredState> {
+        Box::pin(async move {
+            let operator = self.connect(Intent::Read).await?;
+            Ok(operator.store.load().await?.declared())
+        })
+    }
+
+    /// Removes these machines, so that the broker refuses their keys. Returns those that had joined.
+    fn revoke<'a>(&'a self, members: &'a [String]) -> MeshFuture<'a, Vec<String>> {
+        Box::pin(async move {
+            Box::pin(Operator::connect_to_revoke(self.broker.clone())).await?.remove(members).await
+        })
+    }
+
+    /// Completes the sentence about a machine that `remove` doesn't know.
+    fn unknown_machine(&self) -> &'static str {
+        "is not a member of the mesh: see `quartermaster-mesh machine list`"
+    }
+
+    /// The operator needn't reload this broker after a change of accounts.
+    fn next_step(&self, _: &Path) -> Option<String> {
+        None
+    }
+
+    /// Asks these machines, and with `with_members` all that have joined, for the state of their modules.
+    fn present<'a>(
+        &'a self,
+        selection: &'a Selection,
+        nodes: BTreeSet<String>,
+        with_members: bool,
+    ) -> MeshFuture<'a, Findings> {
+        Box::pin(async move {
+            let operator = self.connect(Intent::Read).await?;
+            present(&operator, selection, nodes, with_members).await
+        })
+    }
+}

@@ -1,0 +1,127 @@
+//! Reads the values of secrets from standard input and from files, for `vault set` and `apply --secret`.
+//!
+//! A value is stored byte for byte, except for the newline that `echo` and editors add to one line of text. An
+//! empty value is what a failed command in a pipe leaves, and is refused.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::Read;
+use std::path::PathBuf;
+
+use quartermaster_common::file::decode;
+use zeroize::Zeroizing;
+
+use super::site::warn;
+use crate::error::MeshError;
+use quartermaster_mesh_render::template::chomped;
+use crate::vault::{SecretError, SecretValue};
+use quartermaster_mesh_proto::vault::{MAX_VALUE, SecretName};
+
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
+/// What to remove from the values that a command reads.
+#[derive(Debug, Clone, Copy, Default, clap::Args)]
+pub struct TrimArgs {
+    /// Remove spaces and line breaks from the start and end of each secret
+    #[arg(long)]
+    trim: bool,
+    /// Keep the final newline of a secret that is one line of text
+    #[arg(long, conflicts_with = "trim")]
+    keep_newline: bool,
+}
+
+/// The name of a secret, and the file with its value.
+pub(super) type SecretFile = (String, PathBuf);
+
+pub(super) fn secret_file(text: &str) -> Result<SecretFile, String> {
+    let (name, file) = text.split_once('=').ok_or("expected NAME=FILE")?;
+    name.parse::<SecretName>().map_err(|fault| fault.to_string())?;
+    Ok((name.to_owned(), file.into()))
+}
+
+impl TrimArgs {
+    pub(super) fn read_files(self, files: &[SecretFile]) -> Result<Vec<(String, SecretValue)>, MeshError> {
+        let mut names = BTreeSet::new();
+        let mut values = Vec::new();
+        for (name, path) in files {
+            if !names.insert(name) {
+                return Err(MeshError::refused(format!("{name} is given twice")));
+            }
+
+            let file = File::open(path).map_err(MeshError::read(path))?;
+            let value =
+                self.read(name, file, &format!("{}: ", path.display())).map_err(MeshError::refused)?;
+            values.push((name.clone(), value));
+        }
+        Ok(values)
+    }
+
+    /// Reads the value of the secret `name`. Messages begin with the `place`.
+    pub(super) fn read(self, name: &str, input: impl Read, place: &str) -> Result<SecretValue, String> {
+        let bytes = read_bounded(input).map_err(|why| format!("{place}{why}"))?;
+        let value = SecretValue::new(self.shortened(&bytes).to_vec());
+        if SecretValue::new(bytes).is_blank() {
+            return Err(format!("{place}{}", SecretError::Blank(name.to_owned())));
+        }
+
+        // Binary keys can begin with the same bytes, but hardly ever continue as text.
+        let has_mark = decode(value.expose()).is_ok_and(|text| text.as_bytes() != value.expose());
+        if has_mark {
+            warn([format!(
+                "{place}the value begins with a byte order mark, which is stored too; unless that is intended, \
+                 save the value as UTF-8 without one, and set it again"
+            )]);
+        }
+        Ok(value)
+    }
+
+    fn shortened(self, value: &[u8]) -> &[u8] {
+        if self.trim {
+            return value.strip_prefix(BYTE_ORDER_MARK).unwrap_or(value).trim_ascii();
+        }
+        chomped(value).filter(|line| !self.keep_newline && is_printable(line)).unwrap_or(value)
+    }
+}
+
+/// Whether this is text. The last byte of a binary key can be that of a newline.
+fn is_printable(line: &[u8]) -> bool {
+    std::str::from_utf8(line).is_ok_and(|text| text.chars().all(|char| char == '\t' || !char.is_control()))
+}
+
+/// Reads up to one byte more than allowed, to detect values that are too long.
+fn read_bounded(input: impl Read) -> Result<Zeroizing<Vec<u8>>, String> {
+    let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_VALUE + 1));
+    let read = input.take(MAX_VALUE as u64 + 1).read_to_end(&mut bytes);
+    read.map_err(|error| format!("could not read the value: {error}"))?;
+    if bytes.len() > MAX_VALUE {
+        return Err(format!("a value can have at most {MAX_VALUE} bytes"));
+    }
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_one_line_of_text_loses_its_newline() {
+        let read = |input: &[u8]| TrimArgs::default().read("own/a/b", input, "").unwrap().expose().to_vec();
+
+        for input in ["pä\tss ", "pä\tss \n", "pä\tss \r\n", "pä\tss \n\n"] {
+            assert_eq!(read(input.as_bytes()), "pä\tss ".as_bytes(), "{input:?}");
+        }
+        for input in [b"a\nb\n".as_slice(), b"\xfe\x01\n", b"a\x00\n", b"\x1b\n", b"a\r"] {
+            assert_eq!(read(input), input);
+        }
+    }
+
+    #[test]
+    fn blank_value_is_refused_with_every_option() {
+        let blank = ["", "\n", " \t\r\n", "\u{feff}\r\n", "\u{a0}"].map(str::as_bytes);
+        for input in blank.into_iter().chain([b"\xff\xfe\r\0\n\0".as_slice()]) {
+            for (trim, keep_newline) in [(false, false), (true, false), (false, true)] {
+                assert!(TrimArgs { trim, keep_newline }.read("own/a/b", input, "").is_err(), "{input:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! Recognises the rollbacks that a module's revision doesn't show: those of its secrets, and those of the items
+//! of other modules. The engine is told, so that no `validate` command can refuse them.
+//!
+//! The vault says which secrets were rolled back, and a contributor's manifest which items. A write is a
+//! rollback if nothing else has changed since the last one. So the client keeps digests of what its files were
+//! filled from, also across a restart.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Module;
+use crate::broker::seen::{RenderedInputs, InputHistory};
+use quartermaster_mesh_render::check::Want;
+use crate::client::OwnAssignment;
+use crate::client::lookup::{StoredValue, ValueState};
+use crate::client::service::DigestKey;
+use quartermaster_mesh_proto::message::encode;
+use quartermaster_mesh_proto::report::MissingReason;
+use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::vault::SecretName;
+
+/// The secrets, and the contributors of items, whose last change was a rollback.
+#[derive(Default)]
+struct RolledBack {
+    secrets: BTreeSet<String>,
+    contributors: BTreeSet<String>,
+}
+
+impl RenderedInputs {
+    /// Identifies all inputs together.
+    pub(super) fn id(&self) -> TextId {
+        TextId::of(encode(self))
+    }
+
+    /// Whether these inputs differ from the `earlier` ones, and only by rollbacks.
+    fn undoes(&self, earlier: &Self, rolled_back: &RolledBack) -> bool {
+        self != earlier
+            && self.others == earlier.others
+            && changed(&earlier.secrets, &self.secrets).is_subset(&rolled_back.secrets)
+            && changed(&earlier.items, &self.items).is_subset(&rolled_back.contributors)
+    }
+}
+
+/// The names that were added, dropped or changed.
+fn changed(old: &BTreeMap<String, TextId>, new: &BTreeMap<String, TextId>) -> BTreeSet<String> {
+    let names = old.keys().chain(new.keys());
+    names.filter(|name| old.get(*name) != new.get(*name)).cloned().collect()
+}
+
+impl InputHistory {
+    /// What the `next` inputs replace. If they are the placed ones, that can only be those that were sent
+    /// since: the engine may have placed them without the client learning of it.
+    fn replaced_by(&self, next: &RenderedInputs) -> Option<&RenderedInputs> {
+        let placed = self.placed.as_ref()?;
+        if placed == next { self.sent.as_ref() } else { Some(placed) }
+    }
+}
+
+fn keyed(key: &DigestKey, content: &[u8]) -> TextId {
+    TextId::of(key.digest(content, true))
+}
+
+fn digest_of(key: &DigestKey, value: &StoredValue) -> TextId {
+    match value {
+        StoredValue::Json(json) => keyed(key, json.get().as_bytes()),
+        StoredValue::Secret(secret) => keyed(key, secret.as_bytes()),
+        StoredValue::Bound(served) => keyed(key, &encode(served)),
+        StoredValue::Items(texts) => keyed(key, &encode(texts)),
+        StoredValue::Consumers(consumers) => {
+            let bindings = consumers.iter().map(|consumer| SecretName::Pair(consumer.binding.clone()));
+            let names: Vec<_> = bindings.map(|name| name.to_string()).collect();
+            keyed(key, &encode(&names))
+        }
+    }
+}
+
+impl Module {
+    /// Returns `None` if the module reads neither a secret of its own nor a collection.
+    pub(super) fn inputs_of(
+        &self,
+        assigned: &OwnAssignment,
+        found: &BTreeMap<Want, ValueState>,
+    ) -> Option<RenderedInputs> {
+        let can_be_undone =
+            |want: &Want| matches!(want, Want::Vault(SecretName::Own { .. }) | Want::Collection(_));
+        if !found.keys().any(can_be_undone) {
+            return None;
+        }
+
+        let key = &self.node.digest_key;
+        let mut secrets = BTreeMap::new();
+        let mut contributions = BTreeMap::<String, Vec<(&String, &String)>>::new();
+        let mut others = vec![Some(TextId::from(&assigned.digest))];
+        for (want, state) in found {
+            match (want, state) {
+                (Want::Vault(name @ SecretName::Own { .. }), ValueState::Here(value)) => {
+                    secrets.insert(name.to_string(), digest_of(key, value));
+                }
+                // The rollback of a secret's first value leads back to its absence.
+                (Want::Vault(SecretName::Own { .. }), ValueState::Missing(MissingReason::Absent)) => {}
+                (Want::Collection(name), ValueState::Here(StoredValue::Items(texts))) => {
+                    // Its own items follow from its other inputs.
+                    for (module, text) in texts.iter().filter(|(module, _)| **module != self.name) {
+                        contributions.entry(module.clone()).or_default().push((name, text));
+                    }
+                }
+                (_, ValueState::Here(value)) => others.push(Some(digest_of(key, value))),
+                _ => others.push(None),
+            }
+        }
+
+        let items = contributions.into_iter().map(|(module, texts)| (module, keyed(key, &encode(&texts))));
+        Some(RenderedInputs { secrets, items: items.collect(), others: keyed(key, &encode(&others)) })
+    }
+
+    /// Whether these inputs only differ from those of the present files because secrets or items were rolled
+    /// back.
+    pub(super) fn is_undone(&self, next: &RenderedInputs) -> bool {
+        let history = self.node.seen.inputs(&self.name);
+        let Some(earlier) = history.replaced_by(next) else { return false };
+
+        let mut secrets = changed(&earlier.secrets, &next.secrets);
+        secrets.retain(|name| self.has_rolled_back_secret(name));
+        let mut contributors = changed(&earlier.items, &next.items);
+        contributors.retain(|module| self.has_rolled_back_items(module));
+
+        next.undoes(earlier, &RolledBack { secrets, contributors })
+    }
+
+    /// Call this if the files can't be filled. If a secret is not set, the next notice names the inputs without
+    /// it, so that the engine keeps the present files for a rollback of its first value.
+    pub(super) fn note_absent_secrets(
+        &mut self,
+        assigned: &OwnAssignment,
+        found: &BTreeMap<Want, ValueState>,
+    ) {
+        let is_absent = |(want, state): (&Want, &ValueState)| {
+            matches!(want, Want::Vault(SecretName::Own { .. }))
+                && *state == ValueState::Missing(MissingReason::Absent)
+        };
+
+        if found.iter().any(is_absent)
+            && let Some(inputs) = self.inputs_of(assigned, found)
+        {
+            self.notices.inputs = Some(inputs.id());
+            self.notices.is_undone = self.is_undone(&inputs);
+        }
+    }
+
+    fn has_rolled_back_secret(&self, name: &str) -> bool {
+        let Ok(name) = name.parse::<SecretName>() else { return false };
+        self.node.state().secrets.contexts.is_rolled_back(&name)
+    }
+
+    /// Call this before files are sent. It is saved at once, because their program may restart the client.
+    pub(super) fn note_sent(&self, next: &RenderedInputs) {
+        let seen = &self.node.seen;
+        let history = seen.inputs(&self.name);
+
+        let is_known = history.placed.as_ref() == Some(next) || history.sent.as_ref() == Some(next);
+        if history.placed.is_some() && !is_known {
+            seen.note_inputs(&self.name, InputHistory { sent: Some(next.clone()), ..history });
+            seen.save();
+        }
+    }
+
+    pub(super) fn note_placed(&self, placed: Option<RenderedInputs>) {
+        self.node.seen.note_inputs(&self.name, InputHistory { placed, sent: None });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The digits stand for the secret `pw`, the items of `port` and the other inputs; `-` for no item.
+    fn inputs(digits: &str) -> RenderedInputs {
+        let digit = |at: usize| digits[at..=at].parse::<u64>().ok().map(TextId);
+        RenderedInputs {
+            secrets: [("pw".to_owned(), digit(0).unwrap())].into(),
+            items: digit(1).map(|digest| ("port".to_owned(), digest)).into_iter().collect(),
+            others: digit(2).unwrap(),
+        }
+    }
+
+    #[test]
+    fn nothing_else_may_change_with_a_rollback() {
+        for (why, placed, sent, rolled_back, expected) in [
+            ("a secret", "211", None, "pw", true),
+            ("a secret that was set", "211", None, "", false),
+            ("an item", "121", None, "port", true),
+            ("an item that was dropped", "1-1", None, "port", true),
+            ("both", "221", None, "pw port", true),
+            ("a secret with a new item", "221", None, "pw", false),
+            ("a secret with a new value", "212", None, "pw", false),
+            ("after a refusal", "211", Some("311"), "pw", true),
+            ("after a write without a reply", "111", Some("211"), "pw", true),
+            ("a rollback that is over", "111", None, "pw port", false),
+        ] {
+            let names: BTreeSet<_> = rolled_back.split(' ').map(str::to_owned).collect();
+            let rolled_back = RolledBack { secrets: names.clone(), contributors: names };
+            let history = InputHistory { placed: Some(inputs(placed)), sent: sent.map(inputs) };
+
+            let next = inputs("111");
+            let found = history.replaced_by(&next).is_some_and(|earlier| next.undoes(earlier, &rolled_back));
+            assert_eq!(found, expected, "{why}");
+        }
+    }
+}

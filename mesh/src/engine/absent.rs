@@ -1,0 +1,92 @@
+//! Decides what becomes of a file that a module declares `absent`.
+//!
+//! The path has an entry in the ledger like an owned file, with the original and the state to which a rollback
+//! returns. The client sends nothing for it, so each write of the module checks it.
+
+use super::declaration::DeclaredFile;
+use super::disk::FolderCache;
+use super::job::{Job, JobResult};
+use super::database::{FileEntry, FileRecord, FileState, Original};
+use super::program::reload_for;
+use super::staging::record_on_change;
+use super::writer::{FileWriter, ModuleRequest};
+use quartermaster_mesh_proto::engine_socket::FileFailure;
+use quartermaster_mesh_proto::plan::WriteMode;
+use quartermaster_mesh_proto::report::Action;
+
+impl FileWriter {
+    pub(super) fn plan_absence(
+        &self,
+        folders: &mut FolderCache,
+        request: &ModuleRequest,
+        file: &DeclaredFile,
+        mut job: Job,
+    ) -> JobResult {
+        let module = &request.declaration.module;
+        let existing = folders.existing(&job.path)?;
+        let exists = existing.is_some();
+
+        let is_known =
+            |entry: &&FileEntry| entry.record.write == WriteMode::Absent && entry.record.module == *module;
+        let mut entry = if let Some(entry) = job.previous.as_ref().filter(is_known) {
+            entry.clone()
+        } else {
+            let links = existing.as_ref().map_or(1, |existing| existing.links);
+            let found =
+                existing.map(|existing| self.store.read_any(existing, job.path.name())).transpose()?;
+            self.first_absence(module, &job, found.as_ref(), links)?
+        };
+
+        record_on_change(&mut entry.history, file, request);
+        entry.history.validate.clone_from(&file.validate);
+        job.planned.clone_from(&file.on_change);
+        Ok(deletion(job, entry, exists))
+    }
+
+    /// The entry of a path that becomes absent. It saves the file that was `found` there.
+    fn first_absence(
+        &self,
+        module: &str,
+        job: &Job,
+        found: Option<&FileState>,
+        links: u64,
+    ) -> Result<FileEntry, FileFailure> {
+        let previous = job.previous.as_ref().filter(|entry| entry.record.write != WriteMode::Directory);
+        let mut history = previous.map(|entry| entry.history.clone()).unwrap_or_default();
+        let record = previous.map(|entry| &entry.record);
+
+        if history.original == Original::Intact {
+            history.original = match (found, &job.kept) {
+                (Some(found), _) => self.store.original(&job.path, record, found, links)?,
+                (None, Some(kept)) => kept.original.clone(),
+                (None, None) => Original::Absent,
+            };
+        }
+        let displaced = previous.zip(found).map(|(entry, found)| self.store.displace(entry.clone(), found));
+        history.displaced = displaced.transpose()?.map(Box::new);
+        history.secrets.clear();
+
+        // A file that is written here later gets the attributes of the deleted one.
+        let attributes = found.map(|found| found.attributes).or_else(|| record?.last_attributes());
+        let record = FileRecord {
+            module: module.to_owned(),
+            write: WriteMode::Absent,
+            attributes: attributes.unwrap_or_default(),
+            created: attributes.is_none(),
+            ..FileRecord::default()
+        };
+        Ok(FileEntry { record, history })
+    }
+}
+
+/// Makes the job delete its file, if that `exists`, and gives the path this entry.
+pub(super) fn deletion(mut job: Job, entry: FileEntry, exists: bool) -> Job {
+    job.action = if exists { Action::Removed } else { Action::Unchanged };
+    if exists {
+        job.notifications =
+            entry.history.on_change.iter().cloned().chain(reload_for(job.path.as_str())).collect();
+    }
+    job.validate.clone_from(&entry.history.validate);
+    job.next = Some(entry);
+    job
+}

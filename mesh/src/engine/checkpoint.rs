@@ -1,0 +1,291 @@
+//! Rolls a module back to a revision that could not be written, because it waited for a value or failed.
+//!
+//! The client can't produce the files of such a revision, so the engine must remember what the machine had at
+//! that time. The revision gets an empty [`Checkpoint`] in the ledger, and later revisions add each file to
+//! it, encrypted, before they change it. A job has the file's entry from before and after the change, as
+//! `previous` and `next`.
+//!
+//! Secrets and items change within a revision. So files that were refused also get a checkpoint for exactly
+//! their inputs, which is still there when the revision has been written with others.
+//!
+//! A checkpoint is deleted when its revision is written, when the module leaves, or after 16 other revisions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::absent::deletion;
+use super::declaration::Declarations;
+use super::directory::{adjustment, attributes_on_disk};
+use super::disk::{ExistingFile, FilePath, OpenFolder};
+use super::job::{Change, FileChange, Job, JobResult};
+use super::database::{Checkpoint, DisplacedFile, EarlierFile, FileEntry, FileState, DatabaseError};
+use super::program::reload_for;
+use super::writer::{FileWriter, ModuleRequest};
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure, RevisionId};
+use quartermaster_mesh_proto::plan::{OnChange, WriteMode};
+use quartermaster_mesh_proto::report::Action;
+use quartermaster_mesh_proto::rollout::TextId;
+
+/// A checkpoint outlives this many revisions. One isn't enough: operators can replace the new revision while
+/// it is rolled out, and a rollback still returns to the one before the rollout.
+const MAX_LATER: usize = 16;
+/// Leaves room for two checkpoints of each of these revisions, and of the present one.
+const MAX_CHECKPOINTS: usize = 2 * (MAX_LATER + 1);
+
+impl FileWriter {
+    /// Notes the revision that a module has now. Each checkpoint lists the revisions since its own in
+    /// `later`, and is *current* while there are none.
+    pub(super) fn enter(
+        &mut self,
+        module: &str,
+        revision: RevisionId,
+        inputs: Option<RevisionId>,
+    ) -> Result<(), DatabaseError> {
+        let mut all = self.database().checkpoints(module).to_vec();
+        for checkpoint in &mut all {
+            if checkpoint.revision == revision || Some(checkpoint.revision) == inputs {
+                checkpoint.later.clear();
+            } else if checkpoint.later.last() != Some(&revision) {
+                checkpoint.later.push(revision);
+            }
+        }
+
+        all.retain(|checkpoint| checkpoint.later.len() <= MAX_LATER);
+        self.store.set_checkpoints(module, all)
+    }
+
+    /// Makes the present files those that a rollback to this revision brings back.
+    pub(super) fn begin_checkpoint(&mut self, module: &str, revision: RevisionId) -> Result<(), DatabaseError> {
+        let mut all = self.database().checkpoints(module).to_vec();
+        all.retain(|checkpoint| checkpoint.revision != revision);
+        all.push(Checkpoint { revision, later: Vec::new(), files: BTreeMap::new() });
+        all.drain(..all.len().saturating_sub(MAX_CHECKPOINTS));
+        self.store.set_checkpoints(module, all)
+    }
+
+    /// Inputs that were refused long ago have come back as a new change, so their old files must not.
+    pub(super) fn drop_past_checkpoint(
+        &mut self,
+        module: &str,
+        inputs: RevisionId,
+    ) -> Result<(), DatabaseError> {
+        let mut all = self.database().checkpoints(module).to_vec();
+        all.retain(|checkpoint| checkpoint.revision != inputs || checkpoint.is_current());
+        self.store.set_checkpoints(module, all)
+    }
+
+    /// The current revision was written with this plan, so neither needs a checkpoint.
+    pub(super) fn end_checkpoint(&mut self, module: &str, plan: TextId) -> Result<(), DatabaseError> {
+        // A plan that was blocked before any value was read has a checkpoint without values.
+        let whole_plan = RevisionId { plan, values: None };
+        let mut all = self.database().checkpoints(module).to_vec();
+        all.retain(|checkpoint| !checkpoint.is_current() && checkpoint.revision != whole_plan);
+        self.store.set_checkpoints(module, all)
+    }
+
+    /// Forgets the checkpoints of modules that have left the machine.
+    pub(super) fn drop_checkpoints(&mut self, declarations: &Declarations) -> Result<(), DatabaseError> {
+        for module in self.database().modules_with_checkpoints() {
+            if !declarations.has_plan(&module) {
+                self.store.set_checkpoints(&module, Vec::new())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the files that are about to change to the checkpoints of earlier revisions.
+    pub(super) fn extend_checkpoints(&mut self, change: &Change) -> Result<(), DatabaseError> {
+        let module = &change.module;
+        let mut all = self.database().checkpoints(module).to_vec();
+        for checkpoint in all.iter_mut().filter(|checkpoint| !checkpoint.is_current()) {
+            for job in change.jobs().filter(|job| job.changes_file() || job.previous != job.next) {
+                let known = checkpoint.files.remove(job.path.as_str());
+                // A file that can't be saved doesn't stop this change. A rollback reports the failure.
+                let earlier = self.earlier_file(module, job, known).unwrap_or_else(EarlierFile::Lost);
+                checkpoint.files.insert(job.path.to_string(), earlier);
+            }
+        }
+        self.store.set_checkpoints(module, all)
+    }
+
+    /// What a checkpoint must have of a file before `job` changes it. `known` is what it already has.
+    fn earlier_file(
+        &self,
+        module: &str,
+        job: &Job,
+        known: Option<EarlierFile>,
+    ) -> Result<EarlierFile, FileFailure> {
+        if let Some(mut known) = known {
+            // The saved content stays. The hashes follow the engine's writes until somebody else edits the
+            // file.
+            if let EarlierFile::Saved { unedited, .. } = &mut known {
+                let found = if job.needs_room { None } else { self.read_file(&job.path)? };
+                let sha256 = found.as_ref().map(FileState::sha256).unwrap_or_default();
+                if unedited.contains(&sha256) {
+                    *unedited = hashes_around(job, sha256);
+                }
+            }
+            return Ok(known);
+        }
+
+        // `Foreign` means that the module had no file here, so a rollback removes what it writes.
+        let own = job.previous.as_ref().filter(|entry| entry.record.module == module);
+        let Some(entry) = own else { return Ok(EarlierFile::Foreign) };
+        if !entry.record.write.has_content() {
+            return Ok(EarlierFile::Empty(Box::new(entry.clone())));
+        }
+        let Some(found) = self.read_file(&job.path)? else { return Ok(EarlierFile::Foreign) };
+
+        let mut file = Box::new(self.store.displace(entry.clone(), &found)?);
+        // `displace` encrypts the file and packs it with its entry. It leaves out the state that the entry
+        // has saved itself, but a rollback must bring back the whole entry.
+        file.entry.history.displaced.clone_from(&entry.history.displaced);
+        Ok(EarlierFile::Saved { file, unedited: hashes_around(job, found.sha256()) })
+    }
+
+    pub(super) fn read_file(&self, path: &FilePath) -> Result<Option<FileState>, FileFailure> {
+        let Some(folder) = OpenFolder::open(path)? else { return Ok(None) };
+        let existing = ExistingFile::open(&folder, path.name())?;
+        existing.map(|file| self.store.read_any(file, path.name())).transpose()
+    }
+
+    /// Plans the return of the files in the current revision's checkpoint. One that can't return is reported,
+    /// and doesn't keep the others from it.
+    pub(super) fn plan_checkpoint(&self, request: &ModuleRequest) -> Change {
+        let mut change = Change::new(&request.declaration.module);
+        let files = self.files_to_restore(&change.module);
+        let stop_for = |(path, earlier): &(_, _)| self.stop_for(&request.declarations, path, earlier);
+        let stops: BTreeSet<_> = files.iter().filter_map(stop_for).collect();
+
+        let (foreign, own): (Vec<_>, Vec<_>) =
+            files.into_iter().partition(|(_, earlier)| *earlier == EarlierFile::Foreign);
+        let foreign: Vec<_> = foreign.into_iter().map(|(path, _)| path).collect();
+        let mut removals = self.plan_removals(&mut change.folders, request, &foreign);
+        let with_content = own.iter().filter(|(_, earlier)| !matches!(earlier, EarlierFile::Empty(_)));
+        let freed = self.make_room(&mut removals, &with_content.map(|(path, _)| path).collect::<Vec<_>>());
+
+        for (path, earlier) in own {
+            let job = match earlier {
+                EarlierFile::Saved { file, unedited } => {
+                    self.plan_earlier(&path, &file, &unedited, freed.contains(&path))
+                }
+                EarlierFile::Empty(entry) => self.plan_empty(&path, *entry),
+                EarlierFile::Lost(failure) => Err(failure),
+                EarlierFile::Foreign => continue,
+            };
+            change
+                .files
+                .push(FileChange { is_optional: job.is_err(), ..FileChange::write(path.as_str(), job) });
+        }
+        change.files.extend(removals);
+
+        let jobs = change.files.iter_mut().filter_map(|file| file.job.as_mut().ok());
+        for job in jobs.filter(|job| job.changes_file()) {
+            job.notifications.extend(stops.iter().cloned());
+            let declared = request.declaration.files.iter().flatten().find(|file| file.path == job.path);
+            job.planned = declared.and_then(|file| file.on_change.clone());
+        }
+        change
+    }
+
+    /// The files of the current checkpoint, without those that another module has taken since. If the
+    /// inputs have their own, it comes before that of their revision.
+    fn files_to_restore(&self, module: &str) -> Vec<(FilePath, EarlierFile)> {
+        let current = self.database().checkpoints(module).iter().find(|checkpoint| checkpoint.is_current());
+        let files = current.into_iter().flat_map(|checkpoint| &checkpoint.files);
+        files
+            .filter_map(|(path, earlier)| Some((FilePath::parse(path).ok()?, earlier.clone())))
+            .filter(|(path, _)| self.database().file(path).is_none_or(|record| record.module == module))
+            .collect()
+    }
+
+    /// The action that stops the file's systemd unit, if it has only run since the checkpoint and no other
+    /// module starts it. `was_stopped` means that it wasn't running before the file's action started it.
+    fn stop_for(
+        &self,
+        declarations: &Declarations,
+        path: &FilePath,
+        earlier: &EarlierFile,
+    ) -> Option<OnChange> {
+        let entry = self.database().entry(path)?;
+        let unit = entry.history.on_change.as_ref()?.started_unit()?;
+
+        let is_new = match earlier {
+            EarlierFile::Saved { file, .. } => file.entry.history.on_change != entry.history.on_change,
+            EarlierFile::Empty(earlier) => earlier.history.on_change != entry.history.on_change,
+            EarlierFile::Foreign | EarlierFile::Lost(_) => true,
+        };
+        let others = declarations.iter().filter(|other| other.module != entry.record.module);
+        let is_needed =
+            others.flat_map(|other| other.actions()).any(|action| action.started_unit() == Some(unit));
+        (is_new && entry.history.was_stopped && !is_needed).then(|| OnChange::stop(unit))
+    }
+
+    /// Plans the return of a directory, or of the absence of a file.
+    fn plan_empty(&self, path: &FilePath, entry: FileEntry) -> JobResult {
+        self.roots.admit(path)?;
+        let job = Job::new(self.database(), path.clone());
+
+        if entry.record.write == WriteMode::Directory {
+            let found = attributes_on_disk(&job)?;
+            return Ok(adjustment(job, entry, found));
+        }
+        Ok(deletion(job, entry, self.read_file(path)?.is_some()))
+    }
+
+    /// Plans the return of a file's saved state. `unedited` has the hashes that it can have if nobody else
+    /// changed it.
+    fn plan_earlier(
+        &self,
+        path: &FilePath,
+        saved: &DisplacedFile,
+        unedited: &[String],
+        needs_room: bool,
+    ) -> JobResult {
+        self.roots.admit(path)?;
+        let (entry, file) = self.store.recall(saved)?;
+        let found = if needs_room { None } else { self.read_file(path)? };
+
+        let mut job = Job::new(self.database(), path.clone());
+        job.needs_room = needs_room;
+        job.validate.clone_from(&entry.history.validate);
+        job.next = Some(entry.clone());
+        if found.as_ref() == Some(&file) {
+            return Ok(job);
+        }
+
+        // What others have written into a file that is also theirs must not be lost. Only an owned file is
+        // the engine's alone.
+        let present = job.previous.as_ref().map(|previous| &previous.record);
+        let is_owned = present.is_some_and(|record| record.write == WriteMode::Owned);
+        let is_edited = found.is_some_and(|found| !unedited.contains(&found.sha256()));
+        if is_edited && !is_owned {
+            // That is no failure for a seed, which only gets its first content from the engine, or if the
+            // engine's part is the same as at the checkpoint.
+            let stays_seed = entry.record.write == WriteMode::Seed
+                && present.is_none_or(|record| record.write == WriteMode::Seed);
+            if stays_seed || present == Some(&entry.record) {
+                return Ok(job);
+            }
+            let reason = "the file was not rolled back, because another process has changed it in the meantime: apply \
+                 a working revision of the module";
+            return Err(FileFailure::new(FileCode::Io, reason));
+        }
+
+        // The programs of both the present and the restored plan must learn of the change.
+        let entries = job.previous.iter().chain([&entry]);
+        let actions = entries.filter_map(|entry| entry.history.on_change.clone());
+        job.notifications = actions.chain(reload_for(path.as_str())).collect();
+        job.action = Action::Written;
+        job.sha256 = file.sha256();
+
+        job.content = Some(file);
+        Ok(job)
+    }
+}
+
+/// The SHA-256 of a file before and after a job. The checkpoint is stored before the job runs, so the file
+/// may end up with either.
+fn hashes_around(job: &Job, before: String) -> [String; 2] {
+    let after = if job.changes_file() { job.sha256.clone() } else { before.clone() };
+    [before, after]
+}

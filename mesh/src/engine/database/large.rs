@@ -1,0 +1,146 @@
+//! Copies of files that are too large for memory. They are in a folder beside the ledger, encrypted in
+//! chunks, and named by the SHA-256 of their content.
+//!
+//! The engine saves a file before it takes it over, so that it can give it back. The ledger, its database,
+//! holds small files itself, and only the name of the copy for a large one.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use quartermaster_common::durable;
+use sha2::{Digest as _, Sha256};
+use tempfile::NamedTempFile;
+use zeroize::Zeroizing;
+
+use super::taken::TakenKey;
+use super::{EarlierFile, FileState, DatabaseStore};
+use crate::logged::OrLog as _;
+use crate::engine::disk::{ExistingFile, FilePath, OpenFolder, UnsyncedFile, chunks};
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
+use quartermaster_mesh_proto::vault::BOX_OVERHEAD;
+
+pub(super) const CHUNK_BYTES: usize = 1 << 20;
+
+impl DatabaseStore {
+    fn large_folder(&self) -> PathBuf {
+        self.path.with_added_extension("large")
+    }
+
+    /// Reads a file into memory, or copies it if it is too large for that.
+    pub(crate) fn read_any(&self, file: ExistingFile, name: &str) -> Result<FileState, FileFailure> {
+        let attributes = file.attributes;
+        if !file.is_too_large() {
+            return Ok(FileState::new(file.read(name)?, attributes));
+        }
+
+        let sha256 = self.copy_large(&file.into_file()).map_err(|error| self.copy_failure(&error))?;
+        Ok(FileState { content: Zeroizing::default(), attributes, large: Some(sha256) })
+    }
+
+    fn copy_failure(&self, error: &io::Error) -> FileFailure {
+        let code = if error.kind() == io::ErrorKind::StorageFull { FileCode::NoSpace } else { FileCode::Io };
+        let folder = self.large_folder();
+        let reason = format!(
+            "saving the file's previous content in {}: {error}; free up space there, or move the file elsewhere",
+            folder.display()
+        );
+        FileFailure::new(code, reason)
+    }
+
+    /// Writes a file of any size beside its target.
+    pub(crate) fn stage_any(
+        &self,
+        folder: &Arc<OpenFolder>,
+        path: &FilePath,
+        file: &FileState,
+    ) -> Result<UnsyncedFile, FileFailure> {
+        let Some(sha256) = &file.large else {
+            return UnsyncedFile::write(folder, path, &file.content, file.attributes);
+        };
+
+        let copy = self.large_folder().join(sha256);
+        let unreadable = |error: io::Error| {
+            let reason = format!(
+                "the file's previous content in {} cannot be read: {error}; restore that copy and ledger.key \
+                 from a backup",
+                copy.display()
+            );
+            FileFailure::new(FileCode::Io, reason)
+        };
+
+        let source = File::open(&copy).map_err(unreadable)?;
+        let mut key = TakenKey::beside(&self.path);
+        let mut hash = Sha256::new();
+        let opened = chunks(&source, CHUNK_BYTES + BOX_OVERHEAD).map(|sealed| {
+            let chunk = sealed.and_then(|sealed| key.open_bytes(&sealed)).map_err(unreadable)?;
+            hash.update(chunk.as_slice());
+            Ok(chunk)
+        });
+        let staged = UnsyncedFile::write_chunks(folder, path, opened, file.attributes)?;
+
+        // Each chunk is encrypted on its own, so only the hash shows that none is missing or out of order.
+        if hex::encode(hash.finalize()) != *sha256 {
+            return Err(unreadable(io::ErrorKind::InvalidData.into()));
+        }
+        Ok(staged)
+    }
+
+    /// Returns the name of the copy, once it is on disk.
+    fn copy_large(&self, source: &File) -> io::Result<String> {
+        let folder = self.large_folder();
+        let (copy, name) = self.encrypt_into(&folder, source)?;
+        durable::persist(copy, &folder.join(&name))?;
+        Ok(name)
+    }
+
+    /// Encrypts a file into a temporary one in `folder`. Also returns the SHA-256 of its content.
+    pub(super) fn encrypt_into(&self, folder: &Path, source: &File) -> io::Result<(NamedTempFile, String)> {
+        durable::create_private_folder(folder)?;
+
+        let mut copy = NamedTempFile::new_in(folder)?;
+        let mut key = TakenKey::beside(&self.path);
+        let mut hash = Sha256::new();
+        for chunk in chunks(source, CHUNK_BYTES) {
+            let chunk = chunk?;
+            hash.update(chunk.as_slice());
+            let sealed = key.seal_bytes(&chunk).map_err(io::Error::other)?;
+            copy.as_file_mut().write_all(&sealed)?;
+        }
+
+        Ok((copy, hex::encode(hash.finalize())))
+    }
+
+    /// Deletes the copies that the ledger doesn't refer to.
+    pub(crate) fn sweep_large(&self) {
+        // A row that can't be read, or whose write has failed halfway, may refer to any of them.
+        let is_certain = self.database.unreadable.is_empty() && self.database.is_some();
+        let folder = self.large_folder();
+        if !is_certain || !folder.exists() {
+            return;
+        }
+
+        // Histories have what single files replaced, and checkpoints a module's files for a rollback.
+        let mut used = BTreeSet::new();
+        for history in self.database.histories.values() {
+            history.list_large(&mut used);
+        }
+        let checkpoints = self.database.checkpoints.values().flatten();
+        for earlier in checkpoints.flat_map(|checkpoint| checkpoint.files.values()) {
+            match earlier {
+                EarlierFile::Saved { file, .. } => file.list_large(&mut used),
+                EarlierFile::Empty(entry) => entry.history.list_large(&mut used),
+                EarlierFile::Foreign | EarlierFile::Lost(_) => {}
+            }
+        }
+
+        let Some(copies) = fs::read_dir(folder).or_log("list the copies of large files") else { return };
+        for copy in copies.flatten() {
+            if !used.contains(&*copy.file_name().to_string_lossy()) {
+                fs::remove_file(copy.path()).or_log("remove the copy of a large file");
+            }
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Keeps the old file under a hidden name while a change is under way, so that it can be put back.
+//!
+//! A backup is a hard link, or the file itself if it is being deleted. So it needs no space, and what returns
+//! is the same file, with its times and extended attributes.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::sync::Arc;
+
+use rustix::fs::{self, AtFlags};
+use rustix::io::Errno;
+use rustix::process::{getegid, geteuid};
+use sha2::{Digest as _, Sha256};
+use zeroize::Zeroizing;
+
+use super::file::temporary_name;
+use super::folder::system_error;
+use super::{ExistingFile, FileAttributes, FilePath, FolderCache, OpenFolder, UnsyncedFile};
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
+
+const CHUNK_BYTES: usize = 64 * 1024;
+
+/// Tells one version of a file from another.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Fingerprint {
+    pub sha256: String,
+    attributes: FileAttributes,
+}
+
+/// A new path in the folder of `beside`. It is not that of a temporary file, so `sweep` leaves it alone.
+pub(crate) fn backup_path(beside: &FilePath) -> Result<FilePath, FileFailure> {
+    let path = format!("{}/{}.old", beside.folder(), temporary_name(beside.name()));
+    FilePath::parse(&path).map_err(|error| FileFailure::new(FileCode::PathRefused, error.to_string()))
+}
+
+impl FolderCache {
+    /// Gives a file a second name in its folder.
+    pub(crate) fn back_up(&mut self, path: &FilePath, backup: &FilePath) -> Result<(), FileFailure> {
+        let Some(folder) = self.open(path)? else { return Ok(()) };
+
+        match fs::linkat(&*folder, path.name(), &*folder, backup.name(), AtFlags::empty()) {
+            Ok(()) | Err(Errno::NOENT) => Ok(()),
+            // Not all file systems have hard links, and only root may link to the files of other users.
+            Err(_) => copy(&folder, path, backup),
+        }
+    }
+
+    /// Moves a file to a path whose folder exists.
+    fn rename(&mut self, from: &FilePath, to: &FilePath) -> Result<(), Errno> {
+        let (Ok(Some(source)), Ok(Some(target))) = (self.open(from), self.open(to)) else {
+            return Err(Errno::NOTDIR);
+        };
+        fs::renameat(&*source, from.name(), &*target, to.name())
+    }
+
+    /// Deletes a file by moving it to its backup.
+    pub(crate) fn set_aside(&mut self, path: &FilePath, backup: &FilePath) -> Result<(), FileFailure> {
+        match self.rename(path, backup) {
+            Ok(()) | Err(Errno::NOENT) => Ok(()),
+            Err(error) => Err(system_error(&format!("removing {path}"), error)),
+        }
+    }
+
+    pub(crate) fn put_back(&mut self, backup: &FilePath, path: &FilePath) -> Result<(), FileFailure> {
+        self.rename(backup, path).map_err(|error| system_error(&format!("moving {backup} to {path}"), error))
+    }
+
+    /// Deletes a file, if there is one.
+    pub(crate) fn unlink(&mut self, path: &FilePath) -> Result<(), FileFailure> {
+        let Some(folder) = self.open(path)? else { return Ok(()) };
+
+        match fs::unlinkat(&*folder, path.name(), AtFlags::empty()) {
+            Ok(()) | Err(Errno::NOENT | Errno::ISDIR) => Ok(()),
+            // A file system that is read-only says so even if there is no such file.
+            Err(_) if matches!(ExistingFile::open(&folder, path.name()), Ok(None)) => Ok(()),
+            Err(error) => Err(system_error(&format!("removing {path}"), error)),
+        }
+    }
+
+    /// Returns `None` if there is no regular file at the path.
+    pub(crate) fn fingerprint(&mut self, path: &FilePath) -> Result<Option<Fingerprint>, FileFailure> {
+        let file = match self.existing(path) {
+            Ok(Some(file)) => file,
+            Err(failure) if failure.code != FileCode::PathRefused => return Err(failure),
+            Ok(None) | Err(_) => return Ok(None),
+        };
+
+        let attributes = file.attributes;
+        let mut hash = Sha256::new();
+        for chunk in chunks(&file.into_file(), CHUNK_BYTES) {
+            hash.update(chunk.map_err(|error| unreadable(path, &error))?.as_slice());
+        }
+        Ok(Some(Fingerprint { sha256: hex::encode(hash.finalize()), attributes }))
+    }
+
+    pub(crate) fn existing(&mut self, path: &FilePath) -> Result<Option<ExistingFile>, FileFailure> {
+        let Some(folder) = self.open(path)? else { return Ok(None) };
+        ExistingFile::open(&folder, path.name())
+    }
+}
+
+/// The copy only gets its name when it is complete.
+fn copy(folder: &Arc<OpenFolder>, path: &FilePath, backup: &FilePath) -> Result<(), FileFailure> {
+    let Some(file) = ExistingFile::open(folder, path.name())? else { return Ok(()) };
+
+    let mut attributes = file.attributes;
+    let may_keep_owner = geteuid().is_root() || attributes.user == geteuid().as_raw();
+    if !may_keep_owner {
+        attributes.user = geteuid().as_raw();
+        attributes.group = getegid().as_raw();
+    }
+
+    let source = file.into_file();
+    let content = chunks(&source, CHUNK_BYTES).map(|chunk| chunk.map_err(|error| unreadable(path, &error)));
+    UnsyncedFile::write_chunks(folder, path, content, attributes)?.sync()?.keep_as(backup.name())
+}
+
+fn unreadable(path: &FilePath, error: &io::Error) -> FileFailure {
+    FileFailure::new(FileCode::Io, format!("reading {path}: {error}"))
+}
+
+/// Reads a file in chunks of `size` bytes. Only the last one can be shorter.
+pub(crate) fn chunks(source: &File, size: usize) -> impl Iterator<Item = io::Result<Zeroizing<Vec<u8>>>> {
+    std::iter::from_fn(move || {
+        // With a spare byte, the buffer doesn't grow and leave copies of secrets in memory.
+        let mut chunk = Zeroizing::new(Vec::with_capacity(size + 1));
+        match source.take(size as u64).read_to_end(&mut chunk) {
+            Ok(0) => None,
+            Ok(_) => Some(Ok(chunk)),
+            Err(error) => Some(Err(error)),
+        }
+    })
+}

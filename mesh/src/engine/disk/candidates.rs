@@ -1,0 +1,128 @@
+//! A hidden folder in which `validate` commands see new files under their real names.
+//!
+//! It is inside the target's folder, and has links to that folder's other entries. So a program finds what its
+//! file includes by a relative path, and sees the module's other new files there. A subfolder with new files
+//! has a hidden folder of its own, which keeps them as private as that subfolder is.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::CString;
+use std::sync::Arc;
+
+use rustix::fs::{self, Dir};
+use rustix::io::Errno;
+
+use super::file::{is_temporary, temporary_name};
+use super::folder::system_error;
+use super::{FileAttributes, FilePath, OpenFolder};
+use crate::logged::OrLog as _;
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
+
+/// The hidden folder is named like a temporary file for a target with this name.
+const NAME: &str = "candidates";
+/// Maximum number of links. A folder with more entries is not one of configuration files.
+const MAX_LINKS: usize = 10_000;
+
+/// The folder and its contents are removed on drop.
+#[derive(Debug)]
+pub(crate) struct CandidateFolder {
+    /// The folder that it stands for, without a final slash.
+    pub real: String,
+    pub path: String,
+}
+
+/// The path itself, or else its nearest ancestor whose parent folder exists.
+pub(crate) fn first_entry(path: &FilePath) -> FilePath {
+    let mut entry = path.clone();
+    while !matches!(OpenFolder::open(&entry), Ok(Some(_)))
+        && let Ok(folder) = FilePath::parse(entry.folder())
+    {
+        entry = folder;
+    }
+    entry
+}
+
+/// The folders of a path that don't exist yet, deepest first.
+pub(crate) fn missing_folders(path: &FilePath) -> Vec<FilePath> {
+    let first = first_entry(path);
+    let parent = |entry: &FilePath| FilePath::parse(entry.folder()).ok().filter(|_| *entry != first);
+    std::iter::successors(parent(path), parent).collect()
+}
+
+/// The subfolders that lead from the folder of one of these paths to that of another.
+pub(crate) fn folders_between(entries: &[FilePath]) -> BTreeSet<FilePath> {
+    let folders: BTreeSet<_> = entries.iter().map(|entry| format!("{}/", entry.folder())).collect();
+    let mut between = BTreeSet::new();
+
+    for entry in entries {
+        let mut next = FilePath::parse(entry.folder());
+        while let Ok(subfolder) = next
+            && folders.iter().any(|folder| subfolder.as_str().starts_with(folder))
+        {
+            next = FilePath::parse(subfolder.folder());
+            between.insert(subfolder);
+        }
+    }
+    between
+}
+
+pub(super) fn is_candidate_folder(name: &[u8]) -> bool {
+    is_temporary(name) && name.starts_with(format!(".{NAME}.").as_bytes())
+}
+
+impl CandidateFolder {
+    /// Chooses a name in an existing folder. It is created with its first candidate.
+    pub(crate) fn new(real: &str) -> Self {
+        Self { real: real.to_owned(), path: format!("{real}/{}", temporary_name(NAME)) }
+    }
+
+    /// The path that stands for a target, and its folder, which is created.
+    pub(crate) fn prepare(&self, target: &str) -> Result<(FilePath, Arc<OpenFolder>), FileFailure> {
+        let rest = target.strip_prefix(&self.real).unwrap_or(target);
+        let path = FilePath::parse(&format!("{}{rest}", self.path)).map_err(|error| {
+            FileFailure::new(FileCode::PathRefused, format!("validating the file: {error}"))
+        })?;
+
+        // A command may give up its privileges before it reads the file, which has its own mode.
+        let folder = OpenFolder::open_or_make(&path, FileAttributes::of_new_directory())?;
+        Ok((path, Arc::new(folder)))
+    }
+
+    /// Links to the entries of the real folder that have no candidate and are not `deleted`, or to the
+    /// hidden folders that stand for them. `all` has those by their real folders.
+    pub(crate) fn link_others(
+        &self,
+        deleted: &BTreeSet<&str>,
+        all: &BTreeMap<String, Self>,
+    ) -> Result<(), FileFailure> {
+        let fault = |error| system_error(&format!("preparing {} for validation", self.path), error);
+        let (_, hidden) = self.prepare(&format!("{}/{NAME}", self.real))?;
+        let Ok(path) = FilePath::parse(&self.path) else { return Ok(()) };
+        let Some(real) = OpenFolder::open(&path)? else { return Ok(()) };
+
+        for entry in Dir::read_from(&real).map_err(fault)?.take(MAX_LINKS) {
+            let entry = entry.map_err(fault)?;
+            let name = entry.file_name();
+            let path = format!("{}/{}", self.real, name.to_string_lossy());
+            if deleted.contains(path.as_str()) || is_temporary(name.to_bytes()) {
+                continue;
+            }
+
+            let inner = all.get(&path).and_then(|hidden| hidden.path.strip_prefix(&path)).unwrap_or_default();
+            let target =
+                CString::new([b"../", name.to_bytes(), inner.as_bytes()].concat()).unwrap_or_default();
+            match fs::symlinkat(&target, &*hidden, name) {
+                // These are the candidates, `.` and `..`.
+                Ok(()) | Err(Errno::EXIST) => {}
+                Err(error) => return Err(fault(error)),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for CandidateFolder {
+    fn drop(&mut self) {
+        // If this fails, the next start of the engine removes the folder.
+        std::fs::remove_dir_all(&self.path).or_log("remove the temporary files of a validation");
+    }
+}

@@ -1,0 +1,246 @@
+//! Opens folders without following symbolic links anywhere in the path, and keeps those of a request open.
+//!
+//! The engine writes into folders that less privileged users can change. If it followed their links, they
+//! could make it write anywhere.
+
+use std::collections::HashMap;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
+
+use rustix::fs::{self, AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, ResolveFlags, Uid};
+use rustix::io::Errno;
+
+use super::{FileAttributes, FilePath};
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
+
+/// Opens a folder only to reach what is in it.
+const TRAVERSE: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+/// Opens a folder so that it can also be listed and synced.
+const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+
+/// An open folder. Operations use its file descriptor, so renaming its parents has no effect on them.
+#[derive(Debug)]
+pub(crate) struct OpenFolder {
+    fd: OwnedFd,
+    /// Folders that were created to open this one, outermost first.
+    pub made: Vec<String>,
+}
+
+impl AsFd for OpenFolder {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
+    }
+}
+
+impl OpenFolder {
+    /// Opens the folder that contains `path`, or returns `None` if it doesn't exist.
+    ///
+    /// # Errors
+    /// [`FileCode::PathRefused`] if a part of the path is a symbolic link or not a folder.
+    pub(crate) fn open(path: &FilePath) -> Result<Option<Self>, FileFailure> {
+        let parts = path.folder_parts();
+        match open_directly(&parts) {
+            Ok(fd) => Ok(Some(Self { fd, made: Vec::new() })),
+            Err(Errno::NOENT) => Ok(None),
+            // Walk the path to find out which part to name in the error, or because `openat2` is not
+            // available.
+            Err(Errno::LOOP | Errno::NOTDIR | Errno::NOSYS | Errno::PERM) => walk(&parts, None),
+            Err(error) => Err(system_error(&format!("opening the directory of {path}"), error)),
+        }
+    }
+
+    /// Opens the folder that contains `path` and creates missing folders with these attributes.
+    ///
+    /// # Errors
+    /// Like [`OpenFolder::open`], or if a folder can't be created.
+    pub(crate) fn open_or_make(path: &FilePath, new: FileAttributes) -> Result<Self, FileFailure> {
+        if let Some(folder) = Self::open(path)? {
+            return Ok(folder);
+        }
+
+        let made = walk(&path.folder_parts(), Some(new))?;
+        made.ok_or_else(|| system_error(&format!("opening the directory of {path}"), Errno::NOENT))
+    }
+
+    /// Opens the folder at `path` itself, or returns `None` if it doesn't exist.
+    pub(crate) fn at(path: &FilePath) -> Result<Option<Self>, FileFailure> {
+        let mut parts = path.folder_parts();
+        parts.push(path.name());
+        walk(&parts, None)
+    }
+
+    /// Like [`Self::at`], but creates the folder with these attributes, and missing parents with the default ones.
+    pub(crate) fn make_at(path: &FilePath, new: FileAttributes) -> Result<Self, FileFailure> {
+        let Self { fd: parent, mut made } = Self::open_or_make(path, FileAttributes::of_new_directory())?;
+        let (fd, is_new) = make(&parent, path.name(), new)?;
+        if is_new {
+            made.push(path.to_string());
+        }
+        Ok(Self { fd, made })
+    }
+
+    /// Changes the owner, group and mode of this folder alone, and waits until they are on disk.
+    pub(crate) fn change_attributes(&self, new: FileAttributes) -> Result<(), FileFailure> {
+        let fault = |error| system_error("setting the owner and mode of the directory", error);
+        let old = self.attributes()?;
+        if old == new {
+            return Ok(());
+        }
+
+        // Meanwhile, neither the old owners nor the new ones get a permission that is meant for the others.
+        fs::fchmod(&self.fd, Mode::from_raw_mode(old.mode & new.mode)).map_err(fault)?;
+        fs::fchown(&self.fd, Some(Uid::from_raw(new.user)), Some(Gid::from_raw(new.group))).map_err(fault)?;
+        fs::fchmod(&self.fd, Mode::from_raw_mode(new.mode)).map_err(fault)?;
+        self.sync()
+    }
+
+    pub(crate) fn attributes(&self) -> Result<FileAttributes, FileFailure> {
+        let stat = fs::fstat(&self.fd).map_err(|error| system_error("checking a directory", error))?;
+        Ok(FileAttributes { user: stat.st_uid, group: stat.st_gid, mode: stat.st_mode & 0o7777 })
+    }
+
+    /// Makes completed renames and links in the folder durable.
+    pub(crate) fn sync(&self) -> Result<(), FileFailure> {
+        fs::fsync(&self.fd).map_err(|error| system_error("syncing a directory", error))
+    }
+}
+
+/// Opens the folder with `openat2`, which rejects symbolic links in the whole path.
+fn open_directly(parts: &[&str]) -> Result<OwnedFd, Errno> {
+    let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
+    fs::openat2(CWD, format!("/{}", parts.join("/")), FOLDER, Mode::empty(), resolve)
+}
+
+/// Opens the folder part by part. Needed on kernels without `openat2`, to create missing folders, and to name
+/// the part that fails. Returns `None` if a folder is missing and there are no attributes for `new` ones.
+fn walk(parts: &[&str], new: Option<FileAttributes>) -> Result<Option<OpenFolder>, FileFailure> {
+    let fault = |error| system_error(&format!("opening /{}", parts.join("/")), error);
+    let mut fd = fs::openat(CWD, "/", TRAVERSE, Mode::empty())
+        .map_err(|error| system_error("opening the root directory", error))?;
+
+    let mut path = String::new();
+    let mut made = Vec::new();
+    for part in parts {
+        path.extend(["/", part]);
+        let refuse = |what| FileFailure::new(FileCode::PathRefused, format!("{path} {what}"));
+        fd = match fs::openat(&fd, *part, TRAVERSE, Mode::empty()) {
+            Ok(next) => next,
+            Err(Errno::NOENT) => {
+                let Some(new) = new else { return Ok(None) };
+                let (next, is_new) = make(&fd, part, new)?;
+                if is_new {
+                    made.push(path.clone());
+                }
+                next
+            }
+            Err(_) if kind(&fd, part) == Some(FileType::Symlink) => return Err(refuse("is a symbolic link")),
+            Err(Errno::NOTDIR | Errno::LOOP) => return Err(refuse("is not a directory")),
+            Err(error) => return Err(fault(error)),
+        };
+    }
+
+    // Reopen the last folder: `O_PATH` descriptors can't be read or synced.
+    let fd = fs::openat(&fd, ".", FOLDER, Mode::empty()).map_err(fault)?;
+    Ok(Some(OpenFolder { fd, made }))
+}
+
+fn kind(folder: &OwnedFd, name: &str) -> Option<FileType> {
+    let stat = fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
+    Some(FileType::from_raw_mode(stat.st_mode))
+}
+
+/// Creates a folder and opens it. Returns false if another process created it first.
+fn make(parent: &OwnedFd, name: &str, new: FileAttributes) -> Result<(OwnedFd, bool), FileFailure> {
+    let fault = |error| system_error(&format!("creating the directory {name}"), error);
+    let is_new = match fs::mkdirat(parent, name, Mode::RWXU) {
+        Ok(()) => true,
+        Err(Errno::EXIST) => false,
+        Err(error) => return Err(fault(error)),
+    };
+
+    let fd = fs::openat(parent, name, FOLDER, Mode::empty()).map_err(fault)?;
+    if is_new {
+        set_attributes(&fd, name, new)?;
+    }
+    Ok((fd, is_new))
+}
+
+/// Sets the owner and permissions of a folder that was just created.
+///
+/// A process with write access to the parent could have replaced the folder before it was opened. A folder
+/// that isn't empty, or doesn't have the owner and mode of a new one, is therefore rejected.
+pub(super) fn set_attributes(folder: &OwnedFd, name: &str, new: FileAttributes) -> Result<(), FileFailure> {
+    let fault = |error| system_error(&format!("creating the directory {name}"), error);
+    let stat = fs::fstat(folder).map_err(fault)?;
+
+    let is_ours = stat.st_uid == rustix::process::geteuid().as_raw();
+    // The mask leaves out the set-group-ID bit, which the folder may have inherited from its parent.
+    let is_private = stat.st_mode & 0o5777 == 0o700;
+    let mut entries = Dir::read_from(folder).map_err(fault)?;
+    let is_empty =
+        entries.all(|entry| entry.is_ok_and(|entry| matches!(entry.file_name().to_bytes(), b"." | b"..")));
+    if !is_ours || !is_private || !is_empty {
+        let reason =
+            format!("the directory {name} was replaced by another process while it was being created");
+        return Err(FileFailure::new(FileCode::PathRefused, reason));
+    }
+
+    fs::fchown(folder, Some(Uid::from_raw(new.user)), Some(Gid::from_raw(new.group))).map_err(fault)?;
+    fs::fchmod(folder, Mode::from_raw_mode(new.mode)).map_err(fault)
+}
+
+/// The error for a failed system call. `doing` says what was attempted.
+pub(super) fn system_error(doing: &str, error: Errno) -> FileFailure {
+    let code = match error {
+        Errno::NOSPC | Errno::DQUOT | Errno::FBIG => FileCode::NoSpace,
+        Errno::LOOP => FileCode::PathRefused,
+        _ => FileCode::Io,
+    };
+    FileFailure::new(code, format!("{doing}: {error}"))
+}
+
+/// Maximum number of folders kept open during a request.
+const MAX_FOLDERS: usize = 64;
+
+/// The folders of one request. A folder stays open, so renaming it has no effect on the request.
+#[derive(Debug, Default)]
+pub(crate) struct FolderCache(HashMap<String, Arc<OpenFolder>>);
+
+impl FolderCache {
+    /// The folder that contains `path`, or `None` if it doesn't exist.
+    pub(crate) fn open(&mut self, path: &FilePath) -> Result<Option<Arc<OpenFolder>>, FileFailure> {
+        if let Some(known) = self.0.get(path.folder()) {
+            return Ok(Some(Arc::clone(known)));
+        }
+        Ok(OpenFolder::open(path)?.map(|folder| self.keep(path, folder)))
+    }
+
+    /// The folder that contains `path`. Creates missing folders with these attributes.
+    pub(crate) fn open_or_make(
+        &mut self,
+        path: &FilePath,
+        new: FileAttributes,
+    ) -> Result<Arc<OpenFolder>, FileFailure> {
+        if let Some(known) = self.0.get(path.folder()) {
+            return Ok(Arc::clone(known));
+        }
+
+        let folder = OpenFolder::open_or_make(path, new)?;
+        Ok(self.keep(path, folder))
+    }
+
+    /// Closes a folder that was removed.
+    pub(crate) fn forget(&mut self, folder: &FilePath) {
+        self.0.remove(folder.as_str());
+    }
+
+    fn keep(&mut self, path: &FilePath, folder: OpenFolder) -> Arc<OpenFolder> {
+        let folder = Arc::new(folder);
+        // This bounds the number of open file descriptors. A folder that is needed later is opened again.
+        if self.0.len() == MAX_FOLDERS {
+            self.0.clear();
+        }
+        self.0.insert(path.folder().to_owned(), Arc::clone(&folder));
+        folder
+    }
+}

@@ -1,0 +1,152 @@
+//! Decides whether the files that leave a module are deleted, restored or kept.
+//!
+//! Deleting a file that the machine had before the module can break a service, and restoring it can bring back
+//! settings that were withdrawn on purpose. So only a rollback or the operator decides about such a file. Until
+//! then it is *held*, and so are the owned files that leave with it, because they may refer to each other.
+
+use super::declaration::Declarations;
+use super::disk::{FilePath, FolderCache};
+use super::job::FileChange;
+use super::database::{FileEntry, Original};
+use super::writer::{FileWriter, ModuleRequest, RequestKind};
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
+use quartermaster_mesh_proto::plan::WriteMode;
+use quartermaster_mesh_proto::transition::ChangeCause;
+
+/// The list of held files is cut at this length, in bytes, so that it fits into a report.
+const MAX_LIST: usize = 440;
+
+/// What becomes of a file whose whole content is the module's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Disposal {
+    /// It is deleted, unless it is held.
+    Delete,
+    /// The path gets back what it had before the module.
+    Restore,
+    /// It stays as it is, and is no longer managed.
+    Keep,
+}
+
+/// A file that stays until the operator decides.
+struct HeldFile<'a> {
+    path: &'a FilePath,
+    entry: FileEntry,
+    /// The machine had a file there before the module.
+    has_replaced: bool,
+}
+
+impl ModuleRequest {
+    pub(super) fn disposal(&self, path: &FilePath) -> Disposal {
+        let module = &self.declaration.module;
+        if self.kind == RequestKind::Checkpoint || self.declarations.undoes(module, path) {
+            return Disposal::Restore;
+        }
+
+        match self.declarations.cause(module) {
+            ChangeCause::Restore => Disposal::Restore,
+            ChangeCause::Keep => Disposal::Keep,
+            ChangeCause::Ordinary | ChangeCause::Rollback => Disposal::Delete,
+        }
+    }
+}
+
+impl FileEntry {
+    /// Whether a file with this SHA-256 has nothing that others have written.
+    pub(super) fn is_all_ours(&self, sha256: Option<&str>) -> bool {
+        match self.record.write {
+            WriteMode::Owned => true,
+            WriteMode::Seed => sha256 == Some(self.record.sha256.as_str()),
+            // Only a managed file that was owned before has this hash of its whole content.
+            WriteMode::Managed(_) => sha256.is_some() && sha256 == self.history.whole_sha256.as_deref(),
+            WriteMode::Absent | WriteMode::Directory => false,
+        }
+    }
+
+    /// Whether the file at `path` is all the engine's, and is in the place of one that the machine had before.
+    pub(super) fn has_replaced_file(&self, folders: &mut FolderCache, path: &FilePath) -> bool {
+        matches!(self.history.original, Original::Saved(_) | Original::Unknown)
+            && match folders.fingerprint(path) {
+                Ok(found) => found.is_some_and(|found| self.is_all_ours(Some(&found.sha256))),
+                // A file that can't be read may still be there.
+                Err(_) => self.is_all_ours(None),
+            }
+    }
+}
+
+impl FileWriter {
+    /// The failures for those of the leaving `paths` that are held. There are none if the engine has created all
+    /// the files that would be deleted.
+    pub(super) fn held(
+        &self,
+        folders: &mut FolderCache,
+        request: &ModuleRequest,
+        paths: &[FilePath],
+    ) -> Vec<FileChange> {
+        let undecided = |path: &&FilePath| {
+            request.disposal(path) == Disposal::Delete
+                && self.predecessor(&request.declarations, path).is_none()
+        };
+
+        let mut held = Vec::new();
+        for path in paths.iter().filter(undecided) {
+            let Some(entry) = self.database().entry(path) else { continue };
+            let has_replaced = entry.has_replaced_file(folders, path);
+            let is_shared = matches!(entry.record.write, WriteMode::Seed | WriteMode::Managed(_));
+            if has_replaced || !is_shared {
+                held.push(HeldFile { path, entry, has_replaced });
+            }
+        }
+        if !held.iter().any(|file| file.has_replaced) {
+            return Vec::new();
+        }
+
+        // If the list has to be cut, it loses the files that matter least.
+        held.sort_by_key(|file| (!file.has_replaced, !file.entry.record.is_private));
+        let failure = FileFailure::new(FileCode::Other, reason(&request.declarations, &held));
+        let change = |file: &HeldFile<'_>| FileChange {
+            path: file.path.to_string(),
+            job: Err(failure.clone()),
+            is_removal: true,
+            is_optional: request.is_forced,
+        };
+        held.iter().map(change).collect()
+    }
+}
+
+fn reason(declarations: &Declarations, held: &[HeldFile<'_>]) -> String {
+    let files = held.iter().filter(|file| file.entry.record.write.has_content());
+    let files: Vec<_> = files.map(|file| file.describe(declarations)).collect();
+
+    let mut length = 0;
+    let fitting = files.iter().take_while(|file| {
+        length += file.len() + 2;
+        length <= MAX_LIST
+    });
+    let (named, others) = files.split_at(fitting.count().max(1).min(files.len()));
+    let more = match others.len() {
+        0 => String::new(),
+        count => format!(", and {count} more that `engine status` lists"),
+    };
+
+    format!(
+        "not all of these files were created by the mesh, so they stay until you run `apply`, `assign` or \
+         `unassign` with --restore or --keep-files: {}{more}",
+        named.join(", ")
+    )
+}
+
+impl HeldFile<'_> {
+    fn describe(&self, declarations: &Declarations) -> String {
+        let FileEntry { record, history } = &self.entry;
+
+        let mut notes = Vec::from_iter(self.has_replaced.then(|| "existed before".to_owned()));
+        if !history.secrets.is_empty() {
+            notes.push(format!("contains {}", history.secrets.join(" and ")));
+        } else if record.is_private {
+            notes.push("contains a secret".to_owned());
+        }
+
+        let path = declarations.planned_path(self.path);
+        if notes.is_empty() { path.to_owned() } else { format!("{path} ({})", notes.join("; ")) }
+    }
+}

@@ -1,0 +1,56 @@
+//! Finds the old files that are in the way where a change turns a file into a folder, or a folder into a file.
+//!
+//! They have to go before the new files can be staged, but only once those are known to be valid. Until
+//! then, the new paths are planned as if they were free.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use super::disk::FilePath;
+use super::job::FileChange;
+use super::removal::RemovalOutcome;
+use super::writer::FileWriter;
+
+fn is_in_the_way(old: &FilePath, new: &FilePath) -> bool {
+    new.is_below(old.as_str()) || old.is_below(new.as_str())
+}
+
+impl FileWriter {
+    /// Marks the removals that make room for one of the new paths. Returns the paths that are free then.
+    pub(super) fn make_room(
+        &self,
+        removals: &mut [FileChange],
+        new_paths: &[&FilePath],
+    ) -> BTreeSet<FilePath> {
+        let mut obstacles = Vec::new();
+        for job in removals.iter_mut().filter_map(|file| file.job.as_mut().ok()) {
+            // A file that gets its original back, or that stays for its program, makes no room.
+            let vanishes = matches!(job.removal, RemovalOutcome::Removed | RemovalOutcome::Absent);
+            let blocked = new_paths.iter().copied().find(|new| is_in_the_way(&job.path, new));
+            if vanishes && blocked.is_some() {
+                job.makes_room_for = blocked.cloned();
+                obstacles.push(job.path.clone());
+            }
+        }
+
+        let is_freed = |new: &&FilePath| {
+            let is_folder_now = obstacles.iter().any(|old| old.is_below(new.as_str()));
+            obstacles.iter().any(|old| new.is_below(old.as_str()))
+                || (is_folder_now && self.goes_with(new, &obstacles))
+        };
+        new_paths.iter().copied().filter(is_freed).cloned().collect()
+    }
+
+    /// Whether the engine has created a folder, and it has nothing but these files and other such folders.
+    fn goes_with(&self, folder: &FilePath, files: &[FilePath]) -> bool {
+        if !self.database().folders().any(|own| own == folder) {
+            return false;
+        }
+        let Ok(mut entries) = fs::read_dir(folder.as_str()) else { return false };
+
+        entries.all(|entry| {
+            let path = entry.ok().and_then(|entry| FilePath::parse(entry.path().to_str()?).ok());
+            path.is_some_and(|path| files.contains(&path) || self.goes_with(&path, files))
+        })
+    }
+}

@@ -1,0 +1,67 @@
+//! Keeps the original of a file that was deleted with its module, and brings it back on request.
+//!
+//! The ledger keeps such an original until it is back in its place, or until a module finds another file
+//! there, which is then the machine's own. A module that finds none inherits it.
+
+use super::declaration::Declarations;
+use super::disk::{ExistingFile, FilePath, OpenFolder};
+use super::job::{Job, JobResult};
+use super::database::{FileEntry, FileHistory, Original};
+use super::program::reload_for;
+use super::removal::RemovalOutcome;
+use super::writer::FileWriter;
+use quartermaster_mesh_proto::plan::WriteMode;
+use quartermaster_mesh_proto::report::Action;
+use quartermaster_mesh_proto::transition::ChangeCause;
+
+/// What stays in the ledger if a file goes without getting its original back.
+pub(super) fn kept_original(FileEntry { record, history }: &FileEntry) -> Option<FileHistory> {
+    matches!(history.original, Original::Saved(_)).then(|| FileHistory {
+        original: history.original.clone(),
+        on_change: history.on_change.clone(),
+        validate: history.validate.clone(),
+        // A file that was declared absent was deleted on purpose, so no later command brings it back.
+        left_by: (record.write != WriteMode::Absent).then(|| record.module.clone()),
+        ..FileHistory::default()
+    })
+}
+
+impl FileWriter {
+    /// The module that has deleted this file, if an operator has asked for its originals since.
+    pub(super) fn owes_original(&self, declarations: &Declarations, path: &FilePath) -> Option<&String> {
+        let module = self.database().kept_original(path)?.left_by.as_ref()?;
+
+        let is_asked = declarations.cause(module) == ChangeCause::Restore && !declarations.has_plan(module);
+        let is_free = declarations.claimants(path).next().is_none();
+        (is_asked && is_free).then_some(module)
+    }
+
+    /// Makes the job put the kept original back. It never replaces a file.
+    pub(super) fn plan_return(&self, mut job: Job) -> JobResult {
+        let Some(FileHistory { original: Original::Saved(saved), on_change, validate, .. }) = &job.kept
+        else {
+            return Ok(job);
+        };
+
+        let is_taken = match OpenFolder::open(&job.path)? {
+            // Whatever is not a regular file takes the place too.
+            Some(folder) => !matches!(ExistingFile::open(&folder, job.path.name()), Ok(None)),
+            None => false,
+        };
+        if is_taken {
+            job.removal = RemovalOutcome::Left;
+            job.kept_next = job.kept.clone().map(|kept| FileHistory { left_by: None, ..kept });
+            return Ok(job);
+        }
+
+        let file = self.store.load(saved)?;
+        job.notifications = on_change.iter().cloned().chain(reload_for(job.path.as_str())).collect();
+        job.validate.clone_from(validate);
+        job.action = Action::Seeded;
+        job.removal = RemovalOutcome::Restored;
+        job.sha256 = file.sha256();
+        job.content = Some(file);
+        job.kept_next = None;
+        Ok(job)
+    }
+}

@@ -1,0 +1,85 @@
+//! Knows whether a module's next write is a rollback, which no `validate` command can refuse.
+//!
+//! A revision stays marked as a rollback until the next one comes. Its files may change meanwhile, for example
+//! with the item of another module, and must then be valid. So the mark only counts for the first write.
+//!
+//! Nor does it count for a revision, secrets or items that could not be written when they were new. Those have
+//! a checkpoint, from which the machine gets back what it really had.
+
+use super::declaration::Declarations;
+use super::database::{Checkpoint, DatabaseError};
+use super::writer::FileWriter;
+use quartermaster_mesh_proto::engine_socket::RevisionId;
+
+/// What the client says of a module's present revision.
+#[derive(Clone, Copy)]
+pub(super) struct Announced {
+    pub revision: RevisionId,
+    /// The revision with its secrets and the items of other modules, if it has any and could be filled.
+    pub inputs: Option<RevisionId>,
+    /// A rollback has brought the revision back.
+    pub is_rollback: bool,
+    /// Nothing has changed but secrets or items that were rolled back.
+    pub is_undone: bool,
+    pub is_blocked: bool,
+}
+
+impl FileWriter {
+    /// Selects the checkpoints of what was announced, and notes whether the next write is a rollback.
+    pub(super) fn follow(&mut self, module: &str, announced: Announced) -> Result<(), DatabaseError> {
+        let Announced { revision, inputs, is_rollback, is_undone, is_blocked } = announced;
+        let rolled_back_to = is_rollback.then_some(revision);
+
+        let is_new_rollback = is_rollback && self.database().change_of(module).rolled_back_to != rolled_back_to;
+        if let Some(inputs) = inputs.filter(|_| !is_undone && !is_new_rollback) {
+            self.drop_past_checkpoint(module, inputs)?;
+        }
+        self.enter(module, revision, inputs)?;
+
+        // A module that is blocked before it has read its values doesn't know their revision.
+        if is_blocked && revision.values.is_none() {
+            return Ok(());
+        }
+        let was_refused = self.database().checkpoints(module).iter().any(|one| Some(one.revision) == inputs);
+        self.expect_files(module, rolled_back_to, is_undone && !was_refused)
+    }
+
+    /// Makes the present files those that a rollback brings back, if it returns to what is blocked now.
+    pub(super) fn keep_files(&mut self, module: &str, blocked: Announced) -> Result<(), DatabaseError> {
+        // No command has refused a rollback, so the next attempt must still count as one.
+        let is_rollback_due = self.database().change_of(module).is_rollback_due;
+        if let Some(inputs) = blocked.inputs.filter(|_| !is_rollback_due) {
+            self.begin_checkpoint(module, inputs)?;
+        }
+        self.begin_checkpoint(module, blocked.revision)
+    }
+
+    /// `rolled_back_to` is the revision of the files that follow, if a rollback has brought it back. With
+    /// `is_undone`, they follow a rollback of secrets or of another module's items.
+    pub(super) fn expect_files(
+        &mut self,
+        module: &str,
+        rolled_back_to: Option<RevisionId>,
+        is_undone: bool,
+    ) -> Result<(), DatabaseError> {
+        let has_checkpoint = self.database().checkpoints(module).iter().any(Checkpoint::is_current);
+
+        self.store.edit_change(module, |record| {
+            let is_known = record.rolled_back_to == rolled_back_to;
+            let is_due = if is_known { record.is_rollback_due } else { !has_checkpoint };
+            record.is_rollback_due = is_undone || (rolled_back_to.is_some() && is_due);
+            record.rolled_back_to = rolled_back_to;
+        })
+    }
+
+    /// Forgets the rollbacks of modules that have left the machine.
+    pub(super) fn drop_rollbacks(&mut self, declarations: &Declarations) -> Result<(), DatabaseError> {
+        let known = self.database().changes().map(|(module, _)| module.clone());
+        let gone: Vec<_> = known.filter(|module| !declarations.has_plan(module)).collect();
+
+        for module in gone {
+            self.expect_files(&module, None, false)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,208 @@
+//! Removes the files of modules that are no longer assigned, and tells the client how far that has come.
+//!
+//! No request asks for this: it follows from the declarations. A removal is complete when the files are dealt
+//! with and the module has no pending restart, reload or command.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use super::{Engine, RETRY_INTERVAL, or_logged};
+use crate::engine::declaration::Declarations;
+use crate::engine::database::DatabaseError;
+use crate::engine::removal::{RemovalOutcome, UNKNOWN_ORIGINAL};
+use crate::engine::writer::{FileWriter, ModuleRequest};
+use quartermaster_mesh_proto::engine_socket::RemainingModules;
+
+/// What is left to do after the declarations have changed.
+struct RemovalPass {
+    /// The modules that have files to remove.
+    modules: Vec<String>,
+    /// No unfinished change is left to undo.
+    is_settled: bool,
+}
+
+impl Engine {
+    /// Removes files whenever the declarations change, and again after a failure.
+    pub(super) async fn follow_declarations(self: &Arc<Self>) {
+        let mut receiver = self.declarations.clone();
+        receiver.mark_changed();
+
+        let mut is_done = true;
+        loop {
+            tokio::select! {
+                changed = receiver.changed() => if changed.is_err() { return },
+                () = tokio::time::sleep(RETRY_INTERVAL), if !is_done => {}
+            }
+            is_done = self.remove_undeclared().await;
+        }
+    }
+
+    /// The declarations, unless they are a saved copy that may be out of date. That is no basis for removals.
+    fn latest(&self) -> Option<Arc<Declarations>> {
+        self.declarations.borrow().clone().filter(|latest| !latest.is_old)
+    }
+
+    /// Starts the removals that are due. Returns false if there may be more to do later.
+    async fn remove_undeclared(self: &Arc<Self>) -> bool {
+        let RemovalPass { modules, is_settled } = match self.on_disk(Self::find_removals).await {
+            Ok(pass) => pass,
+            Err(error) => {
+                tracing::error!(error, "could not remove files that are no longer in any module's plan");
+                *self.removal_error.lock() = Some(error);
+                return false;
+            }
+        };
+
+        let is_done = modules.is_empty() && is_settled;
+        if is_done {
+            *self.removal_error.lock() = None;
+        }
+        for module in modules {
+            self.catch_up(module);
+        }
+        is_done
+    }
+
+    fn find_removals(&self, writer: &mut FileWriter) -> Result<RemovalPass, DatabaseError> {
+        let is_settled = writer.settle_all();
+        let Some(declarations) = self.latest() else {
+            return Ok(RemovalPass { modules: Vec::new(), is_settled });
+        };
+
+        // Modules that have left lose what was saved for rollbacks and, with `--keep-files`, their
+        // pending actions.
+        writer.drop_checkpoints(&declarations)?;
+        writer.drop_rollbacks(&declarations)?;
+        writer.drop_notifications(&declarations)?;
+        self.replaced.lock().forget_notified(writer.database());
+        self.objections.lock().retain(|module, _| !declarations.has_plan(module));
+
+        // This deletes the saved copies of large files to which the ledger no longer refers.
+        writer.store.sweep_large();
+        self.status_changed.notify_one();
+
+        // Abandoned files are no longer declared, and no write request is expected that would remove them.
+        Ok(RemovalPass { modules: writer.abandoned(&declarations).into_keys().collect(), is_settled })
+    }
+
+    /// Removes a module's abandoned files and runs its pending actions. That happens in a task of its own, so
+    /// that a slow program delays no module of another one.
+    pub(super) fn catch_up(self: &Arc<Self>, module: String) {
+        let is_waiting_already = !self.catching_up.lock().insert(module.clone());
+        if is_waiting_already {
+            return;
+        }
+
+        let engine = Arc::clone(self);
+        tokio::spawn(async move {
+            if let Err(error) = engine.remove_and_notify(&module).await {
+                tracing::error!(
+                    module,
+                    error,
+                    "could not remove files that are no longer in any module's plan"
+                );
+                *engine.removal_error.lock() = Some(error);
+            }
+            engine.status_changed.notify_one();
+        });
+    }
+
+    async fn remove_and_notify(self: &Arc<Self>, module: &str) -> Result<(), String> {
+        let module_turn = self.module_turn(module).await;
+        self.catching_up.lock().remove(module);
+
+        let name = module.to_owned();
+        let removal = self.on_disk(move |engine, writer| {
+            let latest = engine.latest().filter(|latest| writer.abandoned(latest).contains_key(&name));
+            Ok(latest.map(|latest| ModuleRequest::removal(latest, &name)))
+        });
+
+        if let Some(request) = removal.await? {
+            self.carry_out(&module_turn, request).await?;
+        } else if !self.pending_of(module).await.is_empty() {
+            let (turn, _) = self.program_turn(module, self.declaration(module)).await?;
+            turn.release_validators();
+            self.run_pending(&turn, module, Some(module_turn.since)).await;
+        }
+        Ok(())
+    }
+
+    /// Logs the writer's latest removals, and adds them to the status. Returns whether one has succeeded.
+    pub(super) fn note_removals(&self, writer: &mut FileWriter) -> bool {
+        let has_removed = writer.removed.iter().any(|file| file.result.is_ok());
+        for file in std::mem::take(&mut writer.removed) {
+            let module = &file.module;
+            let path = &file.path;
+            match &file.result {
+                Ok(RemovalOutcome::OriginalUnknown) => {
+                    tracing::warn!(
+                        module,
+                        path,
+                        error = UNKNOWN_ORIGINAL,
+                        "a file is no longer declared, but could not be removed"
+                    );
+                }
+                Ok(outcome) => tracing::info!(module, path, ?outcome, "a file is no longer declared"),
+                Err(error) => {
+                    tracing::warn!(module, path, %error, "a file is no longer declared, but could not be removed");
+                }
+            }
+
+            self.status.lock().add_removed(&file);
+            self.status_changed.notify_one();
+        }
+        has_removed
+    }
+
+    /// The modules that have a plan or aren't completely removed; `None` until that is known.
+    pub(super) async fn remaining(self: &Arc<Self>) -> Option<RemainingModules> {
+        let found = self.on_disk(|engine, writer| {
+            let Some(declarations) = engine.latest() else { return Ok(None) };
+            Ok(Some(engine.list_remaining(writer, &declarations)))
+        });
+        or_logged(found.await)
+    }
+
+    fn list_remaining(&self, writer: &FileWriter, declarations: &Declarations) -> RemainingModules {
+        let mut modules = RemainingModules::new();
+        let mut add = |module: &str, failure: Option<String>| {
+            let first_failure = modules.entry(module.to_owned()).or_default();
+            if first_failure.is_none() {
+                *first_failure = failure;
+            }
+        };
+        let not_removed = |path: &str, why: &str| {
+            format!("{} could not be removed: {why}", path.strip_prefix(&self.prefix).unwrap_or(path))
+        };
+
+        for (module, paths) in writer.abandoned(declarations) {
+            for path in paths {
+                let failure = writer.failed_removals.get(&path).map(|failure| failure.reason.clone());
+                let failure = failure.or_else(|| self.removal_error.lock().clone());
+                add(&module, failure.map(|why| not_removed(path.as_str(), &why)));
+            }
+        }
+
+        for module in writer.database().modules_with_pending() {
+            add(module, self.notification_failure(&writer.database().pending_of(module)));
+        }
+
+        for (module, objection) in &*self.objections.lock() {
+            add(module, objection.reason.clone());
+        }
+
+        // A file whose record can't be read is never removed.
+        for row in &writer.database().unreadable {
+            if let Some((module, path)) = row.module.as_deref().zip(row.file())
+                && Path::new(path).exists()
+            {
+                add(module, Some(not_removed(path, &row.why)));
+            }
+        }
+
+        // A module with a plan isn't being removed, so it is listed without a failure.
+        let planned = declarations.iter().filter(|declaration| declaration.has_plan);
+        modules.extend(planned.map(|declaration| (declaration.module.clone(), None)));
+        modules
+    }
+}

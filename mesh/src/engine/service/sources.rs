@@ -1,0 +1,208 @@
+//! Declarations from a folder, instead of the assignments in NATS.
+//!
+//! The folder has one file `<escaped module name>.json` for each module, in the format of an assignment, and
+//! is polled. Deleting that file removes the module; making it invalid changes nothing. The field
+//! `removal` stands for the options `--restore` and `--keep-files`.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use serde::Deserialize;
+use tokio::sync::watch;
+
+use crate::engine::declaration::{Declaration, Declarations};
+use quartermaster_mesh_proto::message::decode;
+use quartermaster_mesh_proto::transition::{Arrival, ChangeCause, Transition};
+use quartermaster_mesh_proto::{is_name, unesc};
+
+/// Maximum size of a declaration file, in bytes.
+const MAX_DECLARATION: u64 = 8 * 1024 * 1024;
+
+/// Publishes the current declarations.
+pub(super) type DeclarationsSender = watch::Sender<Option<Arc<Declarations>>>;
+
+#[derive(Deserialize)]
+struct RemovalField {
+    removal: Option<RemovalChoice>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+enum RemovalChoice {
+    Restore,
+    KeepFiles,
+}
+
+/// What is compared to detect that a file has changed.
+#[derive(PartialEq, Eq)]
+struct FileVersion {
+    path: PathBuf,
+    inode: u64,
+    size: u64,
+    /// Seconds and nanoseconds.
+    modified: (i64, i64),
+}
+
+/// Checks the folder periodically and publishes changes. Never ends.
+pub(super) async fn follow_folder(
+    node: String,
+    folder: PathBuf,
+    interval: Duration,
+    sender: DeclarationsSender,
+) -> Result<(), String> {
+    let mut reader = FolderReader::new(node, folder);
+    loop {
+        if let Some(declarations) = reader.read_changes() {
+            sender.send_replace(Some(Arc::new(declarations)));
+        }
+        tokio::time::sleep(interval).await;
+    }
+}
+
+/// The folder and the declarations last read from it, by module.
+struct FolderReader {
+    node: String,
+    folder: PathBuf,
+    versions: Option<BTreeMap<String, FileVersion>>,
+    declared: BTreeMap<String, Arc<Declaration>>,
+    arrivals: BTreeMap<String, Arrival>,
+    /// The last attempt to list the folder failed, so another failure isn't logged.
+    is_unreadable: bool,
+}
+
+impl FolderReader {
+    const fn new(node: String, folder: PathBuf) -> Self {
+        Self {
+            node,
+            folder,
+            versions: None,
+            declared: BTreeMap::new(),
+            arrivals: BTreeMap::new(),
+            is_unreadable: false,
+        }
+    }
+
+    /// Reads changed files. Returns `None` if nothing changed or the folder can't be read.
+    fn read_changes(&mut self) -> Option<Declarations> {
+        let versions = match self.list() {
+            Ok(versions) => versions,
+            Err(error) => {
+                if !self.is_unreadable {
+                    self.is_unreadable = true;
+                    tracing::warn!(folder = %self.folder.display(), %error, "could not read the directory of \
+                        module declarations; the last loaded declarations stay in use");
+                }
+                return None;
+            }
+        };
+        self.is_unreadable = false;
+        if self.versions.as_ref() == Some(&versions) {
+            return None;
+        }
+
+        let before = self.versions.take().unwrap_or_default();
+        self.declared.retain(|module, _| versions.contains_key(module));
+        self.arrivals.retain(|module, _| versions.contains_key(module));
+        for (module, version) in &versions {
+            if before.get(module) != Some(version) {
+                self.read(module, version);
+            }
+        }
+
+        self.versions = Some(versions);
+        let mut declarations = Declarations::new(self.declared.clone());
+        declarations.arrivals.clone_from(&self.arrivals);
+        Some(declarations)
+    }
+
+    fn list(&self) -> io::Result<BTreeMap<String, FileVersion>> {
+        let mut versions = BTreeMap::new();
+        for entry in fs::read_dir(&self.folder)? {
+            let entry = entry?;
+            let name = entry.file_name();
+            let module = name.to_str().and_then(|name| name.strip_suffix(".json")).and_then(unesc);
+            let Some(module) = module.filter(|module| is_name(module)) else { continue };
+
+            // The file may have been deleted since it was listed.
+            let Ok(file) = entry.metadata() else { continue };
+            if file.is_file() {
+                let modified = (file.mtime(), file.mtime_nsec());
+                let version =
+                    FileVersion { path: entry.path(), inode: file.ino(), size: file.len(), modified };
+                versions.insert(module, version);
+            }
+        }
+        Ok(versions)
+    }
+
+    fn parse(&self, module: &str, file: &FileVersion) -> Result<(Declaration, ChangeCause), String> {
+        if file.size > MAX_DECLARATION {
+            return Err(format!("the file is larger than {MAX_DECLARATION} bytes"));
+        }
+
+        let text = fs::read(&file.path).map_err(|error| error.to_string())?;
+        // The 0 takes the place of the revision that an assignment has in its bucket.
+        let declaration =
+            Declaration::read(&self.node, module, &text, 0).map_err(|fault| fault.to_string())?;
+
+        let field =
+            decode::<RemovalField>(&text).map_err(|_| "removal: must be `restore` or `keep-files`")?;
+        let cause = match field.removal {
+            None => ChangeCause::Ordinary,
+            Some(RemovalChoice::Restore) => ChangeCause::Restore,
+            Some(RemovalChoice::KeepFiles) => ChangeCause::Keep,
+        };
+        Ok((declaration, cause))
+    }
+
+    fn read(&mut self, module: &str, file: &FileVersion) {
+        match self.parse(module, file) {
+            Ok((declaration, cause)) => {
+                let transition = Transition { cause, ..Transition::default() };
+                self.arrivals.insert(module.to_owned(), Arrival { serial: 0, transition });
+                self.declared.insert(module.to_owned(), Arc::new(declaration));
+            }
+            Err(error) => {
+                tracing::warn!(
+                    module,
+                    error,
+                    "ignoring an invalid module declaration; the last valid one stays in use"
+                );
+
+                // Without any declaration, the module's files would be removed.
+                let unreadable = || Arc::new(Declaration::unreadable(module.to_owned()));
+                self.declared.entry(module.to_owned()).or_insert_with(unreadable);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn an_invalid_declaration_changes_nothing() {
+        let folder = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| fs::write(folder.path().join(name), text).unwrap();
+        let mut reader = FolderReader::new("web1".to_owned(), folder.path().to_owned());
+        let has_files = |declarations: &Declarations, module: &str| {
+            declarations.get(module).map(|declaration| declaration.files.is_some())
+        };
+        write("forge.json", r#"{"node":"web1","module":"forge"}"#);
+        assert_eq!(has_files(&reader.read_changes().unwrap(), "forge"), Some(true));
+        assert!(reader.read_changes().is_none());
+        write("forge.json", "not JSON");
+        write("hub.json", r#"{"node":"web2","module":"hub"}"#);
+        let declarations = reader.read_changes().unwrap();
+        assert_eq!(has_files(&declarations, "forge"), Some(true), "the last valid one stays in use");
+        assert_eq!(has_files(&declarations, "hub"), Some(false), "without one, no file is removed");
+        fs::remove_file(folder.path().join("forge.json")).unwrap();
+        assert_eq!(has_files(&reader.read_changes().unwrap(), "forge"), None);
+    }
+}

@@ -1,0 +1,530 @@
+//! Decides what a requested file should become.
+//!
+//! The result is a [`Job`], with the new content and the file's next entry in the ledger. Most cases here are
+//! changes of write mode or module, which must keep enough in that entry to be rolled back.
+//!
+//! An entry has a record of the last write and a history. There, `original` is what the path had before it
+//! was first owned (`Intact` if it never was), `displaced` is an owned file's last state in another mode or
+//! module, and `undeclared` has the attributes from before the module declared them.
+
+use std::collections::BTreeSet;
+
+use super::declaration::{DeclaredAttributes, DeclaredFile};
+use super::disk::{ExistingFile, FileAttributes, FilePath, FolderCache, OpenFolder};
+use super::job::{Job, JobResult};
+use super::database::{FileEntry, FileHistory, FileRecord, FileState, DatabaseStore, Original};
+use super::ownership::PathAccess;
+use super::program::reload_for;
+use super::removal::{Remains, undo_action, without_our_part};
+use super::shared::{SharedFile, has_leftover_secret, tightened};
+use super::writer::{FileWriter, ModuleRequest, digest};
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure, RenderedFile};
+use quartermaster_mesh_proto::plan::{Managed, OnChange, WriteMode};
+use quartermaster_mesh_proto::report::Action;
+use quartermaster_mesh_proto::transition::ChangeCause;
+
+/// A requested file, and the state that its new content starts from.
+struct Draft<'a> {
+    store: &'a DatabaseStore,
+    module: &'a str,
+    file: &'a DeclaredFile,
+    requested: &'a RenderedFile,
+    declared: DeclaredAttributes,
+    is_rollback: bool,
+    /// The file's entry in the ledger.
+    previous: Option<FileEntry>,
+    /// The file's attributes, if it exists.
+    existing: Option<FileAttributes>,
+    /// The file with its content, if that was needed.
+    found: Option<FileState>,
+    /// Number of hard links.
+    links: u64,
+    /// The state is not that on disk, but the one from before the file became owned.
+    is_rewound: bool,
+}
+
+/// What a file should become.
+struct Wanted {
+    entry: FileEntry,
+    /// `None` leaves a seed file as it is.
+    file: Option<FileState>,
+    note: Option<String>,
+}
+
+/// Records a file's new `on-change` action, and whether its unit was stopped, so that a rollback can stop it
+/// again.
+pub(super) fn record_on_change(history: &mut FileHistory, file: &DeclaredFile, request: &ModuleRequest) {
+    if history.on_change == file.on_change {
+        return;
+    }
+
+    let unit = file.on_change.as_ref().and_then(OnChange::started_unit);
+    history.was_stopped = unit.is_some_and(|unit| request.stopped_units.contains(unit));
+    history.on_change.clone_from(&file.on_change);
+}
+
+impl FileWriter {
+    /// Finds the declaration of a job's path, and checks that the module may write it. Returns `None`, and notes
+    /// why, if the path has moved to another module.
+    fn admit<'a>(
+        &self,
+        request: &'a ModuleRequest,
+        job: &mut Job,
+    ) -> Result<Option<&'a DeclaredFile>, FileFailure> {
+        let holder = self.database().file(&job.path).map(|record| record.module.as_str());
+        match request.declarations.access(&request.declaration, &job.path, holder)? {
+            PathAccess::Write(file) => self.roots.admit(&job.path).map(|()| Some(file)),
+            PathAccess::MovedTo(module) => {
+                job.note = Some(format!("the file now belongs to the module {module}"));
+                Ok(None)
+            }
+        }
+    }
+
+    /// Like [`Self::plan`], for a directory or a file that must be absent.
+    pub(super) fn plan_without_content(
+        &self,
+        folders: &mut FolderCache,
+        request: &ModuleRequest,
+        path: &FilePath,
+    ) -> JobResult {
+        let mut job = Job::new(self.database(), path.clone());
+        match self.admit(request, &mut job)? {
+            None => Ok(job),
+            Some(file) if file.write == WriteMode::Directory => self.plan_directory(request, file, job),
+            Some(file) => self.plan_absence(folders, request, file, job),
+        }
+    }
+
+    /// Compares a file with the requested content. The job has the new content if they differ. The paths in
+    /// `freed` count as empty.
+    pub(super) fn plan(
+        &self,
+        folders: &mut FolderCache,
+        request: &ModuleRequest,
+        requested: &RenderedFile,
+        freed: &BTreeSet<FilePath>,
+    ) -> JobResult {
+        if digest(&requested.content) != requested.sha256 {
+            return Err(FileFailure::new(FileCode::HashMismatch, "the content does not match its hash"));
+        }
+        let path = FilePath::parse(&requested.path)
+            .map_err(|error| FileFailure::new(FileCode::PathRefused, error.to_string()))?;
+
+        let mut job = Job::new(self.database(), path.clone());
+        let Some(file) = self.admit(request, &mut job)? else { return Ok(job) };
+        if !file.write.has_content() {
+            return Err(FileFailure::new(
+                FileCode::NotDeclared,
+                "the module's plan has no content for this path",
+            ));
+        }
+
+        let module = &request.declaration.module;
+        let mut draft = Draft {
+            store: &self.store,
+            module,
+            file,
+            requested,
+            declared: DeclaredAttributes::new(&self.accounts, file, requested.sensitive || file.is_secret)?,
+            is_rollback: request.declarations.cause(module) == ChangeCause::Rollback,
+            previous: job.previous.clone().filter(|entry| entry.record.write != WriteMode::Directory),
+            existing: None,
+            found: None,
+            links: 1,
+            is_rewound: false,
+        };
+
+        job.needs_room = freed.contains(&path);
+        let folder = if job.needs_room { None } else { folders.open(&path)? };
+        if let Some(folder) = &folder {
+            draft.read(folder)?;
+        }
+        let on_disk = draft.found.clone();
+        if let Some(previous) = &mut draft.previous {
+            // A crash during a change of format may have left the entry ahead of the file.
+            self.store.recover(previous, on_disk.as_ref())?;
+        }
+        draft.rewind()?;
+        let explicit = draft.declared;
+        draft.protect_secret();
+
+        let Wanted { mut entry, file: wanted, note } = draft.wanted()?;
+        record_on_change(&mut entry.history, file, request);
+        entry.history.validate.clone_from(&file.validate);
+        entry.history.secrets.clone_from(&requested.secrets);
+        entry.history.declared = Some(explicit);
+        job.validate.clone_from(&file.validate);
+        job.planned.clone_from(&file.on_change);
+        job.note = note;
+        job.next = Some(entry);
+
+        let Some(wanted) = wanted else { return Ok(job) };
+        let is_as_requested = wanted.large.is_none() && wanted.content == requested.content;
+        job.sha256 = if is_as_requested { requested.sha256.clone() } else { wanted.sha256() };
+        if on_disk.as_ref() == Some(&wanted) {
+            job.action = Action::Unchanged;
+            return Ok(job);
+        }
+
+        job.action = draft.action(wanted.attributes);
+        job.note = job.note.or_else(|| draft.tightened_note(wanted.attributes));
+
+        job.notifications.extend(file.on_change.clone());
+        job.notifications.extend(reload_for(path.as_str()));
+        if let Some(previous) = &job.previous
+            && draft.is_rollback
+        {
+            // The program that was told of the change must also learn that it is taken back.
+            job.notifications.extend(undo_action(&request.declarations, previous));
+        }
+
+        job.content = Some(wanted);
+        job.folder = folder;
+        Ok(job)
+    }
+}
+
+impl DatabaseStore {
+    /// Saves what a path would have without the engine. `record` is that of the file that was `found` there.
+    pub(super) fn original(
+        &self,
+        path: &FilePath,
+        record: Option<&FileRecord>,
+        found: &FileState,
+        links: u64,
+    ) -> Result<Original, FileFailure> {
+        // With an unreadable record, the content may be the engine's own.
+        if self.database().is_unreadable(path) {
+            return Ok(Original::Unknown);
+        }
+
+        // `without_our_part` gives what would remain if the file's earlier module were removed.
+        Ok(match record.map(|record| without_our_part(record, found, links)) {
+            Some(Ok(Remains::Nothing)) => Original::Absent,
+            Some(Ok(Remains::File(rest, _))) => Original::Saved(self.save(&rest)?),
+            // A managed file that is damaged is saved as it is.
+            Some(Ok(Remains::Untouched(_)) | Err(_)) | None => Original::Saved(self.save(found)?),
+        })
+    }
+}
+
+impl Draft<'_> {
+    const fn is_private(&self) -> bool {
+        self.requested.sensitive || self.file.is_secret
+    }
+
+    fn record(&self) -> Option<&FileRecord> {
+        self.previous.as_ref().map(|previous| &previous.record)
+    }
+
+    /// The record, unless the file was written in a different way.
+    fn same_mode_record(&self) -> Option<&FileRecord> {
+        self.record().filter(|record| record.is_written_as(&self.file.write))
+    }
+
+    /// The attributes that the file gets back if it is missing.
+    fn recorded_attributes(&self) -> Option<FileAttributes> {
+        let deleted = self.record().filter(|record| record.write == WriteMode::Absent);
+        self.same_mode_record().or(deleted)?.last_attributes()
+    }
+
+    /// Whether this module has written the file in the same way before.
+    fn is_ours(&self) -> bool {
+        self.same_mode_record().is_some_and(|record| record.module == self.module)
+    }
+
+    fn was_managed(&self) -> bool {
+        self.record().is_some_and(|record| matches!(record.write, WriteMode::Managed(_)))
+    }
+
+    /// Reads as much of the file on disk as its write mode needs.
+    fn read(&mut self, folder: &OpenFolder) -> Result<(), FileFailure> {
+        let name = self.file.path.name();
+        let Some(existing) = ExistingFile::open(folder, name)? else { return Ok(()) };
+
+        let attributes = existing.attributes;
+        self.existing = Some(attributes);
+        self.links = existing.links;
+
+        let needs_content = match self.file.write {
+            WriteMode::Managed(_) => true,
+            WriteMode::Owned => !existing.is_too_large(),
+            // An existing seed is left alone, unless a managed part may have to be taken out of it.
+            WriteMode::Seed => self.was_managed() && !existing.is_too_large(),
+            WriteMode::Absent | WriteMode::Directory => false,
+        };
+        if needs_content {
+            self.found = Some(FileState::new(existing.read(name)?, attributes));
+        } else if self.file.write == WriteMode::Owned && !self.is_ours() {
+            // A large file that is taken over is copied, so that it can be given back.
+            self.found = Some(self.store.read_any(existing, name)?);
+        }
+        Ok(())
+    }
+
+    /// An owned file that becomes a seed or a managed file again starts from the content that it had then.
+    fn rewind(&mut self) -> Result<(), FileFailure> {
+        let displaced = self.previous.as_ref().and_then(|previous| previous.history.displaced.as_deref());
+        let Some(displaced) = displaced else { return Ok(()) };
+        let FileEntry { record, history } = &displaced.entry;
+        if self.file.write == WriteMode::Owned || record.write.is_exclusive() {
+            return Ok(());
+        }
+        // Only a rollback brings back content that was deleted on purpose.
+        if !self.is_rollback && self.record().is_some_and(|record| record.write == WriteMode::Absent) {
+            return Ok(());
+        }
+
+        // `record` and `history` are from just before the file last became owned. A rollback always returns
+        // to that state. For other changes, it depends on the modes that the file has had:
+        //
+        // - Managed, owned, managed: the content was another program's, which gets it back.
+        // - Owned, managed, owned, managed: the saved content began as an older version of the module's own,
+        //   so the file continues from what it has now.
+        //
+        // The same holds for seeds. Only the names of the modes are compared, because the format may differ.
+        let returns_to_old_mode = record.write.as_str() == self.file.write.as_str();
+        let is_owned_for_first_time = history.original == Original::Intact;
+        if self.is_rollback || (returns_to_old_mode && is_owned_for_first_time) {
+            let (entry, file) = self.store.recall(displaced)?;
+            self.previous = Some(entry);
+            self.existing = Some(file.attributes);
+            self.found = Some(file);
+            self.links = 1;
+            self.is_rewound = true;
+        }
+        Ok(())
+    }
+
+    /// Gives a file with a secret its mode, unless it declares one.
+    fn protect_secret(&mut self) {
+        if self.is_private() && self.declared.mode.is_none() {
+            let current = self.own_attributes().or_else(|| self.recorded_attributes());
+            self.declared.mode = Some(self.file.private_mode(current.map(|current| current.mode)));
+        }
+    }
+
+    /// The attributes that count as the file's own. For an owned file, those exclude drift. A rollback takes back
+    /// those that the failed plan declared.
+    fn own_attributes(&self) -> Option<FileAttributes> {
+        let mut existing = self.existing?;
+        let Some(previous) = &self.previous else { return Some(existing) };
+
+        let stays_owned = self.file.write == WriteMode::Owned && previous.record.write == WriteMode::Owned;
+        if stays_owned && previous.history.declared.is_some() {
+            existing = existing.without_drift(previous.record.attributes);
+        }
+        if !self.is_rollback {
+            return Some(existing);
+        }
+
+        let mut earlier = previous.history.undeclared;
+        let had_declared_mode = previous.history.declared.is_some_and(|declared| declared.mode.is_some());
+        if self.is_private() && previous.record.is_private && !had_declared_mode {
+            // The mode comes from the secret, which stays.
+            earlier.mode = None;
+        }
+        if self.found.as_ref().is_some_and(|found| has_leftover_secret(&previous.record, &found.content)) {
+            // The earlier mode could expose the secret.
+            earlier.mode = None;
+        }
+        Some(earlier.restore(existing))
+    }
+
+    /// Works out the file's new content, attributes and entry.
+    fn wanted(&self) -> Result<Wanted, FileFailure> {
+        let own = self.own_attributes();
+        let engine = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+        let attributes = self.declared.resolve(own, self.recorded_attributes(), engine);
+        let record = FileRecord {
+            module: self.module.to_owned(),
+            write: self.file.write.clone(),
+            sha256: self.requested.sha256.clone(),
+            attributes,
+            created: self.same_mode_record().map_or(self.existing.is_none(), |record| record.created),
+            is_private: self.is_private(),
+            ..FileRecord::default()
+        };
+
+        let mut history = self.history();
+        // Remember what each attribute that is declared now had been before its first declaration, for a
+        // rollback.
+        let before_declaration = history.undeclared.restore(own.unwrap_or(attributes));
+        history.undeclared = self.declared.select(before_declaration);
+        if self.file.write != WriteMode::Owned {
+            history.displaced = None;
+        }
+
+        let mut entry = FileEntry { record, history };
+        match &self.file.write {
+            WriteMode::Managed(managed) => return self.managed(managed, entry, own),
+            WriteMode::Seed if self.existing.is_some() => return self.existing_seed(entry),
+            WriteMode::Seed | WriteMode::Absent | WriteMode::Directory => {}
+            WriteMode::Owned => self.take_over(&mut entry.history)?,
+        }
+
+        let file = FileState::new(self.requested.content.clone(), attributes);
+        Ok(Wanted { entry, file: Some(file), note: None })
+    }
+
+    /// The history so far. A file that is created where an earlier one was deleted inherits its original, and so
+    /// does one whose removal with `--keep-files` is rolled back.
+    fn history(&self) -> FileHistory {
+        if let Some(previous) = &self.previous {
+            return previous.history.clone();
+        }
+
+        let is_taken_back = |kept: &FileHistory| {
+            self.is_rollback
+                && self.found.as_ref().is_some_and(|found| Some(found.sha256()) == kept.whole_sha256)
+        };
+        let kept = self.store.database().kept_original(&self.file.path);
+        let kept = kept.filter(|kept| self.existing.is_none() || is_taken_back(kept));
+        FileHistory {
+            original: kept.map(|kept| kept.original.clone()).unwrap_or_default(),
+            ..FileHistory::default()
+        }
+    }
+
+    /// Saves what an owned file replaces.
+    fn take_over(&self, history: &mut FileHistory) -> Result<(), FileFailure> {
+        if history.original == Original::Intact {
+            history.original = self.original()?;
+        }
+
+        if !self.is_ours() {
+            history.displaced = match (&self.previous, &self.found) {
+                (Some(entry), Some(found)) => Some(Box::new(self.store.displace(entry.clone(), found)?)),
+                _ => None,
+            };
+        }
+        Ok(())
+    }
+
+    /// What the path would have without the engine.
+    fn original(&self) -> Result<Original, FileFailure> {
+        let Some(found) = &self.found else {
+            return Ok(if self.existing.is_some() { Original::Unknown } else { Original::Absent });
+        };
+        self.store.original(&self.file.path, self.record(), found, self.links)
+    }
+
+    /// A seed file that exists belongs to its program. It only changes to take back another write mode.
+    fn existing_seed(&self, mut entry: FileEntry) -> Result<Wanted, FileFailure> {
+        let mut file = if self.is_rewound { self.found.clone() } else { None };
+        let Some(previous) = self.record() else {
+            // No content has this hash, so the file is never taken for the engine's.
+            entry.record.sha256.clear();
+            return Ok(Wanted { entry, file, note: None });
+        };
+
+        // Only a file that went from seed to managed has this hash: the one that its record had as a seed.
+        let seed_sha256 = entry.history.seed_sha256.take();
+        let was_seed_before = seed_sha256.is_some();
+
+        if !self.was_managed() {
+            // The record keeps its old hash, because the requested content is not written.
+            entry.record =
+                FileRecord { module: entry.record.module, write: WriteMode::Seed, ..previous.clone() };
+        } else if !was_seed_before && previous.module == self.module {
+            // The module turns its managed file into a seed. There is no earlier seed to return to, so the
+            // content stays. The record stays that of a managed file, because it says which keys or block
+            // to take out when the module gives up the path.
+            entry.record = previous.clone();
+        } else {
+            // The file was a seed before, or comes from another module, so the managed part is taken out.
+            entry.record.sha256 = seed_sha256.unwrap_or_default();
+            if let Some(found) = &self.found
+                && let Remains::File(rest, _) = without_our_part(previous, found, self.links)?
+            {
+                file = Some(rest);
+            }
+        }
+        Ok(Wanted { entry, file, note: None })
+    }
+
+    /// Merges the requested part into a managed file.
+    fn managed(
+        &self,
+        managed: &Managed,
+        mut entry: FileEntry,
+        own: Option<FileAttributes>,
+    ) -> Result<Wanted, FileFailure> {
+        self.check_origin(entry.record.attributes)?;
+        let target = self.found.as_ref().map(FileState::editable).transpose()?;
+        let shared = SharedFile { file: self.file, managed, previous: self.record(), found: target.zip(own) };
+        let content = shared.merge(&self.requested.content, &mut entry.record)?;
+
+        let history = &mut entry.history;
+        if let Some(previous) = self.record()
+            && !self.was_managed()
+        {
+            // The file becomes managed. These hashes later show whether it is still the unedited seed, and
+            // whether its original can return without losing the edits of others.
+            history.seed_sha256 = (previous.write == WriteMode::Seed).then(|| previous.sha256.clone());
+            history.whole_sha256 = (history.original != Original::Intact).then(|| previous.sha256.clone());
+        }
+
+        // The hash of the whole file follows the engine's writes, and is dropped once somebody else has
+        // edited it.
+        let is_all_ours = history.whole_sha256.is_some() && history.whole_sha256 == target.map(digest);
+        history.whole_sha256 = is_all_ours.then(|| digest(&content));
+
+        let note = shared.note(&entry.record);
+        let file = FileState::new(content, entry.record.attributes);
+        Ok(Wanted { entry, file: Some(file), note })
+    }
+
+    /// Refuses a managed file whose content may belong to another user, because a user with write access to
+    /// the folder could have moved or linked it here to get its content.
+    fn check_origin(&self, wanted: FileAttributes) -> Result<(), FileFailure> {
+        let Some(FileAttributes { user, .. }) = self.existing else { return Ok(()) };
+        let name = self.file.path.name();
+        let refuse = |reason: String| Err(FileFailure::new(FileCode::PathRefused, reason));
+
+        if self.links > 1 {
+            return refuse(format!(
+                "{name} has several hard links, so its content may belong to another user"
+            ));
+        }
+
+        // Another owner is fine if the engine itself set it at its last write. A record without a hash is
+        // that of a seed that the engine found and never wrote.
+        let written = self.record().filter(|record| !record.sha256.is_empty());
+        if user != wanted.user && written.is_none_or(|record| record.attributes.user != user) {
+            return refuse(format!(
+                "{name} is owned by the user {user}, but the module's plan requires the user {}: change the \
+                 file's owner or the plan",
+                wanted.user
+            ));
+        }
+        Ok(())
+    }
+
+    /// How the write is reported. It is `Restored` if the request is the same as before, and only the file
+    /// differs.
+    fn action(&self, wanted: FileAttributes) -> Action {
+        let declared = DeclaredAttributes { mode: self.declared.mode.map(|_| wanted.mode), ..self.declared };
+        let is_same = self.same_mode_record().is_some_and(|old| {
+            let is_taken_back = self.is_rewound || (self.is_rollback && old.attributes != wanted);
+            let has_same_content = old.module == self.module && old.sha256 == self.requested.sha256;
+            has_same_content && declared.is_met_by(old.attributes) && !is_taken_back
+        });
+
+        match self.file.write {
+            WriteMode::Seed if self.existing.is_none() => Action::Seeded,
+            _ if is_same => Action::Restored,
+            _ => Action::Written,
+        }
+    }
+
+    /// The note for the report, if a secret changes the mode of a file that declares none.
+    fn tightened_note(&self, wanted: FileAttributes) -> Option<String> {
+        let existing = self.existing?;
+        let is_new_secret = self.is_private() && !self.record().is_some_and(|record| record.is_private);
+        let is_tightened =
+            is_new_secret && self.file.attributes.mode.is_none() && existing.mode != wanted.mode;
+        is_tightened.then(|| tightened(existing.mode, wanted.mode))
+    }
+}

@@ -1,0 +1,272 @@
+//! Plans the change that a request asks for, has it carried out, and says what became of each file.
+//!
+//! New content and the removal of files that have left the plan are one [`Change`], so that a module never
+//! has a mix of versions. Start reading at [`FileWriter::write`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::declaration::{Declaration, Declarations};
+use super::disk::{Accounts, FilePath, FolderCache, Roots, sweep};
+use super::job::{Change, FileChange, Job};
+use super::database::{EngineDatabase, DatabaseBatch, DatabaseError, DatabaseStore};
+use super::removal::RemovedFile;
+use super::validation::Verdicts;
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure, FileReply, RenderedFile};
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_proto::report::Action;
+use quartermaster_mesh_proto::rollout::TextId;
+
+/// Writes and removes files, and records everything in the ledger.
+pub(super) struct FileWriter {
+    pub(super) store: DatabaseStore,
+    pub(super) roots: Roots,
+    pub(super) accounts: Accounts,
+    /// The results of removals, until the service takes them for its log.
+    pub(super) removed: Vec<RemovedFile>,
+    /// Why files that have left their plan are still there.
+    pub(super) failed_removals: BTreeMap<FilePath, FileFailure>,
+}
+
+/// What a module's files should become, with what the service has found out for them.
+pub(super) struct ModuleRequest {
+    /// The engine's copies of all modules' plans.
+    pub declarations: Arc<Declarations>,
+    /// The plan of this module.
+    pub declaration: Arc<Declaration>,
+    pub kind: RequestKind,
+    /// The contents from the client.
+    pub files: Vec<RenderedFile>,
+    /// It is a rollback or the loss of the whole module, which no `validate` command can refuse.
+    pub is_forced: bool,
+    /// The results of the module's `validate` commands.
+    pub verdicts: Verdicts,
+    /// Units that the plan newly starts, and that are not running.
+    pub stopped_units: BTreeSet<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RequestKind {
+    /// Writes the client's files, and removes those that have left the plan.
+    Write,
+    /// Removes the files for which no write is expected.
+    Removal,
+    /// Brings back the files of the current revision's checkpoint.
+    Checkpoint,
+}
+
+impl ModuleRequest {
+    pub(super) const fn new(
+        declarations: Arc<Declarations>,
+        declaration: Arc<Declaration>,
+        files: Vec<RenderedFile>,
+    ) -> Self {
+        Self {
+            declarations,
+            declaration,
+            kind: RequestKind::Write,
+            files,
+            is_forced: false,
+            verdicts: Verdicts::new(),
+            stopped_units: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn removal(declarations: Arc<Declarations>, module: &str) -> Self {
+        let declaration = declarations.get(module).cloned();
+        let declaration = declaration.unwrap_or_else(|| Arc::new(Declaration::unassigned(module.to_owned())));
+
+        let is_forced = !declaration.has_plan;
+        Self { kind: RequestKind::Removal, is_forced, ..Self::new(declarations, declaration, Vec::new()) }
+    }
+
+    pub(super) fn checkpoint(declarations: Arc<Declarations>, declaration: Arc<Declaration>) -> Self {
+        Self {
+            kind: RequestKind::Checkpoint,
+            is_forced: true,
+            ..Self::new(declarations, declaration, Vec::new())
+        }
+    }
+}
+
+impl FileWriter {
+    pub(super) const fn new(store: DatabaseStore, roots: Roots, accounts: Accounts) -> Self {
+        Self { store, roots, accounts, removed: Vec::new(), failed_removals: BTreeMap::new() }
+    }
+
+    pub(super) const fn database(&self) -> &EngineDatabase {
+        self.store.database()
+    }
+
+    /// Removes temporary files that a killed engine left behind. Returns their number.
+    pub(super) fn sweep(&self) -> usize {
+        let database = self.database();
+        let unfinished = database.changes().flat_map(|(_, record)| &record.steps).map(|step| &step.path);
+
+        let mut swept = 0;
+        let mut seen = BTreeSet::new();
+        for path in database.files().map(|(path, _)| path).chain(database.unrecorded()).chain(unfinished) {
+            let is_new_folder = seen.insert(path.folder_parts());
+            if !is_new_folder {
+                continue;
+            }
+
+            match sweep(path) {
+                Ok(count) => swept += count,
+                Err(error) => tracing::warn!(%path, %error, "could not look for leftover temporary files"),
+            }
+        }
+        swept
+    }
+
+    /// Forgets the files that an earlier run staged for validation, after [`Self::sweep`] has removed them.
+    pub(crate) fn forget_candidates(&mut self) -> Result<(), DatabaseError> {
+        let candidates =
+            self.database().unrecorded().filter(|path| self.database().kept_original(path).is_none());
+        let histories = candidates.map(|path| (path.clone(), None)).collect();
+        self.store.write_batch(DatabaseBatch { histories, ..DatabaseBatch::default() })?;
+        self.remove_folders()
+    }
+
+    /// Carries out a request. Returns the results in its order, followed by those of paths without content, and
+    /// of removals that need attention.
+    ///
+    /// If one file isn't valid or can't be changed, no file gets new content or is removed. Files that were
+    /// changed locally are still restored.
+    ///
+    /// # Errors
+    /// [`DatabaseError`]. A change that can't be recorded is undone.
+    pub(super) fn write(&mut self, request: &ModuleRequest) -> Result<Vec<FileReply>, DatabaseError> {
+        let module = &request.declaration.module;
+        let settled = self.settle(module, &mut FolderCache::default());
+
+        let mut change = self.plan_change(request);
+        for file in &mut change.files {
+            request.apply_verdict(file);
+        }
+        if let Err(failure) = &settled {
+            change.fail_all(failure);
+            return Ok(self.replies(request, change));
+        }
+        self.commit(&mut change)?;
+
+        let has_removals = change.files.iter().any(|file| file.is_removal);
+        if change.failure().is_some() {
+            self.hold_back(request, &mut change)?;
+        } else if request.kind == RequestKind::Write {
+            // This version could be written, so a rollback to it needs no saved files.
+            self.end_checkpoint(module, TextId::from(&request.declaration.plan))?;
+            self.store.edit_change(module, |record| record.is_rollback_due = false)?;
+        }
+        if has_removals {
+            self.remove_folders()?;
+        }
+
+        // Deletes the saved copies of large files that the ledger no longer refers to.
+        self.store.sweep_large();
+        Ok(self.replies(request, change))
+    }
+
+    /// Works out what becomes of each file, without changing any.
+    pub(super) fn plan_change(&self, request: &ModuleRequest) -> Change {
+        let ModuleRequest { declarations, declaration, .. } = request;
+        let leaving = match request.kind {
+            RequestKind::Write => self.leaving(declarations, &declaration.module),
+            RequestKind::Removal => {
+                self.abandoned(declarations).remove(&declaration.module).unwrap_or_default()
+            }
+            RequestKind::Checkpoint => return self.plan_checkpoint(request),
+        };
+
+        let mut change = Change::new(&declaration.module);
+        let mut removals = self.plan_removals(&mut change.folders, request, &leaving);
+        let (with_content, without_content): (Vec<_>, Vec<_>) =
+            declaration.files.iter().flatten().partition(|file| file.write.has_content());
+        let freed =
+            self.make_room(&mut removals, &with_content.iter().map(|file| &file.path).collect::<Vec<_>>());
+
+        for requested in &request.files {
+            let job = self.plan(&mut change.folders, request, requested, &freed);
+            change.files.push(FileChange::write(&requested.path, job));
+        }
+        for file in without_content.into_iter().filter(|_| request.kind == RequestKind::Write) {
+            let job = self.plan_without_content(&mut change.folders, request, &file.path);
+            change.files.push(FileChange::write(file.path.as_str(), job));
+        }
+        change.files.extend(removals);
+        change
+    }
+
+    /// After a change has failed: fails all files that would get new content, and forgets the removals. The
+    /// other files aren't part of the change, so each is restored on its own.
+    fn hold_back(&mut self, request: &ModuleRequest, change: &mut Change) -> Result<(), DatabaseError> {
+        let Some((path, failure)) = change.failure() else { return Ok(()) };
+        let reason = format!("not written, because {path} of the same module cannot be changed: {failure}");
+        let held_back = FileFailure::new(FileCode::Io, reason);
+        let is_new = |job: &Job| matches!(job.action, Action::Written | Action::Seeded);
+
+        change.files.retain(|file| !file.is_removal || file.job.is_err());
+        // The requested files come first, in the order of the request.
+        let mut requested = request.files.iter();
+        for file in &mut change.files {
+            let requested = requested.next();
+            let Ok(job) = &file.job else { continue };
+
+            let Some(requested) = requested.filter(|_| !is_new(job)) else {
+                file.attempt(|job| if job.changes_file() { Err(held_back.clone()) } else { Ok(()) });
+                continue;
+            };
+
+            let mut alone = Change::new(&change.module);
+            let job = self.plan(&mut alone.folders, request, requested, &BTreeSet::new());
+            let mut again = FileChange::write(&requested.path, job);
+            again.attempt(|job| if is_new(job) { Err(held_back.clone()) } else { Ok(()) });
+            request.apply_verdict(&mut again);
+
+            // The steps of a change that could not be undone must stay in the ledger.
+            let is_settled = self.database().change_of(&change.module).steps.is_empty();
+            again.attempt(|_| if is_settled { Ok(()) } else { Err(held_back.clone()) });
+
+            alone.files.push(again);
+            self.commit(&mut alone)?;
+            if let Some(result) = alone.files.pop() {
+                *file = result;
+            }
+        }
+        Ok(())
+    }
+
+    fn replies(&mut self, request: &ModuleRequest, change: Change) -> Vec<FileReply> {
+        let mut replies = Vec::new();
+        for mut file in change.files {
+            if let Ok(job) = &file.job {
+                self.failed_removals.remove(&job.path);
+            }
+            if file.is_removal {
+                self.note_removal(&change.module, &mut file);
+            }
+
+            let is_plain_removal = file.is_removal && file.job.as_ref().is_ok_and(|job| job.note.is_none());
+            if !is_plain_removal || request.kind == RequestKind::Checkpoint {
+                replies.push(reply(file));
+            }
+        }
+        replies
+    }
+}
+
+/// What the client is told about a file.
+fn reply(FileChange { path, job, .. }: FileChange) -> FileReply {
+    let note = job.as_ref().ok().and_then(|job| job.note.clone());
+    let (action, sha256, err) = match job {
+        // A seed file only gets its first content from the engine, so one that existed wasn't checked.
+        Ok(Job { action: Action::Kept, .. }) => (Some(Action::Kept), None, None),
+        Ok(Job { action, sha256, .. }) => (Some(action), (!sha256.is_empty()).then_some(sha256), None),
+        Err(failure) => (None, None, Some(failure)),
+    };
+    FileReply { path, action, sha256, err, note }
+}
+
+pub(super) fn digest(content: &[u8]) -> String {
+    Digest::of(content).hex()
+}
