@@ -7,10 +7,10 @@ use std::sync::Arc;
 use quartermaster_common::clock::now;
 
 use crate::broker::BusSettings;
-use crate::error::MeshError;
-use crate::join::{CLIENT_CREDENTIALS, ENGINE_CREDENTIALS, JoinSettings, MeshAddress};
 use crate::client::service::{NodeMetrics, Settings};
 use crate::engine::service::{DeclarationSource, EngineConfig, EngineOptions};
+use crate::error::MeshError;
+use crate::join::{CLIENT_CREDENTIALS, ENGINE_CREDENTIALS, JoinSettings, MeshAddress};
 use quartermaster_mesh_proto::accounts::Account;
 
 /// Runs client and engine of a machine on this thread and as this user, with the credentials that `join` has

@@ -419,8 +419,8 @@ impl Seen {
 #[cfg(test)]
 mod tests {
 
-    use quartermaster_mesh_proto::signature::{public_of, sign};
     use async_nats::HeaderMap;
+    use quartermaster_mesh_proto::signature::{public_of, sign};
 
     use super::*;
 

@@ -5,10 +5,10 @@
 
 use crate::control::state::{DeclaredState, ModuleSetting, PLAN, read_plan};
 use crate::error::MeshError;
-use quartermaster_mesh_render::yaml_value::respelling;
 use quartermaster_mesh_proto::plan::FilePlan;
 use quartermaster_mesh_proto::scalar::Scalar;
 use quartermaster_mesh_proto::value::Json;
+use quartermaster_mesh_render::yaml_value::respelling;
 
 /// Each variant has the message for the operator.
 pub(super) enum Ambiguity {

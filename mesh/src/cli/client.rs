@@ -15,9 +15,7 @@ use quartermaster_kit::text::escape_bounded;
 use super::site::{counted, fail};
 use crate::cli::daemon::{MetricsServer, failed, serve, systemd_credential, watched};
 use crate::client::service;
-use crate::client::service::{
-    ModuleStatus, NodeError, NodeMetrics, Running, Settings, Status, ask_status,
-};
+use crate::client::service::{ModuleStatus, NodeError, NodeMetrics, Running, Settings, Status, ask_status};
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::stamp;
 
@@ -290,8 +288,8 @@ fn shown(text: &str) -> String {
 mod tests {
     use std::collections::BTreeMap;
 
-    use quartermaster_mesh_proto::report::{MissingReason, MissingValue};
     use quartermaster_kit::time::WallClock;
+    use quartermaster_mesh_proto::report::{MissingReason, MissingValue};
 
     use super::*;
     use crate::client::service::status::Missing;

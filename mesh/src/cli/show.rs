@@ -215,8 +215,8 @@ fn report_lines(report: &Report) -> Vec<String> {
 #[cfg(test)]
 mod tests {
 
-    use quartermaster_mesh_proto::plan::read_assignment;
     use quartermaster_kit::time::WallClock;
+    use quartermaster_mesh_proto::plan::read_assignment;
 
     use super::*;
 

@@ -19,11 +19,11 @@ use crate::broker::assigned::{Assigned, AssignmentWatcher};
 use crate::broker::backoff::RetryDelays;
 use crate::broker::membership::Membership;
 use crate::broker::seen::Seen;
-use quartermaster_mesh_render::check::Want;
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::plan::{Digest, Plan, Planned, read_validators};
 use quartermaster_mesh_proto::revision::AssignmentScope;
 use quartermaster_mesh_proto::{FieldError, esc, key};
+use quartermaster_mesh_render::check::Want;
 
 /// How often `node.seen`, the latest accepted version of each entry, is saved if it has changed.
 const SAVE_EVERY: Duration = Duration::from_secs(1);

@@ -7,8 +7,6 @@ use bytes::Bytes;
 
 use super::NodeState;
 use super::mirrors::Mirror;
-use quartermaster_mesh_render::check::Want;
-pub(super) use quartermaster_mesh_render::render::{Consumers, RegistryView, StoredValue, ValueState};
 use crate::logged::OrLog as _;
 use quartermaster_mesh_proto::key::ConfigKey;
 use quartermaster_mesh_proto::records::{Bound, CollectionItem};
@@ -16,6 +14,8 @@ use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::revision::MANIFEST;
 use quartermaster_mesh_proto::value::Json;
 use quartermaster_mesh_proto::{Kind, esc, key};
+use quartermaster_mesh_render::check::Want;
+pub(super) use quartermaster_mesh_render::render::{Consumers, RegistryView, StoredValue, ValueState};
 
 impl NodeState {
     /// Returns what is known of a value that a module of this node reads.

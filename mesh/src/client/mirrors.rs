@@ -18,7 +18,6 @@ use crate::broker::bucket::{BucketEvent, BucketWatcher};
 use crate::broker::entries::MARK;
 use crate::broker::seen::Seen;
 use crate::broker::{Bus, StreamEntry};
-use quartermaster_mesh_render::check::Want;
 use quartermaster_mesh_proto::key::ConfigKey;
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::records::CollectionItem;
@@ -26,6 +25,7 @@ use quartermaster_mesh_proto::registry::{RegistryEntry, ValueSource, VaultSource
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::revision::MANIFEST;
 use quartermaster_mesh_proto::{Kind, esc, key, unesc};
+use quartermaster_mesh_render::check::Want;
 
 /// A bucket with values of this kind: config values, collections or bound values.
 pub(super) type Bucket = (Kind, String);

@@ -47,12 +47,12 @@ use self::secrets::Secrets;
 use self::service::{DigestKey, NodeMetrics, Statuses};
 use crate::broker::fetch::TemplateStore;
 use crate::broker::seen::Seen;
-use quartermaster_mesh_render::check::Want;
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::{Digest, Plan, Planned};
 use quartermaster_mesh_proto::registry::RegistryEntry;
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::revision::AssignmentScope;
+use quartermaster_mesh_render::check::Want;
 
 /// The shared parts of the client.
 struct Node {

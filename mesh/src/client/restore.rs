@@ -15,7 +15,6 @@ use super::lookup::{StoredValue, ValueState};
 use super::service::DigestKey;
 use super::{Node, NodeState};
 use crate::broker::seen::RenderedRevision;
-use quartermaster_mesh_render::check::Want;
 use crate::logged::OrLog as _;
 use quartermaster_mesh_proto::message::{decode, encode};
 use quartermaster_mesh_proto::plan::Digest;
@@ -25,6 +24,7 @@ use quartermaster_mesh_proto::revision::{MANIFEST, Manifest};
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_proto::{esc, key};
+use quartermaster_mesh_render::check::Want;
 
 impl RenderedRevision {
     /// Returns `None` for the manifest of an earlier release, which doesn't tell its age.

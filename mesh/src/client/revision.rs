@@ -12,7 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::lookup::ValueState;
 use super::{NodeState, OwnAssignment};
-use quartermaster_mesh_render::check::Want;
 use crate::logged::OrLog as _;
 use quartermaster_mesh_proto::message::decode;
 use quartermaster_mesh_proto::report::MissingReason;
@@ -20,6 +19,7 @@ use quartermaster_mesh_proto::revision::{BatchId, MANIFEST, Manifest, SecretCont
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_proto::{Kind, key};
+use quartermaster_mesh_render::check::Want;
 
 /// The part of a revision that has not arrived.
 #[derive(Debug, Clone, PartialEq, Eq)]

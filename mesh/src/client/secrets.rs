@@ -24,13 +24,13 @@ use super::vault::{VaultClient, VaultReply};
 use super::{Moment, Node, NodeState};
 use crate::broker::seen::Seen;
 use crate::broker::{Bus, StreamEvent, watch};
-use quartermaster_mesh_render::check::Want;
 use crate::signer::SigningNkey;
 use quartermaster_mesh_proto::registry::VaultSource;
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::restore::UsedVersions;
 use quartermaster_mesh_proto::revision::SecretContext;
 use quartermaster_mesh_proto::vault::SecretName;
+use quartermaster_mesh_render::check::Want;
 
 /// Capacity of the channel for the vault's change notifications.
 const QUEUE: usize = 64;
@@ -402,8 +402,8 @@ mod tests {
     use zeroize::Zeroizing;
 
     use super::*;
-    use quartermaster_mesh_render::template::Value;
     use crate::client::lookup::StoredValue;
+    use quartermaster_mesh_render::template::Value;
 
     const NOW: Moment = Moment { mono: Duration::ZERO, wall: WallClock::from_seconds(0) };
     const A: &str = "own/forge/a";

@@ -8,7 +8,6 @@ use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use crate::broker::{Bus, StreamEntry, StreamFilter};
-use quartermaster_mesh_render::template::Value;
 use crate::logged::OrLog as _;
 use crate::sealed::BoxKey;
 use crate::signer::SigningNkey;
@@ -17,6 +16,7 @@ use quartermaster_mesh_proto::registry::VaultSource;
 use quartermaster_mesh_proto::revision::{SecretAnswer, SecretContext};
 use quartermaster_mesh_proto::signature::next_serial;
 use quartermaster_mesh_proto::vault::{GetReply, GetRequest, SecretChanged, SecretName};
+use quartermaster_mesh_render::template::Value;
 
 /// Timeout for a response.
 const TIMEOUT: Duration = Duration::from_secs(5);

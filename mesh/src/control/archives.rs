@@ -18,11 +18,11 @@ use uuid::Uuid;
 use crate::broker::entries::publish;
 use crate::broker::{Bus, ConsumerError, StreamFilter, read_current};
 use crate::error::MeshError;
-use quartermaster_mesh_render::archive;
-use quartermaster_mesh_render::archive::{MAX_FETCHED, Templates};
 use crate::logged::OrLog as _;
 use quartermaster_mesh_proto::key;
 use quartermaster_mesh_proto::plan::{Digest, Reference};
+use quartermaster_mesh_render::archive;
+use quartermaster_mesh_render::archive::{MAX_FETCHED, Templates};
 
 /// Creates a plain tar archive of these templates, sorted by name, without owners and times. Fails if a
 /// client would refuse it.

@@ -3,10 +3,10 @@
 //! The path has an entry in the ledger like an owned file, with the original and the state to which a rollback
 //! returns. The client sends nothing for it, so each write of the module checks it.
 
+use super::database::{FileEntry, FileRecord, FileState, Original};
 use super::declaration::DeclaredFile;
 use super::disk::FolderCache;
 use super::job::{Job, JobResult};
-use super::database::{FileEntry, FileRecord, FileState, Original};
 use super::program::reload_for;
 use super::staging::record_on_change;
 use super::writer::{FileWriter, ModuleRequest};

@@ -13,11 +13,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::absent::deletion;
+use super::database::{Checkpoint, DatabaseError, DisplacedFile, EarlierFile, FileEntry, FileState};
 use super::declaration::Declarations;
 use super::directory::{adjustment, attributes_on_disk};
 use super::disk::{ExistingFile, FilePath, OpenFolder};
 use super::job::{Change, FileChange, Job, JobResult};
-use super::database::{Checkpoint, DisplacedFile, EarlierFile, FileEntry, FileState, DatabaseError};
 use super::program::reload_for;
 use super::writer::{FileWriter, ModuleRequest};
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure, RevisionId};
@@ -54,7 +54,11 @@ impl FileWriter {
     }
 
     /// Makes the present files those that a rollback to this revision brings back.
-    pub(super) fn begin_checkpoint(&mut self, module: &str, revision: RevisionId) -> Result<(), DatabaseError> {
+    pub(super) fn begin_checkpoint(
+        &mut self,
+        module: &str,
+        revision: RevisionId,
+    ) -> Result<(), DatabaseError> {
         let mut all = self.database().checkpoints(module).to_vec();
         all.retain(|checkpoint| checkpoint.revision != revision);
         all.push(Checkpoint { revision, later: Vec::new(), files: BTreeMap::new() });

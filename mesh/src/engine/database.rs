@@ -16,7 +16,7 @@ mod units;
 pub(crate) use changes::{ChangeRecord, StartedCommand, UndoStep, UnnotifiedFile};
 pub(crate) use checkpoints::{Checkpoint, EarlierFile};
 pub(crate) use edits::read_edit;
-pub(crate) use history::{DisplacedFile, FileEntry, FileHistory, FileState, DatabaseBatch, Original};
+pub(crate) use history::{DatabaseBatch, DisplacedFile, FileEntry, FileHistory, FileState, Original};
 pub(crate) use units::{ExpectedUnit, SentJob, UnitFault, UnitMark, UnitRecord, UnitRole, UnitWatch};
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,11 +35,11 @@ use self::checkpoints::CHECKPOINTS;
 use self::history::HISTORIES;
 use self::taken::{TAKEN, TakenKey};
 use self::units::{UNITS, write_units};
-use quartermaster_mesh_render::managed::{FileClaims, Keys, Taken};
-use crate::format::NewerFormat;
 use crate::engine::declaration::DeclaredAttributes;
 use crate::engine::disk::{FileAttributes, FilePath};
+use crate::format::NewerFormat;
 use quartermaster_mesh_proto::plan::{Format, Managed, OnChange, WriteMode};
+use quartermaster_mesh_render::managed::{FileClaims, Keys, Taken};
 
 /// A file that the engine wrote, or that already had the requested content.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

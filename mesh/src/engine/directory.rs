@@ -3,11 +3,11 @@
 //! Only the declared owner, group and mode of the directory itself are set: nothing in it changes, and no link is
 //! followed. The ledger has the attributes from before their declaration, for a rollback.
 
+use super::database::{FileEntry, FileHistory, FileRecord};
 use super::declaration::{DeclaredAttributes, DeclaredFile};
 use super::disk::{FileAttributes, OpenFolder};
 use super::job::{Job, JobResult};
 use super::leaving::Disposal;
-use super::database::{FileEntry, FileHistory, FileRecord};
 use super::removal::RemovalOutcome;
 use super::staging::record_on_change;
 use super::writer::{FileWriter, ModuleRequest};

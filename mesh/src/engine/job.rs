@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
+use super::database::{DatabaseStore, EngineDatabase, FileEntry, FileHistory, FileState};
 use super::disk::{FileAttributes, FilePath, FolderCache, OpenFolder, StagedFile, UnsyncedFile, sync_all};
-use super::database::{EngineDatabase, FileEntry, FileHistory, FileState, DatabaseStore};
 use super::removal::RemovalOutcome;
 use quartermaster_mesh_proto::engine_socket::FileFailure;
 use quartermaster_mesh_proto::plan::OnChange;

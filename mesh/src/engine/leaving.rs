@@ -4,10 +4,10 @@
 //! settings that were withdrawn on purpose. So only a rollback or the operator decides about such a file. Until
 //! then it is *held*, and so are the owned files that leave with it, because they may refer to each other.
 
+use super::database::{FileEntry, Original};
 use super::declaration::Declarations;
 use super::disk::{FilePath, FolderCache};
 use super::job::FileChange;
-use super::database::{FileEntry, Original};
 use super::writer::{FileWriter, ModuleRequest, RequestKind};
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use quartermaster_mesh_proto::plan::WriteMode;

@@ -23,8 +23,8 @@ mod staging;
 mod validation;
 mod writer;
 
-pub(crate) mod disk;
 pub(crate) mod database;
+pub(crate) mod disk;
 pub mod program;
 pub mod service;
 mod shared;

@@ -3,10 +3,10 @@
 //! The ledger keeps such an original until it is back in its place, or until a module finds another file
 //! there, which is then the machine's own. A module that finds none inherits it.
 
+use super::database::{FileEntry, FileHistory, Original};
 use super::declaration::Declarations;
 use super::disk::{ExistingFile, FilePath, OpenFolder};
 use super::job::{Job, JobResult};
-use super::database::{FileEntry, FileHistory, Original};
 use super::program::reload_for;
 use super::removal::RemovalOutcome;
 use super::writer::FileWriter;

@@ -6,11 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::database::{
+    DatabaseBatch, DatabaseChange, DatabaseError, EngineDatabase, PendingAction, UnitRecord, UnnotifiedFile,
+};
 use super::declaration::{Declaration, Declarations};
 use super::job::Change;
-use super::database::{
-    EngineDatabase, DatabaseBatch, DatabaseChange, DatabaseError, PendingAction, UnitRecord, UnnotifiedFile,
-};
 use super::program::daemon_reload;
 use super::writer::FileWriter;
 use quartermaster_mesh_proto::plan::{OnChange, ProgramName};

@@ -10,12 +10,12 @@
 
 use std::collections::BTreeSet;
 
+use super::database::{ChangeRecord, DatabaseBatch, DatabaseChange, DatabaseError, UndoStep};
 use super::directory::attributes_on_disk;
 use super::disk::{
     ExistingFile, FilePath, FolderCache, OpenFolder, backup_path, missing_folders, remove_folder,
 };
 use super::job::{Change, FileChange, Job, sync_files};
-use super::database::{ChangeRecord, DatabaseBatch, DatabaseChange, DatabaseError, UndoStep};
 use super::removal::RemovalOutcome;
 use super::writer::FileWriter;
 use crate::logged::OrLog as _;

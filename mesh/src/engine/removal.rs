@@ -8,23 +8,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::database::{
+    DatabaseChange, DatabaseError, DisplacedFile, FileEntry, FileHistory, FileRecord, FileState, Original,
+};
 use super::declaration::{Declaration, Declarations};
 use super::directory::plan_release;
 use super::disk::{ExistingFile, FilePath, FolderCache, RemoveEffect, remove_folder};
 use super::job::{FileChange, Job, JobResult};
 use super::leaving::Disposal;
-use super::database::{
-    DisplacedFile, FileEntry, FileHistory, FileRecord, FileState, DatabaseChange, DatabaseError, Original,
-};
 use super::originals::kept_original;
 use super::program::reload_for;
 use super::shared::damaged;
 use super::writer::{FileWriter, ModuleRequest};
-use quartermaster_mesh_render::managed;
 use quartermaster_mesh_proto::engine_socket::FileFailure;
 use quartermaster_mesh_proto::plan::{OnChange, WriteMode};
 use quartermaster_mesh_proto::report::Action;
 use quartermaster_mesh_proto::transition::ChangeCause;
+use quartermaster_mesh_render::managed;
 
 pub(super) const UNKNOWN_ORIGINAL: &str = "left in place, because the file that it replaced was not saved";
 

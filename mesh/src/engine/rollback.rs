@@ -6,8 +6,8 @@
 //! Nor does it count for a revision, secrets or items that could not be written when they were new. Those have
 //! a checkpoint, from which the machine gets back what it really had.
 
-use super::declaration::Declarations;
 use super::database::{Checkpoint, DatabaseError};
+use super::declaration::Declarations;
 use super::writer::FileWriter;
 use quartermaster_mesh_proto::engine_socket::RevisionId;
 
@@ -30,7 +30,8 @@ impl FileWriter {
         let Announced { revision, inputs, is_rollback, is_undone, is_blocked } = announced;
         let rolled_back_to = is_rollback.then_some(revision);
 
-        let is_new_rollback = is_rollback && self.database().change_of(module).rolled_back_to != rolled_back_to;
+        let is_new_rollback =
+            is_rollback && self.database().change_of(module).rolled_back_to != rolled_back_to;
         if let Some(inputs) = inputs.filter(|_| !is_undone && !is_new_rollback) {
             self.drop_past_checkpoint(module, inputs)?;
         }

@@ -6,12 +6,12 @@
 
 use zeroize::Zeroizing;
 
+use super::database::FileRecord;
 use super::declaration::DeclaredFile;
 use super::disk::FileAttributes;
-use super::database::FileRecord;
-use quartermaster_mesh_render::managed::{self, FileClaims};
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use quartermaster_mesh_proto::plan::{Managed, WriteMode};
+use quartermaster_mesh_render::managed::{self, FileClaims};
 
 /// A managed file as it is declared, as it was last recorded, and as it is on disk.
 pub(super) struct SharedFile<'a> {

@@ -9,10 +9,10 @@
 
 use std::collections::BTreeSet;
 
+use super::database::{DatabaseStore, FileEntry, FileHistory, FileRecord, FileState, Original};
 use super::declaration::{DeclaredAttributes, DeclaredFile};
 use super::disk::{ExistingFile, FileAttributes, FilePath, FolderCache, OpenFolder};
 use super::job::{Job, JobResult};
-use super::database::{FileEntry, FileHistory, FileRecord, FileState, DatabaseStore, Original};
 use super::ownership::PathAccess;
 use super::program::reload_for;
 use super::removal::{Remains, undo_action, without_our_part};

@@ -13,9 +13,9 @@ use std::sync::Arc;
 
 use zeroize::Zeroizing;
 
+use super::database::DatabaseStore;
 use super::declaration::{Declaration, Declarations, DeclaredAttributes, DeclaredFile};
 use super::disk::{Accounts, FileAttributes, FilePath, Roots};
-use super::database::DatabaseStore;
 use super::removal::RemovalOutcome;
 use super::writer::{FileWriter, ModuleRequest, digest};
 use quartermaster_mesh_proto::engine_socket::{FileCode, RenderedFile, RequestCode, Write};
@@ -84,7 +84,11 @@ impl Machine {
         ModuleRequest::new(Arc::new(self.declarations()), self.declared[module].clone(), rendered.to_vec())
     }
 
-    fn request(&mut self, module: &str, rendered: &[RenderedFile]) -> Vec<(String, Result<Action, FileCode>)> {
+    fn request(
+        &mut self,
+        module: &str,
+        rendered: &[RenderedFile],
+    ) -> Vec<(String, Result<Action, FileCode>)> {
         let replies = self.writer.write(&self.module_request(module, rendered)).unwrap();
         let short = |path: &str| path.rsplit('/').next().unwrap().to_owned();
         replies

@@ -6,9 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::database::{DatabaseBatch, DatabaseError, FileHistory, FileState};
 use super::disk::{CandidateFolder, FilePath, first_entry, folders_between};
 use super::job::{Change, FileChange, Job};
-use super::database::{FileHistory, FileState, DatabaseBatch, DatabaseError};
 use super::writer::{FileWriter, ModuleRequest};
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use quartermaster_mesh_proto::plan::CANDIDATE;

@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::database::{DatabaseBatch, DatabaseError, DatabaseStore, EngineDatabase};
 use super::declaration::{Declaration, Declarations};
 use super::disk::{Accounts, FilePath, FolderCache, Roots, sweep};
 use super::job::{Change, FileChange, Job};
-use super::database::{EngineDatabase, DatabaseBatch, DatabaseError, DatabaseStore};
 use super::removal::RemovedFile;
 use super::validation::Verdicts;
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure, FileReply, RenderedFile};

@@ -32,7 +32,9 @@ use crate::broker::request::request;
 use crate::broker::{BrokerCa, BrokerError, Credentials};
 use crate::error::MeshError;
 use crate::signer::SigningNkey;
-use quartermaster_mesh_proto::join::{IdentityDocument, Invitation, JoinReply, JoinRequest, MachineKeys, purpose};
+use quartermaster_mesh_proto::join::{
+    IdentityDocument, Invitation, JoinReply, JoinRequest, MachineKeys, purpose,
+};
 use quartermaster_mesh_proto::key;
 use quartermaster_mesh_proto::message::{decode, encode};
 use quartermaster_mesh_proto::nkey::PublicNkey;

@@ -15,8 +15,6 @@ use crate::broker::fetch::Fetcher;
 use crate::control::setup::prepare_bound;
 use crate::control::state::{DeclaredState, ModuleSetting, PLAN, read_plan};
 use crate::error::MeshError;
-use quartermaster_mesh_render::archive;
-use quartermaster_mesh_render::check::plans::{assignment_faults, merge_warnings, plan_for, plan_warnings};
 use crate::signer::SigningNkey;
 use quartermaster_mesh_proto::plan::{
     Assignment, Digest, FilePlan, JinjaRules, ModuleFile, Placement, Plan, Planned, Reference, Validators,
@@ -25,6 +23,8 @@ use quartermaster_mesh_proto::plan::{
 use quartermaster_mesh_proto::signature::restoring;
 use quartermaster_mesh_proto::transition::{ChangeCause, Transition};
 use quartermaster_mesh_proto::{FieldError, esc, is_name, key};
+use quartermaster_mesh_render::archive;
+use quartermaster_mesh_render::check::plans::{assignment_faults, merge_warnings, plan_for, plan_warnings};
 
 #[derive(Debug, Clone)]
 pub struct NewAssignment {
@@ -400,9 +400,9 @@ pub(super) fn providers(plan: &Plan, others: &[Assignment]) -> ProviderFaults {
 mod tests {
     use std::sync::Arc;
 
+    use quartermaster_mesh_proto::plan::read_module_file;
     use quartermaster_mesh_render::archive::Templates;
     use quartermaster_mesh_render::check::plans::{plan_faults, provision_faults};
-    use quartermaster_mesh_proto::plan::read_module_file;
 
     use super::*;
 

@@ -175,7 +175,10 @@ impl Operator {
     }
 
     /// The members in a file of `export` that the broker has lost.
-    async fn lost_members<'r>(&self, member_cache: &'r MemberCache) -> Result<Vec<&'r MeshMember>, MeshError> {
+    async fn lost_members<'r>(
+        &self,
+        member_cache: &'r MemberCache,
+    ) -> Result<Vec<&'r MeshMember>, MeshError> {
         let state = &self.connections.state;
         let stored: BTreeMap<_, _> =
             members(state).await?.0.into_iter().map(|member| (member.node().to_owned(), member)).collect();
@@ -183,7 +186,9 @@ impl Operator {
         // `decided` is the serial number of the operator's last decision. Anybody may have edited the file,
         // so a record needs such a decision or a valid proof.
         let is_lost = |member: &&MeshMember| {
-            stored.get(member.node()).is_none_or(|stored| member_cache.decided(member) > member_cache.decided(stored))
+            stored
+                .get(member.node())
+                .is_none_or(|stored| member_cache.decided(member) > member_cache.decided(stored))
                 && member_cache.is_proven(member, &self.broker.settings.trust)
         };
         Ok(member_cache.members.values().filter(is_lost).collect())

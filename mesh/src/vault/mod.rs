@@ -51,7 +51,9 @@ use self::record::ModuleChanges;
 use crate::sealed::{BoxKey, seal};
 use quartermaster_mesh_proto::key::{SECRET_CHANGED, secret_changed_subject};
 use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::vault::{GetReply, GetRequest, MAX_VALUE, PutRequest, SecretChanged, SecretName};
+use quartermaster_mesh_proto::vault::{
+    GetReply, GetRequest, MAX_VALUE, PutRequest, SecretChanged, SecretName,
+};
 
 /// Number of random bytes in a value that the vault generates on first use.
 pub(crate) const GENERATED_BYTES: usize = 32;

@@ -26,11 +26,11 @@ use tokio::time::timeout;
 
 use crate::broker::backoff::RetryDelays;
 use crate::broker::{Bus, ConsumerError, DeliverPolicy, StreamFilter, read_all};
-use quartermaster_mesh_render::archive;
-use quartermaster_mesh_render::archive::{FetchError, MAX_FETCHED, Templates};
 use crate::logged::OrLog as _;
 use quartermaster_mesh_proto::plan::{Digest, Reference, Templates as TemplatesPlan};
 use quartermaster_mesh_proto::report::MissingReason;
+use quartermaster_mesh_render::archive;
+use quartermaster_mesh_render::archive::{FetchError, MAX_FETCHED, Templates};
 
 /// Why an archive can't be used.
 #[derive(Debug, Clone, PartialEq, Eq)]

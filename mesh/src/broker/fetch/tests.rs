@@ -6,9 +6,9 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::broker::backoff::RetryDelays;
-use quartermaster_mesh_render::archive::{MAX_FETCHED, Templates};
 use quartermaster_mesh_proto::plan::{Digest, Reference, Templates as TemplatesPlan};
 use quartermaster_mesh_proto::report::MissingReason;
+use quartermaster_mesh_render::archive::{MAX_FETCHED, Templates};
 
 fn tar(name: &str, text: &str) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());

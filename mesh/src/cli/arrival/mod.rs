@@ -24,7 +24,9 @@ use super::site::{CommandResult, SiteArgs, counted, escaped, fail, warn};
 use super::status::gather;
 use crate::control::members::members;
 use crate::control::state::{ALL, DeclaredState, MachineState, RolloutView};
-use crate::control::status_poll::{Condition, Finding, MachineReplies, MachineView, MeshStatus, SILENCE, status_poll};
+use crate::control::status_poll::{
+    Condition, Finding, MachineReplies, MachineView, MeshStatus, SILENCE, status_poll,
+};
 use crate::error::MeshError;
 use crate::operator::{Declared, Operator, StartedRollout};
 use quartermaster_mesh_proto::vault::SecretName;
@@ -238,9 +240,10 @@ async fn refuse_kept_files(operator: &Operator, done: &Declared) -> CommandResul
         return Ok(Exit::Success);
     }
 
-    let views =
-        patiently(true, async || status_poll(connections, store, &nodes, &mut MachineReplies::default()).await)
-            .await?;
+    let views = patiently(true, async || {
+        status_poll(connections, store, &nodes, &mut MachineReplies::default()).await
+    })
+    .await?;
 
     let mut lacking = Vec::new();
     for (node, view) in &views {
@@ -293,9 +296,10 @@ async fn wait_until_settled(
     loop {
         let asked = began.elapsed();
         let Operator { connections, store, .. } = operator;
-        let mut views =
-            patiently(true, async || status_poll(connections, store, nodes, &mut MachineReplies::default()).await)
-                .await?;
+        let mut views = patiently(true, async || {
+            status_poll(connections, store, nodes, &mut MachineReplies::default()).await
+        })
+        .await?;
 
         // A survey gives up after `SILENCE` without a reply, and only a connected machine makes it wait that
         // long. That machine counts as offline, but may just be busy with the change.

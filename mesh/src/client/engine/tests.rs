@@ -9,7 +9,7 @@ use tokio::{
 use zeroize::Zeroizing;
 
 use super::*;
-use quartermaster_mesh_proto::engine_socket::{RenderedFile, Hello};
+use quartermaster_mesh_proto::engine_socket::{Hello, RenderedFile};
 use quartermaster_mesh_proto::plan::Digest;
 
 /// A simulated engine, controlled by the test.

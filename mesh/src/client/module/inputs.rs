@@ -9,8 +9,6 @@ use std::time::Duration;
 use super::{Blocked, Module};
 use crate::broker::backoff::RetryDelays;
 use crate::broker::seen::RenderedRevision;
-use quartermaster_mesh_render::check::{Prepared, Want};
-use quartermaster_mesh_render::render::Values;
 use crate::client::OwnAssignment;
 use crate::client::lookup::{RegistryView, ValueState};
 use crate::client::revision::{MissingPart, Requested, is_input};
@@ -18,6 +16,8 @@ use crate::client::service::ModuleState;
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::restore::DECLARATION;
 use quartermaster_mesh_proto::revision::{Manifest, REVISION};
+use quartermaster_mesh_render::check::{Prepared, Want};
+use quartermaster_mesh_render::render::Values;
 
 /// A shorter wait is part of any change, and not worth a report from every machine.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
@@ -78,8 +78,8 @@ impl Module {
     pub(super) fn accept_revision(&self, prepared: &Prepared, values: &Values<'_>) -> Result<(), Blocked> {
         let seen = &self.node.seen;
         let manifest = self.notices.manifest.as_ref();
-        let next =
-            manifest.and_then(|manifest| RenderedRevision::of(manifest, &values.found, &self.node.digest_key));
+        let next = manifest
+            .and_then(|manifest| RenderedRevision::of(manifest, &values.found, &self.node.digest_key));
         let Some(next) = next else { return Ok(()) };
         let last = seen.revision(&self.name);
 

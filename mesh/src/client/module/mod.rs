@@ -30,9 +30,6 @@ use self::writing::{Applied, RenderedContent, Touched, Writing};
 use crate::broker::backoff::RetryDelays;
 use crate::broker::fetch::Unavailable;
 use crate::broker::seen::RenderedInputs;
-use quartermaster_mesh_render::archive::{FetchError, Templates};
-use quartermaster_mesh_render::check::{self, CheckError, Prepared};
-use quartermaster_mesh_render::render::{Incomplete, MissingKey, Skipped, Values};
 use crate::client::records::RecordFault;
 use crate::client::service::ModuleState;
 use crate::client::{ModuleSignals, Node, OwnAssignment};
@@ -42,6 +39,9 @@ use quartermaster_mesh_proto::plan::{Plan, Planned, Templates as TemplatesPlan};
 use quartermaster_mesh_proto::registry::RegistryEntry;
 use quartermaster_mesh_proto::report::{Action, MissingReason, MissingValue, Outcome, Report};
 use quartermaster_mesh_proto::revision::Manifest;
+use quartermaster_mesh_render::archive::{FetchError, Templates};
+use quartermaster_mesh_render::check::{self, CheckError, Prepared};
+use quartermaster_mesh_render::render::{Incomplete, MissingKey, Skipped, Values};
 
 /// Why the files of a module don't match its assignment.
 #[derive(Debug)]
@@ -216,11 +216,12 @@ impl Module {
     /// repeated, and cancelled while it waits. Returns `None` if there was nothing to send to the engine.
     async fn reconcile(&mut self, assigned: &OwnAssignment) -> Result<Option<Applied>, Blocked> {
         let changes = self.signals.changes.load(Ordering::SeqCst);
-        let rendered = if let Some(rendered) = self.rendered.take().filter(|rendered| rendered.changes == changes) {
-            rendered
-        } else {
-            self.render_files(assigned, changes).await?
-        };
+        let rendered =
+            if let Some(rendered) = self.rendered.take().filter(|rendered| rendered.changes == changes) {
+                rendered
+            } else {
+                self.render_files(assigned, changes).await?
+            };
 
         self.notices.manifest.clone_from(&rendered.manifest);
         if let Some(inputs) = &rendered.inputs {
@@ -245,7 +246,11 @@ impl Module {
     }
 
     /// Waits for the templates and the values of one revision, and fills the files and the items.
-    async fn render_files(&mut self, assigned: &OwnAssignment, changes: u64) -> Result<RenderedFiles, Blocked> {
+    async fn render_files(
+        &mut self,
+        assigned: &OwnAssignment,
+        changes: u64,
+    ) -> Result<RenderedFiles, Blocked> {
         let plan = match &assigned.planned {
             Planned::Plan(plan) => plan,
             Planned::Nothing => return Err(Blocked::Unplanned),

@@ -8,8 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Module;
-use crate::broker::seen::{RenderedInputs, InputHistory};
-use quartermaster_mesh_render::check::Want;
+use crate::broker::seen::{InputHistory, RenderedInputs};
 use crate::client::OwnAssignment;
 use crate::client::lookup::{StoredValue, ValueState};
 use crate::client::service::DigestKey;
@@ -17,6 +16,7 @@ use quartermaster_mesh_proto::message::encode;
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::vault::SecretName;
+use quartermaster_mesh_render::check::Want;
 
 /// The secrets, and the contributors of items, whose last change was a rollback.
 #[derive(Default)]

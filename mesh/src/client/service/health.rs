@@ -17,11 +17,10 @@ use super::programs::{observe, planned_programs};
 use super::requests::answer_all;
 use super::{Settings, status_poll};
 use crate::broker::Bus;
-use quartermaster_mesh_render::check::Want;
-use crate::logged::OrLog as _;
 use crate::client::lookup::{StoredValue, ValueState};
 use crate::client::secret_requests::SecretEvent;
 use crate::client::{ModuleReader, Node, NodeState, OwnAssignment};
+use crate::logged::OrLog as _;
 use quartermaster_mesh_proto::health::{ChangeHealth, HealthCause, ModuleFacts, Relation};
 use quartermaster_mesh_proto::message::{decode, encode};
 use quartermaster_mesh_proto::plan::Digest;
@@ -32,6 +31,7 @@ use quartermaster_mesh_proto::rollout::{ExpectedInput, HealthRequest, ModuleHeal
 use quartermaster_mesh_proto::status_poll::Cause;
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_proto::{Kind, esc, key};
+use quartermaster_mesh_render::check::Want;
 
 /// How long a module waits for the rest of a change, after the rollout's last request, before it uses what
 /// it has.

@@ -7,13 +7,13 @@
 use quartermaster_common::suggest::near;
 
 use super::status::ModuleStatus;
-use quartermaster_mesh_render::check::{provision_of, secret_of};
 use crate::client::Node;
 use crate::client::lookup::RegistryView;
 use quartermaster_mesh_proto::plan::Plan;
 use quartermaster_mesh_proto::registry::ValueSource;
 use quartermaster_mesh_proto::report::MissingValue;
 use quartermaster_mesh_proto::{Kind, key};
+use quartermaster_mesh_render::check::{provision_of, secret_of};
 
 /// Adds where the missing values were looked for, and similar names that exist.
 pub(super) fn explain(node: &Node, module: &str, status: &mut ModuleStatus) {
@@ -107,10 +107,10 @@ mod tests {
     use std::collections::BTreeMap;
     use std::sync::Arc;
 
+    use quartermaster_kit::time::WallClock;
     use quartermaster_mesh_proto::plan::read_assignment;
     use quartermaster_mesh_proto::registry::RegistryEntry;
     use quartermaster_mesh_proto::report::MissingReason;
-    use quartermaster_kit::time::WallClock;
 
     use super::*;
 

@@ -11,8 +11,8 @@ mod metrics;
 mod programs;
 mod requests;
 pub(crate) mod status;
-mod status_socket;
 mod status_poll;
+mod status_socket;
 
 pub(super) use keys::DigestKey;
 pub use keys::machine_key;
@@ -42,15 +42,15 @@ use crate::broker::fetch::{Cache, CacheError, Fetcher, TemplateStore};
 use crate::broker::membership::Membership;
 use crate::broker::seen::Seen;
 use crate::broker::{Bus, BusError, BusSettings, Credentials, CredentialsError};
-use crate::format::NewerFormat;
-use crate::local::tasks::Tasks;
-use crate::logged::OrLog as _;
 use crate::client::assignments::{follow_assignments, follow_consumers, run_modules};
 use crate::client::mirrors::{mirror_buckets, mirror_registry};
 use crate::client::records::write_records;
 use crate::client::removals::follow_removals;
 use crate::client::secrets::ask_vault;
 use crate::client::{Node, Timers};
+use crate::format::NewerFormat;
+use crate::local::tasks::Tasks;
+use crate::logged::OrLog as _;
 use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_mesh_proto::nkey::PublicNkey;
 

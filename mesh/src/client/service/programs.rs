@@ -13,7 +13,9 @@ use futures::stream::FuturesUnordered;
 
 use crate::client::engine::observe_programs;
 use crate::client::{Node, OwnAssignment};
-use quartermaster_mesh_proto::health::{ChangeHealth, HealthCause, ModuleFacts, Observation, PlannedPrograms, Verdict};
+use quartermaster_mesh_proto::health::{
+    ChangeHealth, HealthCause, ModuleFacts, Observation, PlannedPrograms, Verdict,
+};
 use quartermaster_mesh_proto::report::Outcome;
 
 /// The shortest and the longest time between two observations of a module.

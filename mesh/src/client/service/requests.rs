@@ -12,9 +12,11 @@ use quartermaster_proto::choria::subject::is_inbox;
 use tokio::time::timeout;
 
 use crate::broker::Bus;
-use crate::logged::OrLog as _;
 use crate::client::Node;
-use quartermaster_mesh_proto::ask::{ConfigChanged, ConfigErrorCode, ConfigRequest, ConfigRequestError, encode_answer};
+use crate::logged::OrLog as _;
+use quartermaster_mesh_proto::ask::{
+    ConfigChanged, ConfigErrorCode, ConfigRequest, ConfigRequestError, encode_answer,
+};
 use quartermaster_mesh_proto::value::Json;
 use quartermaster_mesh_proto::{Kind, key};
 

@@ -17,9 +17,9 @@ use super::NodeError;
 use super::hints::explain;
 use super::status::{ModuleState, Status};
 use crate::broker::Bus;
+use crate::client::Node;
 use crate::local::peers;
 use crate::logged::OrLog as _;
-use crate::client::Node;
 
 /// File name in the state folder.
 pub(super) const STATUS_SOCKET: &str = "status.sock";

@@ -63,7 +63,9 @@ impl MemberCache {
 
         let is_unsigned = |record: &Line| match record {
             Line::Access(signed) => Access::open(signed, &[pin]).is_none(),
-            Line::Member(member) => member.request.keys.mesh == pin && member_cache.has_invalid_removal(member),
+            Line::Member(member) => {
+                member.request.keys.mesh == pin && member_cache.has_invalid_removal(member)
+            }
             Line::Forgotten(_) => false,
         };
         let Some((line, _)) = records.iter().find(|(_, record)| is_unsigned(record)) else {
@@ -72,7 +74,8 @@ impl MemberCache {
 
         // A bad signature is only an error if the file has members under this key. Otherwise it may come from
         // another mesh, or from before the controller's key was replaced.
-        let is_ours = |member: &MeshMember| member.request.keys.mesh == pin || member_cache.decided(member).is_some();
+        let is_ours =
+            |member: &MeshMember| member.request.keys.mesh == pin || member_cache.decided(member).is_some();
         if member_cache.members.values().any(is_ours) {
             return Err(Writer::Export.unreadable(*line, "invalid signature"));
         }

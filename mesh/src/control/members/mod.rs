@@ -6,8 +6,8 @@
 //! The `state` connection is to the NATS account with these entries, and `mesh` to that of the machines.
 
 mod access;
-mod file;
 mod cache;
+mod file;
 mod write_back;
 
 pub(crate) use access::{ACCESS, Access, AccessList, FOREVER, UNMERGED, account_jwts, send_accounts};

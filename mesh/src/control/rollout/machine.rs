@@ -184,7 +184,8 @@ impl RolloutPhase {
     pub(super) async fn ask_removal(&self, node: &str) -> Result<Option<ChangeHealth>, MeshError> {
         let asked = HealthRequest { status_poll: true, ..HealthRequest::default() };
         let body = send_request(&self.connections.mesh, node, &asked, MAX_STATUS_POLL_REPLY).await?;
-        let reply = body.and_then(|body| decode::<StatusPollReply>(&body).or_log("read the reply of a machine"));
+        let reply =
+            body.and_then(|body| decode::<StatusPollReply>(&body).or_log("read the reply of a machine"));
 
         Ok(reply.map(|mut reply| {
             let is_removing = reply.cause(&self.module) == Some(Cause::Removing);

@@ -47,7 +47,11 @@ pub(crate) async fn run_rollouts(
 }
 
 /// Keeps one worker running for each module that has an active rollout.
-async fn run_phases(connections: &Connections, store: &Arc<StateStore>, member_cache: &Arc<Mutex<MemberCache>>) {
+async fn run_phases(
+    connections: &Connections,
+    store: &Arc<StateStore>,
+    member_cache: &Arc<Mutex<MemberCache>>,
+) {
     let mut workers = FuturesUnordered::new();
     let mut busy_modules = BTreeSet::<String>::new();
 

@@ -13,11 +13,11 @@ mod joining;
 mod keeper;
 mod leader;
 mod losses;
+mod member_cache;
 mod metrics;
 mod page;
 mod policy;
 mod relay;
-mod member_cache;
 mod room;
 mod watcher;
 

@@ -58,9 +58,10 @@ impl Service {
             let epoch = self.restore_epoch();
             let members = self.member_standings();
             let replicas = self.settings.replicas;
-            let status_poll = MeshStatus::gather(&self.connections, &self.store, &members, replicas, &mut replies)
-                .await
-                .map(Arc::new);
+            let status_poll =
+                MeshStatus::gather(&self.connections, &self.store, &members, replicas, &mut replies)
+                    .await
+                    .map(Arc::new);
             *self.status.lock() = status_poll.as_ref().map(Arc::clone).map_err(|error| causes(error));
 
             let away = status_poll.iter().flat_map(|status| status.away.keys());

@@ -14,7 +14,9 @@ use crate::broker::request::request;
 use crate::logged::OrLog as _;
 use quartermaster_mesh_proto::key::{MAX_KEY, VAULT_SERVICE};
 use quartermaster_mesh_proto::report::MAX_REASON;
-use quartermaster_mesh_proto::restore::{APPLY_NOW, RestoreRequest, UsedSecret, UsedVersions, set_again_command};
+use quartermaster_mesh_proto::restore::{
+    APPLY_NOW, RestoreRequest, UsedSecret, UsedVersions, set_again_command,
+};
 use quartermaster_mesh_proto::status_poll::{Cause, StatusPollReply};
 
 /// The names that an operator must set again, by machine and the name that it requests.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use redb::{ReadTransaction, ReadableTable as _, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
-use super::{EngineDatabase, DatabaseBatch, DatabaseError, DatabaseStore, UnreadableRow, json};
+use super::{DatabaseBatch, DatabaseError, DatabaseStore, EngineDatabase, UnreadableRow, json};
 use crate::engine::disk::{FileAttributes, FilePath};
 use quartermaster_mesh_proto::engine_socket::RevisionId;
 use quartermaster_mesh_proto::plan::OnChange;

@@ -9,7 +9,9 @@ use std::collections::BTreeMap;
 use redb::{ReadTransaction, ReadableTable as _, TableDefinition};
 use serde::{Deserialize, Serialize};
 
-use super::{DisplacedFile, EngineDatabase, FileEntry, DatabaseBatch, DatabaseError, DatabaseStore, UnreadableRow};
+use super::{
+    DatabaseBatch, DatabaseError, DatabaseStore, DisplacedFile, EngineDatabase, FileEntry, UnreadableRow,
+};
 use quartermaster_mesh_proto::engine_socket::{FileFailure, RevisionId};
 
 /// The checkpoints of each module as a JSON list, by module.
@@ -82,7 +84,11 @@ impl EngineDatabase {
 
 impl DatabaseStore {
     /// Replaces all checkpoints of a module. Nothing is written if they are the same.
-    pub(crate) fn set_checkpoints(&mut self, module: &str, all: Vec<Checkpoint>) -> Result<(), DatabaseError> {
+    pub(crate) fn set_checkpoints(
+        &mut self,
+        module: &str,
+        all: Vec<Checkpoint>,
+    ) -> Result<(), DatabaseError> {
         if self.database.checkpoints(module) == all {
             return Ok(());
         }

@@ -15,7 +15,9 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::taken::TakenKey;
-use super::{ChangeRecord, Checkpoint, EngineDatabase, FileRecord, DatabaseChange, DatabaseStore, UnitRecord};
+use super::{
+    ChangeRecord, Checkpoint, DatabaseChange, DatabaseStore, EngineDatabase, FileRecord, UnitRecord,
+};
 use crate::engine::declaration::DeclaredAttributes;
 use crate::engine::disk::{FileAttributes, FilePath};
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};

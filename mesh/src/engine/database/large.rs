@@ -16,9 +16,9 @@ use tempfile::NamedTempFile;
 use zeroize::Zeroizing;
 
 use super::taken::TakenKey;
-use super::{EarlierFile, FileState, DatabaseStore};
-use crate::logged::OrLog as _;
+use super::{DatabaseStore, EarlierFile, FileState};
 use crate::engine::disk::{ExistingFile, FilePath, OpenFolder, UnsyncedFile, chunks};
+use crate::logged::OrLog as _;
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use quartermaster_mesh_proto::vault::BOX_OVERHEAD;
 

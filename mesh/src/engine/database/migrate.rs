@@ -16,11 +16,11 @@ use std::path::Path;
 use redb::{Database, ReadableTable as _, WriteTransaction};
 use serde::Deserialize;
 
-use super::{FILES, FileRecord, DatabaseError, META, UNREADABLE, json};
-use quartermaster_mesh_render::managed::Keys;
-use crate::format::{self, MigrationCopy};
+use super::{DatabaseError, FILES, FileRecord, META, UNREADABLE, json};
 use crate::engine::disk::FileAttributes;
+use crate::format::{self, MigrationCopy};
 use quartermaster_mesh_proto::plan::{Format, Managed, MarkerPlace, WriteMode};
+use quartermaster_mesh_render::managed::Keys;
 
 /// The record of a file in format 1.
 #[derive(Deserialize)]
@@ -233,8 +233,13 @@ mod tests {
         let store = DatabaseStore::open(&folder.path().join("ledger")).unwrap();
         let (_, record) = store.database().files().next().unwrap();
         let written = std::fs::read(folder.path().join("app.cnf")).unwrap();
-        let old = quartermaster_mesh_render::managed::withdraw(&Format::Mysql.into(), "app", &written, &record.claims())
-            .unwrap();
+        let old = quartermaster_mesh_render::managed::withdraw(
+            &Format::Mysql.into(),
+            "app",
+            &written,
+            &record.claims(),
+        )
+        .unwrap();
         assert_eq!(
             (old.as_slice(), record.replaced.mode),
             (&b"[client]\npassword = old # theirs"[..], Some(0o644))
@@ -276,7 +281,11 @@ mod tests {
             let steps = store.database().change_of("tls").steps;
             let backed_up = steps.iter().filter(|step| step.backup.is_some());
             assert_eq!(backed_up.map(|step| step.path.name()).collect::<Vec<_>>(), ["crt", "key"], "{name}");
-            assert_eq!((store.database().files().count(), store.database().unreadable.len()), (2, 0), "{name}");
+            assert_eq!(
+                (store.database().files().count(), store.database().unreadable.len()),
+                (2, 0),
+                "{name}"
+            );
             assert_eq!(store.stored_format(), 7, "{name}");
         }
     }

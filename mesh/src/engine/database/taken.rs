@@ -14,8 +14,8 @@ use redb::TableDefinition;
 use zeroize::Zeroizing;
 
 use super::DatabaseError;
-use quartermaster_mesh_render::managed::Taken;
 use crate::sealed::{BoxKey, seal};
+use quartermaster_mesh_render::managed::Taken;
 
 /// The encrypted [`Taken`] of each file, by path.
 pub(super) const TAKEN: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("taken");

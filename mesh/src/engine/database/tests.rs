@@ -1,9 +1,9 @@
 use redb::{Database, ReadableDatabase as _, TableDefinition};
 
 use super::*;
-use quartermaster_mesh_render::managed::Keys;
 use crate::engine::disk::{FileAttributes, FilePath};
 use quartermaster_mesh_proto::plan::{Format, OnChange, WriteMode};
+use quartermaster_mesh_render::managed::Keys;
 
 fn path(text: &str) -> FilePath {
     FilePath::parse(text).unwrap()

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use redb::{ReadTransaction, ReadableTable as _, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
-use super::{EngineDatabase, DatabaseBatch, DatabaseError, DatabaseStore, UnreadableRow, json};
+use super::{DatabaseBatch, DatabaseError, DatabaseStore, EngineDatabase, UnreadableRow, json};
 
 /// A [`UnitRecord`] as JSON, by the full name of a unit in an `on-change` action.
 pub(super) const UNITS: TableDefinition<'_, &str, &str> = TableDefinition::new("units");

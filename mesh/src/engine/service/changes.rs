@@ -32,8 +32,8 @@ impl Engine {
         declaration: Option<Arc<Declaration>>,
     ) -> Result<(Turn, bool), String> {
         let module = module.to_owned();
-        let programs =
-            self.on_disk(move |_, writer| Ok(programs_of(&module, declaration.as_deref(), writer.database())));
+        let programs = self
+            .on_disk(move |_, writer| Ok(programs_of(&module, declaration.as_deref(), writer.database())));
         let programs = programs.await?;
 
         let has_validators = programs.iter().any(QueueName::is_validator);

@@ -9,8 +9,8 @@ use std::process::Stdio;
 use std::sync::Arc;
 
 use super::Engine;
-use crate::engine::disk::{ExistingFile, FilePath, OpenFolder};
 use crate::engine::database::EngineDatabase;
+use crate::engine::disk::{ExistingFile, FilePath, OpenFolder};
 use crate::engine::masking::{PrivateText, masked};
 use crate::engine::program::{CommandFailure, CommandKind};
 use crate::engine::validation::{Candidate, CandidateSet, Validation};

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use super::Engine;
 use super::notify::Attempt;
-use crate::logged::OrLog as _;
 use crate::engine::database::StartedCommand;
 use crate::engine::program::{ActionError, CommandKind};
+use crate::logged::OrLog as _;
 
 /// How often a command is started without a result.
 const MAX_STARTS: u32 = 2;

@@ -10,8 +10,8 @@ use tokio::sync::Notify;
 
 use super::notify::{Attempt, report};
 use super::{Engine, modules_with_pending, or_logged};
-use crate::engine::declaration::Declaration;
 use crate::engine::database::UnitRecord;
+use crate::engine::declaration::Declaration;
 use crate::engine::program::{ActionError, in_order};
 use crate::engine::units::{DeadUnits, NotifyError, UnitJob};
 use quartermaster_mesh_proto::plan::{OnChange, full_unit_name};
@@ -123,7 +123,8 @@ impl Engine {
     async fn forget_faults(self: &Arc<Self>, unit: &str) -> Result<(), String> {
         let unit = unit.to_owned();
         self.on_disk(move |_, writer| {
-            let record = UnitRecord { expected: BTreeMap::new(), watch: None, ..writer.database().unit(&unit) };
+            let record =
+                UnitRecord { expected: BTreeMap::new(), watch: None, ..writer.database().unit(&unit) };
             writer.store.set_unit(&unit, record)
         })
         .await

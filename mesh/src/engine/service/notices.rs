@@ -9,7 +9,9 @@ use std::sync::Arc;
 use super::{Engine, outdated};
 use crate::engine::rollback::Announced;
 use crate::engine::writer::ModuleRequest;
-use quartermaster_mesh_proto::engine_socket::{Body, Failure, RequestCode, RevisionId, RevisionNotice, Write, Written};
+use quartermaster_mesh_proto::engine_socket::{
+    Body, Failure, RequestCode, RevisionId, RevisionNotice, Write, Written,
+};
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::transition::ChangeCause;
 

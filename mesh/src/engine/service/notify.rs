@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use super::queues::Turn;
 use super::{Engine, RETRY_INTERVAL, modules_with_pending, or_logged};
-use crate::engine::declaration::{Declaration, DeclaredFile};
 use crate::engine::database::PendingAction;
+use crate::engine::declaration::{Declaration, DeclaredFile};
 use crate::engine::program::{ActionError, completes, in_order};
 use quartermaster_mesh_proto::plan::{Digest, OnChange};
 use quartermaster_mesh_proto::report::{Program, ProgramReport, ProgramResult};
@@ -251,7 +251,10 @@ impl Engine {
 
         let units = self.on_disk(move |_, writer| {
             let is_new = |file: &&DeclaredFile| {
-                writer.database().history(&file.path).is_none_or(|history| history.on_change != file.on_change)
+                writer
+                    .database()
+                    .history(&file.path)
+                    .is_none_or(|history| history.on_change != file.on_change)
             };
             let files = declaration.files.iter().flatten().filter(is_new);
             let units = files.filter_map(|file| file.on_change.as_ref()?.started_unit());

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::engine::declaration::Declaration;
 use crate::engine::database::{EarlierFile, EngineDatabase, FileHistory};
+use crate::engine::declaration::Declaration;
 use quartermaster_mesh_proto::plan::{OnChange, ProgramName};
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

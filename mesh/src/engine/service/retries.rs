@@ -11,9 +11,9 @@ use tokio::sync::Notify;
 
 use super::queues::QueueName;
 use super::{Engine, or_logged};
-use crate::logged::OrLog as _;
 use crate::engine::program::ActionError;
 use crate::engine::units::{NotifyError, UnitRetry};
+use crate::logged::OrLog as _;
 use quartermaster_mesh_proto::plan::ProgramName;
 
 /// How often the watched units are checked for one that is due.

@@ -23,14 +23,14 @@ use super::sources::follow_folder;
 use super::{DeclarationsReceiver, Engine, EngineMetrics, EngineStatus, MAX_WRITES, modules_with_pending};
 use crate::broker::membership::Membership;
 use crate::broker::{BusError, BusSettings};
+use crate::engine::database::{DatabaseError, DatabaseStore};
+use crate::engine::disk::{Accounts, PathError, Roots};
+use crate::engine::program::SystemRunner;
+use crate::engine::writer::FileWriter;
 use crate::format::NewerFormat;
 use crate::local::peers::bind;
 use crate::local::tasks::Tasks;
 use crate::logged::OrLog as _;
-use crate::engine::disk::{Accounts, PathError, Roots};
-use crate::engine::database::{DatabaseError, DatabaseStore};
-use crate::engine::program::SystemRunner;
-use crate::engine::writer::FileWriter;
 use quartermaster_mesh_proto::engine_socket::FileFailure;
 use quartermaster_mesh_proto::nkey::PublicNkey;
 

@@ -10,8 +10,8 @@ use quartermaster_common::durable;
 use serde::{Deserialize, Serialize};
 
 use super::EngineError;
-use crate::engine::declaration::Declarations;
 use crate::engine::database::EngineDatabase;
+use crate::engine::declaration::Declarations;
 use crate::engine::removal::{RemovalOutcome, RemovedFile, UNKNOWN_ORIGINAL};
 use quartermaster_mesh_proto::engine_socket::FileReply;
 use quartermaster_mesh_proto::report::{Action, ProgramResult};

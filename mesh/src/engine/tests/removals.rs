@@ -12,8 +12,11 @@ fn with_replaced_and_created() -> Machine {
     files.push(machine.file("seed", WriteMode::Seed));
     machine.declare("forge", files);
 
-    let key =
-        RenderedFile { sensitive: true, secrets: vec!["own/forge/pw".to_owned()], ..machine.rendered("key", "pw") };
+    let key = RenderedFile {
+        sensitive: true,
+        secrets: vec!["own/forge/pw".to_owned()],
+        ..machine.rendered("key", "pw")
+    };
     machine.request("forge", &[key, machine.rendered("seed", "first")]);
     machine.owed();
     machine

@@ -1,7 +1,7 @@
 //! Changes that are taken back, and paths that move between modules.
 
 use super::*;
-use crate::engine::database::{FileRecord, DatabaseChange};
+use crate::engine::database::{DatabaseChange, FileRecord};
 use crate::engine::program::in_order;
 use quartermaster_mesh_proto::engine_socket::RevisionId;
 use quartermaster_mesh_proto::rollout::TextId;

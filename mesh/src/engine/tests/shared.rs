@@ -118,7 +118,11 @@ fn extended_attributes_stay_as_they_are() {
             (machine.write("f", "x\n"), read(), machine.mode("f")),
             (Ok(Action::Written), before.clone(), 0o660)
         );
-        machine.arrive("forge", 2, super::rollbacks::because(quartermaster_mesh_proto::transition::ChangeCause::Restore));
+        machine.arrive(
+            "forge",
+            2,
+            super::rollbacks::because(quartermaster_mesh_proto::transition::ChangeCause::Restore),
+        );
         if machine.unassign() == RemovalOutcome::Withdrawn {
             assert_eq!(read(), before);
         }

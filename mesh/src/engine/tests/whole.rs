@@ -89,7 +89,11 @@ fn kill_after_any_file_leaves_the_old_ones() {
         assert!(machine.writer.write(&request).unwrap().iter().all(|reply| reply.err.is_none()));
         assert_eq!(machine.names(), ["crt", "file", "folder", "key", "new", "packaged"]);
         machine.declare("forge", Vec::new());
-        machine.arrive("forge", 2, super::rollbacks::because(quartermaster_mesh_proto::transition::ChangeCause::Restore));
+        machine.arrive(
+            "forge",
+            2,
+            super::rollbacks::because(quartermaster_mesh_proto::transition::ChangeCause::Restore),
+        );
         machine.remove_undeclared();
         assert_eq!(
             (machine.names(), machine.read("packaged")),

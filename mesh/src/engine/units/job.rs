@@ -16,9 +16,9 @@ use super::UnitManager;
 use super::family::{FamilyMember, FamilyScope, UnitFamily};
 use super::state::UnitState;
 use super::systemctl::{ShowError, SystemctlError};
-use crate::logged::OrLog as _;
 use crate::engine::database::{SentJob, UnitMark, UnitRecord, UnitWatch};
 use crate::engine::program::ActionError;
+use crate::logged::OrLog as _;
 use quartermaster_mesh_proto::health::UnitCondition;
 
 /// After waiting this long for systemd, the job is reported as slow.

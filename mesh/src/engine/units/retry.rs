@@ -14,8 +14,8 @@ use super::UnitManager;
 use super::family::{FamilyMember, FamilyScope, UnitFamily};
 use super::job::{NotifyError, SETTLE, SaveRecord, store, wait_for};
 use super::state::problem;
-use crate::logged::OrLog as _;
 use crate::engine::database::{UnitRecord, UnitWatch};
+use crate::logged::OrLog as _;
 use quartermaster_mesh_proto::health::UnitCondition;
 use quartermaster_mesh_proto::plan::OnChange;
 

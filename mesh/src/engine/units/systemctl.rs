@@ -8,8 +8,8 @@ use quartermaster_kit::text::escape_bounded;
 use tokio::time::{sleep, timeout};
 
 use super::state::{PROPERTIES, UnitState};
-use crate::logged::OrLog as _;
 use crate::engine::program::system_command;
+use crate::logged::OrLog as _;
 
 /// Maximum length of an error of `systemctl`, in characters.
 pub(super) const MAX_ERROR: usize = 200;

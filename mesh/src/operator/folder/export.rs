@@ -16,16 +16,16 @@ use crate::broker::Bus;
 use crate::broker::fetch::Fetcher;
 use crate::control::state::{DeclaredState, ModuleSetting, read_plan};
 use crate::error::MeshError;
-use quartermaster_mesh_render::archive::{self, Templates};
-use quartermaster_mesh_render::check::mistakes::sign_of_jinja;
-use quartermaster_mesh_render::offline::{MODULE, is_editor_file};
-use quartermaster_mesh_render::yaml_value::read_value;
 use crate::operator::bundle;
 use quartermaster_mesh_proto::esc;
 use quartermaster_mesh_proto::join::NamePattern;
 use quartermaster_mesh_proto::message::decode;
 use quartermaster_mesh_proto::plan::{Plan, Reference};
 use quartermaster_mesh_proto::value::{Json, shown};
+use quartermaster_mesh_render::archive::{self, Templates};
+use quartermaster_mesh_render::check::mistakes::sign_of_jinja;
+use quartermaster_mesh_render::offline::{MODULE, is_editor_file};
+use quartermaster_mesh_render::yaml_value::read_value;
 
 /// Longer values get a file of their own.
 const MAX_INLINE: usize = 200;

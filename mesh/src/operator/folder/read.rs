@@ -15,13 +15,13 @@ use super::migrate::earlier_merges;
 use super::{FILE, FolderAssignment, MODULES, SiteFolder};
 use crate::control::state::{ALL, MachineGroup, ModuleSetting};
 use crate::error::MeshError;
-use quartermaster_mesh_render::offline::{MODULE, read_document};
-use quartermaster_mesh_render::yaml_value::{respelled_number, stored_text};
 use quartermaster_mesh_proto::join::NamePattern;
 use quartermaster_mesh_proto::plan::{FilePlan, Placement, read_module_file};
 use quartermaster_mesh_proto::value::Json;
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_proto::{Kind, is_bucket_name, is_name};
+use quartermaster_mesh_render::offline::{MODULE, read_document};
+use quartermaster_mesh_render::yaml_value::{respelled_number, stored_text};
 
 /// Maximum number of values in the file, and of machines in all its groups.
 const MAX_NODES: usize = 1_000_000;

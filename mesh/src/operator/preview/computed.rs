@@ -8,9 +8,9 @@ use std::path::Path;
 use minijinja::machinery::{Token, tokenize};
 use minijinja::syntax::SyntaxConfig;
 
+use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_render::archive::Templates;
 use quartermaster_mesh_render::template::ValueFilter;
-use quartermaster_mesh_proto::Kind;
 
 /// Filters that take any text and only change its spelling, besides those of [`ValueFilter`].
 const SPELLING: [&str; 10] =

@@ -37,8 +37,8 @@ use self::problems::{Locate, Problem, ProblemList};
 use self::view::{MeshView, Placed};
 use super::{Change, ModuleChange, Removal};
 use crate::control::state::{DeclaredState, Snapshot};
-use quartermaster_mesh_render::render::Consumers;
 use quartermaster_mesh_proto::plan::{Contents, FilePlan};
+use quartermaster_mesh_render::render::Consumers;
 
 pub(crate) struct Preview<'a> {
     modules: &'a BTreeMap<String, ModuleChange>,

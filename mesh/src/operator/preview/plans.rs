@@ -14,12 +14,14 @@ use super::view::{MeshView, Placed};
 use crate::broker::Bus;
 use crate::broker::fetch::Fetcher;
 use crate::control::state::{ANY_NODE, read_plan};
+use quartermaster_mesh_proto::plan::{
+    Assignment, Digest, Plan, Planned, TemplateEngine, Templates as TemplatesPlan,
+};
+use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::{Kind, key};
 use quartermaster_mesh_render::archive::{self, Templates};
 use quartermaster_mesh_render::check::{self, CheckError, ContentSource, Meaning};
 use quartermaster_mesh_render::render::Consumers;
-use quartermaster_mesh_proto::plan::{Assignment, Digest, Plan, Planned, TemplateEngine, Templates as TemplatesPlan};
-use quartermaster_mesh_proto::rollout::TextId;
-use quartermaster_mesh_proto::{Kind, key};
 
 /// An archive that is out of reach must not hold up a repair for long.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(15);

@@ -14,17 +14,19 @@ use base64::engine::general_purpose::STANDARD;
 
 use super::computed::Computations;
 use super::view::Placed;
-use quartermaster_mesh_render::check::{CheckError, ContentSource, Meaning, Want};
-use quartermaster_mesh_render::encoding::{Encoding, lossless};
-use quartermaster_mesh_render::render::{ConsumerRef, RegistryView, Skipped, StoredValue, ValueState, Values};
-use quartermaster_mesh_render::managed::{self, FileClaims};
-use quartermaster_mesh_render::template::{Placeholder, Value};
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::engine_socket::MAX_FILE;
 use quartermaster_mesh_proto::plan::{Plan, WriteMode};
 use quartermaster_mesh_proto::records::Served;
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::value::Json;
+use quartermaster_mesh_render::check::{CheckError, ContentSource, Meaning, Want};
+use quartermaster_mesh_render::encoding::{Encoding, lossless};
+use quartermaster_mesh_render::managed::{self, FileClaims};
+use quartermaster_mesh_render::render::{
+    ConsumerRef, RegistryView, Skipped, StoredValue, ValueState, Values,
+};
+use quartermaster_mesh_render::template::{Placeholder, Value};
 
 /// A label such as `<secret:key>` isn't valid in every format. So a template is filled with words, or else
 /// with numbers, which begin like this and are replaced afterwards.

@@ -15,7 +15,9 @@ use crate::vault::withheld::misfits;
 use crate::vault::{SecretError, SecretValue, StorageError, Vault, check_value, secret_name};
 use quartermaster_mesh_proto::is_bucket_name;
 use quartermaster_mesh_proto::restore::ModuleHistory;
-use quartermaster_mesh_proto::revision::{BatchId, BatchRequest, ListedModule, group_of, module_of, split_target};
+use quartermaster_mesh_proto::revision::{
+    BatchId, BatchRequest, ListedModule, group_of, module_of, split_target,
+};
 use quartermaster_mesh_proto::rollout::TextId;
 
 /// When machines get new values.

@@ -81,7 +81,8 @@ pub(super) async fn answer_service(
 
     let unreadable = |error| format!("failed to read {}: {error}", side.member_cache.display());
     let member_cache = Mutex::new(MemberCache::open(&side.member_cache, &side.pins).map_err(unreadable)?);
-    let responder = Responder { service, side, member_cache, key: BoxKey::generate(), recent: Mutex::default() };
+    let responder =
+        Responder { service, side, member_cache, key: BoxKey::generate(), recent: Mutex::default() };
 
     let answer = async |message: Message| {
         // A machine can make the broker deliver entries that it has written to this subject, but not with an

@@ -18,10 +18,6 @@ use crate::broker::StreamEntry;
 use crate::broker::bucket::BucketEvent;
 use crate::broker::fetch::{Fetcher, TemplateStore};
 use crate::broker::seen::Seen;
-use quartermaster_mesh_render::archive::Templates;
-use quartermaster_mesh_render::check::{self, Want};
-use quartermaster_mesh_render::render::Values;
-use quartermaster_mesh_render::template::Value;
 use crate::client::engine::{EngineReply, EngineRequest};
 use crate::client::lookup::{Consumers, RegistryView};
 use crate::client::mirrors::{Bucket, Mirror};
@@ -35,6 +31,10 @@ use quartermaster_mesh_proto::registry::RegistryEntry;
 use quartermaster_mesh_proto::report::{Action, Outcome, ProgramReport, Report};
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_proto::{Kind, key};
+use quartermaster_mesh_render::archive::Templates;
+use quartermaster_mesh_render::check::{self, Want};
+use quartermaster_mesh_render::render::Values;
+use quartermaster_mesh_render::template::Value;
 
 pub(crate) const START: i64 = 1_795_975_200;
 

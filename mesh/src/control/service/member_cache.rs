@@ -169,7 +169,9 @@ impl Service {
 
         match member {
             // Earlier releases didn't record the time.
-            Some(member) => member_cache.offer(&MeshMember { joined: member.joined.or(Some(stored_at)), ..member }),
+            Some(member) => {
+                member_cache.offer(&MeshMember { joined: member.joined.or(Some(stored_at)), ..member })
+            }
             None => member_cache.members.get(node).cloned(),
         }
     }
@@ -200,8 +202,13 @@ impl Service {
 
     async fn restore_lost_members(&self, same: &BTreeSet<String>) -> Result<(), MeshError> {
         let state = &self.connections.state;
-        let lost: Vec<_> =
-            self.member_cache().members.values().filter(|member| !same.contains(member.node())).cloned().collect();
+        let lost: Vec<_> = self
+            .member_cache()
+            .members
+            .values()
+            .filter(|member| !same.contains(member.node()))
+            .cloned()
+            .collect();
         let restoring = stream::iter(&lost).map(|member| restore_member(state, self.settings.pin, member));
         let restored: Vec<bool> = restoring.buffer_unordered(AT_ONCE).try_collect().await?;
 
@@ -221,8 +228,13 @@ impl Service {
         let state = &self.connections.state;
         let marked = removed_machines(state).await?;
         let is_wrong = |member: &&MeshMember| member.removed.is_some() != marked.contains(member.node());
-        let wrong: Vec<_> =
-            self.member_cache().members.values().filter(is_wrong).map(|member| member.node().to_owned()).collect();
+        let wrong: Vec<_> = self
+            .member_cache()
+            .members
+            .values()
+            .filter(is_wrong)
+            .map(|member| member.node().to_owned())
+            .collect();
 
         for node in wrong {
             // The record is read again, because an operator may be changing it at this moment.
@@ -264,7 +276,8 @@ impl Service {
         self.has_asked_vault.send_replace(true);
         sync.answered = Some(Instant::now());
 
-        let access = self.member_cache().access.first().map(|(access, signed)| (access.list.updated, signed.clone()));
+        let access =
+            self.member_cache().access.first().map(|(access, signed)| (access.list.updated, signed.clone()));
         if let Some((updated, signed)) = access
             && sync.access != Some(updated)
         {
@@ -315,7 +328,10 @@ impl Service {
             // Only a record with an operator's signature or a valid proof of its name is believed.
             let is_news = |member: &&MeshMember| {
                 let member_cache = self.member_cache();
-                member_cache.members.get(member.node()).is_none_or(|known| member_cache.outranks(member, known))
+                member_cache
+                    .members
+                    .get(member.node())
+                    .is_none_or(|known| member_cache.outranks(member, known))
                     && member_cache.is_proven(member, &self.settings.trust)
             };
             for member in members.iter().filter(is_news) {
@@ -427,7 +443,8 @@ impl Service {
             let has_newer = issued.iter().flatten().any(|at| *at > updated);
             has_older && !has_newer
         };
-        let access = self.member_cache().newest_access().filter(|access| is_needed(access.list.updated)).cloned();
+        let access =
+            self.member_cache().newest_access().filter(|access| is_needed(access.list.updated)).cloned();
         let Some(access) = access else { return Ok(()) };
 
         tracing::info!("a broker has an outdated list of revoked keys; sending the current list");
