@@ -4,12 +4,12 @@
 use std::path::PathBuf;
 
 use async_nats::ConnectError;
-use quartermaster_proto::choria::authority::AuthorityError;
-
-use crate::format::NewerFormat;
 use quartermaster_mesh_proto::FieldError;
 use quartermaster_mesh_render::archive::FetchError;
 use quartermaster_mesh_render::offline::OfflineError;
+use quartermaster_proto::choria::authority::AuthorityError;
+
+use crate::format::NewerFormat;
 
 #[derive(Debug, thiserror::Error)]
 pub enum MeshError {

@@ -8,11 +8,10 @@ use std::{fs, io};
 
 use async_nats::HeaderMap;
 use quartermaster_common::durable;
+use quartermaster_mesh_proto::key;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-
-use quartermaster_mesh_proto::key;
 
 /// The version that this program writes.
 pub(crate) const CURRENT: u64 = 2;

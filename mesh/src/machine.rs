@@ -5,13 +5,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use quartermaster_common::clock::now;
+use quartermaster_mesh_proto::accounts::Account;
 
 use crate::broker::BusSettings;
 use crate::client::service::{NodeMetrics, Settings};
 use crate::engine::service::{DeclarationSource, EngineConfig, EngineOptions};
 use crate::error::MeshError;
 use crate::join::{CLIENT_CREDENTIALS, ENGINE_CREDENTIALS, JoinSettings, MeshAddress};
-use quartermaster_mesh_proto::accounts::Account;
+use crate::{client, engine};
 
 /// Runs client and engine of a machine on this thread and as this user, with the credentials that `join` has
 /// written to `dir`. Files are written below `dir/root`, and commands are in `dir/commands`. For trials and

@@ -11,14 +11,13 @@ use aws_lc_rs::hmac;
 use nkeys::{KeyPair, KeyPairType, decode_seed};
 use quartermaster_common::file::{SMALL_FILE, read_any_text};
 use quartermaster_kit::time::WallClock;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::rollout::SignedText;
+use quartermaster_mesh_proto::signature::{HEADER, next_serial, public_of, sign};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
 use crate::error::MeshError;
-use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::rollout::SignedText;
-use quartermaster_mesh_proto::signature::{HEADER, next_serial, public_of, sign, verify};
-use serde::de::DeserializeOwned;
 
 /// Precedes a seed that must only be used over TLS, on a broker that also accepts connections without. Releases
 /// that don't know the brokers' CA then find no seed, instead of using it without TLS.
@@ -117,26 +116,19 @@ impl SigningNkey {
         headers.insert(HEADER, self.sign(next_serial(0, now), subject, body).as_str());
         headers
     }
-}
 
-impl SignedText {
     /// Signs the JSON of a record. `purpose` takes the place of the subject, so that the signature is valid
     /// for nothing else.
-    pub(crate) fn new(signer: &SigningNkey, purpose: &str, record: &impl Serialize) -> Self {
+    pub(crate) fn sign_record(&self, purpose: &str, record: &impl Serialize) -> SignedText {
         let text = serde_json::to_string(record).unwrap_or_default();
-        Self { signature: signer.sign(0, purpose, text.as_bytes()), text }
-    }
-
-    /// Returns the record, or why it doesn't count.
-    pub(crate) fn open<T: DeserializeOwned>(&self, pins: &[PublicNkey], purpose: &str) -> Result<T, String> {
-        verify(Some(&self.signature), pins, purpose, self.text.as_bytes())
-            .map_err(|error| error.to_string())?;
-        serde_json::from_str(&self.text).map_err(|error| error.to_string())
+        SignedText { signature: self.sign(0, purpose, text.as_bytes()), text }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use quartermaster_mesh_proto::signature::verify;
+
     use super::*;
 
     #[test]

@@ -1,6 +1,6 @@
 //! The operations that a running instance offers to operators, such as `status`, `pause` and `reprovision`.
 //!
-//! Each operation is a `Operation`, and `operations.rs` defines it once. The control service (the instance's NATS
+//! Each operation is an `Operation`, and `operations.rs` defines it once. The control service (the instance's NATS
 //! endpoints), the commands, the HTTP API and the web UI are all generated from that table. An operation reaches
 //! the actors through [`ApiContext`], which the daemon creates.
 //!

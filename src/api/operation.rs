@@ -1,7 +1,7 @@
 //! The type [`Operation`], which describes one operation for operators: where it is offered, and how its requests are
 //! validated. `operations.rs` lists all operations.
 //!
-//! A `Operation` wraps a function that has its own request and response types, so that the control service and the web
+//! An `Operation` wraps a function that has its own request and response types, so that the control service and the web
 //! listener can run any operation with JSON. The function only gets requests that match its schema, and a change
 //! always goes through `ApiContext::run_change`, which audits it.
 

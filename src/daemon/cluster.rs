@@ -125,7 +125,7 @@ impl ClusterActors {
             election: self.election.as_ref().map(|election| election_view(election.snapshot())),
             claims: self.claims.as_ref().map(|claims| claims_view(claims.snapshot())),
             missing: missing.chain(self.claims.iter().flat_map(ClaimHandle::missing)).collect(),
-            findings: Vec::new(),
+            problems: Vec::new(),
         }
     }
 

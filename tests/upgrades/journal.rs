@@ -80,7 +80,7 @@ impl Sample {
         });
         let clocks = Clocks { now: Instant::now() + 60 * MINUTE, wall_ms: self.now_ms() };
         for host in found.hosts {
-            records.complete(&host.host, host.server.state);
+            records.records.complete(&host.host, host.server.state);
             roster.restore(host, clocks);
         }
         (roster, records, clocks.now)
@@ -113,7 +113,10 @@ fn check_servers(sample: &Sample) {
         let (entry, seen) =
             (roster.get(&node(number)).expect(&what), sample.seen("hosts")["hosts"][number - 1].clone());
         assert_eq!(
-            (entry.state.name().or_else(|| records.state(&node(number))), json!(entry.history.failures)),
+            (
+                entry.state.name().or_else(|| records.records.state(&node(number))),
+                json!(entry.history.failures)
+            ),
             (Some(state), seen["failures"].clone()),
             "{what}"
         );
@@ -240,7 +243,7 @@ fn pause_and_history_are_kept() {
         let sample = Sample::of(release);
         let (journal, found) = sample.open();
         assert_eq!(json!(found.paused), sample.seen("status")["run_state"]["paused"], "{release}");
-        assert_eq!(found.next_attempt, 9, "{release}");
+        assert_eq!(found.next_attempt_id, 9, "{release}");
         for number in [1, 2, 3, 4, 5, 8] {
             let seen = renamed(&sample.seen(&format!("host-node{number}"))["history"]);
             assert_eq!(json!(journal.history(&node(number))), seen, "{release}, node{number}");

@@ -69,7 +69,7 @@ fn check_journal(site: &CommandFolder, seen_at: i64) {
     for name in ["web1", "web2", "db1", "db2"] {
         let host = Identity::parse(&format!("{name}.example.net")).unwrap();
         let shown = seen(site, &format!("host-{name}"));
-        let is_serving = records.state(&host) == Some(HostState::Serving);
+        let is_serving = records.records.state(&host) == Some(HostState::Serving);
         assert_eq!(is_serving, shown["now"]["state"] == "serving", "{name}");
 
         let binding = admissions.binding(&host);

@@ -34,6 +34,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use quartermaster_common::backoff::Backoff;
+use quartermaster_common::text::counted;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::Identity;
 
@@ -41,7 +42,6 @@ use crate::servers::record::ServerChange;
 use crate::servers::results::{ChangeOutcome, ChangeResult, ChangeResults};
 use crate::servers::settings::CanarySettings;
 use crate::servers::time::UnixMillis;
-use quartermaster_common::text::counted;
 
 /// Number of remembered revisions.
 const MAX_REVISIONS: usize = 32;

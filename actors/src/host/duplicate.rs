@@ -29,7 +29,7 @@ impl Attempt {
                 Err(AttemptError::Connection { step: Step::Helper, reason, may_have_arrived: false }.into())
             }
             DuplicateAction::ShutDown => {
-                // A successful shutdown ends the attempt too, so its outcome is returned as a `AttemptStop`.
+                // A successful shutdown ends the attempt too, so its outcome is returned as an `AttemptStop`.
                 Err(self.shutdown("a running server has the same name").await?.into())
             }
         }

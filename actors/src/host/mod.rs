@@ -1,4 +1,4 @@
-//! The host provisioner: an actor that runs one provisioning attempt (a `Attempt`) for one server.
+//! The host provisioner: an actor that runs one provisioning attempt (an `Attempt`) for one server.
 //!
 //! The fleet actor starts one for each server in provisioning mode, receives its reports, and can stop or replace it.
 //! An attempt writes its intent to the journal before it changes a server. Once `configure` may have been sent, this

@@ -1,7 +1,7 @@
 //! The traits through which a provisioning attempt uses the broker, the helper, the vault (which holds our signing
 //! keys) and the claims of a cluster.
 //!
-//! The daemon passes the handles of the real actors in a `AttemptContext`, and tests pass fakes. An attempt reaches
+//! The daemon passes the handles of the real actors in an `AttemptContext`, and tests pass fakes. An attempt reaches
 //! these four only through the traits, so it never holds a signing key, and can be tested without a network.
 
 use std::sync::Arc;

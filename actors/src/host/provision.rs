@@ -5,7 +5,7 @@
 //! attempt or the next one. `resume.rs` decides whether an attempt starts here or finishes an earlier one, and
 //! `rollback_gate.rs` whether a failure leads to a rollback.
 //!
-//! Each step is a method in another file of `host`. It returns a `AttemptStop` to end the attempt early, which need not
+//! Each step is a method in another file of `host`. It returns an `AttemptStop` to end the attempt early, which need not
 //! be a failure. The less obvious steps work as follows:
 //!
 //! - `start_duplicate_check` looks in the background for a running server with the same name. `refuse_duplicate` waits

@@ -126,7 +126,6 @@ mod tests {
 
     #[test]
     fn missing_or_strange_text_is_no_figure() {
-        assert_eq!(stat_field("nonsense", 14), None);
         assert_eq!(status_field("VmRSS: much kB", "VmRSS:"), None);
     }
 

@@ -1,6 +1,6 @@
 //! The result of a provisioning attempt, as the journal stores it and the API and the web UI show it.
 //!
-//! `AttemptResult` is the serialized summary of a `AttemptOutcome` (`outcome.rs`), without its details. `Lost` and
+//! `AttemptResult` is the serialized summary of an `AttemptOutcome` (`outcome.rs`), without its details. `Lost` and
 //! `Running` describe attempts that have no outcome. The names are part of the API, so they never change.
 //!
 //! `Lost` is about the attempt, and is unrelated to a server that did not come back. `Busy` and `Elsewhere` both mean

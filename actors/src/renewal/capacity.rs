@@ -6,11 +6,12 @@
 
 use std::time::Duration;
 
+use quartermaster_common::text::counted;
+
 use super::schedule::is_running;
 use crate::renewal::window::RenewalWindow;
 use crate::servers::settings::Percent;
 use crate::servers::state::RolloutState;
-use quartermaster_common::text::counted;
 
 const HOUR: Duration = Duration::from_hours(1);
 /// The highest value of `renewal.rate`.

@@ -19,13 +19,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use quartermaster_common::text::counted;
 use quartermaster_proto::choria::Identity;
 
 use super::diffs::ReplyDiff;
 use crate::servers::record::{LossInsight, ServerRecord};
 use crate::servers::state::RolloutState;
 use crate::servers::time::UnixMillis;
-use quartermaster_common::text::counted;
 
 /// Number of failed servers that the message about a stop names.
 const NAMED: usize = 5;

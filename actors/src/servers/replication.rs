@@ -249,7 +249,7 @@ impl RolloutState {
         self.bucket.is_read
             && self.bucket.unreadable.is_empty()
             && self.bucket.bucket_error.is_none()
-            && self.bucket.followed_pause >= self.orders.pause_changed
+            && self.bucket.followed_pause >= self.orders().pause_changed
     }
 }
 

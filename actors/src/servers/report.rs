@@ -19,6 +19,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quartermaster_common::text::counted;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
@@ -33,7 +34,6 @@ use crate::servers::record::{RecordPhase, ServerRecord};
 use crate::servers::state::RolloutState;
 use crate::servers::store::ServerStore;
 use crate::vault::CA_CERTIFICATE;
-use quartermaster_common::text::counted;
 
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 /// Number of weeks for which expiries are counted.
@@ -54,7 +54,7 @@ struct CredentialLifetime {
 }
 
 /// The last summary of the servers' credentials.
-pub(super) struct CachedCredentials {
+pub(crate) struct CachedCredentials {
     /// The generation of the records from which the summary was computed. It grows whenever a record changes.
     generation: u64,
     /// Until this time, the summary is reused even if records change.

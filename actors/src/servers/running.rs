@@ -256,7 +256,7 @@ impl AuthorizationChecker {
         authorization_check: AuthorizationCheck,
     ) -> Option<AuthorizationAnswer> {
         // The check is a `reprovision` request with a number in place of the token. Choria first authorizes a request
-        // and then decodes its input, so the error shows whether we are allowed, and nothing happens. A `AuthorizationCheck`
+        // and then decodes its input, so the error shows whether we are allowed, and nothing happens. An `AuthorizationCheck`
         // only exists for the Choria versions that are known to behave like this.
         let data = Zeroizing::new(authorization_check.data().to_owned());
         let request = call(host, "choria_provision", "reprovision", data, &route.addressee);

@@ -65,7 +65,7 @@ pub(crate) struct RolloutState {
     /// The operators' pause, their last `resume`, and the time of the last restore from a backup.
     orders: OperatorOrders,
     /// The reason of an automatic pause that an earlier release has stored.
-    inherited_pause: Option<String>,
+    pub(crate) inherited_pause: Option<String>,
     /// What the renewal loop keeps in memory, such as the backoffs of servers that did not accept their request.
     pub(crate) renewal: RenewalState,
     /// The latest count of renewals that have failed or are in progress.

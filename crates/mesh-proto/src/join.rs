@@ -351,7 +351,7 @@ impl fmt::Display for NamePattern {
     }
 }
 
-super::message::as_string!(NamePattern);
+crate::as_string!(NamePattern);
 
 #[cfg(test)]
 mod tests {

@@ -24,6 +24,7 @@ pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, FieldError> {
 }
 
 /// Implements `Serialize` and `Deserialize` with `Display` and `FromStr`.
+#[macro_export]
 macro_rules! as_string {
     ($name:ty) => {
         impl serde::Serialize for $name {
@@ -39,7 +40,6 @@ macro_rules! as_string {
         }
     };
 }
-pub use as_string;
 
 /// Maximum length of a place in messages, in characters.
 const MAX_PLACE: usize = 160;
@@ -114,7 +114,7 @@ impl<'a> Fields<'a> {
         FieldError::new(self.at(member), what)
     }
 
-    pub fn ensure(&self, is_good: bool, member: &str, what: &str) -> Result<(), FieldError> {
+    pub(crate) fn ensure(&self, is_good: bool, member: &str, what: &str) -> Result<(), FieldError> {
         if is_good { Ok(()) } else { Err(self.fault(member, what)) }
     }
 

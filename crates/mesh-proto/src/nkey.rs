@@ -44,7 +44,7 @@ impl fmt::Display for PublicNkey {
     }
 }
 
-super::message::as_string!(PublicNkey);
+crate::as_string!(PublicNkey);
 
 impl fmt::Debug for PublicNkey {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {

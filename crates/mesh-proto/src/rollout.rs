@@ -12,14 +12,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fmt, str::FromStr, time::Duration};
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::FieldError;
 use super::health::PlannedPrograms;
 use super::join::MeshMember;
-use super::message::{Fields, as_string};
+use super::message::Fields;
+use super::nkey::PublicNkey;
+use super::plan::Plan;
 use super::plan::{Contents, Digest};
+use super::revision::split_target;
+use super::signature::verify;
 use super::version::ProgramVersion;
+use crate::as_string;
 
 /// How changes of a module reach its machines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -279,11 +285,42 @@ pub struct StagedSecret {
     pub version: u64,
 }
 
+impl StagedSecret {
+    /// The module, and the rest of the name.
+    pub fn parts(&self) -> (&str, &str) {
+        self.name.strip_prefix("own/").and_then(|rest| rest.split_once('/')).unwrap_or_default()
+    }
+
+    pub fn is_in(&self, plan: &Plan) -> bool {
+        let name = self.parts().1.split('/').next().unwrap_or_default();
+        plan.contents.secrets.iter().any(|secret| secret.name == name)
+    }
+
+    /// The name with which machines request it.
+    pub fn shared_name(&self) -> &str {
+        split_target(&self.name).0
+    }
+
+    pub fn is_for(&self, node: &str, groups: &[String]) -> bool {
+        let (_, target) = split_target(&self.name);
+        target.is_none_or(|target| target == node || groups.iter().any(|group| group == target))
+    }
+}
+
 /// A text with a signature, usually by the controller's key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedText {
     pub text: String,
     pub signature: String,
+}
+
+impl SignedText {
+    /// Returns the record, or why it doesn't count.
+    pub fn open<T: DeserializeOwned>(&self, pins: &[PublicNkey], purpose: &str) -> Result<T, String> {
+        verify(Some(&self.signature), pins, purpose, self.text.as_bytes())
+            .map_err(|error| error.to_string())?;
+        serde_json::from_str(&self.text).map_err(|error| error.to_string())
+    }
 }
 
 /// The state of the vault that answers.

@@ -46,14 +46,14 @@ pub(super) mod optional {
     use quartermaster_kit::time::WallClock;
 
     #[expect(clippy::ref_option, reason = "the form that serde's `with` asks for")]
-    pub fn serialize<S: Serializer>(moment: &Option<WallClock>, out: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(moment: &Option<WallClock>, out: S) -> Result<S::Ok, S::Error> {
         match moment {
             Some(moment) => super::serialize(moment, out),
             None => out.serialize_none(),
         }
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Option<WallClock>, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Option<WallClock>, D::Error> {
         let Some(text) = Option::<std::borrow::Cow<'_, str>>::deserialize(input)? else { return Ok(None) };
 
         super::read(&text).map(Some).ok_or_else(|| serde::de::Error::custom("not an RFC 3339 time"))

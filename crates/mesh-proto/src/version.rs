@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::message::as_string;
+use crate::as_string;
 
 /// The reason that is shown for a machine of 0.4.0 or older. Its replies don't say whether a change is healthy.
 pub const UNSUPPORTED_MACHINE: &str = "the machine runs an unsupported release of quartermaster-mesh: \

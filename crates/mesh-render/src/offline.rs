@@ -9,6 +9,12 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use quartermaster_common::file::decode;
+use quartermaster_mesh_proto::plan::{
+    Contents, Digest, ModuleFile, ModuleSource, Placement, Plan, Planned, Reference, read_assignment,
+    read_module_file,
+};
+use quartermaster_mesh_proto::registry::RegistryEntry;
+use quartermaster_mesh_proto::{FieldError, Kind, key};
 
 use crate::archive::{self, ArchiveError, MAX_ENTRIES, MAX_FETCHED, MAX_TEMPLATE, MAX_UNPACKED, Templates};
 use crate::check;
@@ -17,12 +23,6 @@ use crate::check::plans::{
     PlanFault, merge_warnings, plan_faults, plan_for, plan_warnings, provision_faults,
 };
 use crate::template::{Template, near_misses};
-use quartermaster_mesh_proto::plan::{
-    Contents, Digest, ModuleFile, ModuleSource, Placement, Plan, Planned, Reference, read_assignment,
-    read_module_file,
-};
-use quartermaster_mesh_proto::registry::RegistryEntry;
-use quartermaster_mesh_proto::{FieldError, Kind, key};
 
 /// The file that declares a module.
 pub const MODULE: &str = "module.json";

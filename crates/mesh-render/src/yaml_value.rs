@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 
 use quartermaster_common::config::yaml::{ScalarStyle, YamlKey, YamlNode, YamlValue, parse_data};
-
 use quartermaster_mesh_proto::scalar::{Scalar, has_jinja};
 use quartermaster_mesh_proto::value::{Json, with_marks};
 

@@ -9,16 +9,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, timeout, timeout_at};
-
-use crate::broker::bucket::{BucketEvent, BucketWatcher};
-use crate::broker::seen::{EntryError, Seen};
-use crate::broker::{Bus, StreamEntry};
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::plan::{Assignment, read_assignment};
 use quartermaster_mesh_proto::signature::{HEADER, SignatureError, claimed_serial};
 use quartermaster_mesh_proto::transition::{self, Arrival, Transition};
 use quartermaster_mesh_proto::{FieldError, esc, key};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::broker::bucket::{BucketEvent, BucketWatcher};
+use crate::broker::seen::{EntryError, Seen};
+use crate::broker::{Bus, StreamEntry};
 
 /// Each batch of changes rewrites the file of serial numbers. To avoid quadratic time, a batch grows until it
 /// has one change for this many known serial numbers.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use quartermaster_mesh_proto::key;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
@@ -18,7 +19,6 @@ use super::entries::MARK;
 use super::seen::Seen;
 use crate::broker::{Bus, StreamEntry, StreamEvent, StreamFilter, watch};
 use crate::format;
-use quartermaster_mesh_proto::key;
 
 /// Capacity of the channel for the stream's events.
 const QUEUE: usize = 64;

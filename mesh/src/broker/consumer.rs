@@ -17,6 +17,9 @@ use async_nats::{HeaderMap, Message, Subscriber, jetstream};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::misdirected::{BROKER_HEADERS, is_broker_answer};
+use quartermaster_mesh_proto::{accounts, key};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
@@ -25,9 +28,6 @@ use super::Bus;
 use super::relay::{self, RelayError};
 use crate::broker::backoff::RetryDelays;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::misdirected::{BROKER_HEADERS, is_broker_answer};
-use quartermaster_mesh_proto::{accounts, key};
 
 /// How often an idle consumer sends a heartbeat.
 const HEARTBEAT: Duration = Duration::from_secs(5);

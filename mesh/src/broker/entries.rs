@@ -12,6 +12,11 @@ use async_nats::jetstream::context::PublishErrorKind;
 use async_nats::jetstream::stream::LastRawMessageErrorKind;
 use bytes::Bytes;
 use quartermaster_common::clock::now;
+use quartermaster_mesh_proto::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::signature::{HEADER, SignatureError, next_serial, verify};
+use quartermaster_mesh_proto::{key, transition};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::broker::request::{refused, repeat_if_lost, stream};
@@ -19,11 +24,6 @@ use crate::broker::{BrokerError, Bus, ConsumerError, StreamEntry, StreamFilter, 
 use crate::error::MeshError;
 use crate::format::{self, NewerFormat};
 use crate::signer::SigningNkey;
-use quartermaster_mesh_proto::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
-use quartermaster_mesh_proto::message::{decode, encode};
-use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::signature::{HEADER, SignatureError, next_serial, verify};
-use quartermaster_mesh_proto::{key, transition};
 
 /// Most data that is read from a bucket, in bytes.
 const MAX_READ: usize = 1024 * 1024 * 1024;

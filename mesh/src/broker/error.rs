@@ -1,11 +1,11 @@
 //! Why an exchange with the broker has failed.
 
 use async_nats::{ConnectError, ConnectErrorKind};
+use quartermaster_mesh_proto::FieldError;
+use quartermaster_mesh_proto::accounts::Account;
 
 use crate::error::MeshError;
 use crate::format::NewerFormat;
-use quartermaster_mesh_proto::FieldError;
-use quartermaster_mesh_proto::accounts::Account;
 
 /// The cause of a failed request, read or write. It becomes a [`MeshError`], which adds what an operator can
 /// do.

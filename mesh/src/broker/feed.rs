@@ -9,12 +9,12 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
+use quartermaster_mesh_proto::accounts::matches;
+use quartermaster_mesh_proto::{esc, key};
 use tokio::sync::{broadcast, mpsc};
 
 use super::consumer::{SendResult, watch_stream};
 use super::{Bus, StreamEntry, StreamEvent, StreamFilter};
-use quartermaster_mesh_proto::accounts::matches;
-use quartermaster_mesh_proto::{esc, key};
 
 /// Number of events that a watcher may lag behind. After that, it gets a new snapshot.
 const QUEUE: usize = 64;

@@ -5,14 +5,14 @@
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use quartermaster_kit::named_enum;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::message::decode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{BrokerCa, BrokerError, Bus, Credentials};
 use crate::signer::SigningNkey;
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::message::decode;
 
 named_enum! {
 /// The role of a machine's login. Each has its own scoped signing key.

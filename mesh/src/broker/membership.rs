@@ -12,6 +12,11 @@ use std::time::Duration;
 use quartermaster_common::clock::now;
 use quartermaster_common::durable;
 use quartermaster_common::text::causes;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::join::{JoinReply, KeySuccession, RenewRequest};
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::nkey::PublicNkey;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -24,11 +29,6 @@ use crate::broker::{BrokerError, Bus, BusError, BusSettings, Credentials, Machin
 use crate::format;
 use crate::local::tasks::Tasks;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::join::{JoinReply, KeySuccession, RenewRequest};
-use quartermaster_mesh_proto::key;
-use quartermaster_mesh_proto::message::{decode, encode};
-use quartermaster_mesh_proto::nkey::PublicNkey;
 
 /// How often a connection that has met a refusal is checked for whether its login has to be renewed.
 const CHECK_EVERY: Duration = Duration::from_secs(2);

@@ -29,17 +29,6 @@ pub mod seen;
 mod tls;
 mod transport;
 
-pub(crate) use async_nats::jetstream::consumer::DeliverPolicy;
-pub(crate) use consumer::{ConsumerError, read_all};
-pub use consumer::{StreamEntry, StreamEvent, StreamFilter, watch};
-pub use credentials::Credentials;
-pub(crate) use credentials::CredentialsError;
-pub(crate) use current::read_current;
-pub(crate) use error::BrokerError;
-pub(crate) use feed::MachineFeed;
-pub(crate) use probe::offers_tls;
-pub use tls::BrokerCa;
-
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -47,17 +36,27 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_nats::connection::State;
+pub(crate) use async_nats::jetstream::consumer::DeliverPolicy;
 use async_nats::jetstream::context::{Context, ContextBuilder};
 use async_nats::{AuthError, Client, ConnectError, ConnectErrorKind, ConnectOptions, Event};
+pub(crate) use consumer::{ConsumerError, read_all};
+pub use consumer::{StreamEntry, StreamEvent, StreamFilter, watch};
+pub use credentials::Credentials;
+pub(crate) use credentials::CredentialsError;
+pub(crate) use current::read_current;
+pub(crate) use error::BrokerError;
+pub(crate) use feed::MachineFeed;
 use parking_lot::Mutex;
+pub(crate) use probe::offers_tls;
 use quartermaster_kit::text::escape_bounded;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+pub use tls::BrokerCa;
 use tokio::sync::watch;
 
 use self::probe::CertificateProbe;
 use self::refusal::{Refusal, RefusalKind};
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::key;
-use quartermaster_mesh_proto::nkey::PublicNkey;
 
 /// Timeout of a request to JetStream.
 const JETSTREAM_TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,7 +2,6 @@
 
 use async_nats::{ClientError, ConnectErrorKind, Event, ServerError};
 use quartermaster_kit::text::escape_bounded;
-
 use quartermaster_mesh_proto::relay::{NOTICE, PROBE, READ};
 
 /// Maximum length of the text, in characters.

@@ -5,12 +5,12 @@ use std::time::Duration;
 use async_nats::jetstream::context::GetStreamErrorKind;
 use async_nats::jetstream::stream::{self, PurgeErrorKind, Stream};
 use async_nats::jetstream::{self, ErrorCode};
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::message::{decode, encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{BrokerError, Bus};
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::message::{decode, encode};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before a lost request is repeated. A broker may have said at once that nobody responds.

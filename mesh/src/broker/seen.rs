@@ -14,16 +14,16 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 use quartermaster_common::durable;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::signature::{HEADER, SignatureError, verify};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use crate::broker::StreamEntry;
 use crate::format::{self, NewerFormat};
-use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::plan::Digest;
-use quartermaster_mesh_proto::rollout::TextId;
-use quartermaster_mesh_proto::signature::{HEADER, SignatureError, verify};
 
 /// Why a signed entry is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

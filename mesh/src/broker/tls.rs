@@ -52,4 +52,4 @@ impl fmt::Display for BrokerCa {
     }
 }
 
-quartermaster_mesh_proto::message::as_string!(BrokerCa);
+quartermaster_mesh_proto::as_string!(BrokerCa);

@@ -13,6 +13,9 @@ use quartermaster_common::cli::out::Out;
 use quartermaster_common::duration::parse_cfg_duration;
 use quartermaster_common::exit::Exit;
 use quartermaster_common::suggest::{hint, near};
+use quartermaster_mesh_proto::plan::JinjaRules;
+use quartermaster_mesh_proto::revision::module_of;
+use quartermaster_mesh_proto::rollout::{StagedSecret, TextId};
 use serde_json::json;
 
 use super::arrival::{Arrival, UncheckedArgs};
@@ -35,9 +38,6 @@ use crate::operator::folder::{
 use crate::operator::preview::{Preview, PreviewFindings, SecretPreview, SecretReaders};
 use crate::operator::{Change, ChangeOrigin, Declared, EarlierJinjaFile, Intent, ModuleChange, Operator};
 use crate::vault::service::{AdminReply, AdminRequest};
-use quartermaster_mesh_proto::plan::JinjaRules;
-use quartermaster_mesh_proto::revision::module_of;
-use quartermaster_mesh_proto::rollout::{StagedSecret, TextId};
 
 /// Changes are aligned up to this column.
 const MAX_WIDTH: usize = 60;

@@ -3,12 +3,13 @@
 //! `config set` reads its argument as JSON, or else as text. So `no` becomes a text, which counts as true,
 //! and `1.10` becomes a number, which loses its spelling.
 
-use crate::control::state::{DeclaredState, ModuleSetting, PLAN, read_plan};
-use crate::error::MeshError;
 use quartermaster_mesh_proto::plan::FilePlan;
 use quartermaster_mesh_proto::scalar::Scalar;
 use quartermaster_mesh_proto::value::Json;
 use quartermaster_mesh_render::yaml_value::respelling;
+
+use crate::control::state::{DeclaredState, ModuleSetting, PLAN, read_plan};
+use crate::error::MeshError;
 
 /// Each variant has the message for the operator.
 pub(super) enum Ambiguity {

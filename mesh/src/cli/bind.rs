@@ -5,15 +5,15 @@
 
 use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::exit::Exit;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::plan::ProvisionPlan;
+use quartermaster_mesh_proto::records::Bound;
+use quartermaster_mesh_proto::vault::Binding;
 use serde_json::json;
 
 use super::site::{CommandResult, SiteArgs, escaped, print};
 use crate::error::MeshError;
 use crate::operator::{self, Selection, Site, modules, unbind};
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::plan::ProvisionPlan;
-use quartermaster_mesh_proto::records::Bound;
-use quartermaster_mesh_proto::vault::Binding;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct BindArgs {

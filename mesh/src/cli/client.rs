@@ -11,13 +11,13 @@ use quartermaster_common::duration::parse_cfg_duration;
 use quartermaster_common::exit::Exit;
 use quartermaster_common::suggest::{hint, near};
 use quartermaster_kit::text::escape_bounded;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::stamp;
 
 use super::site::{counted, fail};
 use crate::cli::daemon::{MetricsServer, failed, serve, systemd_credential, watched};
 use crate::client::service;
 use crate::client::service::{ModuleStatus, NodeError, NodeMetrics, Running, Settings, Status, ask_status};
-use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::stamp;
 
 /// Default of `--state-dir`.
 pub(super) const STATE: &str = "/var/lib/mesh-provisioner-client";

@@ -10,6 +10,8 @@ use std::time::Duration;
 use quartermaster_common::cli::LogArgs;
 use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::nkey::PublicNkey;
 use serde_json::json;
 
 use super::site::{counted, escaped, fail, print};
@@ -20,8 +22,6 @@ use crate::engine::service::{
     self, DeclarationSource, EngineConfig, EngineError, EngineMetrics, EngineOptions, EngineStatus, LEDGER,
     RunningEngine, STATE,
 };
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::nkey::PublicNkey;
 
 /// Poll interval for the folder of declarations.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -192,9 +192,8 @@ fn for_people(status: &EngineStatus) -> String {
 mod tests {
     use std::collections::BTreeMap;
 
-    use crate::engine::service::ModuleFiles;
-
     use super::*;
+    use crate::engine::service::ModuleFiles;
 
     #[test]
     fn the_status_says_what_is_there_and_what_is_owed() {

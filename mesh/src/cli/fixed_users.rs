@@ -13,6 +13,9 @@ use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::clock::now;
 use quartermaster_common::exit::Exit;
 use quartermaster_common::suggest::near;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::key::{CONFIG, ConfigKey};
+use quartermaster_mesh_proto::value::Json;
 use serde_json::json;
 
 use super::groups::ChangeArgs;
@@ -30,9 +33,6 @@ use crate::operator::{
     AssignResult, OwnBroker, Selection, Site, assign_with, assigned_plans, check_assignment, needs,
     remove_assignment, set_config, unset_config,
 };
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::key::{CONFIG, ConfigKey};
-use quartermaster_mesh_proto::value::Json;
 
 pub(super) struct FixedUsersMesh<'a> {
     pub site_args: &'a SiteArgs,

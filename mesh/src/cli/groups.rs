@@ -9,6 +9,8 @@ use quartermaster_common::cli::out::Out;
 use quartermaster_common::cli::{list, table};
 use quartermaster_common::exit::Exit;
 use quartermaster_common::suggest::{hint, near};
+use quartermaster_mesh_proto::is_bucket_name;
+use quartermaster_mesh_proto::join::NamePattern;
 use serde_json::{Map, Value, json};
 
 use super::arrival::{UncheckedArgs, follow_active};
@@ -20,8 +22,6 @@ use crate::operator::preview::doubtful_machines;
 use crate::operator::{
     Change, ChangeOrigin, Declared, Operator, Removal, StartedRollout, check_names, unused_values,
 };
-use quartermaster_mesh_proto::is_bucket_name;
-use quartermaster_mesh_proto::join::NamePattern;
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum GroupCommand {

@@ -12,6 +12,9 @@ use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::clock::now;
 use quartermaster_common::exit::Exit;
 use quartermaster_common::quote::quoted;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::accounts::kv_stream;
+use quartermaster_mesh_proto::key::REGISTRY;
 use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};
@@ -26,9 +29,6 @@ use crate::operator::{
     SignedAgain, Site, TlsRequest, User, configuration, prepare, prepare_service, register, restore_kept,
     sign_again,
 };
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::accounts::kv_stream;
-use quartermaster_mesh_proto::key::REGISTRY;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct InitArgs {

@@ -14,6 +14,9 @@ use quartermaster_common::cli::{LogArgs, log_to_stderr};
 use quartermaster_common::clock::now;
 use quartermaster_common::duration::parse_cfg_duration;
 use quartermaster_common::exit::Exit;
+use quartermaster_mesh_proto::join::{Invitation, NamePattern, purpose};
+use quartermaster_mesh_proto::message::encode;
+use quartermaster_mesh_proto::nkey::PublicNkey;
 use serde_json::json;
 use zeroize::Zeroizing;
 
@@ -24,9 +27,6 @@ use crate::join::{InvitationToken, JoinSettings, MeshAddress};
 use crate::machine::run_machine;
 use crate::operator::Site;
 use crate::signer::SigningNkey;
-use quartermaster_mesh_proto::join::{Invitation, NamePattern, purpose};
-use quartermaster_mesh_proto::message::encode;
-use quartermaster_mesh_proto::nkey::PublicNkey;
 
 /// Where the systemd units read a machine's credentials.
 const DIR: &str = "/etc/quartermaster";

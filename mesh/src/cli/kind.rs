@@ -12,6 +12,7 @@ use std::path::Path;
 use futures::future::LocalBoxFuture;
 use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
+use quartermaster_mesh_proto::value::Json;
 
 use super::fixed_users::FixedUsersMesh;
 use super::groups::ChangeArgs;
@@ -23,7 +24,6 @@ use super::values::ConfigArgs;
 use crate::control::state::DeclaredState;
 use crate::error::MeshError;
 use crate::operator::{OwnBroker, Selection, Site};
-use quartermaster_mesh_proto::value::Json;
 
 pub(super) type MeshFuture<'a, T> = LocalBoxFuture<'a, Result<T, MeshError>>;
 

@@ -11,6 +11,9 @@ use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::cli::{list, table};
 use quartermaster_common::clock::rfc3339;
 use quartermaster_common::exit::Exit;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::join::{JoinRequest, MeshMember, NamePattern};
+use quartermaster_mesh_proto::{is_bucket_name, is_name};
 use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, escaped, fail, print, print_json};
@@ -20,9 +23,6 @@ use crate::error::MeshError;
 use crate::operator::{Site, members};
 use crate::vault::SecretValue;
 use crate::vault::service::{AdminClient, AdminReply, AdminRequest};
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::join::{JoinRequest, MeshMember, NamePattern};
-use quartermaster_mesh_proto::{is_bucket_name, is_name};
 
 /// The module that owns the clients' NATS credentials in the vault.
 const CLIENT_MODULE: &str = "mesh-provisioner-client";

@@ -7,6 +7,16 @@ use std::path::{Path, PathBuf};
 
 use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::plan::{Digest, ModuleFile, Placement, Reference};
+use quartermaster_mesh_proto::value::Json;
+use quartermaster_mesh_proto::{Kind, key};
+use quartermaster_mesh_render::archive::Templates;
+use quartermaster_mesh_render::check::plans::{assignment_faults, plan_for};
+use quartermaster_mesh_render::offline::{
+    Findings, MODULE, OfflineError, check as check_modules, check_template, read_document, read_file,
+    read_templates, read_templates_for,
+};
 use serde_json::{Value, json};
 
 use super::groups::ChangeArgs;
@@ -19,16 +29,6 @@ use crate::control::state::DeclaredState;
 use crate::error::MeshError;
 use crate::operator::folder::SiteFolder;
 use crate::operator::{NewAssignment, Published, bundle, object_name, publish_archive};
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::plan::{Digest, ModuleFile, Placement, Reference};
-use quartermaster_mesh_proto::value::Json;
-use quartermaster_mesh_proto::{Kind, key};
-use quartermaster_mesh_render::archive::Templates;
-use quartermaster_mesh_render::check::plans::{assignment_faults, plan_for};
-use quartermaster_mesh_render::offline::{
-    Findings, MODULE, OfflineError, check as check_modules, check_template, read_document, read_file,
-    read_templates, read_templates_for,
-};
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct PublishArgs {

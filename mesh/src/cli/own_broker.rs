@@ -8,6 +8,8 @@ use std::path::Path;
 
 use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::value::Json;
 
 use super::groups::{ChangeArgs, change_value};
 use super::kind::{Mesh, MeshFuture};
@@ -18,8 +20,6 @@ use super::values::ConfigArgs;
 use crate::control::state::{ANY_NODE, DeclaredState, ModuleSetting, PLAN, with_node};
 use crate::error::MeshError;
 use crate::operator::{Intent, Operator, OwnBroker, Selection, check_assignment, prepare_service, register};
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::value::Json;
 
 pub(super) struct OwnBrokerMesh<'a> {
     pub site_args: &'a SiteArgs,

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
 use quartermaster_common::suggest::{hint, near};
+use quartermaster_mesh_proto::plan::JinjaRules;
 use serde_json::{Value, json};
 
 use super::file_changes::printable;
@@ -22,7 +23,6 @@ use crate::error::MeshError;
 use crate::operator::ModuleChange;
 use crate::operator::folder::{Desired, MeshFacts, SiteFolder};
 use crate::operator::preview::{MachinePreview, Preview, PreviewFindings, from_nothing};
-use quartermaster_mesh_proto::plan::JinjaRules;
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct JinjaArgs {

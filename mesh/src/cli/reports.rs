@@ -10,6 +10,8 @@ use quartermaster_common::cli::out::Out;
 use quartermaster_common::cli::{list, table};
 use quartermaster_common::clock::rfc3339;
 use quartermaster_common::exit::Exit;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::report::{MissingValue, Outcome, ProgramResult, Report};
 use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, counted, escaped, print_json, warn};
@@ -19,8 +21,6 @@ use crate::control::status_poll::{Condition, Finding};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::operator::{Selection, needs as read_needs, reports};
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::report::{MissingValue, Outcome, ProgramResult, Report};
 
 /// The NATS subjects on which clients publish their reports.
 const SUBJECTS: &str = "prov.applied.>";

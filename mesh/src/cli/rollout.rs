@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::exit::Exit;
 use quartermaster_common::suggest::{hint, near};
+use quartermaster_mesh_proto::rollout::{MaxParallel, ServiceReply, ServiceRequest};
 use serde_json::json;
 
 use super::arrival::UncheckedArgs;
@@ -23,7 +24,6 @@ use crate::control::state::{
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::operator::{Declared, Intent, Operator};
-use quartermaster_mesh_proto::rollout::{MaxParallel, ServiceReply, ServiceRequest};
 
 /// How long a command that waits tolerates a broker or vault that doesn't respond.
 const OUTAGE_TIMEOUT: Duration = Duration::from_mins(5);

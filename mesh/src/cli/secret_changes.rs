@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quartermaster_common::suggest::{hint, near};
+use quartermaster_mesh_proto::revision::{BatchId, group_of, module_of, split_target};
+use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, StagedSecret};
 use tokio::time::timeout;
 
 use super::secrets::ask_remote;
@@ -18,11 +20,10 @@ use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::operator::{Change, ModuleChange, Operator, check_secret_losses};
 use crate::vault::SecretValue;
+use crate::vault::record::new_batch_id;
 use crate::vault::service::{
     AdminClient, AdminReply, AdminRequest, KnownLosses, OperatorRequest, RevisionRequest, SecretPace,
 };
-use quartermaster_mesh_proto::revision::{BatchId, group_of, module_of, split_target};
-use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, StagedSecret};
 
 /// How long a command that sets secrets over the vault's socket waits for the broker.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -74,7 +75,7 @@ impl SentSecrets {
                 (false, true) => SecretPace::InRollout,
                 (false, false) => SecretPace::ByPolicy,
             };
-            let batch = BatchId::random();
+            let batch = new_batch_id();
             let request = RevisionRequest::Prepare { module: module.clone(), values, batch, pace };
             let versions = sent.ask(operator, request.into()).await?;
             // A new value has the batch's ID as its version. If none is new, there is no batch to name.

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use quartermaster_mesh_proto::vault::SecretName;
+
 use super::site::{counted, escaped};
 use crate::operator::preview::{SecretPreview, machine_names};
-use quartermaster_mesh_proto::vault::SecretName;
 
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct SecretDiffArgs {

@@ -9,13 +9,13 @@ use std::io::Read;
 use std::path::PathBuf;
 
 use quartermaster_common::file::decode;
+use quartermaster_mesh_proto::vault::{MAX_VALUE, SecretName};
+use quartermaster_mesh_render::template::chomped;
 use zeroize::Zeroizing;
 
 use super::site::warn;
 use crate::error::MeshError;
 use crate::vault::{SecretError, SecretValue};
-use quartermaster_mesh_proto::vault::{MAX_VALUE, SecretName};
-use quartermaster_mesh_render::template::chomped;
 
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 

@@ -8,6 +8,10 @@ use std::collections::BTreeSet;
 use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::cli::{list, table};
 use quartermaster_common::exit::Exit;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::revision::{group_of, split_target};
+use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, StagedSecret, StagingAction};
+use quartermaster_mesh_proto::vault::SecretName;
 use serde_json::json;
 
 use super::arrival::{UncheckedArgs, follow_active, wait_for_secrets};
@@ -25,10 +29,6 @@ use crate::signer::SigningNkey;
 use crate::vault::service::{
     AdminClient, AdminReply, AdminRequest, OperatorRequest, RevisionRequest, ask_sealed,
 };
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::revision::{group_of, split_target};
-use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, StagedSecret, StagingAction};
-use quartermaster_mesh_proto::vault::SecretName;
 
 const UNDO_NEEDS_UPGRADE: &str = "the vault runs 0.6.0 or older, which keeps no previous values: upgrade quartermaster-mesh and restart the vault";
 

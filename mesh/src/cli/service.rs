@@ -14,6 +14,8 @@ use quartermaster_common::duration::parse_cfg_duration;
 use quartermaster_common::exit::Exit;
 use quartermaster_common::file::{SMALL_FILE, read_bytes};
 use quartermaster_common::http::serve_http;
+use quartermaster_mesh_proto::message::decode;
+use quartermaster_mesh_proto::plan::Digest;
 
 use super::daemon::{MetricsServer, listen, misconfigured, serve, systemd_credential, watched};
 use super::site::SiteArgs;
@@ -22,8 +24,6 @@ use crate::control::state::StateCopy;
 use crate::error::MeshError;
 use crate::format;
 use crate::operator::{MAX_LOGIN_SECONDS, ServeSettings};
-use quartermaster_mesh_proto::message::decode;
-use quartermaster_mesh_proto::plan::Digest;
 
 /// Shortest token for the page, in bytes.
 const MIN_TOKEN: usize = 16;

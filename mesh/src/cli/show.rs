@@ -7,15 +7,15 @@ use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::cli::{list, table};
 use quartermaster_common::clock::rfc3339;
 use quartermaster_common::exit::Exit;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::plan::{Assignment, Plan};
+use quartermaster_mesh_proto::records::Need;
+use quartermaster_mesh_proto::report::{Outcome, Report};
 use serde_json::{Value, json};
 
 use super::reports::{state_now, summarize};
 use super::site::{CommandResult, SiteArgs, escaped, print_json};
 use crate::operator::{AssignedModule, Selection, modules, needs, registry_faults};
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::plan::{Assignment, Plan};
-use quartermaster_mesh_proto::records::Need;
-use quartermaster_mesh_proto::report::{Outcome, Report};
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct ShowArgs {

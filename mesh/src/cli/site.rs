@@ -7,6 +7,7 @@ use futures::FutureExt as _;
 use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::exit::Exit;
 use quartermaster_common::telemetry::plain_text;
+use quartermaster_mesh_proto::accounts::Account;
 use serde_json::Value;
 
 use crate::broker::login::recent_enough;
@@ -14,7 +15,6 @@ use crate::broker::{BrokerError, Bus};
 use crate::cli::daemon::failed;
 use crate::error::MeshError;
 use crate::operator::{Intent, Operator, Site};
-use quartermaster_mesh_proto::accounts::Account;
 
 /// Default of `--site`.
 pub(super) const SITE: &str = "/etc/quartermaster/mesh";

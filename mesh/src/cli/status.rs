@@ -201,7 +201,7 @@ fn screen(status: &MeshStatus) -> Screen {
 
     Screen {
         is_good: status.ok,
-        verdict: status.verdict.clone(),
+        headline: status.verdict.clone(),
         context: "mesh".to_owned(),
         troubles,
         counts: Vec::new(),

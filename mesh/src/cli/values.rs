@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use quartermaster_common::cli::out::Out;
 use quartermaster_common::cli::{list, table};
 use quartermaster_common::exit::Exit;
+use quartermaster_mesh_proto::value::{Json, shown};
 use serde_json::json;
 
 use super::bare_value::Ambiguity;
@@ -15,7 +16,7 @@ use super::site::{CommandResult, SiteArgs, escaped, fail, print, warn};
 use crate::broker::entries::get;
 use crate::control::state::ModuleSetting;
 use crate::error::MeshError;
-use quartermaster_mesh_proto::value::{Json, shown};
+use crate::operator::folder::value_from_file;
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum ConfigCommand {
@@ -102,7 +103,7 @@ pub(super) async fn config(site_args: &SiteArgs, command: &ConfigCommand, out: &
         }
         ConfigCommand::Set { args, file, json_file, .. } => {
             let path = file.as_ref().or(json_file.as_ref());
-            let value = path.map(|path| Json::from_file(path, json_file.is_some())).transpose()?;
+            let value = path.map(|path| value_from_file(path, json_file.is_some())).transpose()?;
             (args, value)
         }
         ConfigCommand::List { target, module, json } => {

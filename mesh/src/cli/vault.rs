@@ -10,6 +10,7 @@ use std::sync::Arc;
 use quartermaster_common::cli::LogArgs;
 use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
+use quartermaster_mesh_proto::accounts::Account;
 
 use super::arrival::UncheckedArgs;
 use super::secret_input::{SecretFile, TrimArgs, secret_file};
@@ -25,7 +26,6 @@ use crate::vault::service::{
     AdminRequest, ExternalStore, RevisionRequest, RunningVault, ServiceError, VaultConfig, VaultMetrics,
     VaultOptions,
 };
-use quartermaster_mesh_proto::accounts::Account;
 
 const STORE: &str = "/var/lib/quartermaster-vault/store";
 /// Name of the systemd credential with the token for an external store.

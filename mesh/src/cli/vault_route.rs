@@ -5,11 +5,12 @@
 
 use std::path::{Path, PathBuf};
 
+use quartermaster_mesh_proto::nkey::PublicNkey;
+
 use super::site::{SITE, SiteArgs};
 use crate::error::MeshError;
 use crate::operator::Site;
 use crate::vault::service::{AdminClient, SOCKET, VaultIdentity};
-use quartermaster_mesh_proto::nkey::PublicNkey;
 
 /// How a running vault is reached.
 #[derive(Debug, Clone, clap::Args)]

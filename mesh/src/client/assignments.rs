@@ -9,6 +9,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::plan::{Digest, Plan, Planned, read_validators};
+use quartermaster_mesh_proto::revision::AssignmentScope;
+use quartermaster_mesh_proto::{FieldError, esc, key};
+use quartermaster_mesh_render::check::Want;
 use tokio::task::JoinSet;
 
 use super::lookup::Consumers;
@@ -19,11 +24,6 @@ use crate::broker::assigned::{Assigned, AssignmentWatcher};
 use crate::broker::backoff::RetryDelays;
 use crate::broker::membership::Membership;
 use crate::broker::seen::Seen;
-use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::plan::{Digest, Plan, Planned, read_validators};
-use quartermaster_mesh_proto::revision::AssignmentScope;
-use quartermaster_mesh_proto::{FieldError, esc, key};
-use quartermaster_mesh_render::check::Want;
 
 /// How often `node.seen`, the latest accepted version of each entry, is saved if it has changed.
 const SAVE_EVERY: Duration = Duration::from_secs(1);

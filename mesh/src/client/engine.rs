@@ -10,6 +10,12 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quartermaster_mesh_proto::engine_socket::{
+    Body, CheckReply, Failure, Op, PROTOCOL, RemainingModules, RemainingReply, Reply, Request, RequestCode,
+    RevisionNotice, Write, Written,
+};
+use quartermaster_mesh_proto::health::Observation;
+use quartermaster_mesh_proto::version::{MachineVersions, ProgramVersion};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
@@ -18,12 +24,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::local::lines::{LineError, LineReader};
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::engine_socket::{
-    Body, CheckReply, Failure, Op, PROTOCOL, RemainingModules, RemainingReply, Reply, Request, RequestCode,
-    RevisionNotice, Write, Written,
-};
-use quartermaster_mesh_proto::health::Observation;
-use quartermaster_mesh_proto::version::{MachineVersions, ProgramVersion};
 
 /// Capacity of the queue. When it is full, callers wait.
 const QUEUE: usize = 64;

@@ -4,10 +4,6 @@
 //! the lists of consumers have indexes of their own.
 
 use bytes::Bytes;
-
-use super::NodeState;
-use super::mirrors::Mirror;
-use crate::logged::OrLog as _;
 use quartermaster_mesh_proto::key::ConfigKey;
 use quartermaster_mesh_proto::records::{Bound, CollectionItem};
 use quartermaster_mesh_proto::report::MissingReason;
@@ -16,6 +12,10 @@ use quartermaster_mesh_proto::value::Json;
 use quartermaster_mesh_proto::{Kind, esc, key};
 use quartermaster_mesh_render::check::Want;
 pub(super) use quartermaster_mesh_render::render::{Consumers, RegistryView, StoredValue, ValueState};
+
+use super::NodeState;
+use super::mirrors::Mirror;
+use crate::logged::OrLog as _;
 
 impl NodeState {
     /// Returns what is known of a value that a module of this node reads.

@@ -11,13 +11,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-
-use super::lookup::RegistryView;
-use super::{Node, NodeState};
-use crate::broker::bucket::{BucketEvent, BucketWatcher};
-use crate::broker::entries::MARK;
-use crate::broker::seen::Seen;
-use crate::broker::{Bus, StreamEntry};
 use quartermaster_mesh_proto::key::ConfigKey;
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::records::CollectionItem;
@@ -26,6 +19,13 @@ use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::revision::MANIFEST;
 use quartermaster_mesh_proto::{Kind, esc, key, unesc};
 use quartermaster_mesh_render::check::Want;
+
+use super::lookup::RegistryView;
+use super::{Node, NodeState};
+use crate::broker::bucket::{BucketEvent, BucketWatcher};
+use crate::broker::entries::MARK;
+use crate::broker::seen::Seen;
+use crate::broker::{Bus, StreamEntry};
 
 /// A bucket with values of this kind: config values, collections or bound values.
 pub(super) type Bucket = (Kind, String);

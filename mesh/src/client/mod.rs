@@ -34,6 +34,12 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use quartermaster_common::clock::Clock;
 use quartermaster_kit::time::WallClock;
+use quartermaster_mesh_proto::Kind;
+use quartermaster_mesh_proto::plan::{Digest, Plan, Planned};
+use quartermaster_mesh_proto::registry::RegistryEntry;
+use quartermaster_mesh_proto::report::MissingReason;
+use quartermaster_mesh_proto::revision::AssignmentScope;
+use quartermaster_mesh_render::check::Want;
 use svix_ksuid::{Ksuid, KsuidLike as _};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -47,12 +53,6 @@ use self::secrets::Secrets;
 use self::service::{DigestKey, NodeMetrics, Statuses};
 use crate::broker::fetch::TemplateStore;
 use crate::broker::seen::Seen;
-use quartermaster_mesh_proto::Kind;
-use quartermaster_mesh_proto::plan::{Digest, Plan, Planned};
-use quartermaster_mesh_proto::registry::RegistryEntry;
-use quartermaster_mesh_proto::report::MissingReason;
-use quartermaster_mesh_proto::revision::AssignmentScope;
-use quartermaster_mesh_render::check::Want;
 
 /// The shared parts of the client.
 struct Node {

@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_kit::time::WallClock;
-use tokio::time::{Instant, sleep};
-
-use super::{Node, NodeState, engine};
 use quartermaster_mesh_proto::key::module_key;
 use quartermaster_mesh_proto::plan::Planned;
 use quartermaster_mesh_proto::report::{MissingReason, MissingValue, Outcome, Report};
+use tokio::time::{Instant, sleep};
+
+use super::{Node, NodeState, engine};
 
 /// The pauses between requests to the engine grow between these two while a removal is unfinished.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);

@@ -9,13 +9,6 @@
 
 use std::collections::BTreeMap;
 
-use zeroize::Zeroizing;
-
-use super::lookup::{StoredValue, ValueState};
-use super::service::DigestKey;
-use super::{Node, NodeState};
-use crate::broker::seen::RenderedRevision;
-use crate::logged::OrLog as _;
 use quartermaster_mesh_proto::message::{decode, encode};
 use quartermaster_mesh_proto::plan::Digest;
 use quartermaster_mesh_proto::report::{MissingReason, Outcome};
@@ -25,6 +18,13 @@ use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_proto::{esc, key};
 use quartermaster_mesh_render::check::Want;
+use zeroize::Zeroizing;
+
+use super::lookup::{StoredValue, ValueState};
+use super::service::DigestKey;
+use super::{Node, NodeState};
+use crate::broker::seen::RenderedRevision;
+use crate::logged::OrLog as _;
 
 impl RenderedRevision {
     /// Returns `None` for the manifest of an earlier release, which doesn't tell its age.

@@ -10,9 +10,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::lookup::ValueState;
-use super::{NodeState, OwnAssignment};
-use crate::logged::OrLog as _;
 use quartermaster_mesh_proto::message::decode;
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::revision::{BatchId, MANIFEST, Manifest, SecretContext};
@@ -20,6 +17,10 @@ use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_proto::{Kind, key};
 use quartermaster_mesh_render::check::Want;
+
+use super::lookup::ValueState;
+use super::{NodeState, OwnAssignment};
+use crate::logged::OrLog as _;
 
 /// The part of a revision that has not arrived.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -11,12 +11,13 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use quartermaster_mesh_proto::report::MissingReason;
+use quartermaster_mesh_proto::vault::SecretName;
+
 use super::Moment;
 use super::lookup::{StoredValue, ValueState};
 use super::vault::VaultReply;
 use crate::broker::backoff::RetryDelays;
-use quartermaster_mesh_proto::report::MissingReason;
-use quartermaster_mesh_proto::vault::SecretName;
 
 /// Maximum number of concurrent requests.
 const MAX_OPEN: usize = 16;

@@ -15,6 +15,12 @@ use std::sync::Arc;
 use futures::future::{BoxFuture, pending};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
+use quartermaster_mesh_proto::registry::VaultSource;
+use quartermaster_mesh_proto::report::MissingReason;
+use quartermaster_mesh_proto::restore::UsedVersions;
+use quartermaster_mesh_proto::revision::SecretContext;
+use quartermaster_mesh_proto::vault::SecretName;
+use quartermaster_mesh_render::check::Want;
 use tokio::sync::mpsc;
 
 use super::lookup::ValueState;
@@ -25,12 +31,6 @@ use super::{Moment, Node, NodeState};
 use crate::broker::seen::Seen;
 use crate::broker::{Bus, StreamEvent, watch};
 use crate::signer::SigningNkey;
-use quartermaster_mesh_proto::registry::VaultSource;
-use quartermaster_mesh_proto::report::MissingReason;
-use quartermaster_mesh_proto::restore::UsedVersions;
-use quartermaster_mesh_proto::revision::SecretContext;
-use quartermaster_mesh_proto::vault::SecretName;
-use quartermaster_mesh_render::check::Want;
 
 /// Capacity of the channel for the vault's change notifications.
 const QUEUE: usize = 64;
@@ -399,11 +399,11 @@ mod tests {
     use std::time::Duration;
 
     use quartermaster_kit::time::WallClock;
+    use quartermaster_mesh_render::template::Value;
     use zeroize::Zeroizing;
 
     use super::*;
     use crate::client::lookup::StoredValue;
-    use quartermaster_mesh_render::template::Value;
 
     const NOW: Moment = Moment { mono: Duration::ZERO, wall: WallClock::from_seconds(0) };
     const A: &str = "own/forge/a";

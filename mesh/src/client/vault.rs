@@ -4,6 +4,12 @@
 use std::time::Duration;
 
 use quartermaster_kit::time::WallClock;
+use quartermaster_mesh_proto::FieldError;
+use quartermaster_mesh_proto::registry::VaultSource;
+use quartermaster_mesh_proto::revision::{SecretAnswer, SecretContext};
+use quartermaster_mesh_proto::signature::next_serial;
+use quartermaster_mesh_proto::vault::{GetReply, GetRequest, SecretChanged, SecretName};
+use quartermaster_mesh_render::template::Value;
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
@@ -11,12 +17,6 @@ use crate::broker::{Bus, StreamEntry, StreamFilter};
 use crate::logged::OrLog as _;
 use crate::sealed::BoxKey;
 use crate::signer::SigningNkey;
-use quartermaster_mesh_proto::FieldError;
-use quartermaster_mesh_proto::registry::VaultSource;
-use quartermaster_mesh_proto::revision::{SecretAnswer, SecretContext};
-use quartermaster_mesh_proto::signature::next_serial;
-use quartermaster_mesh_proto::vault::{GetReply, GetRequest, SecretChanged, SecretName};
-use quartermaster_mesh_render::template::Value;
 
 /// Timeout for a response.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -9,6 +9,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
 use bytes::Bytes;
 use jiff::Timestamp;
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::plan::{Digest, Reference};
+use quartermaster_mesh_render::archive;
+use quartermaster_mesh_render::archive::{MAX_FETCHED, Templates};
 use serde::Deserialize;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
@@ -19,10 +23,6 @@ use crate::broker::entries::publish;
 use crate::broker::{Bus, ConsumerError, StreamFilter, read_current};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::key;
-use quartermaster_mesh_proto::plan::{Digest, Reference};
-use quartermaster_mesh_render::archive;
-use quartermaster_mesh_render::archive::{MAX_FETCHED, Templates};
 
 /// Creates a plain tar archive of these templates, sorted by name, without owners and times. Fails if a
 /// client would refuse it.

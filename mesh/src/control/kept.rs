@@ -7,6 +7,10 @@
 
 use std::collections::BTreeMap;
 
+use quartermaster_mesh_proto::key::{REGISTRY, TEMPLATES};
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::plan::{Digest, Reference};
+
 use crate::broker::Bus;
 use crate::broker::entries::{EntryWrite, read_entries};
 use crate::broker::fetch::Fetcher;
@@ -15,9 +19,6 @@ use crate::control::setup::prepare_bound;
 use crate::control::state::{Snapshot, StateCopy, StateStore};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::key::{REGISTRY, TEMPLATES};
-use quartermaster_mesh_proto::message::{decode, encode};
-use quartermaster_mesh_proto::plan::{Digest, Reference};
 
 /// The folder of the archives in the copy.
 const ARCHIVES: &str = "archives";

@@ -1,13 +1,14 @@
 //! Requests to the mesh's two services: `serve`, which lets machines join and runs rollouts, and the vault,
 //! which has the secrets.
 
+use quartermaster_mesh_proto::join::{JoinReply, RenewRequest};
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, VaultStatus};
+
 use crate::broker::login::Connections;
 use crate::broker::request::request;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::join::{JoinReply, RenewRequest};
-use quartermaster_mesh_proto::key;
-use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, VaultStatus};
 
 impl Connections {
     /// Whether a `quartermaster-mesh serve` responds. It first writes back what the broker has lost.

@@ -4,6 +4,8 @@
 //! The file has a login (a JWT) for each of the broker's NATS accounts: that of the machines (`mesh`), that
 //! of the declared state, and the system's.
 
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::nkey::PublicNkey;
 use serde::{Deserialize, Serialize};
 
 use crate::broker::login::{Connections, recent_enough};
@@ -11,8 +13,6 @@ use crate::broker::{BrokerCa, BrokerError, Bus, Credentials};
 use crate::error::MeshError;
 use crate::join::JoinTrust;
 use crate::signer::SigningNkey;
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::nkey::PublicNkey;
 
 /// The longest and the default lifetime of a machine's logins.
 pub(crate) const MAX_LOGIN_SECONDS: i64 = 7 * 86_400;

@@ -11,6 +11,11 @@ use async_nats::jetstream::{
     stream,
 };
 use futures::TryStreamExt as _;
+use quartermaster_mesh_proto::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
+use quartermaster_mesh_proto::registry::{RegistryEntry, ValueSource};
+use quartermaster_mesh_proto::relay::notice_subject;
+use quartermaster_mesh_proto::signature::SignatureError;
+use quartermaster_mesh_proto::{Kind, key};
 
 use crate::broker::Bus;
 use crate::broker::entries::{put, read_entries, serial_after};
@@ -18,11 +23,6 @@ use crate::broker::login::Connections;
 use crate::broker::request::stream_config;
 use crate::error::MeshError;
 use crate::signer::SigningNkey;
-use quartermaster_mesh_proto::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
-use quartermaster_mesh_proto::registry::{RegistryEntry, ValueSource};
-use quartermaster_mesh_proto::relay::notice_subject;
-use quartermaster_mesh_proto::signature::SignatureError;
-use quartermaster_mesh_proto::{Kind, key};
 
 /// The buckets of every mesh. Each keeps only the latest value of a key.
 pub(crate) const BUCKETS: [&str; 6] =

@@ -8,6 +8,12 @@ use std::time::Duration;
 
 use async_nats::RequestErrorKind;
 use futures::StreamExt as _;
+use quartermaster_mesh_proto::esc;
+use quartermaster_mesh_proto::key::{APPLIED, SERVE_0_6, SERVE_VERSION};
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::report::Report;
+use quartermaster_mesh_proto::restore::UnheardRequest;
+use quartermaster_mesh_proto::version::{ProgramVersion, Release};
 use quartermaster_proto::choria::subject::is_inbox;
 use tokio::time::timeout;
 
@@ -17,12 +23,6 @@ use crate::broker::login::Connections;
 use crate::broker::{BrokerError, Bus};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::esc;
-use quartermaster_mesh_proto::key::{APPLIED, SERVE_0_6, SERVE_VERSION};
-use quartermaster_mesh_proto::message::{decode, encode};
-use quartermaster_mesh_proto::report::Report;
-use quartermaster_mesh_proto::restore::UnheardRequest;
-use quartermaster_mesh_proto::version::{ProgramVersion, Release};
 
 /// How long to wait for another instance of `serve` after a reply.
 const NEXT_INSTANCE: Duration = Duration::from_millis(100);

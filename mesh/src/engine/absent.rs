@@ -3,6 +3,10 @@
 //! The path has an entry in the ledger like an owned file, with the original and the state to which a rollback
 //! returns. The client sends nothing for it, so each write of the module checks it.
 
+use quartermaster_mesh_proto::engine_socket::FileFailure;
+use quartermaster_mesh_proto::plan::WriteMode;
+use quartermaster_mesh_proto::report::Action;
+
 use super::database::{FileEntry, FileRecord, FileState, Original};
 use super::declaration::DeclaredFile;
 use super::disk::FolderCache;
@@ -10,9 +14,6 @@ use super::job::{Job, JobResult};
 use super::program::reload_for;
 use super::staging::record_on_change;
 use super::writer::{FileWriter, ModuleRequest};
-use quartermaster_mesh_proto::engine_socket::FileFailure;
-use quartermaster_mesh_proto::plan::WriteMode;
-use quartermaster_mesh_proto::report::Action;
 
 impl FileWriter {
     pub(super) fn plan_absence(

@@ -12,6 +12,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure, RevisionId};
+use quartermaster_mesh_proto::plan::{OnChange, WriteMode};
+use quartermaster_mesh_proto::report::Action;
+use quartermaster_mesh_proto::rollout::TextId;
+
 use super::absent::deletion;
 use super::database::{Checkpoint, DatabaseError, DisplacedFile, EarlierFile, FileEntry, FileState};
 use super::declaration::Declarations;
@@ -20,10 +25,6 @@ use super::disk::{ExistingFile, FilePath, OpenFolder};
 use super::job::{Change, FileChange, Job, JobResult};
 use super::program::reload_for;
 use super::writer::{FileWriter, ModuleRequest};
-use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure, RevisionId};
-use quartermaster_mesh_proto::plan::{OnChange, WriteMode};
-use quartermaster_mesh_proto::report::Action;
-use quartermaster_mesh_proto::rollout::TextId;
 
 /// A checkpoint outlives this many revisions. One isn't enough: operators can replace the new revision while
 /// it is rolled out, and a rollback still returns to the one before the rollout.

@@ -13,22 +13,23 @@ mod migrate;
 mod taken;
 mod units;
 
-pub(crate) use changes::{ChangeRecord, StartedCommand, UndoStep, UnnotifiedFile};
-pub(crate) use checkpoints::{Checkpoint, EarlierFile};
-pub(crate) use edits::read_edit;
-pub(crate) use history::{DatabaseBatch, DisplacedFile, FileEntry, FileHistory, FileState, Original};
-pub(crate) use units::{ExpectedUnit, SentJob, UnitFault, UnitMark, UnitRecord, UnitRole, UnitWatch};
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+pub(crate) use changes::{ChangeRecord, StartedCommand, UndoStep, UnnotifiedFile};
+pub(crate) use checkpoints::{Checkpoint, EarlierFile};
+pub(crate) use edits::read_edit;
+pub(crate) use history::{DatabaseBatch, DisplacedFile, FileEntry, FileHistory, FileState, Original};
 use quartermaster_common::durable;
+use quartermaster_mesh_proto::plan::{Format, Managed, OnChange, WriteMode};
+use quartermaster_mesh_render::managed::{FileClaims, Keys, Taken};
 use redb::{
     Builder, Database, ReadTransaction, ReadableDatabase as _, ReadableTable as _, TableDefinition,
     WriteTransaction,
 };
 use serde::{Deserialize, Serialize};
+pub(crate) use units::{ExpectedUnit, SentJob, UnitFault, UnitMark, UnitRecord, UnitRole, UnitWatch};
 
 use self::changes::{CHANGES, write_change};
 use self::checkpoints::CHECKPOINTS;
@@ -38,8 +39,6 @@ use self::units::{UNITS, write_units};
 use crate::engine::declaration::DeclaredAttributes;
 use crate::engine::disk::{FileAttributes, FilePath};
 use crate::format::NewerFormat;
-use quartermaster_mesh_proto::plan::{Format, Managed, OnChange, WriteMode};
-use quartermaster_mesh_render::managed::{FileClaims, Keys, Taken};
 
 /// A file that the engine wrote, or that already had the requested content.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -288,11 +287,11 @@ impl<E: Into<redb::Error>> From<E> for DatabaseError {
     }
 }
 
-/// The open database and the ledger in memory.
+/// The open file, and its whole content in memory.
 pub(crate) struct DatabaseStore {
     path: PathBuf,
     /// `None` after a failed write. The database refuses all further writes until it is opened again.
-    database: Option<Database>,
+    handle: Option<Database>,
     database: EngineDatabase,
 }
 
@@ -305,7 +304,7 @@ impl DatabaseStore {
         let opened = std::panic::catch_unwind(|| {
             let mut builder = Builder::new();
             builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
-            Self::from_database(builder.create(path)?, path)
+            Self::from_handle(builder.create(path)?, path)
         });
 
         // The database library may panic if the file is damaged.
@@ -313,11 +312,11 @@ impl DatabaseStore {
         opened.unwrap_or_else(|_| Err(damaged()))
     }
 
-    fn from_database(database: Database, path: &Path) -> Result<Self, DatabaseError> {
-        migrate::upgrade(&database, path)?;
+    fn from_handle(handle: Database, path: &Path) -> Result<Self, DatabaseError> {
+        migrate::upgrade(&handle, path)?;
 
         // Opening a table for writing creates it if it is missing.
-        let transaction = database.begin_write()?;
+        let transaction = handle.begin_write()?;
         transaction.open_table(FILES)?;
         transaction.open_table(FOLDERS)?;
         transaction.open_table(OWED)?;
@@ -329,12 +328,12 @@ impl DatabaseStore {
         transaction.open_table(CHANGES)?;
         transaction.commit()?;
 
-        let database = read(&database, path)?;
-        Self::keep_unreadable(&database, &database.unreadable)?;
-        Ok(Self { path: path.to_owned(), database: Some(database), database })
+        let database = read(&handle, path)?;
+        Self::keep_unreadable(&handle, &database.unreadable)?;
+        Ok(Self { path: path.to_owned(), handle: Some(handle), database })
     }
 
-    fn keep_unreadable(database: &Database, rows: &[UnreadableRow]) -> Result<(), DatabaseError> {
+    fn keep_unreadable(handle: &Database, rows: &[UnreadableRow]) -> Result<(), DatabaseError> {
         let Some(first) = rows.first() else { return Ok(()) };
         tracing::warn!(
             rows = rows.len(), %first,
@@ -342,7 +341,7 @@ impl DatabaseStore {
              stay unchanged until a module's plan lists them"
         );
 
-        let transaction = database.begin_write()?;
+        let transaction = handle.begin_write()?;
         {
             let mut table = transaction.open_table(UNREADABLE)?;
             for row in rows {
@@ -371,13 +370,13 @@ impl DatabaseStore {
             return Ok(());
         }
 
-        if self.database.is_none() {
+        if self.handle.is_none() {
             *self = Self::open(&self.path)?;
         }
         // If the commit fails, the database stays closed until the next write.
-        if let Some(database) = self.database.take() {
-            self.commit(&database, &batch)?;
-            self.database = Some(database);
+        if let Some(handle) = self.handle.take() {
+            self.commit(&handle, &batch)?;
+            self.handle = Some(handle);
         }
 
         for change in batch.changes {
@@ -400,8 +399,8 @@ impl DatabaseStore {
         Ok(())
     }
 
-    fn commit(&self, database: &Database, batch: &DatabaseBatch) -> Result<(), DatabaseError> {
-        let transaction = database.begin_write()?;
+    fn commit(&self, handle: &Database, batch: &DatabaseBatch) -> Result<(), DatabaseError> {
+        let transaction = handle.begin_write()?;
         if let Some((module, all)) = &batch.checkpoints {
             let mut table = transaction.open_table(CHECKPOINTS)?;
             if all.is_empty() {
@@ -488,8 +487,8 @@ fn json(value: &impl serde::Serialize) -> Result<String, DatabaseError> {
 }
 
 /// Loads all tables of the database at `file` into memory.
-fn read(database: &Database, file: &Path) -> Result<EngineDatabase, DatabaseError> {
-    let transaction = database.begin_read()?;
+fn read(handle: &Database, file: &Path) -> Result<EngineDatabase, DatabaseError> {
+    let transaction = handle.begin_read()?;
 
     let mut database = EngineDatabase::default();
     database.read_files(&transaction, file)?;

@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use super::disk::{Accounts, FileAttributes, FilePath, PathError};
 use quartermaster_mesh_proto::engine_socket::{Failure, FileCode, FileFailure, RequestCode, Write};
 use quartermaster_mesh_proto::plan::{
     Assignment, Attributes, Contents, Digest, Format, Managed, OnChange, Planned, Validators, WriteMode,
@@ -15,6 +14,8 @@ use quartermaster_mesh_proto::plan::{
 };
 use quartermaster_mesh_proto::transition::Arrival;
 use quartermaster_mesh_proto::{FieldError, key};
+
+use super::disk::{Accounts, FileAttributes, FilePath, PathError};
 
 /// Default mode of files that contain secrets.
 const PRIVATE: u32 = 0o600;

@@ -3,6 +3,11 @@
 //! Only the declared owner, group and mode of the directory itself are set: nothing in it changes, and no link is
 //! followed. The ledger has the attributes from before their declaration, for a rollback.
 
+use quartermaster_mesh_proto::engine_socket::FileFailure;
+use quartermaster_mesh_proto::plan::WriteMode;
+use quartermaster_mesh_proto::report::Action;
+use quartermaster_mesh_proto::transition::ChangeCause;
+
 use super::database::{FileEntry, FileHistory, FileRecord};
 use super::declaration::{DeclaredAttributes, DeclaredFile};
 use super::disk::{FileAttributes, OpenFolder};
@@ -11,10 +16,6 @@ use super::leaving::Disposal;
 use super::removal::RemovalOutcome;
 use super::staging::record_on_change;
 use super::writer::{FileWriter, ModuleRequest};
-use quartermaster_mesh_proto::engine_socket::FileFailure;
-use quartermaster_mesh_proto::plan::WriteMode;
-use quartermaster_mesh_proto::report::Action;
-use quartermaster_mesh_proto::transition::ChangeCause;
 
 impl FileWriter {
     pub(super) fn plan_directory(

@@ -5,12 +5,13 @@
 
 use std::sync::Arc;
 
-use super::database::{DatabaseStore, EngineDatabase, FileEntry, FileHistory, FileState};
-use super::disk::{FileAttributes, FilePath, FolderCache, OpenFolder, StagedFile, UnsyncedFile, sync_all};
-use super::removal::RemovalOutcome;
 use quartermaster_mesh_proto::engine_socket::FileFailure;
 use quartermaster_mesh_proto::plan::OnChange;
 use quartermaster_mesh_proto::report::Action;
+
+use super::database::{DatabaseStore, EngineDatabase, FileEntry, FileHistory, FileState};
+use super::disk::{FileAttributes, FilePath, FolderCache, OpenFolder, StagedFile, UnsyncedFile, sync_all};
+use super::removal::RemovalOutcome;
 
 /// The files of one module that change together.
 pub(super) struct Change {

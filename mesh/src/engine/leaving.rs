@@ -4,14 +4,15 @@
 //! settings that were withdrawn on purpose. So only a rollback or the operator decides about such a file. Until
 //! then it is *held*, and so are the owned files that leave with it, because they may refer to each other.
 
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
+use quartermaster_mesh_proto::plan::WriteMode;
+use quartermaster_mesh_proto::transition::ChangeCause;
+
 use super::database::{FileEntry, Original};
 use super::declaration::Declarations;
 use super::disk::{FilePath, FolderCache};
 use super::job::FileChange;
 use super::writer::{FileWriter, ModuleRequest, RequestKind};
-use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
-use quartermaster_mesh_proto::plan::WriteMode;
-use quartermaster_mesh_proto::transition::ChangeCause;
 
 /// The list of held files is cut at this length, in bytes, so that it fits into a report.
 const MAX_LIST: usize = 440;

@@ -3,6 +3,10 @@
 //! The ledger keeps such an original until it is back in its place, or until a module finds another file
 //! there, which is then the machine's own. A module that finds none inherits it.
 
+use quartermaster_mesh_proto::plan::WriteMode;
+use quartermaster_mesh_proto::report::Action;
+use quartermaster_mesh_proto::transition::ChangeCause;
+
 use super::database::{FileEntry, FileHistory, Original};
 use super::declaration::Declarations;
 use super::disk::{ExistingFile, FilePath, OpenFolder};
@@ -10,9 +14,6 @@ use super::job::{Job, JobResult};
 use super::program::reload_for;
 use super::removal::RemovalOutcome;
 use super::writer::FileWriter;
-use quartermaster_mesh_proto::plan::WriteMode;
-use quartermaster_mesh_proto::report::Action;
-use quartermaster_mesh_proto::transition::ChangeCause;
 
 /// What stays in the ledger if a file goes without getting its original back.
 pub(super) fn kept_original(FileEntry { record, history }: &FileEntry) -> Option<FileHistory> {

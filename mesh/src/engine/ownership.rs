@@ -8,10 +8,11 @@
 
 use std::collections::BTreeSet;
 
-use super::declaration::{Declaration, Declarations, DeclaredFile};
-use super::disk::FilePath;
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use quartermaster_mesh_proto::transition::{ChangeCause, Handover};
+
+use super::declaration::{Declaration, Declarations, DeclaredFile};
+use super::disk::FilePath;
 
 /// What a module may do with a path of its plan.
 pub(super) enum PathAccess<'a> {

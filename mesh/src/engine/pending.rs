@@ -6,6 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quartermaster_mesh_proto::plan::{OnChange, ProgramName};
+
 use super::database::{
     DatabaseBatch, DatabaseChange, DatabaseError, EngineDatabase, PendingAction, UnitRecord, UnnotifiedFile,
 };
@@ -13,7 +15,6 @@ use super::declaration::{Declaration, Declarations};
 use super::job::Change;
 use super::program::daemon_reload;
 use super::writer::FileWriter;
-use quartermaster_mesh_proto::plan::{OnChange, ProgramName};
 
 /// By path.
 type UnnotifiedFiles = BTreeMap<String, UnnotifiedFile>;

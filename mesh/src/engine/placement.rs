@@ -10,6 +10,9 @@
 
 use std::collections::BTreeSet;
 
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
+use quartermaster_mesh_proto::report::Action;
+
 use super::database::{ChangeRecord, DatabaseBatch, DatabaseChange, DatabaseError, UndoStep};
 use super::directory::attributes_on_disk;
 use super::disk::{
@@ -19,8 +22,6 @@ use super::job::{Change, FileChange, Job, sync_files};
 use super::removal::RemovalOutcome;
 use super::writer::FileWriter;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
-use quartermaster_mesh_proto::report::Action;
 
 /// Number of files that are staged together. Each needs a file descriptor.
 const AT_ONCE: usize = 256;

@@ -15,6 +15,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quartermaster_common::child::{find_program, system_tool};
+use quartermaster_mesh_proto::plan::{OnChange, full_unit_name};
+use quartermaster_mesh_proto::rollout::ProgramHealth;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::sync::Notify;
@@ -24,8 +26,6 @@ use zeroize::Zeroizing;
 use self::group::ProcessGroup;
 use super::database::UnitRecord;
 use super::units::{NotifyError, UnitJob, UnitManager};
-use quartermaster_mesh_proto::plan::{OnChange, full_unit_name};
-use quartermaster_mesh_proto::rollout::ProgramHealth;
 
 /// Why an action wasn't carried out.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

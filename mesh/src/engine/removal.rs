@@ -8,6 +8,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quartermaster_mesh_proto::engine_socket::FileFailure;
+use quartermaster_mesh_proto::plan::{OnChange, WriteMode};
+use quartermaster_mesh_proto::report::Action;
+use quartermaster_mesh_proto::transition::ChangeCause;
+use quartermaster_mesh_render::managed;
+
 use super::database::{
     DatabaseChange, DatabaseError, DisplacedFile, FileEntry, FileHistory, FileRecord, FileState, Original,
 };
@@ -20,11 +26,6 @@ use super::originals::kept_original;
 use super::program::reload_for;
 use super::shared::damaged;
 use super::writer::{FileWriter, ModuleRequest};
-use quartermaster_mesh_proto::engine_socket::FileFailure;
-use quartermaster_mesh_proto::plan::{OnChange, WriteMode};
-use quartermaster_mesh_proto::report::Action;
-use quartermaster_mesh_proto::transition::ChangeCause;
-use quartermaster_mesh_render::managed;
 
 pub(super) const UNKNOWN_ORIGINAL: &str = "left in place, because the file that it replaced was not saved";
 

@@ -6,10 +6,11 @@
 //! Nor does it count for a revision, secrets or items that could not be written when they were new. Those have
 //! a checkpoint, from which the machine gets back what it really had.
 
+use quartermaster_mesh_proto::engine_socket::RevisionId;
+
 use super::database::{Checkpoint, DatabaseError};
 use super::declaration::Declarations;
 use super::writer::FileWriter;
-use quartermaster_mesh_proto::engine_socket::RevisionId;
 
 /// What the client says of a module's present revision.
 #[derive(Clone, Copy)]

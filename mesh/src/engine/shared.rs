@@ -4,14 +4,14 @@
 //! their old values, which are given back when it withdraws. If the fragment has a secret, the file is made
 //! private. It stays so while it has a trace of such a value outside of the fragment.
 
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
+use quartermaster_mesh_proto::plan::{Managed, WriteMode};
+use quartermaster_mesh_render::managed::{self, FileClaims};
 use zeroize::Zeroizing;
 
 use super::database::FileRecord;
 use super::declaration::DeclaredFile;
 use super::disk::FileAttributes;
-use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
-use quartermaster_mesh_proto::plan::{Managed, WriteMode};
-use quartermaster_mesh_render::managed::{self, FileClaims};
 
 /// A managed file as it is declared, as it was last recorded, and as it is on disk.
 pub(super) struct SharedFile<'a> {

@@ -9,6 +9,11 @@
 
 use std::collections::BTreeSet;
 
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure, RenderedFile};
+use quartermaster_mesh_proto::plan::{Managed, OnChange, WriteMode};
+use quartermaster_mesh_proto::report::Action;
+use quartermaster_mesh_proto::transition::ChangeCause;
+
 use super::database::{DatabaseStore, FileEntry, FileHistory, FileRecord, FileState, Original};
 use super::declaration::{DeclaredAttributes, DeclaredFile};
 use super::disk::{ExistingFile, FileAttributes, FilePath, FolderCache, OpenFolder};
@@ -18,10 +23,6 @@ use super::program::reload_for;
 use super::removal::{Remains, undo_action, without_our_part};
 use super::shared::{SharedFile, has_leftover_secret, tightened};
 use super::writer::{FileWriter, ModuleRequest, digest};
-use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure, RenderedFile};
-use quartermaster_mesh_proto::plan::{Managed, OnChange, WriteMode};
-use quartermaster_mesh_proto::report::Action;
-use quartermaster_mesh_proto::transition::ChangeCause;
 
 /// A requested file, and the state that its new content starts from.
 struct Draft<'a> {

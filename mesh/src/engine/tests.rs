@@ -11,6 +11,10 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::sync::Arc;
 
+use quartermaster_mesh_proto::engine_socket::{FileCode, RenderedFile, RequestCode, Write};
+use quartermaster_mesh_proto::plan::{Attributes, Digest, Format, Managed, Mode, OnChange, WriteMode};
+use quartermaster_mesh_proto::report::Action;
+use quartermaster_mesh_proto::transition::Arrival;
 use zeroize::Zeroizing;
 
 use super::database::DatabaseStore;
@@ -18,10 +22,6 @@ use super::declaration::{Declaration, Declarations, DeclaredAttributes, Declared
 use super::disk::{Accounts, FileAttributes, FilePath, Roots};
 use super::removal::RemovalOutcome;
 use super::writer::{FileWriter, ModuleRequest, digest};
-use quartermaster_mesh_proto::engine_socket::{FileCode, RenderedFile, RequestCode, Write};
-use quartermaster_mesh_proto::plan::{Attributes, Digest, Format, Managed, Mode, OnChange, WriteMode};
-use quartermaster_mesh_proto::report::Action;
-use quartermaster_mesh_proto::transition::Arrival;
 
 /// A writer with temporary folders for files and ledger, and declarations.
 struct Machine {

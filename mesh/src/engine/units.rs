@@ -15,14 +15,14 @@ mod retry;
 mod state;
 mod systemctl;
 
-pub(super) use job::{NotifyError, UnitJob};
-pub(super) use retry::UnitRetry;
-pub(super) use systemctl::ShowError;
-
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+pub(super) use job::{NotifyError, UnitJob};
 use parking_lot::Mutex;
+use quartermaster_mesh_proto::health::UnitCondition;
+pub(super) use retry::UnitRetry;
+pub(super) use systemctl::ShowError;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
@@ -35,7 +35,6 @@ use self::systemctl::{Systemctl, SystemctlError};
 use super::database::UnitRecord;
 use super::program::ActionError;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::health::UnitCondition;
 
 /// The longest wait for a start limit. Beyond that the action fails, and is tried again later.
 const MAX_WAIT: Duration = Duration::from_secs(30);

@@ -6,12 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
+use quartermaster_mesh_proto::plan::CANDIDATE;
+
 use super::database::{DatabaseBatch, DatabaseError, FileHistory, FileState};
 use super::disk::{CandidateFolder, FilePath, first_entry, folders_between};
 use super::job::{Change, FileChange, Job};
 use super::writer::{FileWriter, ModuleRequest};
-use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
-use quartermaster_mesh_proto::plan::CANDIDATE;
 
 /// For each validated file, the SHA-256 of the accepted content, or why it was not accepted.
 pub(super) type Verdicts = BTreeMap<FilePath, Result<String, FileFailure>>;

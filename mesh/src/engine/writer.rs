@@ -6,16 +6,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure, FileReply, RenderedFile};
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_proto::report::Action;
+use quartermaster_mesh_proto::rollout::TextId;
+
 use super::database::{DatabaseBatch, DatabaseError, DatabaseStore, EngineDatabase};
 use super::declaration::{Declaration, Declarations};
 use super::disk::{Accounts, FilePath, FolderCache, Roots, sweep};
 use super::job::{Change, FileChange, Job};
 use super::removal::RemovedFile;
 use super::validation::Verdicts;
-use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure, FileReply, RenderedFile};
-use quartermaster_mesh_proto::plan::Digest;
-use quartermaster_mesh_proto::report::Action;
-use quartermaster_mesh_proto::rollout::TextId;
 
 /// Writes and removes files, and records everything in the ledger.
 pub(super) struct FileWriter {

@@ -10,16 +10,21 @@
 
 mod proof;
 
-pub use proof::{JoinTrust, MachineIdentity};
-
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+pub use proof::{JoinTrust, MachineIdentity};
 use quartermaster_common::durable;
 use quartermaster_common::file::{SMALL_FILE, read_any_text};
 use quartermaster_common::text::causes;
+use quartermaster_mesh_proto::join::{
+    IdentityDocument, Invitation, JoinReply, JoinRequest, MachineKeys, purpose,
+};
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_proto::choria::certificate::{CertificateFacts, armour, certificates};
 use quartermaster_proto::choria::token::parse_server;
 use serde::{Deserialize, Serialize};
@@ -32,12 +37,6 @@ use crate::broker::request::request;
 use crate::broker::{BrokerCa, BrokerError, Credentials};
 use crate::error::MeshError;
 use crate::signer::SigningNkey;
-use quartermaster_mesh_proto::join::{
-    IdentityDocument, Invitation, JoinReply, JoinRequest, MachineKeys, purpose,
-};
-use quartermaster_mesh_proto::key;
-use quartermaster_mesh_proto::message::{decode, encode};
-use quartermaster_mesh_proto::nkey::PublicNkey;
 
 /// The key from which a machine's other keys are derived. It is stored before they are sent, so that a retry
 /// has the same.

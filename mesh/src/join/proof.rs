@@ -7,6 +7,12 @@
 use aws_lc_rs::signature::{ED25519, UnparsedPublicKey};
 use quartermaster_common::file::{SMALL_FILE, read_any_text};
 use quartermaster_kit::time::WallClock;
+use quartermaster_mesh_proto::join::{
+    IdentityDocument, Invitation, JoinProof, JoinRequest, MachineKeys, is_host_name, purpose,
+};
+use quartermaster_mesh_proto::message::encode;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::signature::verify;
 use quartermaster_proto::choria::certificate::{CERTIFICATE, blocks, common_name};
 use quartermaster_proto::choria::pem::private_key;
 use quartermaster_proto::choria::token::{VerifyKey, verify_server};
@@ -18,12 +24,6 @@ use zeroize::Zeroizing;
 
 use crate::error::MeshError;
 use crate::signer::SigningNkey;
-use quartermaster_mesh_proto::join::{
-    IdentityDocument, Invitation, JoinProof, JoinRequest, MachineKeys, is_host_name, purpose,
-};
-use quartermaster_mesh_proto::message::encode;
-use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::signature::verify;
 
 /// A document with a machine's name, and the private key that belongs to it.
 #[derive(Clone)]

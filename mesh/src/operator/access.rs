@@ -10,6 +10,12 @@ use std::time::{Duration, Instant};
 
 use nkeys::KeyPairType;
 use quartermaster_common::clock::now;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::join::{JoinRequest, purpose};
+use quartermaster_mesh_proto::key::{MACHINES, MEMBERS};
+use quartermaster_mesh_proto::message::decode;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::rollout::SignedText;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -25,12 +31,6 @@ use crate::control::members::{
 };
 use crate::error::MeshError;
 use crate::signer::SigningNkey;
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::join::{JoinRequest, purpose};
-use quartermaster_mesh_proto::key::{MACHINES, MEMBERS};
-use quartermaster_mesh_proto::message::decode;
-use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::rollout::SignedText;
 
 /// How often other copies of the folder may have replaced the service's keys since this one was used.
 const MAX_MISSED_GENERATIONS: u32 = 100;
@@ -138,7 +138,7 @@ impl OwnBroker {
 
     /// The list of revoked keys as this folder knows it.
     pub(super) fn signed_access(&self) -> SignedText {
-        SignedText::new(&self.controller, purpose::ACCESS, &self.access())
+        self.controller.sign_record(purpose::ACCESS, &self.access())
     }
 
     fn access(&self) -> Access {

@@ -5,6 +5,15 @@
 //! may be assigned later.
 
 use quartermaster_common::suggest::{hint, near};
+use quartermaster_mesh_proto::plan::{
+    Assignment, Digest, FilePlan, JinjaRules, ModuleFile, Placement, Plan, Planned, Reference, Validators,
+    read_assignment,
+};
+use quartermaster_mesh_proto::signature::restoring;
+use quartermaster_mesh_proto::transition::{ChangeCause, Transition};
+use quartermaster_mesh_proto::{FieldError, esc, is_name, key};
+use quartermaster_mesh_render::archive;
+use quartermaster_mesh_render::check::plans::{assignment_faults, merge_warnings, plan_for, plan_warnings};
 
 use super::removal::check_reported_support;
 use super::state::{Selection, reports};
@@ -16,15 +25,6 @@ use crate::control::setup::prepare_bound;
 use crate::control::state::{DeclaredState, ModuleSetting, PLAN, read_plan};
 use crate::error::MeshError;
 use crate::signer::SigningNkey;
-use quartermaster_mesh_proto::plan::{
-    Assignment, Digest, FilePlan, JinjaRules, ModuleFile, Placement, Plan, Planned, Reference, Validators,
-    read_assignment,
-};
-use quartermaster_mesh_proto::signature::restoring;
-use quartermaster_mesh_proto::transition::{ChangeCause, Transition};
-use quartermaster_mesh_proto::{FieldError, esc, is_name, key};
-use quartermaster_mesh_render::archive;
-use quartermaster_mesh_render::check::plans::{assignment_faults, merge_warnings, plan_for, plan_warnings};
 
 #[derive(Debug, Clone)]
 pub struct NewAssignment {

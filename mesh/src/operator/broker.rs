@@ -18,6 +18,11 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use nkeys::KeyPairType;
 use quartermaster_common::clock::now;
 use quartermaster_common::durable;
+use quartermaster_mesh_proto::accounts::{Account, Grant};
+use quartermaster_mesh_proto::esc;
+use quartermaster_mesh_proto::message::encode;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::plan::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
@@ -30,11 +35,6 @@ use crate::error::MeshError;
 use crate::format::{self, Versioned};
 use crate::join::{JoinTrust, MeshAddress};
 use crate::signer::SigningNkey;
-use quartermaster_mesh_proto::accounts::{Account, Grant};
-use quartermaster_mesh_proto::esc;
-use quartermaster_mesh_proto::message::encode;
-use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::plan::Digest;
 
 /// The time of issue of JWTs that are the same whenever they are created. The broker keeps the latest JWT of
 /// an account, so the one in its configuration doesn't replace a later one.

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use quartermaster_common::file::{SMALL_FILE, read_any_text};
 use quartermaster_kit::time::WallClock;
+use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_proto::choria::authority::{Authority, AuthorityError, CertificateTerms};
 use quartermaster_proto::choria::certificate::{CERTIFICATE, armour, blocks, hosts, leads_to, validity};
 use rcgen::KeyPair;
@@ -19,7 +20,6 @@ use super::nats_conf::addresses;
 use super::{Site, SiteSettings};
 use crate::broker::{BrokerCa, Credentials, is_local, offers_tls, wants_tls};
 use crate::error::MeshError;
-use quartermaster_mesh_proto::accounts::Account;
 
 pub(crate) const CA_CERTIFICATE: &str = "broker-ca.crt";
 const CA_KEY: &str = "broker-ca.key";

@@ -11,6 +11,10 @@ mod patch;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use quartermaster_mesh_proto::revision::BatchId;
+use quartermaster_mesh_proto::rollout::{RolloutPolicy, StagedSecret};
+use quartermaster_mesh_proto::transition::ChangeCause;
+
 use self::patch::Patched;
 use super::Removal;
 use super::links::RolloutLink;
@@ -19,9 +23,6 @@ use crate::control::state::{
     ALL, DeclaredState, Groups, Inputs, ModuleRevisions, ModuleRolloutState, ModuleRollouts, ModuleSetting,
     PLAN, Revision, Side, Snapshot, Values, read_plan,
 };
-use quartermaster_mesh_proto::revision::BatchId;
-use quartermaster_mesh_proto::rollout::{RolloutPolicy, StagedSecret};
-use quartermaster_mesh_proto::transition::ChangeCause;
 
 /// Settings by machine.
 pub(crate) type Touched = BTreeMap<String, BTreeSet<String>>;

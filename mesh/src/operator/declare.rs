@@ -16,6 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_proto::revision::{BatchId, MANIFEST};
+use quartermaster_mesh_proto::rollout::TextId;
+
 use super::change::{Change, ModuleChange};
 use super::preview::{Archives, guard, machine_names};
 use super::{Operator, keep_archives};
@@ -28,9 +32,6 @@ use crate::control::status_poll::online;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::vault::SecretValue;
-use quartermaster_mesh_proto::plan::Digest;
-use quartermaster_mesh_proto::revision::{BatchId, MANIFEST};
-use quartermaster_mesh_proto::rollout::TextId;
 
 /// Attempts while other operators and rollouts change the state.
 const TRIES: usize = 50;

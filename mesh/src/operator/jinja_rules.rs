@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use quartermaster_mesh_proto::plan::{FilePlan, JinjaRules, ModuleFile, Plan};
 use serde::Serialize;
 
 use crate::control::state::{DeclaredState, ModuleSetting, PLAN, read_plan};
 use crate::error::MeshError;
-use quartermaster_mesh_proto::plan::{FilePlan, JinjaRules, ModuleFile, Plan};
 
 /// Number of targets that a message names.
 const MAX_NAMED: usize = 5;

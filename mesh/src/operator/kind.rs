@@ -6,6 +6,7 @@
 use std::fs;
 
 use quartermaster_common::file::{DATA_FILE, read_bytes};
+use quartermaster_mesh_proto::accounts::Account;
 use zeroize::Zeroizing;
 
 use super::site::SETTINGS;
@@ -14,7 +15,6 @@ use crate::broker::Credentials;
 use crate::error::MeshError;
 use crate::format;
 use crate::signer::SigningNkey;
-use quartermaster_mesh_proto::accounts::Account;
 
 /// The last settings of a mesh that has left its own broker. They have its revocations.
 const FORMER_SETTINGS: &str = "site.own-broker.json";

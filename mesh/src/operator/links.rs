@@ -7,11 +7,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quartermaster_mesh_proto::plan::{OnChange, Plan, ProgramName, WriteMode};
+use quartermaster_mesh_proto::rollout::{RolloutPolicy, TextId};
+
 use super::preview::Archives;
 use super::{Change, ChangeOrigin, ModuleChange};
 use crate::control::state::{ALL, ModuleRevisions, Side, Snapshot};
-use quartermaster_mesh_proto::plan::{OnChange, Plan, ProgramName, WriteMode};
-use quartermaster_mesh_proto::rollout::{RolloutPolicy, TextId};
 
 #[derive(Debug, Clone)]
 pub(crate) struct RolloutLink {

@@ -11,6 +11,12 @@ use std::collections::BTreeMap;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quartermaster_common::clock::now;
+use quartermaster_mesh_proto::join::{JoinRequest, MeshMember, purpose};
+use quartermaster_mesh_proto::key::MEMBERS;
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::rollout::{ServiceRequest, SignedText};
+use quartermaster_mesh_proto::signature::verify;
 
 use super::{MAX_LOGIN_SECONDS, Operator};
 use crate::broker::Bus;
@@ -21,12 +27,6 @@ use crate::control::members::{
 };
 use crate::control::state::{Scope, deliver};
 use crate::error::MeshError;
-use quartermaster_mesh_proto::join::{JoinRequest, MeshMember, purpose};
-use quartermaster_mesh_proto::key::MEMBERS;
-use quartermaster_mesh_proto::message::{decode, encode};
-use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::rollout::{ServiceRequest, SignedText};
-use quartermaster_mesh_proto::signature::verify;
 
 /// Number of machines that are handled at once.
 const AT_ONCE: usize = 16;

@@ -8,17 +8,16 @@
 use std::path::{Path, PathBuf};
 
 use nkeys::KeyPairType;
-use serde_json::{Value, json};
-
 use quartermaster_common::file::{DATA_FILE, decode_any, read_any_text};
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_render::encoding::{Encoding, lossless};
+use serde_json::{Value, json};
 
 use super::OwnBroker;
 use super::broker::{ACCOUNTS, LONG_AGO, jwt};
 use super::certificates::{CA_CERTIFICATE, tls_settings};
 use crate::broker::{is_local, wants_tls};
 use crate::error::MeshError;
-use quartermaster_mesh_proto::plan::Digest;
-use quartermaster_mesh_render::encoding::{Encoding, lossless};
 
 /// The brokers of a cluster reach each other at their ports plus this.
 const ROUTE_OFFSET: u16 = 2_000;

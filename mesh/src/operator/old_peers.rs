@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use quartermaster_mesh_proto::revision::{group_of, module_of, split_target};
+use quartermaster_mesh_proto::rollout::StagedSecret;
+
 use super::{ModuleChange, Operator};
 use crate::control::state::Snapshot;
 use crate::error::MeshError;
-use quartermaster_mesh_proto::revision::{group_of, module_of, split_target};
-use quartermaster_mesh_proto::rollout::StagedSecret;
 
 impl Operator {
     /// `modules` is the result of planning a change.

@@ -5,16 +5,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quartermaster_mesh_proto::plan::{Plan, WriteMode};
+use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::transition::ChangeCause;
+use quartermaster_mesh_proto::version::Release;
+
 use super::preview::machine_names;
 use super::{Change, ModuleChange, Operator};
 use crate::broker::Bus;
 use crate::control::state::{ModuleRevisions, PLAN, Side, Snapshot};
 use crate::control::versions::reported_releases;
 use crate::error::MeshError;
-use quartermaster_mesh_proto::plan::{Plan, WriteMode};
-use quartermaster_mesh_proto::rollout::TextId;
-use quartermaster_mesh_proto::transition::ChangeCause;
-use quartermaster_mesh_proto::version::Release;
 
 /// What becomes of the owned files that leave a module.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -9,13 +9,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quartermaster_mesh_proto::restore::{APPLY_NOW, ModuleLoss, set_again_command};
+use quartermaster_mesh_proto::revision::{group_of, module_of, split_target};
+
 use super::preview::{SecretReaders, machine_names};
 use super::{Change, ChangeOrigin, ModuleChange, Operator};
 use crate::control::state::{DeclaredState, Snapshot};
 use crate::control::status_poll::module_losses;
 use crate::error::MeshError;
-use quartermaster_mesh_proto::restore::{APPLY_NOW, ModuleLoss, set_again_command};
-use quartermaster_mesh_proto::revision::{group_of, module_of, split_target};
 
 /// What a command does to one module.
 #[derive(Debug, Default)]

@@ -8,10 +8,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::change::Targets;
-use crate::control::state::{Inputs, ModuleRevisions, PLAN, Revision, Values, read_plan};
 use quartermaster_mesh_proto::revision::AssignmentScope;
 use quartermaster_mesh_proto::rollout::TextId;
+
+use super::change::Targets;
+use crate::control::state::{Inputs, ModuleRevisions, PLAN, Revision, Values, read_plan};
 
 #[derive(Debug, Clone, Copy)]
 struct PlanFacts {

@@ -9,6 +9,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quartermaster_common::text::causes;
+use quartermaster_mesh_proto::key::{LEADER, REGISTRY, ROLLOUTS};
+use quartermaster_mesh_proto::registry::{RegistryEntry, ValueSource};
+use quartermaster_mesh_proto::restore::ModuleLoss;
 
 use super::{OwnBroker, prepare_service, publish_archive, register};
 use crate::broker::entries::{get, read_entries, serial_after};
@@ -17,9 +20,6 @@ use crate::control::members::needs_controller;
 use crate::control::setup::prepare_bound;
 use crate::control::state::{DeclaredState, Snapshot, StateCopy, StateStore, read_plan};
 use crate::error::MeshError;
-use quartermaster_mesh_proto::key::{LEADER, REGISTRY, ROLLOUTS};
-use quartermaster_mesh_proto::registry::{RegistryEntry, ValueSource};
-use quartermaster_mesh_proto::restore::ModuleLoss;
 
 /// How often, and with what pause, a command asks for a `serve` that may be connecting to a restarted broker.
 const SERVE_TRIES: usize = 12;

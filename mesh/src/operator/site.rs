@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 use nkeys::KeyPair;
 use quartermaster_common::durable;
 use quartermaster_common::file::{DATA_FILE, read_text};
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::nkey::PublicNkey;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -21,8 +23,6 @@ use crate::control::members::FOREVER;
 use crate::error::MeshError;
 use crate::format;
 use crate::signer::SigningNkey;
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::nkey::PublicNkey;
 
 pub(super) const CONTROLLER: &str = "controller.nk";
 const ACCOUNTS: &str = "accounts";

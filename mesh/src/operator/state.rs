@@ -5,18 +5,18 @@
 use std::collections::BTreeMap;
 
 use quartermaster_common::suggest::{hint, near};
-
-use crate::broker::Bus;
-use crate::broker::entries::{BucketEntry, read_entries};
-use crate::control::status_poll::Finding;
-use crate::error::MeshError;
-use crate::logged::OrLog as _;
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::plan::{Assignment, Planned, read_assignment};
 use quartermaster_mesh_proto::records::Need;
 use quartermaster_mesh_proto::registry::RegistryEntry;
 use quartermaster_mesh_proto::report::Report;
 use quartermaster_mesh_proto::{Kind, esc, is_name, key};
+
+use crate::broker::Bus;
+use crate::broker::entries::{BucketEntry, read_entries};
+use crate::control::status_poll::Finding;
+use crate::error::MeshError;
+use crate::logged::OrLog as _;
 
 /// Selects modules. The comments of the fields are help texts of the command line.
 #[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]

@@ -11,6 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_common::clock::now;
 use quartermaster_common::durable;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::join::{KeySuccession, MeshMember, purpose};
+use quartermaster_mesh_proto::key::{MEMBERS, REGISTRY};
+use quartermaster_mesh_proto::nkey::PublicNkey;
 
 use super::broker::ACCOUNTS;
 use super::site::{ALWAYS, CONTROLLER};
@@ -22,10 +26,6 @@ use crate::control::status_poll::MachineReplies;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::signer::SigningNkey;
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::join::{KeySuccession, MeshMember, purpose};
-use quartermaster_mesh_proto::key::{MEMBERS, REGISTRY};
-use quartermaster_mesh_proto::nkey::PublicNkey;
 
 /// The file of the new key until the old one is retired.
 pub(super) const NEXT: &str = "controller.next.nk";

@@ -7,15 +7,15 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_common::suggest::{hint, near};
+use quartermaster_mesh_proto::Kind;
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_render::archive::{self, Templates};
+use quartermaster_mesh_render::check;
 
 use crate::broker::Bus;
 use crate::broker::fetch::Fetcher;
 use crate::control::state::{DeclaredState, ModuleSetting, PLAN, read_plan};
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::Kind;
-use quartermaster_mesh_proto::plan::Digest;
-use quartermaster_mesh_render::archive::{self, Templates};
-use quartermaster_mesh_render::check;
 
 /// Returns a warning for each of these settings that no plan needs. Templates that are not `known` are
 /// fetched.

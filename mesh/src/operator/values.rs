@@ -4,14 +4,15 @@
 //! These functions write directly to the buckets from which machines fill their templates, and return the
 //! entry's revision.
 
-use super::assign::check_names;
-use crate::broker::Bus;
-use crate::broker::entries::{delete, put};
-use crate::error::MeshError;
 use quartermaster_mesh_proto::records::Bound;
 use quartermaster_mesh_proto::value::Json;
 use quartermaster_mesh_proto::vault::Binding;
 use quartermaster_mesh_proto::{FieldError, is_bucket_name, is_name, key};
+
+use super::assign::check_names;
+use crate::broker::Bus;
+use crate::broker::entries::{delete, put};
+use crate::error::MeshError;
 
 /// Writes a config value, with the account `mesh-config`.
 pub async fn set_config(

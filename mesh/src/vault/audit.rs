@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 
 use quartermaster_common::durable;
 use quartermaster_kit::time::WallClock;
+use quartermaster_mesh_proto::stamp;
 use serde::Serialize;
 
 use super::identity::Requester;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::stamp;
 
 const MODE: u32 = 0o640;
 /// Maximum number of rejections per account and minute that are recorded.

@@ -5,11 +5,11 @@
 //! of every secret that a plan uses and a rule denies.
 
 use quartermaster_kit::time::WallClock;
-
-use super::{Announcement, StorageError, Vault};
 use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_mesh_proto::plan::Plan;
 use quartermaster_mesh_proto::vault::{Binding, SecretName};
+
+use super::{Announcement, StorageError, Vault};
 
 impl Vault {
     /// Announces a version that no machine has. Clients then ask for it, and report the refusal.

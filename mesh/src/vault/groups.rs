@@ -5,9 +5,9 @@
 //! has. Clients of earlier releases don't ask again by themselves.
 
 use quartermaster_kit::time::WallClock;
+use quartermaster_mesh_proto::accounts::Account;
 
 use super::{Announcement, StorageError, UNADDRESSED, Vault};
-use quartermaster_mesh_proto::accounts::Account;
 
 impl Vault {
     /// Whether any group has its own value of this secret.

@@ -11,16 +11,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_kit::time::WallClock;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::join::{MeshMember, purpose};
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::signature::{SignatureError, next_serial, verify};
 use sha2::{Digest as _, Sha256};
 
 use super::audit::{AuditEntry, AuditOutcome, Operation};
 use super::store::{SecretValue, StorageError};
 use super::{ADMIN, SecretError, Vault};
 use crate::join::JoinTrust;
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::join::{MeshMember, purpose};
-use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::signature::{SignatureError, next_serial, verify};
 
 /// Maximum difference between a machine's clock and the vault's, in milliseconds.
 const MAX_SKEW: u64 = 5 * 60 * 1_000;

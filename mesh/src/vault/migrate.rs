@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 
 use quartermaster_kit::time::WallClock;
+use quartermaster_mesh_proto::message::encode;
+use quartermaster_mesh_proto::revision::{BatchId, ModuleBatches, module_of};
 
 use super::record::{ModuleChanges, PreviousValues, StagedChange, StagedState, WriteIntent};
 use super::staging::{STAGED, record_row, staged_row};
 use super::{SecretStore, SecretValue, StorageError};
-use quartermaster_mesh_proto::message::encode;
-use quartermaster_mesh_proto::revision::{BatchId, ModuleBatches, module_of};
 
 /// These three are followed by a module.
 const BATCHES: &str = "batches/";

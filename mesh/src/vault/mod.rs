@@ -16,7 +16,7 @@ mod key;
 mod migrate;
 mod policy;
 mod previous;
-mod record;
+pub(crate) mod record;
 mod restore;
 mod staging;
 mod store;
@@ -28,32 +28,31 @@ pub mod service;
 #[cfg(test)]
 mod tests;
 
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io;
+use std::sync::Arc;
+
 pub(crate) use audit::{AuditEntry, AuditLog, AuditOutcome, Operation};
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 pub(crate) use identity::{Requester, RequesterError, SignedRequest};
 pub(crate) use key::{KeyError, StoreKey, box_key};
 pub(crate) use kv::wire::ExternalVersion;
 pub use kv::wire::{ExternalError, ExternalMetadata, ExternalValue};
 pub(crate) use policy::{AssignmentIndex, ReadAccess, Rules, RulesError, may_get, may_put, readers};
-pub use store::SecretValue;
-pub(crate) use store::{Announcement, SecretStore, StorageError};
-
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::io;
-use std::sync::Arc;
-
-use base64::Engine as _;
-use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use quartermaster_kit::time::WallClock;
-use zeroize::Zeroizing;
-
-use self::identity::RecentRequests;
-use self::record::ModuleChanges;
-use crate::sealed::{BoxKey, seal};
 use quartermaster_mesh_proto::key::{SECRET_CHANGED, secret_changed_subject};
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::vault::{
     GetReply, GetRequest, MAX_VALUE, PutRequest, SecretChanged, SecretName,
 };
+pub use store::SecretValue;
+pub(crate) use store::{Announcement, SecretStore, StorageError};
+use zeroize::Zeroizing;
+
+use self::identity::RecentRequests;
+use self::record::ModuleChanges;
+use crate::sealed::{BoxKey, seal};
 
 /// Number of random bytes in a value that the vault generates on first use.
 pub(crate) const GENERATED_BYTES: usize = 32;

@@ -14,12 +14,12 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_kit::time::WallClock;
+use quartermaster_mesh_proto::restore::ModuleHistory;
+use quartermaster_mesh_proto::revision::{ActiveBatches, BatchId, MAX_BATCHES, ModuleBatches};
 use serde::{Deserialize, Serialize};
 
 use super::SecretValue;
 use super::withheld::{Withheld, WithheldSecrets};
-use quartermaster_mesh_proto::restore::ModuleHistory;
-use quartermaster_mesh_proto::revision::{ActiveBatches, BatchId, MAX_BATCHES, ModuleBatches};
 
 /// How long `serve` leaves a held value to the operator's command, in seconds. That may have been killed.
 const HOLD_SECONDS: u64 = 30;
@@ -121,12 +121,9 @@ pub(super) enum ChangeEvent {
     Declared(ModuleHistory, WithheldSecrets),
 }
 
-impl BatchId {
-    /// A new ID. It has at most 53 bits, so that any JSON reader can represent it as the version of a staged
-    /// value.
-    pub(crate) fn random() -> Self {
-        Self(rand::random_range(1..1 << 53))
-    }
+/// It has at most 53 bits, so that any JSON reader can represent it as the version of a staged value.
+pub(crate) fn new_batch_id() -> BatchId {
+    BatchId(rand::random_range(1..1 << 53))
 }
 
 impl StagedChange {

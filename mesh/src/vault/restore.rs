@@ -8,11 +8,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
-use zeroize::Zeroizing;
-
-use super::staging::{STAGED, SecretSource, record_row};
-use super::{Announcement, LAST_CHANGE, StorageError, Vault, may_get, readers};
 use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_mesh_proto::key::{SECRET_CHANGED, secret_changed_subject};
 use quartermaster_mesh_proto::message::encode;
@@ -20,6 +15,11 @@ use quartermaster_mesh_proto::restore::UsedSecret;
 use quartermaster_mesh_proto::revision::module_of;
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::vault::SecretName;
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use super::staging::{STAGED, SecretSource, record_row};
+use super::{Announcement, LAST_CHANGE, StorageError, Vault, may_get, readers};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ChangeMark {

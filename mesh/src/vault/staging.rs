@@ -15,12 +15,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quartermaster_kit::time::WallClock;
-
-use super::record::ModuleChanges;
-use super::{
-    ADMIN, AuditEntry, AuditOutcome, Operation, ReadAccess, SecretError, SecretValue, StorageError, Vault,
-    may_get,
-};
 use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_mesh_proto::message::encode;
 use quartermaster_mesh_proto::revision::{
@@ -29,6 +23,12 @@ use quartermaster_mesh_proto::revision::{
 use quartermaster_mesh_proto::rollout::StagedSecret;
 use quartermaster_mesh_proto::status_poll::DENIED;
 use quartermaster_mesh_proto::vault::SecretName;
+
+use super::record::ModuleChanges;
+use super::{
+    ADMIN, AuditEntry, AuditOutcome, Operation, ReadAccess, SecretError, SecretValue, StorageError, Vault,
+    may_get,
+};
 
 const RECORDS: &str = "changes/";
 pub(super) const STAGED: &str = "staged/";

@@ -4,6 +4,12 @@ mod revisions;
 
 use parking_lot::MutexGuard;
 use quartermaster_kit::time::WallClock;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::key::SECRET_CHANGED;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::plan::read_assignment;
+use quartermaster_mesh_proto::signature::{public_of, sign};
+use quartermaster_mesh_proto::vault::{GetReply, GetRequest, PutReply, PutRequest, SecretChanged};
 
 use super::audit::{AuditLog, AuditOutcome, Operation};
 use super::identity::{Requester, RequesterError, SignedRequest};
@@ -14,12 +20,6 @@ use super::service::operations::VaultService;
 use super::store::{SecretStore, SecretValue};
 use super::{SecretError, Vault};
 use crate::sealed::{BoxKey, seal};
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::key::SECRET_CHANGED;
-use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::plan::read_assignment;
-use quartermaster_mesh_proto::signature::{public_of, sign};
-use quartermaster_mesh_proto::vault::{GetReply, GetRequest, PutReply, PutRequest, SecretChanged};
 
 const NOW: WallClock = WallClock::from_seconds(1_795_975_200);
 

@@ -13,13 +13,13 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+use quartermaster_mesh_proto::restore::{ModuleHistory, lacks_change};
+use quartermaster_mesh_proto::rollout::TextId;
 use serde::{Deserialize, Serialize};
 
 use super::Vault;
 use super::record::ModuleChanges;
 use super::staging::{STAGED, staged_row};
-use quartermaster_mesh_proto::restore::{ModuleHistory, lacks_change};
-use quartermaster_mesh_proto::rollout::TextId;
 
 /// By the name of the secret.
 pub(super) type WithheldSecrets = BTreeMap<String, Withheld>;

@@ -14,9 +14,8 @@ use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_mesh_proto::key;
 use quartermaster_mesh_proto::report::{Outcome, Report};
 use quartermaster_mesh_proto::version::ProgramVersion;
-use serde_json::{Value, json};
-
 use quartermaster_test_support::broker::{Broker, BrokerOptions};
+use serde_json::{Value, json};
 
 /// An operator's machine: a directory with keys, a catalogue, and the broker.
 struct Operator {

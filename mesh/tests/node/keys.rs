@@ -20,7 +20,7 @@ async fn with_app(team: &Team) -> EmulatedMachines {
 
 /// The number of controller's keys that a machine trusts, if it answers.
 async fn trusted_keys(team: &Team, name: &str) -> Option<usize> {
-    let survey = HealthRequest { survey: true, ..HealthRequest::default() };
+    let survey = HealthRequest { status_poll: true, ..HealthRequest::default() };
     let answer: serde_json::Value = serde_json::from_slice(&team.ask_machine(name, &survey).await?).ok()?;
     Some(answer["pins"].as_array()?.len())
 }

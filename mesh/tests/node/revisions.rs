@@ -223,7 +223,7 @@ async fn secret_waits_for_a_late_value() {
         sha256: Some(Digest::of(br#""second""#).hex()),
     };
     let request = HealthRequest { expected: vec![title], ..request };
-    let survey = HealthRequest { survey: true, ..HealthRequest::default() };
+    let survey = HealthRequest { status_poll: true, ..HealthRequest::default() };
     Fleet::until((3, true), async || {
         team.ask_machine("web1", &request).await.unwrap();
         let mut versions = Vec::new();

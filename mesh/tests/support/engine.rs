@@ -2,7 +2,6 @@
 //! variables.
 #![allow(dead_code, reason = "several test programs share this and each uses a part of it")]
 
-pub use quartermaster_test_support::wait::eventually_blocking;
 use std::{
     env, fs,
     io::{BufRead as _, BufReader, Write as _},
@@ -17,6 +16,7 @@ use quartermaster_mesh_proto::engine_socket::{Body, Op, RenderedFile, Reply, Req
 use quartermaster_mesh_proto::plan::Digest;
 use quartermaster_test_support::files::write_script;
 use quartermaster_test_support::require;
+pub use quartermaster_test_support::wait::eventually_blocking;
 use zeroize::Zeroizing;
 
 use super::child;

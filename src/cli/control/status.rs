@@ -118,7 +118,7 @@ fn screen(JudgedSite { replies, overview, health_summary, .. }: &JudgedSite) -> 
 
     Screen {
         is_good: health_summary.is_good,
-        health_summary: health_summary.headline.clone(),
+        headline: health_summary.headline.clone(),
         context: context(first, &instances),
         troubles,
         counts: vec![counts_line(overview)],

@@ -9,7 +9,7 @@ mod key;
 mod migrate;
 mod output;
 mod record;
-mod removed;
+pub(super) mod removed;
 mod sample;
 mod session;
 mod undo;

@@ -14,7 +14,7 @@ use super::ServerStore;
 use crate::servers::state::{RolloutState, Waiter};
 
 /// The state, and one notification for each [`Waiter`].
-pub(super) struct SharedState {
+pub(crate) struct SharedState {
     state: Mutex<RolloutState>,
     canary: Notify,
     confirmation: Notify,

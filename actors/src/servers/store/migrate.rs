@@ -26,7 +26,7 @@ use crate::journal::JournalHandle;
 const CONTINUED: &str = "continued.";
 
 /// Maps new-style digests to the old-style digests that stay in use for them.
-pub(super) struct EarlierRevisions {
+pub(crate) struct EarlierRevisions {
     continued: Mutex<HashMap<String, String>>,
 }
 

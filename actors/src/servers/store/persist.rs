@@ -126,7 +126,7 @@ impl ServerStore {
     /// service.
     ///
     /// That is not needed with a fleet connection or shared records (`knows_fleet`), which know more than the row.
-    pub(crate) fn complete(&self, host: &Identity, row: SavedState) {
+    pub fn complete(&self, host: &Identity, row: SavedState) {
         if self.knows_fleet() {
             return;
         }

@@ -32,6 +32,7 @@ use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
 use crate::model::network::BrokerSettings;
 use crate::model::{AttemptError, AttemptOutcome, CallFailure, PreflightReason, Step};
+use crate::renewal::diffs::ReplyDiff;
 use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::running::{PingResult, ScanReplies, ServerRoute};
 use crate::servers::settings::RenewalSettings;

@@ -6,6 +6,7 @@ use quartermaster_proto::helper::HelperReply;
 use super::*;
 use crate::model::PartChange;
 use crate::model::network::{BROKERS, NetworkDirectory, NetworkName, NetworkProblem};
+use crate::renewal::requests::ReprovisionReceipt;
 use crate::snapshot::{SentParts, ServerSnapshot};
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -4,6 +4,7 @@ use quartermaster_proto::choria::token::ProvisioningClaims;
 
 use super::*;
 use crate::model::{HostState, PartChange, PreflightReason, PreflightResult};
+use crate::preflight::forecast::port::{Decider, PreflightInput, PreflightPort};
 use crate::snapshot::{RouteNote, SnapshotKeys};
 
 pub(super) struct Predictions(pub SimulatedRollout, pub SnapshotKeys);

@@ -1,6 +1,7 @@
 //! Tests servers that are locked out, and that the rescue script returns to provisioning mode.
 
 use super::*;
+use crate::model::HostState;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// About the time after which the script acts.

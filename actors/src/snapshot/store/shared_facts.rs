@@ -22,6 +22,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use quartermaster_common::text::chain;
+use quartermaster_common::text::counted;
 use quartermaster_proto::choria::Identity;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -35,7 +36,6 @@ use crate::servers::state::RolloutState;
 use crate::servers::store::ServerStore;
 use crate::servers::store::bucket::{SharedStore, TIMEOUT};
 use crate::snapshot::{SealedFacts, SealedSnapshot};
-use quartermaster_common::text::counted;
 
 /// The key prefix of a server's facts. The server's name follows.
 pub(crate) const FACTS: &str = "facts.";

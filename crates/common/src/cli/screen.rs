@@ -110,8 +110,8 @@ pub struct ProblemRow {
 #[derive(Debug, Clone, Default)]
 pub struct Screen {
     pub is_good: bool,
-    /// The headline, which says whether all is well.
-    pub verdict: String,
+    /// Says whether all is well.
+    pub headline: String,
     /// Whose status this is.
     pub context: String,
     /// What is wrong with the whole, each with its remedy. The text is empty if the verdict has said it.
@@ -174,18 +174,18 @@ impl Screen {
     fn render_with(&self, mark: Mark, terminal: Terminal) -> String {
         let safe = |text: &str| plain_text(text, false);
         let style = mark.style();
-        let verdict = format!("{} {}", mark.sign(), wrapped(&safe(&self.verdict), 2, terminal));
+        let headline = format!("{} {}", mark.sign(), wrapped(&safe(&self.headline), 2, terminal));
         let context = wrapped(&safe(&self.context), 2, terminal);
 
         // The context is aligned to the right of the verdict, or goes below it if they would come too close.
         let gap = terminal
             .width
             .min(110)
-            .checked_sub(width_of(&verdict) + width_of(&context))
+            .checked_sub(width_of(&headline) + width_of(&context))
             .filter(|gap| *gap >= 3);
         let gap = gap.map_or_else(|| "\n  ".to_owned(), |gap| " ".repeat(gap));
         let mut parts =
-            vec![format!("{}{gap}{}\n", terminal.paint(style, &verdict), terminal.paint(DIM, &context))];
+            vec![format!("{}{gap}{}\n", terminal.paint(style, &headline), terminal.paint(DIM, &context))];
 
         let trouble = |(text, fix): &(String, String)| {
             let fix = format!("  → {}\n", terminal.paint(CYAN, &wrapped(&safe(fix), 4, terminal)));

@@ -24,7 +24,7 @@ pub struct ModuleSource {
 }
 
 /// An entry of `files` or `items`.
-pub(crate) struct TemplateEntry {
+pub struct TemplateEntry {
     pub place: String,
     pub path: Option<String>,
     /// The field that names the template, and that name.

@@ -8,10 +8,9 @@ use std::sync::Arc;
 
 use flate2::read::MultiGzDecoder;
 use quartermaster_kit::text::escape_bounded;
+use quartermaster_mesh_proto::report::MissingReason;
 use ruzstd::decoding::StreamingDecoder;
 use tar::EntryType;
-
-use quartermaster_mesh_proto::report::MissingReason;
 
 /// Largest archive that is fetched, in bytes.
 // limit: a module's archive: {bytes}

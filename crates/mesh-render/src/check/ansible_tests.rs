@@ -2,12 +2,12 @@
 
 use std::process::Command;
 
+use quartermaster_mesh_proto::value::{Json, shown};
 use quartermaster_test_support::{repository, require};
 
 use super::tests::{plan, templates};
 use super::*;
 use crate::yaml_value::read_value;
-use quartermaster_mesh_proto::value::{Json, shown};
 
 #[derive(serde::Deserialize)]
 struct Case {

@@ -9,6 +9,8 @@
 
 use std::borrow::Cow;
 
+use quartermaster_mesh_proto::Kind;
+use quartermaster_mesh_proto::plan::Format;
 use zeroize::Zeroizing;
 
 use super::secrets::{first_changed, remedy};
@@ -17,8 +19,6 @@ use crate::encoding::lossless;
 use crate::managed::{self, FileClaims, ManagedError, Setting, settings};
 use crate::template::jinja::Rendered;
 use crate::template::{Inserted, Template, Value, ValueFilter, chomped};
-use quartermaster_mesh_proto::Kind;
-use quartermaster_mesh_proto::plan::Format;
 
 /// Number that stands in for the first value; the other values get the numbers that follow. A number is valid
 /// in every format, quoted or not, and this one is too long to be in a template by chance.

@@ -1,9 +1,10 @@
 //! Jinja templates from their plan to their text.
 
+use quartermaster_mesh_proto::value::Json;
+
 use super::tests::{plan, templates};
 use super::*;
 use crate::template::Value;
-use quartermaster_mesh_proto::value::Json;
 
 const VALUES: [(&str, &str); 8] = [
     ("servers", r#"[{"name":"a","port":1},{"name":"b","port":2}]"#),

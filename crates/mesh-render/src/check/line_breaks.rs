@@ -6,13 +6,13 @@
 //!
 //! A `RenderContext` is a template with its values, and a `Refusal` is the index of a value with why it fails.
 
+use quartermaster_mesh_proto::Kind;
+use quartermaster_mesh_proto::plan::Format;
 use zeroize::Zeroizing;
 
 use super::format::{Refusal, RenderContext};
 use crate::managed::{ManagedError, guessed_settings, settings};
 use crate::template::{Inserted, Value, chomped};
-use quartermaster_mesh_proto::Kind;
-use quartermaster_mesh_proto::plan::Format;
 
 /// How many values are shortened one by one, before all others are. Each time, the whole text is checked.
 const MAX_SINGLE: usize = 32;

@@ -5,12 +5,12 @@
 
 use quartermaster_common::file::decode_any;
 use quartermaster_common::suggest::{hint, near};
+use quartermaster_mesh_proto::plan::{ModuleSource, Plan};
+use quartermaster_mesh_proto::{FieldError, Kind};
 
 use super::ParsedTemplate;
 use crate::archive::Templates;
 use crate::template::jinja::JinjaTemplate;
-use quartermaster_mesh_proto::plan::{ModuleSource, Plan};
-use quartermaster_mesh_proto::{FieldError, Kind};
 
 /// The names that are suggested for an unknown field.
 const FIELDS: &str = "at collection collections command comment comment-end credential digest engine files filters \

@@ -17,22 +17,22 @@ pub mod plans;
 mod resolve;
 mod secrets;
 
-pub(crate) use resolve::ValueFault;
-pub use resolve::{CheckError, Meaning, Want, binding, provision_of, secret_of};
-
 use std::collections::{BTreeMap, BTreeSet};
 
-use self::resolve::{meaning, similar_name};
-use crate::archive::Templates;
-use crate::encoding::Encoding;
-use crate::template::jinja::JinjaTemplate;
-use crate::template::{Placeholder, Template, Value};
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::{
     Contents, FilePlan, Format, Managed, Mode, Plan, TemplateEngine, WriteMode,
 };
 use quartermaster_mesh_proto::records::Need;
 use quartermaster_mesh_proto::registry::RegistryEntry;
+pub(crate) use resolve::ValueFault;
+pub use resolve::{CheckError, Meaning, Want, binding, provision_of, secret_of};
+
+use self::resolve::{meaning, similar_name};
+use crate::archive::Templates;
+use crate::encoding::Encoding;
+use crate::template::jinja::JinjaTemplate;
+use crate::template::{Placeholder, Template, Value};
 
 #[derive(Debug, Clone)]
 pub struct PreparedFile {
@@ -52,7 +52,7 @@ pub enum ContentSource {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct PreparedItem {
+pub struct PreparedItem {
     pub collection: String,
     pub rendered: ContentSource,
 }
@@ -215,7 +215,7 @@ fn meanings(
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct ParsedTemplate {
+pub struct ParsedTemplate {
     /// Name in the archive.
     pub name: String,
     /// For Jinja, only the values that it refers to.
@@ -231,7 +231,7 @@ pub(crate) struct ParsedTemplate {
 
 /// The templates of a plan, in the order of its files and items.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ParsedTemplates {
+pub struct ParsedTemplates {
     pub files: Vec<ParsedTemplate>,
     pub items: Vec<ParsedTemplate>,
 }

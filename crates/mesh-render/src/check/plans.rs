@@ -1,14 +1,15 @@
 //! Checks of whole plans, for the operator's commands with and without a broker.
 
-use super::CheckError;
-use super::mistakes::module_mistakes;
-use crate::archive::Templates;
-use crate::template::near_misses;
 use quartermaster_mesh_proto::plan::{
     Contents, Digest, Format, MergeMode, ModuleFile, ModuleSource, Placement, Plan, Reference,
     Templates as TemplatesPlan, WriteMode,
 };
 use quartermaster_mesh_proto::{FieldError, is_bucket_name};
+
+use super::CheckError;
+use super::mistakes::module_mistakes;
+use crate::archive::Templates;
+use crate::template::near_misses;
 
 /// Creates the plan for a node. The node's placement values take precedence over those of the module file.
 pub fn plan_for(file: &ModuleFile, placement: &Placement, reference: Reference, digest: Digest) -> Plan {

@@ -5,14 +5,14 @@
 
 use quartermaster_common::suggest::{hint, misspells};
 use quartermaster_kit::text::escape_bounded;
-
-use crate::managed::ManagedError;
-use crate::template::jinja::JinjaError;
-use crate::template::{FilterError, Placeholder, TemplateError};
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::{Plan, ProvisionPlan};
 use quartermaster_mesh_proto::value::ValueError;
 use quartermaster_mesh_proto::vault::{Binding, SecretName};
+
+use crate::managed::ManagedError;
+use crate::template::jinja::JinjaError;
+use crate::template::{FilterError, Placeholder, TemplateError};
 
 /// Why a plan can never be filled with its templates.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -59,7 +59,7 @@ impl CheckError {
 
 /// Why a value can't be inserted. It never contains the value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ValueFault {
+pub enum ValueFault {
     #[error(transparent)]
     Value(#[from] ValueError),
     #[error(transparent)]

@@ -10,12 +10,13 @@
 
 use std::collections::BTreeMap;
 
+use quartermaster_mesh_proto::Kind;
+use quartermaster_mesh_proto::plan::Format;
+
 use super::format::{RenderContext, restored, stand_in};
 use crate::encoding::lossless;
 use crate::managed::{Setting, guessed_settings, settings};
 use crate::template::{Inserted, ValueFilter};
-use quartermaster_mesh_proto::Kind;
-use quartermaster_mesh_proto::plan::Format;
 
 /// What to write so that any value arrives. Filters keep a final line break, so a value that has one needs
 /// `chomp` first.

@@ -1,12 +1,13 @@
 use std::collections::BTreeMap;
 
-use super::*;
-use crate::archive::Templates;
-use crate::template::Value;
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::{Plan, Planned, read_assignment};
 use quartermaster_mesh_proto::registry::RegistryEntry;
 use quartermaster_mesh_proto::value::Json;
+
+use super::*;
+use crate::archive::Templates;
+use crate::template::Value;
 
 /// Returns a plan with these members.
 pub fn plan(members: &str) -> Plan {

@@ -5,9 +5,10 @@
 
 use std::ops::Range;
 
+use quartermaster_mesh_proto::plan::{Managed, MarkerPlace};
+
 use super::ManagedError;
 use super::text::{SpanEdit, SpanEdits, Spans as _};
-use quartermaster_mesh_proto::plan::{Managed, MarkerPlace};
 
 /// The marker lines of a module, without line endings. Indentation in the file is ignored.
 struct Markers {

@@ -22,19 +22,18 @@ mod toml;
 mod traces;
 mod yaml;
 
-pub use settings::settings;
-pub(crate) use settings::{Setting, guessed_settings};
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use quartermaster_mesh_proto::plan::{Format, Managed};
 use serde::{Deserialize, Serialize};
+pub use settings::settings;
+pub(crate) use settings::{Setting, guessed_settings};
 use zeroize::Zeroizing;
 
 use self::text::Spans as _;
 use self::yaml::YamlSyntax;
 use crate::encoding::{Encoding, first_raw_byte};
-use quartermaster_mesh_proto::plan::{Format, Managed};
 
 /// Paths of the engine's keys, including containers it created. Always empty for blocks.
 pub type Keys = BTreeSet<Vec<String>>;
@@ -101,7 +100,7 @@ impl FileClaims {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Merged {
+pub struct Merged {
     pub content: Zeroizing<Vec<u8>>,
     pub ours: FileClaims,
 }
@@ -216,7 +215,7 @@ pub fn means_the_same(format: Format, a: &[u8], b: &[u8]) -> bool {
 
 /// One of the two texts of a merge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum MergeInput {
+pub enum MergeInput {
     /// The file on disk.
     Target,
     /// The requested content.

@@ -3,13 +3,14 @@
 //! Callers compare the lists of two texts. What is dangerous without being a setting, such as an unclosed
 //! quote, is listed under a pseudo-key, so that the same comparison finds it.
 
+use quartermaster_mesh_proto::plan::Format;
+
 use super::edit::Syntax as _;
 use super::ini::{DIALECTS, EXPANSION, IniSyntax, may_be_header};
 use super::json::JsonSyntax;
 use super::node::{NodeBody, TextNode};
 use super::toml::{TomlSyntax, has_new_escapes};
 use super::{ManagedError, MergeInput, fragment_text, yaml};
-use quartermaster_mesh_proto::plan::Format;
 
 /// Pseudo-key for effects of a line beyond its own setting.
 const SIDE_EFFECTS: &str = "(side effects)";
@@ -19,7 +20,7 @@ const LINE_ENDS: [char; 10] =
 
 /// A value and its path.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Setting {
+pub struct Setting {
     /// Sections, keys and list indexes, outermost first.
     pub path: Vec<String>,
     /// What the program reads.

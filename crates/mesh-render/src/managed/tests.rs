@@ -2,8 +2,9 @@ mod ini;
 mod random;
 mod slow;
 
-use super::*;
 use quartermaster_mesh_proto::plan::{Format, Managed, MarkerPlace, MergeMode};
+
+use super::*;
 
 fn block() -> Managed {
     Managed { comment: Some("#".to_owned()), ..Format::Block.into() }

@@ -6,11 +6,11 @@
 
 use std::collections::BTreeSet;
 
+use quartermaster_mesh_proto::plan::Format;
 use sha2::{Digest as _, Sha256};
 
 use super::{FileClaims, settings};
 use crate::encoding::Encoding;
-use quartermaster_mesh_proto::plan::Format;
 
 /// Shorter words occur in a file by chance.
 const SHORTEST: usize = 6;

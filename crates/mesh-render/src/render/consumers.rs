@@ -6,9 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quartermaster_mesh_proto::plan::Assignment;
+
 use super::ConsumerRef;
 use crate::check::binding;
-use quartermaster_mesh_proto::plan::Assignment;
 
 /// The module name of a provider, and one of its provisions.
 pub(super) type OfferedProvision = (String, String);

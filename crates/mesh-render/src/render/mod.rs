@@ -7,22 +7,21 @@
 mod consumers;
 mod state;
 
-pub use self::consumers::Consumers;
-pub use self::state::{ConsumerRef, RegistryView, StoredValue, ValueState};
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_kit::time::WallClock;
-use zeroize::Zeroizing;
-
-use crate::check::{CheckError, ContentSource, Meaning, ParsedTemplate, Prepared, ValueFault, Want};
-use crate::template::{Placeholder, Value};
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::{CollectionPlan, Plan};
 use quartermaster_mesh_proto::records::{Consumer, encode_list};
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::value::{Json, ValueError};
 use quartermaster_mesh_proto::vault::SecretName;
+use zeroize::Zeroizing;
+
+pub use self::consumers::Consumers;
+pub use self::state::{ConsumerRef, RegistryView, StoredValue, ValueState};
+use crate::check::{CheckError, ContentSource, Meaning, ParsedTemplate, Prepared, ValueFault, Want};
+use crate::template::{Placeholder, Value};
 
 /// Consumers that are left out of a list because of their credential: its name in the vault, and the reason.
 pub type Skipped = BTreeSet<(String, String)>;

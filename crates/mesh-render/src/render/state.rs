@@ -6,8 +6,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quartermaster_kit::time::WallClock;
-
-use crate::template::Value;
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::Credential;
 use quartermaster_mesh_proto::records::Served;
@@ -15,6 +13,8 @@ use quartermaster_mesh_proto::registry::RegistryEntry;
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::value::Json;
 use quartermaster_mesh_proto::vault::{Binding, SecretName};
+
+use crate::template::Value;
 
 /// The registry, as far as it is known.
 #[derive(Debug, Clone, Default)]

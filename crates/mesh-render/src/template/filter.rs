@@ -10,10 +10,10 @@ use std::fmt::Write as _;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use quartermaster_mesh_proto::plan::Format;
 use zeroize::Zeroizing;
 
 use crate::encoding::{Encoding, lossless};
-use quartermaster_mesh_proto::plan::Format;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ValueFilter {
@@ -34,7 +34,7 @@ pub enum ValueFilter {
 
 /// Why a filter rejects a value. It never contains the value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum FilterError {
+pub enum FilterError {
     #[error("the value is not UTF-8")]
     NotText,
     /// `line` allows no CR, LF or NUL, the dialects of INI no NUL.

@@ -6,10 +6,10 @@
 //! A Jinja template writes `{{ kind.name }}`, so there even a correct `${kind:name}` is a miss.
 
 use quartermaster_kit::text::escape_bounded;
+use quartermaster_mesh_proto::Kind;
 
 use super::{MAX_PLACEHOLDER, Placeholder, Template, TemplatePart, split_placeholder};
 use crate::encoding::Encoding;
-use quartermaster_mesh_proto::Kind;
 
 const MAX_MISSES: usize = 50;
 

@@ -17,17 +17,16 @@ mod filter;
 pub mod jinja;
 mod misses;
 
-pub(crate) use self::filter::{FilterError, json_string};
-pub use self::filter::{ValueFilter, chomped};
-pub(crate) use self::misses::near_misses;
-
 use std::fmt;
 use std::sync::Arc;
 
 use quartermaster_kit::text::escape_bounded;
+use quartermaster_mesh_proto::value::{Json, ValueError};
 use zeroize::Zeroizing;
 
-use quartermaster_mesh_proto::value::{Json, ValueError};
+pub(crate) use self::filter::{FilterError, json_string};
+pub use self::filter::{ValueFilter, chomped};
+pub(crate) use self::misses::near_misses;
 
 /// Longest placeholder, in bytes. Anything longer is text.
 const MAX_PLACEHOLDER: usize = 4_096;
@@ -61,7 +60,7 @@ pub struct Placeholder {
 /// A placeholder with an unknown filter.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {kind} {}: unknown filter `{}`", escape_bounded(name, 80), escape_bounded(filter, 40))]
-pub(crate) struct TemplateError {
+pub struct TemplateError {
     /// Line number, starting at 1.
     pub line: usize,
     pub kind: String,
@@ -137,7 +136,7 @@ impl Template {
 /// A value at one place of a text. Both of its forms are kept, for the check that the program which parses
 /// the filled file gets what was meant.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Inserted {
+pub struct Inserted {
     /// What the program should read.
     pub meant: Value,
     /// What stands in the file, with quotes and escapes.

@@ -14,8 +14,9 @@ impl Template {
         Ok(self.join(inserted.collect::<Result<Vec<_>, _>>()?.iter().map(|one| one.written.as_bytes())))
     }
 }
-use crate::template::Value;
 use quartermaster_mesh_proto::value::Json;
+
+use crate::template::Value;
 
 fn value(text: &str) -> Value {
     Value::bytes(Zeroizing::new(text.as_bytes().to_vec()))

@@ -16,6 +16,10 @@ use std::{fs, io};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
 use quartermaster_common::durable;
+use quartermaster_mesh_proto::plan::{Digest, Reference, Templates as TemplatesPlan};
+use quartermaster_mesh_proto::report::MissingReason;
+use quartermaster_mesh_render::archive;
+use quartermaster_mesh_render::archive::{FetchError, MAX_FETCHED, Templates};
 use reqwest::{Client, StatusCode, redirect};
 use rustix::fs::{Timespec, Timestamps, UTIME_NOW, futimens};
 use serde::Deserialize;
@@ -27,10 +31,6 @@ use tokio::time::timeout;
 use crate::broker::backoff::RetryDelays;
 use crate::broker::{Bus, ConsumerError, DeliverPolicy, StreamFilter, read_all};
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::plan::{Digest, Reference, Templates as TemplatesPlan};
-use quartermaster_mesh_proto::report::MissingReason;
-use quartermaster_mesh_render::archive;
-use quartermaster_mesh_render::archive::{FetchError, MAX_FETCHED, Templates};
 
 /// Why an archive can't be used.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,13 +2,13 @@ use std::{
     collections::BTreeSet, fs, os::unix::fs::PermissionsExt as _, path::Path, sync::Arc, time::Duration,
 };
 
+use quartermaster_mesh_proto::plan::{Digest, Reference, Templates as TemplatesPlan};
+use quartermaster_mesh_proto::report::MissingReason;
+use quartermaster_mesh_render::archive::{MAX_FETCHED, Templates};
 use tempfile::TempDir;
 
 use super::*;
 use crate::broker::backoff::RetryDelays;
-use quartermaster_mesh_proto::plan::{Digest, Reference, Templates as TemplatesPlan};
-use quartermaster_mesh_proto::report::MissingReason;
-use quartermaster_mesh_render::archive::{MAX_FETCHED, Templates};
 
 fn tar(name: &str, text: &str) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());

@@ -5,10 +5,10 @@
 //! never completes, so the caller asks again after its timeout.
 
 use async_nats::{HeaderMap, Message};
-
-use crate::broker::StreamEntry;
 use quartermaster_mesh_proto::relay::{MAX_ANSWER, QUEUED};
 use quartermaster_mesh_proto::stamp;
+
+use crate::broker::StreamEntry;
 
 const SUBJECT: &str = "Nats-Subject";
 const SEQUENCE: &str = "Nats-Sequence";

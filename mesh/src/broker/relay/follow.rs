@@ -14,6 +14,9 @@ use std::time::Duration;
 
 use async_nats::{Message, Subscriber};
 use futures::{FutureExt as _, Stream, StreamExt as _, stream};
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::message::decode;
+use quartermaster_mesh_proto::relay::{ReadRequest, StreamEnds, ends_subject, notice_subject};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -24,9 +27,6 @@ use crate::broker::backoff::RetryDelays;
 use crate::broker::consumer::{bucket_event, watch_with_consumer};
 use crate::broker::{Bus, StreamEvent, StreamFilter};
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::key;
-use quartermaster_mesh_proto::message::decode;
-use quartermaster_mesh_proto::relay::{ReadRequest, StreamEnds, ends_subject, notice_subject};
 
 /// The longest delay after a lost notice.
 const POLL_EVERY: Duration = Duration::from_secs(30);

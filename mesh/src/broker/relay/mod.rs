@@ -15,16 +15,17 @@ mod follow;
 #[cfg(test)]
 mod tests;
 
-pub(super) use follow::follow;
-
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+pub(super) use follow::follow;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
+use quartermaster_mesh_proto::message::encode;
+use quartermaster_mesh_proto::relay::{PROBE, ReadRequest, read_subject};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -32,8 +33,6 @@ use self::answer::{AnswerPart, PartialAnswer, RelayedAnswer};
 use super::backoff::RetryDelays;
 use super::{Bus, StreamFilter};
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::message::encode;
-use quartermaster_mesh_proto::relay::{PROBE, ReadRequest, read_subject};
 
 /// Unanswered requests in a row after which `serve` counts as absent. They take about seven seconds, which is
 /// enough for its restart.

@@ -10,10 +10,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use quartermaster_mesh_proto::key;
 use serde_json::{Value, json};
 
 use super::SeenMembers;
-use quartermaster_mesh_proto::key;
 
 /// Largest file with one revision, in bytes: 20 digits and a line feed.
 const MAX_REVISION_FILE: u64 = 21;

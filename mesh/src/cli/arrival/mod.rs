@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::exit::Exit;
+use quartermaster_mesh_proto::vault::SecretName;
 
 use self::originals::restore_hints;
 use self::programs::{Interest, ProgramWatch};
@@ -29,7 +30,6 @@ use crate::control::status_poll::{
 };
 use crate::error::MeshError;
 use crate::operator::{Declared, Operator, StartedRollout};
-use quartermaster_mesh_proto::vault::SecretName;
 
 /// Number of machines that are named when a change hasn't arrived.
 const MAX_NAMED: usize = 10;

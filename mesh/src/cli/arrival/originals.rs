@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_common::quote::{command_line, quoted};
+use quartermaster_mesh_proto::join::NamePattern;
 
 use crate::control::state::{ALL, DeclaredState, ModuleSetting, PLAN};
-use quartermaster_mesh_proto::join::NamePattern;
 
 /// Takes machines with the modules that have failed on them. Returns a line for each module that the change
 /// has added to some of them, and for each target through which it did.

@@ -7,6 +7,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use quartermaster_mesh_proto::health::{ChangeHealth, PlannedPrograms, Verdict, check_failure};
+use quartermaster_mesh_proto::plan::Plan;
+use quartermaster_mesh_proto::rollout::TextId;
 
 use crate::cli::rollout::patiently;
 use crate::control::rollout::{HealthObserver, SILENT, WatchResult, WatchTimes, ask_outside_rollout};
@@ -14,9 +17,6 @@ use crate::control::state::{MachineProgress, Snapshot, read_plan};
 use crate::control::status_poll::{Condition, Finding, MachineView};
 use crate::error::MeshError;
 use crate::operator::Operator;
-use quartermaster_mesh_proto::health::{ChangeHealth, PlannedPrograms, Verdict, check_failure};
-use quartermaster_mesh_proto::plan::Plan;
-use quartermaster_mesh_proto::rollout::TextId;
 
 /// How long a machine that got a change at once must stay healthy, unless `min_healthy_time` is shorter.
 const WATCH_TIME: Duration = Duration::from_secs(5);

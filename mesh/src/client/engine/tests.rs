@@ -1,5 +1,7 @@
 use std::{path::PathBuf, sync::Arc};
 
+use quartermaster_mesh_proto::engine_socket::{Hello, RenderedFile};
+use quartermaster_mesh_proto::plan::Digest;
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
@@ -9,8 +11,6 @@ use tokio::{
 use zeroize::Zeroizing;
 
 use super::*;
-use quartermaster_mesh_proto::engine_socket::{Hello, RenderedFile};
-use quartermaster_mesh_proto::plan::Digest;
 
 /// A simulated engine, controlled by the test.
 struct FakeEngine {

@@ -6,6 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use quartermaster_mesh_proto::report::MissingReason;
+use quartermaster_mesh_proto::restore::DECLARATION;
+use quartermaster_mesh_proto::revision::{Manifest, REVISION};
+use quartermaster_mesh_render::check::{Prepared, Want};
+use quartermaster_mesh_render::render::Values;
+
 use super::{Blocked, Module};
 use crate::broker::backoff::RetryDelays;
 use crate::broker::seen::RenderedRevision;
@@ -13,11 +19,6 @@ use crate::client::OwnAssignment;
 use crate::client::lookup::{RegistryView, ValueState};
 use crate::client::revision::{MissingPart, Requested, is_input};
 use crate::client::service::ModuleState;
-use quartermaster_mesh_proto::report::MissingReason;
-use quartermaster_mesh_proto::restore::DECLARATION;
-use quartermaster_mesh_proto::revision::{Manifest, REVISION};
-use quartermaster_mesh_render::check::{Prepared, Want};
-use quartermaster_mesh_render::render::Values;
 
 /// A shorter wait is part of any change, and not worth a report from every machine.
 const REPORT_AFTER: Duration = Duration::from_secs(5);

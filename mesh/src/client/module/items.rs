@@ -7,15 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::Module;
-use crate::client::OwnAssignment;
-use crate::client::lookup::{StoredValue, ValueState};
 use quartermaster_mesh_proto::records::CollectionItem;
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::revision::Manifest;
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_render::check::{Prepared, Want};
 use quartermaster_mesh_render::render::{Incomplete, Values};
+
+use super::Module;
+use crate::client::OwnAssignment;
+use crate::client::lookup::{StoredValue, ValueState};
 
 /// What a module contributes to collections.
 #[derive(Clone, Default)]

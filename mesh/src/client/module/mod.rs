@@ -22,6 +22,15 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quartermaster_kit::time::WallClock;
+use quartermaster_mesh_proto::Kind;
+use quartermaster_mesh_proto::engine_socket::Write;
+use quartermaster_mesh_proto::plan::{Plan, Planned, Templates as TemplatesPlan};
+use quartermaster_mesh_proto::registry::RegistryEntry;
+use quartermaster_mesh_proto::report::{Action, MissingReason, MissingValue, Outcome, Report};
+use quartermaster_mesh_proto::revision::Manifest;
+use quartermaster_mesh_render::archive::{FetchError, Templates};
+use quartermaster_mesh_render::check::{self, CheckError, Prepared};
+use quartermaster_mesh_render::render::{Incomplete, MissingKey, Skipped, Values};
 
 use self::debounce::Debounce;
 use self::items::{ItemDigests, OwnItems};
@@ -33,15 +42,6 @@ use crate::broker::seen::RenderedInputs;
 use crate::client::records::RecordFault;
 use crate::client::service::ModuleState;
 use crate::client::{ModuleSignals, Node, OwnAssignment};
-use quartermaster_mesh_proto::Kind;
-use quartermaster_mesh_proto::engine_socket::Write;
-use quartermaster_mesh_proto::plan::{Plan, Planned, Templates as TemplatesPlan};
-use quartermaster_mesh_proto::registry::RegistryEntry;
-use quartermaster_mesh_proto::report::{Action, MissingReason, MissingValue, Outcome, Report};
-use quartermaster_mesh_proto::revision::Manifest;
-use quartermaster_mesh_render::archive::{FetchError, Templates};
-use quartermaster_mesh_render::check::{self, CheckError, Prepared};
-use quartermaster_mesh_render::render::{Incomplete, MissingKey, Skipped, Values};
 
 /// Why the files of a module don't match its assignment.
 #[derive(Debug)]

@@ -6,16 +6,17 @@
 
 use std::time::Duration;
 
-use super::writing::{first_failure, rejection};
-use super::{Blocked, Module};
-use crate::broker::backoff::RetryDelays;
-use crate::client::OwnAssignment;
-use crate::client::engine::EngineReply;
 use quartermaster_mesh_proto::engine_socket::{RequestCode, RevisionNotice};
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::revision::Manifest;
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::version::UNSUPPORTED_MACHINE;
+
+use super::writing::{first_failure, rejection};
+use super::{Blocked, Module};
+use crate::broker::backoff::RetryDelays;
+use crate::client::OwnAssignment;
+use crate::client::engine::EngineReply;
 
 /// The pause after a rollback that the engine could not complete.
 const RETRY_INTERVAL: Duration = Duration::from_mins(1);

@@ -7,16 +7,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Module;
-use crate::broker::seen::{InputHistory, RenderedInputs};
-use crate::client::OwnAssignment;
-use crate::client::lookup::{StoredValue, ValueState};
-use crate::client::service::DigestKey;
 use quartermaster_mesh_proto::message::encode;
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_render::check::Want;
+
+use super::Module;
+use crate::broker::seen::{InputHistory, RenderedInputs};
+use crate::client::OwnAssignment;
+use crate::client::lookup::{StoredValue, ValueState};
+use crate::client::service::DigestKey;
 
 /// The secrets, and the contributors of items, whose last change was a rollback.
 #[derive(Default)]

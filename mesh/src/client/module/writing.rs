@@ -8,17 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quartermaster_kit::text::escape_bounded;
-use zeroize::Zeroizing;
-
-use super::Blocked;
-use crate::client::engine::EngineReply;
-use crate::client::service::DigestKey;
 use quartermaster_mesh_proto::engine_socket::{Failure, FileCode, RenderedFile, RequestCode, Written};
 use quartermaster_mesh_proto::plan::Digest;
 use quartermaster_mesh_proto::report::{
     Action, FileReport, MissingReason, Program, ProgramReport, ProgramResult,
 };
 use quartermaster_mesh_render::check::{ContentSource, Meaning, PreparedFile, Want};
+use zeroize::Zeroizing;
+
+use super::Blocked;
+use crate::client::engine::EngineReply;
+use crate::client::service::DigestKey;
 
 /// How often every file is written again.
 const ROUND: Duration = Duration::from_mins(1);

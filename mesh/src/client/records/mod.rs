@@ -9,19 +9,17 @@
 
 mod task;
 
-pub(super) use task::write_records;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
 use quartermaster_kit::time::WallClock;
-
 use quartermaster_mesh_proto::key;
 use quartermaster_mesh_proto::plan::Digest;
 use quartermaster_mesh_proto::records::{CollectionItem, Need};
 use quartermaster_mesh_proto::report::{Outcome, Report};
 use quartermaster_mesh_proto::version::ProgramVersion;
+pub(super) use task::write_records;
 
 /// Maximum number of operations that are started at once for a module. The others follow when these are done.
 const AT_ONCE: usize = 64;

@@ -13,14 +13,14 @@ use async_nats::{HeaderMap, RequestErrorKind};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_proto::{esc, key};
 use tokio::time::{Instant, timeout};
 
 use super::{RecordAction, RecordBucket, RecordFault, RecordTask};
 use crate::broker::backoff::RetryDelays;
 use crate::broker::{Bus, DeliverPolicy, StreamFilter, read_all};
 use crate::client::Node;
-use quartermaster_mesh_proto::plan::Digest;
-use quartermaster_mesh_proto::{esc, key};
 
 /// Maximum number of modules whose writes wait for an acknowledgement.
 const MAX_OPEN: usize = 64;

@@ -1,8 +1,8 @@
 use quartermaster_kit::time::WallClock;
+use quartermaster_mesh_render::template::Value;
 use zeroize::Zeroizing;
 
 use super::*;
-use quartermaster_mesh_render::template::Value;
 
 const A: &str = "own/forge/a";
 

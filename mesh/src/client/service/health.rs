@@ -11,16 +11,6 @@ use std::time::Duration;
 
 use async_nats::Message;
 use futures::future::join_all;
-use tokio::time::Instant;
-
-use super::programs::{observe, planned_programs};
-use super::requests::answer_all;
-use super::{Settings, status_poll};
-use crate::broker::Bus;
-use crate::client::lookup::{StoredValue, ValueState};
-use crate::client::secret_requests::SecretEvent;
-use crate::client::{ModuleReader, Node, NodeState, OwnAssignment};
-use crate::logged::OrLog as _;
 use quartermaster_mesh_proto::health::{ChangeHealth, HealthCause, ModuleFacts, Relation};
 use quartermaster_mesh_proto::message::{decode, encode};
 use quartermaster_mesh_proto::plan::Digest;
@@ -32,6 +22,16 @@ use quartermaster_mesh_proto::status_poll::Cause;
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_proto::{Kind, esc, key};
 use quartermaster_mesh_render::check::Want;
+use tokio::time::Instant;
+
+use super::programs::{observe, planned_programs};
+use super::requests::answer_all;
+use super::{Settings, status_poll};
+use crate::broker::Bus;
+use crate::client::lookup::{StoredValue, ValueState};
+use crate::client::secret_requests::SecretEvent;
+use crate::client::{ModuleReader, Node, NodeState, OwnAssignment};
+use crate::logged::OrLog as _;
 
 /// How long a module waits for the rest of a change, after the rollout's last request, before it uses what
 /// it has.

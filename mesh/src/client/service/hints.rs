@@ -5,15 +5,15 @@
 //! plan. For other kinds, the registry names a bucket or the vault.
 
 use quartermaster_common::suggest::near;
-
-use super::status::ModuleStatus;
-use crate::client::Node;
-use crate::client::lookup::RegistryView;
 use quartermaster_mesh_proto::plan::Plan;
 use quartermaster_mesh_proto::registry::ValueSource;
 use quartermaster_mesh_proto::report::MissingValue;
 use quartermaster_mesh_proto::{Kind, key};
 use quartermaster_mesh_render::check::{provision_of, secret_of};
+
+use super::status::ModuleStatus;
+use crate::client::Node;
+use crate::client::lookup::RegistryView;
 
 /// Adds where the missing values were looked for, and similar names that exist.
 pub(super) fn explain(node: &Node, module: &str, status: &mut ModuleStatus) {

@@ -10,13 +10,13 @@ use std::{fmt, fs, io};
 use aws_lc_rs::hmac;
 use quartermaster_common::durable;
 use quartermaster_common::file::{SMALL_FILE, read_bytes};
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_proto::signature::public_of;
 use zeroize::Zeroizing;
 
 use super::NodeError;
 use crate::signer::SigningNkey;
-use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::plan::Digest;
-use quartermaster_mesh_proto::signature::public_of;
 
 /// File names in the state folder.
 const DIGEST_KEY: &str = "digest.key";

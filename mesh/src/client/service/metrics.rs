@@ -4,11 +4,11 @@
 use prometheus::{
     Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
+use quartermaster_mesh_proto::report::Action;
 
 use super::status::{ModuleState, Statuses};
 use crate::client::engine::EngineReply;
 use crate::client::vault::VaultReply;
-use quartermaster_mesh_proto::report::Action;
 
 /// Upper bounds of the histogram buckets for the time that the engine takes to answer a write, in seconds.
 const RENDER_BUCKETS: [f64; 10] = [0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.5, 2.0, 10.0];

@@ -14,14 +14,6 @@ pub(crate) mod status;
 mod status_poll;
 mod status_socket;
 
-pub(super) use keys::DigestKey;
-pub use keys::machine_key;
-pub(crate) use keys::{digest_of, public_key};
-pub use metrics::NodeMetrics;
-pub(super) use status::Statuses;
-pub(crate) use status::{ModuleState, ModuleStatus, Status};
-pub(crate) use status_socket::ask_status;
-
 use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
 use std::future::Future;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
@@ -29,9 +21,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(super) use keys::DigestKey;
+pub use keys::machine_key;
+pub(crate) use keys::{digest_of, public_key};
+pub use metrics::NodeMetrics;
 use quartermaster_common::clock::Clock;
 use quartermaster_common::durable;
 use quartermaster_common::supervise::{Heartbeat, SupervisorHandle};
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+pub(super) use status::Statuses;
+pub(crate) use status::{ModuleState, ModuleStatus, Status};
+pub(crate) use status_socket::ask_status;
 use tokio::time::timeout;
 
 use self::health::serve_health;
@@ -51,8 +52,6 @@ use crate::client::{Node, Timers};
 use crate::format::NewerFormat;
 use crate::local::tasks::Tasks;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::nkey::PublicNkey;
 
 /// Why the client can't run.
 #[derive(Debug, thiserror::Error)]

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-
-use crate::client::engine::observe_programs;
-use crate::client::{Node, OwnAssignment};
 use quartermaster_mesh_proto::health::{
     ChangeHealth, HealthCause, ModuleFacts, Observation, PlannedPrograms, Verdict,
 };
 use quartermaster_mesh_proto::report::Outcome;
+
+use crate::client::engine::observe_programs;
+use crate::client::{Node, OwnAssignment};
 
 /// The shortest and the longest time between two observations of a module.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use async_nats::Message;
 use futures::{Stream, StreamExt as _};
+use quartermaster_mesh_proto::ask::{
+    ConfigChanged, ConfigErrorCode, ConfigRequest, ConfigRequestError, encode_answer,
+};
+use quartermaster_mesh_proto::value::Json;
+use quartermaster_mesh_proto::{Kind, key};
 use quartermaster_proto::choria::subject::is_inbox;
 use tokio::time::timeout;
 
 use crate::broker::Bus;
 use crate::client::Node;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::ask::{
-    ConfigChanged, ConfigErrorCode, ConfigRequest, ConfigRequestError, encode_answer,
-};
-use quartermaster_mesh_proto::value::Json;
-use quartermaster_mesh_proto::{Kind, key};
 
 /// Maximum number of requests that are answered concurrently. Further ones wait in the subscription.
 const MAX_OPEN: usize = 64;

@@ -11,13 +11,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use quartermaster_kit::named_enum;
 use quartermaster_kit::time::WallClock;
+use quartermaster_mesh_proto::report::{Action, MissingValue, Outcome, Report};
+use quartermaster_mesh_proto::stamp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use super::programs::KeptVerdict;
 use crate::client::engine::EngineReply;
-use quartermaster_mesh_proto::report::{Action, MissingValue, Outcome, Report};
-use quartermaster_mesh_proto::stamp;
 
 named_enum! {
     /// State of a module, as shown to users.

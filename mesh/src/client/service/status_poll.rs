@@ -4,9 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::health::judge;
-use super::programs::planned_programs;
-use crate::client::{Node, NodeState};
 use quartermaster_mesh_proto::health::{HealthCause, PlannedPrograms, Verdict, check_failure};
 use quartermaster_mesh_proto::message::encode;
 use quartermaster_mesh_proto::nkey::PublicNkey;
@@ -15,6 +12,10 @@ use quartermaster_mesh_proto::rollout::{ModuleAnswer, ModuleHealth, TextId};
 use quartermaster_mesh_proto::status_poll::{Cause, RecheckReply, StatusPollReply};
 use quartermaster_mesh_proto::version::ProgramVersion;
 use quartermaster_mesh_render::check::Want;
+
+use super::health::judge;
+use super::programs::planned_programs;
+use crate::client::{Node, NodeState};
 
 /// Leaves out the details of applied modules whose inputs are those that the sender has `declared`.
 pub(super) fn reply(node: &Node, pins: Vec<PublicNkey>, declared: &BTreeSet<TextId>) -> StatusPollReply {

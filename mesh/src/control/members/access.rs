@@ -9,17 +9,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
+use quartermaster_mesh_proto::accounts::{CLAIMS_UPDATE, claims_lookup};
+use quartermaster_mesh_proto::join::{KeySuccession, purpose};
+use quartermaster_mesh_proto::message::decode;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::rollout::SignedText;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::broker::Bus;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::accounts::{CLAIMS_UPDATE, claims_lookup};
-use quartermaster_mesh_proto::join::{KeySuccession, purpose};
-use quartermaster_mesh_proto::message::decode;
-use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::rollout::SignedText;
 
 /// The key of the signed [`Access`] in the bucket of members.
 pub(crate) const ACCESS: &str = "access";

@@ -15,15 +15,15 @@ use quartermaster_common::clock::now;
 use quartermaster_common::durable;
 use quartermaster_common::file::read_bytes;
 use quartermaster_kit::time::WallClock;
-
-use super::Access;
-use super::file::{Line, Writer, encode_line, first_line, parse};
-use crate::join::JoinTrust;
 use quartermaster_mesh_proto::join::{MeshMember, purpose};
 use quartermaster_mesh_proto::message::encode;
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::rollout::SignedText;
 use quartermaster_mesh_proto::signature::verify;
+
+use super::Access;
+use super::file::{Line, Writer, encode_line, first_line, parse};
+use crate::join::JoinTrust;
 
 /// The file is written again when it has grown by its size plus this many bytes.
 const SLACK: usize = 4 * 1024 * 1024;

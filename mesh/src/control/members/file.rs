@@ -8,13 +8,13 @@ use std::io;
 use std::path::Path;
 
 use quartermaster_common::file::{decode, decode_any};
+use quartermaster_mesh_proto::join::MeshMember;
+use quartermaster_mesh_proto::message::encode;
+use quartermaster_mesh_proto::rollout::SignedText;
 use serde::{Deserialize, Serialize};
 
 use super::Access;
 use crate::format::{self, Version};
-use quartermaster_mesh_proto::join::MeshMember;
-use quartermaster_mesh_proto::message::encode;
-use quartermaster_mesh_proto::rollout::SignedText;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

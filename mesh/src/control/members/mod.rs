@@ -10,11 +10,16 @@ mod cache;
 mod file;
 mod write_back;
 
+use std::time::Duration;
+
 pub(crate) use access::{ACCESS, Access, AccessList, FOREVER, UNMERGED, account_jwts, send_accounts};
 pub(crate) use cache::MemberCache;
+use quartermaster_mesh_proto::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
+use quartermaster_mesh_proto::esc;
+use quartermaster_mesh_proto::join::{JoinRequest, MeshMember};
+use quartermaster_mesh_proto::key::{self, MEMBERS};
+use quartermaster_mesh_proto::message::decode;
 pub(crate) use write_back::{restore_access, restore_member};
-
-use std::time::Duration;
 
 use crate::broker::Bus;
 use crate::broker::entries::{load_all, put, read_entries, save};
@@ -22,11 +27,6 @@ use crate::broker::login::Connections;
 use crate::broker::request::purge;
 use crate::control::state::removed_key;
 use crate::error::MeshError;
-use quartermaster_mesh_proto::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
-use quartermaster_mesh_proto::esc;
-use quartermaster_mesh_proto::join::{JoinRequest, MeshMember};
-use quartermaster_mesh_proto::key::{self, MEMBERS};
-use quartermaster_mesh_proto::message::decode;
 
 /// The key of a [`MeshMember`].
 pub(crate) fn member_key(node: &str) -> String {

@@ -4,17 +4,18 @@
 //! A record is never written over a newer one. Revocations need the controller's key, which only operators
 //! have, so an intruder's keys and unmerged lists are kept until an operator's command deals with them.
 
+use quartermaster_mesh_proto::join::MeshMember;
+use quartermaster_mesh_proto::key::MEMBERS;
+use quartermaster_mesh_proto::message::decode;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::rollout::SignedText;
+
 use super::cache::joined_before;
 use super::{ACCESS, Access, DISPLACED, MemberCache, UNMERGED, member_key, save_member};
 use crate::broker::Bus;
 use crate::broker::entries::{get, save};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::join::MeshMember;
-use quartermaster_mesh_proto::key::MEMBERS;
-use quartermaster_mesh_proto::message::decode;
-use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::rollout::SignedText;
 
 /// Stores a member unless the broker has the same or a newer record. Returns true if it was stored.
 pub(crate) async fn restore_member(

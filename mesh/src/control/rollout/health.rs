@@ -7,8 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::control::state::{Carried, MachineProgress, MachineState};
 use quartermaster_mesh_proto::health::{ChangeHealth, HealthCause, Verdict, check_failure};
+
+use crate::control::state::{Carried, MachineProgress, MachineState};
 
 /// A machine that answered before has failed if it is silent for this long.
 pub(super) const SILENCE_LIMIT: Duration = Duration::from_secs(30);
@@ -250,8 +251,9 @@ impl HealthObserver {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use quartermaster_mesh_proto::rollout::{ModuleHealth, ProgramHealth};
+
+    use super::*;
 
     /// Judges one reply every ten seconds: a digit is the ID of the active unit, `x` a stopped unit, `!` a
     /// failed check, `p` pending, `i` incomplete, `l` a lost value, `b` a provider's value,

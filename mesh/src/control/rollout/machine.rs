@@ -9,16 +9,6 @@ use std::time::Duration;
 
 use async_nats::Request;
 use bytes::Bytes;
-
-use super::phase::RolloutPhase;
-use crate::broker::Bus;
-use crate::broker::entries::get;
-use crate::control::state::{
-    MachineDelivery, ModuleRevisions, ModuleRolloutState, PLAN, Progress, Scope, Side, activate_batches,
-    read_module, read_plan, removed_key, write_differences,
-};
-use crate::error::MeshError;
-use crate::logged::OrLog as _;
 use quartermaster_mesh_proto::health::ChangeHealth;
 use quartermaster_mesh_proto::message::{decode, encode};
 use quartermaster_mesh_proto::plan::{Digest, Plan};
@@ -29,6 +19,16 @@ use quartermaster_mesh_proto::rollout::{
 };
 use quartermaster_mesh_proto::status_poll::{Cause, StatusPollReply};
 use quartermaster_mesh_proto::{esc, key};
+
+use super::phase::RolloutPhase;
+use crate::broker::Bus;
+use crate::broker::entries::get;
+use crate::control::state::{
+    MachineDelivery, ModuleRevisions, ModuleRolloutState, PLAN, Progress, Scope, Side, activate_batches,
+    read_module, read_plan, removed_key, write_differences,
+};
+use crate::error::MeshError;
+use crate::logged::OrLog as _;
 
 /// Timeout for a client's reply, which includes the check command.
 const REPLY_LIMIT: Duration = Duration::from_secs(15);

@@ -12,6 +12,10 @@ use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use quartermaster_common::clock::now;
 use quartermaster_common::text::causes;
+use quartermaster_mesh_proto::esc;
+use quartermaster_mesh_proto::health::ChangeHealth;
+use quartermaster_mesh_proto::key::{self, APPLIED};
+use quartermaster_mesh_proto::rollout::{ExpectedInput, ServiceRequest, StagedSecret, StagingAction};
 use tokio::time::sleep;
 
 use super::port::PhasePort;
@@ -28,10 +32,6 @@ use crate::control::state::{
 };
 use crate::control::status_poll::online;
 use crate::error::MeshError;
-use quartermaster_mesh_proto::esc;
-use quartermaster_mesh_proto::health::ChangeHealth;
-use quartermaster_mesh_proto::key::{self, APPLIED};
-use quartermaster_mesh_proto::rollout::{ExpectedInput, ServiceRequest, StagedSecret, StagingAction};
 
 /// How long rollouts wait after the state was written back into a broker that had lost it, in milliseconds.
 /// Another `serve` (the mesh's central service) may still have to write back their progress.

@@ -5,11 +5,12 @@
 
 use std::collections::BTreeSet;
 
+use quartermaster_mesh_proto::health::ChangeHealth;
+use quartermaster_mesh_proto::rollout::ExpectedInput;
+
 use super::schedule::{Ending, RollCall};
 use crate::control::state::{ModuleRollout, ModuleVersion, Progress, ProgressUpdate, Side};
 use crate::error::MeshError;
-use quartermaster_mesh_proto::health::ChangeHealth;
-use quartermaster_mesh_proto::rollout::ExpectedInput;
 
 pub(super) trait PhasePort: 'static {
     /// A version of the stored progress.

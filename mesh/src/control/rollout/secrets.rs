@@ -8,11 +8,12 @@
 
 use std::collections::BTreeSet;
 
+use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, StagedSecret, StagingAction};
+
 use crate::broker::login::Connections;
 use crate::control::state::ModuleRolloutState::{Done, Running};
 use crate::control::state::{ModuleRevisions, ModuleRollouts, Side, Snapshot, StateStore, activate_batches};
 use crate::error::MeshError;
-use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, StagedSecret, StagingAction};
 
 pub(crate) async fn has_staged_secrets(connections: &Connections, module: &str) -> Result<bool, MeshError> {
     let reply = connections.ask_vault(ServiceRequest::ListStaged).await?;

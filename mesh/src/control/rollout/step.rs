@@ -9,6 +9,8 @@
 use std::time::Duration;
 
 use quartermaster_kit::text::escape_bounded;
+use quartermaster_mesh_proto::health::{ChangeHealth, HealthCause, Verdict};
+use quartermaster_mesh_proto::report::MAX_REASON;
 use tokio::time::{Instant, sleep};
 
 use super::POLL;
@@ -18,8 +20,6 @@ use super::health::{
 use super::port::PhasePort;
 use crate::control::state::{Carried, MachineProgress, MachineState, Side};
 use crate::error::MeshError;
-use quartermaster_mesh_proto::health::{ChangeHealth, HealthCause, Verdict};
-use quartermaster_mesh_proto::report::MAX_REASON;
 
 type StepResult = Result<MachineProgress, MeshError>;
 

@@ -8,6 +8,10 @@ use std::time::{Duration, Instant};
 
 use async_nats::jetstream::stream::LastRawMessageErrorKind;
 use bytes::Bytes;
+use quartermaster_mesh_proto::accounts::{Account, kv_stream};
+use quartermaster_mesh_proto::key::{ASSIGNMENTS, CONFIG, MACHINES, REGISTRY, kv_subject};
+use quartermaster_mesh_proto::message::encode;
+use quartermaster_mesh_proto::relay::{StreamEnds, ends_subject};
 use tokio::time::{MissedTickBehavior, sleep};
 
 use super::policy::FeedLag;
@@ -17,10 +21,6 @@ use crate::broker::{BrokerError, Bus};
 use crate::control::setup::prepare_service;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::accounts::{Account, kv_stream};
-use quartermaster_mesh_proto::key::{ASSIGNMENTS, CONFIG, MACHINES, REGISTRY, kv_subject};
-use quartermaster_mesh_proto::message::encode;
-use quartermaster_mesh_proto::relay::{StreamEnds, ends_subject};
 
 const CHECK_EVERY: Duration = Duration::from_secs(3);
 

@@ -13,6 +13,11 @@ use async_nats::Message;
 use futures::StreamExt as _;
 use quartermaster_common::clock::now;
 use quartermaster_common::text::causes;
+use quartermaster_mesh_proto::join::{JoinReply, JoinRequest, MeshMember, RenewRequest, is_host_name};
+use quartermaster_mesh_proto::key::{self, MEMBERS};
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::plan::read_assignment;
+use quartermaster_mesh_proto::rollout::ServiceRequest;
 use quartermaster_proto::choria::subject::is_inbox;
 use tokio::time::timeout;
 
@@ -22,11 +27,6 @@ use crate::broker::login::MachineRole;
 use crate::control::members::{member_key, pending_key, save_member};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::join::{JoinReply, JoinRequest, MeshMember, RenewRequest, is_host_name};
-use quartermaster_mesh_proto::key::{self, MEMBERS};
-use quartermaster_mesh_proto::message::{decode, encode};
-use quartermaster_mesh_proto::plan::read_assignment;
-use quartermaster_mesh_proto::rollout::ServiceRequest;
 
 /// Maximum number of concurrent requests of each kind. Further ones wait in the NATS client.
 const MAX_REQUESTS: usize = 64;

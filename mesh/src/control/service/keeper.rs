@@ -18,6 +18,11 @@ use std::time::{Duration, Instant};
 use async_nats::Message;
 use async_nats::jetstream::stream::RawMessageErrorKind;
 use futures::StreamExt as _;
+use quartermaster_mesh_proto::accounts::kv_stream;
+use quartermaster_mesh_proto::esc;
+use quartermaster_mesh_proto::join::RenewRequest;
+use quartermaster_mesh_proto::key::{ASSIGNMENTS, CONFIG, DECLARED, RENEW, kv_subject};
+use quartermaster_mesh_proto::message::decode;
 use tokio::time::sleep;
 
 use super::deliveries::{BrokerEpoch, BucketCounters, Counters, Deliveries, Delivery, DeliveryResult};
@@ -32,11 +37,6 @@ use crate::control::state::{
 };
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::accounts::kv_stream;
-use quartermaster_mesh_proto::esc;
-use quartermaster_mesh_proto::join::RenewRequest;
-use quartermaster_mesh_proto::key::{ASSIGNMENTS, CONFIG, DECLARED, RENEW, kv_subject};
-use quartermaster_mesh_proto::message::decode;
 
 /// Up to this many waiting requests cause only one update of the copy.
 const MAX_BATCH: usize = 1_024;

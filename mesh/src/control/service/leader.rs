@@ -6,6 +6,7 @@
 
 use std::time::{Duration, Instant};
 
+use quartermaster_mesh_proto::key::{LEADER, ROLLOUTS};
 use tokio::time::sleep;
 
 use super::policy::Election;
@@ -15,7 +16,6 @@ use crate::broker::entries::{get, put};
 use crate::control::rollout::run_rollouts;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::key::{LEADER, ROLLOUTS};
 
 /// How often the leader writes its entry.
 const HEARTBEAT: Duration = Duration::from_secs(1);

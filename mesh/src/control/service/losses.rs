@@ -8,17 +8,17 @@ use std::collections::BTreeSet;
 
 use async_nats::Message;
 use futures::StreamExt as _;
+use quartermaster_mesh_proto::key::{SERVE_LOSSES, UNHEARD, VAULT_SERVICE};
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::restore::{
+    APPLY_NOW, LossesAnswer, LossesRequest, UnheardReply, UnheardRequest,
+};
 use quartermaster_proto::choria::subject::is_inbox;
 
 use super::Service;
 use crate::control::status_poll::{MeshStatus, RestoreLosses, module_losses};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::key::{SERVE_LOSSES, UNHEARD, VAULT_SERVICE};
-use quartermaster_mesh_proto::message::{decode, encode};
-use quartermaster_mesh_proto::restore::{
-    APPLY_NOW, LossesAnswer, LossesRequest, UnheardReply, UnheardRequest,
-};
 
 /// Number of machines in a reply. With more, the command asks all machines.
 const MAX_UNHEARD: usize = 2_000;

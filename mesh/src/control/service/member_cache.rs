@@ -13,6 +13,12 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use quartermaster_mesh_proto::accounts::BROKER_IDS;
+use quartermaster_mesh_proto::join::{MachineKeys, MeshMember};
+use quartermaster_mesh_proto::key::{MEMBERS, kv_subject};
+use quartermaster_mesh_proto::message::decode;
+use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest};
+use quartermaster_mesh_proto::unesc;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -28,12 +34,6 @@ use crate::control::members::{
 use crate::control::state::removed_machines;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::accounts::BROKER_IDS;
-use quartermaster_mesh_proto::join::{MachineKeys, MeshMember};
-use quartermaster_mesh_proto::key::{MEMBERS, kv_subject};
-use quartermaster_mesh_proto::message::decode;
-use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest};
-use quartermaster_mesh_proto::unesc;
 
 /// Number of concurrent requests.
 const AT_ONCE: usize = 16;

@@ -12,12 +12,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use maud::{Markup, html};
 use quartermaster_common::page::{ICON, STYLE, Text, clock, count, document, fix};
+use quartermaster_mesh_proto::plan::Digest;
 use zeroize::Zeroizing;
 
 use super::RunningService;
 use crate::control::state::RolloutView;
 use crate::control::status_poll::{Condition, MeshStatus};
-use quartermaster_mesh_proto::plan::Digest;
 
 /// Number of findings, and of machines in each, that are shown.
 const MAX_FINDINGS: usize = 100;

@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use async_nats::jetstream::stream::Config;
+use quartermaster_mesh_proto::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
 use tokio::time::sleep;
 
 use super::{FailureLog, Service, stream_info};
 use crate::error::MeshError;
-use quartermaster_mesh_proto::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
 
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// No limit is raised beyond this many bytes for each member.

@@ -10,6 +10,9 @@ use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, stream};
 use quartermaster_common::text::causes;
+use quartermaster_mesh_proto::join::MeshMember;
+use quartermaster_mesh_proto::key::MEMBERS;
+use quartermaster_mesh_proto::rollout::{ExpectedInput, HealthRequest, ServiceRequest};
 use tokio::time::sleep;
 
 use super::policy::Repairs;
@@ -23,9 +26,6 @@ use crate::control::status_poll::{
 };
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::join::MeshMember;
-use quartermaster_mesh_proto::key::MEMBERS;
-use quartermaster_mesh_proto::rollout::{ExpectedInput, HealthRequest, ServiceRequest};
 
 /// The pause between two surveys is this, plus `PER_MACHINE` for each machine.
 const PAUSE: Duration = Duration::from_secs(2);

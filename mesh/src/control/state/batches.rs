@@ -9,13 +9,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quartermaster_mesh_proto::key::VAULT_SERVICE;
+use quartermaster_mesh_proto::restore::ModuleHistory;
+use quartermaster_mesh_proto::revision::{ActiveBatches, BatchRequest, ListedModule};
+
 use super::{ModuleRolloutState, Side, Snapshot, StateStore};
 use crate::broker::login::Connections;
 use crate::broker::request::request;
 use crate::error::MeshError;
-use quartermaster_mesh_proto::key::VAULT_SERVICE;
-use quartermaster_mesh_proto::restore::ModuleHistory;
-use quartermaster_mesh_proto::revision::{ActiveBatches, BatchRequest, ListedModule};
 
 /// Attempts for each module while others change the vault or the state.
 const TRIES: usize = 10;

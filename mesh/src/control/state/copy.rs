@@ -12,14 +12,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quartermaster_common::durable;
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::plan::Digest;
 
 use super::{Head, ProgressUpdate};
 use crate::broker::entries::{EntryWrite, unpack};
 use crate::error::MeshError;
 use crate::format::{self, Version, check_readable};
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::message::{decode, encode};
-use quartermaster_mesh_proto::plan::Digest;
 
 /// How long an unused file is kept, because another program may be about to use it.
 const GRACE: Duration = Duration::from_mins(1);

@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quartermaster_mesh_proto::{FieldError, key};
 use serde::{Deserialize, Serialize};
 
 use super::PLAN;
-use quartermaster_mesh_proto::{FieldError, key};
 
 /// The group of all machines that are in any group or have a value of their own.
 pub(crate) const ALL: &str = "@all";

@@ -9,6 +9,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use quartermaster_mesh_proto::key::{self, ASSIGNMENTS, CONFIG, MEMBERS};
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::revision::MANIFEST;
+use quartermaster_mesh_proto::{esc, unesc};
 
 use super::writes::{MachineEntries, PendingWrite};
 use super::{ModuleRevisions, ModuleRolloutState, ModuleSetting, PLAN, Progress, Snapshot, StateStore};
@@ -16,10 +20,6 @@ use crate::broker::entries::{BucketEntry, get_entry, read_entries};
 use crate::broker::login::Connections;
 use crate::broker::{BrokerError, Bus};
 use crate::error::MeshError;
-use quartermaster_mesh_proto::key::{self, ASSIGNMENTS, CONFIG, MEMBERS};
-use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::revision::MANIFEST;
-use quartermaster_mesh_proto::{esc, unesc};
 
 /// Number of concurrent reads and writes.
 const AT_ONCE: usize = 256;

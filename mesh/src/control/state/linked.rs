@@ -85,9 +85,10 @@ pub(super) fn align_linked(all: &mut BTreeMap<String, ModuleRollouts>, has_base:
 
 #[cfg(test)]
 mod tests {
+    use quartermaster_mesh_proto::plan::read_module_file;
+
     use super::*;
     use crate::control::state::ModuleRolloutState::{RolledBack, RollingBack};
-    use quartermaster_mesh_proto::plan::read_module_file;
 
     /// Aligns rollouts such as `a:passed:bc`: the module, its state, and the modules that it is linked to.
     fn aligned(text: &str) -> String {

@@ -22,6 +22,8 @@ mod transitions;
 mod view;
 mod writes;
 
+use std::collections::BTreeMap;
+
 pub(crate) use batches::{activate_batches, vault_batches};
 pub(crate) use compared::ComparedModule;
 pub(crate) use copy::StateCopy;
@@ -33,19 +35,15 @@ pub(crate) use deliver::{
 pub(crate) use progress::{
     Carried, MachineProgress, MachineState, Movement, Progress, ProgressUpdate, StoredProgress,
 };
+use quartermaster_mesh_proto::rollout::SignedText;
 pub(crate) use revision::{
     ANY_NODE, Inputs, ModuleRevisions, PLAN, Revision, Values, has_no_plan, read_plan, with_node,
 };
 pub(crate) use rollouts::{ModuleRollout, ModuleRolloutState, ModuleRollouts};
+use serde::{Deserialize, Serialize};
 pub(crate) use store::{ModuleVersion, Snapshot, StateStore};
 pub(crate) use transitions::sign_transitions;
 pub(crate) use view::RolloutView;
-
-use std::collections::BTreeMap;
-
-use serde::{Deserialize, Serialize};
-
-use quartermaster_mesh_proto::rollout::SignedText;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Head {

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::OnceLock;
 
+use quartermaster_mesh_proto::FieldError;
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_proto::rollout::TextId;
 use serde::Serialize;
 
 use super::store::CHUNK;
 use super::{ModuleRevisions, PartName};
 use crate::broker::entries::pack;
 use crate::error::MeshError;
-use quartermaster_mesh_proto::FieldError;
-use quartermaster_mesh_proto::plan::Digest;
-use quartermaster_mesh_proto::rollout::TextId;
 
 /// A part of the declaration.
 #[derive(Debug, Default)]

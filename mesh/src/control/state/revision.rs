@@ -13,16 +13,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use quartermaster_mesh_proto::message::decode;
+use quartermaster_mesh_proto::plan::{Plan, Planned, read_assignment};
+use quartermaster_mesh_proto::revision::{AssignmentScope, BatchId, MAX_BATCHES};
+use quartermaster_mesh_proto::rollout::{RolloutPolicy, StagedSecret, TextId};
+use quartermaster_mesh_proto::{FieldError, key};
 use serde::{Deserialize, Serialize};
 
 use super::transitions::SignedTransitions;
 use super::{Groups, Side};
 use crate::signer::SigningNkey;
-use quartermaster_mesh_proto::message::decode;
-use quartermaster_mesh_proto::plan::{Plan, Planned, read_assignment};
-use quartermaster_mesh_proto::revision::{AssignmentScope, BatchId, MAX_BATCHES, split_target};
-use quartermaster_mesh_proto::rollout::{RolloutPolicy, StagedSecret, TextId};
-use quartermaster_mesh_proto::{FieldError, key};
 
 /// The name of the assignment among the settings of a module. The others are config values.
 pub(crate) const PLAN: &str = "";
@@ -421,27 +421,5 @@ fn try_read_plan(text: &str) -> Result<Option<Plan>, FieldError> {
         Planned::Nothing => Ok(None),
         Planned::Plan(plan) => Ok(Some(*plan)),
         Planned::Unreadable(fault) => Err(fault),
-    }
-}
-
-impl StagedSecret {
-    /// The module, and the rest of the name.
-    pub(crate) fn parts(&self) -> (&str, &str) {
-        self.name.strip_prefix("own/").and_then(|rest| rest.split_once('/')).unwrap_or_default()
-    }
-
-    pub(crate) fn is_in(&self, plan: &Plan) -> bool {
-        let name = self.parts().1.split('/').next().unwrap_or_default();
-        plan.contents.secrets.iter().any(|secret| secret.name == name)
-    }
-
-    /// The name with which machines request it.
-    pub(crate) fn shared_name(&self) -> &str {
-        split_target(&self.name).0
-    }
-
-    fn is_for(&self, node: &str, groups: &[String]) -> bool {
-        let (_, target) = split_target(&self.name);
-        target.is_none_or(|target| target == node || groups.iter().any(|group| group == target))
     }
 }

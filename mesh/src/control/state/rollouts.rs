@@ -9,10 +9,10 @@
 use std::collections::BTreeSet;
 
 use quartermaster_kit::named_enum;
+use quartermaster_mesh_proto::rollout::{MaxParallel, RolloutPolicy, StagedSecret, TextId};
 use serde::{Deserialize, Serialize};
 
 use super::{ModuleRevisions, Side};
-use quartermaster_mesh_proto::rollout::{MaxParallel, RolloutPolicy, StagedSecret, TextId};
 
 /// Number of earlier rollouts of a module whose results are kept.
 const MAX_EARLIER: usize = 10;

@@ -14,6 +14,12 @@ use std::sync::Arc;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
+use quartermaster_mesh_proto::accounts::kv_stream;
+use quartermaster_mesh_proto::join::purpose;
+use quartermaster_mesh_proto::key::{DECLARED, kv_subject};
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::plan::{Digest, Plan};
 use serde::de::DeserializeOwned;
 
 use super::copy::HEAD_FILE;
@@ -29,13 +35,6 @@ use crate::broker::{BrokerError, Bus};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::signer::SigningNkey;
-use quartermaster_mesh_proto::accounts::kv_stream;
-use quartermaster_mesh_proto::join::purpose;
-use quartermaster_mesh_proto::key::{DECLARED, kv_subject};
-use quartermaster_mesh_proto::message::{decode, encode};
-use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::plan::{Digest, Plan};
-use quartermaster_mesh_proto::rollout::SignedText;
 
 /// The key of the head. Those of format 2 have at most three tokens.
 const HEAD: &str = "state.of.the.mesh";
@@ -498,7 +497,7 @@ impl StateStore {
             modules: names.collect(),
         };
 
-        let declaration = SignedText::new(signer, purpose::DECLARE, &after.declaration);
+        let declaration = signer.sign_record(purpose::DECLARE, &after.declaration);
         let changed = serial_after(before.changed());
         // A declaration that starts from nothing must not look like one that machines have seen. Read as a
         // time, the random number is in 1970, so the state doesn't count as written back.

@@ -10,14 +10,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
-
-use super::{ModuleRevisions, ModuleRollouts, PLAN, Side, Snapshot};
-use crate::signer::SigningNkey;
 use quartermaster_mesh_proto::key;
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::signature::restoring;
 use quartermaster_mesh_proto::transition::{ChangeCause, Handover, Transition};
+use serde::{Deserialize, Serialize};
+
+use super::{ModuleRevisions, ModuleRollouts, PLAN, Side, Snapshot};
+use crate::signer::SigningNkey;
 
 /// Digests of paths.
 type Paths = BTreeSet<TextId>;

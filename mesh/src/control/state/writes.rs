@@ -9,15 +9,16 @@
 
 use std::collections::BTreeSet;
 
-use super::deliver::Entries;
-use super::{Inputs, ModuleRevisions, ModuleSetting, PLAN, Scope, Side};
-use crate::broker::entries::{BucketEntry, EntryWrite};
-use crate::error::MeshError;
 use quartermaster_mesh_proto::message::{decode, encode};
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::revision::{MANIFEST, Manifest};
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::transition::ChangeCause;
+
+use super::deliver::Entries;
+use super::{Inputs, ModuleRevisions, ModuleSetting, PLAN, Scope, Side};
+use crate::broker::entries::{BucketEntry, EntryWrite};
+use crate::error::MeshError;
 
 pub(super) struct PendingWrite {
     pub setting: String,

@@ -13,6 +13,13 @@ use std::time::Duration;
 use async_nats::Message;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
+use quartermaster_mesh_proto::health::is_from_unsupported_client;
+use quartermaster_mesh_proto::key::{HEALTH, HEALTH_INBOX};
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::rollout::{HealthRequest, TextId};
+use quartermaster_mesh_proto::status_poll::{RecheckReply, StatusPollReply};
+use quartermaster_mesh_proto::version::{MachineVersions, ProgramVersion, Release};
+use quartermaster_mesh_proto::{esc, unesc};
 use tokio::time::{Instant, timeout_at};
 
 use super::RestoreLosses;
@@ -21,13 +28,6 @@ use crate::broker::{BrokerError, Bus};
 use crate::control::state::Snapshot;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::health::is_from_unsupported_client;
-use quartermaster_mesh_proto::key::{HEALTH, HEALTH_INBOX};
-use quartermaster_mesh_proto::message::{decode, encode};
-use quartermaster_mesh_proto::rollout::{HealthRequest, TextId};
-use quartermaster_mesh_proto::status_poll::{RecheckReply, StatusPollReply};
-use quartermaster_mesh_proto::version::{MachineVersions, ProgramVersion, Release};
-use quartermaster_mesh_proto::{esc, unesc};
 
 /// The remaining machines count as offline when none of them has replied for this long.
 pub(crate) const SILENCE: Duration = Duration::from_secs(3);

@@ -8,10 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_common::clock::rfc3339;
 use quartermaster_kit::text::escape_bounded;
-
-use super::Condition::{Applied, Behind, Failed, Offline, Unchecked, Unknown, Waiting};
-use super::{Condition, Finding, MachineView, Repair};
-use crate::control::state::{ModuleRevisions, PLAN, Side, has_no_plan};
 use quartermaster_mesh_proto::key::config_key;
 use quartermaster_mesh_proto::report::MAX_REASON;
 use quartermaster_mesh_proto::revision::MANIFEST;
@@ -19,6 +15,10 @@ use quartermaster_mesh_proto::rollout::{ModuleAnswer, ModuleHealth, TextId};
 use quartermaster_mesh_proto::status_poll::{Cause, DENIED, StatusPollReply};
 use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_proto::version::UNSUPPORTED_MACHINE;
+
+use super::Condition::{Applied, Behind, Failed, Offline, Unchecked, Unknown, Waiting};
+use super::{Condition, Finding, MachineView, Repair};
+use crate::control::state::{ModuleRevisions, PLAN, Side, has_no_plan};
 
 /// The versions that the vault has, by machine and secret. A secret that it denies to the machine has
 /// `DENIED`, which is higher than any real version.

@@ -7,6 +7,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quartermaster_mesh_proto::key::ROLLOUTS;
+use quartermaster_mesh_proto::restore::UsedSecret;
+use quartermaster_mesh_proto::revision::module_of;
+use quartermaster_mesh_proto::status_poll::StatusPollReply;
 use serde::{Deserialize, Serialize};
 
 use super::restored::{LostSecrets, find_lost, secrets_of};
@@ -15,10 +19,6 @@ use crate::broker::entries::{get, pack, put, unpack};
 use crate::broker::login::Connections;
 use crate::control::state::{Snapshot, removed_machines};
 use crate::error::MeshError;
-use quartermaster_mesh_proto::key::ROLLOUTS;
-use quartermaster_mesh_proto::restore::UsedSecret;
-use quartermaster_mesh_proto::revision::module_of;
-use quartermaster_mesh_proto::status_poll::StatusPollReply;
 
 /// The key of the record.
 const LOSSES: &str = "losses";

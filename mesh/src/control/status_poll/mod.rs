@@ -16,17 +16,19 @@ mod restored;
 mod services;
 mod status;
 
-pub(crate) use ask::{MachineReplies, SILENCE, ask_releases, online};
-pub(crate) use losses::RestoreLosses;
-pub(crate) use module_losses::module_losses;
-pub(crate) use status::{MeshStatus, Standing};
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+pub(crate) use ask::{MachineReplies, SILENCE, ask_releases, online};
+pub(crate) use losses::RestoreLosses;
+pub(crate) use module_losses::module_losses;
 use quartermaster_common::clock::now;
 use quartermaster_kit::named_enum;
+use quartermaster_mesh_proto::key::{MAX_KEY, MEMBERS, ROLLOUTS};
+use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, TextId};
+use quartermaster_mesh_proto::status_poll::StatusPollReply;
 use serde::Serialize;
+pub(crate) use status::{MeshStatus, Standing};
 
 use self::judge::{Expected, ExpectedModule, Versions};
 use self::services::ServiceStates;
@@ -36,9 +38,6 @@ use crate::broker::login::Connections;
 use crate::control::state::{ALL, RolloutView, Scope, Snapshot, StateStore, read_module};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::key::{MAX_KEY, MEMBERS, ROLLOUTS};
-use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, TextId};
-use quartermaster_mesh_proto::status_poll::StatusPollReply;
 
 /// The key of the times at which `serve` last saw the machines.
 const SEEN: &str = "seen";

@@ -5,6 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quartermaster_mesh_proto::key::UNHEARD;
+use quartermaster_mesh_proto::plan::Plan;
+use quartermaster_mesh_proto::restore::{ModuleLoss, UnheardReply, UnheardRequest, UsedSecret, UsedVersions};
+use quartermaster_mesh_proto::revision::module_of;
+
 use super::restored::find_lost;
 use super::{MachineReplies, RestoreLosses, status_poll};
 use crate::broker::login::Connections;
@@ -12,10 +17,6 @@ use crate::broker::request::request;
 use crate::control::state::{StateStore, vault_batches};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::key::UNHEARD;
-use quartermaster_mesh_proto::plan::Plan;
-use quartermaster_mesh_proto::restore::{ModuleLoss, UnheardReply, UnheardRequest, UsedSecret, UsedVersions};
-use quartermaster_mesh_proto::revision::module_of;
 
 /// Returns the losses by module. `asks_serve` is false if `serve` is known not to respond.
 pub(crate) async fn module_losses(

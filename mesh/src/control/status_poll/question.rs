@@ -6,9 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::control::state::{Inputs, ModuleRevisions, PLAN, Side, Snapshot};
 use quartermaster_mesh_proto::rollout::{HealthRequest, ModuleAnswer, ModuleHealth, ProgramHealth, TextId};
 use quartermaster_mesh_proto::status_poll::{StatusPollReply, inputs_id};
+
+use crate::control::state::{Inputs, ModuleRevisions, PLAN, Side, Snapshot};
 
 /// What was declared when a survey began, by module. The side selects the revision that counts: the new one,
 /// or the old one after a rollback.

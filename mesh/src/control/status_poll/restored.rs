@@ -6,18 +6,18 @@
 use std::collections::BTreeMap;
 
 use quartermaster_kit::text::escape_bounded;
-
-use super::judge::{Expected, Versions};
-use super::{Condition, Finding, MachineView, Repair, VERSIONS_AT_ONCE};
-use crate::broker::login::Connections;
-use crate::broker::request::request;
-use crate::logged::OrLog as _;
 use quartermaster_mesh_proto::key::{MAX_KEY, VAULT_SERVICE};
 use quartermaster_mesh_proto::report::MAX_REASON;
 use quartermaster_mesh_proto::restore::{
     APPLY_NOW, RestoreRequest, UsedSecret, UsedVersions, set_again_command,
 };
 use quartermaster_mesh_proto::status_poll::{Cause, StatusPollReply};
+
+use super::judge::{Expected, Versions};
+use super::{Condition, Finding, MachineView, Repair, VERSIONS_AT_ONCE};
+use crate::broker::login::Connections;
+use crate::broker::request::request;
+use crate::logged::OrLog as _;
 
 /// The names that an operator must set again, by machine and the name that it requests.
 pub(super) type LostSecrets = BTreeMap<(String, String), String>;

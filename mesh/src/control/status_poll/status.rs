@@ -7,12 +7,12 @@
 
 use std::collections::BTreeMap;
 
+use quartermaster_mesh_proto::join::MeshMember;
 use serde::Serialize;
 
 use super::services::{ServiceProblem, ServiceStates, TLS};
 use super::{Condition, Finding, MachineView};
 use crate::control::state::{ModuleRolloutState, RolloutView};
-use quartermaster_mesh_proto::join::MeshMember;
 
 /// What is known about a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

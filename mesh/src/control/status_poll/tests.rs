@@ -7,6 +7,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_proto::rollout::TextId;
+use quartermaster_mesh_proto::status_poll::{DENIED, StatusPollReply};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
@@ -20,9 +23,6 @@ use super::services::ServiceStates;
 use super::{Condition, MeshStatus, Standing};
 use crate::control::seeds;
 use crate::control::state::{ModuleRevisions, PLAN, Side};
-use quartermaster_mesh_proto::plan::Digest;
-use quartermaster_mesh_proto::rollout::TextId;
-use quartermaster_mesh_proto::status_poll::{DENIED, StatusPollReply};
 
 const SECRET: &str = "own/app/key";
 /// Reasons contain the texts of templates and commands, which can say anything.

@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quartermaster_mesh_proto::engine_socket::RevisionId;
+use quartermaster_mesh_proto::plan::OnChange;
 use redb::{ReadTransaction, ReadableTable as _, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
 use super::{DatabaseBatch, DatabaseError, DatabaseStore, EngineDatabase, UnreadableRow, json};
 use crate::engine::disk::{FileAttributes, FilePath};
-use quartermaster_mesh_proto::engine_socket::RevisionId;
-use quartermaster_mesh_proto::plan::OnChange;
 
 /// A [`ChangeRecord`] as JSON, by module. Most modules have no row.
 pub(super) const CHANGES: TableDefinition<'_, &str, &str> = TableDefinition::new("changes");

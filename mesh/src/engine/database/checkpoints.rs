@@ -6,13 +6,13 @@
 
 use std::collections::BTreeMap;
 
+use quartermaster_mesh_proto::engine_socket::{FileFailure, RevisionId};
 use redb::{ReadTransaction, ReadableTable as _, TableDefinition};
 use serde::{Deserialize, Serialize};
 
 use super::{
     DatabaseBatch, DatabaseError, DatabaseStore, DisplacedFile, EngineDatabase, FileEntry, UnreadableRow,
 };
-use quartermaster_mesh_proto::engine_socket::{FileFailure, RevisionId};
 
 /// The checkpoints of each module as a JSON list, by module.
 pub(super) const CHECKPOINTS: TableDefinition<'_, &str, &str> = TableDefinition::new("checkpoints");

@@ -8,15 +8,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use quartermaster_common::durable;
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_proto::vault::BOX_OVERHEAD;
 use zeroize::Zeroizing;
 
 use super::DatabaseStore;
 use super::large::CHUNK_BYTES;
 use super::taken::TakenKey;
 use crate::engine::disk::{ExistingFile, FilePath, chunks};
-use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
-use quartermaster_mesh_proto::plan::Digest;
-use quartermaster_mesh_proto::vault::BOX_OVERHEAD;
 
 fn folder(database: &Path) -> PathBuf {
     database.with_added_extension("edits")

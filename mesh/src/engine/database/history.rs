@@ -10,6 +10,8 @@ use std::sync::Arc;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quartermaster_common::text::causes;
 use quartermaster_kit::json::to_secret_bytes;
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
+use quartermaster_mesh_proto::plan::{Digest, OnChange, WriteMode};
 use redb::TableDefinition;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -20,8 +22,6 @@ use super::{
 };
 use crate::engine::declaration::DeclaredAttributes;
 use crate::engine::disk::{FileAttributes, FilePath};
-use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
-use quartermaster_mesh_proto::plan::{Digest, OnChange, WriteMode};
 
 /// By path. A row without the record of a file either has the original of a file that was deleted, or is
 /// empty. An empty one says that its folder may have candidates for `validate` commands, which must be

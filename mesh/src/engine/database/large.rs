@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quartermaster_common::durable;
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
+use quartermaster_mesh_proto::vault::BOX_OVERHEAD;
 use sha2::{Digest as _, Sha256};
 use tempfile::NamedTempFile;
 use zeroize::Zeroizing;
@@ -19,8 +21,6 @@ use super::taken::TakenKey;
 use super::{DatabaseStore, EarlierFile, FileState};
 use crate::engine::disk::{ExistingFile, FilePath, OpenFolder, UnsyncedFile, chunks};
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
-use quartermaster_mesh_proto::vault::BOX_OVERHEAD;
 
 pub(super) const CHUNK_BYTES: usize = 1 << 20;
 
@@ -116,7 +116,7 @@ impl DatabaseStore {
     /// Deletes the copies that the ledger doesn't refer to.
     pub(crate) fn sweep_large(&self) {
         // A row that can't be read, or whose write has failed halfway, may refer to any of them.
-        let is_certain = self.database.unreadable.is_empty() && self.database.is_some();
+        let is_certain = self.database.unreadable.is_empty() && self.handle.is_some();
         let folder = self.large_folder();
         if !is_certain || !folder.exists() {
             return;

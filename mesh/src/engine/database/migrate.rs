@@ -13,14 +13,14 @@
 
 use std::path::Path;
 
+use quartermaster_mesh_proto::plan::{Format, Managed, MarkerPlace, WriteMode};
+use quartermaster_mesh_render::managed::Keys;
 use redb::{Database, ReadableTable as _, WriteTransaction};
 use serde::Deserialize;
 
 use super::{DatabaseError, FILES, FileRecord, META, UNREADABLE, json};
 use crate::engine::disk::FileAttributes;
 use crate::format::{self, MigrationCopy};
-use quartermaster_mesh_proto::plan::{Format, Managed, MarkerPlace, WriteMode};
-use quartermaster_mesh_render::managed::Keys;
 
 /// The record of a file in format 1.
 #[derive(Deserialize)]
@@ -86,8 +86,8 @@ const PRESENT_ROWS: u64 = 5;
 
 /// Converts the database at `path` in one transaction, or refuses it if it is newer. Rows of unknown shape
 /// stay as they are.
-pub(super) fn upgrade(database: &Database, path: &Path) -> Result<(), DatabaseError> {
-    let transaction = database.begin_write()?;
+pub(super) fn upgrade(handle: &Database, path: &Path) -> Result<(), DatabaseError> {
+    let transaction = handle.begin_write()?;
     let found = transaction.open_table(META)?.get(format::MEMBER)?.map(|version| version.value());
     format::check_up_to(format::LEDGER, path.display(), found)?;
 
@@ -173,8 +173,8 @@ mod tests {
     const REST: &str = r#""module":"web","sha256":"ab","attributes":{"user":1,"group":2,"mode":420}"#;
 
     fn ledger_with(path: &Path, version: u64, row: &str, copy: Option<&str>) {
-        let database = Database::create(path).unwrap();
-        let transaction = database.begin_write().unwrap();
+        let handle = Database::create(path).unwrap();
+        let transaction = handle.begin_write().unwrap();
         transaction.open_table(META).unwrap().insert("format", version).unwrap();
         transaction.open_table(FILES).unwrap().insert("/etc/a", row).unwrap();
         if let Some(copy) = copy {
@@ -297,8 +297,8 @@ mod tests {
         ledger_with(&path, 8, &old_ini(), None);
         let error = DatabaseStore::open(&path).err().unwrap().to_string();
         assert!(error.contains("ledger has format 8"), "{error}");
-        let database = Database::open(&path).unwrap();
-        let transaction = database.begin_read().unwrap();
+        let handle = Database::open(&path).unwrap();
+        let transaction = handle.begin_read().unwrap();
         assert_eq!(transaction.list_tables().unwrap().count(), 2);
         assert_eq!(transaction.open_table(META).unwrap().get("format").unwrap().unwrap().value(), 8);
     }

@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use quartermaster_common::durable;
 use quartermaster_common::file::{SMALL_FILE, read_bytes};
 use quartermaster_kit::json::to_secret_bytes;
+use quartermaster_mesh_render::managed::Taken;
 use redb::TableDefinition;
 use zeroize::Zeroizing;
 
 use super::DatabaseError;
 use crate::sealed::{BoxKey, seal};
-use quartermaster_mesh_render::managed::Taken;
 
 /// The encrypted [`Taken`] of each file, by path.
 pub(super) const TAKEN: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("taken");

@@ -1,16 +1,16 @@
+use quartermaster_mesh_proto::plan::{Format, OnChange, WriteMode};
+use quartermaster_mesh_render::managed::Keys;
 use redb::{Database, ReadableDatabase as _, TableDefinition};
 
 use super::*;
 use crate::engine::disk::{FileAttributes, FilePath};
-use quartermaster_mesh_proto::plan::{Format, OnChange, WriteMode};
-use quartermaster_mesh_render::managed::Keys;
 
 fn path(text: &str) -> FilePath {
     FilePath::parse(text).unwrap()
 }
 
-pub(super) fn stored_format(database: &Database) -> u64 {
-    let transaction = database.begin_read().unwrap();
+pub(super) fn stored_format(handle: &Database) -> u64 {
+    let transaction = handle.begin_read().unwrap();
     let table = transaction.open_table(META).unwrap();
     table.get("format").unwrap().unwrap().value()
 }
@@ -18,7 +18,7 @@ pub(super) fn stored_format(database: &Database) -> u64 {
 impl DatabaseStore {
     /// The format that the database states.
     pub(crate) fn stored_format(&self) -> u64 {
-        stored_format(self.database.as_ref().unwrap())
+        stored_format(self.handle.as_ref().unwrap())
     }
 }
 
@@ -82,12 +82,12 @@ fn unreadable_rows_are_kept_and_listed() {
         .write(vec![file("/etc/a", Some(record("1"))), DatabaseChange::Pending(pending(1))])
         .unwrap();
     let future = r#"{"module":"forge","kept":"mirrored"}"#;
-    let database = Database::open(&file_name).unwrap();
-    let transaction = database.begin_write().unwrap();
+    let handle = Database::open(&file_name).unwrap();
+    let transaction = handle.begin_write().unwrap();
     transaction.open_table(FILES).unwrap().insert("/etc/future", future).unwrap();
     transaction.open_table(OWED).unwrap().insert(("forge", r#"{"Signal":"HUP"}"#), 7).unwrap();
     transaction.commit().unwrap();
-    drop(database);
+    drop(handle);
 
     let mut store = DatabaseStore::open(&file_name).unwrap();
     let database = store.database();
@@ -105,8 +105,8 @@ fn unreadable_rows_are_kept_and_listed() {
         (Some(&record("2")), 1)
     );
     drop(store);
-    let database = Database::open(&file_name).unwrap();
-    let transaction = database.begin_read().unwrap();
+    let handle = Database::open(&file_name).unwrap();
+    let transaction = handle.begin_read().unwrap();
     let kept = transaction.open_table(UNREADABLE).unwrap().get(("files", "/etc/future")).unwrap().unwrap();
     assert_eq!(kept.value(), future, "what took its place did not destroy it");
 }

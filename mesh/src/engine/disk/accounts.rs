@@ -2,9 +2,9 @@
 
 use quartermaster_common::child::{AccountDirectory, LookupError};
 use quartermaster_common::text::causes;
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 
 /// The users and groups of this machine, including those of a directory such as LDAP.
 #[derive(Debug, Clone, Default)]

@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::sync::Arc;
 
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use rustix::fs::{self, AtFlags};
 use rustix::io::Errno;
 use rustix::process::{getegid, geteuid};
@@ -16,7 +17,6 @@ use zeroize::Zeroizing;
 use super::file::temporary_name;
 use super::folder::system_error;
 use super::{ExistingFile, FileAttributes, FilePath, FolderCache, OpenFolder, UnsyncedFile};
-use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 
 const CHUNK_BYTES: usize = 64 * 1024;
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
 use std::sync::Arc;
 
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use rustix::fs::{self, Dir};
 use rustix::io::Errno;
 
@@ -15,7 +16,6 @@ use super::file::{is_temporary, temporary_name};
 use super::folder::system_error;
 use super::{FileAttributes, FilePath, OpenFolder};
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 
 /// The hidden folder is named like a temporary file for a target with this name.
 const NAME: &str = "candidates";

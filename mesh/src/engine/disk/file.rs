@@ -8,6 +8,7 @@ use std::io::Read as _;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::sync::Arc;
 
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use rustix::fs::{self, AtFlags, CWD, Dir, FileType, Gid, IFlags, Mode, OFlags, Uid};
 use rustix::io::Errno;
 use zeroize::Zeroizing;
@@ -16,7 +17,6 @@ use super::candidates::is_candidate_folder;
 use super::folder::system_error;
 use super::{FilePath, OpenFolder, extended};
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 
 /// Largest file that is read into memory.
 // limit: a file that the engine writes or edits: {bytes} to read

@@ -7,11 +7,11 @@ use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use rustix::fs::{self, AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, ResolveFlags, Uid};
 use rustix::io::Errno;
 
 use super::{FileAttributes, FilePath};
-use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 
 /// Opens a folder only to reach what is in it.
 const TRAVERSE: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);

@@ -10,6 +10,8 @@ mod extended;
 mod file;
 mod folder;
 
+use std::fmt;
+
 pub(crate) use accounts::Accounts;
 pub(crate) use backup::{backup_path, chunks};
 pub(crate) use candidates::{CandidateFolder, first_entry, folders_between, missing_folders};
@@ -17,9 +19,6 @@ pub(crate) use file::{
     ExistingFile, FileAttributes, RemoveEffect, StagedFile, UnsyncedFile, remove_folder, sweep, sync_all,
 };
 pub(crate) use folder::{FolderCache, OpenFolder};
-
-use std::fmt;
-
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 
 /// `PATH_MAX` on Linux, in bytes, without the final NUL.

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use quartermaster_common::child::AccountDirectory;
+use quartermaster_mesh_proto::engine_socket::FileCode;
 
 use super::folder::set_attributes;
 use super::*;
-use quartermaster_mesh_proto::engine_socket::FileCode;
 
 struct Place(tempfile::TempDir);
 

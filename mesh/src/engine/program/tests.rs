@@ -3,10 +3,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
+use quartermaster_mesh_proto::plan::OnChange;
 use quartermaster_test_support::wait::eventually;
 
 use super::*;
-use quartermaster_mesh_proto::plan::OnChange;
 
 fn restart(unit: &str, start: bool) -> OnChange {
     OnChange::Restart { unit: unit.to_owned(), start }

@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
+use quartermaster_mesh_proto::engine_socket::{FileReply, Written};
+use quartermaster_mesh_proto::report::Action;
 use tokio::time::Instant;
 
 use super::Engine;
 use super::queues::{QueueName, Turn, programs_of};
 use crate::engine::declaration::Declaration;
 use crate::engine::writer::{FileWriter, ModuleRequest, RequestKind};
-use quartermaster_mesh_proto::engine_socket::{FileReply, Written};
-use quartermaster_mesh_proto::report::Action;
 
 /// A change whose module has no earlier one under way.
 pub(super) struct ModuleTurn {

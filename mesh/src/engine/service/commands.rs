@@ -8,6 +8,8 @@ use std::io::{self, Seek as _, Write as _};
 use std::process::Stdio;
 use std::sync::Arc;
 
+use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
+
 use super::Engine;
 use crate::engine::database::EngineDatabase;
 use crate::engine::disk::{ExistingFile, FilePath, OpenFolder};
@@ -15,7 +17,6 @@ use crate::engine::masking::{PrivateText, masked};
 use crate::engine::program::{CommandFailure, CommandKind};
 use crate::engine::validation::{Candidate, CandidateSet, Validation};
 use crate::engine::writer::{FileWriter, ModuleRequest};
-use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 
 /// A `validate` command that has failed, with all that is needed to ask it again after the change.
 pub(super) struct Objection {

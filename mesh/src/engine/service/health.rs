@@ -4,12 +4,13 @@
 
 use std::sync::Arc;
 
-use super::Engine;
-use crate::engine::database::PendingAction;
-use crate::engine::program::{CommandKind, completes, in_order};
 use quartermaster_mesh_proto::engine_socket::{Failure, RequestCode};
 use quartermaster_mesh_proto::health::{Observation, UnitCondition};
 use quartermaster_mesh_proto::plan::{OnChange, full_unit_name};
+
+use super::Engine;
+use crate::engine::database::PendingAction;
+use crate::engine::program::{CommandKind, completes, in_order};
 
 impl Engine {
     /// The units and the command come from the engine's own copy of the plan.

@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quartermaster_mesh_proto::plan::{OnChange, full_unit_name};
+use quartermaster_mesh_proto::report::ProgramReport;
 use tokio::sync::Notify;
 
 use super::notify::{Attempt, report};
@@ -14,8 +16,6 @@ use crate::engine::database::UnitRecord;
 use crate::engine::declaration::Declaration;
 use crate::engine::program::{ActionError, in_order};
 use crate::engine::units::{DeadUnits, NotifyError, UnitJob};
-use quartermaster_mesh_proto::plan::{OnChange, full_unit_name};
-use quartermaster_mesh_proto::report::ProgramReport;
 
 impl Engine {
     /// Restarts, reloads or stops a unit. `number` is that of the pending action.

@@ -13,6 +13,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quartermaster_common::durable;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::transition::Arrival;
+use quartermaster_mesh_proto::{esc, key};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -22,9 +25,6 @@ use crate::broker::assigned::{Assigned, AssignmentWatcher};
 use crate::broker::seen::Seen;
 use crate::engine::declaration::{Declaration, Declarations};
 use crate::format::{self, NewerFormat};
-use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::transition::Arrival;
-use quartermaster_mesh_proto::{esc, key};
 
 /// File name of the saved assignments in the state folder.
 const SAVED: &str = "mirror.json";
@@ -244,8 +244,9 @@ fn parse_arrivals(text: &[u8]) -> Option<BTreeMap<String, Arrival>> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use quartermaster_mesh_proto::transition::ChangeCause;
+
+    use super::*;
 
     #[test]
     fn format_3_keeps_the_cause_of_a_removal() {

@@ -25,12 +25,6 @@ mod run;
 mod sources;
 mod status;
 
-#[cfg(test)]
-pub(crate) use self::status::ModuleFiles;
-pub use run::{DeclarationSource, EngineConfig, EngineOptions, run};
-pub(crate) use run::{EngineError, LEDGER, RunningEngine, STATE, run_unsupervised};
-pub use status::{EngineMetrics, EngineStatus};
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -39,6 +33,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quartermaster_common::text::causes;
+use quartermaster_mesh_proto::engine_socket::{Body, Failure, RequestCode, Write, Written};
+use quartermaster_mesh_proto::plan::OnChange;
+pub use run::{DeclarationSource, EngineConfig, EngineOptions, run};
+pub(crate) use run::{EngineError, LEDGER, RunningEngine, STATE, run_unsupervised};
+pub use status::{EngineMetrics, EngineStatus};
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::time::Instant;
 
@@ -46,12 +45,12 @@ use self::notify::FailedAction;
 use self::objections::Objections;
 use self::queues::Queues;
 use self::replaced::ReplacedTexts;
+#[cfg(test)]
+pub(crate) use self::status::ModuleFiles;
 use crate::engine::database::DatabaseError;
 use crate::engine::declaration::{Declaration, Declarations};
 use crate::engine::program::SystemRunner;
 use crate::engine::writer::{FileWriter, ModuleRequest};
-use quartermaster_mesh_proto::engine_socket::{Body, Failure, RequestCode, Write, Written};
-use quartermaster_mesh_proto::plan::OnChange;
 
 /// Maximum number of concurrent write requests, including those whose client has disconnected.
 const MAX_WRITES: usize = 128;

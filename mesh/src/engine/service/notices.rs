@@ -6,14 +6,15 @@
 
 use std::sync::Arc;
 
-use super::{Engine, outdated};
-use crate::engine::rollback::Announced;
-use crate::engine::writer::ModuleRequest;
 use quartermaster_mesh_proto::engine_socket::{
     Body, Failure, RequestCode, RevisionId, RevisionNotice, Write, Written,
 };
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::transition::ChangeCause;
+
+use super::{Engine, outdated};
+use crate::engine::rollback::Announced;
+use crate::engine::writer::ModuleRequest;
 
 impl Engine {
     pub(super) async fn notice(self: Arc<Self>, notice: RevisionNotice) -> Body {

@@ -9,6 +9,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quartermaster_common::quote::command_line;
+use quartermaster_mesh_proto::plan::{Digest, OnChange};
+use quartermaster_mesh_proto::report::{Program, ProgramReport, ProgramResult};
 use tokio::time::Instant;
 
 use super::queues::Turn;
@@ -16,8 +18,6 @@ use super::{Engine, RETRY_INTERVAL, modules_with_pending, or_logged};
 use crate::engine::database::PendingAction;
 use crate::engine::declaration::{Declaration, DeclaredFile};
 use crate::engine::program::{ActionError, completes, in_order};
-use quartermaster_mesh_proto::plan::{Digest, OnChange};
-use quartermaster_mesh_proto::report::{Program, ProgramReport, ProgramResult};
 
 /// What has become of a pending action.
 pub(super) enum Attempt {

@@ -10,11 +10,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use quartermaster_mesh_proto::plan::{OnChange, ProgramName};
 use tokio::sync::oneshot;
 
 use crate::engine::database::{EarlierFile, EngineDatabase, FileHistory};
 use crate::engine::declaration::Declaration;
-use quartermaster_mesh_proto::plan::{OnChange, ProgramName};
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum QueueName {

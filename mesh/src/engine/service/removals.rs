@@ -6,12 +6,13 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use quartermaster_mesh_proto::engine_socket::RemainingModules;
+
 use super::{Engine, RETRY_INTERVAL, or_logged};
 use crate::engine::database::DatabaseError;
 use crate::engine::declaration::Declarations;
 use crate::engine::removal::{RemovalOutcome, UNKNOWN_ORIGINAL};
 use crate::engine::writer::{FileWriter, ModuleRequest};
-use quartermaster_mesh_proto::engine_socket::RemainingModules;
 
 /// What is left to do after the declarations have changed.
 struct RemovalPass {

@@ -11,6 +11,10 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, FutureExt as _};
 use futures::stream::{FuturesOrdered, FuturesUnordered};
+use quartermaster_mesh_proto::engine_socket::{
+    Body, CheckReply, Failure, Hello, LIMITS, Op, PROTOCOL, RemainingReply, Reply, Request, RequestCode,
+};
+use quartermaster_mesh_proto::version::ProgramVersion;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
@@ -20,10 +24,6 @@ use super::Engine;
 use crate::local::lines::{LineError, LineReader};
 use crate::local::peers;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::engine_socket::{
-    Body, CheckReply, Failure, Hello, LIMITS, Op, PROTOCOL, RemainingReply, Reply, Request, RequestCode,
-};
-use quartermaster_mesh_proto::version::ProgramVersion;
 
 /// Maximum number of connections. Further ones wait until one is closed.
 const MAX_CONNECTIONS: usize = 128;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quartermaster_common::clock::now;
+use quartermaster_mesh_proto::plan::ProgramName;
 use tokio::sync::Notify;
 
 use super::queues::QueueName;
@@ -14,7 +15,6 @@ use super::{Engine, or_logged};
 use crate::engine::program::ActionError;
 use crate::engine::units::{NotifyError, UnitRetry};
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::plan::ProgramName;
 
 /// How often the watched units are checked for one that is due.
 const TICK: Duration = Duration::from_secs(1);

@@ -13,6 +13,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quartermaster_common::durable;
 use quartermaster_common::supervise::{Heartbeat, SupervisorHandle};
+use quartermaster_mesh_proto::engine_socket::FileFailure;
+use quartermaster_mesh_proto::nkey::PublicNkey;
 use rustix::fs::{Access, access};
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
@@ -31,8 +33,6 @@ use crate::format::NewerFormat;
 use crate::local::peers::bind;
 use crate::local::tasks::Tasks;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::engine_socket::FileFailure;
-use quartermaster_mesh_proto::nkey::PublicNkey;
 
 /// File name of the ledger in the state folder.
 pub(crate) const LEDGER: &str = "ledger";

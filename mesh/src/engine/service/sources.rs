@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use quartermaster_mesh_proto::message::decode;
+use quartermaster_mesh_proto::transition::{Arrival, ChangeCause, Transition};
+use quartermaster_mesh_proto::{is_name, unesc};
 use serde::Deserialize;
 use tokio::sync::watch;
 
 use crate::engine::declaration::{Declaration, Declarations};
-use quartermaster_mesh_proto::message::decode;
-use quartermaster_mesh_proto::transition::{Arrival, ChangeCause, Transition};
-use quartermaster_mesh_proto::{is_name, unesc};
 
 /// Maximum size of a declaration file, in bytes.
 const MAX_DECLARATION: u64 = 8 * 1024 * 1024;

@@ -7,14 +7,14 @@ use std::path::Path;
 
 use prometheus::{Histogram, HistogramOpts, IntCounterVec, IntGauge, Opts, Registry};
 use quartermaster_common::durable;
+use quartermaster_mesh_proto::engine_socket::FileReply;
+use quartermaster_mesh_proto::report::{Action, ProgramResult};
 use serde::{Deserialize, Serialize};
 
 use super::EngineError;
 use crate::engine::database::EngineDatabase;
 use crate::engine::declaration::Declarations;
 use crate::engine::removal::{RemovalOutcome, RemovedFile, UNKNOWN_ORIGINAL};
-use quartermaster_mesh_proto::engine_socket::FileReply;
-use quartermaster_mesh_proto::report::{Action, ProgramResult};
 
 /// File name in the state folder.
 const FILE: &str = "status.json";

@@ -2,12 +2,12 @@
 
 use std::os::unix::fs::chown;
 
+use quartermaster_mesh_proto::transition::ChangeCause;
 use quartermaster_test_support::require;
 
 use super::rollbacks::{because, owning};
 use super::*;
 use crate::engine::database::{DatabaseBatch, read_edit};
-use quartermaster_mesh_proto::transition::ChangeCause;
 
 impl Machine {
     pub(super) fn chmod(&self, name: &str, mode: u32) {

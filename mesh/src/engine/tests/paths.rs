@@ -1,9 +1,10 @@
 //! Absent files and directories.
 
+use quartermaster_mesh_proto::transition::ChangeCause;
+
 use super::rollbacks::{Crash, PACKAGED, because};
 use super::*;
 use crate::engine::database::{EarlierFile, FileEntry, FileHistory, UndoStep};
-use quartermaster_mesh_proto::transition::ChangeCause;
 
 impl Machine {
     fn directory(&self, name: &str, text: &str) -> DeclaredFile {

@@ -1,8 +1,9 @@
 //! The actions that files wait for, when their plan changes.
 
+use quartermaster_mesh_proto::transition::{ChangeCause, Transition};
+
 use super::*;
 use crate::engine::database::{ChangeRecord, UnitRecord};
-use quartermaster_mesh_proto::transition::{ChangeCause, Transition};
 
 fn command(name: &str) -> OnChange {
     OnChange::Command(vec![format!("/commands/{name}")])

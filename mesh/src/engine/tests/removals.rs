@@ -1,9 +1,10 @@
 //! Owned files that leave their module.
 
-use super::rollbacks::{PACKAGED, because, owning};
-use super::*;
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::transition::{ChangeCause, Transition};
+
+use super::rollbacks::{PACKAGED, because, owning};
+use super::*;
 
 /// `f` has replaced a packaged file, and the engine has created the others.
 fn with_replaced_and_created() -> Machine {

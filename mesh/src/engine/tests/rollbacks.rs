@@ -1,11 +1,12 @@
 //! Changes that are taken back, and paths that move between modules.
 
-use super::*;
-use crate::engine::database::{DatabaseChange, FileRecord};
-use crate::engine::program::in_order;
 use quartermaster_mesh_proto::engine_socket::RevisionId;
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::transition::{ChangeCause, Handover, Transition};
+
+use super::*;
+use crate::engine::database::{DatabaseChange, FileRecord};
+use crate::engine::program::in_order;
 
 pub(super) const PACKAGED: &str = "[main]\nport=packaged-value\n";
 

@@ -1,9 +1,9 @@
 //! What the engine keeps of a file that isn't its own, and what it gives back.
 
+use quartermaster_mesh_proto::plan::MergeMode;
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 
 use super::*;
-use quartermaster_mesh_proto::plan::MergeMode;
 
 const UNIT: &str = "[Service]\nUser=old-secret-value\nGroup=common\n";
 

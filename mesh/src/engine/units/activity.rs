@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-
 use quartermaster_mesh_proto::health::UnitCondition;
 use quartermaster_mesh_proto::plan::{OnChange, ProgramName};
 

@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
+use quartermaster_mesh_proto::health::UnitCondition;
 use tokio::time::Instant;
 
 use super::state::{SHORT_RUN, UnitState, problem, time_span};
-use quartermaster_mesh_proto::health::UnitCondition;
 
 /// How long a unit must run after a crash to be healthy again. It is longer than the time between two
 /// observations.

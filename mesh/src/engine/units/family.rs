@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use quartermaster_mesh_proto::health::UnitCondition;
+
 use super::state::{UnitState, problem};
 use super::systemctl::{ShowError, Systemctl};
 use crate::engine::database::{ExpectedUnit, SentJob, UnitFault, UnitRecord, UnitRole};
-use quartermaster_mesh_proto::health::UnitCondition;
 
 /// Maximum number of related units. Their names must fit into a machine's reply to a rollout.
 const MAX_RELATED: usize = 128;

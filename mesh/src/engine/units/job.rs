@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quartermaster_common::clock::now;
+use quartermaster_mesh_proto::health::UnitCondition;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -19,7 +20,6 @@ use super::systemctl::{ShowError, SystemctlError};
 use crate::engine::database::{SentJob, UnitMark, UnitRecord, UnitWatch};
 use crate::engine::program::ActionError;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::health::UnitCondition;
 
 /// After waiting this long for systemd, the job is reported as slow.
 const SLOW_JOB: Duration = Duration::from_secs(10);

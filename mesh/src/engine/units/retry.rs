@@ -7,6 +7,8 @@
 use std::collections::BTreeMap;
 
 use quartermaster_common::clock::now;
+use quartermaster_mesh_proto::health::UnitCondition;
+use quartermaster_mesh_proto::plan::OnChange;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -16,8 +18,6 @@ use super::job::{NotifyError, SETTLE, SaveRecord, store, wait_for};
 use super::state::problem;
 use crate::engine::database::{UnitRecord, UnitWatch};
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::health::UnitCondition;
-use quartermaster_mesh_proto::plan::OnChange;
 
 /// For how many seconds after a job its units are retried.
 const RETRY_SECONDS: i64 = 15 * 60;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use quartermaster_common::quote::quoted;
 use quartermaster_kit::text::escape_bounded;
+use quartermaster_mesh_proto::health::UnitCondition;
 
 use super::systemctl::MAX_ERROR;
 use crate::engine::database::UnitMark;
-use quartermaster_mesh_proto::health::UnitCondition;
 
 pub(super) const PROPERTIES: &str = "--property=Id,LoadState,ActiveState,SubState,Result,ReloadResult,Job,\
     InvocationID,NeedDaemonReload,StartLimitIntervalUSec,StartLimitBurst,Restart,RestartUSec,NRestarts,Type,\

@@ -6,6 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quartermaster_mesh_proto::key::ROLLOUTS;
+use quartermaster_mesh_proto::revision::{group_of, module_of};
 use serde::{Deserialize, Serialize};
 
 use super::{Desired, SiteFolder};
@@ -14,8 +16,6 @@ use crate::broker::entries::{get, pack, put, unpack};
 use crate::control::state::{DeclaredState, Snapshot};
 use crate::logged::OrLog as _;
 use crate::operator::preview::PreviewFindings;
-use quartermaster_mesh_proto::key::ROLLOUTS;
-use quartermaster_mesh_proto::revision::{group_of, module_of};
 
 /// The key of the record.
 const APPLIED: &str = "applied-folders";

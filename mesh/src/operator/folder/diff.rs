@@ -6,14 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use quartermaster_kit::text::escape_bounded;
+use quartermaster_mesh_proto::join::NamePattern;
+use quartermaster_mesh_proto::plan::read_validators;
+use quartermaster_mesh_proto::value::{self, Json};
 use serde::Serialize;
 
 use crate::control::state::{DeclaredState, MachineGroup, ModuleSetting, read_plan};
 use crate::operator::ModuleChange;
 use crate::operator::preview::machine_names;
-use quartermaster_mesh_proto::join::NamePattern;
-use quartermaster_mesh_proto::plan::read_validators;
-use quartermaster_mesh_proto::value::{self, Json};
 
 /// Maximum length of a value or a list of machines in the text, in characters.
 const MAX_SHOWN: usize = 60;

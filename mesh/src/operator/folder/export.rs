@@ -8,15 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use quartermaster_common::config::yaml::{YamlValue, parse};
-use serde_json::value::{RawValue, to_raw_value};
-use serde_json::{Map, Value};
-
-use super::{ARCHIVE, FILE, MODULES, TEMPLATES};
-use crate::broker::Bus;
-use crate::broker::fetch::Fetcher;
-use crate::control::state::{DeclaredState, ModuleSetting, read_plan};
-use crate::error::MeshError;
-use crate::operator::bundle;
 use quartermaster_mesh_proto::esc;
 use quartermaster_mesh_proto::join::NamePattern;
 use quartermaster_mesh_proto::message::decode;
@@ -26,6 +17,15 @@ use quartermaster_mesh_render::archive::{self, Templates};
 use quartermaster_mesh_render::check::mistakes::sign_of_jinja;
 use quartermaster_mesh_render::offline::{MODULE, is_editor_file};
 use quartermaster_mesh_render::yaml_value::read_value;
+use serde_json::value::{RawValue, to_raw_value};
+use serde_json::{Map, Value};
+
+use super::{ARCHIVE, FILE, MODULES, TEMPLATES};
+use crate::broker::Bus;
+use crate::broker::fetch::Fetcher;
+use crate::control::state::{DeclaredState, ModuleSetting, read_plan};
+use crate::error::MeshError;
+use crate::operator::bundle;
 
 /// Longer values get a file of their own.
 const MAX_INLINE: usize = 200;

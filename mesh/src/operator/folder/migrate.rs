@@ -7,12 +7,12 @@
 use std::collections::BTreeSet;
 
 use quartermaster_common::config::yaml::{YamlKey, YamlNode, YamlValue, parse_up_to};
-use serde_json::{Number, Value};
-
-use crate::control::state::{DeclaredState, ModuleSetting, read_plan};
 use quartermaster_mesh_proto::plan::{JinjaRules, read_validators};
 use quartermaster_mesh_proto::value::{Json, tokens};
 use quartermaster_mesh_render::yaml_value::stored_text;
+use serde_json::{Number, Value};
+
+use crate::control::state::{DeclaredState, ModuleSetting, read_plan};
 
 /// The `values` of a `mesh.yaml` with merge keys as version 0.2.0 resolved them. Empty if it has none.
 pub(super) fn earlier_merges(source: &str, max_nodes: usize) -> DeclaredState {

@@ -9,17 +9,18 @@ mod modules;
 mod read;
 mod review;
 
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
 pub(crate) use applied::AppliedFolders;
 pub(crate) use diff::{Difference, differences};
 pub(crate) use export::export;
 pub(crate) use modules::Desired;
+use quartermaster_mesh_proto::plan::Placement;
+pub(crate) use read::value_from_file;
 pub(crate) use review::{MeshFacts, VaultNames};
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-
 use crate::control::state::DeclaredState;
-use quartermaster_mesh_proto::plan::Placement;
 
 const FILE: &str = "mesh.yaml";
 const MODULES: &str = "modules";

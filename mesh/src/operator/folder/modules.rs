@@ -9,6 +9,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_common::suggest::{hint, near};
+use quartermaster_mesh_proto::plan::{Digest, FilePlan, JinjaRules, ModuleFile, Plan, Reference, Validators};
+use quartermaster_mesh_proto::{FieldError, key};
+use quartermaster_mesh_render::archive::{self, Templates};
+use quartermaster_mesh_render::check::mistakes::module_mistakes;
+use quartermaster_mesh_render::check::plans::{
+    PlanFault, merge_warnings, plan_faults, plan_for, plan_warnings, provision_faults,
+};
+use quartermaster_mesh_render::offline::{MODULE, read_document, read_file, read_templates_for};
 
 use super::applied::UnchangedMistake;
 use super::migrate::keep_stored_texts;
@@ -19,14 +27,6 @@ use crate::control::state::{ALL, ANY_NODE, DeclaredState, ModuleSetting, PLAN, r
 use crate::error::MeshError;
 use crate::operator::preview::Archives;
 use crate::operator::{StoredPlans, bundle, encode_assignment, object_name, unused_values};
-use quartermaster_mesh_proto::plan::{Digest, FilePlan, JinjaRules, ModuleFile, Plan, Reference, Validators};
-use quartermaster_mesh_proto::{FieldError, key};
-use quartermaster_mesh_render::archive::{self, Templates};
-use quartermaster_mesh_render::check::mistakes::module_mistakes;
-use quartermaster_mesh_render::check::plans::{
-    PlanFault, merge_warnings, plan_faults, plan_for, plan_warnings, provision_faults,
-};
-use quartermaster_mesh_render::offline::{MODULE, read_document, read_file, read_templates_for};
 
 /// What a folder declares.
 #[derive(Debug, Default)]

@@ -10,11 +10,6 @@ use quartermaster_common::config::TextPosition;
 use quartermaster_common::config::yaml::{YamlKey, YamlNode, YamlValue, parse_data};
 use quartermaster_common::file::{DATA_FILE, read_text};
 use quartermaster_common::suggest::{hint, near};
-
-use super::migrate::earlier_merges;
-use super::{FILE, FolderAssignment, MODULES, SiteFolder};
-use crate::control::state::{ALL, MachineGroup, ModuleSetting};
-use crate::error::MeshError;
 use quartermaster_mesh_proto::join::NamePattern;
 use quartermaster_mesh_proto::plan::{FilePlan, Placement, read_module_file};
 use quartermaster_mesh_proto::value::Json;
@@ -22,6 +17,11 @@ use quartermaster_mesh_proto::vault::SecretName;
 use quartermaster_mesh_proto::{Kind, is_bucket_name, is_name};
 use quartermaster_mesh_render::offline::{MODULE, read_document};
 use quartermaster_mesh_render::yaml_value::{respelled_number, stored_text};
+
+use super::migrate::earlier_merges;
+use super::{FILE, FolderAssignment, MODULES, SiteFolder};
+use crate::control::state::{ALL, MachineGroup, ModuleSetting};
+use crate::error::MeshError;
 
 /// Maximum number of values in the file, and of machines in all its groups.
 const MAX_NODES: usize = 1_000_000;
@@ -438,7 +438,7 @@ impl Reader<'_> {
 
         let value = match path {
             Some(path) if self.is_inside_folder(Path::new(&path)) => {
-                Json::from_file(&self.folder.dir.join(path), is_json)
+                value_from_file(&self.folder.dir.join(path), is_json)
                     .map_err(|error| quartermaster_common::text::causes(&error))
             }
             _ => Err("must be the path of a file inside the directory of mesh.yaml".to_owned()),
@@ -469,15 +469,13 @@ impl Reader<'_> {
     }
 }
 
-impl Json {
-    /// The text of a file as a string, or its JSON.
-    pub(crate) fn from_file(path: &Path, is_json: bool) -> Result<Self, MeshError> {
-        let text = read_text(path, DATA_FILE).map_err(MeshError::read(path))?;
-        let value = if is_json {
-            Self::read(text.trim()).filter(|value| value.get() != "null")
-        } else {
-            Some(Self::string(&text))
-        };
-        value.ok_or_else(|| MeshError::refused(format!("{} does not contain a JSON value", path.display())))
-    }
+/// The text of a file as a string, or its JSON.
+pub(crate) fn value_from_file(path: &Path, is_json: bool) -> Result<Json, MeshError> {
+    let text = read_text(path, DATA_FILE).map_err(MeshError::read(path))?;
+    let value = if is_json {
+        Json::read(text.trim()).filter(|value| value.get() != "null")
+    } else {
+        Some(Json::string(&text))
+    };
+    value.ok_or_else(|| MeshError::refused(format!("{} does not contain a JSON value", path.display())))
 }

@@ -7,12 +7,13 @@
 
 use std::collections::BTreeSet;
 
-use super::{FILE, MODULES, SiteFolder};
-use crate::control::state::{ALL, DeclaredState};
-use crate::operator::preview::{Preview, PreviewFindings, SecretReaders, doubtful_machines};
 use quartermaster_mesh_proto::revision::module_of;
 use quartermaster_mesh_proto::value::Json;
 use quartermaster_mesh_render::offline::{MODULE, read_document};
+
+use super::{FILE, MODULES, SiteFolder};
+use crate::control::state::{ALL, DeclaredState};
+use crate::operator::preview::{Preview, PreviewFindings, SecretReaders, doubtful_machines};
 
 /// What a folder is checked against. It is empty without a broker.
 #[derive(Debug, Default)]

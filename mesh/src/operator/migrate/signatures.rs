@@ -11,14 +11,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::broker::Bus;
-use crate::broker::entries::{BucketEntry, put, read_entries};
-use crate::error::MeshError;
-use crate::signer::SigningNkey;
 use quartermaster_mesh_proto::key;
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::plan::{Plan, read_assignment};
 use quartermaster_mesh_proto::signature::{SignatureError, serial_in_assignment};
+
+use crate::broker::Bus;
+use crate::broker::entries::{BucketEntry, put, read_entries};
+use crate::error::MeshError;
+use crate::signer::SigningNkey;
 
 /// Longest time between the signing of an assignment and its arrival at the broker, including the difference
 /// of the clocks.

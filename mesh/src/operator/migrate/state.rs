@@ -8,6 +8,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quartermaster_mesh_proto::accounts::kv_stream;
+use quartermaster_mesh_proto::key::{DECLARED, ROLLOUT_QUEUE, ROLLOUTS, kv_subject};
+use quartermaster_mesh_proto::message::decode;
+use quartermaster_mesh_proto::misdirected::is_broker_answer;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::rollout::{RolloutPolicy, StagedSecret};
+use quartermaster_mesh_proto::unesc;
 use serde::Deserialize;
 
 use crate::broker::entries::{BucketEntry, EntryWrite, load_all, read_entries};
@@ -21,13 +28,6 @@ use crate::format::check_readable;
 use crate::logged::OrLog as _;
 use crate::operator::Operator;
 use crate::operator::change::{Targets, set_inputs, values_of};
-use quartermaster_mesh_proto::accounts::kv_stream;
-use quartermaster_mesh_proto::key::{DECLARED, ROLLOUT_QUEUE, ROLLOUTS, kv_subject};
-use quartermaster_mesh_proto::message::decode;
-use quartermaster_mesh_proto::misdirected::is_broker_answer;
-use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::rollout::{RolloutPolicy, StagedSecret};
-use quartermaster_mesh_proto::unesc;
 
 /// The file in the operator's folder with the last serial number of each declared entry.
 const VERSIONS: &str = "versions.json";

@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use quartermaster_common::quote::command_line;
+use quartermaster_mesh_proto::plan::{OnChange, WriteMode};
 use serde::Serialize;
 
 use super::machine::{MachinePreview, PreviewFile};
 use super::stand_ins::PreviewText;
 use super::unified::unified;
 use crate::operator::Removal;
-use quartermaster_mesh_proto::plan::{OnChange, WriteMode};
 
 /// Unchanged lines around a change.
 const CONTEXT: usize = 3;

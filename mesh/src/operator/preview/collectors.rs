@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quartermaster_mesh_proto::rollout::RolloutPolicy;
+
 use super::machine::MachinePreview;
 use super::{Archives, Preview};
 use crate::control::state::Snapshot;
 use crate::operator::{Change, ModuleChange};
-use quartermaster_mesh_proto::rollout::RolloutPolicy;
 
 /// What the items of one module change.
 #[derive(Default)]

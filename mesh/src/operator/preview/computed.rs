@@ -7,7 +7,6 @@ use std::path::Path;
 
 use minijinja::machinery::{Token, tokenize};
 use minijinja::syntax::SyntaxConfig;
-
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_render::archive::Templates;
 use quartermaster_mesh_render::template::ValueFilter;

@@ -5,6 +5,9 @@
 
 use std::collections::BTreeMap;
 
+use quartermaster_mesh_proto::esc;
+use quartermaster_mesh_proto::key::{self, ASSIGNMENTS, CONFIG, ConfigKey};
+
 use super::problems::PreviewFindings;
 use super::view::MeshView;
 use super::{Archives, Preview, from_nothing};
@@ -13,8 +16,6 @@ use crate::broker::entries::read_entries;
 use crate::control::state::{DeclaredState, ModuleSetting, PLAN, Snapshot};
 use crate::error::MeshError;
 use crate::operator::{ModuleChange, check_names};
-use quartermaster_mesh_proto::esc;
-use quartermaster_mesh_proto::key::{self, ASSIGNMENTS, CONFIG, ConfigKey};
 
 /// Checks a change of the declaration, and returns its warnings.
 pub(crate) async fn guard(

@@ -7,16 +7,17 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use quartermaster_mesh_proto::plan::{Attributes, OnChange, Plan, WriteMode};
+use quartermaster_mesh_proto::revision::AssignmentScope;
+use quartermaster_mesh_render::check::ContentSource;
+use quartermaster_mesh_render::render::Consumers;
+
 use super::pitfalls;
 use super::plans::{CachedSource, LoadedModule, Plans};
 use super::problems::Problem;
 use super::stand_ins::{KnownItems, KnownValues, PreviewText};
 use super::view::{MeshView, Placed};
 use crate::control::state::Inputs;
-use quartermaster_mesh_proto::plan::{Attributes, OnChange, Plan, WriteMode};
-use quartermaster_mesh_proto::revision::AssignmentScope;
-use quartermaster_mesh_render::check::ContentSource;
-use quartermaster_mesh_render::render::Consumers;
 
 #[derive(Debug, Clone)]
 pub(crate) struct PreviewFile<'a> {

@@ -21,15 +21,17 @@ mod stand_ins;
 mod unified;
 mod view;
 
+use std::collections::{BTreeMap, BTreeSet};
+
 pub(crate) use changes::{FileAction, FileChange, Ownership};
 pub(crate) use guard::{guard, guard_direct};
 pub(crate) use machine::MachinePreview;
 pub(crate) use names::doubtful_machines;
 pub(crate) use plans::Archives;
 pub(crate) use problems::{PreviewFindings, machine_names};
+use quartermaster_mesh_proto::plan::{Contents, FilePlan};
+use quartermaster_mesh_render::render::Consumers;
 pub(crate) use secrets::{SecretPreview, SecretReaders};
-
-use std::collections::{BTreeMap, BTreeSet};
 
 use self::changes::ChangeList;
 use self::plans::Plans;
@@ -37,8 +39,6 @@ use self::problems::{Locate, Problem, ProblemList};
 use self::view::{MeshView, Placed};
 use super::{Change, ModuleChange, Removal};
 use crate::control::state::{DeclaredState, Snapshot};
-use quartermaster_mesh_proto::plan::{Contents, FilePlan};
-use quartermaster_mesh_render::render::Consumers;
 
 pub(crate) struct Preview<'a> {
     modules: &'a BTreeMap<String, ModuleChange>,

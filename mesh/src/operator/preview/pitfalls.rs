@@ -5,12 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use super::view::Placed;
-use crate::control::state::PLAN;
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::scalar::Scalar;
 use quartermaster_mesh_proto::value::{Json, tokens};
 use quartermaster_mesh_render::check::ContentSource;
+
+use super::view::Placed;
+use crate::control::state::PLAN;
 
 /// The warnings for one file of a machine.
 pub(super) fn of_template(source: &ContentSource, placed: Placed<'_>) -> BTreeSet<String> {

@@ -8,12 +8,6 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::computed::Computations;
-use super::stand_ins::{Destination, KnownValues, PreviewText};
-use super::view::{MeshView, Placed};
-use crate::broker::Bus;
-use crate::broker::fetch::Fetcher;
-use crate::control::state::{ANY_NODE, read_plan};
 use quartermaster_mesh_proto::plan::{
     Assignment, Digest, Plan, Planned, TemplateEngine, Templates as TemplatesPlan,
 };
@@ -22,6 +16,13 @@ use quartermaster_mesh_proto::{Kind, key};
 use quartermaster_mesh_render::archive::{self, Templates};
 use quartermaster_mesh_render::check::{self, CheckError, ContentSource, Meaning};
 use quartermaster_mesh_render::render::Consumers;
+
+use super::computed::Computations;
+use super::stand_ins::{Destination, KnownValues, PreviewText};
+use super::view::{MeshView, Placed};
+use crate::broker::Bus;
+use crate::broker::fetch::Fetcher;
+use crate::control::state::{ANY_NODE, read_plan};
 
 /// An archive that is out of reach must not hold up a repair for long.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(15);

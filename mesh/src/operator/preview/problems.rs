@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use quartermaster_mesh_proto::join::NamePattern;
+use quartermaster_mesh_render::check::mistakes::HiddenValue;
 use serde::Serialize;
 
 use super::machine::MachinePreview;
 use crate::error::MeshError;
-use quartermaster_mesh_proto::join::NamePattern;
-use quartermaster_mesh_render::check::mistakes::HiddenValue;
 
 /// Number of names or ranges of machines in a message.
 const MAX_NAMED: usize = 5;

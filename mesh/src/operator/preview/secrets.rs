@@ -7,15 +7,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_common::suggest::{hint, near};
+use quartermaster_mesh_proto::plan::{Credential, Plan};
+use quartermaster_mesh_proto::revision::{group_of, module_of, secret_names, split_target};
+use quartermaster_mesh_proto::vault::{Binding, SecretName};
+use quartermaster_mesh_render::check::binding;
 use serde::Serialize;
 
 use super::{Preview, machine_names};
 use crate::control::state::{ALL, DeclaredState, read_plan};
 use crate::operator::change::Targets;
-use quartermaster_mesh_proto::plan::{Credential, Plan};
-use quartermaster_mesh_proto::revision::{group_of, module_of, secret_names, split_target};
-use quartermaster_mesh_proto::vault::{Binding, SecretName};
-use quartermaster_mesh_render::check::binding;
 
 pub(crate) struct SecretReaders<'a> {
     declared: &'a DeclaredState,

@@ -11,9 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-
-use super::computed::Computations;
-use super::view::Placed;
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::engine_socket::MAX_FILE;
 use quartermaster_mesh_proto::plan::{Plan, WriteMode};
@@ -27,6 +24,9 @@ use quartermaster_mesh_render::render::{
     ConsumerRef, RegistryView, Skipped, StoredValue, ValueState, Values,
 };
 use quartermaster_mesh_render::template::{Placeholder, Value};
+
+use super::computed::Computations;
+use super::view::Placed;
 
 /// A label such as `<secret:key>` isn't valid in every format. So a template is filled with words, or else
 /// with numbers, which begin like this and are replaced afterwards.

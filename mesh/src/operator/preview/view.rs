@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use quartermaster_mesh_proto::rollout::TextId;
+
 use crate::control::state::{Inputs, ModuleRevisions, PLAN, Revision, Snapshot};
 use crate::operator::ModuleChange;
-use quartermaster_mesh_proto::rollout::TextId;
 
 /// The declared revision of each module.
 #[derive(Clone, Default)]

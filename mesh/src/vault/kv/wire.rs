@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use quartermaster_mesh_proto::stamp::unix_nanos;
 use serde::{Deserialize, Serialize};
 use serde_json::{json, value::RawValue};
 use zeroize::Zeroizing;
 
 use crate::vault::SecretValue;
-use quartermaster_mesh_proto::stamp::unix_nanos;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExternalValue {

@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_kit::json::to_secret_bytes;
+use quartermaster_mesh_proto::message::encode;
+use quartermaster_mesh_proto::revision::BatchId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt as _;
@@ -22,8 +24,6 @@ use crate::local::lines::LineReader;
 use crate::local::peers;
 use crate::logged::OrLog as _;
 use crate::vault::SecretValue;
-use quartermaster_mesh_proto::message::encode;
-use quartermaster_mesh_proto::revision::BatchId;
 
 /// Maximum number of connections. Further ones wait until one is closed.
 const MAX_CONNECTIONS: usize = 8;

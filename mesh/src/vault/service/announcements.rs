@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use async_nats::jetstream;
 use quartermaster_common::text::causes;
+use quartermaster_mesh_proto::key::{self, SECRET_CHANGED};
+use quartermaster_mesh_proto::revision::AssignmentScope;
 
 use super::operations::VaultService;
 use crate::broker::Bus;
 use crate::broker::assigned::{Assigned, AssignmentWatcher};
 use crate::vault::{Announcement, SecretError};
-use quartermaster_mesh_proto::key::{self, SECRET_CHANGED};
-use quartermaster_mesh_proto::revision::AssignmentScope;
 
 /// Number of changes read from the store at a time.
 const UNSENT_AT_ONCE: usize = 64;

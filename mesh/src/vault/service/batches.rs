@@ -6,19 +6,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::AdminReply;
-use super::editor::ModuleEditor;
-use super::operations::VaultService;
-use super::restore::MAX_NAMED;
-use crate::vault::record::{ChangeEvent, NewValue, StagedState, WriteIntent};
-use crate::vault::withheld::misfits;
-use crate::vault::{SecretError, SecretValue, StorageError, Vault, check_value, secret_name};
 use quartermaster_mesh_proto::is_bucket_name;
 use quartermaster_mesh_proto::restore::ModuleHistory;
 use quartermaster_mesh_proto::revision::{
     BatchId, BatchRequest, ListedModule, group_of, module_of, split_target,
 };
 use quartermaster_mesh_proto::rollout::TextId;
+
+use super::AdminReply;
+use super::editor::ModuleEditor;
+use super::operations::VaultService;
+use super::restore::MAX_NAMED;
+use crate::vault::record::{ChangeEvent, NewValue, StagedState, WriteIntent, new_batch_id};
+use crate::vault::withheld::misfits;
+use crate::vault::{SecretError, SecretValue, StorageError, Vault, check_value, secret_name};
 
 /// When machines get new values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -76,7 +77,7 @@ impl VaultService {
         for (module, values) in modules {
             let editor = self.edit(&module).await?;
             let named = values.iter().map(|(name, _)| name.clone()).collect();
-            let planned = editor.plan_values(values, BatchId::random(), pace).await?;
+            let planned = editor.plan_values(values, new_batch_id(), pace).await?;
             plans.push((editor, named, planned));
         }
 

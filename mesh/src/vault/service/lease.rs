@@ -11,6 +11,9 @@ use std::time::Duration;
 
 use async_nats::HeaderMap;
 use quartermaster_common::text::causes;
+use quartermaster_mesh_proto::key::{CHANGED_STREAM, SECRET_CHANGED, secret_changed_subject};
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::rollout::TextId;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
@@ -18,9 +21,6 @@ use super::operations::VaultService;
 use crate::broker::entries::publish;
 use crate::broker::{BrokerError, Bus, DeliverPolicy, StreamFilter, read_all};
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::key::{CHANGED_STREAM, SECRET_CHANGED, secret_changed_subject};
-use quartermaster_mesh_proto::message::{decode, encode};
-use quartermaster_mesh_proto::rollout::TextId;
 
 /// The interval at which the lease is renewed, or read by a standby.
 const HEARTBEAT: Duration = Duration::from_secs(1);

@@ -19,26 +19,26 @@ mod serve;
 mod undo;
 mod values;
 
-pub use admin::{AdminClient, AdminReply, AdminRequest};
-pub(crate) use admin::{OperatorRequest, RevisionRequest};
-pub(crate) use batches::SecretPace;
-pub use external::ExternalStore;
-pub(crate) use external::StoreReply;
-pub(crate) use queries::{KnownLosses, VaultIdentity};
-pub(crate) use serve::ask_sealed;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+pub use admin::{AdminClient, AdminReply, AdminRequest};
+pub(crate) use admin::{OperatorRequest, RevisionRequest};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+pub(crate) use batches::SecretPace;
+pub use external::ExternalStore;
+pub(crate) use external::StoreReply;
 use prometheus::{Histogram, HistogramOpts, IntCounterVec, IntGauge, Opts, Registry};
 use quartermaster_common::clock::Clock;
 use quartermaster_common::durable;
 use quartermaster_common::file::{DATA_FILE, read_text};
 use quartermaster_common::supervise::Heartbeat;
+use quartermaster_mesh_proto::nkey::PublicNkey;
+pub(crate) use queries::{KnownLosses, VaultIdentity};
+pub(crate) use serve::ask_sealed;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
@@ -64,7 +64,6 @@ use crate::signer::SigningNkey;
 use crate::vault::{
     AuditLog, KeyError, Rules, RulesError, SecretStore, StorageError, StoreKey, Vault, box_key,
 };
-use quartermaster_mesh_proto::nkey::PublicNkey;
 
 /// Stop timeout of each task.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -12,20 +12,20 @@ use parking_lot::{Mutex, MutexGuard};
 use quartermaster_common::clock::Clock;
 use quartermaster_common::text::causes;
 use quartermaster_kit::time::WallClock;
+use quartermaster_mesh_proto::revision::{BatchId, SecretAnswer, SecretContext, module_of};
+use quartermaster_mesh_proto::vault::{GetReply, GetRequest, PutReply, PutRequest, SecretName};
 use tokio::sync::{Notify, oneshot, watch};
 
 use super::editor::ModuleLocks;
 use super::external::ExternalStore;
 use super::lease::VaultRole;
 use super::{AdminReply, AdminRequest, OperatorRequest, RevisionRequest, VaultMetrics};
-use crate::vault::record::{NewValue, WriteIntent};
+use crate::vault::record::{NewValue, WriteIntent, new_batch_id};
 use crate::vault::staging::SecretSource;
 use crate::vault::{
     AuditEntry, AuditOutcome, ExternalError, FoundValue, MAX_RANDOM_BYTES, Operation, ReadAccess, Requester,
     SecretError, SecretValue, Vault, check_value, may_get, random_value, secret_name,
 };
-use quartermaster_mesh_proto::revision::{BatchId, SecretAnswer, SecretContext, module_of};
-use quartermaster_mesh_proto::vault::{GetReply, GetRequest, PutReply, PutRequest, SecretName};
 
 /// The vault's state. Restarted tasks share it, because the store can only be opened once.
 pub(in crate::vault) struct VaultService {
@@ -350,7 +350,7 @@ impl VaultService {
         intent: WriteIntent,
     ) -> Result<AdminReply, SecretError> {
         let is_staged = !at_once && self.needs_rollout(&name).await?;
-        let staged_in = is_staged.then(BatchId::random);
+        let staged_in = is_staged.then(new_batch_id);
         let values = vec![NewValue { name: name.clone(), value: Some(value), staged_in }];
 
         let stored = self.edit(module_of(&name)).await?.write(WriteIntent { values, ..intent }).await?;
@@ -362,7 +362,7 @@ impl VaultService {
 
     async fn withdraw(self: &Arc<Self>, name: String) -> Result<AdminReply, SecretError> {
         let is_staged = self.deletion_needs_rollout(&secret_name(&name)?).await?;
-        self.delete(&name, is_staged.then(BatchId::random)).await
+        self.delete(&name, is_staged.then(new_batch_id)).await
     }
 
     /// Deletes a value for all machines, or stages that in a batch. A value that is only staged goes too.

@@ -8,16 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use quartermaster_mesh_proto::key::{SERVE_LOSSES, VAULT_SERVICE};
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::restore::{LossesAnswer, LossesRequest, ModuleLoss};
 use serde::{Deserialize, Serialize};
 
 use super::lease::VaultRole;
 use super::operations::VaultService;
 use crate::broker::Bus;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::key::{SERVE_LOSSES, VAULT_SERVICE};
-use quartermaster_mesh_proto::message::{decode, encode};
-use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::restore::{LossesAnswer, LossesRequest, ModuleLoss};
 
 /// How long `serve` may take, which may have to ask machines. The socket's client waits longer.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(20);

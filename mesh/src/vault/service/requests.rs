@@ -14,16 +14,16 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use quartermaster_common::text::causes;
 use quartermaster_kit::time::WallClock;
-use quartermaster_proto::choria::subject::is_inbox;
-
-use super::operations::VaultService;
-use crate::broker::Bus;
-use crate::vault::{AuditOutcome, Operation, Requester, RequesterError, SecretError, SignedRequest};
 use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_mesh_proto::key::{VAULT_GET, VAULT_PUT};
 use quartermaster_mesh_proto::message::encode;
 use quartermaster_mesh_proto::signature::HEADER;
 use quartermaster_mesh_proto::vault::{GetReply, GetRequest, PutReply, PutRequest};
+use quartermaster_proto::choria::subject::is_inbox;
+
+use super::operations::VaultService;
+use crate::broker::Bus;
+use crate::vault::{AuditOutcome, Operation, Requester, RequesterError, SecretError, SignedRequest};
 
 /// Maximum number of concurrent requests. Further ones wait in the NATS client.
 const MAX_REQUESTS: usize = 256;

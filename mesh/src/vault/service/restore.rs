@@ -14,6 +14,12 @@ use std::time::Duration;
 use async_nats::jetstream;
 use quartermaster_common::text::causes;
 use quartermaster_kit::time::WallClock;
+use quartermaster_mesh_proto::key::{CHANGED_STREAM, SECRET_CHANGED, secret_changed_subject};
+use quartermaster_mesh_proto::message::decode;
+use quartermaster_mesh_proto::restore::{RestoreRequest, set_again_command};
+use quartermaster_mesh_proto::revision::module_of;
+use quartermaster_mesh_proto::stamp;
+use quartermaster_mesh_proto::vault::SecretChanged;
 use tokio::time::{sleep, timeout};
 
 use super::announcements::publish_confirmed;
@@ -23,12 +29,6 @@ use crate::logged::OrLog as _;
 use crate::vault::record::ChangeEvent;
 use crate::vault::restore::{ChangeMark, MarkComparison};
 use crate::vault::{Announcement, LAST_CHANGE, SecretError};
-use quartermaster_mesh_proto::key::{CHANGED_STREAM, SECRET_CHANGED, secret_changed_subject};
-use quartermaster_mesh_proto::message::decode;
-use quartermaster_mesh_proto::restore::{RestoreRequest, set_again_command};
-use quartermaster_mesh_proto::revision::module_of;
-use quartermaster_mesh_proto::stamp;
-use quartermaster_mesh_proto::vault::SecretChanged;
 
 /// Maximum size of all marks, in bytes.
 const MAX_MARKS: usize = 256 << 20;

@@ -6,14 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::revision::{is_for_other_machine, module_of, split_target};
+use quartermaster_mesh_proto::rollout::{ServiceReply, StagedSecret, StagingAction};
+
 use super::editor::ModuleEditor;
 use super::operations::VaultService;
-use crate::vault::record::{ChangeEvent, ModuleChanges, NewValue, WriteIntent};
+use crate::vault::record::{ChangeEvent, ModuleChanges, NewValue, WriteIntent, new_batch_id};
 use crate::vault::staging::TAKEN_OVER;
 use crate::vault::{SecretError, Vault};
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::revision::{BatchId, is_for_other_machine, module_of, split_target};
-use quartermaster_mesh_proto::rollout::{ServiceReply, StagedSecret, StagingAction};
 
 impl VaultService {
     /// Whether a new value of this secret needs a rollout, because a module that uses it has a policy. The first
@@ -132,7 +133,7 @@ impl VaultService {
 
         let records = self.on_vault(|vault| Ok(vault.all_changes()?)).await?;
         let mut modules: BTreeMap<_, _> = records.into_keys().map(|module| (module, Vec::new())).collect();
-        let staged_in = Some(BatchId::random());
+        let staged_in = Some(new_batch_id());
         for (name, value) in shared {
             modules.entry(module_of(&name).to_owned()).or_default().push(NewValue { name, value, staged_in });
         }

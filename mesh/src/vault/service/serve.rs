@@ -16,6 +16,13 @@ use futures::StreamExt as _;
 use parking_lot::Mutex;
 use quartermaster_common::text::causes;
 use quartermaster_kit::time::WallClock;
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::join::{MeshMember, purpose};
+use quartermaster_mesh_proto::key::VAULT_SERVICE;
+use quartermaster_mesh_proto::message::{decode, encode};
+use quartermaster_mesh_proto::nkey::PublicNkey;
+use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, SignedText, TextId, VaultStatus};
+use quartermaster_mesh_proto::version::ProgramVersion;
 
 use super::operations::VaultService;
 use super::restore::MAX_NAMED;
@@ -29,13 +36,6 @@ use crate::logged::OrLog as _;
 use crate::sealed::{BoxKey, seal};
 use crate::signer::SigningNkey;
 use crate::vault::{SecretError, Vault};
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::join::{MeshMember, purpose};
-use quartermaster_mesh_proto::key::VAULT_SERVICE;
-use quartermaster_mesh_proto::message::{decode, encode};
-use quartermaster_mesh_proto::nkey::PublicNkey;
-use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, SignedText, TextId, VaultStatus};
-use quartermaster_mesh_proto::version::ProgramVersion;
 
 /// Maximum number of concurrent requests. Further ones wait in the NATS client.
 const MAX_REQUESTS: usize = 16;
@@ -247,7 +247,7 @@ impl Responder<'_> {
         // Operators have the vault's login too, so they can check that the key is the vault's. The signing
         // key is derived, because a broker can have anything signed with the login itself, as a nonce.
         let signer = self.side.login.derive(purpose::VAULT_KEY);
-        let key = SignedText::new(&signer, purpose::VAULT_KEY, &STANDARD.encode(self.key.public()));
+        let key = signer.sign_record(purpose::VAULT_KEY, &STANDARD.encode(self.key.public()));
 
         let problem = self.service.problem_with_remedy();
         let rolled_back =
@@ -311,7 +311,7 @@ pub(crate) async fn ask_sealed(
     let sealed = seal(&key, &text).map_err(|error| MeshError::refused(error.to_string()))?;
     let sealed = STANDARD.encode(sealed);
     let now = quartermaster_common::clock::now().seconds();
-    let signed = SignedText::new(controller, purpose::ADMINISTRATE, &(now, sealed));
+    let signed = controller.sign_record(purpose::ADMINISTRATE, &(now, sealed));
 
     match connections.ask_vault(ServiceRequest::Sealed(signed)).await? {
         ServiceReply::Answered(reply) => Ok(decode(reply.as_bytes())?),

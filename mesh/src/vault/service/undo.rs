@@ -6,11 +6,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quartermaster_mesh_proto::revision::module_of;
+
 use super::AdminReply;
 use super::operations::VaultService;
 use crate::vault::record::{NewValue, WriteIntent};
 use crate::vault::{SecretError, SecretValue, secret_name};
-use quartermaster_mesh_proto::revision::module_of;
 
 /// How the latest change of a secret is reversed.
 enum Reversal {

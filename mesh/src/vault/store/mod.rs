@@ -24,6 +24,7 @@ use base64::engine::general_purpose::STANDARD;
 use quartermaster_common::durable;
 use quartermaster_common::file::decode;
 use quartermaster_kit::time::WallClock;
+use quartermaster_mesh_proto::signature::next_serial;
 use redb::{
     Builder, Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _,
     TableDefinition, WriteTransaction,
@@ -37,7 +38,6 @@ use self::summary::{RowSum, SecretSummary};
 use crate::format::{self, NewerFormat};
 use crate::vault::key;
 use crate::vault::key::{SealError, StoreKey};
-use quartermaster_mesh_proto::signature::next_serial;
 
 /// Size of the page cache.
 const CACHE_BYTES: usize = 8 << 20;

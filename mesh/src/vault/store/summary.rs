@@ -6,10 +6,11 @@
 
 use std::collections::BTreeSet;
 
-use super::{RowState, Rows};
-use crate::vault::key::StoreKey;
 use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::vault::SecretName;
+
+use super::{RowState, Rows};
+use crate::vault::key::StoreKey;
 
 /// The XOR of the MACs of all rows. It detects rows that are missing, added or outdated.
 ///

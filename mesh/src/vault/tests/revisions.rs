@@ -1,7 +1,8 @@
 //! Values for groups, and values that change together.
 
-use super::*;
 use quartermaster_mesh_proto::revision::BatchId;
+
+use super::*;
 
 #[test]
 fn only_members_get_a_group_value() {

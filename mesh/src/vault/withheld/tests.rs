@@ -1,9 +1,9 @@
 use quartermaster_kit::time::WallClock;
+use quartermaster_mesh_proto::revision::BatchId;
 
 use super::*;
 use crate::vault::SecretValue;
 use crate::vault::record::{ChangeEvent, NewValue, WriteIntent};
-use quartermaster_mesh_proto::revision::BatchId;
 
 const NOW: WallClock = WallClock::from_seconds(1_000);
 

@@ -33,7 +33,7 @@ impl OneMachineMesh {
         self.0.kill("web1");
         self.start();
 
-        let survey = HealthRequest { survey: true, ..HealthRequest::default() };
+        let survey = HealthRequest { status_poll: true, ..HealthRequest::default() };
         Fleet::until(Some(modules), async || {
             let reply = self.0.ask_machine("web1", &survey).await?;
             let answer: serde_json::Value = serde_json::from_slice(&reply).ok()?;

@@ -4,14 +4,13 @@
 mod machines;
 mod setup;
 
-pub(crate) use machines::{MeshBenchArgs, bench_mesh};
-
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
+pub(crate) use machines::{MeshBenchArgs, bench_mesh};
 use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
 use quartermaster_mesh::client::service::machine_key;

@@ -6,8 +6,9 @@
 //! Each row follows the parser of the program that it is named after; `Python` is `configparser`, `Env` a
 //! file that a shell reads, and `Properties` that of Java.
 
-use super::values::{self, ValueReader};
 use quartermaster_mesh_proto::plan::Format;
+
+use super::values::{self, ValueReader};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sections {

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeSet;
 
+use quartermaster_mesh_proto::plan::Format;
+
 use crate::managed::node::TextNode;
 use crate::managed::text::{BLANKS, Spans as _};
-use quartermaster_mesh_proto::plan::Format;
 
 fn sections(text: &str) -> impl Iterator<Item = &str> {
     text.lines().filter_map(|line| Some(line.strip_prefix('[')?.split_once(']')?.0))

@@ -17,19 +17,19 @@ mod plain;
 mod read;
 mod values;
 
-pub(super) use self::dialect::DIALECTS;
-pub(super) use self::values::{EXPANSION, may_be_header};
-
 use std::ops::Range;
 
+use quartermaster_mesh_proto::plan::Format;
+
+pub(super) use self::dialect::DIALECTS;
 use self::dialect::{COMMON, Dialect, Repeats};
 use self::read::{NO_KEY, OTHER, counted};
 use self::values::UNIT_SECTIONS;
+pub(super) use self::values::{EXPANSION, may_be_header};
 use super::edit::{self, Edited, Placed, Syntax};
 use super::node::{NodeBody, NodeForm, TextNode, TextReader};
 use super::text::{BLANKS, SpanEdit, Spans as _, reindent};
 use super::{FileClaims, ManagedError, MergeInput, OldText};
-use quartermaster_mesh_proto::plan::Format;
 
 #[derive(Clone, Copy)]
 pub(super) struct IniSyntax {

@@ -7,12 +7,13 @@
 //!
 //! A merge returns the new text and its claims, so that a later merge can take our keys out.
 
+use quartermaster_mesh_proto::plan::Format;
+
 use super::dialect::{COMMON, DIALECTS, Dialect};
 use super::{IniSyntax, hints};
 use crate::managed::edit::{self, Syntax as _};
 use crate::managed::text::Spans as _;
 use crate::managed::{FileClaims, ManagedError, MergeInput};
-use quartermaster_mesh_proto::plan::Format;
 
 type MergeResult = Result<(String, FileClaims), ManagedError>;
 

@@ -8,13 +8,14 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use quartermaster_mesh_proto::plan::Format;
+
 use super::dialect::{Dialect, Repeats, Sections, Separators};
 use super::hints::is_windows_folder;
 use super::values::{ReadValue, ValueStart, may_be_header, shell};
 use crate::managed::ManagedError;
 use crate::managed::node::{NodeBody, NodeForm, TextNode, TextReader};
 use crate::managed::text::{BLANKS, Spans as _};
-use quartermaster_mesh_proto::plan::Format;
 
 /// The key for lines that are neither a header nor a key, such as commands and `!include`. No real key has
 /// this name.

@@ -4,12 +4,12 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Command, Stdio};
 
+use quartermaster_mesh_proto::plan::{Format, Managed, MergeMode};
 use quartermaster_test_support::{repository, require};
 use serde_json::{Value as Json, json};
 
 use super::{FileClaims, ManagedError, merge, withdraw};
 use crate::check::tests::render_secret;
-use quartermaster_mesh_proto::plan::{Format, Managed, MergeMode};
 
 fn bytes(text: &Json) -> Vec<u8> {
     text.as_str().unwrap().chars().map(|c| u8::try_from(c).unwrap()).collect()

@@ -1,10 +1,11 @@
 //! What the limits cost a template, in the items that its run visits.
 
+use quartermaster_mesh_proto::value::Json;
+
 use super::budget::visits;
 use super::limit_tests::{ANSIBLE, BOTH, EARLIER, Rules, parsed};
 use super::stack::with_large_stack;
 use super::{JinjaRun, Value};
-use quartermaster_mesh_proto::value::Json;
 
 const HOSTS: usize = 600;
 /// A host has 15 items. Going through only the first level of all hosts in each round would take 300 or more.

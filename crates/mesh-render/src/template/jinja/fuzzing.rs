@@ -1,12 +1,12 @@
 //! The fuzz target for Jinja. It reports a finding by panicking.
 
+use quartermaster_mesh_proto::value::Json;
 use quartermaster_proto::fuzzing::assert_printable;
 
 use super::JinjaTemplate;
 use crate::archive::Templates;
 use crate::template::Value;
 use crate::yaml_value::read_value;
-use quartermaster_mesh_proto::value::Json;
 
 /// Parses and fills a template, with Ansible's rules and with those of version 0.2.0.
 ///

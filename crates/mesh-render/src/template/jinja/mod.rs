@@ -27,11 +27,11 @@ use std::sync::Arc;
 use minijinja::value::ValueKind;
 use minijinja::{Error, ErrorKind, Value as JinjaValue};
 use parking_lot::Mutex;
+use quartermaster_mesh_proto::Kind;
 use zeroize::Zeroizing;
 
 use self::budget::{Budget, count_visits, reason};
 use super::{Inserted, Placeholder, Template, TemplatePart, Value, ValueFilter, json_string};
-use quartermaster_mesh_proto::Kind;
 
 // limit: a Jinja template: {bytes} of output
 // limit: a Jinja template with Ansible's rules: {bytes} for a string or a captured block
@@ -47,7 +47,7 @@ const MARKS: [char; 2] = ['\u{fdd1}', '\u{fdd2}'];
 /// Why a template can't be parsed or run. It never contains a value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {what}")]
-pub(crate) struct JinjaError {
+pub struct JinjaError {
     pub line: usize,
     what: String,
     /// The template with that line, which may be an included one.
@@ -57,7 +57,7 @@ pub(crate) struct JinjaError {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct JinjaTemplate {
+pub struct JinjaTemplate {
     code: Code,
     references: Vec<Placeholder>,
     /// The strings in its expressions. They are text of the template, not values.
@@ -100,7 +100,7 @@ struct JinjaRun {
 }
 
 /// A template after a run.
-pub(crate) struct Rendered {
+pub struct Rendered {
     pub template: Template,
     /// Each with whether it has a secret.
     pub outputs: Vec<(Inserted, bool)>,

@@ -26,7 +26,7 @@ impl Namespace {
     }
 
     /// Whether it has ever been a part of another value.
-    pub fn is_contained(&self) -> bool {
+    pub(crate) fn is_contained(&self) -> bool {
         self.is_contained.load(Ordering::Relaxed)
     }
 

@@ -1,11 +1,12 @@
+use quartermaster_mesh_proto::engine_socket::FileCode;
+use quartermaster_mesh_proto::key;
+use quartermaster_mesh_proto::report::Action;
+
 use super::{
     drive::{ModuleDriver, items, put},
     life::FILE,
 };
 use crate::broker::bucket::BucketEvent;
-use quartermaster_mesh_proto::engine_socket::FileCode;
-use quartermaster_mesh_proto::key;
-use quartermaster_mesh_proto::report::Action;
 
 fn item_key(contributor: &str) -> String {
     key::collect_key("web1", "shell:zsh", contributor).unwrap()

@@ -1,10 +1,10 @@
 use std::time::Duration;
 
 use quartermaster_kit::time::WallClock;
-
-use super::drive::{ModuleDriver, START, config, put};
 use quartermaster_mesh_proto::engine_socket::{FileCode, RequestCode};
 use quartermaster_mesh_proto::report::{Action, Outcome, Program, ProgramReport, ProgramResult};
+
+use super::drive::{ModuleDriver, START, config, put};
 
 const TWO: &str = r#""files":[{"path":"/a","template":"a","owner-at-runtime":"owned"},{"path":"/b","template":"b","owner-at-runtime":"seed"}]"#;
 

@@ -1,9 +1,10 @@
 use std::time::Duration;
 
+use quartermaster_mesh_proto::report::{Action, Outcome};
+
 use super::drive::{ModuleDriver, START, config};
 use crate::broker::bucket::BucketEvent;
 use crate::client::vault::VaultReply;
-use quartermaster_mesh_proto::report::{Action, Outcome};
 
 /// A plan with one file from the template `a`.
 pub(crate) const FILE: &str = r#""files":[{"path":"/a","template":"a","owner-at-runtime":"owned"}]"#;

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use super::drive::ModuleDriver;
-use crate::client::service::health::health;
 use quartermaster_mesh_proto::plan::Digest;
 use quartermaster_mesh_proto::report::Action;
 use quartermaster_mesh_proto::rollout::{ExpectedInput, HealthRequest};
+
+use super::drive::ModuleDriver;
+use crate::client::service::health::health;
 
 const PLAN: &str =
     r#""files":[{"path":"/a","template":"a","owner-at-runtime":"owned"}],"secrets":[{"name":"pw"}]"#;

@@ -1,6 +1,7 @@
 use std::time::Duration;
 
 use quartermaster_kit::time::WallClock;
+use quartermaster_mesh_proto::report::{Action, Outcome, Program, ProgramReport, ProgramResult};
 
 use super::{
     drive::{ModuleDriver, START},
@@ -8,7 +9,6 @@ use super::{
 };
 use crate::broker::bucket::BucketEvent;
 use crate::client::vault::VaultReply;
-use quartermaster_mesh_proto::report::{Action, Outcome, Program, ProgramReport, ProgramResult};
 
 /// Returns a module whose only file was sent to the engine, filled with the values `a` and `b`.
 async fn sent() -> ModuleDriver {

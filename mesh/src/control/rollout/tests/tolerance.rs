@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use quartermaster_mesh_proto::rollout::{DEFAULT_POLICY, MaxParallel};
 use tokio::time::sleep;
 
 use super::world::Release;
 use super::{NEVER, Run, simulate};
 use crate::control::state::MachineState::{self, Changing, Healthy, Unchecked};
 use crate::control::state::ModuleRolloutState::{Done, RolledBack};
-use quartermaster_mesh_proto::rollout::{DEFAULT_POLICY, MaxParallel};
 
 impl Run {
     fn start_by_default(&self, release: Release) {

@@ -5,6 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use quartermaster_mesh_proto::health::ChangeHealth;
+use quartermaster_mesh_proto::plan::Digest;
+use quartermaster_mesh_proto::rollout::{
+    ExpectedInput, MaxParallel, ModuleHealth, PolicyDuration, ProgramHealth, RolloutPolicy,
+};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
@@ -17,11 +22,6 @@ use crate::control::state::{
     ProgressUpdate, Revision, Side,
 };
 use crate::error::MeshError;
-use quartermaster_mesh_proto::health::ChangeHealth;
-use quartermaster_mesh_proto::plan::Digest;
-use quartermaster_mesh_proto::rollout::{
-    ExpectedInput, MaxParallel, ModuleHealth, PolicyDuration, ProgramHealth, RolloutPolicy,
-};
 
 pub(crate) const MIN_HEALTHY: Duration = Duration::from_secs(4);
 pub(crate) const OFFLINE_TIMEOUT: Duration = Duration::from_secs(20);

@@ -12,6 +12,8 @@ mod queue;
 use async_nats::{Client, HeaderMap, Message};
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _};
+use quartermaster_mesh_proto::accounts::Account;
+use quartermaster_mesh_proto::relay::{QUEUED, READ};
 use serde_json::Value;
 
 use self::queue::{MachineRead, ReadQueue};
@@ -19,8 +21,6 @@ use super::Service;
 use crate::broker::Bus;
 use crate::broker::login::unverified_claims;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::accounts::Account;
-use quartermaster_mesh_proto::relay::{QUEUED, READ};
 
 /// Number of reads that wait in the broker. The others wait here, where repeated ones are merged.
 const IN_FLIGHT: usize = 32;

@@ -5,12 +5,11 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use quartermaster_proto::choria::subject::is_publishable;
-
 use quartermaster_mesh_proto::FieldError;
 use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_mesh_proto::message::decode;
 use quartermaster_mesh_proto::relay::{READ, ReadRequest};
+use quartermaster_proto::choria::subject::is_publishable;
 
 /// Largest request, in bytes.
 const MAX_REQUEST: usize = 4_096;

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quartermaster_mesh_proto::plan::Digest;
 use serde::{Deserialize, Serialize};
 
 use super::{MachineProgress, Progress, ProgressUpdate};
@@ -15,7 +16,6 @@ use crate::broker::entries::{pack, unpack};
 use crate::control::state::PartName;
 use crate::control::state::store::CHUNK;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::plan::Digest;
 
 /// With more machines than this in the record, they move to a layer.
 const MAX_RECENT: usize = 32;

@@ -6,6 +6,11 @@
 
 use std::io;
 
+use quartermaster_mesh_proto::accounts::kv_stream;
+use quartermaster_mesh_proto::esc;
+use quartermaster_mesh_proto::key::{ROLLOUTS, kv_subject};
+use quartermaster_mesh_proto::rollout::TextId;
+
 use super::layers::{Layer, ProgressRecord};
 use super::{Progress, ProgressUpdate, StoredProgress};
 use crate::broker::BrokerError;
@@ -17,10 +22,6 @@ use crate::control::state::{PartName, StateStore};
 use crate::error::MeshError;
 use crate::format::PROGRESS_KEYS;
 use crate::logged::OrLog as _;
-use quartermaster_mesh_proto::accounts::kv_stream;
-use quartermaster_mesh_proto::esc;
-use quartermaster_mesh_proto::key::{ROLLOUTS, kv_subject};
-use quartermaster_mesh_proto::rollout::TextId;
 
 fn record_file(module: &str) -> String {
     format!("{PROGRESS}/{:016x}", TextId::of(module).0)

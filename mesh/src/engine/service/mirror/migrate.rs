@@ -6,11 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use super::SavedAssignment;
-use crate::broker::seen::Seen;
 use quartermaster_mesh_proto::key;
 use quartermaster_mesh_proto::signature::serial_in_assignment;
 use quartermaster_mesh_proto::transition::Arrival;
+
+use super::SavedAssignment;
+use crate::broker::seen::Seen;
 
 /// Earlier releases knew only ordinary changes. The serial number 0 ends no handover, so files stay until the
 /// broker has sent the real one.

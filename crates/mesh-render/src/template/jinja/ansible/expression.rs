@@ -11,6 +11,8 @@ use minijinja::Value;
 use minijinja::machinery::ast::{self, BinOpKind, CallArg, CompareOpKind, Expr, Spanned, UnaryOpKind};
 use minijinja::machinery::{Span, parse_expr};
 use quartermaster_common::suggest::{hint, near};
+use quartermaster_mesh_proto::Kind;
+use quartermaster_mesh_proto::plan::ANSIBLE_NAMES;
 
 use super::filters::Family;
 use super::python::shortened;
@@ -18,8 +20,6 @@ use super::translate::{Translated, Translator};
 use super::{methods, source};
 use crate::template::jinja::UndefinedVariable;
 use crate::template::{Placeholder, json_string};
-use quartermaster_mesh_proto::Kind;
-use quartermaster_mesh_proto::plan::ANSIBLE_NAMES;
 
 const GLOBALS: [&str; 6] = ["ansible_managed", "caller", "namespace", "omit", "self", "super"];
 /// Ansible always defines these, so a default for them would silently give another result.

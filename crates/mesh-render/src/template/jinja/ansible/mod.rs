@@ -23,6 +23,8 @@ use std::sync::Arc;
 
 use minijinja::{Error, ErrorKind, Value as JinjaValue};
 use parking_lot::Mutex;
+use quartermaster_mesh_proto::Kind;
+use quartermaster_mesh_proto::plan::ANSIBLE_NAMES;
 
 pub(super) use self::changes::ChangedValues;
 use self::python::Missing;
@@ -31,8 +33,6 @@ use self::runtime::Printer;
 use super::budget::reason;
 use super::{JinjaError, JinjaRun, UndefinedVariable};
 use crate::template::{Placeholder, Value};
-use quartermaster_mesh_proto::Kind;
-use quartermaster_mesh_proto::plan::ANSIBLE_NAMES;
 
 /// A template and those that it includes, translated.
 #[derive(Debug, Default)]

@@ -4,14 +4,14 @@
 //! the YAML that it came from, such as `yes` or `0640` without quotes, and gets its type back here.
 
 use minijinja::Value as JinjaValue;
+use quartermaster_mesh_proto::Kind;
+use quartermaster_mesh_proto::scalar::{Scalar, has_jinja};
+use quartermaster_mesh_proto::value::tokens;
 
 use super::python::{Date, Missing, Outcome, dict, list, refuse};
 use crate::template::jinja::MAX_RECURSION;
 use crate::template::jinja::budget::reason;
 use crate::template::{Placeholder, Value};
-use quartermaster_mesh_proto::Kind;
-use quartermaster_mesh_proto::scalar::{Scalar, has_jinja};
-use quartermaster_mesh_proto::value::tokens;
 
 /// A value that can't be converted becomes an error where the template reads it. `at` is its index among the
 /// values that the template uses, by which an error names a missing one.

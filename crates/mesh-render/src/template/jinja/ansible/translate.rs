@@ -16,6 +16,8 @@ use minijinja::machinery::ast::{self, Expr, Stmt};
 use minijinja::machinery::{Span, parse};
 use minijinja::syntax::SyntaxConfig;
 use quartermaster_kit::text::escape_bounded;
+use quartermaster_mesh_proto::Kind;
+use quartermaster_mesh_proto::scalar::has_jinja;
 
 use super::expression::constant_value;
 use super::{Program, Unit, source};
@@ -23,8 +25,6 @@ use crate::archive::Templates;
 use crate::template::jinja::stack::{check_chains, with_large_stack};
 use crate::template::jinja::{Code, JinjaError, JinjaTemplate, utf8};
 use crate::template::{Placeholder, json_string};
-use quartermaster_mesh_proto::Kind;
-use quartermaster_mesh_proto::scalar::has_jinja;
 
 /// The deepest nesting of statements, includes and expressions together. Each operator is a level.
 // limit: a Jinja template with Ansible's rules: {} levels with its includes, where each operator or filter is a level

@@ -19,6 +19,8 @@ use minijinja::value::{DynObject, Kwargs, ValueKind};
 use minijinja::{AutoEscape, Environment, Error, ErrorKind, State, UndefinedBehavior, Value as JinjaValue};
 use parking_lot::Mutex;
 use quartermaster_kit::text::escape_bounded;
+use quartermaster_mesh_proto::Kind;
+use quartermaster_mesh_proto::plan::Format;
 
 use self::copied::CopiedSequence;
 use super::budget::reason;
@@ -29,8 +31,6 @@ use super::{
     to_stored, utf8,
 };
 use crate::template::{Inserted, Placeholder, Value, ValueFilter};
-use quartermaster_mesh_proto::Kind;
-use quartermaster_mesh_proto::plan::Format;
 
 // limit: a Jinja template with the rules of 0.2.0: {} bytes that it creates count as a step
 const BYTES_PER_FUEL: usize = 64;

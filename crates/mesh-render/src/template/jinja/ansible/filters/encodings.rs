@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use md5::Digest as _;
 use minijinja::Value;
 use minijinja::value::ValueKind;
+use quartermaster_mesh_proto::plan::Format;
 
 use super::operators::is_sequence;
 use super::python::{Dict, Outcome, is, refuse, text};
@@ -17,7 +18,6 @@ use super::{Builtin, Call, json, maps};
 use crate::template::jinja::budget::check_size;
 use crate::template::jinja::{text_value, to_stored};
 use crate::template::{Inserted, ValueFilter};
-use quartermaster_mesh_proto::plan::Format;
 
 pub(super) const FILTERS: &[Builtin] = &[
     Builtin("quote", "", quote),

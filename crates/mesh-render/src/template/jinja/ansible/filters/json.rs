@@ -10,14 +10,14 @@
 use std::fmt::Write as _;
 
 use minijinja::Value;
+use quartermaster_mesh_proto::plan::Format;
+use quartermaster_mesh_proto::value::Json;
 
 use super::encodings::{noted, unmarked};
 use super::operators::sorted;
 use super::python::{Outcome, bounded, deep_size, expected, items, members, refuse, string, text, type_name};
 use super::{Builtin, Call};
 use crate::template::jinja::ansible::stored::from_json;
-use quartermaster_mesh_proto::plan::Format;
-use quartermaster_mesh_proto::value::Json;
 
 pub(super) const FILTERS: &[Builtin] = &[
     Builtin("to_json", "indent sort_keys ensure_ascii separators", dump),

@@ -25,7 +25,7 @@ pub(super) const FILTERS: &[Builtin] = &[
     Builtin("subelements", "subelements skip_missing", subelements),
 ];
 
-pub fn pairs(call: &Call<'_>) -> Outcome {
+pub(crate) fn pairs(call: &Call<'_>) -> Outcome {
     Ok(list(members(call.input)?.into_iter().map(|(key, value)| tuple([key, value]))))
 }
 

@@ -88,7 +88,7 @@ fn split_path(path: &str) -> (&str, &str) {
     path.split_at(path.rfind('/').map_or(0, |at| at + 1))
 }
 
-pub fn title(text: &str, ends_word: fn(char) -> bool) -> Value {
+pub(crate) fn title(text: &str, ends_word: fn(char) -> bool) -> Value {
     let mut out = String::new();
     for word in text.split_inclusive(ends_word) {
         let mut chars = word.chars();
@@ -98,7 +98,7 @@ pub fn title(text: &str, ends_word: fn(char) -> bool) -> Value {
     out.into()
 }
 
-pub fn replace(call: &Call<'_>) -> Outcome {
+pub(crate) fn replace(call: &Call<'_>) -> Outcome {
     let input = call.text()?;
     let old = text(call.need("old")?)?;
     let new = text(call.need("new")?)?;
@@ -108,7 +108,7 @@ pub fn replace(call: &Call<'_>) -> Outcome {
     Ok(input.replacen(&old, &new, count).into())
 }
 
-pub fn join(parts: &[Value], separator: &str) -> Outcome {
+pub(crate) fn join(parts: &[Value], separator: &str) -> Outcome {
     let mut out = String::new();
     for (at, part) in parts.iter().enumerate() {
         if at > 0 {
@@ -129,7 +129,7 @@ pub(super) fn joiner(call: &Call<'_>) -> Outcome {
     }))
 }
 
-pub fn split(call: &Call<'_>) -> Outcome {
+pub(crate) fn split(call: &Call<'_>) -> Outcome {
     let text = string(call.input)?;
     let max_parts = call.limit("maxsplit")?.saturating_add(1);
     let from_end = call.name == "rsplit";
@@ -168,7 +168,7 @@ fn words(mut rest: &str, max_parts: usize, from_end: bool) -> Vec<&str> {
 }
 
 /// Python's `splitlines`.
-pub fn lines(mut rest: &str, keeps_ends: bool) -> Vec<&str> {
+pub(crate) fn lines(mut rest: &str, keeps_ends: bool) -> Vec<&str> {
     let is_break = |c| matches!(c, '\n'..='\r' | '\x1c'..='\x1e' | '\u{85}' | '\u{2028}' | '\u{2029}');
     let mut lines = Vec::new();
     while !rest.is_empty() {
@@ -180,7 +180,7 @@ pub fn lines(mut rest: &str, keeps_ends: bool) -> Vec<&str> {
     lines
 }
 
-pub fn partition(call: &Call<'_>) -> Outcome {
+pub(crate) fn partition(call: &Call<'_>) -> Outcome {
     let text = string(call.input)?;
     let separator = string(call.need("sep")?)?;
     let around = |(before, after)| [before, separator, after];

@@ -12,6 +12,8 @@ use std::io;
 use libyaml_safer::{Emitter, Encoding, ErrorKind, Event, MappingStyle, ScalarStyle, SequenceStyle};
 use minijinja::Value;
 use minijinja::value::ValueKind;
+use quartermaster_mesh_proto::scalar::Scalar;
+use quartermaster_mesh_proto::value::Json;
 
 use super::encodings::unmarked;
 use super::operators::sorted;
@@ -19,8 +21,6 @@ use super::python::{Dict, List, Outcome, TOO_LARGE, bounded, deep_size, is_float
 use super::{Builtin, Call, json};
 use crate::template::jinja::ansible::stored::from_json;
 use crate::yaml_value::read_value;
-use quartermaster_mesh_proto::scalar::Scalar;
-use quartermaster_mesh_proto::value::Json;
 
 pub(super) const FILTERS: &[Builtin] = &[
     Builtin(
