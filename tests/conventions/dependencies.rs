@@ -206,6 +206,8 @@ fn part<'a>(package: &str, module: &[&'a str]) -> Option<&'a str> {
         ("actors/", ["cluster", part, ..]) => part,
         // `cli` dispatches to the commands in `site`, which use its checks and its client.
         ("", ["site", ..]) => "cli",
+        // The formats embed each other, such as a plan and its rollout policy.
+        ("crates/mesh-proto/", _) => "formats",
         _ => module.first()?,
     })
 }

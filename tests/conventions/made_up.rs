@@ -89,10 +89,10 @@ fn a_plan_that_reads_the_clock_or_acts_offends() {
             ("actors/src/scheduler/actor.rs", "use actix::Addr;"),
         ],
         &[
+            "actors/src/host/plan.rs:2 Instant::now",
             "actors/src/scheduler/roster/mod.rs:1 actix::Addr",
             "actors/src/scheduler/roster/mod.rs:2 rand::random",
             "actors/src/scheduler/roster/mod.rs:3 crate::broker::LinkHandle",
-            "actors/src/host/plan.rs:2 Instant::now",
         ],
     );
 }
@@ -369,8 +369,8 @@ fn circle_of_imports_offends() {
         ("mesh/src/config.rs", "use crate::commands::run;"),
     ];
     let circle = [
-        "src/daemon/mod.rs:1 crate::cli::check",
         "src/cli/check.rs:1 crate::web::page",
+        "src/daemon/mod.rs:1 crate::cli::check",
         "src/web.rs:1 crate::daemon::run",
     ];
     check(dependencies::imports_point_one_way, &files, &circle);

@@ -96,7 +96,7 @@ pub fn tree_of_kit() -> BTreeSet<String> {
 ///
 /// Cargo gives a package the features that any dev-dependency asks for, also in the binaries that the tests start.
 /// Before you add a line, read the code behind the feature. Otherwise replace the dependency that enables it.
-const TEST_ONLY_FEATURES: [(&str, &str, &str); 9] = [
+const TEST_ONLY_FEATURES: [(&str, &str, &str); 11] = [
     ("either", "use_std", "it is another name for `std`, which the packaged build has"),
     ("quartermaster", "otel", "it only enables `quartermaster-common/otel`"),
     ("quartermaster-actors", "testing", "it adds fakes, and messages that only tests send"),
@@ -104,8 +104,10 @@ const TEST_ONLY_FEATURES: [(&str, &str, &str); 9] = [
     ("quartermaster-common", "testing", "it adds messages that only tests send"),
     ("reqwest", "blocking", "it adds the module `blocking`, which only the export of traces uses"),
     ("serde_json", "unbounded_depth", "the depth stays limited unless `disable_recursion_limit` is called"),
+    ("stable_deref_trait", "alloc", "it only implements its trait for `Box` and the like"),
     ("zerocopy", "derive", "it only re-exports derive macros"),
     ("zerocopy", "zerocopy-derive", "it only re-exports derive macros"),
+    ("zerofrom", "alloc", "it only implements its trait for `Cow` and `String`"),
 ];
 
 /// The enabled features, by the name and version of each package.

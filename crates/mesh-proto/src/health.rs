@@ -189,6 +189,8 @@ pub enum HealthCause {
     Lost,
     /// Pending, because a provider module has not published a value yet.
     Provider,
+    /// Failed only because the files could not be written. The programs still have the earlier ones.
+    Files,
     /// Failed, because the client is too old to report its health. No client sends this.
     #[serde(skip)]
     Unsupported,

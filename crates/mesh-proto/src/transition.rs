@@ -50,6 +50,10 @@ pub struct Transition {
     /// list applies to all paths.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub undone: Option<BTreeSet<TextId>>,
+    /// The digests of the paths that have left with `--keep-files`, in this change or an earlier one. A machine
+    /// may only see the latest entry.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub kept: BTreeSet<TextId>,
     /// This plan or an earlier one has dropped a file, so the machine may wait for `--restore` or `--keep-files`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_dropped_files: bool,
@@ -79,6 +83,17 @@ pub struct Arrival {
 }
 
 impl Transition {
+    /// Notes which paths stay on the machine although the plan, which had `old_paths`, now only has `new_paths`.
+    pub fn note_kept(&mut self, old: &Self, old_paths: &BTreeSet<TextId>, new_paths: &BTreeSet<TextId>) {
+        let newly_kept = old_paths.iter().filter(|_| self.cause == ChangeCause::Keep);
+        self.kept =
+            old.kept.iter().chain(newly_kept).filter(|path| !new_paths.contains(path)).copied().collect();
+    }
+
+    pub fn keeps(&self, path: &str) -> bool {
+        self.kept.contains(&TextId::of(path))
+    }
+
     /// Whether a rollback takes this path away. Other paths were dropped before the change that it takes back.
     pub fn undoes(&self, path: &str) -> bool {
         self.undone
@@ -93,7 +108,13 @@ impl Transition {
         }
 
         // A list of paths that no longer fits is left out, and then applies to all paths.
-        let mut remaining = MAX_PATHS;
+        if self.kept.len() > MAX_PATHS {
+            self.kept.clear();
+            if self.cause == ChangeCause::Ordinary {
+                self.cause = ChangeCause::Keep;
+            }
+        }
+        let mut remaining = MAX_PATHS - self.kept.len();
         let handovers = self.gives.iter_mut().chain(&mut self.takes).map(|handover| &mut handover.paths);
         for paths in std::iter::once(&mut self.undone).chain(handovers) {
             let count = paths.as_ref().map_or(0, BTreeSet::len);

@@ -47,6 +47,7 @@ pub struct BucketEntry {
     pub(crate) time: u64,
     subject: String,
     pub(crate) signature: Option<String>,
+    pub(crate) transition: Option<String>,
     /// See [`EntryWrite::mark`].
     pub(crate) mark: Option<u64>,
     pub(crate) format: Option<u64>,
@@ -57,11 +58,12 @@ impl BucketEntry {
         let key = entry.subject.strip_prefix(&key::kv_subject(bucket, ""))?.to_owned();
         let header = |name| entry.headers.get(name).map(|value| value.as_str().to_owned());
         let signature = header(HEADER);
+        let transition = header(transition::HEADER);
         let mark = header(MARK).and_then(|mark| mark.parse().ok());
         let format = format::of_entry(&entry.headers);
 
         let StreamEntry { revision, body: value, subject, time, .. } = entry;
-        Some(Self { key, revision, value, time, subject, signature, mark, format })
+        Some(Self { key, revision, value, time, subject, signature, transition, mark, format })
     }
 
     pub(crate) fn check_format(&self, bucket: &str) -> Result<(), NewerFormat> {

@@ -219,6 +219,7 @@ impl Proposal {
             refuse_leftovers(&self.kept())?;
         }
 
+        self.operator.check_file_support(&self.snapshot, &self.change, &self.planned).await?;
         self.operator.check_staging(&self.planned).await?;
         if !args.now {
             let secrets: Vec<_> = self.change.given_secrets.iter().map(String::as_str).collect();

@@ -17,6 +17,7 @@ use quartermaster_mesh_proto::{is_bucket_name, is_name};
 use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, escaped, fail, print, print_json};
+use super::vault_route::check_pin;
 use crate::control::state::{ALL, DeclaredState};
 use crate::control::status_poll::{last_seen, online};
 use crate::error::MeshError;
@@ -78,6 +79,13 @@ pub(super) async fn machine(site_args: &SiteArgs, command: &MachineCommand, out:
     }
 
     let site = Site::open(&site_args.site)?;
+    if let Some(socket) = &args.vault {
+        let identity = AdminClient::connect(socket).and_then(AdminClient::identity).map_err(|error| {
+            MeshError::refused(format!("no vault responds on {}: {error}", socket.display()))
+        })?;
+        check_pin(identity.as_ref(), socket, &site_args.site, site.signer()?.public())?;
+    }
+
     let _lock = site.lock()?;
     let is_removal = matches!(command, MachineCommand::Remove(_));
     let nodes: Vec<String> = match args.node.parse::<NamePattern>() {

@@ -49,24 +49,17 @@ impl SocketArgs {
             Ok(reply) => reply.map_err(|error| format!("the vault on {shown} did not reply: {error}")),
             Err(error) => Err(format!("could not connect to the vault on {shown}: {error}")),
         };
-        let obstacle = match (identity, pin) {
-            (Err(failure), _) => failure,
-            (Ok(None), Some(_)) => format!(
-                "the vault on {shown} runs 0.6.0 or older, and cannot show that it belongs to the site {}: \
-                 upgrade quartermaster-mesh and restart the vault",
-                self.site.display()
-            ),
-            (Ok(Some(identity)), Some(pin)) if !identity.pins.contains(&pin) => format!(
-                "the vault on {shown} does not have the pin of the site {}: use the --site and the --socket of \
-                 the same mesh or, if this is that site's vault, start it with --pin {pin}",
-                self.site.display()
-            ),
-            (Ok(Some(identity)), _) if identity.is_standby && may_use_broker => {
-                return Ok(VaultRoute::Broker);
-            }
-            (Ok(identity), _) => return Ok(VaultRoute::Socket { path, identity }),
-        };
-        if may_use_broker { Ok(VaultRoute::Broker) } else { Err(MeshError::refused(obstacle)) }
+        let checked = identity.map_err(MeshError::refused).and_then(|identity| {
+            pin.map_or(Ok(()), |pin| check_pin(identity.as_ref(), &path, &self.site, pin))?;
+            Ok(identity)
+        });
+
+        match checked {
+            Ok(Some(identity)) if identity.is_standby && may_use_broker => Ok(VaultRoute::Broker),
+            Ok(identity) => Ok(VaultRoute::Socket { path, identity }),
+            Err(_) if may_use_broker => Ok(VaultRoute::Broker),
+            Err(error) => Err(error),
+        }
     }
 
     /// `None` if the command has no site directory, as on a machine that only runs the vault. A misspelled or
@@ -90,5 +83,26 @@ impl SocketArgs {
         let in_site = self.site.join("vault/admin.sock");
         let may_exist = in_site.try_exists().unwrap_or_else(|_| !Path::new(SOCKET).exists());
         if may_exist { in_site } else { SOCKET.into() }
+    }
+}
+
+/// Refuses the vault on `socket` unless it has the pin of the site directory `site`.
+pub(super) fn check_pin(
+    identity: Option<&VaultIdentity>,
+    socket: &Path,
+    site: &Path,
+    pin: PublicNkey,
+) -> Result<(), MeshError> {
+    let (socket, site) = (socket.display(), site.display());
+    match identity {
+        Some(identity) if identity.pins.contains(&pin) => Ok(()),
+        Some(_) => Err(MeshError::refused(format!(
+            "the vault on {socket} does not have the pin of the site {site}: use the --site and the --socket of \
+             the same mesh or, if this is that site's vault, start it with --pin {pin}"
+        ))),
+        None => Err(MeshError::refused(format!(
+            "the vault on {socket} runs 0.6.0 or older, and cannot show that it belongs to the site {site}: \
+             upgrade quartermaster-mesh and restart the vault"
+        ))),
     }
 }

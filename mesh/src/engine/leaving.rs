@@ -42,6 +42,9 @@ impl ModuleRequest {
         if self.kind == RequestKind::Checkpoint || self.declarations.undoes(module, path) {
             return Disposal::Restore;
         }
+        if self.declarations.keeps(module, path) {
+            return Disposal::Keep;
+        }
 
         match self.declarations.cause(module) {
             ChangeCause::Restore => Disposal::Restore,

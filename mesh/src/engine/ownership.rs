@@ -37,6 +37,11 @@ impl Declarations {
         self.has_plan(module) || self.cause(module) != ChangeCause::Keep
     }
 
+    /// Whether this path has left the module with `--keep-files`.
+    pub(super) fn keeps(&self, module: &str, path: &FilePath) -> bool {
+        self.arrivals.get(module).is_some_and(|arrival| arrival.transition.keeps(self.planned_path(path)))
+    }
+
     /// Whether a rollback takes this path away from the module.
     pub(super) fn undoes(&self, module: &str, path: &FilePath) -> bool {
         self.arrivals.get(module).is_some_and(|arrival| arrival.transition.undoes(self.planned_path(path)))

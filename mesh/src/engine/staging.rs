@@ -381,7 +381,9 @@ impl Draft<'_> {
                 && self.found.as_ref().is_some_and(|found| Some(found.sha256()) == kept.whole_sha256)
         };
         let kept = self.store.database().kept_original(&self.file.path);
-        let kept = kept.filter(|kept| self.existing.is_none() || is_taken_back(kept));
+        // An original without `left_by` was given up on purpose, so a rollback must not bring it back.
+        let is_inherited = |kept: &FileHistory| self.existing.is_none() && kept.left_by.is_some();
+        let kept = kept.filter(|kept| is_inherited(kept) || is_taken_back(kept));
         FileHistory {
             original: kept.map(|kept| kept.original.clone()).unwrap_or_default(),
             ..FileHistory::default()

@@ -9,6 +9,7 @@ use quartermaster_mesh_proto::plan::{
     Assignment, Digest, FilePlan, JinjaRules, ModuleFile, Placement, Plan, Planned, Reference, Validators,
     read_assignment,
 };
+use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::signature::restoring;
 use quartermaster_mesh_proto::transition::{ChangeCause, Transition};
 use quartermaster_mesh_proto::{FieldError, esc, is_name, key};
@@ -99,11 +100,13 @@ pub(crate) async fn assign_with(
     let own = key::module_key(&order.node, &order.module)?;
     let value = String::from_utf8_lossy(&value).into_owned();
 
-    let old = stored_plan(&read_entries(bus, key::ASSIGNMENTS, &own).await?);
+    let entries = read_entries(bus, key::ASSIGNMENTS, &own).await?;
+    let old = stored_plan(&entries);
     let new = read_plan(&value);
     check_reported_support(bus, &order.node, &order.module, [old.as_ref(), new.as_ref()], removal).await?;
 
-    let entry = signed_entry(&own, Some(value), signer, checked.serial, removal);
+    let entry =
+        signed_entry(&own, Some(value), signer, checked.serial, transition(&entries, new.as_ref(), removal));
     Ok(AssignResult { revision: entry.write(bus, Some(checked.revision)).await?, ..checked })
 }
 
@@ -111,20 +114,29 @@ fn stored_plan(entries: &[BucketEntry]) -> Option<Plan> {
     entries.iter().find_map(|row| read_plan(&String::from_utf8_lossy(row.value.as_deref()?)))
 }
 
-/// An assignment or its removal, with the header that tells the machine what becomes of the files that leave.
+/// What becomes of the files that leave the module when the plan `new` replaces the `stored` entry.
+fn transition(stored: &[BucketEntry], new: Option<&Plan>, removal: Removal) -> Transition {
+    let paths = |plan: Option<&Plan>| plan.into_iter().flat_map(Plan::paths).map(TextId::of).collect();
+    let old = stored.iter().find_map(|row| Transition::read(row.transition.as_deref()?)).unwrap_or_default();
+
+    let mut transition = Transition { cause: removal.cause().unwrap_or_default(), ..Transition::default() };
+    transition.note_kept(&old, &paths(stored_plan(stored).as_ref()), &paths(new));
+    transition
+}
+
+/// An assignment or its removal, with the transition as a header.
 fn signed_entry(
     own: &str,
     value: Option<String>,
     signer: &SigningNkey,
     serial: u64,
-    removal: Removal,
+    transition: Transition,
 ) -> EntryWrite {
     let subject = key::kv_subject(key::ASSIGNMENTS, own);
-    let cause = removal.cause().unwrap_or_default();
+    let cause = transition.cause;
 
     let mut entry = EntryWrite::new(key::ASSIGNMENTS, own, value, Some((signer, serial)));
-    entry.transition =
-        Transition { cause, ..Transition::default() }.header(signer.expose(), serial, &subject);
+    entry.transition = transition.header(signer.expose(), serial, &subject);
     // The signature is for another subject, so that earlier releases, which would delete the files, refuse it.
     if cause == ChangeCause::Restore && entry.value.is_none() {
         entry.signature = Some(signer.sign(serial, &restoring(&subject), b""));
@@ -272,7 +284,11 @@ pub(crate) async fn remove_assignment(
     let serial = serial_after(last);
 
     check_reported_support(bus, node, module, [stored_plan(&entries).as_ref(), None], removal).await?;
-    Ok(Some(signed_entry(&own, None, signer, serial, removal).write(bus, None).await?))
+    Ok(Some(
+        signed_entry(&own, None, signer, serial, transition(&entries, None, removal))
+            .write(bus, None)
+            .await?,
+    ))
 }
 
 /// Fetches the templates and checks the module against them. Returns its plan and the warnings.

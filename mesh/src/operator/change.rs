@@ -491,14 +491,15 @@ impl Planner<'_> {
         machines.into_iter().cloned().collect()
     }
 
-    /// The machines that lose a module which declares a policy. No rollout could take that back.
+    /// The machines that lose a module which has a policy. No rollout could take that back.
     fn unstaged(&self, texts: &ModuleRevisions, current: &Revision, patched: &Patched) -> BTreeSet<String> {
         let mut unstaged = BTreeSet::new();
         let mut has_policy = BTreeMap::new();
 
         for node in patched.changed.keys().filter(|_| !self.change.at_once) {
             let (Some(id), None) = (current.plan_of(node), patched.revision.plan_of(node)) else { continue };
-            let read = || read_plan(texts.text(id)).is_some_and(|plan| plan.contents.rollout.is_some());
+            let read =
+                || read_plan(texts.text(id)).is_some_and(|plan| plan.contents.rollout_policy().is_some());
             if *has_policy.entry(id).or_insert_with(read) {
                 unstaged.insert(node.clone());
             }

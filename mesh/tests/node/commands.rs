@@ -276,9 +276,13 @@ fn the_vault_keeps_a_machines_credential() {
     operator.fails("machine add web1 --vault none.sock", 1, "no vault responds");
     // Simulates the vault's end of the socket.
     let vault = UnixListener::bind(operator.at("vault.sock")).unwrap();
+    let identity = |pin: &str| json!({"pins": [pin], "is_standby": false}).to_string();
+    let own = identity(operator.json("init")["pin"].as_str().unwrap());
+    let other = identity(&nkeys::KeyPair::new_user().public_key());
     let answers = std::thread::spawn(move || {
         let mut asked = Vec::new();
-        for reply in [r#"{"version":1}"#, r#"{"error":"no"}"#, r#"{"deleted":"x"}"#] {
+        let (set, refused, deleted) = (r#"{"version":1}"#, r#"{"error":"no"}"#, r#"{"deleted":"x"}"#);
+        for reply in [&own, set, &own, refused, &other, &other, &own, deleted] {
             let (mut stream, _) = vault.accept().unwrap();
             let mut line = String::new();
             BufReader::new(stream.try_clone().unwrap()).read_line(&mut line).unwrap();
@@ -290,8 +294,13 @@ fn the_vault_keeps_a_machines_credential() {
     operator.done("machine add web1 --vault vault.sock");
     operator.fails("machine rotate web1 --vault vault.sock", 1, "the vault refused: no");
     let seed = std::fs::read(operator.at("mesh/accounts/provisioner.web1")).unwrap();
+    for command in ["rotate", "remove"] {
+        operator.fails(&format!("machine {command} web1 --vault vault.sock"), 1, "does not have the pin");
+        assert_eq!(std::fs::read(operator.at("mesh/accounts/provisioner.web1")).unwrap(), seed);
+    }
     operator.done("machine remove web1 --vault vault.sock");
-    let asked = answers.join().unwrap();
+    let mut asked = answers.join().unwrap();
+    asked.retain(|asked| asked["op"] != "identity");
     let name = "own/mesh-provisioner-client/provisioner-broker/web1";
     let words: Vec<_> = asked.iter().map(|asked| (asked["op"].as_str().unwrap(), &asked["name"])).collect();
     assert_eq!(words, [("set", &json!(name)), ("set", &json!(name)), ("delete", &json!(name))]);

@@ -223,9 +223,9 @@ async fn t38_c44_a_provider_that_is_missing_is_said_and_a_wrong_one_refused() {
     for provision in ["Postgres", "postgers"] {
         let (code, said) = assign("web3", &web("db", provision));
         let wanted = format!(
-            "refused: provisions[0].provision: `db` does not provide `{provision}`; did you mean `postgres`?\n"
+            "/web3.module:1: provisions[0].provision: `db` does not provide `{provision}`; did you mean `postgres`?\n"
         );
-        assert_eq!((code, said), (Some(1), wanted));
+        assert!(code == Some(1) && said.starts_with("refused: ") && said.ends_with(&wanted), "{said}");
     }
     assert!(site.bus.get(key::ASSIGNMENTS, "web1.web3").await.is_none());
 }

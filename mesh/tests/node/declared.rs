@@ -329,7 +329,7 @@ async fn reported_lost_plan_outlasts_a_change_of_something_else() {
     assert_eq!(machines.files(), ["lost first"; 2]);
 
     team.write_app("site", "kept ${config:title}", Value::Null);
-    team.ok("apply site --now --site other").await;
+    team.ok("apply site --now --no-prune --site other").await;
     Fleet::all_have(&machines, "kept first").await;
 }
 

@@ -80,7 +80,7 @@ async fn switch_of_rules_is_always_a_change() {
     write_site(&team, "{}", "{flag: true}");
     for template in ["{{ config.missing }}", "{{ config.flag }}"] {
         write_module(&team, r#""jinja":"t""#, template);
-        team.ok("apply site").await;
+        team.ok("apply site --no-prune").await;
 
         write_module(&team, ANSIBLE, template);
         team.fails("diff site --exit-code", "new plan").await;

@@ -66,7 +66,7 @@ impl Stage {
         // The command copies the main file. The last copy shows whether the command ran after the last write.
         let teller = site.web1().teller("tell");
         let (from, to) = (site.web1().path("main"), site.web1().dir().join(COPIED));
-        let script = format!("#!/bin/sh\n/bin/cp {} {}\n", from.display(), to.display());
+        let script = format!("#!/bin/sh\n[ ! -e {0} ] || /bin/cp {0} {1}\n", from.display(), to.display());
         fs::write(&teller, script).unwrap();
         site.store("own/forge/pw", b"kill-secret-0");
         site.config("web1", "forge", "a", "0").await;

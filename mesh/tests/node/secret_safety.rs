@@ -61,7 +61,7 @@ async fn socket_without_a_site_needs_serve_only_for_assigned_modules() {
     team.kill("vault");
     team.start("alone", "vault");
     team.logged("alone", "the vault is listening").await;
-    let ran = team.run(&set("own/app/key")).await;
+    let ran = team.run(&set("own/app/key --now")).await;
     assert!(ran.code == Some(0) && ran.err.contains("could not check"), "{ran:?}");
 }
 

@@ -101,7 +101,7 @@ async fn unreadable_plan_can_only_be_removed_or_replaced() {
     team.ok("group remove web web3").await;
     // The test has kept the ID of the first plan's text.
     team.write_app("site", "${config:title}!", Value::Null);
-    team.ok("apply site --now").await;
+    team.ok("apply site --now --no-prune").await;
     team.ok("config set @web app title second").await;
 }
 

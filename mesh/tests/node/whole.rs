@@ -262,8 +262,8 @@ async fn group_secret_is_rolled_out_slow() {
 
     // The new groups are rolled back with the template, but are not to blame.
     team.write_app("site", "bad ${secret:key}", policy.clone());
-    team.fails("apply site --wait", "rolled-back").await;
+    team.fails("apply site --no-prune --wait", "rolled-back").await;
     team.write_app("site", "${secret:key}", policy);
-    team.ok("apply site --wait").await;
+    team.ok("apply site --no-prune --wait").await;
     assert_eq!(machines.files(), ["prod", "prod", "all"]);
 }

@@ -38,7 +38,7 @@ fn removed_modules_leave_nothing() {
         assert_eq!(left, before.map(|(path, text)| (path, text.trim_end())), "{release}");
         assert!(!sample.at("web1/root/var").exists(), "{release}");
         drop(engine);
-        assert_eq!(sample.format_of("web1/engine/ledger"), Some(6));
+        assert_eq!(sample.format_of("web1/engine/ledger"), Some(7));
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use async_nats::Message;
 use futures::future::join_all;
-use quartermaster_mesh_proto::health::{ChangeHealth, HealthCause, ModuleFacts, Relation};
+use quartermaster_mesh_proto::health::{ChangeHealth, HealthCause, ModuleFacts, Relation, Verdict};
 use quartermaster_mesh_proto::message::{decode, encode};
 use quartermaster_mesh_proto::plan::Digest;
 use quartermaster_mesh_proto::report::{MissingReason, MissingValue, Outcome};
@@ -88,6 +88,11 @@ async fn change_health(node: &Node, settings: &Settings, request: &HealthRequest
         let cause = match files {
             ModuleHealth::Incomplete(_) if waits_for(node, module, is_lost) => HealthCause::Lost,
             ModuleHealth::Pending(_) if waits_for(node, module, is_from_provider) => HealthCause::Provider,
+            ModuleHealth::Failed(_) if node.statuses.has_failed_action(module) => HealthCause::Other,
+            ModuleHealth::Failed(_) if is_before && has_failing_programs(node, settings, module).await => {
+                HealthCause::Other
+            }
+            ModuleHealth::Failed(_) => HealthCause::Files,
             _ => HealthCause::Other,
         };
         return ChangeHealth { cause, ..files.into() };
@@ -119,6 +124,11 @@ async fn change_health(node: &Node, settings: &Settings, request: &HealthRequest
         affected.retain(|(_, relation, _)| *relation == Relation::Collector);
     }
     ChangeHealth::of(own, &affected)
+}
+
+async fn has_failing_programs(node: &Node, settings: &Settings, module: &str) -> bool {
+    let programs = observe(node, &settings.socket, module).await;
+    matches!(ChangeHealth::of(programs, &[]).verdict, Verdict::Failed(_) | Verdict::CheckFailed(_))
 }
 
 fn waits_for(node: &Node, module: &str, is_meant: fn(&MissingValue) -> bool) -> bool {

@@ -33,7 +33,8 @@ pub(super) fn prepared(mut machine: MachineProgress, health: Option<ChangeHealth
     if machine.carried != Some(Carried::Unsettled) && !machine.is_newly_assigned {
         machine.was_incomplete =
             matches!(health.verdict, Verdict::Incomplete(_)) || health.cause == HealthCause::Provider;
-        machine.was_failing = is_failing(&health);
+        machine.had_unwritten_files = health.cause == HealthCause::Files;
+        machine.was_failing = is_failing(&health) && !machine.had_unwritten_files;
         machine.active_units = health
             .units
             .map(|units| units.into_iter().filter(|(_, id)| id.is_some()).map(|(unit, _)| unit).collect());
@@ -118,6 +119,12 @@ pub(crate) enum WatchResult {
     Incomplete,
 }
 
+impl WatchResult {
+    pub(super) fn already_failing(reason: &str) -> Self {
+        Self::Unchecked(format!("it was already failing before the change: {reason}"))
+    }
+}
+
 /// Watches a machine that has got the new revision. Times count from the change.
 #[derive(Default)]
 pub(crate) struct HealthObserver {
@@ -174,6 +181,9 @@ impl HealthObserver {
             Verdict::Incomplete(_) if before.was_incomplete => {
                 let may_arrive = cause == HealthCause::Lost && now < LATE_VALUE_LIMIT;
                 return (!may_arrive).then_some(WatchResult::Incomplete);
+            }
+            Verdict::Failed(reason) if cause == HealthCause::Files && before.had_unwritten_files => {
+                return Some(WatchResult::already_failing(&reason));
             }
             Verdict::Incomplete(reason) | Verdict::Failed(reason) => return failed(reason),
             Verdict::CheckFailed(_) | Verdict::Unchecked(_) | Verdict::Healthy => {}

@@ -103,9 +103,7 @@ async fn change(
     };
 
     let result = match result {
-        WatchResult::Failed(reason) if machine.was_failing => {
-            WatchResult::Unchecked(format!("it was already failing before the change: {reason}"))
-        }
+        WatchResult::Failed(reason) if machine.was_failing => WatchResult::already_failing(&reason),
         WatchResult::Silent if tolerates_silence || machine.was_failing => {
             WatchResult::Unchecked(SILENT.to_owned())
         }

@@ -63,6 +63,9 @@ pub(crate) struct MachineProgress {
     /// It was failing before the change, so the change is not to blame if it still does.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub was_failing: bool,
+    /// Before the change, its programs worked but its files could not be written. Only that failure is excused.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub had_unwritten_files: bool,
     /// Set while it still has a replaced target.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub carried: Option<Carried>,
@@ -267,6 +270,7 @@ mod tests {
         for sample in [
             r#"{"state":"unchecked","unchecked":"app.service is not running","is_skipped":true}"#,
             r#"{"state":"changing","was_failing":true}"#,
+            r#"{"state":"changing","had_unwritten_files":true}"#,
             r#"{"state":"changing","job":"waiting for systemd to finish the job of app.service"}"#,
         ] {
             let machine: MachineProgress = serde_json::from_str(sample).unwrap();

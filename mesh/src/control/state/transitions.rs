@@ -120,16 +120,17 @@ impl<'a> ModuleView<'a> {
             Transition { has_dropped_files: old.has_dropped_files || drops_files, ..Transition::default() };
 
         if side == Side::Undo {
-            return Transition { cause: ChangeCause::Rollback, undone: self.undone(node), ..reason };
-        }
-        // It is only signed again, and the machine may not have it yet.
-        if old_plan == self.new.revision(side).plan_of(node) {
+            reason.cause = ChangeCause::Rollback;
+            reason.undone = self.undone(node);
+        } else if old_plan == self.new.revision(side).plan_of(node) {
+            // It is only signed again, and the machine may not have it yet.
             reason.cause = old.cause;
-            reason.undone = old.undone;
+            reason.undone.clone_from(&old.undone);
         }
         if let Some(cause) = asked.filter(|_| side == Side::Target) {
             reason.cause = cause;
         }
+        reason.note_kept(&old, old_paths.unwrap_or(&Paths::new()), &self.paths(side, node));
         reason
     }
 

@@ -80,7 +80,7 @@ async fn live_fault_blocks_nothing_else() {
     fs::rename(team.at("away.tar"), team.at("web.tar")).unwrap();
 
     declare(&team, &["assignments: {web1: [web, other]}"]);
-    warned(&team, "apply site", &["already failing before this change"]).await;
+    warned(&team, "apply site --no-prune", &["already failing before this change"]).await;
     refused(&team, "config set web1 web c {}", &["template `c`"]).await;
     warned(&team, r#"config set web1 web a {"x":1}"#, &["already failing before this change", "line 2"])
         .await;

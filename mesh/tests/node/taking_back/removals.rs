@@ -102,6 +102,40 @@ async fn rollback_does_not_revive_a_file_that_was_dropped_earlier() {
 }
 
 #[tokio::test]
+async fn keep_files_holds_for_a_machine_that_missed_it() {
+    let mut site = OneMachineMesh::new().await;
+    site.module("web", &[("a", "one"), ("b", "kept"), ("c", "dropped")], json!({}));
+    site.assign("web");
+    site.0.ok("apply site --now --wait").await;
+
+    site.0.kill("web1");
+    site.module("web", &[("a", "one"), ("c", "dropped")], json!({}));
+    site.0.ok("apply site --now --keep-files").await;
+    site.module("web", &[("a", "two")], json!({}));
+    site.0.ok("apply site --now").await;
+
+    site.start();
+    site.has_files("two kept packaged").await;
+}
+
+#[tokio::test]
+async fn rollback_does_not_revive_a_file_that_was_declared_absent() {
+    let site = OneMachineMesh::new().await;
+    site.module("web", &[("a", "one")], staged());
+    site.add_entry(json!({"path": "/etc/main", "owner-at-runtime": "absent"}));
+    site.assign("web");
+    site.0.ok(APPLY).await;
+    site.module("web", &[("a", "one")], staged());
+    site.0.ok(APPLY).await;
+    assert_eq!(site.files(), "one");
+
+    site.command("healthy", "! test -e main || { echo main is back >&2; exit 1; }");
+    site.module("web", &[("a", "one"), ("main", "ours")], staged());
+    site.0.fails(APPLY, "main is back").await;
+    site.has_files("one").await;
+}
+
+#[tokio::test]
 async fn deletion_is_validated_and_rolled_back() {
     let site = OneMachineMesh::new().await;
     site.module("web", &[("a", "one")], staged());
@@ -166,10 +200,8 @@ async fn fixed_mesh_has_the_same_choices() {
     let common = format!("--node web1 --socket fill.sock --server {address} --pin {pin}");
     let access =
         format!("--client {} --root {1} --prefix {1}", rustix::process::geteuid().as_raw(), root.display());
-    team.start(
-        "engine",
-        &format!("engine {common} --state-dir engine --creds mesh/accounts/engine.web1 {access}"),
-    );
+    let engine = format!("engine {common} --state-dir engine --creds mesh/accounts/engine.web1 {access}");
+    team.start("engine", &engine);
     team.start(
         "node",
         &format!("node {common} --state-dir client --creds mesh/accounts/provisioner.web1 --allow-root"),
@@ -179,7 +211,7 @@ async fn fixed_mesh_has_the_same_choices() {
     team.write("full.json", json!({"files": [file]}).to_string());
     team.write("empty.json", "{}");
     team.write("templates/main", "ours\n");
-    let site = OneMachineMesh(team);
+    let mut site = OneMachineMesh(team);
 
     for removal in ["unassign web1 web", "assign web1 web --module empty.json --templates templates"] {
         for (choice, files) in [("--restore", "packaged"), ("--keep-files", "ours")] {
@@ -194,6 +226,18 @@ async fn fixed_mesh_has_the_same_choices() {
             site.has_files(files).await;
         }
     }
+
+    // An engine that is down only sees the last of two changes.
+    site.0.sh("rm web1/root/etc/main");
+    site.0.ok("assign web1 web --module full.json --templates templates").await;
+    site.has_files("ours").await;
+    site.0.kill("engine");
+    site.0.ok("assign web1 web --module empty.json --templates templates --keep-files").await;
+    site.0
+        .write("other.json", r#"{"files":[{"path":"/etc/a","template":"main","owner-at-runtime":"owned"}]}"#);
+    site.0.ok("assign web1 web --module other.json --templates templates").await;
+    site.0.start("engine", &engine);
+    site.has_files("ours ours").await;
 }
 
 #[tokio::test]

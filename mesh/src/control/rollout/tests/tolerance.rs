@@ -17,7 +17,9 @@ impl Run {
     }
 
     fn damage(&self, node: &str, damage: Release) {
-        self.world.borrow_mut().machines.get_mut(node).unwrap().damage = Some(damage);
+        let mut world = self.world.borrow_mut();
+        let machine = world.machines.get_mut(node).unwrap();
+        (machine.damage, machine.was_damaged) = (Some(damage), true);
     }
 
     fn in_state(&self, state: MachineState) -> Vec<String> {

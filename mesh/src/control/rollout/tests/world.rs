@@ -58,6 +58,8 @@ pub(super) struct Machine {
     pub applied_at: Instant,
     /// The release whose lasting damage it has.
     pub damage: Option<Release>,
+    /// The damage is older than the rollout, so no rollback can undo it.
+    pub was_damaged: bool,
     pub has_check: bool,
 }
 
@@ -124,6 +126,7 @@ impl World {
             given: Release::Old,
             applied_at: now,
             damage: None,
+            was_damaged: false,
             has_check: true,
         };
         Self {
@@ -211,7 +214,10 @@ impl World {
             let machine = &self.machines[node];
             let is_true = match said.shown_state() {
                 MachineState::Healthy => machine.given != Release::Old && machine.has_worked(MIN_HEALTHY),
-                MachineState::Restored => machine.given == Release::Old && machine.has_worked(Duration::ZERO),
+                MachineState::Restored => {
+                    machine.given == Release::Old
+                        && (machine.has_worked(Duration::ZERO) || machine.was_damaged)
+                }
                 MachineState::Failed | MachineState::Unconfirmed => !machine.has_worked(Duration::ZERO),
                 _ => true,
             };
