@@ -256,7 +256,8 @@ async fn own_certificates_get_no_ca() {
 }
 
 #[tokio::test]
-async fn last_release_is_refused_and_keeps_its_own_mesh_slow() {
+#[ignore = "long: builds the last release"]
+async fn last_release_is_refused_and_keeps_its_own_mesh() {
     let mut team = Team::empty(1);
     let (old, new) = (last_release(), team.program.clone());
     team.ok(&format!("init --site fixed --server {}", remote(&team))).await;
