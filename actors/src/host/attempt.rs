@@ -317,7 +317,7 @@ impl Attempt {
     /// Whether we have reprovisioned the server, which is therefore out of service. A pause then doesn't stop the
     /// attempt.
     pub(super) fn is_in_renewal(&self) -> bool {
-        self.context.rollout.records.is_in_renewal(&self.identity)
+        self.context.rollout.records.renewal_status(&self.identity).is_some()
     }
 
     pub(super) fn is_committed(&self) -> bool {

@@ -84,9 +84,7 @@ impl Attempt {
     /// Slow start ignores such a change, and no authorization check follows it.
     fn is_handover(&self, reply: &HelperReply) -> bool {
         let records = &self.context.rollout.records;
-        let is_forced =
-            records.is_in_renewal(&self.identity) && !records.is_in_unforced_renewal(&self.identity);
-        is_forced
+        records.renewal_status(&self.identity).is_some_and(|renewal| renewal.is_forced)
             && self
                 .context
                 .settings

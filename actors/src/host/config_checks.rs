@@ -13,9 +13,6 @@
 //!   only logged.
 //! - `require_confirmable`: with `strict` and the canary rollout, the server would join none of the collectives in
 //!   which we look for it.
-//!
-//! `decision` and `reply` both mean the response of the rules or the helper, and `recipient()` is what the server has
-//! sent, such as its new key. `is_in_renewal` means that we have reprovisioned the server.
 
 use quartermaster_proto::helper::HelperReply;
 
@@ -23,6 +20,7 @@ use super::attempt::{Attempt, AttemptStop};
 use super::configuration::HelperWish;
 use crate::model::network::{BrokerSettings, Departure, NetworkName};
 use crate::model::{AttemptError, AttemptOutcome};
+use crate::renewal::status::RenewalStatus;
 
 impl Attempt {
     /// Ends the attempt if the configuration is unusable, would take a running server out of our reach, or its broker
@@ -42,14 +40,16 @@ impl Attempt {
         self.defer_if_unreachable(reply).await
     }
 
+    /// The server's renewal. If `reply` renames the server, it may also have been reprovisioned under that name.
+    pub(super) fn renewals(&self, reply: &HelperReply) -> Vec<RenewalStatus> {
+        let serves_as = reply.serves_as();
+        self.context.rollout.records.renewal_statuses(std::iter::once(&self.identity).chain(&serves_as))
+    }
+
     /// How the configuration would take a server that we have reprovisioned out of our reach, without `--force`.
     fn unforced_departure(&self, reply: &HelperReply) -> Option<Departure> {
-        let rollout = &self.context.rollout;
-        let serves_as = reply.serves_as();
-        let mut names = std::iter::once(&self.identity).chain(&serves_as);
-
-        let name = names.find(|name| rollout.records.is_in_unforced_renewal(name))?;
-        rollout.forecaster.departure(name, BrokerSettings::of(reply))
+        let renewal = self.renewals(reply).into_iter().find(|renewal| !renewal.is_forced)?;
+        self.context.rollout.forecaster.departure(&renewal.name, BrokerSettings::of(reply))
     }
 
     /// The network of the response's configuration, if that is acceptable and the network is unreachable at the moment.
@@ -67,20 +67,23 @@ impl Attempt {
     pub(super) fn check_reply(&self, reply: &HelperReply) -> Result<(), AttemptError> {
         let settings = &self.context.settings;
         let now = (self.context.wall_ms)() / 1000;
+        let renewals = self.renewals(reply);
+        let own = renewals.iter().find(|renewal| renewal.name == self.identity);
 
         // Even without `strict`, a server gets no bad configuration if there is an alternative: it can be rolled
         // back, or this is its emergency renewal and it can wait in provisioning mode.
-        if self.is_in_renewal()
+        if let Some(renewal) = own
             && let Err(error) = settings.require_usable_and_renewable(reply, self.recipient(), now)
-            && (self.waits_after_emergency_renewal() || self.has_rollback_snapshot())
+            && (self.waits_after_emergency_renewal(renewal) || self.has_rollback_snapshot())
         {
             return Err(error);
         }
-        self.reject_lockout(reply)?;
-        settings.check_reply(reply, self.recipient(), self.is_forced(reply), now)?;
+        self.reject_lockout(reply, &renewals)?;
+        let is_forced = renewals.iter().any(|renewal| renewal.is_forced);
+        settings.check_reply(reply, self.recipient(), is_forced, now)?;
         // For a reprovisioned server, the preflight check has covered the collectives, and `reprovision --force` may
         // have overruled it.
-        if self.is_in_renewal() { Ok(()) } else { settings.require_confirmable(reply) }
+        if own.is_some() { Ok(()) } else { settings.require_confirmable(reply) }
     }
 
     /// Keeps the server in provisioning mode while we can't reach the network to which the configuration sends it.
@@ -98,23 +101,16 @@ impl Attempt {
 
     /// Fails if this configuration would lock out a server that we have reprovisioned, unless an operator has forced
     /// that. In provisioning mode, the server can at least be reached.
-    pub(super) fn reject_lockout(&self, reply: &HelperReply) -> Result<(), AttemptError> {
-        // If the configuration renames the server, it may have been reprovisioned under that name.
-        let serves_as = reply.serves_as();
-        let mut names = std::iter::once(&self.identity).chain(&serves_as);
-        if !names.any(|name| self.context.rollout.records.is_in_unforced_renewal(name)) {
+    pub(super) fn reject_lockout(
+        &self,
+        reply: &HelperReply,
+        renewals: &[RenewalStatus],
+    ) -> Result<(), AttemptError> {
+        if renewals.iter().all(|renewal| renewal.is_forced) {
             return Ok(());
         }
 
         self.context.settings.require_usable(reply, self.recipient(), (self.context.wall_ms)() / 1000)
-    }
-
-    /// Whether an operator has reprovisioned the server with `--force`, under its name or the one that `reply` gives it.
-    pub(super) fn is_forced(&self, reply: &HelperReply) -> bool {
-        let records = &self.context.rollout.records;
-        let serves_as = reply.serves_as();
-        let mut names = std::iter::once(&self.identity).chain(&serves_as);
-        names.any(|name| records.is_in_renewal(name) && !records.is_in_unforced_renewal(name))
     }
 
     /// Whether this is an emergency renewal that was expected to fail, so that the server should wait in provisioning
@@ -123,7 +119,7 @@ impl Attempt {
     /// The exception is a server whose action policy, as we last sent it, seemed to deny our reprovision request. That
     /// was then the expected failure, and it has not happened: the server is in provisioning mode, so it has accepted
     /// the request.
-    fn waits_after_emergency_renewal(&self) -> bool {
+    fn waits_after_emergency_renewal(&self, renewal: &RenewalStatus) -> bool {
         let rollout = &self.context.rollout;
         let network = rollout.records.network_of(&self.identity);
         // Our client identity in the server's network, which its policy has to allow.
@@ -135,6 +131,6 @@ impl Attempt {
                 .is_some_and(|policy| policy.allows(&caller) == Some(false))
         };
 
-        rollout.records.is_failure_foreseen(&self.identity) && !was_refusal_expected()
+        renewal.is_failure_foreseen && !renewal.is_forced && !was_refusal_expected()
     }
 }

@@ -48,7 +48,7 @@ impl Attempt {
         // trust our CA. The earlier checks of the configuration could not see that without the certificate.
         if has_own_roots && self.server.is_certified && !upgrades {
             // Fails only for a reprovisioned server that this configuration would lock out.
-            self.reject_lockout(&reply)?;
+            self.reject_lockout(&reply, &self.renewals(&reply))?;
         }
 
         let token = self.issue_token(&reply, None).await?;

@@ -46,13 +46,13 @@ impl Attempt {
     /// shut down.
     pub(super) async fn shutdown_for_helper(&mut self, reason: &str) -> Result<AttemptOutcome, AttemptStop> {
         let rollout = &self.context.rollout;
-        let permission = if !self.is_in_renewal() {
-            rollout.grant_shutdown(&self.identity).await
-        } else if rollout.records.may_shut_down(&self.identity) {
-            Ok(())
-        } else {
-            Err("not shut down, because that needs a reprovision request with the server's exact name"
-                .to_owned())
+        let permission = match rollout.records.renewal_status(&self.identity) {
+            None => rollout.grant_shutdown(&self.identity).await,
+            Some(renewal) if renewal.may_shut_down => Ok(()),
+            Some(_) => {
+                Err("not shut down, because that needs a reprovision request with the server's exact name"
+                    .to_owned())
+            }
         };
         if let Err(why) = permission {
             let message = if reason.is_empty() { why } else { format!("{why}: {reason}") };

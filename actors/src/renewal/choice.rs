@@ -44,17 +44,13 @@ impl Renewal {
     /// then defers the server, unless an operator has requested the renewal with `--force`.
     pub(crate) fn should_keep_waiting(&self, host: &Identity, new: &ServerCredential) -> bool {
         let now = self.records.now();
-        let records = &self.records.lock().records;
-        let Some(record) = records.get(host) else { return false };
+        let state = self.records.lock();
+        let is_protected =
+            state.renewal_status(host, now).is_some_and(|renewal| renewal.is_unforced_emergency());
+        let old_end = state.records.get(host).and_then(|record| record.credential.expires);
+        let ends_no_later = new.expires.zip(old_end).is_some_and(|(new, old)| new <= old);
 
-        let schedule = records.schedule();
-        let is_emergency_renewal =
-            record.is_reprovisioning() && schedule.is_about_to_expire(&record.credential, now);
-        let is_forced = record.request.is_some_and(|request| request.forces(now));
-        let ends_no_later = new.expires.zip(record.credential.expires).is_some_and(|(new, old)| new <= old);
-
-        // `may_lock_out` is false if Choria would return to provisioning mode by itself after its token has expired.
-        is_emergency_renewal && schedule.may_lock_out(new) && ends_no_later && !is_forced
+        is_protected && ends_no_later && state.records.schedule().may_lock_out(new)
     }
 
     /// The fleet-wide inputs of a renewal decision.

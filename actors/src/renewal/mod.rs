@@ -37,6 +37,7 @@ pub(crate) mod rollback;
 mod rollback_target;
 pub(crate) mod schedule;
 pub(crate) mod state;
+pub(crate) mod status;
 pub(crate) mod window;
 
 pub use self::requests::{LeftOut, ReprovisionOptions, ReprovisionProgress, ReprovisionReceipt};

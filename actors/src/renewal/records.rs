@@ -108,39 +108,6 @@ impl ServerStore {
         self.reprovision_failed(state, host, result, reason);
     }
 
-    /// Whether the server was reprovisioned although its provisioning was expected to fail, and no operator has
-    /// forced that.
-    ///
-    /// That happens in an emergency renewal. The attempt then lets the server wait in provisioning mode instead of
-    /// sending it an unusable configuration (`host/config_checks.rs`).
-    pub(crate) fn is_failure_foreseen(&self, host: &Identity) -> bool {
-        let is_forced =
-            |record: &ServerRecord| record.request.is_some_and(|request| request.forces(self.now()));
-        self.lock()
-            .records
-            .get(host)
-            .is_some_and(|record| record.is_reprovisioning() && record.is_foreseen() && !is_forced(record))
-    }
-
-    /// Whether we have taken the server out of service, and no operator has forced that. An attempt refuses to send
-    /// such a server a configuration that would lock it out.
-    pub(crate) fn is_in_unforced_renewal(&self, host: &Identity) -> bool {
-        // The operator's request stays in the record until the server is configured. After that, `change` has the
-        // flag. `--force` expires, so it is checked as of the start of the change, and stays in effect for that change.
-        let is_forced = |record: &ServerRecord| match (record.request, &record.change) {
-            (Some(request), Some(change)) => request.forces(change.started.seconds()),
-            (None, Some(change)) => change.is_forced,
-            (_, None) => false,
-        };
-        self.lock().records.get(host).is_some_and(|record| record.is_in_renewal() && !is_forced(record))
-    }
-
-    /// Whether an operator has reprovisioned this server by its exact name, or with `--force`.
-    pub(crate) fn may_shut_down(&self, host: &Identity) -> bool {
-        let request = self.lock().records.get(host).and_then(|record| record.request);
-        request.is_some_and(ReprovisionRequest::allows_shutdown) || !self.is_in_unforced_renewal(host)
-    }
-
     /// Stores an operator's reprovision request in a server's record, which is created if necessary.
     pub(crate) fn request(&self, state: &mut RolloutState, host: &Identity, request: ReprovisionRequest) {
         if self.is_removed(host) {

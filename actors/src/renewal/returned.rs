@@ -15,7 +15,7 @@ use quartermaster_proto::choria::Identity;
 use super::Renewal;
 use crate::renewal::diffs::ReplyDiff;
 use crate::renewal::failure_limit::KnownBadChange;
-use crate::servers::record::RecordEvent;
+use crate::servers::record::{RecordEvent, ServerRecord};
 use crate::snapshot::SentParts;
 
 /// Why an emergency renewal doesn't send its new configuration now.
@@ -64,14 +64,9 @@ impl Renewal {
     ) -> Result<(), ChangeRefusal> {
         let now = self.records.now();
         let state = &mut *self.records.lock_mut();
-        let Some(record) = state.records.get(host).filter(|record| record.is_reprovisioning()) else {
-            return Ok(());
-        };
-
-        let is_emergency = state.records.schedule().is_about_to_expire(&record.credential, now);
-        // An operator's `--force` is valid for a day.
-        let is_forced = record.request.is_some_and(|request| request.forces(now));
-        if !is_emergency || is_forced || change.is_empty() {
+        let is_protected =
+            state.renewal_status(host, now).is_some_and(|renewal| renewal.is_unforced_emergency());
+        if !is_protected || change.is_empty() {
             return Ok(());
         }
 
@@ -81,7 +76,7 @@ impl Renewal {
             None if state.has_room_for_change(revision, change) => return Ok(()),
             None => ChangeRefusal::SlowStart(change.clone()),
         };
-        if !record.is_withheld() {
+        if !state.records.get(host).is_some_and(ServerRecord::is_withheld) {
             self.records.apply(state, host, RecordEvent::Withheld(change.clone()));
         }
         Err(refusal)

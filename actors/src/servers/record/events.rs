@@ -520,7 +520,7 @@ impl ServerRecord {
     fn meeting_request(&self, change: ServerChange) -> ServerChange {
         let earlier = self.change.as_ref().and_then(|change| change.request);
         let was_forced = self.change.as_ref().is_some_and(|change| change.is_forced);
-        let is_forced = self.request.map_or(was_forced, |request| request.is_forced);
+        let is_forced = self.request.map_or(was_forced, |request| request.forces(change.started.seconds()));
         ServerChange { request: self.request.map(|request| request.at).or(earlier), is_forced, ..change }
     }
 

@@ -42,7 +42,7 @@ use crate::renewal::rollback::Rollback;
 use crate::servers::time::{DAY, UnixMillis, UnixSeconds};
 use crate::snapshot::{SealedFacts, SealedSnapshot};
 
-/// How long `--force` stays valid. The operator only accepted the risks that were known at the time.
+/// How long `--force` can start a renewal. The operator only accepted the risks that were known at the time.
 const FORCED_FOR: Duration = DAY;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,7 +127,7 @@ pub(crate) struct ServerChange {
     /// The operator's request that this change fulfills, identified by its `ReprovisionRequest::at`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<UnixMillis>,
-    /// That request was made with `--force`.
+    /// That request was made with `--force`, which was still valid when the change started.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_forced: bool,
     /// Set if the server was locked out, and has entered provisioning mode without a reprovision request.

@@ -131,11 +131,6 @@ impl ServerStore {
         Some(self.now_ms().since(record.since))
     }
 
-    /// Whether we have reprovisioned the server, and it has not been in service since.
-    pub(crate) fn is_in_renewal(&self, host: &Identity) -> bool {
-        self.lock().records.get(host).is_some_and(ServerRecord::is_in_renewal)
-    }
-
     /// The time since a server in renewal was sent its reprovision request. `None` for other servers, and if it was
     /// lost after its restart.
     ///

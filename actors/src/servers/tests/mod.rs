@@ -11,6 +11,7 @@ mod conditions;
 mod decision;
 mod events;
 mod failure_limit;
+mod force;
 mod inventory;
 mod networks;
 mod preflight;
@@ -245,7 +246,7 @@ impl SimulatedRollout {
                 false,
             );
         }
-        if rollout.records.is_in_renewal(&host) {
+        if rollout.records.renewal_status(&host).is_some() {
             let diff = ReplyDiff::of(&self.world().changes);
             if let Err(refusal) = rollout.renewal.admit_change(&host, &diff, &change.revision) {
                 let outcome = AttemptOutcome::Failed(AttemptError::UnfitReply(refusal.to_string()));
