@@ -8,13 +8,12 @@ use actix::{Actor, Addr, Context, Handler};
 use ed25519_dalek::{Signer as _, SigningKey};
 use quartermaster_actors::broker::{AgentCall, LinkError};
 use quartermaster_actors::control::RunState;
-use quartermaster_actors::host::TokenRefusal;
 use quartermaster_actors::host::{
     AttemptContext, AttemptEvent, AttemptProgress, AttemptReport, AttemptSettings, AttemptStart, ClaimEnd,
     ClaimPort, ClaimedHost, Commitment, Features, HostProvisioner, LinkPort, Resume, StopAttempt, VaultPort,
 };
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::model::FailureReason;
+use quartermaster_actors::model::AttemptError;
 use quartermaster_actors::testing::{FakeFleet, FakeHelper, FakeHost, run_local};
 use quartermaster_actors::vault::{IssuedCertificate, SealedKey};
 use quartermaster_common::supervise::{ChildExited, ChildId, Ending, ExitCause, ExitNotice, Force};
@@ -299,9 +298,9 @@ impl LinkPort for LateKey {
 }
 
 impl VaultPort for LateKey {
-    fn verify_token(&self, _: String) -> Boxed<Result<Box<ProvisioningClaims>, TokenRefusal>> {
+    fn verify_token(&self, _: String) -> Boxed<Result<Box<ProvisioningClaims>, AttemptError>> {
         let message = "there is no token to verify".to_owned();
-        Box::pin(async { Err(TokenRefusal { reason: FailureReason::InvalidJwt, message }) })
+        Box::pin(async { Err(AttemptError::invalid_token(message)) })
     }
 
     fn sign_token(&self, _: ServerTokenOrder, _: Option<i64>) -> Boxed<Result<SecretString, String>> {

@@ -34,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, info_span};
 use zeroize::Zeroizing;
 
-use super::ports::{ClaimEnd, ClaimedHost, TokenRefusal};
+use super::ports::{ClaimEnd, ClaimedHost};
 use super::progress::AttemptProgress;
 use super::resume::ResumeState;
 use super::rollback_deadline::OutageClock;
@@ -140,12 +140,6 @@ impl From<AttemptOutcome> for AttemptStop {
 impl From<AttemptError> for AttemptStop {
     fn from(error: AttemptError) -> Self {
         Self::Failed(error)
-    }
-}
-
-impl From<TokenRefusal> for AttemptStop {
-    fn from(TokenRefusal { reason, message }: TokenRefusal) -> Self {
-        Self::Failed(AttemptError::Token { reason, message })
     }
 }
 

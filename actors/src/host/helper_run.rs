@@ -15,8 +15,7 @@ use super::attempt::{Attempt, AttemptStop};
 use super::configuration::HelperWish;
 use super::ports::{HelperAnswer, HelperFailure};
 use crate::journal::ServerDetails;
-use crate::model::failure::{Failure, decider};
-use crate::model::{AttemptError, AttemptOutcome, FailureReason, RetryRule, Step};
+use crate::model::{AttemptError, AttemptOutcome, Step};
 
 /// Maximum length of the helper's message, in characters.
 pub(super) const MAX_MESSAGE: usize = 300;
@@ -77,16 +76,14 @@ impl Attempt {
         let run = self.context.helper.run_on(self.identity.clone(), input);
         // `wait_for_decision` gives up if the attempt is stopped, or the server is due for a rollback. In the answer,
         // `run` describes the helper's process, for the attempt's history.
-        let HelperAnswer { reply, run, failure } =
+        let HelperAnswer { reply, run } =
             self.wait_for_decision(run.instrument(info_span!("step", step = "helper"))).await?;
         self.progress.note_helper(run);
 
         let reply = match reply {
             Ok(reply) => Arc::<HelperReply>::from(reply),
             Err(HelperFailure::Paused) => return Err(AttemptOutcome::Interrupted.into()),
-            Err(HelperFailure::Failed { reason, retry }) => {
-                return Err(self.helper_failed(&reason, retry, failure));
-            }
+            Err(HelperFailure::Failed(error)) => return Err(error.into()),
         };
 
         let wish = HelperWish::of(&reply)?;
@@ -100,12 +97,9 @@ impl Attempt {
         Ok(reply)
     }
 
-    /// The error that ends the attempt because the rules or the helper have failed. `failure` is the message for
-    /// operators in separate parts, and is built from `why` if the helper's run has provided none.
-    pub(super) fn helper_failed(&self, why: &str, retry: RetryRule, failure: Option<Failure>) -> AttemptStop {
-        let reason = format!("{} failed: {why}", decider(self.context.helper.is_rules()));
-        let details = failure.unwrap_or_else(|| Failure::new(FailureReason::Helper, why));
-        AttemptError::Helper { reason, retry, details: Some(Box::new(details)) }.into()
+    /// The error that ends the attempt because the rules or the helper have failed.
+    pub(super) fn helper_failed(&self, why: &str) -> AttemptStop {
+        AttemptError::helper(self.context.helper.is_rules(), why).into()
     }
 
     fn helper_input(&self) -> Result<HelperInput, AttemptStop> {

@@ -23,9 +23,8 @@ use super::Commitment;
 use crate::broker::{AgentCall, LinkError, LinkHandle};
 use crate::helper::{FailedRun, HelperError, HelperHandle, HelperRun, RunHelper};
 use crate::journal::HelperRecord;
-use crate::model::RetryRule;
-use crate::model::failure::Failure;
 use crate::model::reason::FailureReason;
+use crate::model::{AttemptError, HelperDetails};
 use crate::rules::Rules;
 use crate::vault::{IssuedCertificate, SealedKey, VaultError, VaultHandle};
 
@@ -88,8 +87,6 @@ pub struct HelperAnswer {
     pub reply: Result<Box<HelperReply>, HelperFailure>,
     /// Details of the helper process; `None` if none was started.
     pub run: Option<HelperRecord>,
-    /// The parts of the message in `decision`, if the helper has run and failed.
-    pub(crate) failure: Option<Failure>,
 }
 
 /// Why the helper returned no decision.
@@ -97,18 +94,27 @@ pub struct HelperAnswer {
 pub enum HelperFailure {
     /// The helper was not started, because this instance is paused.
     Paused,
-    Failed {
-        reason: String,
-        retry: RetryRule,
-    },
+    Failed(AttemptError),
 }
 
-impl From<&HelperError> for HelperFailure {
-    fn from(error: &HelperError) -> Self {
-        match error {
-            HelperError::Paused { .. } => Self::Paused,
-            error => Self::Failed { reason: chain(error), retry: RetryRule::Backoff },
-        }
+impl HelperFailure {
+    pub(super) fn of(error: &HelperError, has_rules: bool) -> Self {
+        let last_line = error.stderr().last().cloned();
+        let (what, output) = match error {
+            HelperError::Paused { .. } => return Self::Paused,
+            HelperError::Exited { code, .. } => (format!("exited with status {code}"), last_line),
+            HelperError::Killed { signal, .. } => (format!("was killed by signal {signal}"), last_line),
+            HelperError::Silent { .. } => ("wrote no response".to_owned(), last_line),
+            HelperError::Provider { source, .. } => ("returned no response".to_owned(), Some(chain(source))),
+            // The last line of output predates the hang, and is shown with the attempt anyway.
+            HelperError::TimedOut { after, .. } => {
+                (format!("was stopped: it did not finish within {}", rounded(*after)), None)
+            }
+            _ => return Self::Failed(AttemptError::helper(has_rules, &chain(error))),
+        };
+
+        let details = HelperDetails { summary: format!("the helper {what}"), output };
+        Self::Failed(AttemptError::helper_with(has_rules, &chain(error), details))
     }
 }
 
@@ -143,17 +149,19 @@ impl HelperPort for HelperHandle {
 
     fn run(&self, identity: Identity, input: Vec<u8>) -> Boxed<HelperAnswer> {
         let handle = self.clone();
-        Box::pin(async move { answer_of(Self::run(&handle, RunHelper { identity, input }).await) })
+        Box::pin(async move {
+            answer_of(Self::run(&handle, RunHelper { identity, input }).await, handle.is_rules())
+        })
     }
 
     fn run_on(&self, identity: Identity, input: HelperInput) -> Boxed<HelperAnswer> {
         let handle = self.clone();
-        Box::pin(async move { answer_of(Self::run_on(&handle, identity, input).await) })
+        Box::pin(async move { answer_of(Self::run_on(&handle, identity, input).await, handle.is_rules()) })
     }
 }
 
 /// Converts the helper runner's result, and describes the run for the journal.
-fn answer_of(result: Result<HelperRun, FailedRun>) -> HelperAnswer {
+fn answer_of(result: Result<HelperRun, FailedRun>, has_rules: bool) -> HelperAnswer {
     match result {
         Ok(run) => {
             let record = HelperRecord {
@@ -163,33 +171,12 @@ fn answer_of(result: Result<HelperRun, FailedRun>) -> HelperAnswer {
                 took_ms: whole_ms(run.took),
                 stderr: run.stderr_tail,
             };
-            HelperAnswer { reply: Ok(Box::new(run.reply)), run: Some(record), failure: None }
+            HelperAnswer { reply: Ok(Box::new(run.reply)), run: Some(record) }
         }
-        Err(FailedRun { error, took }) => HelperAnswer {
-            run: failed_run(&error, took),
-            reply: Err(HelperFailure::from(&error)),
-            failure: failure_of(&error),
-        },
+        Err(FailedRun { error, took }) => {
+            HelperAnswer { run: failed_run(&error, took), reply: Err(HelperFailure::of(&error, has_rules)) }
+        }
     }
-}
-
-/// The failure without the helper's command, and with its last line of output as a separate part. `None` if the
-/// error's own message is more informative.
-fn failure_of(error: &HelperError) -> Option<Failure> {
-    let last_line = error.stderr().last().cloned();
-    // `foreign` is text from the helper itself, which is quoted apart from our own message.
-    let (what, foreign) = match error {
-        HelperError::Exited { code, .. } => (format!("exited with status {code}"), last_line),
-        HelperError::Killed { signal, .. } => (format!("was killed by signal {signal}"), last_line),
-        HelperError::Silent { .. } => ("wrote no response".to_owned(), last_line),
-        HelperError::Provider { source, .. } => ("returned no response".to_owned(), Some(chain(source))),
-        // The last line of output predates the hang, and is shown with the attempt anyway.
-        HelperError::TimedOut { after, .. } => {
-            (format!("was stopped: it did not finish within {}", rounded(*after)), None)
-        }
-        _ => return None,
-    };
-    Some(Failure::new(FailureReason::Helper, &format!("the helper {what}")).quoting(foreign.as_deref()))
 }
 
 /// Describes a failed helper run; `None` if no process was started.
@@ -217,31 +204,23 @@ fn failed_run(error: &HelperError, took: Duration) -> Option<HelperRecord> {
     Some(HelperRecord { exit, ending, took_ms: whole_ms(took), stderr: error.stderr().to_vec() })
 }
 
-/// Why a provisioning token was refused.
-#[derive(Debug)]
-pub struct TokenRefusal {
-    pub reason: FailureReason,
-    pub message: String,
-}
-
-impl From<VaultError> for TokenRefusal {
-    fn from(error: VaultError) -> Self {
-        let (reason, message) = match error {
-            VaultError::Verify(TokenError::Expired { at, now }) => {
-                (FailureReason::ExpiredJwt, format!("expired {}, and now is {}", rfc3339(at), rfc3339(now)))
-            }
-            VaultError::Verify(why) => (FailureReason::InvalidJwt, chain(&why)),
-            // Our own key is unusable or the vault has failed, which says nothing about the server's token.
-            other => (FailureReason::Signing, chain(&other)),
-        };
-        Self { reason, message }
-    }
+/// Why the vault has not accepted a provisioning token.
+fn token_refusal(error: VaultError) -> AttemptError {
+    let (reason, message) = match error {
+        VaultError::Verify(TokenError::Expired { at, now }) => {
+            (FailureReason::ExpiredJwt, format!("expired {}, and now is {}", rfc3339(at), rfc3339(now)))
+        }
+        VaultError::Verify(why) => (FailureReason::InvalidJwt, chain(&why)),
+        // Our own key is unusable or the vault has failed, which says nothing about the server's token.
+        other => (FailureReason::Signing, chain(&other)),
+    };
+    AttemptError::Token { reason, message }
 }
 
 /// Does the work that needs the deployment's keys, so that an attempt never holds them.
 pub trait VaultPort: Send + Sync {
     /// Verifies a server's provisioning token.
-    fn verify_token(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, TokenRefusal>>;
+    fn verify_token(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, AttemptError>>;
 
     /// Signs a server's token. `until` limits its expiry, in Unix seconds.
     fn sign_token(&self, order: ServerTokenOrder, until: Option<i64>) -> Boxed<Result<SecretString, String>>;
@@ -260,9 +239,9 @@ pub trait VaultPort: Send + Sync {
 }
 
 impl VaultPort for VaultHandle {
-    fn verify_token(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, TokenRefusal>> {
+    fn verify_token(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, AttemptError>> {
         let handle = self.clone();
-        Box::pin(async move { Ok(Box::new(handle.verify_provisioning(jwt).await?)) })
+        Box::pin(async move { handle.verify_provisioning(jwt).await.map(Box::new).map_err(token_refusal) })
     }
 
     fn sign_token(&self, order: ServerTokenOrder, until: Option<i64>) -> Boxed<Result<SecretString, String>> {

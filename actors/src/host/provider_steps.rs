@@ -41,7 +41,7 @@ use super::attempt::{Attempt, AttemptStop};
 use super::step_port::ServerStepPort;
 use super::step_roots::helper_root;
 use crate::journal::is_displayable_setting;
-use crate::model::{AttemptError, AttemptOutcome, RetryRule, Step};
+use crate::model::{AttemptError, AttemptOutcome, Step};
 use crate::rules::interpret_step;
 
 /// Number of tries for each undo call in one attempt.
@@ -81,7 +81,7 @@ impl Attempt {
         let inventory = self.server.inventory.as_ref().map(|inventory| inventory.raw.get().to_owned());
         let lookup = self.context.helper.look_up(self.server_input(inventory.unwrap_or_default())?);
         let found = self.wait_for_decision(lookup).await?;
-        self.server.row = found.map_err(|reason| self.helper_failed(&reason, RetryRule::Backoff, None))?;
+        self.server.row = found.map_err(|reason| self.helper_failed(&reason))?;
         Ok(())
     }
 

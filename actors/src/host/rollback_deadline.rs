@@ -19,7 +19,7 @@ use quartermaster_providers::steps::EntryState;
 use tokio::time::{Instant, timeout};
 
 use super::attempt::{Attempt, AttemptStop};
-use crate::model::{AttemptError, RetryRule, Step};
+use crate::model::{AttemptError, Step};
 
 /// How often a wait checks its deadline.
 const TICK: Duration = Duration::from_secs(1);
@@ -81,7 +81,7 @@ impl OutageClock {
 impl Attempt {
     /// Waits for the helper or the rules, unless the attempt is stopped or the server is due for a rollback.
     pub(super) async fn wait_for_decision<T>(&self, work: impl Future<Output = T>) -> Result<T, AttemptStop> {
-        let failure = |why: Overdue| self.helper_failed(&why.to_string(), RetryRule::Backoff, None);
+        let failure = |why: Overdue| self.helper_failed(&why.to_string());
         self.unless_stopped(self.wait_until_overdue(work, failure)).await?
     }
 

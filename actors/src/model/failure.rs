@@ -1,11 +1,5 @@
-//! A failed provisioning attempt in structured form: the reason, the failed step, our description, and any text
-//! from a server, helper or provider. The journal stores a `Failure`, and `Failure::detail` formats it for all user
-//! interfaces.
-//!
-//! [`AttemptError`] has the complete message for the log and the API. No code parses that message to recover the
-//! parts. All text is escaped and truncated when a `Failure` is created.
-//!
-//! A *reason* is the kind of failure by which operators see servers grouped, and a *cause* is its metric label.
+//! The form in which the journal stores an [`AttemptError`], and from which all user interfaces show it: the reason,
+//! the failed step, our description, and any text from a server, helper or provider. All text is escaped and truncated.
 
 use quartermaster_kit::text::escape_bounded;
 use serde::{Deserialize, Serialize};
@@ -15,7 +9,7 @@ use super::reason::FailureReason;
 use super::{AttemptError, Step};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failure {
+pub(crate) struct Failure {
     pub reason: FailureReason,
     step: Option<FailedStep>,
     /// What has happened, in our words.
@@ -34,48 +28,39 @@ enum FailedStep {
 }
 
 impl Failure {
-    pub fn new(reason: FailureReason, what: &str) -> Self {
-        Self { reason, step: None, what: escape_bounded(what, MAX_ERROR), foreign: None }
-    }
+    pub(crate) fn of(error: &AttemptError) -> Self {
+        let call =
+            |step: &Step, tries: &u32| Some(FailedStep::Call { name: step.name().to_owned(), tries: *tries });
+        let provider = |name: &String| Some(FailedStep::Provider { name: name.clone() });
 
-    pub fn quoting(self, foreign: Option<&str>) -> Self {
-        Self { foreign: foreign.map(|text| escape_bounded(text, MAX_ERROR)), ..self }
-    }
-
-    pub(crate) fn in_call(self, step: Step, tries: u32) -> Self {
-        Self { step: Some(FailedStep::Call { name: step.name().to_owned(), tries }), ..self }
-    }
-
-    pub fn of(error: &AttemptError) -> Self {
-        let new = |what: &str| Self::new(error.reason(), what);
-        let of_provider = |name: &str, what: &str, said: &str| Self {
-            step: Some(FailedStep::Provider { name: name.to_owned() }),
-            ..new(what).quoting(Some(said))
-        };
-
-        match error {
+        let (step, what, foreign): (_, &str, _) = match error {
             AttemptError::Call { step, tries, refusal: Some(refusal), .. } => {
-                new("the server refused").in_call(*step, *tries).quoting(Some(refusal))
+                (call(step, tries), "the server refused", Some(refusal))
             }
-            AttemptError::Helper { details: Some(details), .. } => (**details).clone(),
-            AttemptError::Call { step, tries, reason, .. } => new(reason).in_call(*step, *tries),
+            AttemptError::Call { step, tries, reason, .. } => (call(step, tries), reason, None),
+            AttemptError::Helper { details: Some(details), .. } => {
+                (None, &details.summary, details.output.as_ref())
+            }
             AttemptError::InvalidReply { step, reason } => {
-                new(&format!("{} returned an invalid reply", step.name())).quoting(Some(reason))
+                (None, &format!("{} returned an invalid reply", step.name()), Some(reason))
             }
-            AttemptError::ProviderStep { step, error } => of_provider(step, "failed", error),
+            AttemptError::ProviderStep { step, error } => (provider(step), "failed", Some(error)),
             AttemptError::ProviderStepUnknown { step, error } => {
-                of_provider(step, "has an unknown outcome", error)
+                (provider(step), "has an unknown outcome", Some(error))
             }
             AttemptError::Token { message: what, .. }
             | AttemptError::KeyProof(what)
             | AttemptError::Csr(what)
-            | AttemptError::UnfitReply(what) => new(what),
-            other => new(&other.to_string()),
-        }
+            | AttemptError::UnfitReply(what) => (None, what, None),
+            other => (None, &other.to_string(), None),
+        };
+
+        let bounded = |text: &str| escape_bounded(text, MAX_ERROR);
+        Self { reason: error.reason(), step, what: bounded(what), foreign: foreign.map(|text| bounded(text)) }
     }
 
     /// Formats the failure as one line, with the most informative part first.
-    pub fn detail(&self) -> String {
+    pub(crate) fn detail(&self) -> String {
         let what = &self.what;
         match (&self.step, &self.foreign) {
             (Some(FailedStep::Call { name, tries }), foreign) => {

@@ -30,7 +30,7 @@ pub use keys::{HostKeys, InstanceKeys, KeySet};
 pub use link::LinkEvent;
 pub use network::{NetworkDirectory, NetworkName, NetworkProblem, how_to_declare};
 pub use outcome::{AttemptError, AttemptOutcome, RetryRule};
-pub(crate) use outcome::{CallFailure, PendingMachine};
+pub(crate) use outcome::{CallFailure, HelperDetails, PendingMachine};
 pub use pause::PausedBy;
 pub(crate) use peer_deadlines::PeerDeadlines;
 pub(crate) use preflight::PartChange;

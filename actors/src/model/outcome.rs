@@ -10,7 +10,7 @@ use quartermaster_common::text::counted;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::attestation::MachineKey;
 
-use super::failure::Failure;
+use super::failure::decider;
 use crate::model::reason::FailureReason;
 use crate::model::{AttemptResult, Step};
 
@@ -173,6 +173,20 @@ pub enum CallFailure {
     Other,
 }
 
+impl CallFailure {
+    const fn reason(self) -> FailureReason {
+        match self {
+            Self::NoReply => FailureReason::NoReply,
+            Self::Refused => FailureReason::Refused,
+            Self::WrongToken => FailureReason::WrongToken,
+            Self::InvalidReply => FailureReason::InvalidReply,
+            Self::TooLarge => FailureReason::UnfitReply,
+            Self::Disconnected => FailureReason::Connection,
+            Self::Other => FailureReason::Internal,
+        }
+    }
+}
+
 /// Why an attempt failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AttemptError {
@@ -211,7 +225,7 @@ pub enum AttemptError {
     Csr(String),
     /// `reason` begins with who has failed: the helper or the rules.
     #[error("{reason}")]
-    Helper { reason: String, retry: RetryRule, details: Option<Box<Failure>> },
+    Helper { reason: String, retry: RetryRule, details: Option<HelperDetails> },
     #[error("the rules or the helper produced an empty configuration")]
     EmptyConfiguration,
     #[error("could not issue the server's token: {0}")]
@@ -272,11 +286,37 @@ pub enum AttemptError {
     RestartLost,
 }
 
+/// A failure of the rules or the helper, in the parts that operators see.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HelperDetails {
+    /// What has happened, without the helper's command.
+    pub(crate) summary: String,
+    /// The last line that the helper has written, or its error.
+    pub(crate) output: Option<String>,
+}
+
 pub(super) fn attempts(count: u32) -> String {
     counted(count, "attempt", "attempts")
 }
 
+/// How a failure is counted, shown and retried.
+struct FailureClass {
+    cause: &'static str,
+    reason: FailureReason,
+    retry: RetryRule,
+}
+
 impl AttemptError {
+    /// The rules, or else the helper, have failed for the reason `why`.
+    pub fn helper(has_rules: bool, why: &str) -> Self {
+        Self::helper_with(has_rules, why, HelperDetails { summary: why.to_owned(), output: None })
+    }
+
+    pub(crate) fn helper_with(has_rules: bool, why: &str, details: HelperDetails) -> Self {
+        let reason = format!("{} failed: {why}", decider(has_rules));
+        Self::Helper { reason, retry: RetryRule::Backoff, details: Some(details) }
+    }
+
     /// The server's provisioning.jwt is missing or malformed.
     pub const fn invalid_token(message: String) -> Self {
         Self::Token { reason: FailureReason::InvalidJwt, message }
@@ -299,100 +339,54 @@ impl AttemptError {
         "stuck",
     ];
 
+    const fn class(&self) -> FailureClass {
+        use FailureReason as Reason;
+        use RetryRule::{AttemptLost, Backoff, NotItsFault, Operator};
+
+        let (cause, reason, retry) = match self {
+            Self::Call { step, kind, .. } => (step.name(), kind.reason(), Backoff),
+            Self::Connection { .. } => ("connection", Reason::Connection, NotItsFault),
+            Self::InvalidReply { step, .. } => (step.name(), Reason::InvalidReply, Backoff),
+            Self::Token { reason, .. } => ("token", *reason, Backoff),
+            Self::KeyProof(_) | Self::KeyReplaced => ("key_proof", Reason::KeyProof, Backoff),
+            Self::Csr(_) => ("csr", Reason::Csr, Backoff),
+            Self::Helper { retry, .. } => (Step::Helper.name(), Reason::Helper, *retry),
+            Self::EmptyConfiguration => ("empty_configuration", Reason::UnfitReply, Backoff),
+            Self::ServerToken(_) => (Step::ServerToken.name(), Reason::Signing, Backoff),
+            Self::Certificate(_) => (Step::Certificate.name(), Reason::Signing, Backoff),
+            Self::UnfitReply(_) => ("unfit_reply", Reason::UnfitReply, Backoff),
+            Self::SealKey(_) => (Step::SealKey.name(), Reason::Signing, Backoff),
+            Self::Update { .. } => (Step::Update.name(), Reason::Update, Backoff),
+            Self::ProviderStep { .. } => ("step", Reason::Step, Backoff),
+            Self::ProviderStepUnknown { .. } | Self::NotUndone { asks_operator: true, .. } => {
+                ("step_unknown", Reason::StepUnknown, Operator)
+            }
+            Self::NotUndone { .. } => (Step::Undo.name(), Reason::Undo, Backoff),
+            // These two count like a lost reply to the restart: the server may still start with its new configuration.
+            Self::AuthorityLost => (Step::Restart.name(), Reason::Internal, Backoff),
+            Self::RestartLost => (Step::Restart.name(), Reason::Internal, AttemptLost),
+            Self::Conflict => ("conflict", Reason::Conflict, Backoff),
+            Self::Duplicate => ("duplicate", Reason::Duplicate, Backoff),
+            Self::CameBack => ("came_back", Reason::CameBack, Backoff),
+            Self::ActorEnded(_) => ("actor", Reason::Internal, AttemptLost),
+            Self::ActorStuck => ("stuck", Reason::Internal, AttemptLost),
+        };
+        FailureClass { cause, reason, retry }
+    }
+
     /// The cause, one of a fixed set. Servers are grouped by it, and it is a metric label.
     pub const fn cause(&self) -> &'static str {
-        match self {
-            Self::Call { step, .. } | Self::InvalidReply { step, .. } => step.name(),
-            Self::Connection { .. } => "connection",
-            Self::Token { .. } => "token",
-            Self::KeyProof(_) | Self::KeyReplaced => "key_proof",
-            Self::Csr(_) => "csr",
-            Self::Helper { .. } => Step::Helper.name(),
-            Self::EmptyConfiguration => "empty_configuration",
-            Self::ServerToken(_) => Step::ServerToken.name(),
-            Self::Certificate(_) => Step::Certificate.name(),
-            Self::UnfitReply(_) => "unfit_reply",
-            Self::SealKey(_) => Step::SealKey.name(),
-            Self::Update { .. } => Step::Update.name(),
-            Self::ProviderStep { .. } => "step",
-            Self::ProviderStepUnknown { .. } | Self::NotUndone { asks_operator: true, .. } => "step_unknown",
-            Self::NotUndone { .. } => Step::Undo.name(),
-            // As for a lost reply to the restart: the server may still start with its new configuration.
-            Self::AuthorityLost | Self::RestartLost => Step::Restart.name(),
-            Self::Conflict => "conflict",
-            Self::Duplicate => "duplicate",
-            Self::CameBack => "came_back",
-            Self::ActorEnded(_) => "actor",
-            Self::ActorStuck => "stuck",
-        }
+        self.class().cause
     }
 
     /// The reason that operators see.
-    ///
-    /// The error doesn't show whether a rejected provisioning token has expired, so the token counts as invalid
-    /// here. The attempt records an expiry separately.
     pub(crate) const fn reason(&self) -> FailureReason {
-        match self {
-            Self::Call { kind, .. } => match kind {
-                CallFailure::NoReply => FailureReason::NoReply,
-                CallFailure::Refused => FailureReason::Refused,
-                CallFailure::WrongToken => FailureReason::WrongToken,
-                CallFailure::InvalidReply => FailureReason::InvalidReply,
-                CallFailure::TooLarge => FailureReason::UnfitReply,
-                CallFailure::Disconnected => FailureReason::Connection,
-                CallFailure::Other => FailureReason::Internal,
-            },
-            Self::Connection { .. } => FailureReason::Connection,
-            Self::InvalidReply { .. } => FailureReason::InvalidReply,
-            Self::Token { reason, .. } => *reason,
-            Self::KeyProof(_) | Self::KeyReplaced => FailureReason::KeyProof,
-            Self::Csr(_) => FailureReason::Csr,
-            Self::Helper { .. } => FailureReason::Helper,
-            Self::EmptyConfiguration | Self::UnfitReply(_) => FailureReason::UnfitReply,
-            Self::ServerToken(_) | Self::Certificate(_) | Self::SealKey(_) => FailureReason::Signing,
-            Self::Update { .. } => FailureReason::Update,
-            Self::ProviderStep { .. } => FailureReason::Step,
-            Self::ProviderStepUnknown { .. } | Self::NotUndone { asks_operator: true, .. } => {
-                FailureReason::StepUnknown
-            }
-            Self::NotUndone { .. } => FailureReason::Undo,
-            Self::Conflict => FailureReason::Conflict,
-            Self::Duplicate => FailureReason::Duplicate,
-            Self::CameBack => FailureReason::CameBack,
-            Self::AuthorityLost | Self::RestartLost | Self::ActorEnded(_) | Self::ActorStuck => {
-                FailureReason::Internal
-            }
-        }
+        self.class().reason
     }
 
     /// Whether and how the roster retries the server after this failure.
     pub const fn retry(&self) -> RetryRule {
-        match self {
-            Self::Call { .. }
-            | Self::InvalidReply { .. }
-            | Self::Token { .. }
-            | Self::KeyProof(_)
-            | Self::KeyReplaced
-            | Self::Csr(_)
-            | Self::EmptyConfiguration
-            | Self::ServerToken(_)
-            | Self::Certificate(_)
-            | Self::UnfitReply(_)
-            | Self::SealKey(_)
-            | Self::Update { .. }
-            | Self::ProviderStep { .. }
-            | Self::NotUndone { asks_operator: false, .. }
-            | Self::AuthorityLost
-            | Self::Conflict
-            | Self::Duplicate
-            | Self::CameBack => RetryRule::Backoff,
-            Self::Helper { retry, .. } => *retry,
-            Self::Connection { .. } => RetryRule::NotItsFault,
-            Self::ActorEnded(_) | Self::ActorStuck | Self::RestartLost => RetryRule::AttemptLost,
-            Self::ProviderStepUnknown { .. } | Self::NotUndone { asks_operator: true, .. } => {
-                RetryRule::Operator
-            }
-        }
+        self.class().retry
     }
 
     /// Whether the helper or our own keys are the cause, so that other servers would fail too.

@@ -21,12 +21,11 @@ use crate::broker::{AgentCall, LinkError};
 use crate::control::RunStateReceiver;
 use crate::discovery::DiscoveryPort;
 use crate::host::{
-    AttemptContext, AttemptSettings, HelperAnswer, HelperFailure, HelperPort, LinkPort, TokenRefusal,
-    VaultPort,
+    AttemptContext, AttemptSettings, HelperAnswer, HelperFailure, HelperPort, LinkPort, VaultPort,
 };
 use crate::journal::{HelperRecord, JournalHandle};
 use crate::metrics::Recorder;
-use crate::model::{FailureReason, RetryRule};
+use crate::model::AttemptError;
 use crate::vault::{IssuedCertificate, SealedKey};
 
 /// How long a call to an unreachable host takes: the timeouts of the Choria Provisioner, 20 s and 2 s.
@@ -197,7 +196,7 @@ impl HelperPort for FakeHelper {
             tokio::time::sleep(helper.takes).await;
 
             let reply = (helper.reply)(&identity).and_then(|text| {
-                let failed = |reason| HelperFailure::Failed { reason, retry: RetryRule::Backoff };
+                let failed = |why: String| HelperFailure::Failed(AttemptError::helper(false, &why));
                 decode_reply(text.as_bytes()).map(Box::new).map_err(|error| failed(error.to_string()))
             });
 
@@ -207,7 +206,7 @@ impl HelperPort for FakeHelper {
                 took_ms: u64::try_from(helper.takes.as_millis()).unwrap_or(u64::MAX),
                 stderr: vec!["a made-up line".to_owned()],
             };
-            HelperAnswer { reply, run: Some(record), failure: None }
+            HelperAnswer { reply, run: Some(record) }
         })
     }
 }
@@ -217,9 +216,9 @@ impl HelperPort for FakeHelper {
 pub(super) struct FakeVault;
 
 impl VaultPort for FakeVault {
-    fn verify_token(&self, _: String) -> Boxed<Result<Box<ProvisioningClaims>, TokenRefusal>> {
+    fn verify_token(&self, _: String) -> Boxed<Result<Box<ProvisioningClaims>, AttemptError>> {
         let message = "this vault is empty".to_owned();
-        Box::pin(async { Err(TokenRefusal { reason: FailureReason::InvalidJwt, message }) })
+        Box::pin(async { Err(AttemptError::invalid_token(message)) })
     }
 
     fn sign_token(&self, _: ServerTokenOrder, _: Option<i64>) -> Boxed<Result<SecretString, String>> {

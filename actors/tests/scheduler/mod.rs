@@ -11,7 +11,7 @@ use quartermaster_actors::control::RunState;
 use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, SeenHost, SeenPort};
 use quartermaster_actors::host::HelperFailure;
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::model::{AttemptResult, Counts, HostState, RetryRule};
+use quartermaster_actors::model::{AttemptError, AttemptResult, Counts, HostState};
 use quartermaster_actors::scheduler::{
     CANNOT_CONFIRM, FleetSettings, FleetSnapshot, ForceHosts, ForgetOutcome, HostQuery, RetriedHosts,
     RetryPolicy, Roster, RosterSettings, Scheduler, SchedulerHandle, SharedRoster,
@@ -143,7 +143,7 @@ impl SimulatedFleet {
 }
 
 fn exit_1() -> HelperFailure {
-    HelperFailure::Failed { reason: "exit 1".into(), retry: RetryRule::Backoff }
+    HelperFailure::Failed(AttemptError::helper(false, "exit 1"))
 }
 
 fn names(prefix: &str, count: usize) -> Vec<String> {

@@ -237,11 +237,11 @@ fn a_helper_that_fails_or_cannot_be_started_fails_the_attempt_and_a_pause_does_n
         HelperError::Start { program: program(), source: std::io::ErrorKind::PermissionDenied.into() };
     for error in [HelperError::Exited { program: program(), code: 1, stderr: Vec::new() }, refused] {
         let mut failing = world(plain());
-        failing.helper = Err(HelperFailure::from(&error));
+        failing.helper = Err(HelperFailure::of(&error, false));
         assert_eq!(cause(&failing.play()), "helper", "{error}");
     }
     let mut paused = world(plain());
-    paused.helper = Err(HelperFailure::from(&HelperError::Paused { program: program() }));
+    paused.helper = Err(HelperFailure::of(&HelperError::Paused { program: program() }, false));
     assert_eq!(paused.play().outcome, AttemptOutcome::Interrupted);
 }
 

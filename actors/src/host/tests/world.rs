@@ -30,11 +30,11 @@ use crate::control::{LeadingUntil, RunState};
 use crate::host::{
     AttemptContext, AttemptEnd, AttemptEvent, AttemptProgress, AttemptReport, AttemptSettings, AttemptStart,
     ClaimPort, ClaimedHost, Commitment, Features, HelperAnswer, HelperFailure, HelperPort, HostProvisioner,
-    LinkPort, Resume, SiteSteps, TokenRefusal, VaultPort,
+    LinkPort, Resume, SiteSteps, VaultPort,
 };
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
-use crate::model::{AttemptOutcome, CALLS, FailureReason, Step};
+use crate::model::{AttemptError, AttemptOutcome, CALLS, Step};
 use crate::vault::{IssuedCertificate, SealedKey};
 
 pub(super) const ECDH: &str = "c25fab933b16b2a4589e2c2d297669b818c82881f2f9bfd08cb8fd298924a41b";
@@ -376,18 +376,16 @@ impl HelperPort for Stage {
         self.turn(Step::Helper, false);
         let reply = self.world().helper.clone();
         let reply = reply.map(|text| Box::new(decode_reply(text.as_bytes()).unwrap()));
-        Box::pin(async move { HelperAnswer { reply, run: None, failure: None } })
+        Box::pin(async move { HelperAnswer { reply, run: None } })
     }
 }
 
 impl VaultPort for Stage {
-    fn verify_token(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, TokenRefusal>> {
+    fn verify_token(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, AttemptError>> {
         self.ask("verify");
         let claims = parse_provisioning(&jwt).map(Box::new).map_err(|error| error.to_string());
         let claims = if self.world().token_ok { claims } else { Err("expired".to_owned()) };
-        Box::pin(async move {
-            claims.map_err(|message| TokenRefusal { reason: FailureReason::InvalidJwt, message })
-        })
+        Box::pin(async move { claims.map_err(AttemptError::invalid_token) })
     }
 
     fn sign_token(&self, order: ServerTokenOrder, _: Option<i64>) -> Boxed<Result<SecretString, String>> {
