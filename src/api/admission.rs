@@ -339,7 +339,7 @@ async fn accept(api: Arc<ApiContext>, request: AcceptRequest, _: Reason) -> Resu
     // A server that has got credentials under this name may keep running after it has lost the name.
     order.is_in_use = api.rollout.records.state(&name).is_some();
     let has_changed = admissions.accept_machine(&name, order).await?;
-    api.rollout.forecaster.discard_reply(&name);
+    api.rollout.records.snapshots().discard_reply(&name);
     let mut effect = saved(admissions, has_changed).await;
     if only_labels {
         return Ok(effect);

@@ -52,7 +52,8 @@ impl Attempt {
 
     /// Whether it is worth waiting for an attestation although the facts have none yet.
     fn expects_attestation(&self) -> bool {
-        let has_attested_before = || self.context.rollout.forecaster.proven_key(&self.identity).is_some();
+        let has_attested_before =
+            || self.context.rollout.records.snapshots().verified_key(&self.identity).is_some();
         self.needs_attestation()
             || self.context.rollout.records.is_bound(&self.identity)
             || (self.is_in_renewal() && has_attested_before())

@@ -126,7 +126,8 @@ impl Attempt {
         let caller = self.context.settings.replies.network.named(network.as_ref()).login();
         let was_refusal_expected = || {
             rollout
-                .forecaster
+                .records
+                .snapshots()
                 .last_policy(&self.identity)
                 .is_some_and(|policy| policy.allows(&caller) == Some(false))
         };

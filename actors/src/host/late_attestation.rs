@@ -45,14 +45,14 @@ impl Attempt {
         }
 
         let Some(fresh) = self.fresh_key() else { return };
-        let Some(snapshot) = rollout.forecaster.sealed_snapshot(&self.identity) else { return };
+        let Some(snapshot) = rollout.records.snapshots().sealed(&self.identity) else { return };
         let link = Arc::clone(&self.context.link);
         let host = self.identity.clone();
 
         actix::spawn(async move {
             if let Some(key) = late_key(link.as_ref(), &host, &fresh, told_to_restart).await {
                 // This does nothing if the record has another snapshot by now.
-                rollout.forecaster.add_proven_key(&host, &snapshot, key);
+                rollout.records.snapshots().add_verified_key(&host, &snapshot, key);
             }
         });
     }

@@ -71,8 +71,9 @@ impl Attempt {
     /// opens the gate. Fails if a failure was postponed.
     pub(super) async fn allow_rollback(&mut self) -> Result<(), AttemptStop> {
         // `unless_stopped` gives up waiting if the attempt is stopped or loses its claim.
-        self.server.earlier_facts =
-            self.unless_stopped(self.context.rollout.records.earlier_facts(&self.identity)).await?;
+        self.server.earlier_facts = self
+            .unless_stopped(self.context.rollout.records.snapshots().earlier_facts(&self.identity))
+            .await?;
         self.rollback_gate.open()
     }
 

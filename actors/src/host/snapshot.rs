@@ -72,7 +72,8 @@ impl Attempt {
         }
 
         // True if the journal can read the facts from this snapshot, and so needs no copy of its own.
-        let is_for_journal = self.context.rollout.records.prepare_journal(&self.identity, &sealed);
+        let is_for_journal =
+            self.context.rollout.records.snapshots().prepare_journal(&self.identity, &sealed);
         self.server.has_facts_in_snapshot = is_for_journal && has_facts && !snapshot.has_oversized_facts;
         Some(sealed)
     }
@@ -88,7 +89,7 @@ impl Attempt {
     /// `helper test` also finds the input of a server that was not configured.
     pub(super) fn keep_input(&self) {
         if self.server.has_unrecorded_input {
-            self.context.rollout.forecaster.keep_recent(&self.identity, self.reported());
+            self.context.rollout.records.snapshots().keep_recent(&self.identity, self.reported());
         }
     }
 

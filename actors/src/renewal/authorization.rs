@@ -168,11 +168,9 @@ impl Renewal {
         host: &Identity,
         record: &ServerRecord,
     ) -> Result<AuthorizationAnswer, Duration> {
-        // The version comes from the encrypted snapshot, because the rest of the record could be forged. `preflight_checker`,
-        // which runs preflight checks, has the keys.
+        // The version comes from the encrypted snapshot, because the rest of the record could be forged.
         let authorization_check = || {
-            let snapshot =
-                self.settings.preflight_checker.as_ref()?.keys().open(host, record.snapshot.as_ref()?)?;
+            let snapshot = self.records.snapshots().open(host, record.snapshot.as_ref()?)?;
             AuthorizationCheck::for_version(&snapshot.version)
         };
         let authorization_check = authorization_check().ok_or(DAY)?;

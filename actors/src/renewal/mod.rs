@@ -338,7 +338,7 @@ impl Renewal {
         // The check is repeated, because the inventory may have changed while the server was on the list.
         let checked = self.forecaster.preflight_before_reprovision(&host).await;
         let for_rollback = if self.records.is_rollback_enabled() {
-            self.forecaster.snapshot_with_facts(&host).await
+            self.records.snapshots().load(&host).await
         } else {
             Ok(None)
         };
@@ -469,7 +469,7 @@ impl Renewal {
         self.records.apply(state, host, RecordEvent::Reprovisioning(change));
         // Facts are normally stored apart from the record, but a rollback needs them with the snapshot.
         if let Some(loaded) = for_rollback.filter(|_| can_roll_back) {
-            self.forecaster.move_facts_into_record(state, host, loaded);
+            self.records.snapshots().move_facts_into_record(state, host, loaded);
         }
         Some(urgency)
     }

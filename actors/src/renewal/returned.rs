@@ -39,9 +39,7 @@ impl Renewal {
             (record.snapshot.clone(), record.change.as_ref()?.diff.clone(), record.is_reprovisioning())
         };
 
-        // `preflight_checker`, which runs preflight checks, has the keys of the snapshots.
-        let old =
-            sealed.and_then(|sealed| self.settings.preflight_checker.as_ref()?.keys().open(host, &sealed));
+        let old = sealed.and_then(|sealed| self.records.snapshots().open(host, &sealed));
         // Without a snapshot, everything may be new.
         let diff = ReplyDiff::of(&old.unwrap_or_default().sent.changes_to(&new()));
 

@@ -59,7 +59,7 @@ impl Rollout {
         if let Some(preflight_checker) = &self.settings.preflight_checker
             && has_known_keys
             && let Some(sealed) = &record.snapshot
-            && let Some(snapshot) = preflight_checker.keys().open(&host, sealed)
+            && let Some(snapshot) = self.records.snapshots().open(&host, sealed)
         {
             keys = preflight_checker.keys_in(&snapshot);
             provisioned = Some(snapshot.taken);
@@ -84,7 +84,8 @@ impl Rollout {
     /// failed.
     pub fn latest_token(&self, host: &Identity) -> Option<String> {
         let preflight_checker = self.settings.preflight_checker.as_ref()?;
-        let snapshot = preflight_checker.keys().open(host, &self.forecaster.latest_snapshot(host)?)?;
+        let store = self.records.snapshots();
+        let snapshot = store.open(host, &store.recent(host).or_else(|| store.sealed(host))?)?;
         preflight_checker.keys_in(&snapshot).token
     }
 }

@@ -206,7 +206,7 @@ impl Rollout {
     /// Writes all records that have changed, and their facts.
     pub async fn write_records(&self) -> Result<(), String> {
         self.records.write_records().await?;
-        self.records.write_facts().await;
+        self.records.snapshots().write_facts().await;
         Ok(())
     }
 

@@ -41,12 +41,15 @@ impl Rollout {
     /// The server's stored snapshot with its facts, encrypted again for the operator's command that has asked for it.
     /// The error says why the facts can't be read.
     pub async fn snapshot(&self, host: &Identity) -> Result<Option<SealedSnapshot>, String> {
-        self.forecaster.snapshot_for_command(host).await.map_err(|error| error.to_string())
+        let store = self.records.snapshots();
+        let loaded = store.load(host).await.map_err(|error| error.to_string())?;
+        Ok(store.for_command(host, loaded))
     }
 
     /// Like [`Self::snapshot`], but for the server's latest attempt, even if that has failed.
     pub async fn latest_snapshot(&self, host: &Identity) -> Result<Option<SealedSnapshot>, String> {
-        match self.forecaster.recent_snapshot(host) {
+        let store = self.records.snapshots();
+        match store.for_command(host, store.recent(host)) {
             Some(recent) => Ok(Some(recent)),
             None => self.snapshot(host).await,
         }
@@ -112,7 +115,7 @@ impl Rollout {
 
     /// The verified host key of a server, and a sentence for operators that says in which cases it can be rolled back.
     pub fn protection_of(&self, host: &Identity) -> (Option<String>, Option<String>) {
-        let key = self.forecaster.proven_key(host).map(|key| key.to_string());
+        let key = self.records.snapshots().verified_key(host).map(|key| key.to_string());
         (key, self.forecaster.protection(host))
     }
 }

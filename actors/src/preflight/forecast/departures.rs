@@ -58,8 +58,8 @@ impl Forecaster {
         let record = self.record_before_renewal(host);
         let snapshot = record.as_ref().and_then(|record| {
             // A renamed server's snapshot is encrypted for the name in `way_back`.
-            self.preflight_checker()?
-                .keys()
+            self.records
+                .snapshots()
                 .open(record.rollback_identity().unwrap_or(host), record.snapshot.as_ref()?)
         });
         let mut present =

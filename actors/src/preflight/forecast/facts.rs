@@ -358,7 +358,7 @@ impl Forecaster {
         else {
             return;
         };
-        let Ok(Some(sealed)) = self.snapshot_with_facts(host).await else { return };
+        let Ok(Some(sealed)) = self.records.snapshots().load(host).await else { return };
         let Some(stored) = keys.open(host, &sealed) else { return };
 
         if stored.may_read_other_fact_files() {

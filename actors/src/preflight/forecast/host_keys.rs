@@ -1,65 +1,12 @@
-//! Looks up and stores the verified SSH host key of each server.
-//!
-//! `host/admission.rs` uses the key to recognize a machine that returns, and `host/late_attestation.rs` adds one that
-//! is attested after provisioning. Operators see whether it protects the server's rollback. The key is kept in the
-//! server's snapshot, the encrypted copy of its last provisioning, because running servers may be able to forge the
-//! rest of a shared record.
-//!
-//! In names, "proven" means verified by attestation. `rehearser.keys()` encrypts (`seal`) and decrypts (`open`)
-//! snapshots, which only works under the server's name. `records.lock_mut()` takes the lock on the rollout's state, and
-//! the event `Resealed` only replaces the snapshot in a record.
+//! What operators are told about the verified SSH host key of a server: whether it protects the server's rollback, and
+//! whether it has appeared under another name.
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::attestation::MachineKey;
-use quartermaster_proto::helper::VerifiedMachine;
 
 use super::Forecaster;
-use crate::servers::record::RecordEvent;
-use crate::snapshot::{SealedSnapshot, ServerSnapshot};
 
 impl Forecaster {
-    /// The decrypted snapshot of the server's last provisioning. An attempt that is still in progress is ignored.
-    fn decided_snapshot(&self, host: &Identity) -> Option<ServerSnapshot> {
-        let (sealed, reprovisioned_as) = {
-            let state = self.records.lock();
-            let record = state.records.get(host)?.before_attempt();
-            // If the server may be rolled back, `way_back` is the name under which its snapshot was encrypted.
-            (record.snapshot.clone()?, record.rollback_identity().cloned())
-        };
-
-        // A server that its configuration has renamed may have returned under its other name. Its snapshot is then
-        // still encrypted under the name with which it was reprovisioned.
-        let keys = self.settings.preflight_checker.as_ref()?.keys();
-        keys.open(host, &sealed).or_else(|| keys.open(&reprovisioned_as?, &sealed))
-    }
-
-    /// The host key that the server has attested, if any.
-    pub(crate) fn proven_key(&self, host: &Identity) -> Option<MachineKey> {
-        self.decided_snapshot(host)?.input.machine.take()?.key
-    }
-
-    /// The snapshot in the server's record, still encrypted.
-    pub(crate) fn sealed_snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
-        self.records.lock().records.get(host)?.snapshot.clone()
-    }
-
-    /// Stores a host key that the server has attested after its attempt. `sealed` is the snapshot of that attempt, and
-    /// nothing is stored if the server's record has another one by now.
-    pub(crate) fn add_proven_key(&self, host: &Identity, sealed: &SealedSnapshot, key: MachineKey) {
-        let Some(preflight_checker) = &self.settings.preflight_checker else { return };
-        let Some(mut snapshot) = preflight_checker.keys().open(host, sealed) else { return };
-
-        // The empty map is the machine's admission labels. This is only called for an attempt that had no verified
-        // machine, so no labels are lost.
-        snapshot.input.machine = Some(VerifiedMachine::new(Some(key), [].into()));
-        let Some(with_key) = preflight_checker.keys().seal(host, &mut snapshot) else { return };
-
-        let state = &mut *self.records.lock_mut();
-        if state.records.get(host).is_some_and(|record| record.snapshot.as_ref() == Some(sealed)) {
-            self.records.apply(state, host, RecordEvent::Resealed(with_key));
-        }
-    }
-
     /// Warns if a machine with a new name has attested the host key of a reprovisioned server that is missing. This
     /// only informs operators.
     pub(crate) fn look_for_renamed(&self, name: &Identity, host_keys: &[MachineKey]) {
@@ -68,8 +15,9 @@ impl Forecaster {
         }
 
         let reprovisioning = self.records.lock().records.reprovisioning().clone();
-        let has_its_key =
-            |host: &&Identity| self.proven_key(host).is_some_and(|key| host_keys.contains(&key));
+        let has_its_key = |host: &&Identity| {
+            self.records.snapshots().verified_key(host).is_some_and(|key| host_keys.contains(&key))
+        };
         let Some(missing) = reprovisioning.iter().filter(|host| *host != name).find(has_its_key) else {
             return;
         };
@@ -90,7 +38,7 @@ impl Forecaster {
             return None;
         }
 
-        let snapshot = self.decided_snapshot(host)?;
+        let snapshot = self.records.snapshots().last_provisioned(host)?;
         let key = snapshot.input.machine.as_ref().and_then(|machine| machine.key.as_ref());
         Some(match key {
             // `reply` is the stored configuration, which a rollback would send again.

@@ -28,18 +28,15 @@ fn is_lost_new_server(record: &ServerRecord) -> bool {
 impl Forecaster {
     /// Marks the lost machines whose configuration, apart from name and credentials, works on another server.
     pub(super) fn mark_blameless_losses(&self) {
-        // The `preflight_checker` runs preflight checks, and has the keys of the snapshots.
-        let Some(preflight_checker) =
-            self.settings.preflight_checker.as_ref().filter(|_| self.records.is_responsible())
-        else {
+        if !self.records.is_responsible() {
             return;
-        };
+        }
         let (lost, serving) = snapshots_to_compare(&self.records.lock());
 
         // The snapshots are decrypted without holding the lock.
         // A *shape* is the summary of what a server was sent, with its own name masked.
         let shape = |host: &Identity, sealed: &SealedSnapshot| {
-            Some(preflight_checker.keys().open(host, sealed)?.sent.shape(host))
+            Some(self.records.snapshots().open(host, sealed)?.sent.shape(host))
         };
         let working: Vec<_> = serving.iter().filter_map(|(host, sealed)| shape(host, sealed)).collect();
 

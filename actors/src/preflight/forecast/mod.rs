@@ -2,19 +2,17 @@
 //!
 //! A preflight check predicts what would happen if a server were reprovisioned now. The module `preflight` computes
 //! it from the server's *snapshot*, the encrypted copy of what the server reported and was sent. This module decides
-//! when checks run: in a background loop, when an operator asks, and just before renewal reprovisions a server. It
-//! also gives provisioning attempts and commands access to the snapshots.
+//! when checks run: in a background loop, when an operator asks, and just before renewal reprovisions a server.
 //!
 //! Results are only kept in memory. A *stale* result stays readable until the background loop replaces it. All
 //! results become stale when the *edition* changes: a string that covers the rules, their lookup table, the helper,
 //! our configuration and keys, the last restore from a backup, and whether this instance renews servers.
 //!
 //! A `PreflightResult` is the result of a check, and the `preflight_checker` runs the checks. `records.read()` and `records.lock_mut()`
-//! take the lock on the rollout's state. The *responsible* instance is the one that renews servers. The event
-//! `Resealed` only replaces the snapshot in a record.
+//! take the lock on the rollout's state. The *responsible* instance is the one that renews servers.
 //!
 //! A check needs the server's Choria facts. *Stored* facts are those of its last provisioning, and are kept apart from
-//! the snapshot (`stored_facts.rs`). *Current* facts are fetched from the running server (`facts.rs`). The *inventory*
+//! the snapshot (`snapshot/store`). *Current* facts are fetched from the running server (`facts.rs`). The *inventory*
 //! is the lookup table of the rules, which is a file or an HTTP service.
 
 pub(crate) mod cache;
@@ -25,7 +23,6 @@ mod host_keys;
 mod losses;
 pub(crate) mod port;
 mod results;
-mod stored_facts;
 mod summary;
 mod sweep;
 
@@ -34,27 +31,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::{RemoteHandle, join_all};
+use futures::future::{OptionFuture, RemoteHandle, join_all};
 use parking_lot::Mutex;
 use quartermaster_common::threads::{cores, spawn, spawn_blocking};
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::helper::ReprovisionAuthority;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::fact_store::FactStore;
 use self::facts::is_blocked_by_facts;
 use self::port::{Decider, PreflightInput, PreflightPort};
 use self::results::{CheckTrigger, FinishedBatch};
-use self::stored_facts::ConversionPass;
 use self::summary::CachedForecast;
 use self::sweep::{BatchTally, SweepPace};
 use crate::model::PreflightResult;
-use crate::servers::record::RecordEvent;
 use crate::servers::store::ServerStore;
 use crate::servers::time::UnixMillis;
 use crate::servers::wiring::RolloutSettings;
-
-use crate::snapshot::{SealedSnapshot, ServerSnapshot};
+use crate::snapshot::store::{ConversionPass, FactsUnreadable};
 
 /// The pause between two batches in the background.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -127,9 +120,9 @@ impl Forecaster {
             let tally = self.run_preflight_batch(CheckTrigger::Background, &stale).await;
             pace.note_batch(tally, Instant::now());
             position = self.position_after(&stale).or(position);
-            self.rekey(&stale);
+            self.records.snapshots().rekey(&stale);
             // An earlier release or a renewal may have left facts inside a record, where they take up memory.
-            self.move_facts_out_of_records(&stale, &mut conversion);
+            self.records.snapshots().move_facts_out_of_records(&stale, &mut conversion);
 
             // A sample that is due stays pending until `pace` allows checks again.
             let is_time_to_sample = sampled_at.elapsed() >= sample_every;
@@ -292,7 +285,8 @@ impl Forecaster {
         let began = self.records.now_ms();
         let cases: Vec<_> = hosts.iter().filter_map(|host| self.case(host)).collect();
         // Each digest changes when the cluster's bucket receives other stored facts of that server.
-        let digests: Vec<_> = hosts.iter().map(|host| self.records.shared_facts_digest(host)).collect();
+        let digests: Vec<_> =
+            hosts.iter().map(|host| self.records.snapshots().shared_facts_digest(host)).collect();
         let (cases, unreadable) = if preflight_checker.needs_facts().await {
             self.load_facts(cases).await
         } else {
@@ -306,11 +300,36 @@ impl Forecaster {
 
         // Facts reach the bucket after their record, and so may have arrived during the check.
         for (host, digest) in hosts.iter().zip(digests) {
-            if self.records.shared_facts_digest(host) != digest {
+            if self.records.snapshots().shared_facts_digest(host) != digest {
                 self.records.lock_mut().records.preflight_results.mark_stale(host);
             }
         }
         tally
+    }
+
+    /// Attaches the stored facts to each case. The second list has the cases whose facts can't be read.
+    async fn load_facts(
+        &self,
+        cases: Vec<PreflightInput>,
+    ) -> (Vec<PreflightInput>, Vec<(PreflightInput, FactsUnreadable)>) {
+        let store = self.records.snapshots();
+        let loads: Vec<_> = cases
+            .iter()
+            .map(|case| {
+                OptionFuture::from(case.snapshot.clone().map(|sealed| store.with_facts(&case.host, sealed)))
+            })
+            .collect();
+        let snapshots = join_all(loads).await;
+
+        let mut loaded = Vec::new();
+        let mut unreadable = Vec::new();
+        for (case, snapshot) in cases.into_iter().zip(snapshots) {
+            match snapshot.transpose() {
+                Ok(snapshot) => loaded.push(PreflightInput { snapshot, ..case }),
+                Err(error) => unreadable.push((case, error)),
+            }
+        }
+        (loaded, unreadable)
     }
 
     /// The input for a server's check. `None` if it has no record, or its network is not monitored.
@@ -318,28 +337,6 @@ impl Forecaster {
         let snapshot =
             self.records.lock().records.get(host).filter(|record| !record.is_unmonitored())?.snapshot.clone();
         Some(PreflightInput { host: host.clone(), snapshot })
-    }
-
-    /// Re-encrypts snapshots that use an earlier key, such as that of an instance before it joined a cluster.
-    fn rekey(&self, hosts: &[Identity]) {
-        let Some(preflight_checker) = &self.settings.preflight_checker else { return };
-        let is_responsible = self.records.is_responsible();
-
-        for host in hosts {
-            let state = &mut *self.records.lock_mut();
-            let Some(record) = state.records.get(host) else { continue };
-            let Some(old) = &record.snapshot else { continue };
-
-            // The instance that renews may not have the new key yet. So other instances only convert snapshots that
-            // nobody else can read anyway.
-            let may_rekey = is_responsible || preflight_checker.keys().is_only_ours(host, old);
-            if may_rekey
-                && let Some(rekeyed) = preflight_checker.keys().rekeyed(host, old)
-                && !record.phase().is_under_way()
-            {
-                self.records.apply(state, host, RecordEvent::Resealed(rekeyed));
-            }
-        }
     }
 
     /// Runs the preflight checks of these servers in order until `time` is up, and returns how many are done. A batch
@@ -450,57 +447,5 @@ impl Forecaster {
         // `sees_servers` means that there is a fleet connection. `Decider::Helper` is a helper without dry runs.
         (self.records.sees_servers() || preflight_checker.decider() != Decider::Helper)
             .then_some(preflight_checker)
-    }
-
-    /// Keeps the snapshot of a server's latest provisioning attempt in memory, for [`Self::latest_snapshot`].
-    pub(crate) fn keep_recent(&self, host: &Identity, mut snapshot: ServerSnapshot) {
-        let Some(preflight_checker) = &self.settings.preflight_checker else { return };
-        if let Some(sealed) = preflight_checker.keys().seal(host, &mut snapshot) {
-            self.records.lock_mut().records.preflight_results.recent.insert(host, sealed);
-        }
-    }
-
-    /// Who may reprovision a server, according to the configuration that it was last sent.
-    pub(crate) fn last_policy(&self, host: &Identity) -> Option<ReprovisionAuthority> {
-        // While an attempt is configuring the server, `before_attempt` is the record from before that attempt.
-        let sealed = self.records.lock().records.get(host)?.before_attempt().snapshot.clone()?;
-        Some(self.settings.preflight_checker.as_ref()?.keys().open(host, &sealed)?.authority())
-    }
-
-    /// Deletes the stored configuration from a server's snapshot, so that the server can't be rolled back to it.
-    pub fn discard_reply(&self, name: &Identity) {
-        // A renewal that is under way has its own rollback target, which this rules out.
-        self.records.forbid_rollback(name);
-
-        let Some(preflight_checker) = &self.settings.preflight_checker else { return };
-        let state = &mut *self.records.lock_mut();
-        let host = state.records.recorded_name(name).clone();
-
-        let sealed = state.records.get(&host).and_then(|record| record.snapshot.as_ref());
-        if let Some(without_reply) =
-            sealed.and_then(|sealed| preflight_checker.keys().without_reply(&host, sealed))
-        {
-            self.records.apply(state, &host, RecordEvent::Resealed(without_reply));
-        }
-    }
-
-    /// The snapshot in a server's record, re-encrypted for a CLI command, which has the deployment's configuration
-    /// but not this instance's own key. Includes the facts if the journal has them.
-    pub fn snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
-        let preflight_checker = self.settings.preflight_checker.as_ref()?;
-        let sealed = self.sealed_snapshot(host)?.with_facts(self.settings.journal.facts(host).ok().flatten());
-        preflight_checker.keys().reseal_for_command(host, &sealed)
-    }
-
-    /// Like [`Self::snapshot`], but for the server's latest provisioning attempt, even if that has failed.
-    pub fn latest_snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
-        self.recent_snapshot(host).or_else(|| self.snapshot(host))
-    }
-
-    /// The in-memory snapshot of the server's latest attempt, re-encrypted for a command. `None` once the record has
-    /// it.
-    pub(crate) fn recent_snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
-        let recent = self.records.lock().records.preflight_results.recent.get(host).cloned()?;
-        self.preflight_checker()?.keys().reseal_for_command(host, &recent)
     }
 }

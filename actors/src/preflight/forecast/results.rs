@@ -25,7 +25,7 @@ use crate::model::conditions::InventoryOutage;
 use crate::model::{PreflightReason, PreflightResult};
 use crate::servers::state::RolloutState;
 use crate::servers::time::UnixMillis;
-use crate::snapshot::store::facts::FactsUnreadable;
+use crate::snapshot::store::FactsUnreadable;
 
 /// How long background checks keep a server's earlier result while the inventory is down, and while it is
 /// rate-limited.

@@ -42,7 +42,7 @@ use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::replication::{RECORD, RecordStamp, SharedPart};
 use crate::servers::state::RolloutState;
 use crate::servers::store::persist::{LEGACY_PAUSE_KEY, LegacyPause, ORDERS, SCAN_REPORT_KEY};
-use crate::snapshot::store::shared_facts::FACTS;
+use crate::snapshot::store::FACTS;
 
 /// Timeout of one request to the broker.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
@@ -114,7 +114,7 @@ impl SharedStore {
 impl BucketCopy for ServerStore {
     /// Runs before the watch delivers all values again. The bucket may be a new one, with other sequence numbers.
     fn watch_restarted(&self) {
-        self.shared_facts.note_watch_restarted();
+        self.snapshots().note_watch_restarted();
         let bucket = &mut self.lock_mut().bucket;
 
         // Forget what the bucket had, but keep the highest sequence number, by which `delivered` recognizes old
@@ -131,7 +131,7 @@ impl BucketCopy for ServerStore {
         state.bucket.highest_seen = state.bucket.highest_seen.max(sequence);
 
         if let Some(name) = key.strip_prefix(FACTS) {
-            return self.facts_delivered(state, name, sequence, value);
+            return self.snapshots().facts_delivered(state, name, sequence, value);
         }
 
         // The watch also delivers our own writes.
@@ -155,8 +155,7 @@ impl BucketCopy for ServerStore {
         let state = &mut *self.lock_mut();
 
         state.note_bucket_read();
-        self.drop_unrecorded_snapshots(state);
-        self.compare_facts(state, keys);
+        self.snapshots().compare(state, keys);
         // Earlier releases stored reprovision requests under separate keys, and not in the records.
         self.convert_requests(state);
     }
@@ -203,13 +202,7 @@ impl ServerStore {
             // `>` matches all keys.
             shared.mirrored().follow(">", &copies).await;
         };
-        tokio::join!(
-            write,
-            follow,
-            self.purge_removed(shared),
-            self.share_facts(shared),
-            self.purge_deleted_facts(shared)
-        );
+        tokio::join!(write, follow, self.purge_removed(shared), self.snapshots().run(shared));
     }
 
     /// Rereads the records for which the watch may be behind from the stream's leader, which is always current.
@@ -324,7 +317,7 @@ impl ServerStore {
 
         for _ in 0..MAX_EVICTIONS {
             let written = self.try_write_record(shared, host).await;
-            if written.is_ok() || !self.evict_facts(shared).await {
+            if written.is_ok() || !self.snapshots().evict_facts(shared).await {
                 return written;
             }
         }
@@ -391,7 +384,7 @@ impl ServerStore {
         let is_still_current = state.records.get(host).map_or(0, |record| record.version) == version;
         if is_still_current {
             state.mark_written(host);
-            self.shared_facts.note_record_written(host);
+            self.snapshots().note_record_written(host);
             // The journal may still have a copy from when this instance ran alone.
             self.delete_from_journal(host);
         }
@@ -456,7 +449,7 @@ impl ServerStore {
                 let report = state.fleet_scan.report.as_ref();
                 let is_unsupported =
                     report.is_some_and(|report| report.shows_unsupported_release(self.now_ms()));
-                self.shared_facts.note_renewer(is_unsupported);
+                self.snapshots().note_renewer(is_unsupported);
             }
             LEGACY_PAUSE_KEY => {
                 state.inherit_pause(decode::<LegacyPause>(value).ok().and_then(|old| old.paused));

@@ -35,7 +35,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
-use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
 
@@ -52,8 +51,7 @@ use crate::servers::state::RolloutState;
 use crate::servers::table::RecordTable;
 use crate::servers::time::{UnixMillis, UnixSeconds};
 use crate::servers::wiring::RolloutSettings;
-use crate::snapshot::store::facts::FactsUnreadable;
-use crate::snapshot::store::shared_facts::SharedFacts;
+use crate::snapshot::store::SnapshotState;
 
 /// The interval between fleet scans is this multiple of `confirm_within`, up to `MAX_SCAN_INTERVAL`.
 const SCAN_INTERVAL_FACTOR: u32 = 5;
@@ -70,10 +68,7 @@ pub struct ServerStore {
     pub(crate) earlier: EarlierRevisions,
     opened_at: Instant,
     protection_queue: ProtectionQueue,
-    /// Which servers' facts the bucket has, and which still have to be written.
-    pub(crate) shared_facts: SharedFacts,
-    /// Why and when the last read of stored facts failed, if it did.
-    pub(crate) facts_read_error: Mutex<Option<(FactsUnreadable, Instant)>>,
+    pub(crate) snapshot_state: SnapshotState,
 }
 
 impl ServerStore {
@@ -100,8 +95,7 @@ impl ServerStore {
             earlier,
             opened_at: Instant::now(),
             protection_queue: ProtectionQueue::default(),
-            shared_facts: SharedFacts::default(),
-            facts_read_error: Mutex::default(),
+            snapshot_state: SnapshotState::default(),
         };
         records.read_journal();
         records
@@ -208,7 +202,7 @@ impl ServerStore {
 
         self.store(state, host, old.as_ref());
         if let Some(facts) = facts {
-            self.store_facts(state, host, facts);
+            self.snapshots().store_facts(state, host, facts);
         }
     }
 
@@ -223,8 +217,7 @@ impl ServerStore {
         // The record's broker network is brought up to date with this instance's `fleet.networks`.
         let record = record.map(|record| self.with_current_network(host, record));
         if self.is_shared() {
-            // Keeps the journal's copy of the snapshot, and the facts in the bucket, in step with the record.
-            self.share_snapshot(host, state.records.get(host), record.as_ref());
+            self.snapshots().follow_record(host, state.records.get(host), record.as_ref());
         }
         let old = state.set_record(host, record);
         if let Some(new) = state.records.get(host) {
@@ -264,10 +257,7 @@ impl ServerStore {
             Some(record) if record.credential.expires.is_none() => {
                 state.discard_record(host);
                 self.settings.journal.delete(&format!("{RECORD}{host}"));
-                // Operators can still see the facts of a snapshot on disk.
-                if !self.settings.journal.has_snapshot(host) {
-                    self.settings.journal.delete_facts(host);
-                }
+                self.snapshots().release(host);
             }
             Some(record) if record.phase() == RecordPhase::Serving => {
                 // `Unseen` makes the phase `Unverified`.
@@ -284,7 +274,7 @@ impl ServerStore {
         let is_known = state.records.get(host).is_some();
         self.replace(state, host, None);
         // An instance that has left a cluster has snapshots without a record.
-        self.settings.journal.delete_snapshot(host);
+        self.snapshots().write_to_journal(host, None);
 
         // A value in the bucket that we can't decode is only overwritten once it is marked as `discarded`.
         let is_unreadable = state.bucket.unreadable.contains(host);

@@ -121,7 +121,7 @@ impl ServerStore {
     pub(super) fn with_current_network(&self, host: &Identity, mut record: ServerRecord) -> ServerRecord {
         let directory = &self.settings.directory;
         let sent = || {
-            let snapshot = self.keys()?.open(host, record.snapshot.as_ref()?)?;
+            let snapshot = self.snapshots().open(host, record.snapshot.as_ref()?)?;
             Some(directory.place(BrokerSettings::read(|key| snapshot.sent.setting(key))))
         };
 

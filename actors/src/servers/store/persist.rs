@@ -26,7 +26,6 @@ use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::replication::RECORD;
 use crate::servers::state::RolloutState;
 use crate::servers::time::UnixMillis;
-use crate::snapshot::SealedSnapshot;
 
 /// The key prefix under which earlier releases stored reprovision requests. A server's name follows.
 pub(crate) const REQUESTED: &str = "requested.";
@@ -68,7 +67,7 @@ impl ServerStore {
         state.fleet_scan.silent = SilentServers::restored(self.by_host(SILENT).collect(), journal.clone());
 
         for (host, mut record) in self.by_host::<ServerRecord>(RECORD) {
-            if let Some(snapshot) = journal.snapshot(&host) {
+            if let Some(snapshot) = self.snapshots().read_from_journal(&host) {
                 record.snapshot = Some(snapshot);
             }
             // `upgraded` derives the phase that records of earlier releases lack. It takes a server as restarting if
@@ -190,63 +189,19 @@ impl ServerStore {
         } else if let Some(record) = record {
             self.put_in_journal(host, record.clone());
         } else {
-            self.settings.journal.delete_snapshot(host);
+            self.snapshots().write_to_journal(host, None);
             self.delete_from_journal(host);
         }
     }
 
     fn put_in_journal(&self, host: &Identity, mut record: ServerRecord) {
-        let journal = &self.settings.journal;
-        match record.snapshot.take() {
-            Some(snapshot) => journal.put_snapshot(host, &snapshot),
-            None => journal.delete_snapshot(host),
-        }
-        journal.put(format!("{RECORD}{host}"), &self.sealed(host, record));
+        self.snapshots().write_to_journal(host, record.snapshot.take().as_ref());
+        self.settings.journal.put(format!("{RECORD}{host}"), &self.sealed(host, record));
     }
 
     /// Deletes a record, but not its snapshot.
     pub(super) fn delete_from_journal(&self, host: &Identity) {
         self.settings.journal.delete(&format!("{RECORD}{host}"));
-    }
-
-    /// In a cluster, keeps the journal's copy of a snapshot equal to that in the server's record, once this instance
-    /// has provisioned the server. Queues its facts for `snapshot/store/shared_facts.rs`.
-    pub(super) fn share_snapshot(
-        &self,
-        host: &Identity,
-        old: Option<&ServerRecord>,
-        new: Option<&ServerRecord>,
-    ) {
-        let journal = &self.settings.journal;
-        let [old_snapshot, snapshot] = [old, new].map(|record| record?.snapshot.as_ref());
-        // The journal keeps the snapshot if this instance is configuring the server, or has done so before.
-        let is_ours = new.is_some_and(ServerRecord::is_in_attempt) || journal.has_snapshot(host);
-
-        match snapshot.zip(self.keys()) {
-            Some((snapshot, keys)) if is_ours => journal.put_shared_snapshot(host, snapshot, keys),
-            None if is_ours || old_snapshot.is_some() => journal.delete_snapshot(host),
-            _ => {}
-        }
-        // The bucket stores facts under a separate key, which has to follow the snapshot.
-        if old_snapshot != snapshot && (is_ours || old_snapshot.is_some()) {
-            self.shared_facts.enqueue(host);
-        }
-    }
-
-    /// Deletes the snapshots of records that the cluster removed while this instance was down or disconnected.
-    pub(super) fn drop_unrecorded_snapshots(&self, state: &RolloutState) {
-        let journal = &self.settings.journal;
-        for host in journal.snapshot_hosts() {
-            if state.records.get(&host).is_none() {
-                journal.delete_snapshot(&host);
-            }
-        }
-    }
-
-    /// Gives the journal the key that decrypts this snapshot, so that it can read the snapshot's facts. Returns false
-    /// if that key is not available.
-    pub(crate) fn prepare_journal(&self, host: &Identity, snapshot: &SealedSnapshot) -> bool {
-        self.keys().is_some_and(|keys| self.settings.journal.ensure_key_is_stored(host, snapshot, keys))
     }
 
     /// Orders all instances to pause, or with `None` to resume.

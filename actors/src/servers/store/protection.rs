@@ -147,8 +147,7 @@ impl ServerStore {
         }
 
         let is_in_renewal = record.is_in_renewal();
-        let snapshot =
-            self.keys().zip(record.snapshot.as_ref()).and_then(|(keys, sealed)| keys.open(&host, sealed));
+        let snapshot = record.snapshot.as_ref().and_then(|sealed| self.snapshots().open(&host, sealed));
         // A forged `serves_as` must not bind another server's name to this host key.
         let snapshot = snapshot.filter(|snapshot| snapshot.sent.gives_name(&host, &running));
         let server = ConfirmedServer {

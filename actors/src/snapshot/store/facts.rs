@@ -1,24 +1,27 @@
-//! Stores the facts of servers separately from their records, so that they need not all be in memory. Preflight
-//! checks and rollbacks load them from here.
+//! Stores the facts of servers separately from their records, so that they need not all be in memory.
 //!
-//! A provisioning attempt attaches the facts to its snapshot, the encrypted copy of what the server reported and was
-//! sent. They go to the journal when the record is stored. In a cluster (`is_shared`), `shared_facts.rs` then copies
-//! them to the bucket. Each store has one value for each server, so new facts replace the old ones.
+//! An attempt *attaches* the facts to its snapshot. They go to the journal when the record is stored, and in a cluster
+//! from there to the bucket (`shared_facts.rs`). Each has one value for each server, so new facts replace the old
+//! ones. Facts are only used if the key in the snapshot decrypts them, which shows that they belong to it.
 //!
-//! Two kinds of keys are involved. `keys()` decrypt snapshots, and each snapshot contains the key of its own facts.
-//! Facts are only used if that key decrypts them (`owns`), which shows that they belong to this snapshot.
+//! While a server is being reprovisioned and may be rolled back, its facts are *inside* the snapshot in its record.
+//! The rollback then depends on no other stored value, and instances of earlier releases can carry it out.
 
+use std::ops::Bound;
 use std::time::Duration;
 
 use quartermaster_common::text::chain;
 use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
 
+use super::SnapshotStore;
 use crate::servers::record::ServerRecord;
 use crate::servers::state::RolloutState;
 use crate::servers::store::ServerStore;
 use crate::snapshot::{SealedFacts, SealedSnapshot, ServerSnapshot};
 
+/// How many records one step of a [`ConversionPass`] visits.
+const BATCH: usize = 128;
 /// How long a failed read is shown as a warning. Preflight checks retry sooner, so a lasting failure stays visible.
 const ERROR_LASTS: Duration = Duration::from_mins(1);
 
@@ -30,52 +33,79 @@ const UNSUPPORTED_RENEWER: &str = "the instance that renews servers runs a relea
 #[error("stored facts cannot be read: {0}")]
 pub(crate) struct FactsUnreadable(String);
 
-impl ServerStore {
+/// The position of one pass over all records, in name order, that moves facts out of them.
+#[derive(Default)]
+pub(crate) struct ConversionPass {
+    last: Option<Identity>,
+    has_ended: bool,
+}
+
+impl ConversionPass {
+    fn next_batch(&mut self, state: &RolloutState) -> Vec<Identity> {
+        if self.has_ended {
+            return Vec::new();
+        }
+
+        let start = self.last.take().map_or(Bound::Unbounded, Bound::Excluded);
+        let later = state.records.all().range((start, Bound::Unbounded));
+        let batch: Vec<_> = later.take(BATCH).map(|(host, _)| host.clone()).collect();
+        self.last = batch.last().cloned();
+        self.has_ended = batch.len() < BATCH;
+        batch
+    }
+}
+
+impl SnapshotStore<'_> {
     /// Stores the facts that were attached to the server's present record.
-    pub(crate) fn store_facts(&self, state: &RolloutState, host: &Identity, facts: SealedFacts) {
-        let journal = &self.settings.journal;
+    pub(crate) fn store_facts(self, state: &RolloutState, host: &Identity, facts: SealedFacts) {
+        let journal = self.journal();
         let snapshot = state.records.get(host).and_then(|record| record.snapshot.as_ref());
         let Some(snapshot) = snapshot else { return };
 
         // A cluster's records are in the bucket. The journal gets a copy of the snapshot, because it could not decrypt
         // the facts without one.
-        if let Some(keys) = self.keys().filter(|_| self.is_shared()) {
+        if let Some(keys) = self.keys().filter(|_| self.records.is_shared()) {
             journal.put_shared_snapshot(host, snapshot, keys);
         }
         journal.put_facts(host, facts);
-        if self.is_shared() {
-            self.shared_facts.enqueue(host);
+        if self.records.is_shared() {
+            self.sync().enqueue(host);
         }
     }
 
     /// The snapshot with its stored facts attached. It is returned unchanged if it already contains them, or if they
     /// are missing. A read error is remembered for operators.
     pub(crate) async fn with_facts(
-        &self,
+        self,
         host: &Identity,
         sealed: SealedSnapshot,
     ) -> Result<SealedSnapshot, FactsUnreadable> {
         let loaded = self.attach_facts(host, sealed).await;
-        *self.facts_read_error.lock() = loaded.as_ref().err().map(|error| (error.clone(), Instant::now()));
+        *self.state().read_error.lock() = loaded.as_ref().err().map(|error| (error.clone(), Instant::now()));
         loaded
+    }
+
+    /// The snapshot in the server's record, with its facts attached.
+    pub(crate) async fn load(self, host: &Identity) -> Result<Option<SealedSnapshot>, FactsUnreadable> {
+        let Some(sealed) = self.sealed(host) else { return Ok(None) };
+        self.with_facts(host, sealed).await.map(Some)
     }
 
     /// Looks for the snapshot's facts in the journal, and then in the cluster's bucket.
     async fn attach_facts(
-        &self,
+        self,
         host: &Identity,
         sealed: SealedSnapshot,
     ) -> Result<SealedSnapshot, FactsUnreadable> {
         // `has_separate_facts` is false if the facts are inside the snapshot.
-        let opened = self.keys().and_then(|keys| keys.open(host, &sealed));
+        let opened = self.open(host, &sealed);
         let Some(snapshot) = opened.filter(ServerSnapshot::has_separate_facts) else {
             return Ok(sealed);
         };
 
-        let mut found =
-            self.settings.journal.facts(host).map_err(|error| format!("journal: {}", chain(&error)));
+        let mut found = self.journal().facts(host).map_err(|error| format!("journal: {}", chain(&error)));
         let is_found = matches!(&found, Ok(Some(facts)) if snapshot.owns(facts));
-        if !is_found && let Some(shared) = &self.settings.shared {
+        if !is_found && let Some(shared) = &self.records.settings.shared {
             found = shared.read_facts(host).await;
         }
 
@@ -84,21 +114,63 @@ impl ServerStore {
 
     /// The facts that the server had before its current provisioning attempt. `None` unless they are stored
     /// separately and can be read.
-    pub(crate) async fn earlier_facts(&self, host: &Identity) -> Option<SealedFacts> {
-        let sealed = self.lock().records.get(host).map(ServerRecord::before_attempt)?.snapshot.clone()?;
+    pub(crate) async fn earlier_facts(self, host: &Identity) -> Option<SealedFacts> {
+        let sealed =
+            self.records.lock().records.get(host).map(ServerRecord::before_attempt)?.snapshot.clone()?;
         self.attach_facts(host, sealed).await.ok()?.take_facts()
     }
 
+    /// Puts the facts that are attached to `loaded` into the server's record, in preparation for a rollback.
+    pub(crate) fn move_facts_into_record(
+        self,
+        state: &mut RolloutState,
+        host: &Identity,
+        loaded: &SealedSnapshot,
+    ) {
+        if let Some(whole) = self.keys().and_then(|keys| keys.joined(host, loaded)) {
+            self.replace(state, host, loaded, whole);
+        }
+    }
+
+    /// Moves facts out of the records of the `changed` servers, and of the next batch of `pass`. An earlier release
+    /// or a renewal may have left them there.
+    ///
+    /// In a cluster, only the instance that renews does this, because it has to be able to find the facts afterwards.
+    pub(crate) fn move_facts_out_of_records(self, changed: &[Identity], pass: &mut ConversionPass) {
+        let Some(keys) = self.keys() else { return };
+        let may_convert = self.records.is_responsible() || !self.records.is_shared();
+        if !may_convert || !self.accepts_more_facts() {
+            *pass = ConversionPass::default();
+            return;
+        }
+
+        let next = pass.next_batch(&self.records.lock());
+        for host in changed.iter().chain(&next) {
+            let Some(whole) = self.sealed(host) else { continue };
+            let Some(split) = keys.split(host, &whole) else { continue };
+
+            let state = &mut *self.records.lock_mut();
+            // A server that is being changed may still be rolled back, so its facts stay in the record.
+            let is_changing = |record: &ServerRecord| record.phase().is_under_way() || record.is_in_renewal();
+            if !state.records.get(host).is_some_and(is_changing) {
+                self.replace(state, host, &whole, split);
+            }
+        }
+    }
+}
+
+impl ServerStore {
     /// Warnings for operators about facts that can't be read or written.
     pub(crate) fn facts_warnings(&self) -> Vec<String> {
-        let recent = self.facts_read_error.lock().clone().filter(|(_, at)| at.elapsed() < ERROR_LASTS);
+        let recent =
+            self.snapshot_state.read_error.lock().clone().filter(|(_, at)| at.elapsed() < ERROR_LASTS);
         let unreadable = recent.map(|(error, _)| {
             format!("{error}; servers whose preflight check needs stored facts are not reprovisioned until this is fixed")
         });
         // The responsible instance is the one that renews. If that is this one, the unsupported one no longer does.
-        let is_unsupported = self.shared_facts.has_unsupported_renewer() && !self.is_responsible();
+        let is_unsupported = self.snapshot_state.sync.has_unsupported_renewer() && !self.is_responsible();
         let unsupported = is_unsupported.then(|| UNSUPPORTED_RENEWER.to_owned());
 
-        self.shared_facts.warning().into_iter().chain(unreadable).chain(unsupported).collect()
+        self.snapshot_state.sync.warning().into_iter().chain(unreadable).chain(unsupported).collect()
     }
 }

@@ -6,14 +6,10 @@
 //! their digest in memory. The instance that configured a server has a copy in its journal, from which it writes the
 //! bucket, and restores the bucket after data loss.
 //!
-//! A change only queues the server's name. The loop that `servers/store/bucket.rs` starts then works out in [`ServerStore::sync_facts`]
+//! A change only queues the server's name. The loop that `servers/store/bucket.rs` starts then works out in [`SnapshotStore::sync_facts`]
 //! what to write or delete, so no provisioning attempt waits for it. Facts are written after their record, and never
 //! beyond three quarters of a bucket's size limit, which leaves room for records. If records fill the rest, facts are
 //! deleted for them.
-//!
-//! A server's *snapshot* is the encrypted copy of its last provisioning, in its record. It has the key of its facts, so
-//! `snapshot.owns(facts)` tells whether they belong together. A snapshot either refers to facts that are stored apart
-//! (`has_separate_facts`), or contains them (`has_facts`), or has none. `ROUND` is one second.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::Bound;
@@ -27,13 +23,13 @@ use quartermaster_proto::choria::Identity;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::SnapshotStore;
 use crate::cluster::mirror::{BucketError, ROUND};
 use crate::cluster::stored::decode;
 use crate::digest::short_digest;
 use crate::servers::record::ServerRecord;
 use crate::servers::replication::RECORD;
 use crate::servers::state::RolloutState;
-use crate::servers::store::ServerStore;
 use crate::servers::store::bucket::{SharedStore, TIMEOUT};
 use crate::snapshot::{SealedFacts, SealedSnapshot};
 
@@ -82,33 +78,18 @@ struct SyncState {
 
 /// The state of the copying. To avoid a deadlock, take its lock after that of the records, never before.
 #[derive(Default)]
-pub(crate) struct SharedFacts {
+pub(super) struct SharedFacts {
     state: Mutex<SyncState>,
     changed: Notify,
 }
 
 impl SharedFacts {
-    pub(crate) fn enqueue(&self, host: &Identity) {
+    pub(super) fn enqueue(&self, host: &Identity) {
         self.state.lock().queued.insert(host.clone());
         self.changed.notify_one();
     }
 
-    /// Wakes the loop if the server's facts were waiting for its record to reach the bucket.
-    pub(crate) fn note_record_written(&self, host: &Identity) {
-        if self.state.lock().queued.contains(host) {
-            self.changed.notify_one();
-        }
-    }
-
-    pub(crate) fn note_watch_restarted(&self) {
-        self.state.lock().is_current = false;
-    }
-
-    pub(crate) fn note_renewer(&self, is_unsupported: bool) {
-        self.state.lock().has_unsupported_renewer = is_unsupported;
-    }
-
-    pub(crate) fn has_unsupported_renewer(&self) -> bool {
+    pub(super) fn has_unsupported_renewer(&self) -> bool {
         self.state.lock().has_unsupported_renewer
     }
 
@@ -145,22 +126,37 @@ impl SharedStore {
     }
 }
 
-impl ServerStore {
-    /// Changes whenever the bucket gets other facts of this server.
-    pub(crate) fn shared_facts_digest(&self, host: &Identity) -> Option<u64> {
-        self.shared_facts.stamp(host).digest
+impl SnapshotStore<'_> {
+    /// Wakes the loop if the server's facts were waiting for its record to reach the bucket.
+    pub(crate) fn note_record_written(self, host: &Identity) {
+        if self.sync().state.lock().queued.contains(host) {
+            self.sync().changed.notify_one();
+        }
     }
 
-    /// Whether `preflight/forecast/stored_facts.rs` may move more facts out of the records that still contain them. In a cluster,
+    pub(crate) fn note_watch_restarted(self) {
+        self.sync().state.lock().is_current = false;
+    }
+
+    pub(crate) fn note_renewer(self, is_unsupported: bool) {
+        self.sync().state.lock().has_unsupported_renewer = is_unsupported;
+    }
+
+    /// Changes whenever the bucket gets other facts of this server.
+    pub(crate) fn shared_facts_digest(self, host: &Identity) -> Option<u64> {
+        self.sync().stamp(host).digest
+    }
+
+    /// Whether more facts may be moved out of the records that still contain them. In a cluster,
     /// the watch must be current, and no write may have failed.
-    pub(crate) fn accepts_more_facts(&self) -> bool {
-        let facts = self.shared_facts.state.lock();
-        !self.is_shared() || (facts.is_current && facts.failed.is_empty())
+    pub(super) fn accepts_more_facts(self) -> bool {
+        let facts = self.sync().state.lock();
+        !self.records.is_shared() || (facts.is_current && facts.failed.is_empty())
     }
 
     /// Handles facts from the watch. If they have changed, marks the server's preflight result as stale, and queues
     /// the server if our journal or the bucket may need an update.
-    pub(crate) fn facts_delivered(&self, state: &mut RolloutState, name: &str, sequence: u64, value: &[u8]) {
+    pub(crate) fn facts_delivered(self, state: &mut RolloutState, name: &str, sequence: u64, value: &[u8]) {
         let known = state.records.all().get_key_value(name);
         let has_snapshot = known.is_some_and(|(_, record)| record.snapshot.is_some());
         // Cloning the record's name instead of parsing the key saves an allocation.
@@ -170,7 +166,7 @@ impl ServerStore {
 
         let stamp = FactsStamp::of(sequence, value);
         let (old, is_current) = {
-            let facts = &mut *self.shared_facts.state.lock();
+            let facts = &mut *self.sync().state.lock();
             if facts.stored.len() >= MAX_KEYS && !has_snapshot {
                 return;
             }
@@ -182,16 +178,23 @@ impl ServerStore {
 
         state.records.preflight_results.mark_stale(&host);
         // Either no snapshot needs these facts, so they may have to be deleted, or our journal has a copy to compare.
-        if is_current && (!has_snapshot || self.settings.journal.has_snapshot(&host)) {
-            self.shared_facts.enqueue(&host);
+        if is_current && (!has_snapshot || self.journal().has_snapshot(&host)) {
+            self.sync().enqueue(&host);
         }
     }
 
     /// Queues the servers whose facts the bucket may lack, and those whose facts have outlived their snapshot.
     /// `keys` are all that the bucket has.
-    pub(crate) fn compare_facts(&self, state: &RolloutState, keys: &HashSet<String>) {
-        let own = self.settings.journal.snapshot_hosts();
-        let SyncState { stored, queued, is_current, .. } = &mut *self.shared_facts.state.lock();
+    pub(crate) fn compare(self, state: &RolloutState, keys: &HashSet<String>) {
+        // The cluster may have removed records while this instance was down or disconnected.
+        for host in self.journal().snapshot_hosts() {
+            if state.records.get(&host).is_none() {
+                self.journal().delete_snapshot(&host);
+            }
+        }
+
+        let own = self.journal().snapshot_hosts();
+        let SyncState { stored, queued, is_current, .. } = &mut *self.sync().state.lock();
         stored.retain(|host, _| keys.contains(&format!("{FACTS}{host}")));
 
         let is_orphan =
@@ -199,16 +202,21 @@ impl ServerStore {
         queued.extend(stored.keys().filter(is_orphan).cloned());
         queued.extend(own);
         *is_current = true;
-        self.shared_facts.changed.notify_one();
+        self.sync().changed.notify_one();
+    }
+
+    /// Keeps the facts in the bucket in step with the records. Never ends.
+    pub(crate) async fn run(self, shared: &SharedStore) {
+        tokio::join!(self.share_facts(shared), self.purge_deleted_facts(shared));
     }
 
     /// Writes the queued changes, and repeats those that have failed. Never ends.
-    pub(crate) async fn share_facts(&self, shared: &SharedStore) {
+    async fn share_facts(self, shared: &SharedStore) {
         let mut retry_at = Instant::now();
         let mut last_retried = None;
 
         loop {
-            let _ = timeout(ROUND, self.shared_facts.changed.notified()).await;
+            let _ = timeout(ROUND, self.sync().changed.notified()).await;
             sleep(GATHER).await;
             self.write_facts().await;
 
@@ -223,8 +231,8 @@ impl ServerStore {
     }
 
     /// Writes all queued changes whose records are written.
-    pub(crate) async fn write_facts(&self) {
-        let Some(shared) = &self.settings.shared else { return };
+    pub(crate) async fn write_facts(self) {
+        let Some(shared) = &self.records.settings.shared else { return };
 
         loop {
             let batch = self.next_queued();
@@ -238,9 +246,9 @@ impl ServerStore {
     }
 
     /// Takes a batch of queued servers whose records are written. Empty while the watch is catching up.
-    fn next_queued(&self) -> Vec<Identity> {
-        let state = self.lock();
-        let facts = &mut *self.shared_facts.state.lock();
+    fn next_queued(self) -> Vec<Identity> {
+        let state = self.records.lock();
+        let facts = &mut *self.sync().state.lock();
         if !facts.is_current {
             return Vec::new();
         }
@@ -252,20 +260,20 @@ impl ServerStore {
 
     /// The next batch of failed servers to retry, round-robin, so that one value that is always refused blocks no
     /// others.
-    fn next_failed(&self, after: Option<Identity>) -> Vec<Identity> {
-        let facts = self.shared_facts.state.lock();
+    fn next_failed(self, after: Option<Identity>) -> Vec<Identity> {
+        let facts = self.sync().state.lock();
         let later = facts.failed.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
         let batch: Vec<_> = later.take(BATCH).cloned().collect();
         if batch.is_empty() { facts.failed.iter().take(BATCH).cloned().collect() } else { batch }
     }
 
     /// Syncs the facts of these servers, and remembers the failures. Returns whether all have succeeded.
-    async fn sync_batch(&self, shared: &SharedStore, hosts: &[Identity]) -> bool {
+    async fn sync_batch(self, shared: &SharedStore, hosts: &[Identity]) -> bool {
         self.measure_room(shared).await;
         let results = join_all(hosts.iter().map(|host| self.sync_facts(shared, host))).await;
         let has_succeeded = results.iter().all(Result::is_ok);
 
-        let facts = &mut *self.shared_facts.state.lock();
+        let facts = &mut *self.sync().state.lock();
         for (host, result) in hosts.iter().zip(results) {
             let Err(error) = result else {
                 facts.failed.remove(host);
@@ -282,9 +290,9 @@ impl ServerStore {
 
     /// Measures how much room the bucket has for facts. Records fill it too, so a bucket with a limit is measured for
     /// every batch. If the broker doesn't answer, the last measurement stays.
-    async fn measure_room(&self, shared: &SharedStore) {
+    async fn measure_room(self, shared: &SharedStore) {
         let is_unlimited = {
-            let facts = self.shared_facts.state.lock();
+            let facts = self.sync().state.lock();
             facts.room.is_none() && facts.measured_at.is_some_and(|at| at.elapsed() < ROUND)
         };
         if is_unlimited {
@@ -292,7 +300,7 @@ impl ServerStore {
         }
 
         if let Ok(usage) = shared.link.bucket_usage(&shared.bucket.name, TIMEOUT).await {
-            let facts = &mut *self.shared_facts.state.lock();
+            let facts = &mut *self.sync().state.lock();
             facts.room = usage.max_bytes.map(|max| (max / 4 * 3).saturating_sub(usage.bytes));
             facts.measured_at = Some(Instant::now());
         }
@@ -302,9 +310,9 @@ impl ServerStore {
     /// whether another write is worth a try.
     ///
     /// The instance that configured the server keeps its copy, and writes it again when there is room.
-    pub(crate) async fn evict_facts(&self, shared: &SharedStore) -> bool {
+    pub(crate) async fn evict_facts(self, shared: &SharedStore) -> bool {
         let victim = {
-            let facts = self.shared_facts.state.lock();
+            let facts = self.sync().state.lock();
             let is_unlimited = facts.room.is_none() && facts.measured_at.is_some();
             let mut stored = facts.stored.iter().filter(|(_, stamp)| stamp.digest.is_some());
             if is_unlimited { None } else { stored.next().map(|(host, stamp)| (host.clone(), *stamp)) }
@@ -317,26 +325,22 @@ impl ServerStore {
             return false;
         }
 
-        let deleted = self.put_facts(shared, &host, stamp, self.snapshot_of(&host).as_ref(), &[]).await;
-        self.shared_facts.enqueue(&host);
+        let deleted = self.put_facts(shared, &host, stamp, self.sealed(&host).as_ref(), &[]).await;
+        self.sync().enqueue(&host);
         deleted.is_ok()
     }
 
-    fn snapshot_of(&self, host: &Identity) -> Option<SealedSnapshot> {
-        self.lock().records.get(host)?.snapshot.clone()
-    }
-
     /// Makes the bucket and the journal agree with the server's present snapshot.
-    async fn sync_facts(&self, shared: &SharedStore, host: &Identity) -> Result<(), String> {
-        let journal = &self.settings.journal;
-        let stamp = self.shared_facts.stamp(host);
-        let Some(sealed) = self.snapshot_of(host) else {
+    async fn sync_facts(self, shared: &SharedStore, host: &Identity) -> Result<(), String> {
+        let journal = self.journal();
+        let stamp = self.sync().stamp(host);
+        let Some(sealed) = self.sealed(host) else {
             return self.delete_facts(shared, host, stamp).await;
         };
         let later = self.exchange_facts(shared, host, stamp, &sealed).await?;
 
         // The lock keeps a provisioning attempt from storing newer facts in between.
-        let state = self.lock();
+        let state = self.records.lock();
         if state.records.get(host).is_none_or(|record| record.snapshot.as_ref() != Some(&sealed)) {
             return Ok(());
         }
@@ -356,21 +360,21 @@ impl ServerStore {
     /// Returns the bucket's facts if the journal needs them, because another instance has provisioned the server
     /// since.
     async fn exchange_facts(
-        &self,
+        self,
         shared: &SharedStore,
         host: &Identity,
         stamp: FactsStamp,
         sealed: &SealedSnapshot,
     ) -> Result<Option<SealedFacts>, String> {
-        let journal = &self.settings.journal;
+        let journal = self.journal();
         let own = journal.facts(host).map_err(|error| format!("journal: {}", chain(&error)))?;
         if own.as_deref().map(short_digest) == stamp.digest {
             return Ok(None);
         }
-        let Some(snapshot) = self.keys().and_then(|keys| keys.open(host, sealed)) else { return Ok(None) };
+        let Some(snapshot) = self.open(host, sealed) else { return Ok(None) };
 
         if let Some(own) = own.filter(|own| snapshot.owns(own)) {
-            self.shared_facts.reserve_room(own.len())?;
+            self.sync().reserve_room(own.len())?;
             self.put_facts(shared, host, stamp, Some(sealed), &own).await?;
         } else if stamp.digest.is_some() && !snapshot.has_separate_facts() && !snapshot.has_facts() {
             // The snapshot has no facts at all, so those in the bucket are from an earlier one.
@@ -384,7 +388,7 @@ impl ServerStore {
     /// Deletes the facts of a server without a snapshot. Our watch may be behind, so the record is first read from
     /// the stream's leader.
     async fn delete_facts(
-        &self,
+        self,
         shared: &SharedStore,
         host: &Identity,
         stamp: FactsStamp,
@@ -405,7 +409,7 @@ impl ServerStore {
     /// Replaces the facts that `stamp` identifies with `value`, unless the server's record no longer has this
     /// `snapshot`. An empty value deletes them.
     async fn put_facts(
-        &self,
+        self,
         shared: &SharedStore,
         host: &Identity,
         stamp: FactsStamp,
@@ -421,7 +425,7 @@ impl ServerStore {
             let is_there = has_read && stored == value;
             // A deletion is not repeated after a conflict, because the facts that have arrived in the meantime may
             // belong to a record that we have yet to see.
-            let is_wanted = self.snapshot_of(host).as_ref() == snapshot && !(has_read && value.is_empty());
+            let is_wanted = self.sealed(host).as_ref() == snapshot && !(has_read && value.is_empty());
             is_stored = is_there || is_wanted;
             Ok::<_, BucketError>((is_wanted && !is_there).then(|| value.to_vec()))
         };
@@ -430,7 +434,7 @@ impl ServerStore {
         let sequence = written.map_err(|BucketError(error)| error)?;
 
         // The watch may have delivered this write already, and later ones too.
-        let facts = &mut *self.shared_facts.state.lock();
+        let facts = &mut *self.sync().state.lock();
         if is_stored && facts.stored.get(host).copied().unwrap_or_default() == stamp {
             facts.stored.insert(host.clone(), FactsStamp::of(sequence, value));
         }
@@ -438,23 +442,25 @@ impl ServerStore {
     }
 
     /// Purges the empty values that deleted facts leave, like those of records. Never ends.
-    pub(crate) async fn purge_deleted_facts(&self, shared: &SharedStore) {
+    async fn purge_deleted_facts(self, shared: &SharedStore) {
         loop {
             let deleted: Vec<_> = {
-                let stored = &self.shared_facts.state.lock().stored;
+                let stored = &self.sync().state.lock().stored;
                 let deleted = stored.iter().filter(|(_, stamp)| stamp.digest.is_none());
                 deleted.map(|(host, stamp)| (host.clone(), *stamp)).collect()
             };
-            sleep(self.scan_interval()).await;
+            sleep(self.records.scan_interval()).await;
 
             for (host, stamp) in deleted {
                 let key = format!("{FACTS}{host}");
                 // The instance that renews servers purges for all.
-                if self.is_responsible() && shared.mirrored().purge(&key, stamp.sequence).await.is_err() {
+                if self.records.is_responsible()
+                    && shared.mirrored().purge(&key, stamp.sequence).await.is_err()
+                {
                     break;
                 }
 
-                let stored = &mut self.shared_facts.state.lock().stored;
+                let stored = &mut self.sync().state.lock().stored;
                 if stored.get(&host) == Some(&stamp) {
                     stored.remove(&host);
                 }
