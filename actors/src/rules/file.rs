@@ -18,6 +18,7 @@ use quartermaster_common::config::setting::{Map, SettingType, join};
 use quartermaster_common::config::yaml::{self, YamlNode, YamlValue};
 use quartermaster_common::config::{ConfigSchema, Faults, Severity};
 use quartermaster_kit::provider::{Members, Segment, ValidationError, Value};
+use quartermaster_proto::helper::HelperReply;
 use quartermaster_providers::steps::StepTemplate;
 use serde_json::Value as Json;
 
@@ -30,24 +31,6 @@ use super::{RulesSources, TrackedFiles, fleet, typos};
 /// Maximum size of the file, in bytes.
 // limit: a rules file: {bytes}
 const MAX_FILE: u64 = 4 << 20;
-/// The keys of a response that end the attempt without configuring the server: they defer it, or shut it down.
-pub(super) const ENDINGS: [&str; 2] = ["defer", "shutdown"];
-/// The other keys of a response.
-const REPLY_KEYS: [&str; 11] = [
-    "msg",
-    "configuration",
-    "server_claims",
-    "action_policies",
-    "opa_policies",
-    "upgrade",
-    "revision",
-    "certificate",
-    "ca",
-    "key",
-    "ssldir",
-];
-/// Values below these keys are text, even if they look like numbers.
-const TEXT_KEYS: [&str; 4] = ["configuration", "upgrade", "revision", "msg"];
 /// An empty value of these would change what a rule does without saying so.
 const NEVER_EMPTY: [&str; 4] = ["names", "when", "defer", "shutdown"];
 
@@ -106,7 +89,7 @@ impl SettingType for ReplyKeys {
 
     fn read_keys(map: &mut Map<'_>) -> Option<Self> {
         let mut members = Members::new();
-        for key in REPLY_KEYS {
+        for key in HelperReply::CONTENT_KEYS {
             if let Some(value) = map.read(key) {
                 members.insert(key.to_owned(), value);
             }
@@ -134,7 +117,8 @@ impl SettingType for RuleKeys {
         let mut map = Map::open(key, node, faults)?;
         let names = map.read("names");
         let when = map.read("when");
-        let endings = ENDINGS.into_iter().filter_map(|key| Some((key, map.read(key)?))).collect();
+        let endings =
+            HelperReply::ENDING_KEYS.into_iter().filter_map(|key| Some((key, map.read(key)?))).collect();
         // The keys of the reply stand in the same map, not below a key of their own.
         let reply = map.read("").unwrap_or_default();
         map.close();
@@ -365,7 +349,7 @@ fn prepare(node: &mut YamlNode, text: &str, file: &Path, faults: &mut Faults) {
                     refuse(format!("`{name}` is empty"), "give it a value, or remove it");
                 }
 
-                if TEXT_KEYS.contains(&name) {
+                if name == "configuration" || HelperReply::TEXT_KEYS.contains(&name) {
                     // Values that YAML would change, such as `1.10`, `0640` and `no`, become text.
                     node.keep_as_written(text);
                 }

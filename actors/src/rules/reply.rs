@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use quartermaster_kit::provider::{Members, Value};
 use quartermaster_proto::choria::token::{DEFAULT_OU, VerifyKey};
-use quartermaster_proto::helper::{HelperInput, NetworkTrust};
+use quartermaster_proto::helper::{HelperInput, HelperReply, NetworkTrust};
 
 use crate::model::network::{BROKERS, SRV_DOMAIN};
 use crate::vault::KnownNetwork;
@@ -165,7 +165,7 @@ pub(super) fn normalize_reply(reply: &Value) -> Value {
                     to_text(setting);
                 }
             }
-            ("upgrade" | "revision" | "msg", value) => to_text(value),
+            (name, value) if HelperReply::TEXT_KEYS.contains(&name) => to_text(value),
             _ => {}
         }
     }

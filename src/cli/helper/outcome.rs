@@ -26,23 +26,6 @@ use serde_json::{Value, json};
 
 use crate::redact::KEY_PLACEHOLDER;
 
-/// All valid keys of a reply.
-const KEYS: [&str; 13] = [
-    "defer",
-    "shutdown",
-    "msg",
-    "key",
-    "certificate",
-    "ca",
-    "ssldir",
-    "server_claims",
-    "configuration",
-    "action_policies",
-    "opa_policies",
-    "upgrade",
-    "revision",
-];
-
 /// What would happen to the server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -224,16 +207,16 @@ pub(crate) fn missing_policy(reply: &HelperReply, logins: &[PolicyCaller]) -> Op
 /// Warnings about unknown keys in a reply. They are ignored, but often misspelt.
 pub(crate) fn unknown_keys(reply: &Value) -> Vec<String> {
     let Value::Object(members) = reply else { return Vec::new() };
+    let keys = || HelperReply::ENDING_KEYS.into_iter().chain(HelperReply::CONTENT_KEYS);
     // A key in another case stands in for a missing one. That doesn't apply to `revision`.
     let is_replaceable = |known: &str| known != "revision" && members.get(known).is_none_or(Value::is_null);
     let is_read = |key: &str| {
-        KEYS.into_iter()
-            .any(|known| key == known || (key.eq_ignore_ascii_case(known) && is_replaceable(known)))
+        keys().any(|known| key == known || (key.eq_ignore_ascii_case(known) && is_replaceable(known)))
     };
 
     let unknown = members.keys().filter(|key| !is_read(key));
     unknown
-        .map(|key| format!("unknown key `{}` is ignored{}", key.escape_debug(), hint(near(key, KEYS))))
+        .map(|key| format!("unknown key `{}` is ignored{}", key.escape_debug(), hint(near(key, keys()))))
         .collect()
 }
 

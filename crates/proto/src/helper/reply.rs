@@ -59,6 +59,25 @@ pub struct HelperReply {
 }
 
 impl HelperReply {
+    /// The keys that end the attempt without configuring the server.
+    pub const ENDING_KEYS: [&str; 2] = ["defer", "shutdown"];
+    /// All other keys. Rules may set these, and `helper test` warns of any that is not listed.
+    pub const CONTENT_KEYS: [&str; 11] = [
+        "msg",
+        "configuration",
+        "server_claims",
+        "action_policies",
+        "opa_policies",
+        "upgrade",
+        "revision",
+        "certificate",
+        "ca",
+        "key",
+        "ssldir",
+    ];
+    /// The keys whose values rules take as text, even if they look like numbers.
+    pub const TEXT_KEYS: [&str; 3] = ["upgrade", "revision", "msg"];
+
     /// Whether the configuration sets this key to a value that Choria reads as false.
     pub(crate) fn disables(&self, key: &str) -> bool {
         let value = self.configuration.get(key).map(|value| value.to_ascii_lowercase());
