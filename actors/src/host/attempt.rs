@@ -34,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, info_span};
 use zeroize::Zeroizing;
 
-use super::ports::{ClaimEnd, ClaimedHost, TokenRefusal};
+use super::ports::{ClaimEnd, ClaimedHost};
 use super::progress::AttemptProgress;
 use super::resume::ResumeState;
 use super::rollback_deadline::OutageClock;
@@ -140,12 +140,6 @@ impl From<AttemptOutcome> for AttemptStop {
 impl From<AttemptError> for AttemptStop {
     fn from(error: AttemptError) -> Self {
         Self::Failed(error)
-    }
-}
-
-impl From<TokenRefusal> for AttemptStop {
-    fn from(TokenRefusal { reason, message }: TokenRefusal) -> Self {
-        Self::Failed(AttemptError::Token { reason, message })
     }
 }
 
@@ -317,7 +311,7 @@ impl Attempt {
     /// Whether we have reprovisioned the server, which is therefore out of service. A pause then doesn't stop the
     /// attempt.
     pub(super) fn is_in_renewal(&self) -> bool {
-        self.context.rollout.records.is_in_renewal(&self.identity)
+        self.context.rollout.records.renewal_status(&self.identity).is_some()
     }
 
     pub(super) fn is_committed(&self) -> bool {
