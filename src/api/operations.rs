@@ -395,27 +395,19 @@ async fn config(api: Arc<ApiContext>, _: NoFields) -> Result<ConfigReply, ApiErr
     Ok(ConfigReply { instance: api.instance.clone(), config: api.config.clone() })
 }
 
-async fn hosts(api: Arc<ApiContext>, query: HostQuery) -> Result<HostsReport, ApiError> {
+async fn hosts(api: Arc<ApiContext>, mut query: HostQuery) -> Result<HostsReport, ApiError> {
     check_names(&query.names)?;
     check_cause(query.cause.as_deref(), &CONDITION_REASONS)?;
 
-    let mut among = query.expires_within.as_ref().map(|time| expiring(&api, time)).transpose()?;
+    query.expires_within.as_deref().map(expiry_time).transpose()?;
     if query.outdated {
         // A server is outdated if its preflight check produces another configuration than it has. The checks get
         // half of the usual time, because the requester may be another instance, which only waits for one second.
-        let mut hosts = super::diff::outdated(&api, PREFLIGHT_BUDGET / 2).await?;
-        if let Some(expiring) = &among {
-            hosts.retain(|host| expiring.contains(host));
-        }
-        among = Some(hosts);
+        query.outdated_servers = Arc::new(super::diff::outdated(&api, PREFLIGHT_BUDGET / 2).await?);
     }
 
     let spellings = api.spellings(&query.names).await?;
-    let query = with_conditions(&api, query);
-    let mut page = match among {
-        Some(among) => api.fleet.hosts_among(among, query).await?,
-        None => api.fleet.hosts(query).await?,
-    };
+    let mut page = api.fleet.hosts(with_conditions(&api, query)).await?;
     for host in &mut page.hosts {
         drop_helper_output(host);
     }
@@ -430,11 +422,10 @@ async fn hosts(api: Arc<ApiContext>, query: HostQuery) -> Result<HostsReport, Ap
     })
 }
 
-/// The servers whose credentials expire within `time`, such as `7d`.
-pub(super) fn expiring(api: &ApiContext, time: &str) -> Result<BTreeSet<Identity>, ApiError> {
-    let within = quartermaster_common::duration::parse_duration(time)
-        .or_else(|error| bad("/expires_within", error.to_string()))?;
-    Ok(api.rollout.expiring(within))
+/// Parses the field `expires_within` of a request, such as `7d`.
+pub(super) fn expiry_time(time: &str) -> Result<Duration, ApiError> {
+    quartermaster_common::duration::parse_duration(time)
+        .or_else(|error| bad("/expires_within", error.to_string()))
 }
 
 /// Removes the helper's output from a failure, because it could make a list of hosts too large for the broker.

@@ -19,7 +19,7 @@ use utoipa::ToSchema;
 use super::change::{ChangeEffect, Reason};
 use super::diff::{PREFLIGHT_BUDGET, Selection, preflight_unfinished_error};
 use super::operation::bad;
-use super::operations::{HostName, expiring, identity};
+use super::operations::{HostName, expiry_time, identity};
 use super::{ApiContext, ApiError, servers};
 
 /// How many unknown names a warning lists.
@@ -101,7 +101,7 @@ pub(super) async fn reprovision(
     // Every instance rejects an invalid request, even if another instance would carry it out.
     Selection::among(&BTreeSet::new(), &request.names)?;
     if let Some(time) = &request.expires_within {
-        expiring(&api, time)?;
+        expiry_time(time)?;
     }
 
     // Any instance of a cluster may provision a server that comes back.
@@ -236,7 +236,9 @@ async fn select(api: &ApiContext, request: ReprovisionRequest) -> Result<Selecti
         }
         ReprovisionRequest { all: true, .. } => Ok(rollout.forecaster.servers().into()),
         ReprovisionRequest { expiry_unknown: true, .. } => Ok(rollout.with_unknown_expiry().into()),
-        ReprovisionRequest { expires_within: Some(time), .. } => Ok(expiring(api, &time)?.into()),
+        ReprovisionRequest { expires_within: Some(time), .. } => {
+            Ok(api.rollout.expiring(expiry_time(&time)?).into())
+        }
         ReprovisionRequest { names, .. } => {
             let (patterns, names): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name.contains('*'));
             let mut selection = Selection::among(&rollout.forecaster.servers(), &patterns)?;

@@ -17,7 +17,7 @@ use super::{BindingView, FleetSnapshot, ForgetOutcome, RetriedHosts, RosterEntry
 use crate::discovery::{SeenHost, SeenPort};
 use crate::journal::AttemptRecord;
 use crate::model::HostState;
-use crate::scheduler::view::{FleetOverview, HostPage, HostQuery, HostView};
+use crate::scheduler::{FleetOverview, HostPage, HostQuery, HostView};
 
 /// Timeout for a query to the keeper.
 const ASK_DEADLINE: Duration = Duration::from_secs(2);
@@ -127,15 +127,6 @@ impl SchedulerHandle {
     /// Returns one page of servers, ordered by name.
     pub async fn hosts(&self, query: HostQuery) -> Result<HostPage, AskError> {
         self.call(move |keeper, _| keeper.hosts(&query)).await
-    }
-
-    /// Like [`Self::hosts`], but for these servers, which may have left the roster long ago.
-    pub async fn hosts_among(
-        &self,
-        names: BTreeSet<Identity>,
-        query: HostQuery,
-    ) -> Result<HostPage, AskError> {
-        self.call(move |keeper, _| keeper.hosts_among(&names, &query)).await
     }
 
     /// Returns one server, or `None` if it is unknown.

@@ -6,25 +6,28 @@
 //! leader starts attempts. The roster lives outside the actor, so that it survives a panic. A keeper that was stuck
 //! may still run after it has been replaced, so only the latest keeper may start attempts.
 //!
-//! From its `configure` on, a server's state is in its stored record (`crate::servers`). `recorded.rs` joins the
+//! From its `configure` on, a server's state is in its stored record (`crate::servers`). `summary.rs` joins the
 //! roster and the records for operators.
 
 mod attempts;
+mod filter;
 mod handle;
 mod listing;
 mod problems;
 mod queries;
 mod reconcile;
-mod recorded;
+mod recount;
 mod roster;
 mod shutdowns;
 mod sightings;
+mod summary;
 #[cfg(test)]
 mod tests;
 mod view;
 
+pub use self::filter::HostQuery;
 pub use self::roster::{RetryPolicy, RosterSettings};
-pub use self::view::{FailureGroup, FleetOverview, HostPage, HostQuery, HostView};
+pub use self::view::{FailureGroup, FleetOverview, HostPage, HostView};
 pub use handle::SchedulerHandle;
 pub(crate) use roster::{AfterAttempt, AttemptTurn, Departure, RosterEntry, RosterEvent, SightingOutcome};
 pub use roster::{Roster, ServerState, Sighting, Standing};
@@ -44,7 +47,7 @@ use quartermaster_proto::choria::identity::Identity;
 use tokio::sync::{Notify, watch};
 
 use self::attempts::HostThread;
-use self::recorded::Recount;
+use self::recount::Recount;
 use self::roster::OpenReprovisions;
 use crate::host::{AttemptContext, AttemptProgress, HostProvisioner, StopAttempt};
 use crate::journal::{Clocks, RestoredState};

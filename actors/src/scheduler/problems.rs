@@ -3,9 +3,6 @@
 //! Failing and pending servers come from the roster, the instance's list of servers in provisioning mode.
 //! Unconfirmed servers, and servers in service with an outstanding provider step, come from the stored records.
 //! Each group has one example server and a suggested fix. The example stays the same from one attempt to the next.
-//!
-//! `for_each_counted` joins both sources, and visits each server once: with its roster `entry` if it has one, the state
-//! that its record alone gives (`recorded`), and the `state` that operators see.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -37,27 +34,29 @@ impl Scheduler {
         let mut needing_attention = Vec::new();
         let mut others = Vec::new();
 
-        self.for_each_counted(roster, |host| {
-            let recorded = host.recorded.filter(|_| is_shared);
-            let reason = host.problem.map(|(_, reason)| reason).or_else(|| host.reason_of_state());
-            // The other instances already know a healthy server that is in the state of its shared record.
-            let is_news = reason.is_some() || recorded != Some(host.state);
-            let list = if reason.is_some() { &mut needing_attention } else { &mut others };
-            // A list may take one row more than the limit, so that `is_cut` notices an overflow.
-            if !is_news || list.len() > MAX_LISTED {
-                return;
-            }
+        self.read_fleet(roster, |fleet| {
+            for host in fleet.listed() {
+                let recorded = host.recorded_state().filter(|_| is_shared);
+                let reason = host.problem().map(|(_, reason)| reason).or_else(|| host.reason_of_state());
+                // The other instances already know a healthy server that is in the state of its shared record.
+                let is_news = reason.is_some() || recorded != Some(host.state);
+                let list = if reason.is_some() { &mut needing_attention } else { &mut others };
+                // A list may take one row more than the limit, so that `is_cut` notices an overflow.
+                if !is_news || list.len() > MAX_LISTED {
+                    continue;
+                }
 
-            let has_failure = host.entry.and_then(RosterEntry::last_failure).is_some();
-            let has_result = host.entry.and_then(|entry| entry.state.result()).is_some();
-            list.push(ListedHost {
-                name: host.name.clone(),
-                state: host.state,
-                recorded,
-                reason: reason.map(|reason| reason.name().to_owned()),
-                cause: host.entry.and_then(RosterEntry::failing).map(|failure| failure.cause.to_string()),
-                rank: rank(host.state, has_failure, has_result),
-            });
+                let has_failure = host.entry.and_then(RosterEntry::last_failure).is_some();
+                let has_result = host.entry.and_then(|entry| entry.state.result()).is_some();
+                list.push(ListedHost {
+                    name: host.name.clone(),
+                    state: host.state,
+                    recorded,
+                    reason: reason.map(|reason| reason.name().to_owned()),
+                    cause: host.entry.and_then(RosterEntry::failing).map(|failure| failure.cause.to_string()),
+                    rank: rank(host.state, has_failure, has_result),
+                });
+            }
         });
 
         let is_cut = needing_attention.len() + others.len() > MAX_LISTED;
@@ -141,16 +140,16 @@ impl Scheduler {
             return None;
         }
 
-        let mut hosts = Vec::new();
-        self.for_each_counted(&self.roster(), |host| {
-            if host.reason_of_state() == Some(FailureReason::Unconfirmed) {
-                hosts.push(host.name.clone());
-            }
+        let (hosts, first) = self.read_fleet(&self.roster(), |fleet| {
+            let unconfirmed =
+                fleet.listed().filter(|host| host.reason_of_state() == Some(FailureReason::Unconfirmed));
+            let names: Vec<_> = unconfirmed.map(|host| host.name).collect();
+            (names.len(), names.into_iter().min().cloned())
         });
 
-        let example = self.host(hosts.iter().min()?)?;
+        let example = self.host(&first?)?;
         let advice =
             Advice::new(FailureReason::Unconfirmed, example.note.unwrap_or_default(), &example.identity);
-        Some(Problem { hosts: hosts.len(), since_ms: example.in_state_ms, example: example.identity, advice })
+        Some(Problem { hosts, since_ms: example.in_state_ms, example: example.identity, advice })
     }
 }

@@ -20,7 +20,7 @@ use quartermaster_kit::time::whole_ms;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_providers::steps::{Ledger, LedgerRecord};
 
-use super::recorded::shown_state;
+use super::summary::shown_state;
 use super::{
     Advice, BindingView, CANNOT_CONFIRM, Departure, FailureView, ForgetOutcome, OldestWaiting, RetriedHosts,
     Roster, RosterEntry, Scheduler, ServerState, SlowestStep, now,
@@ -31,7 +31,7 @@ use crate::journal::{AttemptRecord, Clocks, LastCommand};
 use crate::model::HostState;
 use crate::model::failure::{decider, selected_cause};
 use crate::model::reason::FailureReason;
-use crate::scheduler::view::{FailureGroup, FleetOverview, HostPage, HostQuery, HostView};
+use crate::scheduler::{FailureGroup, FleetOverview, HostPage, HostQuery, HostView};
 
 impl Scheduler {
     /// Everything that operators see of one server, from its roster entry, its running attempt and its record.
@@ -203,59 +203,16 @@ impl Scheduler {
     /// those servers are in no other list.
     pub(super) fn hosts(&self, query: &HostQuery) -> HostPage {
         if query.selects_shutdowns() {
-            return self.shut_down_hosts(query, |_| true);
+            return self.shut_down_hosts(query);
         }
 
-        let (names, total) = query.select(|each| self.for_each_host(&self.roster(), each));
-        let hosts = names.iter().filter_map(|host| self.host(host)).collect();
-        self.page(hosts, total, query, |_| true)
-    }
-
-    /// Like `hosts`, but only considers these servers.
-    pub(super) fn hosts_among(&self, names: &BTreeSet<Identity>, query: &HostQuery) -> HostPage {
-        if query.selects_shutdowns() {
-            return self.shut_down_hosts(query, |host| names.contains(host));
-        }
-
-        let mut hosts = Vec::new();
-        let mut total = 0;
-
-        for host in names.iter().filter_map(|name| self.host(name)) {
-            let is_match = match &host.failure {
-                Some(failure) => {
-                    query.matches(&host.identity, host.state, &[&*failure.cause, &*failure.advice.reason])
-                }
-                None => query.matches(&host.identity, host.state, &[]),
-            };
-            if !is_match {
-                continue;
-            }
-
-            total += 1;
-            if hosts.len() < query.page_size() && query.is_after_cursor(&host.identity) {
-                hosts.push(host);
-            }
-        }
-
-        self.page(hosts, total, query, |host| names.contains(host))
-    }
-
-    /// Completes a page with the number of matches among the shared records, so that the pages of several
-    /// instances can be joined without counting those twice.
-    fn page(
-        &self,
-        hosts: Vec<HostView>,
-        total: usize,
-        query: &HostQuery,
-        is_among: impl Fn(&Identity) -> bool,
-    ) -> HostPage {
-        let mut shared = 0;
-        self.for_each_shared(|host, state| {
-            if is_among(host) && query.matches(host, state, &[]) {
-                shared += 1;
-            }
+        let ((names, total), shared) = self.read_fleet(&self.roster(), |fleet| {
+            (
+                query.select(fleet.servers(query.selects_records())),
+                fleet.shared().filter(query.filter()).count(),
+            )
         });
-
+        let hosts: Vec<_> = names.iter().filter_map(|host| self.host(host)).collect();
         HostPage { next: query.next(&hosts), hosts, total, shared, is_approximate: false }
     }
 

@@ -7,12 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use quartermaster_proto::choria::Identity;
-
 use super::queries::age_ms;
-use super::recorded::shown_state;
-use super::view::{HostPage, HostQuery, HostView};
-use super::{RosterEntry, Scheduler};
+use super::{HostPage, HostQuery, HostView, Scheduler};
 use crate::model::failure::decider;
 use crate::model::shutdowns::{HostShutdown, RECENT_MS, RecentShutdowns};
 use crate::model::{AttemptResult, HostState};
@@ -40,27 +36,13 @@ impl Scheduler {
     }
 
     /// The page for a query with the cause `shut_down`.
-    ///
-    /// `is_among` restricts the servers that are considered.
-    pub(super) fn shut_down_hosts(
-        &self,
-        query: &HostQuery,
-        is_among: impl Fn(&Identity) -> bool,
-    ) -> HostPage {
+    pub(super) fn shut_down_hosts(&self, query: &HostQuery) -> HostPage {
         let shutdowns = self.recent_shutdowns();
-        let selected = shutdowns.iter().filter(|shutdown| is_among(&shutdown.name));
-        let by_name: BTreeMap<_, _> = selected.map(|shutdown| (&shutdown.name, shutdown)).collect();
+        let by_name: BTreeMap<_, _> = shutdowns.iter().map(|shutdown| (&shutdown.name, shutdown)).collect();
 
-        // `select` filters and pages the servers that are passed to `each`, with their state and their causes. It
-        // returns the names on the requested page, and the number of all matches.
-        let (names, total) = query.select(|each| {
-            let roster = self.roster();
-            self.rollout().records.read_states(|records| {
-                for name in by_name.keys().copied() {
-                    let state = state_after_shutdown(roster.get(name), records.get(name));
-                    each(name, state, &[AttemptResult::ShutDown.name()]);
-                }
-            });
+        let other_filters = HostQuery { cause: None, ..query.clone() };
+        let (names, total) = self.read_fleet(&self.roster(), |fleet| {
+            other_filters.select(by_name.keys().map(|name| fleet.server(name)))
         });
 
         let on_page = names.iter().filter_map(|name| by_name.get(name));
@@ -94,17 +76,5 @@ impl Scheduler {
             Some(message) => format!("shut down: {message}"),
             None => format!("shut down by {}", decider(self.settings.attempts.helper.is_rules())),
         }
-    }
-}
-
-/// The state of a server that was shut down. If only the shutdown is known, that is `deferred`, as it was in the
-/// roster.
-///
-/// `recorded` is the state according to its record. `shown_state` combines that with the roster's entry. An entry is
-/// *hidden* if another instance has tried the server more recently, and is then ignored.
-fn state_after_shutdown(entry: Option<&RosterEntry>, recorded: Option<HostState>) -> HostState {
-    match entry.filter(|entry| !entry.is_hidden) {
-        Some(entry) => shown_state(entry, recorded),
-        None => recorded.unwrap_or(HostState::Deferred),
     }
 }

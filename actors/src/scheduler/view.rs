@@ -1,4 +1,4 @@
-//! The API types with which operators query servers: filters, pages, the view of one server, and the fleet
+//! The API types with which operators query servers: pages, the view of one server, and the fleet
 //! overview. The `Scheduler` fills them (`queries.rs`), and the command line, the HTTP API and the web UI display
 //! them. Their doc comments become the OpenAPI description.
 //!
@@ -9,196 +9,23 @@
 //! happened, such as `no_reply`. `FailureGroup` groups servers by cause, and `Problem` by reason. The filter `cause`
 //! accepts both.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeMap;
 
 use quartermaster_proto::choria::identity::Identity;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use serde_json::{Map, Value};
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::HostQuery;
 use super::listing::HostListing;
 use crate::journal::HelperRecord;
-use crate::model::failure::selected_cause;
 use crate::model::reason::FailureReason;
 use crate::model::shutdowns::RecentShutdowns;
 use crate::model::{AttemptResult, Counts, CredentialView, HostState};
-
-/// Maximum number of servers per page.
-pub(crate) const MAX_PAGE: usize = 1000;
 
 /// Explains why a server is unconfirmed if no server has ever been seen after its restart.
 pub const CANNOT_CONFIRM: &str = "the server's restart cannot be confirmed, because no server has been seen after \
     a restart so far. This is normal on a Choria broker with accounts, where Quartermaster cannot see running \
     servers without the fleet connection (section `fleet`). Otherwise, check that the server is running";
-
-/// Selects one page of hosts, ordered by name. All filters have to match.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(remote = "Self", default, deny_unknown_fields)]
-pub struct HostQuery {
-    /// Only these servers. `*` stands for any text.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub names: Vec<String>,
-    /// Only servers in this state.
-    pub state: Option<HostState>,
-    /// Only servers in one of these states.
-    #[serde(skip)]
-    pub any_of: Option<&'static [HostState]>,
-    /// Only servers whose name matches this, where `*` stands for any text.
-    #[serde(skip)]
-    pub pattern: Option<String>,
-    /// Only the server with this name, in this case.
-    #[serde(skip)]
-    pub exact_name: Option<Identity>,
-    /// Only servers that fail with this cause or reason, or whose preflight check has this reason. `shut_down` selects those that
-    /// were shut down in the last day.
-    #[schema(max_length = 255)]
-    pub cause: Option<String>,
-    /// The servers whose preflight check has `cause` as its reason. The caller supplies them, because the
-    /// `Scheduler` doesn't know these results.
-    #[serde(skip)]
-    pub checked_with_cause: Arc<BTreeSet<Identity>>,
-    /// Only servers whose name contains this text, in any case.
-    #[schema(max_length = 255)]
-    pub text: Option<String>,
-    /// Only servers whose token or certificate expires within this time, such as `30d`, and servers that are out of service.
-    #[schema(max_length = 40)]
-    pub expires_within: Option<String>,
-    /// Only servers whose name sorts after this one, such as `next` of the previous page.
-    #[schema(max_length = 255)]
-    pub after: Option<String>,
-    /// Maximum number of servers. Default: 100.
-    #[schema(minimum = 1, maximum = 1000)]
-    pub most: usize,
-    /// Only servers that would get something else if they were provisioned now.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub outdated: bool,
-}
-
-// `serde(remote = "Self")` turns the derived code into inherent functions. This impl and the next call those, and
-// don't recurse.
-impl Serialize for HostQuery {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        Self::serialize(self, serializer)
-    }
-}
-
-/// `state` may also be empty, which selects all servers.
-impl<'de> Deserialize<'de> for HostQuery {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let mut fields = Map::deserialize(deserializer)?;
-        if fields.get("state").and_then(Value::as_str) == Some("") {
-            fields.remove("state");
-        }
-        fields.retain(|_, value| !value.is_null());
-
-        Self::deserialize(Value::Object(fields)).map_err(serde::de::Error::custom)
-    }
-}
-
-impl Default for HostQuery {
-    fn default() -> Self {
-        Self {
-            names: Vec::new(),
-            state: None,
-            any_of: None,
-            pattern: None,
-            exact_name: None,
-            cause: None,
-            checked_with_cause: Arc::default(),
-            text: None,
-            expires_within: None,
-            after: None,
-            most: 100,
-            outdated: false,
-        }
-    }
-}
-
-impl HostQuery {
-    pub fn page_size(&self) -> usize {
-        self.most.clamp(1, MAX_PAGE)
-    }
-
-    /// Whether the query selects the servers that were shut down recently, most of which are in no other list.
-    pub fn selects_shutdowns(&self) -> bool {
-        self.cause.as_deref() == Some(AttemptResult::ShutDown.name())
-    }
-
-    /// Where the page after these hosts begins.
-    pub(super) fn next(&self, hosts: &[HostView]) -> Option<Identity> {
-        if hosts.len() < self.page_size() {
-            return None;
-        }
-        hosts.last().map(|host| host.identity.clone())
-    }
-
-    /// Whether the name sorts after those of the previous pages.
-    pub(super) fn is_after_cursor(&self, host: &Identity) -> bool {
-        self.after.as_deref().is_none_or(|after| host.as_str() > after)
-    }
-
-    /// The names on the page, and the number of all matches. `list` has to pass every server with its state and causes.
-    pub(super) fn select(
-        &self,
-        list: impl FnOnce(&mut dyn FnMut(&Identity, HostState, &[&str])),
-    ) -> (Vec<Identity>, usize) {
-        let mut page = BTreeSet::new();
-        let mut total = 0;
-
-        list(&mut |host, state, causes| {
-            if !self.matches(host, state, causes) {
-                return;
-            }
-            total += 1;
-
-            // Servers arrive in any order, so a name may displace the last one of a full page.
-            let fits = page.len() < self.page_size() || page.last().is_some_and(|last| host < last);
-            if fits && self.is_after_cursor(host) {
-                page.insert(host.clone());
-                if page.len() > self.page_size() {
-                    page.pop_last();
-                }
-            }
-        });
-
-        (page.into_iter().collect(), total)
-    }
-
-    /// Whether a server passes the filters. `causes` has the cause and the reason for which it is failing.
-    ///
-    /// The filters `expires_within` and `outdated` are not applied here. The daemon turns them into a set of names
-    /// beforehand (`src/api/operations.rs`), and queries only those servers.
-    pub(super) fn matches(&self, identity: &Identity, state: HostState, causes: &[&str]) -> bool {
-        // The states `deferred`, `pending` and `unconfirmed` match the filter `cause` even without a failure.
-        let of_state = match state {
-            HostState::Deferred => Some(state.name()),
-            _ => FailureReason::of_state(state).map(FailureReason::name),
-        };
-        let has_cause = |wanted: &str| {
-            causes.contains(&wanted) || Some(wanted) == of_state || self.checked_with_cause.contains(identity)
-        };
-
-        // `selected_cause` translates the alias `rules` to `helper`.
-        self.state.is_none_or(|wanted| wanted == state)
-            && self.any_of.is_none_or(|wanted| wanted.contains(&state))
-            && self.cause.as_deref().map(selected_cause).is_none_or(has_cause)
-            && self.matches_name(identity)
-    }
-
-    /// Whether a server passes the filters on its name.
-    pub(super) fn matches_name(&self, identity: &Identity) -> bool {
-        let contains = |text: &String| {
-            let name = identity.as_str().as_bytes();
-            text.is_empty() || name.windows(text.len()).any(|part| part.eq_ignore_ascii_case(text.as_bytes()))
-        };
-
-        self.text.as_ref().is_none_or(contains)
-            && self.exact_name.as_ref().is_none_or(|name| name == identity)
-            && self.pattern.as_ref().is_none_or(|pattern| identity.matches(pattern))
-            && (self.names.is_empty() || self.names.iter().any(|name| identity.matches(name)))
-    }
-}
 
 /// One page of hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -43,6 +43,22 @@ const MAX_NOT_SERVING: usize = 50;
 /// How long before its expiry a credential of our own is warned about, in seconds.
 const WARN_BEFORE: i64 = 30 * 86_400;
 
+impl RolloutState {
+    /// Whether the server's credentials expire within this time, the server is out of service, or its credentials
+    /// expired while it was absent and it won't enter provisioning mode by itself.
+    pub(crate) fn needs_renewal_within(
+        &self,
+        record: &ServerRecord,
+        within: Duration,
+        now: UnixSeconds,
+    ) -> bool {
+        // Unlike the record's method of this name, this ignores records that predate a restore from a backup.
+        ServerStore::is_stuck_out_of_service(self, record, now)
+            || self.is_locked_out(record, now)
+            || (record.credential.has_expired(now + within) && record.phase() != RecordPhase::Absent)
+    }
+}
+
 /// A credential on which this instance depends: one of its own tokens or certificates, or a CA.
 struct CredentialLifetime {
     /// The credential's name in messages.
@@ -222,18 +238,10 @@ impl Rollout {
         view
     }
 
-    /// The servers whose credentials expire within this time, those that are out of service, and those whose
-    /// credentials expired while they were absent and that won't enter provisioning mode by themselves.
+    /// The servers that [need renewal](RolloutState::needs_renewal_within) within this time.
     pub fn expiring(&self, within: Duration) -> BTreeSet<Identity> {
         let now = self.records.now();
-        let until = now + within;
-
-        self.select(|state, record| {
-            // Unlike the record's method of this name, this ignores records that predate a restore from a backup.
-            ServerStore::is_stuck_out_of_service(state, record, now)
-                || state.is_locked_out(record, now)
-                || (record.credential.has_expired(until) && record.phase() != RecordPhase::Absent)
-        })
+        self.select(|state, record| state.needs_renewal_within(record, within, now))
     }
 
     /// The running servers that are not renewed, because their expiry or that of their provisioning.jwt is

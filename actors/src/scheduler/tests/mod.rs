@@ -11,7 +11,7 @@ mod restore;
 use super::*;
 use crate::host::{Material, Resume};
 use crate::model::{AttemptError, CallFailure, RetryRule, Step};
-use crate::scheduler::view::HostQuery;
+use crate::scheduler::HostQuery;
 
 pub(super) const MINUTE: Duration = Duration::from_mins(1);
 

@@ -6,9 +6,9 @@ use quartermaster_proto::choria::identity::Identity;
 
 use super::{MINUTE, configure, failed, id, settings};
 use crate::model::{AttemptError, AttemptOutcome, CallFailure, HostState, Step};
-use crate::scheduler::view::HostQuery;
+use crate::scheduler::summary::ServerSummary;
 use crate::scheduler::{
-    AfterAttempt, ForgetOutcome, RetryPolicy, Roster, RosterSettings, Sighting, Standing,
+    AfterAttempt, ForgetOutcome, HostQuery, RetryPolicy, Roster, RosterSettings, Sighting, Standing,
 };
 
 /// A roster in which these servers wait, and its start time.
@@ -34,15 +34,7 @@ fn check_page(query: &HostQuery, expected: &[&str], expected_total: usize) {
 
 impl Roster {
     pub(super) fn page(&self, query: &HostQuery) -> (Vec<Identity>, usize) {
-        query.select(|each| {
-            for (host, entry) in self.entries() {
-                each(
-                    host,
-                    crate::scheduler::recorded::shown_state(entry, None),
-                    entry.failing().map(|failure| &*failure.cause).as_slice(),
-                );
-            }
-        })
+        query.select(self.entries().map(|(host, entry)| ServerSummary::new(host, Some(entry), None)))
     }
 }
 
