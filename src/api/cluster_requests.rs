@@ -15,16 +15,14 @@ use quartermaster_actors::journal::ServerDetails;
 use quartermaster_actors::model::Counts;
 use quartermaster_actors::scheduler::{FleetOverview, HostPage, HostQuery, HostView};
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use super::client::{InstanceReply, append_pages, first_page_request};
 use super::operation::{bad, encoded, typed};
 use super::{
     ApiContext, ApiError, ChangeReport, HealthSummary, HostReport, HostsReport, InstanceReports, Operation,
     OperationFuture, Peers, RequestFields, StatusReply, Via,
 };
-
-/// Hosts per request, few enough for the default message size limit of brokers.
-pub(crate) const HOSTS_PER_MESSAGE: usize = 500;
 
 /// One request of the web listener.
 struct ClusterRequest {
@@ -69,16 +67,12 @@ impl ClusterRequest {
 
     /// Decodes the reply of another instance. An error counts as a missing reply, unless it says that the server is
     /// unknown or `committed` (between its configuration and its restart).
-    fn read<T: DeserializeOwned>(&self, reply: &Value) -> Option<T> {
-        if let Ok(response) = T::deserialize(reply) {
-            return Some(response);
+    fn read<T: DeserializeOwned>(&self, reply: &InstanceReply) -> Option<T> {
+        let response = reply.body.as_ref().ok().and_then(|body| T::deserialize(body).ok());
+        if response.is_none() && !reply.is_unknown_host() && !reply.is_committed() {
+            self.peers.missed(reply.instance.clone());
         }
-
-        let is_about_server = matches!(error_code(reply), Some("unknown_host" | "committed"));
-        if !is_about_server && let Some(instance) = reply.get("instance").and_then(Value::as_str) {
-            self.peers.missed(instance.to_owned());
-        }
-        None
+        response
     }
 
     /// The responses of the other instances to a query.
@@ -131,22 +125,14 @@ impl ClusterRequest {
 
     /// The page of another instance, in as many messages as it takes.
     async fn page_of(&self, name: String, query: &HostQuery) -> Option<HostPage> {
-        let mut fields = self.fields.clone();
-        let mut hosts = Vec::new();
-
-        loop {
-            let left = query.page_size().saturating_sub(hosts.len());
-            fields.insert("most".to_owned(), left.min(HOSTS_PER_MESSAGE).into());
-            let reply = self.peers.ask(name.clone(), "hosts", fields.clone(), false).await?;
-            let HostsReport { mut page, .. } = self.read(&reply)?;
-
-            let is_last = page.hosts.len() < HOSTS_PER_MESSAGE || left <= HOSTS_PER_MESSAGE;
-            hosts.append(&mut page.hosts);
-            if is_last || page.next.is_none() {
-                return Some(HostPage { hosts, ..page });
-            }
-            fields.insert("after".to_owned(), json!(page.next));
+        let ask = |fields| self.peers.ask(name.clone(), "hosts", fields, false);
+        let mut reply = ask(first_page_request(&self.fields, query.page_size())).await?;
+        if let Ok(body) = &mut reply.body
+            && let Err(failure) = append_pages(body, &self.fields, query.page_size(), ask).await
+        {
+            reply = failure?;
         }
+        self.read(&reply).map(|HostsReport { page, .. }| page)
     }
 
     /// The state from the instance that knows most about the server, with the history from all of them.
@@ -183,9 +169,8 @@ impl ClusterRequest {
         }
 
         for reply in self.peers.ask_all(self.operation.name, &self.fields, true).await {
-            let text = |pointer: &str| reply.pointer(pointer).and_then(Value::as_str);
-            if let Some((instance, message)) = text("/instance").zip(text("/error/message")) {
-                own.warning = Some(format!("{instance}: {message}"));
+            if let Err(error) = &reply.body {
+                own.warning = Some(format!("{}: {}", reply.instance, error.message));
             } else if let Some(other) = self.read::<ChangeReport>(&reply)
                 && other.reprovision.is_some()
             {
@@ -208,7 +193,7 @@ impl ClusterRequest {
             // A success anywhere wins. Otherwise "try again in a moment" from the instance that has the
             // server says more than our "unknown".
             result = match (result, self.read::<ChangeReport>(&reply)) {
-                (Err(ApiError::UnknownHost { name }), None) if error_code(&reply) == Some("committed") => {
+                (Err(ApiError::UnknownHost { name }), None) if reply.is_committed() => {
                     Err(ApiError::Committed { name })
                 }
                 (unchanged, None) => unchanged,
@@ -271,10 +256,6 @@ fn joined_change(mut report: ChangeReport, other: ChangeReport) -> ChangeReport 
         report.warning = other.warning.map(|warning| format!("{}: {warning}", other.instance));
     }
     report
-}
-
-fn error_code(reply: &Value) -> Option<&str> {
-    reply.pointer("/error/code")?.as_str()
 }
 
 /// Merges the overviews of these instances, and counts each server once. Shared records are counted as `first` has

@@ -9,6 +9,7 @@
 
 mod admission;
 mod change;
+pub(crate) mod client;
 mod cluster_requests;
 mod diff;
 mod forget;
@@ -18,7 +19,6 @@ mod names;
 mod operation;
 mod operations;
 mod pause;
-mod peers;
 mod removal;
 pub(crate) mod removed_names;
 pub(crate) mod repeats;
@@ -45,7 +45,8 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::admission::{InvitationsReport, NewInvitation, invitation_file};
 pub(crate) use self::change::{Audit, AuditPublisher, ChangeReport, MAX_WHO, Via, retry_summary};
-pub(crate) use self::cluster_requests::{HOSTS_PER_MESSAGE, joined_overview, run_for_cluster};
+pub(crate) use self::client::{HOSTS_PER_MESSAGE, Peers};
+pub(crate) use self::cluster_requests::{joined_overview, run_for_cluster};
 pub(crate) use self::diff::{DiffPage, SLOW_PAGE_WITHIN, SnapshotsPage};
 pub(crate) use self::forget::ForgetPreview;
 pub(crate) use self::health::{
@@ -59,7 +60,6 @@ pub(crate) use self::operation::{
 pub use self::operations::OPERATIONS;
 pub(crate) use self::operations::{ConfigReply, HostReport, HostsReport, StatusReply, find_operation};
 pub(crate) use self::pause::SENT_MS;
-pub(crate) use self::peers::Peers;
 pub(crate) use self::removal::RemovedReport;
 pub(crate) use self::report::{ClusterView, StatusReport, claims_view, election_view};
 use self::report::{HealthView, ReadyView, fleet_view, run_state_view};

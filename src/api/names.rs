@@ -14,6 +14,7 @@ use quartermaster_actors::service::EndpointKind;
 use quartermaster_proto::choria::Identity;
 use serde_json::Value;
 
+use super::client::InstanceReply;
 use super::operations::MAX_NAMES;
 use super::{ApiContext, ApiError, Operation, RequestFields};
 
@@ -61,8 +62,12 @@ impl Spellings {
         names.chunks(MAX_NAMES).map(request).collect()
     }
 
-    /// Adds a response to `hosts`. An error has no spellings.
-    pub(crate) fn add_response(&mut self, response: &Value) {
+    /// Adds a reply to `hosts`. An error has no spellings.
+    pub(crate) fn add_reply(&mut self, reply: &InstanceReply) {
+        self.add_response(reply.body.as_ref().unwrap_or(&Value::Null));
+    }
+
+    fn add_response(&mut self, response: &Value) {
         let Some(names) = response.get("spellings").and_then(Value::as_array) else {
             self.is_incomplete = true;
             return;
@@ -177,8 +182,8 @@ impl ApiContext {
             // that request.
             let is_change = operation.kind == EndpointKind::Command;
             for request in Spellings::requests(&names) {
-                for response in peers.ask_all("hosts", &request, is_change).await {
-                    spellings.add_response(&response);
+                for reply in peers.ask_all("hosts", &request, is_change).await {
+                    spellings.add_reply(&reply);
                 }
             }
             spellings.is_incomplete |= peers.gap().is_some();

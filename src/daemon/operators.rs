@@ -25,7 +25,8 @@ use quartermaster_common::threads::spawn_blocking;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::responder::{ControlResponder, ErrorBody};
+use super::responder::ControlResponder;
+use crate::api::client::ErrorBody;
 use crate::api::{RequestFields, find_operation};
 use crate::config::settings::Config;
 

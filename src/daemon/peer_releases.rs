@@ -6,14 +6,13 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::StreamExt as _;
-use serde::Deserialize;
 use tokio::time::timeout;
 
 use super::ControlClient;
 use super::network::NetworkAccess;
 use crate::api::HealthProblem;
+use crate::api::client::{Pong, ping};
 use crate::config::ClusterMode;
 use crate::config::settings::Config;
 
@@ -21,13 +20,6 @@ const CONNECT_WITHIN: Duration = Duration::from_secs(2);
 const FIRST_REPLY_WITHIN: Duration = Duration::from_secs(1);
 const NEXT_REPLY_WITHIN: Duration = Duration::from_millis(300);
 const MAX_REPLIES: usize = 64;
-
-#[derive(Deserialize)]
-struct PingReply {
-    instance: String,
-    site: String,
-    version: String,
-}
 
 /// A problem for each other instance of this deployment that runs an unsupported release.
 pub(crate) fn unsupported_peers(config: &Config) -> Vec<HealthProblem> {
@@ -39,23 +31,21 @@ pub(crate) fn unsupported_peers(config: &Config) -> Vec<HealthProblem> {
     let replies = actix_rt::System::new().block_on(async {
         let connection =
             ControlClient::open_as_instance(config, &NetworkAccess::real(), CONNECT_WITHIN).await.ok()?;
-        let replies = ping(&connection, &config.control.subject_prefix).await;
+        let replies = pongs(&connection, &config.control.subject_prefix).await;
         connection.close().await;
         replies
     });
 
     // An instance with our own identity is the process that this one replaces.
-    let is_peer = |reply: &PingReply| reply.site == config.site && reply.instance != config.identity;
+    let is_peer = |reply: &Pong| reply.site == config.site && reply.instance != config.identity;
     let peers = replies.into_iter().flatten().filter(is_peer);
     peers.filter_map(|peer| HealthProblem::unsupported_release(&peer.instance, &peer.version)).collect()
 }
 
 /// The replies to a ping to all instances. `None` if the ping could not be sent.
-async fn ping(connection: &ControlClient, prefix: &str) -> Option<Vec<PingReply>> {
+async fn pongs(connection: &ControlClient, prefix: &str) -> Option<Vec<Pong>> {
     let client = connection.client()?;
-    let inbox = format!("_INBOX.{}", uuid::Uuid::new_v4().simple());
-    let mut messages = client.subscribe(inbox.clone()).await.ok()?.take(MAX_REPLIES);
-    client.publish_with_reply(format!("{prefix}.ping"), inbox, Bytes::new()).await.ok()?;
+    let mut messages = ping(client.as_ref(), prefix).await?.take(MAX_REPLIES);
 
     let mut replies = Vec::new();
     let mut limit = FIRST_REPLY_WITHIN;
@@ -64,7 +54,7 @@ async fn ping(connection: &ControlClient, prefix: &str) -> Option<Vec<PingReply>
         if message.payload.is_empty() {
             break;
         }
-        replies.extend(serde_json::from_slice::<PingReply>(&message.payload).ok());
+        replies.extend(serde_json::from_slice::<Pong>(&message.payload).ok());
         limit = NEXT_REPLY_WITHIN;
     }
     Some(replies)

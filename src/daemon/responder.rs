@@ -8,50 +8,14 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use quartermaster_actors::service::{Endpoint, EndpointKind, EndpointReply, EndpointRequest, RequestHandler};
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
+use crate::api::client::{ErrorBody, ErrorReply};
 use crate::api::{
     ApiContext, ApiError, OPERATIONS, Operation, RequestFields, TypeSchema, Via, find_operation, read_fields,
 };
 
 /// The name of the NATS service.
 pub(crate) const SERVICE: &str = "quartermaster";
-
-/// Error response. The headers `Nats-Service-Error` and `Nats-Service-Error-Code` contain the error, too.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub(crate) struct ErrorReply {
-    /// Identity of the instance.
-    pub instance: String,
-    /// Details of the error.
-    pub error: ErrorBody,
-}
-
-/// Details of an error.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub(crate) struct ErrorBody {
-    /// Stable error code for programs: `bad_input`, `unknown_host`, `committed`, `not_now`, `busy`, `unavailable` or
-    /// `too_large`.
-    pub code: String,
-    /// Corresponding HTTP status code.
-    pub status: u16,
-    /// Error message.
-    pub message: String,
-    /// Invalid part of the request, as a JSON pointer. Missing unless the code is `bad_input`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub at: Option<String>,
-}
-
-impl From<&ApiError> for ErrorBody {
-    fn from(error: &ApiError) -> Self {
-        Self {
-            code: error.code().to_owned(),
-            status: error.status(),
-            message: quartermaster_common::text::chain(error),
-            at: error.at().map(str::to_owned),
-        }
-    }
-}
 
 /// The endpoints with their metadata: schemas and the subject that only reaches this instance.
 pub(crate) fn endpoints(prefix: &str, instance: &str) -> Vec<Endpoint> {

@@ -1,6 +1,6 @@
 //! Reconciles the roster (this instance's list of servers in provisioning mode) with the stored server records,
 //! which fleet scans and other instances also change. The `Scheduler` does this before each recount
-//! (`summary.rs`).
+//! (`recount.rs`).
 //!
 //! Servers that another instance has configured or forgotten leave the roster, and servers whose restart is
 //! confirmed leave the queue. In the other direction, records learn about outstanding `once` steps. Each pass

@@ -11,8 +11,8 @@ use quartermaster_common::cli::{list, table};
 use quartermaster_common::clock::rfc3339;
 use quartermaster_common::text::counted;
 
-use super::ask::InstanceReplies;
 use super::show::readable;
+use crate::api::client::InstanceReplies;
 use crate::api::{ChangeReport, HostsReport, InvitationsReport, NewInvitation, RemovedReport};
 
 /// How many commands `hosts` prints below its list.

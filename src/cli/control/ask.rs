@@ -1,10 +1,10 @@
-//! Sends requests over NATS to instances, and collects their replies.
+//! Sends the requests of a command to instances, and collects their replies with [`crate::api::client`].
 //!
 //! The number of instances is not known in advance. So a request to all of them is sent together with a ping,
 //! and ends when everybody who answered the ping has replied and nothing more arrives. With the login of an
 //! admin or reader, requests and replies are encrypted with that operator's key.
 //!
-//! Only one instance calls servers back, so only its reply to `reprovision` has a plan.
+//! Only one instance reprovisions servers, so only its reply to `reprovision` has a plan.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,19 +14,16 @@ use async_nats::{Message, StatusCode};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use quartermaster_actors::broker::BrokerClient;
-use quartermaster_common::exit::Exit;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::Instant;
 
 use super::args::AccessArgs;
-use crate::api::{
-    AmbiguousName, HOSTS_PER_MESSAGE, RequestFields, Spellings, named_servers, selects_all_spellings,
-};
+use crate::api::client::{InstanceReplies, InstanceReply, NotAReply, append_pages, first_page_request, send};
+use crate::api::{AmbiguousName, RequestFields, Spellings, named_servers, selects_all_spellings};
 use crate::config::settings::Config;
 use crate::daemon::network::NetworkAccess;
 use crate::daemon::operators::{OperatorKey, REPLIES};
-use crate::daemon::responder::{ErrorBody, ErrorReply};
 use crate::daemon::{ControlClient, Route};
 
 /// Without a new reply for this long, and with a reply from every known instance, the request is complete. A
@@ -38,84 +35,6 @@ const QUIET_DIVISOR: u32 = 20;
 const DEFAULT_HOSTS: u64 = 100;
 /// Maximum number of replies, far above any real number of instances.
 const MAX_REPLIES: usize = 1000;
-/// The error code of a reply that this program can't read.
-const UNREADABLE: &str = "unreadable_reply";
-
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct InstanceReply {
-    pub instance: String,
-    /// The response, or the error reported by the instance.
-    pub body: Result<Value, ErrorBody>,
-}
-
-impl InstanceReply {
-    /// The error for a reply that this program can't read.
-    pub(crate) fn unreadable(instance: &str, why: impl std::fmt::Display) -> Self {
-        let message = format!(
-            "the instance's reply cannot be parsed: {why}; use the same version of `quartermaster` \
-             as the instance"
-        );
-        let error = ErrorBody { code: UNREADABLE.to_owned(), status: 502, message, at: None };
-        Self { instance: instance.to_owned(), body: Err(error) }
-    }
-
-    pub(crate) fn is_unreadable(&self) -> bool {
-        self.body.as_ref().is_err_and(|error| error.code == UNREADABLE)
-    }
-
-    /// True if the instance has left a `reprovision` to the one that calls servers back.
-    fn is_without_plan(&self) -> bool {
-        self.body.as_ref().is_ok_and(|body| !body.get("reprovision").is_some_and(Value::is_object))
-    }
-
-    /// True if the instance doesn't know the requested host.
-    pub(crate) fn is_unknown_host(&self) -> bool {
-        self.body.as_ref().is_err_and(|error| error.code == "unknown_host")
-    }
-}
-
-/// The replies of all instances, sorted by instance.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct InstanceReplies {
-    pub replies: Vec<InstanceReply>,
-    /// Instances that responded to the ping but not to the request.
-    pub silent: Vec<String>,
-    /// False if the request went to one instance.
-    pub asked_all: bool,
-}
-
-impl InstanceReplies {
-    /// True if all known instances replied without an error, and none would lose the change at a restart.
-    pub(crate) fn is_success(&self) -> bool {
-        let is_lasting = |body: &Value| body.get("unsaved") != Some(&Value::Bool(true));
-        self.silent.is_empty() && self.replies.iter().all(|reply| reply.body.as_ref().is_ok_and(is_lasting))
-    }
-
-    pub(crate) fn exit(&self) -> Exit {
-        if self.is_success() { Exit::Success } else { Exit::Failure }
-    }
-
-    /// Adds an error if every instance has left a `reprovision` to another one, as they do during a failover.
-    pub(super) fn require_reprovision_plan(&mut self) {
-        let is_left_to_others = self.replies.iter().all(InstanceReply::is_without_plan);
-        if !is_left_to_others || !self.is_success() {
-            return;
-        }
-        let Some(first) = self.replies.first() else { return };
-
-        let message = "the request was not accepted, because the instance that reprovisions servers did not \
-            respond. Run the command again without --instance; if that instance has failed, another one takes \
-            over in about a minute";
-        let error =
-            ErrorBody { code: "not_now".to_owned(), status: 409, message: message.to_owned(), at: None };
-        self.replies.push(InstanceReply { instance: first.instance.clone(), body: Err(error) });
-    }
-
-    /// The responses of all instances that did not report an error.
-    pub(crate) fn bodies(&self) -> impl Iterator<Item = &Value> {
-        self.replies.iter().filter_map(|reply| reply.body.as_ref().ok())
-    }
-}
 
 /// Why a request got no reply.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -199,22 +118,15 @@ impl<'a> Instances<'a> {
             None => (client.new_inbox(), Value::from(fields).to_string().into_bytes()),
         };
 
-        let replies = client.subscribe(inbox.clone()).await?;
-        client.publish_with_reply(subject, inbox, body.into()).await?;
-        Ok(replies)
+        Ok(send(client, subject, inbox, body.into()).await?)
     }
 
     /// Decrypts and parses a reply. `None` if the operator's key doesn't open it: anybody could have sent
     /// that.
-    fn open(&self, message: &Message) -> Option<Result<InstanceReply, String>> {
-        if let Some(key) = &self.key {
-            let (body, is_error) = key.open_reply(&message.subject, &message.payload)?;
-            return Some(read(&body, is_error));
-        }
-
-        let is_error =
-            message.headers.as_ref().is_some_and(|headers| headers.get("Nats-Service-Error").is_some());
-        Some(read(&message.payload, is_error))
+    fn open(&self, message: &Message) -> Option<Result<InstanceReply, NotAReply>> {
+        let Some(key) = &self.key else { return Some(InstanceReply::of(message)) };
+        let (body, is_error) = key.open_reply(&message.subject, &message.payload)?;
+        Some(InstanceReply::parse(&body, is_error))
     }
 
     /// Sends a request to the instances that the options select. If one of them knows a host, the others'
@@ -247,10 +159,7 @@ impl<'a> Instances<'a> {
         for request in Spellings::requests(&named_servers(operation, fields)) {
             let names = named_servers(operation, &request);
             let has_all = |reply: &InstanceReply| {
-                match &reply.body {
-                    Ok(response) => spellings.add_response(response),
-                    Err(_) => spellings.is_incomplete = true,
-                }
+                spellings.add_reply(reply);
                 !needs_all && spellings.has_all(&names)
             };
 
@@ -371,32 +280,26 @@ impl<'a> Instances<'a> {
     }
 
     /// Lists the hosts of every instance, page by page.
-    pub(crate) async fn hosts(&self, mut fields: RequestFields) -> Result<InstanceReplies, AskFault> {
+    pub(crate) async fn hosts(&self, fields: RequestFields) -> Result<InstanceReplies, AskFault> {
         let wanted = match fields.get("most").and_then(Value::as_u64).unwrap_or(DEFAULT_HOSTS) {
             0 => usize::MAX,
             limit => usize::try_from(limit).unwrap_or(usize::MAX),
         };
-        fields.insert("most".to_owned(), wanted.min(HOSTS_PER_MESSAGE).into());
-        let mut replies = self.ask("hosts", fields.clone()).await?;
+        let mut replies = self.ask("hosts", first_page_request(&fields, wanted)).await?;
 
         // If a later page fails, the hosts so far are kept, and the failure is reported beside them.
         let mut errors = Vec::new();
-        for reply in &mut replies.replies {
-            let Ok(body) = &mut reply.body else { continue };
+        for InstanceReply { instance, body } in &mut replies.replies {
+            let Ok(body) = body else { continue };
+            let ask = |request| async {
+                let answer = self.request(Some(instance), "hosts", request, self.access.timeout).await;
+                answer.ok()?.replies.pop()
+            };
 
-            while let Some(request) = next_page_request(&fields, body, wanted) {
-                let answer = self.request(Some(&reply.instance), "hosts", request, self.access.timeout).await;
-                match answer.ok().and_then(|answer| answer.replies.into_iter().next()) {
-                    Some(InstanceReply { body: Ok(page), .. }) => append_page(body, page),
-                    Some(error) => {
-                        errors.push(error);
-                        break;
-                    }
-                    None => {
-                        replies.silent.push(reply.instance.clone());
-                        break;
-                    }
-                }
+            match append_pages(body, &fields, wanted, ask).await {
+                Ok(()) => {}
+                Err(Some(error)) => errors.push(error),
+                Err(None) => replies.silent.push(instance.clone()),
             }
         }
 
@@ -405,54 +308,11 @@ impl<'a> Instances<'a> {
     }
 }
 
-/// Whether one of the instances must answer this request with a plan for calling servers back.
+/// Whether one of the instances must answer this request with a plan for reprovisioning.
 pub(super) fn needs_plan(operation: &str, fields: &RequestFields) -> bool {
     operation == "reprovision" && fields.get("cancel") != Some(&Value::Bool(true))
 }
 
-/// The request for the hosts that follow those in `body`. `None` if there are no more, or it has enough.
-fn next_page_request(fields: &RequestFields, body: &Value, wanted: usize) -> Option<RequestFields> {
-    let remaining = wanted.saturating_sub(listed(body).len());
-    let cursor = body.get("next")?;
-    if cursor.is_null() || remaining == 0 {
-        return None;
-    }
-
-    let mut request = fields.clone();
-    request.insert("after".to_owned(), cursor.clone());
-    request.insert("most".to_owned(), remaining.min(HOSTS_PER_MESSAGE).into());
-    Some(request)
-}
-
-/// Adds the hosts of `page` to `body`. All other members, such as the cursor, become those of `page`.
-fn append_page(body: &mut Value, mut page: Value) {
-    let hosts = [listed(body), listed(&page)].concat();
-    if let Some(members) = page.as_object_mut() {
-        members.insert("hosts".to_owned(), hosts.into());
-    }
-    *body = page;
-}
-
-/// The hosts in a response to `hosts`.
-fn listed(page: &Value) -> &[Value] {
-    page.get("hosts").and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
-}
-
-pub(super) fn has_replied(replies: &[InstanceReply], instance: &str) -> bool {
+fn has_replied(replies: &[InstanceReply], instance: &str) -> bool {
     replies.iter().any(|reply| reply.instance == instance)
-}
-
-/// Parses a reply. The error says why it is not a reply of an instance.
-fn read(payload: &[u8], is_error: bool) -> Result<InstanceReply, String> {
-    let body: Value = serde_json::from_slice(payload).map_err(|error| format!("invalid JSON: {error}"))?;
-    let instance =
-        body.get("instance").and_then(Value::as_str).ok_or("the field `instance` is missing")?.to_owned();
-
-    if !is_error {
-        return Ok(InstanceReply { instance, body: Ok(body) });
-    }
-    Ok(match serde_json::from_value::<ErrorReply>(body) {
-        Ok(reply) => InstanceReply { instance, body: Err(reply.error) },
-        Err(error) => InstanceReply::unreadable(&instance, error),
-    })
 }

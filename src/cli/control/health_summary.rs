@@ -11,8 +11,8 @@ use quartermaster_actors::scheduler::FleetOverview;
 use quartermaster_common::exit::Exit;
 use serde_json::json;
 
-use super::ask::InstanceReplies;
 use super::show::{json_members, readable};
+use crate::api::client::InstanceReplies;
 use crate::api::{HealthSummary, InstanceReports, ProblemKind, ProblemLevel, StatusReply, joined_overview};
 
 /// The instances of one site, with the verdict on them.

@@ -19,8 +19,8 @@ use quartermaster_common::fold::fold_for_stdout;
 use quartermaster_common::page;
 
 use super::admission;
-use super::ask::InstanceReplies;
 use super::show::{fix_label, readable, span};
+use crate::api::client::InstanceReplies;
 use crate::api::repeats::ShownTexts;
 use crate::api::{HostReport, HostsReport};
 

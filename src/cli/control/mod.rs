@@ -28,11 +28,11 @@ use serde_json::Value;
 pub(crate) use self::args::{AccessArgs, OperationCommand, WatchArgs};
 use self::args::{LocalOptions, similar_host};
 pub(crate) use self::ask::Instances;
-use self::ask::{InstanceReplies, InstanceReply};
 pub(crate) use self::former_admins::describe_invitations;
 pub(crate) use self::input::{NoInput, real_input};
 pub(crate) use self::route::route;
 pub(crate) use self::watch::watch;
+use crate::api::client::{InstanceReplies, InstanceReply};
 use crate::api::{HealthProblem, SENT_MS, invitation_file};
 use crate::config::ListenAddress;
 use crate::daemon::Route;
@@ -203,7 +203,7 @@ pub(crate) async fn run_over(
     .await
 }
 
-fn has_no_hosts(reply: &ask::InstanceReply) -> bool {
+fn has_no_hosts(reply: &InstanceReply) -> bool {
     reply
         .body
         .as_ref()

@@ -15,8 +15,9 @@ use quartermaster_common::telemetry::plain_text;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::ask::{InstanceReplies, Instances};
+use super::ask::Instances;
 use super::{diff, show};
+use crate::api::client::InstanceReplies;
 use crate::api::{ChangeReport, ProgressReport, RequestFields, servers};
 
 const POLL: Duration = Duration::from_secs(1);

@@ -12,8 +12,8 @@ use quartermaster_kit::time::rounded;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::ask::{InstanceReplies, InstanceReply};
 use super::{admission, hosts, reprovision, status};
+use crate::api::client::{InstanceReplies, InstanceReply};
 use crate::api::{
     ChangeReport, ConfigReply, ForgetPreview, HealthSummary, HostReport, HostsReport, InvitationsReport,
     RemovedReport, StatusReply, retry_summary, servers,

@@ -11,9 +11,9 @@ use quartermaster_common::clock::{now, rfc3339};
 use quartermaster_common::fold::fold_for_stdout;
 use quartermaster_common::page;
 
-use super::ask::InstanceReplies;
 use super::health_summary::{JudgedSite, sites};
 use super::show::{each, problems, readable, span};
+use crate::api::client::InstanceReplies;
 use crate::api::repeats::ShownTexts;
 use crate::api::{
     HealthProblem, ProblemKind, ProblemLevel, StatusReply, StatusReport, joined_overview, servers,

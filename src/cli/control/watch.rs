@@ -11,9 +11,10 @@ use quartermaster_common::exit::Exit;
 use quartermaster_common::fold::fold_for_stdout;
 use serde_json::Value;
 
-use super::ask::{InstanceReplies, InstanceReply, Instances};
+use super::ask::Instances;
 use super::{WatchArgs, add_problem, connected, diff, failed, health_summary, print, show, status};
 use crate::api::RequestFields;
+use crate::api::client::{InstanceReplies, InstanceReply};
 use crate::daemon::network::NetworkAccess;
 use crate::machine::SystemContext;
 

@@ -15,12 +15,12 @@ use futures::StreamExt as _;
 use futures::future::join_all;
 use quartermaster_actors::broker::{BrokerClient, LinkHandle, client_of};
 use quartermaster_common::threads::spawn;
-use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{HealthProblem, ProblemKind, RequestFields};
+use super::{InstanceReply, Pong, inbox, ping, send};
+use crate::api::{HealthProblem, ProblemKind, RequestFields};
 
 /// Timeout for the reply to a query.
 const QUERY_LIMIT: Duration = Duration::from_secs(1);
@@ -96,15 +96,6 @@ pub struct Peers {
     known: watch::Sender<KnownPeers>,
 }
 
-/// The reply to a ping.
-#[derive(Deserialize)]
-struct Pong {
-    instance: String,
-    site: String,
-    #[serde(default)]
-    version: String,
-}
-
 impl Peers {
     /// Instances with another `site` in their configuration may use the same `prefix` of subjects. They are
     /// left out.
@@ -124,7 +115,7 @@ impl Peers {
 
     /// A warning if the broker has recently refused a request. A deployment need not permit requests between
     /// instances, so this is only advice.
-    pub(super) fn refusal(&self) -> Option<String> {
+    pub(crate) fn refusal(&self) -> Option<String> {
         let prefix = &self.prefix;
         is_recent(self.known.borrow().refused).then(|| {
             format!(
@@ -135,7 +126,7 @@ impl Peers {
     }
 
     /// Reports a broker that doesn't deliver, or else the instances that don't answer.
-    pub(super) fn gap(&self) -> Option<HealthProblem> {
+    pub(crate) fn gap(&self) -> Option<HealthProblem> {
         let known = self.known.borrow();
         if !is_recent(known.pinged) || !self.link.is_connected() {
             return None;
@@ -153,7 +144,7 @@ impl Peers {
     }
 
     /// Whether every running instance of the cluster would have been found and asked.
-    pub(super) fn reaches_all(&self) -> bool {
+    pub(crate) fn reaches_all(&self) -> bool {
         let known = self.known.borrow();
         let has_settled = known.first_heard.is_some_and(|first| first.elapsed() >= STRAGGLERS);
         // An instance with another `site` is never asked, although it may be a member of this cluster.
@@ -162,7 +153,7 @@ impl Peers {
     }
 
     /// Makes the next request wait for a ping if one of these members of the cluster is new.
-    pub(super) fn look_for(&self, members: Vec<String>) {
+    pub(crate) fn look_for(&self, members: Vec<String>) {
         self.known.send_modify(|known| {
             if members.iter().any(|member| !known.members.contains(member)) {
                 known.pinged = None;
@@ -220,10 +211,7 @@ impl Peers {
         };
         let search = async {
             let client = client_of(&self.link)?;
-            let inbox = inbox();
-            let mut replies = client.subscribe(inbox.clone()).await.ok()?;
-            client.publish_with_reply(format!("{}.ping", self.prefix), inbox, Bytes::new()).await.ok()?;
-
+            let mut replies = ping(client.as_ref(), &self.prefix).await?;
             while !serde_json::from_slice(&replies.next().await?.payload).is_ok_and(is_earlier) {}
             Some(())
         };
@@ -256,9 +244,7 @@ impl Peers {
     }
 
     async fn collect_pongs(&self, client: &dyn BrokerClient, subject: String, inbox: String) -> Option<()> {
-        let mut replies = client.subscribe(inbox.clone()).await.ok()?;
-        client.publish_with_reply(subject, inbox, Bytes::new()).await.ok()?;
-
+        let mut replies = send(client, subject, inbox, Bytes::new()).await.ok()?;
         while let Some(reply) = replies.next().await {
             match serde_json::from_slice::<Pong>(&reply.payload) {
                 Ok(pong) => self.known.send_modify(|known| known.note_pong(pong, &self.own)),
@@ -270,12 +256,12 @@ impl Peers {
     }
 
     /// The replies of all instances that answer, also their errors.
-    pub async fn ask_all(
+    pub(crate) async fn ask_all(
         self: &Arc<Self>,
         operation: &'static str,
         fields: &RequestFields,
         is_change: bool,
-    ) -> Vec<Value> {
+    ) -> Vec<InstanceReply> {
         let names = self.names().await;
         let replies =
             join_all(names.into_iter().map(|name| self.ask(name, operation, fields.clone(), is_change)));
@@ -283,13 +269,13 @@ impl Peers {
     }
 
     /// The reply of one instance. An instance that doesn't respond is not asked again until it answers a ping.
-    pub async fn ask(
+    pub(crate) async fn ask(
         self: &Arc<Self>,
         name: String,
         operation: &'static str,
         fields: RequestFields,
         is_change: bool,
-    ) -> Option<Value> {
+    ) -> Option<InstanceReply> {
         let client = client_of(&self.link)?;
         let limit = if is_change { CHANGE_LIMIT } else { QUERY_LIMIT };
         let request =
@@ -309,7 +295,7 @@ impl Peers {
         operation: &str,
         request: Request,
         limit: Duration,
-    ) -> Option<Value> {
+    ) -> Option<InstanceReply> {
         let subject = format!("{}.{operation}.{name}", self.prefix);
         let reply = tokio::select! {
             () = self.link.refusal_of(vec![subject.clone()]) => {
@@ -320,7 +306,7 @@ impl Peers {
         };
 
         match reply {
-            Ok(Ok(reply)) => serde_json::from_slice(&reply.payload).ok(),
+            Ok(Ok(reply)) => InstanceReply::of(&reply).ok(),
             Ok(Err(error)) if error.kind() == RequestErrorKind::NoResponders => {
                 self.known.send_modify(|known| {
                     known.names.remove(&name);
@@ -345,9 +331,4 @@ impl Peers {
 /// Whether a name can be the end of a subject.
 fn fits_in_subject(name: &str) -> bool {
     name.len() <= 255 && name.bytes().all(|byte| byte.is_ascii_graphic() && !b"*>".contains(&byte))
-}
-
-/// A new subject for replies. The control service only replies to subjects of this form.
-fn inbox() -> String {
-    format!("_INBOX.{}", uuid::Uuid::new_v4().simple())
 }
