@@ -248,6 +248,16 @@ pub(crate) enum Route {
     Instance(Arc<Config>),
 }
 
+/// Why a command has no connection to a broker.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BrokerUnreachable {
+    /// Every broker was tried once.
+    #[error("{last_error}")]
+    Failed { last_error: String },
+    #[error("no broker answered within {}", rounded(*.0))]
+    TimedOut(Duration),
+}
+
 /// A command's connection to the broker, with the supervisor that runs it.
 #[derive(Debug)]
 pub(crate) struct ControlClient {
@@ -257,14 +267,11 @@ pub(crate) struct ControlClient {
 
 impl ControlClient {
     /// Connects, trying every broker once. Requires a running actix system.
-    ///
-    /// # Errors
-    /// One sentence for users: what was tried and why it failed.
     pub(crate) async fn open(
         route: &Route,
         network: &NetworkAccess,
         timeout: Duration,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, BrokerUnreachable> {
         match route {
             Route::Server(control) => {
                 let link = settings::plain_link(control, "quartermaster");
@@ -279,7 +286,7 @@ impl ControlClient {
         config: &Config,
         network: &NetworkAccess,
         timeout: Duration,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, BrokerUnreachable> {
         let (link, vault) = if config.control.has_login() {
             (settings::control_link(config), settings::control_vault(config))
         } else {
@@ -294,7 +301,7 @@ impl ControlClient {
         vault_settings: VaultSettings,
         network: &NetworkAccess,
         timeout: Duration,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, BrokerUnreachable> {
         link_settings.connect_timeout = link_settings.connect_timeout.min(timeout);
 
         let vault = vault_settings.start_alone(VaultEnvironment::system());
@@ -314,14 +321,16 @@ impl ControlClient {
         }
     }
 
-    async fn connected(&self, timeout: Duration) -> Result<(), String> {
+    async fn connected(&self, timeout: Duration) -> Result<(), BrokerUnreachable> {
         let deadline = tokio::time::Instant::now() + timeout;
         loop {
             match self.link.snapshot().state {
                 LinkState::Connected { .. } => return Ok(()),
-                LinkState::Connecting { rounds, last_error, .. } if rounds > 0 => return Err(last_error),
+                LinkState::Connecting { rounds, last_error, .. } if rounds > 0 => {
+                    return Err(BrokerUnreachable::Failed { last_error });
+                }
                 LinkState::Connecting { .. } if tokio::time::Instant::now() >= deadline => {
-                    return Err(format!("no broker answered within {}", rounded(timeout)));
+                    return Err(BrokerUnreachable::TimedOut(timeout));
                 }
                 LinkState::Connecting { .. } => tokio::time::sleep(POLL_EVERY).await,
             }

@@ -46,7 +46,8 @@ use quartermaster_proto::choria::{Generation, event, subject};
 
 pub use self::build::ActorSlots;
 pub(crate) use self::connect::{
-    ConnectError, ConnectReport, ControlClient, Route, connect_check, network_checks, pki_check,
+    BrokerUnreachable, ConnectError, ConnectReport, ControlClient, Route, connect_check, network_checks,
+    pki_check,
 };
 pub use self::instance::Daemon;
 pub use self::network::NetworkAccess;

@@ -69,6 +69,18 @@ fn reply_context(id: &str, is_error: bool) -> String {
     format!("{} {id}", if is_error { "error" } else { "reply" })
 }
 
+/// Why an operator's key, or the file of all operators, can't be used.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OperatorFileError {
+    #[error("cannot read {}: {source}", file.display())]
+    Read { file: PathBuf, source: std::io::Error },
+    #[error("{} cannot be used: {why}", file.display())]
+    Key { file: PathBuf, why: &'static str },
+    /// Has no source, because the parser's message could quote a key.
+    #[error("line {line} of {} is not valid", file.display())]
+    Syntax { file: PathBuf, line: usize },
+}
+
 /// The key that one operator shares with the instances.
 #[derive(Deserialize)]
 #[serde(try_from = "&str")]
@@ -84,10 +96,10 @@ impl TryFrom<&str> for OperatorKey {
 }
 
 impl OperatorKey {
-    pub(crate) fn read(file: &Path) -> Result<Self, String> {
+    pub(crate) fn read(file: &Path) -> Result<Self, OperatorFileError> {
         let text = read_text(file, SMALL_FILE)
-            .map_err(|error| format!("cannot read {}: {error}", file.display()))?;
-        Self::try_from(text.as_str()).map_err(|why| format!("{} cannot be used: {why}", file.display()))
+            .map_err(|source| OperatorFileError::Read { file: file.to_owned(), source })?;
+        Self::try_from(text.as_str()).map_err(|why| OperatorFileError::Key { file: file.to_owned(), why })
     }
 
     /// Encrypts a request for one instance or, with `None`, for all. `id` must be new for each request.
@@ -123,12 +135,11 @@ pub(crate) struct KnownOperator {
 }
 
 /// Reads the file that the configuration key `operators` names.
-pub(crate) fn read_operators(file: &Path) -> Result<BTreeMap<String, KnownOperator>, String> {
-    let text =
-        read_text(file, SMALL_FILE).map_err(|error| format!("cannot read {}: {error}", file.display()))?;
-    // The parser's message could quote a key.
+pub(crate) fn read_operators(file: &Path) -> Result<BTreeMap<String, KnownOperator>, OperatorFileError> {
+    let text = read_text(file, SMALL_FILE)
+        .map_err(|source| OperatorFileError::Read { file: file.to_owned(), source })?;
     serde_json::from_str(&text)
-        .map_err(|error| format!("line {} of {} is not valid", error.line(), file.display()))
+        .map_err(|error| OperatorFileError::Syntax { file: file.to_owned(), line: error.line() })
 }
 
 /// The file of operators as a list of admins. `None` if the configuration doesn't name one.
@@ -138,7 +149,8 @@ pub(crate) fn admin_list(config: &Config) -> Option<AdminList> {
     let ending = if matches!(config.security, Security::Choria { .. }) { "" } else { ".mcollective" };
 
     let read = move |file: &Path| {
-        let admins = read_operators(file)?.into_iter().filter(|(_, known)| known.role == OperatorRole::Admin);
+        let operators = read_operators(file).map_err(|error| error.to_string())?;
+        let admins = operators.into_iter().filter(|(_, known)| known.role == OperatorRole::Admin);
         let mut callers: Vec<_> = admins.map(|(name, _)| format!("choria={name}{ending}")).collect();
         callers.sort();
         Ok(callers)
@@ -191,6 +203,7 @@ impl OperatorGate {
     async fn operators(&self) -> Option<BTreeMap<String, KnownOperator>> {
         let file = self.file.clone();
         let operators = spawn_blocking(move || read_operators(&file)).await.ok()?;
+        let operators = operators.map_err(|error| error.to_string());
 
         // Any client can send requests, so an error is only logged when it is new.
         let mut logged = self.file_error.lock();

@@ -121,7 +121,7 @@ fn secrets(config: &Config, faults: &mut Faults) {
     {
         faults.warning(
             "operators",
-            what,
+            what.to_string(),
             "admins and readers are refused until you copy this file from the site directory",
         );
     }

@@ -14,17 +14,20 @@ use async_nats::{Message, StatusCode};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use quartermaster_actors::broker::BrokerClient;
+use quartermaster_common::telemetry::plain_text;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::Instant;
 
 use super::args::AccessArgs;
-use crate::api::client::{InstanceReplies, InstanceReply, NotAReply, append_pages, first_page_request, send};
+use crate::api::client::{
+    ErrorBody, InstanceReplies, InstanceReply, NotAReply, append_pages, first_page_request, send,
+};
 use crate::api::{AmbiguousName, RequestFields, Spellings, named_servers, selects_all_spellings};
 use crate::config::settings::Config;
 use crate::daemon::network::NetworkAccess;
-use crate::daemon::operators::{OperatorKey, REPLIES};
-use crate::daemon::{ControlClient, Route};
+use crate::daemon::operators::{OperatorFileError, OperatorKey, REPLIES};
+use crate::daemon::{BrokerUnreachable, ControlClient, Route};
 
 /// Without a new reply for this long, and with a reply from every known instance, the request is complete. A
 /// long timeout extends it, for instances that are too slow to become known in this time.
@@ -53,6 +56,38 @@ impl From<async_nats::Error> for AskFault {
     }
 }
 
+/// Why a command can't connect to the instances.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConnectFault {
+    /// What `route` would print about the options or the configuration.
+    #[error("{}", .0.trim())]
+    NoRoute(String),
+    #[error(transparent)]
+    Key(#[from] OperatorFileError),
+    #[error(transparent)]
+    Broker(#[from] BrokerUnreachable),
+}
+
+/// One instance has not given the expected response.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", plain_text(&format!("{instance}: {source}"), false))]
+pub(crate) struct InstanceFault {
+    instance: String,
+    source: NoResponse,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum NoResponse {
+    #[error(transparent)]
+    Request(AskFault),
+    #[error("the instance did not respond")]
+    Silent,
+    #[error("{}", .0.message)]
+    Refused(ErrorBody),
+    #[error("the instance's reply cannot be parsed: {0}")]
+    Unreadable(#[source] serde_json::Error),
+}
+
 /// A connection to running instances.
 pub(crate) struct Instances<'a> {
     pub access: &'a AccessArgs,
@@ -66,12 +101,12 @@ pub(crate) struct Instances<'a> {
 }
 
 impl<'a> Instances<'a> {
-    /// Connects. Requires a running actix system. The error is a message for users.
+    /// Connects. Requires a running actix system.
     pub(crate) async fn connect(
         access: &'a AccessArgs,
         route: &Route,
         prefix: String,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ConnectFault> {
         Self::connect_over(&NetworkAccess::real(), access, route, prefix).await
     }
 
@@ -80,7 +115,7 @@ impl<'a> Instances<'a> {
         access: &'a AccessArgs,
         route: &Route,
         prefix: String,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ConnectFault> {
         let (config, key) = match route {
             Route::Instance(config) => match &config.control.operator_key {
                 // An operator's file has only a login, and none of an instance's settings.
@@ -171,24 +206,22 @@ impl<'a> Instances<'a> {
         spellings.apply(operation, fields)
     }
 
-    /// Asks one instance, which may need `extra` time. The error is a message for users.
+    /// Asks one instance, which may need `extra` time.
     pub(crate) async fn ask_one<T: DeserializeOwned>(
         &self,
         instance: &str,
         operation: &str,
         fields: &RequestFields,
         extra: Duration,
-    ) -> Result<T, String> {
-        let failed =
-            |why: String| quartermaster_common::telemetry::plain_text(&format!("{instance}: {why}"), false);
+    ) -> Result<T, InstanceFault> {
+        let failed = |source| InstanceFault { instance: instance.to_owned(), source };
         let replies =
             self.request(Some(instance), operation, fields.clone(), self.access.timeout + extra).await;
-        let reply = replies.map_err(|fault| failed(fault.to_string()))?.replies.pop();
+        let reply = replies.map_err(|fault| failed(NoResponse::Request(fault)))?.replies.pop();
 
-        let body = reply.ok_or_else(|| failed("the instance did not respond".to_owned()))?.body;
-        let body = body.map_err(|error| failed(error.message))?;
-        serde_json::from_value(body)
-            .map_err(|error| failed(format!("the instance's reply cannot be parsed: {error}")))
+        let body = reply.ok_or_else(|| failed(NoResponse::Silent))?.body;
+        let body = body.map_err(|error| failed(NoResponse::Refused(error)))?;
+        serde_json::from_value(body).map_err(|error| failed(NoResponse::Unreadable(error)))
     }
 
     /// Sends a request to one instance, or to all, and collects the replies. A request to all instances is

@@ -1,13 +1,13 @@
 //! The rules or the helper that `diff` tries instead of those in use. They run in the command's process.
 
 use std::io::Read as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_actors::control::RunState;
 use quartermaster_actors::helper::{HelperHandle, HelperParts, HelperWords, HelperWrapper};
-use quartermaster_actors::metrics::Recorder;
+use quartermaster_actors::metrics::{MetricsError, Recorder};
 use quartermaster_actors::model::{PreflightReason, PreflightResult};
 use quartermaster_actors::preflight::ExternalPrograms;
 use quartermaster_actors::rules::Rules;
@@ -35,6 +35,30 @@ const PROVIDER_NEEDS_CONFIG: &str = "the new helper failed for every server. Lik
     `helper` to its command without a wrapper, set `helper_protocol: provider`, and repeat this command with \
     `--config COPY`";
 
+/// Why the options of `diff` name nothing that can be tried. `needs` is the options with their verb.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CandidateError {
+    #[error("{needs} the provisioner's configuration file: pass it with --config")]
+    NoConfig { needs: &'static str },
+    #[error("{needs} a valid configuration: {fault}")]
+    InvalidConfig { needs: &'static str, fault: String },
+    #[error("--table needs --rules, because this deployment uses a helper instead of rules")]
+    NoRules,
+    #[error("the rules in {} or their lookup table have errors", .0.display())]
+    InvalidRules(PathBuf),
+    #[error(
+        "--helper runs the helper once for every server, which the configuration must allow with \
+         `helper_dry_run: true`; see docs/helpers.md#dry-runs"
+    )]
+    NoDryRuns,
+    #[error("the command in --helper cannot be parsed: {0}")]
+    InvalidCommand(#[from] shell::SplitError),
+    #[error("--helper is empty: specify the command to run")]
+    EmptyCommand,
+    #[error("{}", chain(.0))]
+    Metrics(#[from] MetricsError),
+}
+
 pub(super) struct Candidate {
     pub config: Arc<Config>,
     rules: Option<Arc<Rules>>,
@@ -53,12 +77,9 @@ impl Candidate {
         path: Option<&Path>,
         table: Option<&Path>,
         system: &SystemContext<'_>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, CandidateError> {
         let config = valid(config, "--rules and --table need", system)?;
-        let path = path.or(config.rules.as_deref()).ok_or(
-            "--table needs --rules, because this deployment uses a \
-                helper instead of rules",
-        )?;
+        let path = path.or(config.rules.as_deref()).ok_or(CandidateError::NoRules)?;
         let table = table.map(|table| system.cwd.join(table));
 
         let (rules, faults) = settings::open_rules(&config, path, table.as_deref());
@@ -66,8 +87,7 @@ impl Candidate {
             say(&render(&faults, Style::of_terminal(false, system.env)));
         }
 
-        let rules = rules
-            .ok_or_else(|| format!("the rules in {} or their lookup table have errors", path.display()))?;
+        let rules = rules.ok_or_else(|| CandidateError::InvalidRules(path.to_owned()))?;
         Ok(Self {
             config,
             rules: Some(Arc::new(rules)),
@@ -83,18 +103,13 @@ impl Candidate {
         config: Option<Arc<Config>>,
         command: &str,
         system: &SystemContext<'_>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, CandidateError> {
         let config = valid(config, "--helper needs", system)?;
         if !config.helper_dry_run {
-            return Err(
-                "--helper runs the helper once for every server, which the configuration must allow with \
-                        `helper_dry_run: true`; see docs/helpers.md#dry-runs"
-                    .to_owned(),
-            );
+            return Err(CandidateError::NoDryRuns);
         }
 
-        let words = shell::split(command)
-            .map_err(|error| format!("the command in --helper cannot be parsed: {error}"))?;
+        let words = shell::split(command)?;
         let given = HelperWords(words);
         let names_wrapper = given.wrapper().is_some();
         let (whole, protocol) = as_on_site(given, &config);
@@ -102,14 +117,13 @@ impl Candidate {
             !names_wrapper && (protocol == HelperProtocol::Exec || whole.wrapper().is_some());
 
         let HelperWords(words) = whole;
-        let (program, arguments) =
-            words.split_first().ok_or("--helper is empty: specify the command to run")?;
+        let (program, arguments) = words.split_first().ok_or(CandidateError::EmptyCommand)?;
 
         let mut runs = settings::helper(&config);
         runs.program.clone_from(program);
         runs.arguments = arguments.to_vec();
 
-        let recorder = Recorder::new(&config.site).map_err(|error| chain(&error))?;
+        let recorder = Recorder::new(&config.site)?;
         let run_state = watch::Sender::new(RunState::working()).subscribe();
         let mut parts = HelperParts::new(runs, run_state, recorder, Orphans::unadopted());
 
@@ -206,14 +220,13 @@ fn start_provider(config: &Config, program: &str, arguments: &[String]) -> Provi
 /// Connecting has only checked the part of the configuration that the login needs. `needs` begins the error.
 fn valid(
     config: Option<Arc<Config>>,
-    needs: &str,
+    needs: &'static str,
     system: &SystemContext<'_>,
-) -> Result<Arc<Config>, String> {
-    let config = config
-        .ok_or_else(|| format!("{needs} the provisioner's configuration file: pass it with --config"))?;
+) -> Result<Arc<Config>, CandidateError> {
+    let config = config.ok_or(CandidateError::NoConfig { needs })?;
 
     match load(&config.yaml_file, Some(&config.choria_file), system).faults.errors().next() {
-        Some(error) => Err(format!("{needs} a valid configuration: {error}")),
+        Some(error) => Err(CandidateError::InvalidConfig { needs, fault: error.to_string() }),
         None => Ok(config),
     }
 }

@@ -18,9 +18,10 @@ use quartermaster_common::telemetry::plain_text;
 use quartermaster_proto::choria::Identity;
 use serde_json::json;
 
-use super::ask::Instances;
-use super::candidate::Candidate;
+use super::ask::{AskFault, InstanceFault, Instances};
+use super::candidate::{Candidate, CandidateError};
 use super::{AccessArgs, show};
+use crate::api::client::InstanceReplies;
 use crate::api::{
     DiffPage, HealthProblem, ProblemKind, ProblemLevel, RequestFields, SINCE_MS, SLOW_PAGE_WITHIN,
     SnapshotsPage, servers,
@@ -68,14 +69,34 @@ struct FleetDiff {
     since_ms: Option<i64>,
 }
 
-/// Runs the command. The error is a message for users.
+/// Why the servers could not be compared.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DiffError {
+    #[error(transparent)]
+    Candidate(#[from] CandidateError),
+    #[error(transparent)]
+    Request(#[from] AskFault),
+    #[error(transparent)]
+    Instance(#[from] InstanceFault),
+    #[error("the servers cannot be compared:\n{}", show::problems(.0).join("\n"))]
+    Incomplete(InstanceReplies),
+    #[error("unable to determine which servers are outdated: {why}")]
+    Unapplied { why: String },
+    #[error(
+        "the server facts from {instance} cannot be decrypted: run this command as a user who can read that \
+         instance's `state_dir`, or use the same `facts_key_file` as the instance"
+    )]
+    Undecryptable { instance: String },
+}
+
+/// Runs the command.
 pub(super) async fn run(
     args: &DiffArgs,
     fields: &RequestFields,
     instances: &Instances<'_>,
     system: &SystemContext<'_>,
     out: &mut Out,
-) -> Result<Exit, String> {
+) -> Result<Exit, DiffError> {
     let candidate = candidate(args, instances, system)?;
     let has_candidate = candidate.is_some();
     let compared = FleetDiff::compare(candidate.as_ref(), fields, instances).await;
@@ -128,11 +149,11 @@ pub(super) async fn prepare_reprovision(
     fields: &mut RequestFields,
     instances: &Instances<'_>,
     system: &SystemContext<'_>,
-) -> Result<(), String> {
+) -> Result<(), DiffError> {
     let everything = RequestFields::new();
     let Ok(mut diff) = FleetDiff::begin(&everything, instances).await else { return Ok(()) };
     if let Some(why) = diff.take_unapplied(instances, system).first() {
-        return Err(format!("unable to determine which servers are outdated: {why}"));
+        return Err(DiffError::Unapplied { why: why.clone() });
     }
 
     for instance in diff.instances.clone() {
@@ -162,7 +183,7 @@ fn candidate(
     args: &DiffArgs,
     instances: &Instances<'_>,
     system: &SystemContext<'_>,
-) -> Result<Option<Candidate>, String> {
+) -> Result<Option<Candidate>, CandidateError> {
     let config = instances.config.clone();
     match (&args.helper, args.rules.as_deref(), args.table.as_deref()) {
         (Some(command), ..) => Candidate::helper(config, command, system).map(Some),
@@ -176,7 +197,7 @@ impl FleetDiff {
         candidate: Option<&Candidate>,
         fields: &RequestFields,
         instances: &Instances<'_>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, DiffError> {
         let mut diff = Self::begin(fields, instances).await?;
         for instance in diff.instances.clone() {
             match candidate {
@@ -193,16 +214,16 @@ impl FleetDiff {
     /// Finds out whom to ask. If the instances (the running daemons) share what they know about servers, one
     /// is enough, preferably the one that would provision them again (`is_responsible`). If each knows only
     /// its own servers (`is_partial`), all must answer.
-    async fn begin(fields: &RequestFields, instances: &Instances<'_>) -> Result<Self, String> {
+    async fn begin(fields: &RequestFields, instances: &Instances<'_>) -> Result<Self, DiffError> {
         let mut fields = fields.clone();
         // An empty page is enough to learn that.
         fields.insert("most".to_owned(), 0.into());
-        let replies = instances.ask("diff", fields).await.map_err(|fault| fault.to_string())?;
+        let replies = instances.ask("diff", fields).await?;
 
         let mut pages: Vec<DiffPage> = show::readable(&replies).collect();
         let needs_all = pages.iter().any(|page| page.is_partial);
         if pages.is_empty() || (needs_all && !replies.is_success()) {
-            return Err(format!("the servers cannot be compared:\n{}", show::problems(&replies).join("\n")));
+            return Err(DiffError::Incomplete(replies));
         }
 
         let unapplied = pages.iter().flat_map(|page| page.unapplied.clone()).collect();
@@ -239,7 +260,7 @@ impl FleetDiff {
         instance: &str,
         fields: &RequestFields,
         instances: &Instances<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), DiffError> {
         let mut fields = fields.clone();
         loop {
             let page: DiffPage = instances.ask_one(instance, "diff", &fields, SLOW_PAGE_WITHIN).await?;
@@ -264,7 +285,7 @@ impl FleetDiff {
         instance: &str,
         fields: &RequestFields,
         instances: &Instances<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), DiffError> {
         let mut fields = fields.clone();
         let mut cases = Vec::new();
         // Rules can also read a name's binding: the key and the labels of the machine that owns the name.
@@ -288,10 +309,7 @@ impl FleetDiff {
         // One snapshot, the encrypted facts of one server, is enough to tell whether this user has the key.
         let first = cases.iter().find_map(|case| Some((&case.host, case.snapshot.as_ref()?)));
         if first.is_some_and(|(host, sealed)| preflight_checker.keys().open(host, sealed).is_none()) {
-            return Err(format!(
-                "the server facts from {instance} cannot be decrypted: run this command as a user who can read \
-                 that instance's `state_dir`, or use the same `facts_key_file` as the instance"
-            ));
+            return Err(DiffError::Undecryptable { instance: instance.to_owned() });
         }
 
         for batch in cases.chunks(BATCH_SIZE) {

@@ -4,6 +4,7 @@
 //! the running instances know it. If they can't all be asked, the report says so, and never that there is none.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -27,14 +28,14 @@ struct FoundInvitations {
 /// A paragraph about the valid invitations of these admins. `config` has the login with which to ask.
 pub(crate) fn describe_invitations(admins: &[String], config: PathBuf) -> String {
     let access = AccessArgs { config: Some(config), timeout: TIMEOUT, ..AccessArgs::default() };
-    let found =
-        ask(&access).unwrap_or_else(|why| FoundInvitations { invitations: Vec::new(), gap: Some(why) });
+    let found = ask(&access)
+        .unwrap_or_else(|why| FoundInvitations { invitations: Vec::new(), gap: Some(why.to_string()) });
     describe(admins, &found)
 }
 
-fn ask(access: &AccessArgs) -> Result<FoundInvitations, String> {
+fn ask(access: &AccessArgs) -> Result<FoundInvitations, Box<dyn Error>> {
     let replies = with_instances(access, async |instances| {
-        instances.ask("invitations", RequestFields::new()).await.map_err(|fault| fault.to_string())
+        instances.ask("invitations", RequestFields::new()).await.map_err(Box::<dyn Error>::from)
     })?;
 
     let reports: Vec<InvitationsReport> = readable(&replies).collect();

@@ -27,7 +27,7 @@ use serde_json::Value;
 
 pub(crate) use self::args::{AccessArgs, OperationCommand, WatchArgs};
 use self::args::{LocalOptions, similar_host};
-pub(crate) use self::ask::Instances;
+pub(crate) use self::ask::{AskFault, ConnectFault, InstanceFault, Instances};
 pub(crate) use self::former_admins::describe_invitations;
 pub(crate) use self::input::{NoInput, real_input};
 pub(crate) use self::route::route;
@@ -58,7 +58,7 @@ async fn connected(
 
     let instances = match Instances::connect_over(network, access, &route, prefix).await {
         Ok(instances) => instances,
-        Err(why) => return failed(access, operation, &(why + listener_hint(&route).as_str()), out),
+        Err(why) => return failed(access, operation, &format!("{why}{}", listener_hint(&route)), out),
     };
 
     let exit = action(&instances, out).await;
@@ -66,14 +66,13 @@ async fn connected(
     exit
 }
 
-/// Like [`connected`], for commands that ask the instances as one part of their work. The error is a message
-/// for users.
-pub(crate) fn with_instances<T>(
+/// Like [`connected`], for commands that ask the instances as one part of their work.
+pub(crate) fn with_instances<T, E: From<ConnectFault>>(
     access: &AccessArgs,
-    action: impl AsyncFnOnce(&Instances<'_>) -> Result<T, String>,
-) -> Result<T, String> {
+    action: impl AsyncFnOnce(&Instances<'_>) -> Result<T, E>,
+) -> Result<T, E> {
     let (route, prefix) =
-        route(access, &system_context(), |_| ()).map_err(|(_, why)| why.trim().to_owned())?;
+        route(access, &system_context(), |_| ()).map_err(|(_, why)| ConnectFault::NoRoute(why))?;
 
     actix_rt::System::new().block_on(async {
         let instances = Instances::connect(access, &route, prefix).await?;
@@ -137,7 +136,7 @@ pub(crate) async fn run_over(
 
         if let LocalOptions::Diff(args) = options {
             let compared = diff::run(args, &fields, instances, system, out).await;
-            return compared.unwrap_or_else(|why| failed(access, operation.name, &why, out));
+            return compared.unwrap_or_else(|why| failed(access, operation.name, &why.to_string(), out));
         }
 
         let selects_outdated = fields.get("outdated") == Some(&Value::Bool(true));
@@ -145,7 +144,7 @@ pub(crate) async fn run_over(
             && operation.name == "reprovision"
             && let Err(why) = diff::prepare_reprovision(&mut fields, instances, system).await
         {
-            return failed(access, operation.name, &why, out);
+            return failed(access, operation.name, &why.to_string(), out);
         }
 
         // With the time of sending, a late `pause` or `resume` can't undo a newer one.

@@ -12,13 +12,35 @@ use quartermaster_actors::model::HostKeys;
 use serde_json::Value;
 
 use crate::api::{ChangeReport, HoldersPage, KEEP_RUNNING, KeysReport, RequestFields};
-use crate::cli::control::{AccessArgs, Instances, user, with_instances};
+use crate::cli::control::{
+    AccessArgs, AskFault, ConnectFault, InstanceFault, Instances, user, with_instances,
+};
 use crate::machine::system_context;
 
 /// So many names of the greatest length fit into one request.
 const NAMES_PER_REQUEST: usize = 200;
 /// How long the instance may take for a census.
 const FLEET_SCAN_WITHIN: Duration = Duration::from_secs(80);
+
+/// Why a survey is incomplete, or a reprovision request has failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SurveyError {
+    #[error(transparent)]
+    Connect(#[from] ConnectFault),
+    #[error(transparent)]
+    Request(#[from] AskFault),
+    #[error(transparent)]
+    Instance(#[from] InstanceFault),
+    #[error("the instance that is responsible for reprovisioning did not respond")]
+    NobodyResponsible,
+    #[error("{instance} is no longer the instance that is responsible for reprovisioning")]
+    NoLongerResponsible { instance: String },
+    #[error(
+        "{instance} can't list all servers: it has not completed a fleet scan, has no fleet connection \
+         (`fleet`), or has not loaded the records of the other instances"
+    )]
+    IncompleteList { instance: String },
+}
 
 /// The keys in the network at one moment, as far as the instances have reported them.
 #[derive(Default)]
@@ -51,12 +73,12 @@ impl Survey {
             survey.list_servers(instances).await
         });
 
-        survey.gap = taken.err();
+        survey.gap = taken.err().map(|error| error.to_string());
         survey
     }
 
-    async fn ask_instances(&mut self, instances: &Instances<'_>) -> Result<(), String> {
-        let replies = instances.ask("keys", RequestFields::new()).await.map_err(|fault| fault.to_string())?;
+    async fn ask_instances(&mut self, instances: &Instances<'_>) -> Result<(), SurveyError> {
+        let replies = instances.ask("keys", RequestFields::new()).await?;
 
         for name in replies.silent {
             self.failed.push((name, "does not report its keys".to_owned()));
@@ -74,7 +96,7 @@ impl Survey {
         Ok(())
     }
 
-    async fn list_servers(&mut self, instances: &Instances<'_>) -> Result<(), String> {
+    async fn list_servers(&mut self, instances: &Instances<'_>) -> Result<(), SurveyError> {
         let responsible = self.responsible()?;
         let name = responsible.instance.clone();
         // It knows all servers once it has the records of the other instances and has taken a census, a ping
@@ -94,15 +116,12 @@ impl Survey {
         if is_complete {
             return Ok(());
         }
-        Err(format!(
-            "{name} can't list all servers: it has not completed a fleet scan, has no fleet connection \
-             (`fleet`), or has not loaded the records of the other instances"
-        ))
+        Err(SurveyError::IncompleteList { instance: name })
     }
 
-    fn responsible(&self) -> Result<&KeysReport, &'static str> {
+    fn responsible(&self) -> Result<&KeysReport, SurveyError> {
         let found = self.instances.iter().find(|report| report.is_responsible);
-        found.ok_or("the instance that is responsible for reprovisioning did not respond")
+        found.ok_or(SurveyError::NobodyResponsible)
     }
 
     /// Requests that these servers are provisioned again. The requests are stored, so they also reach servers
@@ -113,7 +132,7 @@ impl Survey {
         names: &[String],
         why: &str,
         max_failures: Option<u32>,
-    ) -> Result<Duration, String> {
+    ) -> Result<Duration, SurveyError> {
         let instance = &self.responsible()?.instance;
         let mut fields = RequestFields::new();
         fields.insert("who".to_owned(), user(&system_context()).into());
@@ -128,9 +147,7 @@ impl Survey {
                 let report: ChangeReport =
                     instances.ask_one(instance, "reprovision", &fields, Duration::ZERO).await?;
                 let Some(receipt) = report.reprovision else {
-                    return Err(format!(
-                        "{instance} is no longer the instance that is responsible for reprovisioning"
-                    ));
+                    return Err(SurveyError::NoLongerResponsible { instance: instance.clone() });
                 };
                 time = time.saturating_add(Duration::from_secs(receipt.plan.seconds));
             }
