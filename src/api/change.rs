@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quartermaster_actors::admission::InvitationView;
+use quartermaster_actors::broker::LinkError;
 use quartermaster_actors::renewal::ReprovisionReceipt;
 use quartermaster_actors::scheduler::RetriedHosts;
 use quartermaster_common::clock::rfc3339;
@@ -486,7 +487,8 @@ pub struct AuditRecord {
 }
 
 /// Publishes a record, encoded as JSON.
-pub(crate) type AuditPublisher = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+pub(crate) type AuditPublisher =
+    Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<(), LinkError>> + Send + Sync>;
 
 /// Writes and publishes audit records.
 pub struct Audit {

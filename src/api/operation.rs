@@ -239,17 +239,7 @@ impl Operation {
             return self.refuse_unknown_field(unknown);
         }
 
-        for field in &self.fields {
-            let checked = match fields.get(&field.name) {
-                Some(value) => field.check(value),
-                None if field.is_required => Err("this field is missing".to_owned()),
-                None => Ok(()),
-            };
-            if let Err(what) = checked {
-                return bad(&format!("/{}", field.name), what);
-            }
-        }
-        Ok(())
+        self.fields.iter().try_for_each(|field| field.check(fields.get(&field.name)))
     }
 
     fn refuse_unknown_field(&self, name: &str) -> Result<(), ApiError> {

@@ -7,7 +7,7 @@
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
 
-use crate::api::removed_names;
+use super::{ApiError, removed_names};
 
 /// Prefixes of references: in the schemas that utoipa generates for OpenAPI, and in JSON Schema.
 const COMPONENTS: &str = "#/components/schemas/";
@@ -189,8 +189,17 @@ impl RequestField {
         }
     }
 
-    /// Checks a value. The error says what is valid.
-    pub fn check(&self, value: &Value) -> Result<(), String> {
+    /// Checks the field's value in a request. The error says what is valid.
+    pub(super) fn check(&self, value: Option<&Value>) -> Result<(), ApiError> {
+        let checked = match value {
+            Some(value) => self.check_value(value),
+            None if self.is_required => Err("this field is missing".to_owned()),
+            None => Ok(()),
+        };
+        checked.map_err(|what| ApiError::BadInput { at: format!("/{}", self.name), what })
+    }
+
+    fn check_value(&self, value: &Value) -> Result<(), String> {
         match (&self.kind, value) {
             (FieldKind::Number { least, most }, value) => match value.as_u64() {
                 Some(number) if (*least..=*most).contains(&number) => Ok(()),

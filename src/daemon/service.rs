@@ -252,6 +252,6 @@ fn audit_publisher(config: &Config, link: &LinkHandle) -> Option<AuditPublisher>
     Some(Arc::new(move |record| {
         let link = link.clone();
         let subject = subject.clone();
-        Box::pin(async move { link.publish(subject, record).await.map_err(|error| error.to_string()) })
+        Box::pin(async move { link.publish(subject, record).await })
     }))
 }

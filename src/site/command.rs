@@ -172,7 +172,7 @@ fn replace(
         MemberKind::Admin => (&mut site.admins, new.map(operator)),
         MemberKind::Reader => (&mut site.readers, new.map(operator)),
     };
-    let new = new.transpose()?;
+    let new = new.transpose().map_err(|error| error.to_string())?;
 
     let Some(old) = old else {
         // Adding a member again changes nothing, so an interrupted command can be repeated.
@@ -195,8 +195,8 @@ fn replace_broker(site: &mut Description, old: Option<&str>, new: Option<&str>) 
     let old = old.map(|name| find_broker(site, name)).transpose()?;
     let new = match (new, &old) {
         // A new name without a port keeps the old port.
-        (Some(name), Some(old)) if host(name).is_ok() => Some(ServerAddress::new(host(name)?, old.port())),
-        (name, _) => name.map(address).transpose()?,
+        (Some(name), Some(old)) if let Ok(name) = host(name) => Some(ServerAddress::new(name, old.port())),
+        (name, _) => name.map(address).transpose().map_err(|error| error.to_string())?,
     };
 
     match (old, &new) {
@@ -236,7 +236,7 @@ fn find_broker(site: &Description, name: &str) -> Result<ServerAddress, String> 
         return Ok((*only).clone());
     }
 
-    let wanted = address(name)?;
+    let wanted = address(name).map_err(|error| error.to_string())?;
     known.find(|broker| **broker == wanted).cloned().ok_or_else(|| unknown(name))
 }
 

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use quartermaster_actors::broker::ServerAddress;
-use quartermaster_common::config::yaml::{self, YamlNode, YamlValue};
-use quartermaster_common::duration::{parse_duration, show_duration};
+use quartermaster_actors::broker::{ServerAddress, ServerAddressError};
+use quartermaster_common::config::yaml::{self, YamlError, YamlNode, YamlValue};
+use quartermaster_common::duration::{DurationError, parse_duration, show_duration};
 use quartermaster_common::suggest::{hint, near};
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::network::PEER_PORT_OFFSET;
@@ -75,11 +75,57 @@ pub(crate) struct Description {
     pub readers: Vec<String>,
 }
 
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{key}`: {why}")]
 pub(crate) struct DescriptionError {
     pub key: String,
     pub why: String,
+}
+
+/// Why a text is not a site.yaml.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(super) enum DocumentError {
+    #[error("line {}: {source}", source.place.line)]
+    Syntax { source: YamlError },
+    #[error("line {line}: a second YAML document starts here; keep only one")]
+    SecondDocument { line: usize },
+    #[error(
+        "it must consist of `key: value` lines. Correct it, or move it away and run `quartermaster site \
+         apply` to restore the last applied version"
+    )]
+    NotAMap,
+    #[error("line {line}: `{key}` is listed twice; keep one")]
+    RepeatedKey { line: usize, key: String },
+    #[error("line {line}: {source}")]
+    Value { line: usize, source: DescriptionError },
+    #[error("`{0}` is missing; add it as a list")]
+    MissingKey(&'static str),
+}
+
+/// Why a text is not a valid address, name or validity.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ValueError {
+    /// Doesn't quote the address, which may contain a password.
+    #[error("write a host name or an IP address, optionally with a port, and without a user or password")]
+    NotHostAndPort,
+    #[error(transparent)]
+    Address(#[from] ServerAddressError),
+    #[error("WebSocket addresses are not supported in a site directory; use the broker's NATS port")]
+    WebSocket,
+    #[error("write each entry as FORMER=CURRENT, with the broker's former and current address")]
+    Renaming,
+    #[error("{0:?} is not a host name")]
+    Host(String),
+    #[error(
+        "{0:?} is not a valid name; start with a letter, and use up to 48 lowercase letters, digits, - and _"
+    )]
+    Operator(String),
+    #[error("the name {0} is reserved; choose another one")]
+    Reserved(String),
+    #[error(transparent)]
+    Duration(#[from] DurationError),
+    #[error("the validity must be at least one second")]
+    ShortValidity,
 }
 
 impl Default for Description {
@@ -172,16 +218,16 @@ impl Description {
         lines.join("\n") + "\n"
     }
 
-    /// Reads the text of site.yaml. The error is a message for users, with the line if there is one.
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
+    /// Reads the text of site.yaml.
+    pub(super) fn parse(text: &str) -> Result<Self, DocumentError> {
         Self::default().edited(text)
     }
 
     /// The same, but a key that the text lacks keeps its present value. A line may have been lost by accident.
-    pub(super) fn edited(&self, text: &str) -> Result<Self, String> {
-        let document = yaml::parse(text).map_err(|error| format!("line {}: {error}", error.place.line))?;
+    pub(super) fn edited(&self, text: &str) -> Result<Self, DocumentError> {
+        let document = yaml::parse(text).map_err(|source| DocumentError::Syntax { source })?;
         if let Some(second) = document.second {
-            return Err(format!("line {}: a second YAML document starts here; keep only one", second.line));
+            return Err(DocumentError::SecondDocument { line: second.line });
         }
 
         let mut root = document.root;
@@ -190,10 +236,7 @@ impl Description {
             root.keep_as_written(text);
         }
         let Some(YamlValue::Map(entries)) = root.map(|root| root.value) else {
-            return Err(
-                "it must consist of `key: value` lines. Correct it, or move it away and run `quartermaster site \
-                 apply` to restore the last applied version".to_owned()
-            );
+            return Err(DocumentError::NotAMap);
         };
 
         let mut description = self.clone();
@@ -201,15 +244,15 @@ impl Description {
         for (key, node) in &entries {
             let line = key.place.line;
             if !seen.insert(key.text.as_str()) {
-                return Err(format!("line {line}: `{}` is listed twice; keep one", key.text));
+                return Err(DocumentError::RepeatedKey { line, key: key.text.clone() });
             }
             description
                 .set(&key.text, &as_argument(node))
-                .map_err(|error| format!("line {line}: {error}"))?;
+                .map_err(|source| DocumentError::Value { line, source })?;
         }
 
         match REQUIRED.iter().find(|key| !seen.contains(**key)) {
-            Some(key) => Err(format!("`{key}` is missing; add it as a list")),
+            Some(key) => Err(DocumentError::MissingKey(key)),
             None => Ok(description),
         }
     }
@@ -229,7 +272,9 @@ impl Description {
             "upgrades" => self.upgrades = boolean(value)?,
             "srv_domain" => self.srv_domain = optional(value.trim_end_matches('.'), host)?,
             // A password may contain the separators, so the error for one item could quote a part of it.
-            "brokers" | "former_brokers" if value.contains('@') => return Err(ADDRESS_HELP.to_owned()),
+            "brokers" | "former_brokers" if value.contains('@') => {
+                return Err(ValueError::NotHostAndPort.to_string());
+            }
             "brokers" => self.brokers = list(value, address)?,
             "former_brokers" => self.former_brokers = list(value, renaming)?.into_iter().collect(),
             "broker_folder" if value == HERE => self.broker_folder = Some(HERE.to_owned()),
@@ -244,7 +289,7 @@ impl Description {
                 self.listen =
                     value.parse().map_err(|_| "expected an IP address and a port, such as 127.0.0.1:8322")?;
             }
-            "validity" => self.validity = Self::parse_validity(value)?,
+            "validity" => self.validity = Self::parse_validity(value).map_err(|error| error.to_string())?,
             "admins" => self.admins = list(value, operator)?,
             "readers" => self.readers = list(value, operator)?,
             _ => {
@@ -255,13 +300,9 @@ impl Description {
         Ok(())
     }
 
-    pub(crate) fn parse_validity(text: &str) -> Result<Duration, String> {
-        let validity = parse_duration(text).map_err(|error| error.to_string())?;
-        if validity.as_secs() == 0 {
-            Err("the validity must be at least one second".to_owned())
-        } else {
-            Ok(validity)
-        }
+    pub(crate) fn parse_validity(text: &str) -> Result<Duration, ValueError> {
+        let validity = parse_duration(text)?;
+        if validity.as_secs() == 0 { Err(ValueError::ShortValidity) } else { Ok(validity) }
     }
 
     /// The ways in which this protects the site less than `before`.
@@ -389,12 +430,20 @@ fn as_argument(node: &YamlNode) -> String {
     }
 }
 
-fn list<T>(value: &str, parse: fn(&str) -> Result<T, String>) -> Result<Vec<T>, String> {
-    value.split(',').map(str::trim).filter(|item| !item.is_empty()).map(parse).collect()
+fn list<T, E: ToString>(value: &str, parse: fn(&str) -> Result<T, E>) -> Result<Vec<T>, String> {
+    let items = value.split(',').map(str::trim).filter(|item| !item.is_empty());
+    items.map(|item| parse(item).map_err(|error| error.to_string())).collect()
 }
 
-fn optional(value: &str, parse: fn(&str) -> Result<String, String>) -> Result<Option<String>, String> {
-    if matches!(value, "" | "null") { Ok(None) } else { parse(value).map(Some) }
+fn optional<E: ToString>(
+    value: &str,
+    parse: fn(&str) -> Result<String, E>,
+) -> Result<Option<String>, String> {
+    if matches!(value, "" | "null") {
+        Ok(None)
+    } else {
+        parse(value).map(Some).map_err(|error| error.to_string())
+    }
 }
 
 fn boolean(value: &str) -> Result<bool, String> {
@@ -410,38 +459,31 @@ pub(super) fn written(address: &ServerAddress) -> String {
     address.to_string().trim_start_matches("nats://").to_owned()
 }
 
-const ADDRESS_HELP: &str = "write a host name or an IP address, optionally with a port, and without a user or \
-     password";
-
 /// Parses the address of a broker, which must not contain a login.
-pub(super) fn address(text: &str) -> Result<ServerAddress, String> {
+pub(super) fn address(text: &str) -> Result<ServerAddress, ValueError> {
     if text.contains('@') {
-        return Err(ADDRESS_HELP.to_owned());
+        return Err(ValueError::NotHostAndPort);
     }
 
-    let address = ServerAddress::parse(text).map_err(|error| error.to_string())?;
+    let address = ServerAddress::parse(text)?;
     if address.is_websocket() {
-        return Err("WebSocket addresses are not supported in a site directory; use the broker's NATS port"
-            .to_owned());
+        return Err(ValueError::WebSocket);
     }
 
-    let name = host(address.host()).map_err(|_| ADDRESS_HELP)?;
+    let name = host(address.host()).map_err(|_| ValueError::NotHostAndPort)?;
     Ok(ServerAddress::new(name, address.port()))
 }
 
 /// Parses `FORMER=PRESENT`, two addresses of one broker.
-fn renaming(text: &str) -> Result<(ServerAddress, ServerAddress), String> {
-    let (old, new) = text.split_once('=').ok_or(
-        "write each entry as FORMER=CURRENT, with the broker's former \
-         and current address",
-    )?;
+fn renaming(text: &str) -> Result<(ServerAddress, ServerAddress), ValueError> {
+    let (old, new) = text.split_once('=').ok_or(ValueError::Renaming)?;
     Ok((address(old)?, address(new)?))
 }
 
 /// Checks a host name or an IP address, and returns it in lower case.
-pub(super) fn host(text: &str) -> Result<String, String> {
+pub(super) fn host(text: &str) -> Result<String, ValueError> {
     if text.parse::<IpAddr>().is_err() && Identity::parse(text).is_err() {
-        return Err(format!("{text:?} is not a host name"));
+        return Err(ValueError::Host(text.to_owned()));
     }
     Ok(text.to_ascii_lowercase())
 }
@@ -455,16 +497,14 @@ fn pattern(text: &str) -> Result<String, String> {
 
 /// Checks the name of an admin or reader. It has no dots, because Choria lets `NAME.privileged.mcollective`
 /// act as any other caller.
-pub(super) fn operator(text: &str) -> Result<String, String> {
+pub(super) fn operator(text: &str) -> Result<String, ValueError> {
     let is_plain = text.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_".contains(c));
     let begins_with_letter = text.starts_with(|c: char| c.is_ascii_lowercase());
     if !is_plain || !begins_with_letter || text.len() > MAX_OPERATOR_NAME {
-        return Err(format!(
-            "{text:?} is not a valid name; start with a letter, and use up to 48 lowercase letters, digits, - and _"
-        ));
+        return Err(ValueError::Operator(text.to_owned()));
     }
     if RESERVED.contains(&text) {
-        return Err(format!("the name {text} is reserved; choose another one"));
+        return Err(ValueError::Reserved(text.to_owned()));
     }
     Ok(text.to_owned())
 }

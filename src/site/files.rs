@@ -343,6 +343,6 @@ pub(super) fn unwritable(path: &Path) -> impl Fn(io::Error) -> SiteError {
     move |source| SiteError::Write { path: path.to_owned(), source }
 }
 
-pub(crate) fn unusable(path: &Path, why: impl Into<String>) -> SiteError {
-    SiteError::Unusable { path: path.to_owned(), why: why.into() }
+pub(crate) fn unusable(path: &Path, why: impl std::fmt::Display) -> SiteError {
+    SiteError::Unusable { path: path.to_owned(), why: why.to_string() }
 }

@@ -17,7 +17,7 @@ use super::WebSite;
 use super::access::{Denied, Visitor};
 use super::confirm::Consequence;
 use super::form::{ChangeForm, RequestedChange};
-use super::list::HostsParameters;
+use super::list::{HostsParameters, InvalidParameter};
 use super::live::{FleetParameters, LiveView};
 use super::pages::{self, ManualPage, PageKind, Shell, parts};
 use super::reprovision::{Reprovision, accepted};
@@ -79,12 +79,13 @@ pub(super) async fn hosts(
         Err(denied) => return refusal_page(&denied),
     };
 
-    let list = parameters
-        .ok_or_else(|| "invalid query".to_owned())
-        .and_then(|parameters| parameters.into_inner().list());
+    let list =
+        parameters.ok_or(InvalidParameter::Syntax).and_then(|parameters| parameters.into_inner().list());
     let list = match list {
         Ok(list) => list,
-        Err(what) => return visit.message(StatusCode::BAD_REQUEST, "Invalid request", &what).await,
+        Err(what) => {
+            return visit.message(StatusCode::BAD_REQUEST, "Invalid request", &what.to_string()).await;
+        }
     };
 
     match list.parts(&site.state).await {

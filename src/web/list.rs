@@ -139,15 +139,14 @@ pub(super) struct HostsParameters {
 }
 
 impl HostsParameters {
-    /// The error is a message for users.
-    pub(super) fn list(self) -> Result<HostList, String> {
+    pub(super) fn list(self) -> Result<HostList, InvalidParameter> {
         let Self { q, state, cause, expires, sort, after, skip } = self;
         let state = match non_empty(&state) {
-            Some(name) => Some(parse_state(&name)?),
+            Some(name) => Some(HostState::from_name(&name).ok_or(InvalidParameter::State(name))?),
             None => None,
         };
         let order = match non_empty(&sort) {
-            Some(text) => Order::parse(&text).ok_or(UNKNOWN_COLUMN)?,
+            Some(text) => Order::parse(&text).ok_or(InvalidParameter::Sort)?,
             None => Order::default(),
         };
 
@@ -172,17 +171,21 @@ impl HostsParameters {
     }
 }
 
-const UNKNOWN_COLUMN: &str =
-    "`sort` must be server, state, for, what, expires or seen, with a leading `-` for descending order";
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidParameter {
+    #[error("invalid query")]
+    Syntax,
+    #[error("{}", removed_names::refusal("state", .0).as_deref().unwrap_or("unknown state"))]
+    State(String),
+    #[error(
+        "`sort` must be server, state, for, what, expires or seen, with a leading `-` for descending order"
+    )]
+    Sort,
+}
 
 fn non_empty(text: &str) -> Option<String> {
     let text = text.trim();
     if text.is_empty() { None } else { Some(text.to_owned()) }
-}
-
-fn parse_state(name: &str) -> Result<HostState, String> {
-    HostState::from_name(name)
-        .ok_or_else(|| removed_names::refusal("state", name).unwrap_or_else(|| "unknown state".to_owned()))
 }
 
 /// One page of the list.

@@ -310,7 +310,7 @@ pub(super) async fn hosts(
 ) -> HttpResponse {
     match parameters.into_inner().list() {
         Ok(list) => events(site, &request, LiveView::Hosts(Box::new(list))).await,
-        Err(why) => plain(StatusCode::BAD_REQUEST, &why),
+        Err(why) => plain(StatusCode::BAD_REQUEST, &why.to_string()),
     }
 }
 

@@ -164,7 +164,7 @@ impl CfgReader<'_> {
                     if applies && is_known(&full) && value.contains(char::REPLACEMENT_CHARACTER) {
                         faults.error(&full, "the value is not UTF-8", "save the file as UTF-8");
                     } else if applies && let Err(what) = cfg.set(&full, value, system) {
-                        faults.warning(&full, what, "");
+                        faults.warning(&full, what.to_string(), "");
                     }
 
                     if let Some(near) = misspelt(&full) {

@@ -14,7 +14,7 @@ use serde_json::Value as Json;
 #[cfg(test)]
 pub(crate) use self::files::{CfgLine, parse_lines};
 pub(crate) use self::files::{default_path, read};
-use quartermaster_common::duration::{parse_cfg_duration, show_duration};
+use quartermaster_common::duration::{DurationError, parse_cfg_duration, show_duration};
 
 use crate::config::SECRET_KEYS;
 use crate::machine::SystemContext;
@@ -141,13 +141,25 @@ impl std::fmt::Debug for ChoriaCfg {
     }
 }
 
+/// An invalid value. The message says what is used instead, which is the same as in the Choria Provisioner.
+#[derive(Debug, thiserror::Error)]
+pub enum CfgValueError {
+    #[error("`~` cannot be expanded, because HOME is not set")]
+    NoHome,
+    #[error("{value:?} is not a boolean, so it is treated as false")]
+    Bool { value: String },
+    #[error("{value:?} is not an integer; the line is ignored")]
+    Int { value: String, source: std::num::ParseIntError },
+    #[error("{value:?} is not a duration: {source}; the line is ignored")]
+    Duration { value: String, source: DurationError },
+}
+
 impl ChoriaCfg {
     /// Sets the value from one line. Ignores keys that aren't supported.
     ///
     /// # Errors
-    /// The value is invalid for this setting. The message says what is used instead, which is the same as in
-    /// the Choria Provisioner.
-    pub fn set(&mut self, key: &str, value: &str, system: &SystemContext<'_>) -> Result<(), String> {
+    /// The value is invalid for this setting.
+    pub fn set(&mut self, key: &str, value: &str, system: &SystemContext<'_>) -> Result<(), CfgValueError> {
         let Some((name, kind, variable, _)) = SETTINGS.iter().find(|(name, ..)| *name == key) else {
             return Ok(());
         };
@@ -163,26 +175,24 @@ impl ChoriaCfg {
                 (None, _) => value.trim().to_owned(),
                 (Some(rest), Some(home)) => format!("{home}{rest}"),
                 (Some(_), None) => {
-                    result = Err("`~` cannot be expanded, because HOME is not set".to_owned());
+                    result = Err(CfgValueError::NoHome);
                     value
                 }
             }),
             CfgKind::Bool => {
                 let flag = parse_bool(&value);
                 if flag.is_none() {
-                    result = Err(format!("{value:?} is not a boolean, so it is treated as false"));
+                    result = Err(CfgValueError::Bool { value });
                 }
                 CfgValue::Bool(flag.unwrap_or(false))
             }
             CfgKind::Int => match value.parse() {
                 Ok(number) => CfgValue::Int(number),
-                Err(_) => return Err(format!("{value:?} is not an integer; the line is ignored")),
+                Err(source) => return Err(CfgValueError::Int { value, source }),
             },
             CfgKind::Duration => match parse_cfg_duration(&value) {
                 Ok(duration) => CfgValue::Duration(duration),
-                Err(error) => {
-                    return Err(format!("{value:?} is not a duration: {error}; the line is ignored"));
-                }
+                Err(source) => return Err(CfgValueError::Duration { value, source }),
             },
             CfgKind::List => CfgValue::List(value.split(',').map(|part| part.trim().to_owned()).collect()),
         };
