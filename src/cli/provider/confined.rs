@@ -13,7 +13,7 @@ use quartermaster_common::exit::Exit;
 use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
 use rustix::thread::{set_no_new_privs, set_thread_groups};
 
-use super::CommandResult;
+use super::{CommandError, CommandResult};
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct ConfinedArgs {
@@ -52,7 +52,7 @@ pub(crate) fn run(args: &ConfinedArgs) -> CommandResult {
         // `Command` removes the supplementary groups only if it changes the user, too.
         if args.uid.is_none() && geteuid().is_root() {
             set_thread_groups(&[])
-                .map_err(|error| format!("could not remove the supplementary groups: {error}"))?;
+                .map_err(|error| CommandError::system("could not remove the supplementary groups", error))?;
         }
     }
     if let Some(uid) = args.uid {
@@ -60,7 +60,7 @@ pub(crate) fn run(args: &ConfinedArgs) -> CommandResult {
     }
 
     if args.no_new_privileges {
-        set_no_new_privs(true).map_err(|error| format!("could not drop privileges: {error}"))?;
+        set_no_new_privs(true).map_err(|error| CommandError::system("could not drop privileges", error))?;
     }
 
     // Set the limits last, because this process may already exceed them, which makes other system calls fail.
@@ -72,7 +72,10 @@ pub(crate) fn run(args: &ConfinedArgs) -> CommandResult {
     for (resource, limit, name) in limits {
         if let Some(limit) = limit {
             set_limit(resource, limit).map_err(|error| {
-                format!("could not set the provider's resource limit for {name} to {limit}: {error}")
+                CommandError::system(
+                    format!("could not set the provider's resource limit for {name} to {limit}"),
+                    error,
+                )
             })?;
         }
     }
@@ -80,8 +83,11 @@ pub(crate) fn run(args: &ConfinedArgs) -> CommandResult {
     let error = command.exec();
     let shown = program.to_string_lossy();
     match (args.uid, args.gid) {
-        (None, None) => Err(format!("could not start {shown}: {error}")),
-        _ => Err(format!("could not start {shown} as the configured user or group: {error}")),
+        (None, None) => Err(CommandError::system(format!("could not start {shown}"), error)),
+        _ => Err(CommandError::system(
+            format!("could not start {shown} as the configured user or group"),
+            error,
+        )),
     }
 }
 

@@ -11,14 +11,16 @@ mod serve;
 
 pub(crate) use schema::{SchemaWithWarnings, cached_schema};
 
+use std::error::Error;
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use quartermaster_common::child::printable;
 use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::exit::Exit;
-use quartermaster_kit::provider::{Limits, Members, Value};
+use quartermaster_common::text::causes;
+use quartermaster_kit::provider::{Limits, Members, SyntaxError, Value};
 use quartermaster_providers::provider::{CallError, Inherit, ProviderEnv, ProviderSettings};
 use tokio::task::LocalSet;
 
@@ -59,12 +61,42 @@ pub(crate) fn run(command: &ProviderCommand, out: &mut Out) -> Exit {
     })
 }
 
-/// The exit code of a subcommand, or the message with which it fails.
-type CommandResult = Result<Exit, String>;
+/// Why a subcommand has failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CommandError {
+    /// A file or the operating system has failed. `attempt` says at what.
+    #[error("{attempt}: {source}")]
+    System { attempt: String, source: Box<dyn Error> },
+    #[error("{} cannot be read: {}", program.display(), causes(source.as_ref()))]
+    UnreadableProgram { program: PathBuf, source: Box<dyn Error> },
+    /// `advice` says how to get access, if that is what is missing.
+    #[error("{}", advice.clone().unwrap_or_else(|| format!("{} is not a file", program.display())))]
+    NoProgram { program: PathBuf, advice: Option<String> },
+    #[error("{}", explained(.0))]
+    Call(#[source] Box<CallError>),
+    #[error("{}", causes(.0.as_ref()))]
+    Serve(#[source] Box<dyn Error>),
+    #[error(
+        "a provider cannot be run from a terminal: in the provisioner's configuration, set `helper` to this \
+         command and add `helper_protocol: provider`"
+    )]
+    WrapperOnTerminal,
+    #[error("{file} contains no recorded calls to this provider")]
+    NoCalls { file: String },
+}
+
+impl CommandError {
+    fn system(attempt: impl Into<String>, source: impl Into<Box<dyn Error>>) -> Self {
+        Self::System { attempt: attempt.into(), source: source.into() }
+    }
+}
+
+type CommandResult = Result<Exit, CommandError>;
 
 fn block_on(command: impl Future<Output = CommandResult>) -> CommandResult {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| format!("could not start the async runtime: {error}"))?;
+    let runtime =
+        runtime.map_err(|error| CommandError::system("could not start the async runtime", error))?;
     let result = LocalSet::new().block_on(&runtime, command);
 
     // Don't wait for a thread that reads standard input: nothing can wake it.
@@ -90,12 +122,19 @@ fn settings(program: &Path) -> ProviderSettings {
     settings
 }
 
-/// Parses a JSON object. The error contains no parts of the text, which may contain secrets.
-pub(crate) fn json_object(text: &str) -> Result<Members, String> {
-    match Value::from_json(text, &Limits::PROVIDER) {
-        Ok(Value::Object(members)) => Ok(members),
-        Ok(other) => Err(format!("found {}", other.kind())),
-        Err(error) => Err(error.to_string()),
+/// Why a text is not a JSON object. It quotes no part of the text, which may contain secrets.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NotAnObject {
+    #[error(transparent)]
+    Syntax(#[from] SyntaxError),
+    #[error("found {0}")]
+    OtherKind(&'static str),
+}
+
+pub(crate) fn json_object(text: &str) -> Result<Members, NotAnObject> {
+    match Value::from_json(text, &Limits::PROVIDER)? {
+        Value::Object(members) => Ok(members),
+        other => Err(NotAnObject::OtherKind(other.kind())),
     }
 }
 

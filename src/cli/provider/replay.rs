@@ -13,7 +13,7 @@ use quartermaster_common::exit::Exit;
 use quartermaster_common::file::read_text;
 use serde_json::{Value, json};
 
-use super::CommandResult;
+use super::{CommandError, CommandResult};
 use crate::daemon::trace::{FrameSender, TracedFrame};
 use crate::redact::REDACTED;
 
@@ -86,9 +86,9 @@ struct UnansweredRequest {
 pub(crate) fn replay(args: &ReplayArgs) -> CommandResult {
     let file = args.file.display();
     let calls = read_calls(&args.file, args.provider.as_deref());
-    let mut calls = calls.map_err(|error| format!("cannot read {file}: {error}"))?;
+    let mut calls = calls.map_err(|error| CommandError::system(format!("cannot read {file}"), error))?;
     if calls.is_empty() {
-        return Err(format!("{file} contains no recorded calls to this provider"));
+        return Err(CommandError::NoCalls { file: file.to_string() });
     }
 
     let mut out = stdout().lock();

@@ -15,14 +15,13 @@ use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::durable;
 use quartermaster_common::exit::Exit;
 use quartermaster_common::file::{DATA_FILE, read_bytes, read_text};
-use quartermaster_common::text::causes;
 use quartermaster_kit::provider::{Schema, Warning};
 use quartermaster_providers::provider::{
     CallError, Probed, ProviderSettings, digest, has_schema_digest, probe, probe_by_describe, schema_digest,
 };
 use serde::{Deserialize, Serialize};
 
-use super::{CommandResult, explained, settings};
+use super::{CommandError, CommandResult, settings};
 use crate::machine::user_folder;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -41,7 +40,7 @@ pub struct SchemaArgs {
 /// `provider schema`: prints the schema of a program.
 pub(crate) async fn show(args: &SchemaArgs, out: &mut Out) -> CommandResult {
     let probed = probe(&settings(&args.program), &Orphans::unadopted()).await;
-    let Probed { schema, warnings, .. } = probed.map_err(|error| explained(&error))?;
+    let Probed { schema, warnings, .. } = probed.map_err(|error| CommandError::Call(error.into()))?;
     for warning in warnings {
         say(&format!("warning: {warning}\n"));
     }
@@ -155,7 +154,7 @@ pub(super) struct LockedProvider {
 /// `provider lock`: adds the programs to the lock file, or with `--check` compares them with it.
 pub(crate) async fn lock(args: &LockArgs, out: &mut Out) -> CommandResult {
     let file = args.file.display();
-    let mut lock = read(&args.file).map_err(|error| format!("{file}: {error}"))?;
+    let mut lock = read(&args.file).map_err(|error| CommandError::system(file.to_string(), error))?;
 
     let mut exit = Exit::Success;
     for program in &args.programs {
@@ -176,16 +175,19 @@ pub(crate) async fn lock(args: &LockArgs, out: &mut Out) -> CommandResult {
     }
 
     if !args.check {
-        write(&args.file, &lock).map_err(|error| format!("{file}: {error}"))?;
+        write(&args.file, &lock).map_err(|error| CommandError::system(file.to_string(), error))?;
     }
     Ok(exit)
 }
 
-async fn inspect(program: &Path) -> Result<(LockedProvider, Arc<Schema>), String> {
+async fn inspect(program: &Path) -> Result<(LockedProvider, Arc<Schema>), CommandError> {
     let settings = settings(program);
-    let sha256 = digest(settings.program())
-        .map_err(|error| format!("{} cannot be read: {}", program.display(), causes(&error)))?;
-    let probed = probe(&settings, &Orphans::unadopted()).await.map_err(|error| explained(&error))?;
+    let sha256 = digest(settings.program()).map_err(|error| CommandError::UnreadableProgram {
+        program: program.to_owned(),
+        source: error.into(),
+    })?;
+    let probed =
+        probe(&settings, &Orphans::unadopted()).await.map_err(|error| CommandError::Call(error.into()))?;
 
     let seen = LockedProvider {
         name: probed.schema.name.clone(),

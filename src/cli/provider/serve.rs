@@ -10,14 +10,13 @@ use quartermaster_common::child::Orphans;
 use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::duration::parse_duration;
 use quartermaster_common::exit::Exit;
-use quartermaster_common::text::causes;
 use quartermaster_kit::provider::{DoneState, ErrorCode, Execute, Executed, Members, ProviderError, Value};
 use quartermaster_proto::helper::{ATTRS, DRY_RUN, PROVISION};
 use quartermaster_providers::builtin::{AsyncProvider, Builtin, Surroundings, serve};
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
-use super::{CommandResult, inherited_environment, json_object};
+use super::{CommandError, CommandResult, inherited_environment, json_object};
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "For tests, and for other applications that run providers. In Quartermaster's \
@@ -47,7 +46,7 @@ pub(crate) async fn builtin(args: &BuiltinArgs, out: &mut Out) -> CommandResult 
     let surroundings =
         Surroundings { environment: inherited_environment(), directory: None, orphans: Orphans::unadopted() };
     let served = builtin.run(surroundings, tokio::io::stdin(), tokio::io::stdout(), tokio::io::stderr());
-    served.await.map(|()| Exit::Success).map_err(|error| causes(&error))
+    served.await.map(|()| Exit::Success).map_err(|error| CommandError::Serve(error.into()))
 }
 
 #[derive(Debug, Clone, clap::Args)]
@@ -79,9 +78,7 @@ pub(crate) async fn wrap(args: &WrapArgs, out: &mut Out) -> CommandResult {
 
     let Some((program, arguments)) = args.command.split_first() else { return Ok(Exit::Usage) };
     if std::io::stdin().is_terminal() {
-        let hint = "in the provisioner's configuration, set `helper` to this command and add `helper_protocol: \
-            provider`";
-        return Err(format!("a provider cannot be run from a terminal: {hint}"));
+        return Err(CommandError::WrapperOnTerminal);
     }
 
     let orphans = Orphans::adopt().unwrap_or_else(|error| {
@@ -95,7 +92,7 @@ pub(crate) async fn wrap(args: &WrapArgs, out: &mut Out) -> CommandResult {
     let wrapped = WrappedHelper { helper, orphans: orphans.clone() };
     let served = serve(&schema, wrapped, tokio::io::stdin(), tokio::io::stdout()).await;
     orphans.sweep();
-    served.map(|()| Exit::Success).map_err(|error| causes(&error))
+    served.map(|()| Exit::Success).map_err(|error| CommandError::Serve(error.into()))
 }
 
 /// This process's environment, without the variables that are meant for a provider.

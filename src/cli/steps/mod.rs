@@ -146,7 +146,7 @@ pub(crate) enum StepsError {
     #[error("cannot read {}", .0.display())]
     Read(PathBuf, #[source] std::io::Error),
     #[error("{} must contain a JSON object: {why}", file.display())]
-    Json { file: PathBuf, why: String },
+    Json { file: PathBuf, why: crate::cli::provider::NotAnObject },
     #[error("cannot listen for signals")]
     Signals(#[from] std::io::Error),
     #[error(transparent)]

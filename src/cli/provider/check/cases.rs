@@ -36,7 +36,10 @@ pub(crate) async fn describe(
     probed: Option<&Probed>,
 ) -> Result<(Arc<Schema>, Verdict), Verdict> {
     let mut process = TestedProcess::start(launch, orphans).await?;
-    let body = process.ask(Call::Describe, timeout).await.map_err(Verdict::StopsOrchard)?;
+    let body = process
+        .ask(Call::Describe, timeout)
+        .await
+        .map_err(|error| Verdict::StopsOrchard(error.to_string()))?;
     let read = body.describe().map_err(|error| refused(&error, error.to_string()))?;
     process.check_lines()?;
 
@@ -79,7 +82,7 @@ pub(crate) fn tolerated(warnings: &[Warning], remarks: Vec<String>) -> Verdict {
 pub(crate) async fn run(setup: &CheckSetup, report: &mut CheckReport) {
     let expected = "accepts its configuration";
     if let Err(error) = setup.ready().await {
-        report.add("configure", expected, Err(Verdict::StopsOrchard(error)));
+        report.add("configure", expected, Err(Verdict::StopsOrchard(error.to_string())));
         return;
     }
     report.add("configure", expected, without_config(setup).await);
@@ -170,7 +173,7 @@ async fn without_config(setup: &CheckSetup) -> CaseResult {
 
     let mut process = setup.described().await?;
     let (id, frame) = raw_request(&mut process, "configure", "{}");
-    let body = process.exchange(&[&frame], id, setup.timeout).await;
+    let body = process.exchange(&[&frame], id, setup.timeout).await.map_err(|error| error.to_string());
     let result = body.and_then(|body| body.configure().map_err(|error| error.to_string()));
     result.map_err(|error| {
         Verdict::StopsOrchard(format!("`configure` fails if the empty field `config` is omitted: {error}"))
@@ -246,7 +249,7 @@ async fn large_id(setup: &CheckSetup) -> CaseResult {
             Some(other) => {
                 Err(Verdict::Bad(format!("the provider answered request {id} with the id {other}")))
             }
-            None => Err(Verdict::Bad(error)),
+            None => Err(error.into()),
         },
     }
 }
@@ -300,7 +303,10 @@ async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResul
     let mut odd = Vec::new();
     for undo in [UndoRequest::Always, UndoRequest::Auto] {
         let call = Execute { action: action.to_owned(), attrs: attrs.clone(), undo, context: None };
-        let body = process.ask(Call::Execute(call), setup.timeout).await.map_err(Verdict::StopsOrchard)?;
+        let body = process
+            .ask(Call::Execute(call), setup.timeout)
+            .await
+            .map_err(|error| Verdict::StopsOrchard(error.to_string()))?;
         let done = body.execute().map_err(|error| {
             let why = format!("`{action}`: {error}");
             // A host code means that the response was invalid, and not that the provider reported a failure.

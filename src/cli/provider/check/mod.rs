@@ -23,8 +23,8 @@ use quartermaster_kit::provider::{
 use quartermaster_providers::provider::{ProviderSettings, command, probe};
 use serde::Serialize;
 
-use self::process::{LIMITS, TestedProcess};
-use crate::cli::provider::{CommandResult, explained, json_object, settings};
+use self::process::{LIMITS, ProcessError, TestedProcess};
+use crate::cli::provider::{CommandError, CommandResult, NotAnObject, explained, json_object, settings};
 
 /// Maximum number of concurrent calls in a test.
 const MAX_IN_FLIGHT: u32 = 64;
@@ -67,20 +67,23 @@ pub(super) struct CheckSetup {
 
 impl CheckSetup {
     /// Starts the provider and calls `describe`.
-    pub(super) async fn described(&self) -> Result<TestedProcess, String> {
+    pub(super) async fn described(&self) -> Result<TestedProcess, ProcessError> {
         let mut process = TestedProcess::start(&self.launch, &self.orphans).await?;
         let reply = process.ask(Call::Describe, self.timeout).await?;
-        reply.describe().map_err(|error| format!("describe: {error}"))?;
+        reply.describe().map_err(|error| ProcessError::Call { method: "describe", source: error.into() })?;
         Ok(process)
     }
 
     /// Starts the provider and configures it.
-    pub(super) async fn ready(&self) -> Result<TestedProcess, String> {
+    pub(super) async fn ready(&self) -> Result<TestedProcess, ProcessError> {
         let mut process = self.described().await?;
         let config = self.schema.config.write(self.config.clone());
         let call = Call::Configure(Configure { config, host: self.hello.clone() });
-        let body = process.ask(call, self.timeout).await.map_err(|error| format!("configure: {error}"))?;
-        body.configure().map_err(|error| format!("configure: {error}"))?;
+        let body = process
+            .ask(call, self.timeout)
+            .await
+            .map_err(|error| ProcessError::Call { method: "configure", source: error.into() })?;
+        body.configure().map_err(|error| ProcessError::Call { method: "configure", source: error.into() })?;
         Ok(process)
     }
 }
@@ -99,7 +102,7 @@ pub(crate) async fn run(args: &ProviderCheckArgs, out: &mut Out) -> CommandResul
     settings.timeouts.schema = timeout;
     if !settings.program().is_file() {
         let advice = crate::account::how_to_read(settings.program());
-        return Err(advice.unwrap_or_else(|| format!("{} is not a file", args.program.display())));
+        return Err(CommandError::NoProgram { program: args.program.clone(), advice });
     }
 
     let report = check(settings, config, tries, timeout).await;
@@ -115,7 +118,7 @@ enum JsonArgumentError {
     #[error("cannot read {file}: {error}")]
     Read { file: String, error: std::io::Error },
     #[error("{option} must be a JSON object, or @FILE for a file that contains one: {why}")]
-    NotAnObject { option: &'static str, why: String },
+    NotAnObject { option: &'static str, why: NotAnObject },
 }
 
 impl JsonArgumentError {
@@ -218,6 +221,12 @@ impl Verdict {
 impl From<String> for Verdict {
     fn from(why: String) -> Self {
         Self::Bad(why)
+    }
+}
+
+impl From<ProcessError> for Verdict {
+    fn from(error: ProcessError) -> Self {
+        Self::Bad(error.to_string())
     }
 }
 

@@ -1,15 +1,17 @@
 //! A running process of the program under test, with control over every byte that is written.
 //!
 //! `provider check` uses this in place of the real host, in order to send unusual requests and to notice
-//! output that the host would tolerate. Orchard, from which the protocol comes, is a stricter host. Errors
-//! are texts for the report, in which "it" is the provider.
+//! output that the host would tolerate. Orchard, from which the protocol comes, is a stricter host.
 
 use std::collections::BTreeMap;
+use std::error::Error;
+use std::io;
 use std::time::Duration;
 
 use quartermaster_common::child::{GroupLeader, Launch, Orphans, Pipes, RunMark, printable, read_some};
 use quartermaster_kit::provider::{
-    Body, Call, CallId, Frame, Limits, Lines, Mask, Overlong, Reply, Request, decode, encode, excerpt,
+    Body, Call, CallId, EncodeError, Frame, FrameError, Limits, Lines, Mask, Overlong, Reply, Request,
+    decode, encode, excerpt,
 };
 use quartermaster_kit::time::rounded;
 use tokio::io::AsyncWriteExt as _;
@@ -56,21 +58,44 @@ pub(crate) enum TestedExit {
     Other(String),
 }
 
-/// Why there is no response.
-enum Unanswered {
-    /// The output was invalid.
-    Wrong(String),
-    /// There was no output.
-    Silent(&'static str),
+/// What has gone wrong with the process. The report shows the message.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ProcessError {
+    #[error("the provider could not be started: {0}")]
+    Start(#[source] io::Error),
+    #[error(transparent)]
+    Encode(#[from] EncodeError),
+    #[error("the provider stopped reading its standard input: {0}")]
+    Write(#[source] io::Error),
+    #[error("the provider's standard input is closed")]
+    InputClosed,
+    #[error(transparent)]
+    Line(#[from] FrameError),
+    #[error("{source}: {excerpt}")]
+    Frame { source: FrameError, excerpt: String },
+    #[error("call {0} was answered twice")]
+    AnsweredTwice(CallId),
+    #[error("the provider exited without a response")]
+    Exited,
+    #[error("no response in time (--timeout)")]
+    TimedOut,
+    #[error("could not wait for the provider to exit: {0}")]
+    Wait(#[source] io::Error),
+    #[error("the provider did not exit within {}", rounded(*.0))]
+    StillRunning(Duration),
+    /// A call that prepares a test case has failed.
+    #[error("{method}: {source}")]
+    Call { method: &'static str, source: Box<dyn Error + Send + Sync> },
+    #[error("{source}; last line on standard error: {line}")]
+    WithStderr { source: Box<Self>, line: String },
 }
 
 impl TestedProcess {
-    pub(crate) async fn start(launch: &Launch, orphans: &Orphans) -> Result<Self, String> {
+    pub(crate) async fn start(launch: &Launch, orphans: &Orphans) -> Result<Self, ProcessError> {
         let mark = orphans.begin();
         let deadline = Instant::now() + START_TIMEOUT;
-        let (leader, Pipes { stdin, stdout, stderr }) = GroupLeader::start(launch, &mark, deadline)
-            .await
-            .map_err(|error| format!("the provider could not be started: {error}"))?;
+        let (leader, Pipes { stdin, stdout, stderr }) =
+            GroupLeader::start(launch, &mark, deadline).await.map_err(ProcessError::Start)?;
 
         Ok(Self {
             leader,
@@ -96,14 +121,14 @@ impl TestedProcess {
     }
 
     /// Encodes a request with the next ID.
-    pub(crate) fn frame(&mut self, call: Call) -> Result<(CallId, Vec<u8>), String> {
+    pub(crate) fn frame(&mut self, call: Call) -> Result<(CallId, Vec<u8>), ProcessError> {
         let id = self.next_id();
-        let bytes = encode(&Request { id, call }, &LIMITS).map_err(|error| error.to_string())?;
+        let bytes = encode(&Request { id, call }, &LIMITS)?;
         Ok((id, bytes.to_vec()))
     }
 
     /// Sends a request and waits for the response.
-    pub(crate) async fn ask(&mut self, call: Call, timeout: Duration) -> Result<Body, String> {
+    pub(crate) async fn ask(&mut self, call: Call, timeout: Duration) -> Result<Body, ProcessError> {
         let (id, frame) = self.frame(call)?;
         self.exchange(&[&frame], id, timeout).await
     }
@@ -114,7 +139,7 @@ impl TestedProcess {
         pieces: &[&[u8]],
         id: CallId,
         timeout: Duration,
-    ) -> Result<Body, String> {
+    ) -> Result<Body, ProcessError> {
         let deadline = Instant::now() + timeout;
         let mut stdin = self.stdin.take();
         let writing = async {
@@ -122,7 +147,7 @@ impl TestedProcess {
                 if let Some(pipe) = &mut stdin
                     && let Err(error) = pipe.write_all(piece).await
                 {
-                    return Err(format!("the provider stopped reading its standard input: {error}"));
+                    return Err(ProcessError::Write(error));
                 }
                 tokio::task::yield_now().await;
             }
@@ -130,28 +155,20 @@ impl TestedProcess {
         };
 
         // Write and read concurrently, because either pipe may be full.
-        let (written, answer) = tokio::join!(timeout_at(deadline, writing), self.response(id, deadline));
+        let (written, answer) = tokio::join!(timeout_at(deadline, writing), self.answer(id, deadline));
         self.stdin = stdin;
 
         match (answer, written) {
             (Ok(body), _) => Ok(body),
             // Prefer the most specific error: invalid output, then a failed write, then silence.
-            (Err(Unanswered::Wrong(error)), _) | (Err(Unanswered::Silent(_)), Ok(Err(error))) => {
-                Err(self.with_stderr(&error))
+            (Err(ProcessError::Exited | ProcessError::TimedOut), Ok(Err(error))) | (Err(error), _) => {
+                Err(self.with_stderr(error))
             }
-            (Err(Unanswered::Silent(why)), _) => Err(self.with_stderr(why)),
         }
     }
 
     /// Waits for the response with this ID.
-    pub(crate) async fn answer(&mut self, id: CallId, deadline: Instant) -> Result<Body, String> {
-        self.response(id, deadline).await.map_err(|unanswered| match unanswered {
-            Unanswered::Wrong(error) => error,
-            Unanswered::Silent(why) => why.to_owned(),
-        })
-    }
-
-    async fn response(&mut self, id: CallId, deadline: Instant) -> Result<Body, Unanswered> {
+    pub(crate) async fn answer(&mut self, id: CallId, deadline: Instant) -> Result<Body, ProcessError> {
         loop {
             if let Some(body) = self.output.replies.remove(&id) {
                 return Ok(body);
@@ -159,9 +176,9 @@ impl TestedProcess {
 
             match timeout_at(deadline, self.output.read()).await {
                 Ok(Ok(true)) => {}
-                Ok(Ok(false)) => return Err(Unanswered::Silent("the provider exited without a response")),
-                Ok(Err(error)) => return Err(Unanswered::Wrong(error)),
-                Err(_) => return Err(Unanswered::Silent("no response in time (--timeout)")),
+                Ok(Ok(false)) => return Err(ProcessError::Exited),
+                Ok(Err(error)) => return Err(error),
+                Err(_) => return Err(ProcessError::TimedOut),
             }
         }
     }
@@ -172,13 +189,10 @@ impl TestedProcess {
     }
 
     /// Writes without waiting for a response.
-    pub(crate) async fn write(&mut self, bytes: &[u8]) -> Result<(), String> {
+    pub(crate) async fn write(&mut self, bytes: &[u8]) -> Result<(), ProcessError> {
         match &mut self.stdin {
-            Some(pipe) => pipe
-                .write_all(bytes)
-                .await
-                .map_err(|error| format!("the provider stopped reading its standard input: {error}")),
-            None => Err("the provider's standard input is closed".to_owned()),
+            Some(pipe) => pipe.write_all(bytes).await.map_err(ProcessError::Write),
+            None => Err(ProcessError::InputClosed),
         }
     }
 
@@ -196,7 +210,7 @@ impl TestedProcess {
     }
 
     /// Closes the input, waits until the process exits, and returns how it ended.
-    pub(crate) async fn end(mut self, timeout: Duration) -> Result<TestedExit, String> {
+    pub(crate) async fn end(mut self, timeout: Duration) -> Result<TestedExit, ProcessError> {
         self.stdin = None;
         let deadline = Instant::now() + timeout;
 
@@ -206,23 +220,25 @@ impl TestedProcess {
                     return match succeeded {
                         Ok(true) => Ok(TestedExit::Success),
                         Ok(false) => Ok(TestedExit::Other(self.leader.how_it_ended())),
-                        Err(error) => Err(format!("could not wait for the provider to exit: {error}")),
+                        Err(error) => Err(ProcessError::Wait(error)),
                     };
                 }
                 // Keep reading, so that a full pipe doesn't block its exit.
                 read = self.output.read(), if self.output.is_open() => { read?; }
                 () = sleep_until(deadline) => {
-                    return Err(self.with_stderr(&format!("the provider did not exit within {}", rounded(timeout))));
+                    return Err(self.with_stderr(ProcessError::StillRunning(timeout)));
                 }
             }
         }
     }
 
-    fn with_stderr(&self, error: &str) -> String {
+    fn with_stderr(&self, error: ProcessError) -> ProcessError {
         let last_stderr = String::from_utf8_lossy(&self.output.last_stderr);
         match last_stderr.lines().rev().find(|line| !line.trim().is_empty()) {
-            Some(last) => format!("{error}; last line on standard error: {}", printable(last.as_bytes())),
-            None => error.to_owned(),
+            Some(last) => {
+                ProcessError::WithStderr { source: Box::new(error), line: printable(last.as_bytes()) }
+            }
+            None => error,
         }
     }
 }
@@ -234,7 +250,7 @@ impl ProcessOutput {
     }
 
     /// Reads from standard output or standard error, whichever is ready. Returns false once both have ended.
-    async fn read(&mut self) -> Result<bool, String> {
+    async fn read(&mut self) -> Result<bool, ProcessError> {
         if !self.is_open() {
             return Ok(false);
         }
@@ -261,12 +277,14 @@ impl ProcessOutput {
     }
 
     /// Decodes the lines that these bytes complete, and stores the responses among them.
-    fn add_stdout(&mut self, bytes: &[u8]) -> Result<(), String> {
+    fn add_stdout(&mut self, bytes: &[u8]) -> Result<(), ProcessError> {
         self.lines.push(bytes);
         while let Some(line) = self.lines.next_line() {
-            let line = line.map_err(|error| error.to_string())?;
-            let decoded = decode(&line, &LIMITS)
-                .map_err(|error| format!("{error}: {}", excerpt(&line, &Mask::default())))?;
+            let line = line?;
+            let decoded = decode(&line, &LIMITS).map_err(|source| ProcessError::Frame {
+                source,
+                excerpt: excerpt(&line, &Mask::default()),
+            })?;
             self.remarks.extend(decoded.warnings.iter().map(ToString::to_string));
 
             let wrong = match decoded.value {
@@ -280,7 +298,7 @@ impl ProcessOutput {
             let Frame::Reply(Reply { id, body }) = decoded.value else { continue };
             let earlier = self.replies.insert(id, body);
             if earlier.is_some() {
-                return Err(format!("call {id} was answered twice"));
+                return Err(ProcessError::AnsweredTwice(id));
             }
         }
         Ok(())
