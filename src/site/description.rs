@@ -110,7 +110,7 @@ pub(crate) enum ValueError {
     NotHostAndPort,
     #[error(transparent)]
     Address(#[from] ServerAddressError),
-    #[error("WebSocket addresses are not supported in a site directory; use the broker's NATS port")]
+    #[error("a site directory does not support WebSocket addresses; use the broker's NATS port")]
     WebSocket,
     #[error("write each entry as FORMER=CURRENT, with the broker's former and current address")]
     Renaming,
