@@ -15,7 +15,6 @@
 //! back in service. If its configuration renames a server, the record keeps the original name, and `serves_as` has the
 //! new one. `may_be_outdated` means that the record was restored from a backup, and the server may have changed since.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
@@ -40,24 +39,6 @@ pub(crate) struct RecordView {
     /// A `once` step that is still outstanding, although the server is in service.
     pub outstanding_step: Option<String>,
     pub credential: Option<CredentialView>,
-}
-
-/// The states of all recorded servers at one moment.
-pub(crate) struct RecordedStates<'a>(&'a BTreeMap<Identity, Box<ServerRecord>>);
-
-impl RecordedStates<'_> {
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Identity, HostState)> {
-        self.0.iter().map(|(host, record)| (host, record.phase().state()))
-    }
-
-    pub(crate) fn get(&self, host: &Identity) -> Option<HostState> {
-        self.0.get(host).map(|record| record.phase().state())
-    }
-
-    /// Whether the server belongs to a broker network to which we have no connection.
-    pub(crate) fn is_unmonitored(&self, host: &Identity) -> bool {
-        self.0.get(host).map(Box::as_ref).is_some_and(ServerRecord::is_unmonitored)
-    }
 }
 
 impl ServerStore {
@@ -158,11 +139,6 @@ impl ServerStore {
             .into_iter()
             .filter_map(|name| records.get(name))
             .any(ServerRecord::has_served)
-    }
-
-    /// Gives `read` the states of all servers. The lock is held meanwhile, so `read` must not use `ServerStore`.
-    pub(crate) fn read_states(&self, read: impl FnOnce(RecordedStates<'_>)) {
-        read(RecordedStates(self.lock().records.all()));
     }
 
     /// Whether the server is running with credentials whose dates we have never seen, or that it may have replaced.
