@@ -13,6 +13,7 @@ use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_mesh_proto::plan::{Assignment, Credential, Plan, Planned, ProvisionPlan};
 use quartermaster_mesh_proto::revision::secret_names;
 use quartermaster_mesh_proto::vault::{Binding, SecretName};
+use quartermaster_proto::wildcard;
 
 /// All assignments of the mesh.
 #[derive(Debug, Default)]
@@ -281,7 +282,7 @@ pub(crate) fn readers(rules: &Rules, assignments: &AssignmentIndex, row: &str) -
     let Ok(stored) = row.parse::<SecretName>() else { return Vec::new() };
 
     let mut candidates = assigned_requests(assignments, &stored);
-    for rule in rules.allow.iter().filter(|rule| glob(&rule.name, row)) {
+    for rule in rules.allow.iter().filter(|rule| wildcard::matches(&rule.name, row)) {
         for account in rule.machines(assignments) {
             candidates.push((account, stored.clone()));
         }
@@ -362,7 +363,7 @@ impl Rule {
     fn machines(&self, assignments: &AssignmentIndex) -> Vec<Account> {
         if self.account.contains('*') {
             let all = assignments.nodes().map(|node| Account::Provisioner { node: node.to_owned() });
-            return all.filter(|account| glob(&self.account, &account.name())).collect();
+            return all.filter(|account| wildcard::matches(&self.account, &account.name())).collect();
         }
 
         let has_modules = |node: &str| assignments.assignments.get(node).is_some_and(|own| !own.is_empty());
@@ -408,20 +409,7 @@ impl Rules {
 }
 
 fn matches_any(rules: &[Rule], account: &str, name: &str) -> bool {
-    rules.iter().any(|rule| glob(&rule.account, account) && glob(&rule.name, name))
-}
-
-/// Matches `text` against a pattern in which `*` stands for any characters.
-fn glob(pattern: &str, text: &str) -> bool {
-    let mut parts = pattern.split('*');
-    let Some(mut rest) = parts.next().and_then(|first| text.strip_prefix(first)) else { return false };
-    let Some(last) = parts.next_back() else { return rest.is_empty() };
-
-    for part in parts {
-        let Some((_, after)) = rest.split_once(part) else { return false };
-        rest = after;
-    }
-    rest.ends_with(last)
+    rules.iter().any(|rule| wildcard::matches(&rule.account, account) && wildcard::matches(&rule.name, name))
 }
 
 #[cfg(test)]
@@ -443,7 +431,7 @@ mod tests {
             ("a*b*c", "axxcyyb", false),
             ("a*a", "a", false),
         ] {
-            assert_eq!(glob(pattern, text), is_match, "{pattern} {text}");
+            assert_eq!(wildcard::matches(pattern, text), is_match, "{pattern} {text}");
         }
     }
 

@@ -5,9 +5,7 @@
 //! it is first replaced, and `restore` puts it back when the template no longer has the key.
 //! A `Placed` is a node together with its parents and the text that it is in.
 
-use std::fmt;
-
-use serde::de::{Deserializer, MapAccess, Visitor};
+use quartermaster_kit::json::members;
 use serde_json::value::RawValue;
 
 use super::edit::{Edited, Placed, Syntax};
@@ -16,33 +14,6 @@ use super::text::{SpanEdit, Spans as _, reindent};
 use super::{ManagedError, MergeInput, OldText};
 
 pub(super) struct JsonSyntax;
-
-/// The keys and values of an object in their order, with repeated keys.
-struct JsonMembers<'a>(Vec<(&'a RawValue, &'a RawValue)>);
-
-impl<'de> serde::Deserialize<'de> for JsonMembers<'de> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct InOrder;
-
-        impl<'de> Visitor<'de> for InOrder {
-            type Value = JsonMembers<'de>;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an object")
-            }
-
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<JsonMembers<'de>, A::Error> {
-                let mut members = Vec::new();
-                while let Some(member) = map.next_entry()? {
-                    members.push(member);
-                }
-                Ok(JsonMembers(members))
-            }
-        }
-
-        deserializer.deserialize_map(InOrder)
-    }
-}
 
 /// The offset of a value in the text from which the parser has borrowed it.
 fn offset_in(text: &str, raw: &RawValue) -> usize {
@@ -57,9 +28,7 @@ fn node(reader: &mut TextReader<'_>, raw: &RawValue, depth: usize) -> Result<Tex
 
     let mut nodes = Vec::new();
     let body = if json.starts_with('{') {
-        let members: JsonMembers<'_> =
-            serde_json::from_str(json).map_err(|_| reader.refuse(INVALID, start))?;
-        for (key, value) in members.0 {
+        for (key, value) in members(json).map_err(|_| reader.refuse(INVALID, start))? {
             let at = offset_in(reader.text, key);
             let name: String = serde_json::from_str(key.get()).unwrap_or_else(|_| key.get().to_owned());
             nodes.push(node(reader, value, depth + 1)?.named(&name, at..at + key.get().len()));

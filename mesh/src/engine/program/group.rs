@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
+use quartermaster_common::process_stat::ProcessStat;
 use quartermaster_kit::text::escape_bounded;
 use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
 use tokio::process::Child;
@@ -55,43 +56,30 @@ impl Drop for ProcessGroup {
 async fn running_programs(group: Pid) -> Option<String> {
     test_kill_process_group(group).ok()?;
 
-    let members = tokio::task::spawn_blocking(move || members_of(group)).await.unwrap_or_default();
+    let group = group.as_raw_nonzero().get();
+    let members =
+        tokio::task::spawn_blocking(move || members_of(group, processes())).await.unwrap_or_default();
     describe(&members)
 }
 
-#[derive(Debug, PartialEq, Eq)]
-struct GroupMember {
-    name: String,
-    /// It has ended, but init hasn't reaped it. In a container, that may never happen.
-    is_zombie: bool,
+/// The processes that `/proc` shows.
+fn processes() -> impl Iterator<Item = ProcessStat> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| ProcessStat::read(entry.file_name().display()))
 }
 
-/// The members of a group that `/proc` shows.
-fn members_of(group: Pid) -> Vec<GroupMember> {
-    let group = group.as_raw_nonzero().to_string();
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let stats = processes.filter_map(|process| fs::read(process.path().join("stat")).ok());
-    stats.filter_map(|stat| read_member(&String::from_utf8_lossy(&stat), &group)).collect()
-}
-
-/// Reads `PID (NAME) STATE PARENT GROUP …`. The name may have spaces and brackets.
-fn read_member(stat: &str, group: &str) -> Option<GroupMember> {
-    let (_, rest) = stat.split_once('(')?;
-    let (name, fields) = rest.rsplit_once(") ")?;
-
-    let mut fields = fields.split(' ');
-    let is_zombie = matches!(fields.next()?, "Z" | "X");
-    let is_member = fields.nth(1)? == group;
-    is_member.then(|| GroupMember { name: name.to_owned(), is_zombie })
+fn members_of(group: i32, processes: impl Iterator<Item = ProcessStat>) -> Vec<ProcessStat> {
+    processes.filter(|process| process.group == group).collect()
 }
 
 /// Names the running members of a group that is known to exist.
-fn describe(members: &[GroupMember]) -> Option<String> {
+fn describe(members: &[ProcessStat]) -> Option<String> {
     // `/proc` may hide the processes of other users.
     if members.is_empty() {
         return Some("a process".to_owned());
     }
 
+    // In a container, init may never reap a zombie.
     let running = members.iter().filter(|member| !member.is_zombie);
     let names: BTreeSet<_> = running.map(|member| escape_bounded(&member.name, MAX_NAME)).collect();
     let quoted: Vec<_> = names.iter().take(MAX_NAMED).map(|name| format!("`{name}`")).collect();
@@ -119,7 +107,8 @@ mod tests {
             ),
         ];
         for (stats, expected) in cases {
-            let members: Vec<_> = stats.iter().filter_map(|stat| read_member(stat, "7")).collect();
+            let padded = |stat| ProcessStat::parse(&format!("{stat}{}", " 0".repeat(20))).unwrap();
+            let members = members_of(7, stats.iter().map(padded));
             assert_eq!(describe(&members).as_deref(), expected, "{stats:?}");
         }
     }
