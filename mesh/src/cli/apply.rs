@@ -13,6 +13,7 @@ use quartermaster_common::cli::out::Out;
 use quartermaster_common::duration::parse_cfg_duration;
 use quartermaster_common::exit::Exit;
 use quartermaster_common::suggest::{hint, near};
+use quartermaster_common::text::counted;
 use quartermaster_mesh_proto::plan::JinjaRules;
 use quartermaster_mesh_proto::revision::module_of;
 use quartermaster_mesh_proto::rollout::{StagedSecret, TextId};
@@ -27,7 +28,7 @@ use super::secret_changes::{SentSecrets, modules_with_group_secrets, staged_name
 use super::secret_effects::{SecretDiffArgs, describe_secret};
 use super::secret_input::{SecretFile, TrimArgs, secret_file};
 use super::secrets::{ask_remote, start_rollouts};
-use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};
+use super::site::{CommandResult, SiteArgs, escaped, print, warn};
 use crate::control::members::{MemberCache, members};
 use crate::control::state::{ALL, DeclaredState, Snapshot};
 use crate::error::MeshError;
@@ -310,7 +311,7 @@ fn lines(found: &[Difference]) -> String {
             (false, true) => ", at once",
             (false, false) => "",
         };
-        format!("{text:width$}  ({}{pace})\n", counted(one.machines, "machine"))
+        format!("{text:width$}  ({}{pace})\n", counted(one.machines, "machine", "machines"))
     };
     found.iter().zip(texts).map(line).collect::<Vec<_>>().concat()
 }
@@ -383,7 +384,7 @@ pub(super) async fn diff(
         for (name, module) in modules.iter().filter(|(_, module)| module.is_new) {
             text.push_str(&escaped(&format!(
                 "~ {name}: {} not in the declared state",
-                counted(module.changed.len(), "machine")
+                counted(module.changed.len(), "machine", "machines")
             )));
             text.push('\n');
         }
@@ -431,7 +432,7 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
     if restored > 0 {
         warn([format!(
             "the broker had lost the records of {} of the mesh, so they were restored from members.jsonl",
-            counted(restored, "member")
+            counted(restored, "member", "members")
         )]);
     }
 
@@ -583,7 +584,7 @@ pub(super) async fn export(
         crate::local::private::write_keeping_mode(&path, content).map_err(MeshError::write(&path))?;
     }
 
-    out.text(&format!("wrote {} into {}\n", counted(files.len(), "file"), dir.display()));
+    out.text(&format!("wrote {} into {}\n", counted(files.len(), "file", "files"), dir.display()));
     Ok(Exit::Success)
 }
 
@@ -610,7 +611,7 @@ async fn declaration_files(operator: &Operator) -> Result<BTreeMap<PathBuf, Vec<
         ..Change::default()
     };
     for (name, module) in same.plan(&snapshot).iter().filter(|(_, module)| !module.changed.is_empty()) {
-        let machines = counted(module.changed.len(), "machine");
+        let machines = counted(module.changed.len(), "machine", "machines");
         warn([format!(
             "a group change was rolled back for the module {name}; applying this export would retry that \
              change on {machines}"

@@ -10,11 +10,12 @@ use quartermaster_common::cli::out::Out;
 use quartermaster_common::duration::parse_cfg_duration;
 use quartermaster_common::exit::Exit;
 use quartermaster_common::suggest::{hint, near};
+use quartermaster_common::text::counted;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::stamp;
 
-use super::site::{counted, fail};
+use super::site::fail;
 use crate::cli::daemon::{MetricsServer, failed, serve, systemd_credential, watched};
 use crate::client::service;
 use crate::client::service::{ModuleStatus, NodeError, NodeMetrics, Running, Settings, Status, ask_status};
@@ -240,7 +241,8 @@ fn unknown(module: &str, status: &Status) -> String {
 
 fn status_text(status: &Status) -> String {
     let bus = if status.connected { "connected" } else { "not connected to a broker" };
-    let mut lines = vec![format!("{}: {bus}, {}", status.node, counted(status.modules.len(), "module"))];
+    let mut lines =
+        vec![format!("{}: {bus}, {}", status.node, counted(status.modules.len(), "module", "modules"))];
     if let Some(refused) = &status.refused {
         lines.push(format!("  broker: {}", shown(refused)));
     }
@@ -268,8 +270,11 @@ fn status_text(status: &Status) -> String {
 }
 
 fn module_line(module: &ModuleStatus) -> String {
-    let files =
-        if module.files == 0 { String::new() } else { format!(", {}", counted(module.files, "file")) };
+    let files = if module.files == 0 {
+        String::new()
+    } else {
+        format!(", {}", counted(module.files, "file", "files"))
+    };
     let wrote = suffix(", last write ", module.last_write.as_deref());
     let looked = suffix(", last check ", module.last_look.as_deref());
     format!("{}{files}{wrote}{looked}", shown(&module.state))

@@ -10,11 +10,12 @@ use std::time::Duration;
 use quartermaster_common::cli::LogArgs;
 use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
+use quartermaster_common::text::counted;
 use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use serde_json::json;
 
-use super::site::{counted, escaped, fail, print};
+use super::site::{escaped, fail, print};
 use crate::broker::BusSettings;
 use crate::cli::daemon::{MetricsServer, failed, serve, watched};
 use crate::engine::database::read_edit;
@@ -123,7 +124,7 @@ pub(super) fn engine(args: &EngineArgs, log: &LogArgs, out: &mut Out) -> Exit {
 
 fn systemd_status(modules: Option<usize>) -> String {
     match modules {
-        Some(modules) => format!("{} declared", counted(modules, "module")),
+        Some(modules) => format!("{} declared", counted(modules, "module", "modules")),
         None => "waiting for the declared state".to_owned(),
     }
 }
@@ -173,9 +174,9 @@ fn for_people(status: &EngineStatus) -> String {
         let owed = if module.owed == 0 {
             String::new()
         } else {
-            format!(", {} to restart or reload", counted(module.owed, "service"))
+            format!(", {} to restart or reload", counted(module.owed, "service", "services"))
         };
-        lines.push(format!("  {name}: {declared}, {}{owed}", counted(module.files.len(), "file")));
+        lines.push(format!("  {name}: {declared}, {}{owed}", counted(module.files.len(), "file", "files")));
         lines.extend(module.files.iter().map(|path| format!("    {path}")));
     }
 

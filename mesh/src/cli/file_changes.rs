@@ -4,7 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::site::{counted, escaped};
+use quartermaster_common::text::counted;
+
+use super::site::escaped;
 use crate::operator::preview::{FileAction, FileChange, Ownership, machine_names};
 
 /// Number of different changes that are shown for one path.
@@ -29,7 +31,7 @@ pub(super) fn describe_files(changes: &[FileChange<'_>]) -> String {
             let line = format!(
                 "{} has {} on {}",
                 first.effect.path,
-                counted(hidden.len(), "other change"),
+                counted(hidden.len(), "other change", "other changes"),
                 machine_names(&machines)
             );
             parts.push(format!("\n{}: use --machine or --json to see them\n", escaped(&line)));

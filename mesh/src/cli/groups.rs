@@ -9,13 +9,14 @@ use quartermaster_common::cli::out::Out;
 use quartermaster_common::cli::{list, table};
 use quartermaster_common::exit::Exit;
 use quartermaster_common::suggest::{hint, near};
+use quartermaster_common::text::counted;
 use quartermaster_mesh_proto::is_bucket_name;
 use quartermaster_mesh_proto::join::NamePattern;
 use serde_json::{Map, Value, json};
 
 use super::arrival::{UncheckedArgs, follow_active};
 use super::removal::RemovalArgs;
-use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};
+use super::site::{CommandResult, SiteArgs, escaped, print, warn};
 use crate::control::state::{ALL, DeclaredState, ModuleRolloutState, ModuleSetting};
 use crate::error::MeshError;
 use crate::operator::preview::doubtful_machines;
@@ -91,7 +92,7 @@ pub(super) async fn group(site_args: &SiteArgs, command: &GroupCommand, out: &mu
     let done = operator.declare(|declared| edit_group(declared, command, args), |_| Ok(())).await?;
 
     let size = done.after.groups.get(&args.group).map_or(0, |group| group.machines.len());
-    let heading = format!("{} has {}\n", args.group, counted(size, "machine"));
+    let heading = format!("{} has {}\n", args.group, counted(size, "machine", "machines"));
     finish(&operator, &args.group, &heading, &done, &args.change, out).await
 }
 
@@ -254,12 +255,12 @@ pub(super) fn describe(done: &Declared, has_heading: bool) -> (String, Map<Strin
     let mut lines = Vec::new();
     let has_other_output = has_heading || !done.rollouts.is_empty();
     if !done.updated.is_empty() || !has_other_output {
-        lines.push(format!("updated {}\n", counted(done.updated.len(), "machine")));
+        lines.push(format!("updated {}\n", counted(done.updated.len(), "machine", "machines")));
     }
 
     let mut rollouts = Vec::new();
     for StartedRollout { module, rollout, machines, limit } in &done.rollouts {
-        let count = counted(*machines, "machine");
+        let count = counted(*machines, "machine", "machines");
         let name = escaped(module);
         let id = &rollout.id;
         if rollout.state == ModuleRolloutState::Paused {

@@ -12,12 +12,13 @@ use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::clock::now;
 use quartermaster_common::exit::Exit;
 use quartermaster_common::quote::quoted;
+use quartermaster_common::text::counted;
 use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_mesh_proto::accounts::kv_stream;
 use quartermaster_mesh_proto::key::REGISTRY;
 use serde_json::{Value, json};
 
-use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};
+use super::site::{CommandResult, SiteArgs, escaped, print, warn};
 use crate::broker::is_local;
 use crate::broker::request::stream_config;
 use crate::control::members::AccessList;
@@ -391,8 +392,8 @@ fn upgrade_lines(signed: &SignedAgain) -> String {
     let mut lines = vec![
         format!(
             "signed again: {} and {} of the registry",
-            counted(signed.assignments.len(), "assignment"),
-            counted(signed.registry.len(), "kind")
+            counted(signed.assignments.len(), "assignment", "assignments"),
+            counted(signed.registry.len(), "kind", "kinds")
         ),
         "next: reload the broker, because its configuration has changed".to_owned(),
     ];

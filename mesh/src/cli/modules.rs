@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
+use quartermaster_common::text::counted;
 use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_mesh_proto::plan::{Digest, ModuleFile, Placement, Reference};
 use quartermaster_mesh_proto::value::Json;
@@ -22,7 +23,7 @@ use serde_json::{Value, json};
 use super::groups::ChangeArgs;
 use super::removal::RemovalArgs;
 use super::render::{JinjaArgs, check_site};
-use super::site::{CommandResult, SiteArgs, block_on, counted, escaped, fail, print, print_json, warn};
+use super::site::{CommandResult, SiteArgs, block_on, escaped, fail, print, print_json, warn};
 use crate::broker::Bus;
 use crate::cli::daemon::failed;
 use crate::control::state::DeclaredState;
@@ -311,7 +312,11 @@ fn print_findings(found: &[Findings], is_json: bool, out: &mut Out) -> Exit {
                 }
             }
         }
-        out.text(&format!("checked {}, {}\n", counted(found.len(), "file"), counted(count, "fault")));
+        out.text(&format!(
+            "checked {}, {}\n",
+            counted(found.len(), "file", "files"),
+            counted(count, "fault", "faults")
+        ));
     }
 
     if count == 0 { Exit::Success } else { Exit::Failure }

@@ -13,11 +13,12 @@ use std::path::{Path, PathBuf};
 use quartermaster_common::cli::out::Out;
 use quartermaster_common::exit::Exit;
 use quartermaster_common::suggest::{hint, near};
+use quartermaster_common::text::counted;
 use quartermaster_mesh_proto::plan::JinjaRules;
 use serde_json::{Value, json};
 
 use super::file_changes::printable;
-use super::site::{CommandResult, counted, escaped, print, warn};
+use super::site::{CommandResult, escaped, print, warn};
 use crate::control::state::{ALL, DeclaredState, Snapshot};
 use crate::error::MeshError;
 use crate::operator::ModuleChange;
@@ -100,7 +101,11 @@ pub(super) async fn check_site(
 
     let mut lines: Vec<_> = faults.iter().map(|fault| format!("fault: {}\n", escaped(fault))).collect();
     lines.extend(warnings.iter().map(|warning| format!("warning: {}\n", escaped(warning))));
-    lines.push(format!("checked {}, {}\n", counted(machines, "machine"), counted(faults.len(), "fault")));
+    lines.push(format!(
+        "checked {}, {}\n",
+        counted(machines, "machine", "machines"),
+        counted(faults.len(), "fault", "faults")
+    ));
 
     // The empty lists keep the shape that `check` prints for the file of a single module.
     let file = json!({
@@ -137,7 +142,7 @@ pub(super) async fn render(args: &RenderArgs, out: &mut Out) -> CommandResult {
     } else if let Some(folder) = &args.out {
         found.accept()?;
         let count = write_files(&machine, folder)?;
-        out.text(&format!("wrote {} into {}\n", counted(count, "file"), folder.display()));
+        out.text(&format!("wrote {} into {}\n", counted(count, "file", "files"), folder.display()));
     } else {
         let value = json!({
             "machine": args.node, "files": files_json(&machine),
@@ -203,7 +208,9 @@ fn files_text(machine: &MachinePreview<'_>) -> String {
         let heading = escaped(&format!("==> {path} ({}, {}{doubt}) <==", file.module, file.write.as_str()));
         match (file.as_text(), file.content()) {
             (Some(text), _) => format!("{heading}\n{}", printable(text)),
-            (None, Some(bytes)) => format!("{heading}\n(binary, {})\n", counted(bytes.len(), "byte")),
+            (None, Some(bytes)) => {
+                format!("{heading}\n(binary, {})\n", counted(bytes.len(), "byte", "bytes"))
+            }
             (None, None) if !file.write.has_content() => format!("{heading}\n"),
             (None, None) => format!("{heading}\n(not rendered)\n"),
         }

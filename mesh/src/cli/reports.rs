@@ -10,11 +10,12 @@ use quartermaster_common::cli::out::Out;
 use quartermaster_common::cli::{list, table};
 use quartermaster_common::clock::rfc3339;
 use quartermaster_common::exit::Exit;
+use quartermaster_common::text::counted;
 use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_mesh_proto::report::{MissingValue, Outcome, ProgramResult, Report};
 use serde_json::{Value, json};
 
-use super::site::{CommandResult, SiteArgs, counted, escaped, print_json, warn};
+use super::site::{CommandResult, SiteArgs, escaped, print_json, warn};
 use super::status::Findings;
 use crate::broker::{BrokerError, Bus};
 use crate::control::status_poll::{Condition, Finding};
@@ -151,7 +152,7 @@ pub fn summarize(report: &Report) -> String {
             ] {
                 let count = programs.iter().filter(|program| program.result == result).count();
                 if count > 0 {
-                    parts.push(format!("{} {word}", counted(count, "program")));
+                    parts.push(format!("{} {word}", counted(count, "program", "programs")));
                 }
             }
 

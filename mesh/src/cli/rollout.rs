@@ -12,11 +12,12 @@ use std::time::{Duration, Instant};
 use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::exit::Exit;
 use quartermaster_common::suggest::{hint, near};
+use quartermaster_common::text::counted;
 use quartermaster_mesh_proto::rollout::{MaxParallel, ServiceReply, ServiceRequest};
 use serde_json::json;
 
 use super::arrival::UncheckedArgs;
-use super::site::{CommandResult, SiteArgs, counted, escaped, fail, print};
+use super::site::{CommandResult, SiteArgs, escaped, fail, print};
 use crate::control::rollout::{has_staged_secrets, start_staged_secrets};
 use crate::control::state::{
     MachineState, ModuleRevisions, ModuleRolloutState, ModuleRollouts, RolloutView, Snapshot,
@@ -507,7 +508,7 @@ pub(super) async fn follow_rollouts<'a>(
         } else if view.state.is_active() {
             queue.push_back((module, id, Following::ToEnd));
         } else if view.unchecked.len() > allowed {
-            let machines = counted(view.unchecked.len(), "machine");
+            let machines = counted(view.unchecked.len(), "machine", "machines");
             exit = fail(&format!(
                 "the change of {} is stored, but its health could not be checked on {machines}",
                 escaped(&module)

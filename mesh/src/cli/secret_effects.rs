@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use quartermaster_common::text::counted;
 use quartermaster_mesh_proto::vault::SecretName;
 
-use super::site::{counted, escaped};
+use super::site::escaped;
 use crate::operator::preview::{SecretPreview, machine_names};
 
 #[derive(Debug, Clone, clap::Args)]
@@ -34,7 +35,7 @@ pub(super) fn describe_secret(effect: &SecretPreview) -> String {
     let mut lines = vec![format!(
         "{sign} secret {}  ({}, {pace})",
         effect.name,
-        counted(effect.machines.len(), "machine")
+        counted(effect.machines.len(), "machine", "machines")
     )];
 
     if !effect.replacements.is_empty() {

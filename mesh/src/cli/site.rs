@@ -120,11 +120,6 @@ pub(super) fn escaped(text: &str) -> String {
     plain_text(text, false)
 }
 
-/// For example `1 file` or `2 files`.
-pub(super) fn counted(count: usize, what: &str) -> String {
-    if count == 1 { format!("1 {what}") } else { format!("{count} {what}s") }
-}
-
 /// Prints a value as one line of JSON.
 pub(super) fn print_json(out: &mut Out, value: &Value) {
     out.escaped(&format!("{value}\n"));

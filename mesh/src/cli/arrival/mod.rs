@@ -16,12 +16,13 @@ use std::time::{Duration, Instant};
 
 use quartermaster_common::cli::out::{Out, say};
 use quartermaster_common::exit::Exit;
+use quartermaster_common::text::counted;
 use quartermaster_mesh_proto::vault::SecretName;
 
 use self::originals::restore_hints;
 use self::programs::{Interest, ProgramWatch};
 use super::rollout::{Following, follow_rollouts, patiently};
-use super::site::{CommandResult, SiteArgs, counted, escaped, fail, warn};
+use super::site::{CommandResult, SiteArgs, escaped, fail, warn};
 use super::status::gather;
 use crate::control::members::members;
 use crate::control::state::{ALL, DeclaredState, MachineState, RolloutView};
@@ -109,7 +110,9 @@ impl Arrival<'_> {
                 warn(allowed.iter().take(MAX_NAMED).map(|lack| &lack.line));
                 say(&match self.reached(&status) {
                     0 => "the change is stored, but none of the affected machines is online\n".to_owned(),
-                    reached => format!("the change has arrived on {}\n", counted(reached, "machine")),
+                    reached => {
+                        format!("the change has arrived on {}\n", counted(reached, "machine", "machines"))
+                    }
                 });
                 return Ok(Exit::Success);
             }
@@ -503,7 +506,7 @@ impl<'a> Lack<'a> {
 
 fn count_machines(lacking: &[Lack<'_>]) -> String {
     let machines: BTreeSet<_> = lacking.iter().map(|lack| lack.node).collect();
-    counted(machines.len(), "machine")
+    counted(machines.len(), "machine", "machines")
 }
 
 fn warn_unconfirmed(lacking: &[Lack<'_>]) {
