@@ -28,7 +28,6 @@ pub mod report;
 pub mod restore;
 pub mod revision;
 pub mod rollout;
-pub mod scalar;
 pub mod signature;
 pub mod stamp;
 pub mod status_poll;

@@ -11,8 +11,6 @@ use quartermaster_kit::json::{self, Limits, type_name};
 use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;
 
-use super::scalar::has_jinja;
-
 /// Begins the marks. A character follows for each string and key, in order: a tab if it is marked, or a
 /// space.
 const MARKS_START: &str = "\t\r\t\n";
@@ -167,6 +165,11 @@ impl Serialize for Json {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
         self.raw.serialize(out)
     }
+}
+
+/// Whether Ansible would run this text as a template.
+pub fn has_jinja(text: &str) -> bool {
+    ["{{", "{%", "{#"].iter().any(|start| text.contains(start))
 }
 
 #[cfg(test)]

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeSet;
 
+use quartermaster_common::config::yaml::ansible::Scalar;
 use quartermaster_common::config::yaml::{ScalarStyle, YamlKey, YamlNode, YamlValue, parse_data};
-use quartermaster_mesh_proto::scalar::{Scalar, has_jinja};
-use quartermaster_mesh_proto::value::{Json, with_marks};
+use quartermaster_mesh_proto::value::{Json, has_jinja, with_marks};
 
 const MAX_NODES: usize = 1_000_000;
 

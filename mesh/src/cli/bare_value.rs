@@ -3,8 +3,8 @@
 //! `config set` reads its argument as JSON, or else as text. So `no` becomes a text, which counts as true,
 //! and `1.10` becomes a number, which loses its spelling.
 
+use quartermaster_common::config::yaml::ansible::Scalar;
 use quartermaster_mesh_proto::plan::FilePlan;
-use quartermaster_mesh_proto::scalar::Scalar;
 use quartermaster_mesh_proto::value::Json;
 use quartermaster_mesh_render::yaml_value::respelling;
 

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use quartermaster_common::config::yaml::ansible::Scalar;
 use quartermaster_mesh_proto::Kind;
-use quartermaster_mesh_proto::scalar::Scalar;
 use quartermaster_mesh_proto::value::{Json, tokens};
 use quartermaster_mesh_render::check::ContentSource;
 

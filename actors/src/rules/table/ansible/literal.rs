@@ -6,6 +6,7 @@
 //!
 //! Every number passes through `json::number`, which keeps it as text if a `Value` would spell it differently.
 
+use quartermaster_common::config::yaml::ansible::Scalar;
 use quartermaster_kit::provider::{Members, Value};
 
 use crate::rules::reply::scalar_text;
@@ -17,37 +18,17 @@ const MAX_DEPTH: usize = 32;
 
 /// Parses an unquoted YAML scalar.
 pub(super) fn yaml(text: &str) -> Value {
-    match text {
-        "yes" | "Yes" | "YES" | "on" | "On" | "ON" => true.into(),
-        "no" | "No" | "NO" | "off" | "Off" | "OFF" => false.into(),
-        // `as_written` recognizes `true`, `false` and the forms of null, and leaves other words as text.
-        _ => yaml_number(text).unwrap_or_else(|| as_written(text)),
-    }
-}
+    // The sign is applied here, so that `-.5` is a number too.
+    let numeric = signed(text);
+    let (sign, unsigned) = numeric.as_ref().map_or((1, text), |(sign, digits)| (*sign, digits));
 
-fn yaml_number(text: &str) -> Option<Value> {
-    let (sign, digits) = signed(text)?;
-
-    // YAML 1.1 has numbers in base 60: `1:30` is 90.
-    if digits.contains(':') && !digits.starts_with('0') {
-        let mut places = digits.split(':');
-        let first: i128 = places.next()?.parse().ok()?;
-        let sexagesimal = places.try_fold(first, |sum, place| {
-            let number = place.parse::<u8>().ok().filter(|number| *number < 60 && place.len() <= 2)?;
-            sum.checked_mul(60)?.checked_add(number.into())
-        })?;
-        return integer(sign, &sexagesimal.to_string(), 10);
-    }
-
-    match digits.split_at_checked(2) {
-        Some(("0x", digits)) => integer(sign, digits, 16),
-        Some(("0b", digits)) => integer(sign, digits, 2),
-        // A float needs a dot, and its exponent needs a sign: `1.0e+3` is a number, but `1.0e3` is text.
-        _ if digits.contains('.') && digits.contains(['e', 'E']) == digits.contains(['+', '-']) => {
-            float(sign, &digits)
-        }
-        _ => integer(sign, &digits, if digits.starts_with('0') { 8 } else { 10 }),
-    }
+    let value = match Scalar::of(unsigned) {
+        Scalar::Bool(flag) => Some(flag.into()),
+        Scalar::Integer(number) => Some(json::number(&(number * i128::from(sign)).to_string())),
+        Scalar::Float(_) => float(sign, unsigned),
+        Scalar::Null | Scalar::Date | Scalar::Unsupported | Scalar::Text => None,
+    };
+    value.unwrap_or_else(|| as_written(text))
 }
 
 fn python_number(text: &str) -> Option<Value> {

@@ -3,6 +3,7 @@
 //! `events` reads the syntax, `tree` builds the values within limits, and `scalar` gives them their types.
 //! Only the first document is used; aliases and merge keys are resolved.
 
+pub mod ansible;
 pub mod events;
 mod merge;
 mod scalar;

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use libyaml_safer::{Event, EventData, Mark, Parser, ScalarStyle};
+use quartermaster_common::config::yaml::ansible::Scalar;
 
 use crate::managed::ManagedError;
 use crate::managed::node::{NodeBody, NodeForm, TextNode, TextReader};
@@ -176,12 +177,16 @@ fn trim_block_scalar<'t>(written: &'t str, value: &str) -> &'t str {
 /// A scalar without quotes is only a text if YAML 1.1 and 1.2 agree on that. Anything else is a `Word`, such
 /// as a number or a boolean, which never equals a quoted text.
 fn plain(text: String) -> NodeBody {
-    let word = match text.as_str() {
-        "" | "~" | "null" | "Null" | "NULL" => "null",
-        "true" | "True" | "TRUE" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => "true",
-        "false" | "False" | "FALSE" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => "false",
+    let word = match (Scalar::of(&text), text.as_str()) {
+        (Scalar::Null, _) => "null",
+        (Scalar::Bool(true), _) => "true",
+        (Scalar::Bool(false), _) => "false",
         // Some readers refuse a tab.
-        word if matches!(word, "=" | "<<") || word.contains('\t') || is_number(word) || is_date(word) => word,
+        (_, word)
+            if matches!(word, "=" | "<<") || word.contains('\t') || is_number(word) || is_date(word) =>
+        {
+            word
+        }
         _ => return NodeBody::Text(text),
     };
     NodeBody::word(word)

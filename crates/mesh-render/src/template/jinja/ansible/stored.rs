@@ -4,9 +4,9 @@
 //! the YAML that it came from, such as `yes` or `0640` without quotes, and gets its type back here.
 
 use minijinja::Value as JinjaValue;
+use quartermaster_common::config::yaml::ansible::Scalar;
 use quartermaster_mesh_proto::Kind;
-use quartermaster_mesh_proto::scalar::{Scalar, has_jinja};
-use quartermaster_mesh_proto::value::tokens;
+use quartermaster_mesh_proto::value::{has_jinja, tokens};
 
 use super::python::{Date, Missing, Outcome, dict, list, refuse};
 use crate::template::jinja::MAX_RECURSION;

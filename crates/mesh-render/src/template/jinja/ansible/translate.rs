@@ -17,7 +17,7 @@ use minijinja::machinery::{Span, parse};
 use minijinja::syntax::SyntaxConfig;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_mesh_proto::Kind;
-use quartermaster_mesh_proto::scalar::has_jinja;
+use quartermaster_mesh_proto::value::has_jinja;
 
 use super::expression::constant_value;
 use super::{Program, Unit, source};

@@ -12,7 +12,7 @@ use std::io;
 use libyaml_safer::{Emitter, Encoding, ErrorKind, Event, MappingStyle, ScalarStyle, SequenceStyle};
 use minijinja::Value;
 use minijinja::value::ValueKind;
-use quartermaster_mesh_proto::scalar::Scalar;
+use quartermaster_common::config::yaml::ansible::Scalar;
 use quartermaster_mesh_proto::value::Json;
 
 use super::encodings::unmarked;

@@ -1,11 +1,11 @@
 //! Determines the type that Ansible gives to a YAML scalar without quotes, such as `no`, `0640` or `1_000`.
 //!
-//! Templates from Ansible need the same types to give the same results. Ansible follows YAML 1.1, except that
-//! `y` and `n` are text.
+//! Inventories and templates from Ansible need the same types to give the same results. Ansible follows YAML 1.1,
+//! except that `y` and `n` are text.
 
 use std::sync::LazyLock;
 
-use fancy_regex::Regex;
+use regex::Regex;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Scalar {
@@ -47,7 +47,7 @@ impl Scalar {
     }
 
     fn numeric(text: &str) -> Self {
-        let Some(Ok(Some(form))) = NUMERIC.as_ref().map(|forms| forms.captures(text)) else {
+        let Some(form) = NUMERIC.as_ref().and_then(|forms| forms.captures(text)) else {
             return Self::Text;
         };
 
@@ -85,9 +85,4 @@ fn sexagesimal(digits: &str) -> Option<i128> {
         number = number.checked_mul(60)?.checked_add(part)?;
     }
     Some(number)
-}
-
-/// Whether Ansible would run this text as a template.
-pub fn has_jinja(text: &str) -> bool {
-    ["{{", "{%", "{#"].iter().any(|start| text.contains(start))
 }
