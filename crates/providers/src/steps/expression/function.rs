@@ -6,6 +6,7 @@
 
 use quartermaster_kit::provider::{Type, Value};
 
+use super::parse::SyntaxError;
 use super::{Checked, PartialValue, Scope, StepTemplate, cell, complain};
 
 const NEEDS_LIST: &str = "the first argument of `contains` must be a list; use `split(\",\", TEXT)` to turn \
@@ -41,14 +42,18 @@ impl StepFunction {
     }
 
     /// Checks the arguments as they are written, because `try` would hide these mistakes later.
-    pub(super) fn call(self, arguments: Vec<StepTemplate>) -> Result<StepTemplate, String> {
+    pub(super) fn call(self, arguments: Vec<StepTemplate>) -> Result<StepTemplate, SyntaxError> {
         let is_valid = match (self, arguments.as_slice()) {
             // Splitting a constant by a reference suggests that the arguments are swapped.
             (Self::Split, [separator, StepTemplate::Literal(_)]) => separator.references().is_empty(),
             (Self::Lower | Self::Slug, [_]) | (Self::Split | Self::Contains, [_, _]) => true,
             _ => false,
         };
-        if is_valid { Ok(StepTemplate::Call(self, arguments)) } else { Err(self.usage().to_owned()) }
+        if is_valid {
+            Ok(StepTemplate::Call(self, arguments))
+        } else {
+            Err(SyntaxError::Arguments { usage: self.usage() })
+        }
     }
 
     const fn usage(self) -> &'static str {

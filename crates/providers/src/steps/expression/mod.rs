@@ -23,6 +23,8 @@ use quartermaster_kit::provider::{
     Members, Number, Path, Segment, Type, ValidationError, Value, is_name, validate,
 };
 
+use self::partial::LookupError;
+
 const REPEATED_NAME: &str = "two fields of an object have the same name";
 
 /// A value that may contain expressions.
@@ -109,7 +111,7 @@ impl StepTemplate {
             Value::Object(members) => {
                 map_members(members, |part| Self::read_with(part, roots)).map(Self::Object)
             }
-            Value::String(text) => parse::parse(text, roots).map_err(complain),
+            Value::String(text) => parse::parse(text, roots).map_err(|error| complain(error.to_string())),
             Value::Null | Value::Bool(_) | Value::Number(_) => Ok(Self::Literal(value.clone())),
         }
     }
@@ -208,21 +210,21 @@ impl Scope {
         Self { roots: roots.collect(), steps: BTreeMap::new() }
     }
 
-    fn find(&self, reference: &StepReference) -> Result<PartialValue, String> {
+    fn find(&self, reference: &StepReference) -> Result<PartialValue, LookupError> {
         match reference.path.as_slice() {
             [Segment::Key(root), Segment::Key(step), path @ ..] if root == "steps" => {
                 let outputs = self.steps.get(step).ok_or_else(|| {
                     let known: Vec<&str> = self.steps.keys().map(String::as_str).collect();
                     let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-                    format!("no earlier step has this name; known: {known}")
+                    LookupError::UnknownStep { known }
                 })?;
                 // A step without outputs is null, and so is every path below it.
                 outputs.at(path, true)
             }
             [Segment::Key(root), path @ ..] if root != "steps" => {
-                self.roots.get(root).ok_or("this value does not exist")?.at(path, false)
+                self.roots.get(root).ok_or(LookupError::Missing)?.at(path, false)
             }
-            _ => Err("`steps` must be followed by the name of a step".to_owned()),
+            _ => Err(LookupError::UnnamedStep),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quartermaster_kit::provider::{Number, Segment, Value};
+use quartermaster_kit::provider::{Number, NumberError, Segment, Value};
 use quartermaster_kit::text::escape_bounded;
 
 use super::text::{Piece, dedent, join, push_literal};
@@ -26,12 +26,50 @@ const OPERATORS: [&[(&str, BinaryOperator)]; 4] = [
     ],
 ];
 
+/// Invalid or unsupported syntax. Contains no literals, which may be secret.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SyntaxError {
+    #[error("a closing quote is missing")]
+    UnclosedQuote,
+    #[error("`<<` must be followed by a name and a line break")]
+    HeredocStart,
+    #[error("a backslash must be followed by one of n, r, t, b, f, u, U, \", / and \\")]
+    Escape,
+    #[error("the comment must end with `*/`")]
+    UnclosedComment,
+    #[error("an index must be a number or a name in quotes")]
+    Index,
+    #[error("the index after a function call must be a number")]
+    IndexAfterCall,
+    #[error("\\u must be followed by the 4 hexadecimal digits of a character, and \\U by 8")]
+    CodePoint,
+    #[error("the heredoc must end with a line `{0}`")]
+    UnclosedHeredoc(String),
+    #[error("the expression is nested more than {MAX_DEPTH} levels deep")]
+    TooDeep,
+    #[error("the operator `{0}` is not supported")]
+    Operator(char),
+    #[error("the function `{0}` is not supported")]
+    Function(String),
+    #[error("{usage}")]
+    Arguments { usage: &'static str },
+    #[error("{REPEATED_NAME}")]
+    RepeatedName,
+    #[error("there is no `{name}`; known: {known}")]
+    UnknownRoot { name: String, known: String },
+    #[error("invalid expression: expected {expected} before the end")]
+    End { expected: String },
+    #[error("invalid expression: expected {expected}, found `{}`", found.escape_default())]
+    Unexpected { expected: String, found: char },
+    #[error(transparent)]
+    Number(#[from] NumberError),
+    #[error("the exponent is too large: it adds more than {limit} zeros")]
+    Exponent { limit: usize },
+}
+
 /// Parses a string. If it consists of a single `${…}`, the result keeps the type of that expression. `roots`
 /// are the allowed first names of references.
-///
-/// # Errors
-/// Describes invalid or unsupported syntax. Contains no literals, which may be secret.
-pub(super) fn parse(text: &str, roots: &[&str]) -> Result<StepTemplate, String> {
+pub(super) fn parse(text: &str, roots: &[&str]) -> Result<StepTemplate, SyntaxError> {
     Parser { roots, rest: text, depth: 0, line_start: None }.text(TextEnd::Input).map(join)
 }
 
@@ -57,7 +95,7 @@ struct Parser<'t> {
 
 impl<'t> Parser<'t> {
     /// Parses text with `${…}`, including its end.
-    fn text(&mut self, end: TextEnd<'_>) -> Result<Vec<Piece>, String> {
+    fn text(&mut self, end: TextEnd<'_>) -> Result<Vec<Piece>, SyntaxError> {
         let mut pieces = Vec::new();
         let mut starts_line = true;
 
@@ -84,10 +122,9 @@ impl<'t> Parser<'t> {
             } else {
                 let character = match (self.next_char(), end) {
                     (None, TextEnd::Input) | (Some('"'), TextEnd::Quote) => return Ok(pieces),
-                    (None, TextEnd::Quote) => return Err("a closing quote is missing".to_owned()),
+                    (None, TextEnd::Quote) => return Err(SyntaxError::UnclosedQuote),
                     (None, TextEnd::Heredoc(name)) => {
-                        let name = escape_bounded(name, SHOWN);
-                        return Err(format!("the heredoc must end with a line `{name}`"));
+                        return Err(SyntaxError::UnclosedHeredoc(escape_bounded(name, SHOWN)));
                     }
                     (Some('\\'), TextEnd::Quote) => self.escaped()?,
                     (Some(character), _) => character,
@@ -99,11 +136,11 @@ impl<'t> Parser<'t> {
     }
 
     /// Parses a heredoc after its `<<`. The common indentation is removed with and without `-`.
-    fn heredoc(&mut self) -> Result<StepTemplate, String> {
+    fn heredoc(&mut self) -> Result<StepTemplate, SyntaxError> {
         self.take_here("-");
         let name = self.word(continues_name);
         if name.is_empty() || !(self.take_here("\n") || self.take_here("\r\n")) {
-            return Err("`<<` must be followed by a name and a line break".to_owned());
+            return Err(SyntaxError::HeredocStart);
         }
 
         let mut pieces = self.text(TextEnd::Heredoc(name))?;
@@ -118,7 +155,7 @@ impl<'t> Parser<'t> {
         next
     }
 
-    fn escaped(&mut self) -> Result<char, String> {
+    fn escaped(&mut self) -> Result<char, SyntaxError> {
         match self.next_char() {
             Some('n') => Ok('\n'),
             Some('t') => Ok('\t'),
@@ -128,20 +165,18 @@ impl<'t> Parser<'t> {
             Some('u') => self.code_point(4),
             Some('U') => self.code_point(8),
             Some(character @ ('"' | '\\' | '/')) => Ok(character),
-            _ => Err("a backslash must be followed by one of n, r, t, b, f, u, U, \", / and \\".to_owned()),
+            _ => Err(SyntaxError::Escape),
         }
     }
 
-    fn code_point(&mut self, digits: usize) -> Result<char, String> {
+    fn code_point(&mut self, digits: usize) -> Result<char, SyntaxError> {
         let (code, rest) = self.rest.split_at_checked(digits).unwrap_or_default();
         self.rest = rest;
         let code = u32::from_str_radix(code, 16).ok().filter(|_| !code.starts_with('+'));
-        code.and_then(char::from_u32).ok_or_else(|| {
-            "\\u must be followed by the 4 hexadecimal digits of a character, and \\U by 8".to_owned()
-        })
+        code.and_then(char::from_u32).ok_or(SyntaxError::CodePoint)
     }
 
-    fn expression(&mut self) -> Result<StepTemplate, String> {
+    fn expression(&mut self) -> Result<StepTemplate, SyntaxError> {
         let condition = self.binary(0)?;
         if !self.take("?") {
             return Ok(condition);
@@ -153,7 +188,7 @@ impl<'t> Parser<'t> {
     }
 
     /// Parses operators of this precedence or a higher one.
-    fn binary(&mut self, level: usize) -> Result<StepTemplate, String> {
+    fn binary(&mut self, level: usize) -> Result<StepTemplate, SyntaxError> {
         let Some(operators) = OPERATORS.get(level) else { return self.nested(Self::value) };
 
         let mut left = self.binary(level + 1)?;
@@ -162,7 +197,7 @@ impl<'t> Parser<'t> {
             left = StepTemplate::Binary(*operator, Box::new([left, right]));
             // A chain of operators is parsed in a loop, but evaluated recursively.
             if depth(&left) > MAX_DEPTH {
-                return Err(too_deep());
+                return Err(SyntaxError::TooDeep);
             }
         }
 
@@ -171,10 +206,10 @@ impl<'t> Parser<'t> {
 
     fn nested(
         &mut self,
-        parse: fn(&mut Self) -> Result<StepTemplate, String>,
-    ) -> Result<StepTemplate, String> {
+        parse: fn(&mut Self) -> Result<StepTemplate, SyntaxError>,
+    ) -> Result<StepTemplate, SyntaxError> {
         if self.depth == MAX_DEPTH {
-            return Err(too_deep());
+            return Err(SyntaxError::TooDeep);
         }
 
         self.depth += 1;
@@ -183,14 +218,14 @@ impl<'t> Parser<'t> {
         parsed
     }
 
-    fn value(&mut self) -> Result<StepTemplate, String> {
+    fn value(&mut self) -> Result<StepTemplate, SyntaxError> {
         if self.take("!") {
             return Ok(StepTemplate::Not(Box::new(self.nested(Self::value)?)));
         }
 
         if self.take("-") {
             let StepTemplate::Literal(Value::Number(number)) = self.nested(Self::value)? else {
-                return Err("the operator `-` is not supported".to_owned());
+                return Err(SyntaxError::Operator('-'));
             };
             let digits = number.as_str();
             return literal_number(
@@ -234,7 +269,7 @@ impl<'t> Parser<'t> {
     }
 
     /// Parses an object after its `{`.
-    fn object(&mut self) -> Result<StepTemplate, String> {
+    fn object(&mut self) -> Result<StepTemplate, SyntaxError> {
         let (mut members, mut computed) = (BTreeMap::new(), Vec::new());
 
         while !self.take("}") {
@@ -246,7 +281,7 @@ impl<'t> Parser<'t> {
             let value = self.expression()?;
             if let StepTemplate::Literal(Value::String(name)) = &name {
                 if members.insert(name.to_string(), value).is_some() {
-                    return Err(REPEATED_NAME.to_owned());
+                    return Err(SyntaxError::RepeatedName);
                 }
             } else {
                 computed.push([name, value]);
@@ -269,7 +304,7 @@ impl<'t> Parser<'t> {
 
     /// Parses the name of an object's member: a single word stands for itself, everything else is an
     /// expression.
-    fn member_name(&mut self) -> Result<StepTemplate, String> {
+    fn member_name(&mut self) -> Result<StepTemplate, SyntaxError> {
         let start = self.rest;
         if let Ok(name) = self.name() {
             self.skip_space();
@@ -283,7 +318,7 @@ impl<'t> Parser<'t> {
     }
 
     /// Parses a constant, a reference or a call.
-    fn named(&mut self) -> Result<StepTemplate, String> {
+    fn named(&mut self) -> Result<StepTemplate, SyntaxError> {
         let name = self.name()?;
         match name {
             "null" => return Ok(StepTemplate::Literal(Value::Null)),
@@ -297,7 +332,7 @@ impl<'t> Parser<'t> {
         }
         if !self.roots.contains(&name) {
             let name = escape_bounded(name, SHOWN);
-            return Err(format!("there is no `{name}`; known: {}", self.roots.join(", ")));
+            return Err(SyntaxError::UnknownRoot { name, known: self.roots.join(", ") });
         }
 
         let mut path = vec![Segment::Key(name.to_owned())];
@@ -315,12 +350,12 @@ impl<'t> Parser<'t> {
     }
 
     /// Parses a call after its `(`, and an index that follows it.
-    fn call(&mut self, name: &str) -> Result<StepTemplate, String> {
+    fn call(&mut self, name: &str) -> Result<StepTemplate, SyntaxError> {
         if name == "try" {
             return self.items(")").map(StepTemplate::Try);
         }
         let Some(function) = StepFunction::named(name) else {
-            return Err(format!("the function `{}` is not supported", escape_bounded(name, SHOWN)));
+            return Err(SyntaxError::Function(escape_bounded(name, SHOWN)));
         };
 
         let call = function.call(self.items(")")?)?;
@@ -329,21 +364,21 @@ impl<'t> Parser<'t> {
         }
 
         let Segment::Index(index) = self.index()? else {
-            return Err("the index after a function call must be a number".to_owned());
+            return Err(SyntaxError::IndexAfterCall);
         };
         self.expect("]")?;
         Ok(StepTemplate::Call(StepFunction::Item(index), vec![call]))
     }
 
     /// Parses what follows a `.`: a name, or an index as in `list.0`.
-    fn member(&mut self) -> Result<Segment, String> {
+    fn member(&mut self) -> Result<Segment, SyntaxError> {
         if !self.at_digit() {
             return Ok(Segment::Key(self.name()?.to_owned()));
         }
         Ok(Segment::Index(self.word(|next| next.is_ascii_digit()).parse().unwrap_or(usize::MAX)))
     }
 
-    fn index(&mut self) -> Result<Segment, String> {
+    fn index(&mut self) -> Result<Segment, SyntaxError> {
         let index = if self.take("\"") {
             match join(self.text(TextEnd::Quote)?) {
                 StepTemplate::Literal(Value::String(name)) => Some(Segment::Key(name.to_string())),
@@ -356,11 +391,11 @@ impl<'t> Parser<'t> {
             index.map(Segment::Index)
         };
 
-        index.ok_or_else(|| "an index must be a number or a name in quotes".to_owned())
+        index.ok_or(SyntaxError::Index)
     }
 
     /// Parses expressions with commas between them, up to this end.
-    fn items(&mut self, end: &str) -> Result<Vec<StepTemplate>, String> {
+    fn items(&mut self, end: &str) -> Result<Vec<StepTemplate>, SyntaxError> {
         let mut items = Vec::new();
         while !self.take(end) {
             items.push(self.expression()?);
@@ -416,7 +451,7 @@ impl<'t> Parser<'t> {
         rest.is_some()
     }
 
-    fn expect(&mut self, text: &str) -> Result<(), String> {
+    fn expect(&mut self, text: &str) -> Result<(), SyntaxError> {
         if self.take(text) { Ok(()) } else { Err(self.unexpected(&format!("`{text}`"))) }
     }
 
@@ -428,7 +463,7 @@ impl<'t> Parser<'t> {
         word
     }
 
-    fn name(&mut self) -> Result<&'t str, String> {
+    fn name(&mut self) -> Result<&'t str, SyntaxError> {
         self.skip_space();
         if !self.rest.starts_with(|first: char| first.is_alphabetic() || first == '_') {
             return Err(self.unexpected("a value or a name"));
@@ -437,14 +472,12 @@ impl<'t> Parser<'t> {
         Ok(self.word(continues_name))
     }
 
-    fn unexpected(&self, expected: &str) -> String {
+    fn unexpected(&self, expected: &str) -> SyntaxError {
         match self.rest.chars().next() {
-            Some('/') if self.rest.starts_with("/*") => "the comment must end with `*/`".to_owned(),
-            None => format!("invalid expression: expected {expected} before the end"),
-            Some(sign @ ('+' | '-' | '*' | '/' | '%')) => format!("the operator `{sign}` is not supported"),
-            Some(found) => {
-                format!("invalid expression: expected {expected}, found `{}`", found.escape_default())
-            }
+            Some('/') if self.rest.starts_with("/*") => SyntaxError::UnclosedComment,
+            None => SyntaxError::End { expected: expected.to_owned() },
+            Some(sign @ ('+' | '-' | '*' | '/' | '%')) => SyntaxError::Operator(sign),
+            Some(found) => SyntaxError::Unexpected { expected: expected.to_owned(), found },
         }
     }
 }
@@ -455,14 +488,14 @@ fn continues_name(next: char) -> bool {
     next.is_alphanumeric() || matches!(next, '_' | '-') || !(next.is_ascii() || next.is_whitespace())
 }
 
-fn literal_number(text: &str) -> Result<StepTemplate, String> {
+fn literal_number(text: &str) -> Result<StepTemplate, SyntaxError> {
     /// Enough for every floating-point number.
     // limit: an expression of steps or rules: an exponent may add {} digits
     const MAX_ADDED_DIGITS: usize = 400;
 
-    let number = text.parse::<Number>().map_err(|error| error.to_string())?;
+    let number = text.parse::<Number>()?;
     if number.as_str().len() > text.len() + MAX_ADDED_DIGITS {
-        return Err(format!("the exponent is too large: it adds more than {MAX_ADDED_DIGITS} zeros"));
+        return Err(SyntaxError::Exponent { limit: MAX_ADDED_DIGITS });
     }
 
     Ok(StepTemplate::Literal(number.into()))
@@ -470,8 +503,4 @@ fn literal_number(text: &str) -> Result<StepTemplate, String> {
 
 fn depth(template: &StepTemplate) -> usize {
     1 + template.parts().into_iter().map(depth).max().unwrap_or_default()
-}
-
-fn too_deep() -> String {
-    format!("the expression is nested more than {MAX_DEPTH} levels deep")
 }

@@ -64,7 +64,7 @@ impl PartialValue {
 
     /// Returns the part at this path. With `null_has_parts`, every part of null is null, as needed for the
     /// outputs of a step that was skipped.
-    pub(super) fn at(&self, path: &[Segment], null_has_parts: bool) -> Result<Self, String> {
+    pub(super) fn at(&self, path: &[Segment], null_has_parts: bool) -> Result<Self, LookupError> {
         let Self::Known(value) = self else {
             return path.iter().try_fold(self.ty(), part_of).map(Self::Unknown);
         };
@@ -77,7 +77,7 @@ impl PartialValue {
                 (Value::List(items), Segment::Index(index)) => items.get(*index),
                 _ => None,
             }
-            .ok_or("this value does not exist")?;
+            .ok_or(LookupError::Missing)?;
         }
 
         Ok(Self::Known(at.clone()))
@@ -134,7 +134,7 @@ fn checked_fields(
     fields: &BTreeMap<String, Field>,
 ) -> Vec<(Segment, Checked<()>)> {
     let unknown = members.keys().filter(|name| !fields.contains_key(*name));
-    let unknown = unknown.map(|name| (name, Err(complain(no_such(name, fields.keys())))));
+    let unknown = unknown.map(|name| (name, Err(complain(no_such(name, fields.keys()).to_string()))));
 
     let known = fields.iter().map(|(name, field)| match members.get(name) {
         Some(part) => (name, part.check(&field.ty)),
@@ -158,8 +158,25 @@ const fn may_convert(from: &Type, to: &Type) -> bool {
     )
 }
 
+/// Why a reference has no value.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LookupError {
+    #[error("this value does not exist")]
+    Missing,
+    #[error("there is no `{name}`; known: {known}")]
+    UnknownField { name: String, known: String },
+    #[error("cannot read the field `{name}` of {of}")]
+    NoFields { name: String, of: String },
+    #[error("cannot read the item [{index}] of {of}")]
+    NoItem { index: usize, of: String },
+    #[error("no earlier step has this name; known: {known}")]
+    UnknownStep { known: String },
+    #[error("`steps` must be followed by the name of a step")]
+    UnnamedStep,
+}
+
 /// The type of a member or an item.
-fn part_of(ty: Type, segment: &Segment) -> Result<Type, String> {
+fn part_of(ty: Type, segment: &Segment) -> Result<Type, LookupError> {
     match (ty, segment) {
         (Type::Any, _) => Ok(Type::Any),
         (Type::Object(mut fields), Segment::Key(name)) => match fields.remove(name) {
@@ -170,15 +187,15 @@ fn part_of(ty: Type, segment: &Segment) -> Result<Type, String> {
         (Type::Tuple(mut items), Segment::Index(index)) if *index < items.len() => {
             Ok(items.swap_remove(*index))
         }
-        (ty, Segment::Key(name)) => Err(format!("cannot read the field `{name}` of {}", named(&ty))),
-        (ty, Segment::Index(index)) => Err(format!("cannot read the item [{index}] of {}", named(&ty))),
+        (ty, Segment::Key(name)) => Err(LookupError::NoFields { name: name.clone(), of: named(&ty) }),
+        (ty, Segment::Index(index)) => Err(LookupError::NoItem { index: *index, of: named(&ty) }),
     }
 }
 
-fn no_such<'a>(name: &str, known: impl Iterator<Item = &'a String>) -> String {
+fn no_such<'a>(name: &str, known: impl Iterator<Item = &'a String>) -> LookupError {
     let known: Vec<&str> = known.map(String::as_str).take(MAX_NAMES).collect();
     let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-    format!("there is no `{name}`; known: {known}")
+    LookupError::UnknownField { name: name.to_owned(), known }
 }
 
 /// A type with its article, for error messages.
