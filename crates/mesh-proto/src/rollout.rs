@@ -23,7 +23,7 @@ use super::nkey::PublicNkey;
 use super::plan::Plan;
 use super::plan::{Contents, Digest};
 use super::revision::split_target;
-use super::signature::verify;
+use super::signature::{SignatureError, verify};
 use super::version::ProgramVersion;
 use crate::as_string;
 
@@ -314,12 +314,23 @@ pub struct SignedText {
     pub signature: String,
 }
 
+/// Why a [`SignedText`] doesn't count.
+#[derive(Debug, thiserror::Error)]
+pub enum SignedTextError {
+    #[error(transparent)]
+    Signature(#[from] SignatureError),
+    #[error(transparent)]
+    Content(#[from] serde_json::Error),
+}
+
 impl SignedText {
-    /// Returns the record, or why it doesn't count.
-    pub fn open<T: DeserializeOwned>(&self, pins: &[PublicNkey], purpose: &str) -> Result<T, String> {
-        verify(Some(&self.signature), pins, purpose, self.text.as_bytes())
-            .map_err(|error| error.to_string())?;
-        serde_json::from_str(&self.text).map_err(|error| error.to_string())
+    pub fn open<T: DeserializeOwned>(
+        &self,
+        pins: &[PublicNkey],
+        purpose: &str,
+    ) -> Result<T, SignedTextError> {
+        verify(Some(&self.signature), pins, purpose, self.text.as_bytes())?;
+        Ok(serde_json::from_str(&self.text)?)
     }
 }
 

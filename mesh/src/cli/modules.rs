@@ -216,7 +216,8 @@ impl PackedTemplates {
 }
 
 fn module_file(path: &Path) -> Result<ModuleFile, MeshError> {
-    ModuleFile::read_named(&path.display().to_string(), &read_document(path)?).map_err(MeshError::refused)
+    ModuleFile::read_named(&path.display().to_string(), &read_document(path)?)
+        .map_err(|error| MeshError::refused(error.to_string()))
 }
 
 pub(super) async fn unassign(site_args: &SiteArgs, args: &UnassignArgs, out: &mut Out) -> CommandResult {

@@ -23,7 +23,7 @@ pub use shape::{
     Plan, Planned, ProvisionPlan, SecretPlan, TemplateEngine, Templates, WriteMode,
 };
 pub use shape::{CollectionPlan, JinjaRules, Managed, MarkerPlace, MergeMode};
-pub use source::ModuleSource;
+pub use source::{ModuleFileError, ModuleSource};
 pub use validators::{CANDIDATE, Validators, read_validators};
 
 #[cfg(test)]

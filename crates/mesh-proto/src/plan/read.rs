@@ -14,7 +14,7 @@ use super::shape::{
     TemplateEngine, Templates, WriteMode,
 };
 use super::validators::{self, MODE_SUFFIX, Validators};
-use super::{Digest, ModuleSource, PathPlan, Reference};
+use super::{Digest, ModuleFileError, ModuleSource, PathPlan, Reference};
 use crate::key::{is_bucket_name, is_name};
 use crate::message::{Fields, ensure};
 use crate::registry::Kind;
@@ -76,9 +76,9 @@ pub struct ModuleFile {
 
 impl ModuleFile {
     /// Decodes the file at the path `name`. Errors name that path and a line, now and in later checks.
-    pub fn read_named(name: &str, text: &[u8]) -> Result<Self, String> {
-        let describe = |fault| ModuleSource::new(name, text, Vec::new()).describe(&fault);
-        let (mut file, _) = read_module_file(text).map_err(describe)?;
+    pub fn read_named(name: &str, text: &[u8]) -> Result<Self, ModuleFileError> {
+        let invalid = |fault| ModuleFileError { file: ModuleSource::new(name, text, Vec::new()), fault };
+        let (mut file, _) = read_module_file(text).map_err(invalid)?;
         name.clone_into(&mut file.source.name);
         Ok(file)
     }

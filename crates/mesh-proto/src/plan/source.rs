@@ -32,6 +32,14 @@ pub struct TemplateEntry {
     pub has_engine: bool,
 }
 
+/// A module's file is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", file.describe(fault))]
+pub struct ModuleFileError {
+    pub(super) file: ModuleSource,
+    pub(super) fault: FieldError,
+}
+
 impl ModuleSource {
     pub fn new(name: &str, text: &[u8], unknown: Vec<String>) -> Self {
         Self { name: name.to_owned(), text: String::from_utf8_lossy(text).into(), unknown }

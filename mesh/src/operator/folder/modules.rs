@@ -284,7 +284,7 @@ impl SiteFolder {
 
         let text = read_document(&dir.join(MODULE))?;
         let file = ModuleFile::read_named(&format!("{MODULES}/{name}/{MODULE}"), &text)
-            .map_err(MeshError::refused)?;
+            .map_err(|error| MeshError::refused(error.to_string()))?;
 
         let (bytes, reference, is_local) = match &file.reference {
             _ if dir.join(TEMPLATES).is_dir() => {

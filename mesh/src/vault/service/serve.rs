@@ -257,7 +257,8 @@ impl Responder<'_> {
 
     /// Verifies and decrypts an operator's request. `now` is in Unix seconds.
     fn open(&self, signed: &SignedText, now: i64) -> Result<OperatorRequest, String> {
-        let (at, sealed): (i64, String) = signed.open(&self.side.pins, purpose::ADMINISTRATE)?;
+        let (at, sealed): (i64, String) =
+            signed.open(&self.side.pins, purpose::ADMINISTRATE).map_err(|error| error.to_string())?;
         if at.abs_diff(now) > MAX_SKEW {
             return Err(format!(
                 "the clocks of this machine and the vault differ by {} s: synchronize them",

@@ -7,6 +7,8 @@ use minijinja::machinery::{Token, tokenize};
 use minijinja::syntax::SyntaxConfig;
 use quartermaster_kit::text::escape_bounded;
 
+use crate::template::jinja::JinjaError;
+
 pub(super) fn final_newlines(text: &str) -> usize {
     text.len() - text.trim_end_matches('\n').len()
 }
@@ -58,7 +60,7 @@ pub(super) fn split_header(text: &str) -> Option<(&str, &str)> {
 }
 
 /// Ansible's default syntax, changed by the options of a `#jinja2:` line.
-pub(super) fn syntax(options: &str) -> Result<SyntaxConfig, String> {
+pub(super) fn syntax(options: &str) -> Result<SyntaxConfig, JinjaError> {
     let mut builder = SyntaxConfig::builder();
     builder.trim_blocks(true).keep_trailing_newline(false);
     let mut block = ("{%", "%}");
@@ -83,14 +85,17 @@ pub(super) fn syntax(options: &str) -> Result<SyntaxConfig, String> {
             ("variable_end_string", Some(text)) => variable.1 = text,
             ("comment_start_string", Some(text)) => comment.0 = text,
             ("comment_end_string", Some(text)) => comment.1 = text,
-            _ => return Err(format!("the option `{}` is not supported", escape_bounded(option, 80))),
+            _ => {
+                let what = format!("the option `{}` is not supported", escape_bounded(option, 80));
+                return Err(JinjaError::new(1, what));
+            }
         }
     }
 
     builder.block_delimiters(block.0.to_owned(), block.1.to_owned());
     builder.variable_delimiters(variable.0.to_owned(), variable.1.to_owned());
     builder.comment_delimiters(comment.0.to_owned(), comment.1.to_owned());
-    builder.build().map_err(|error| error.to_string())
+    builder.build().map_err(|error| JinjaError::new(1, error.to_string()))
 }
 
 /// Whether the text ends with `{% raw %}` and a line break, which Jinja keeps and MiniJinja drops.

@@ -83,7 +83,7 @@ impl JinjaTemplate {
         // A first line that begins with `#jinja2:` has options for the syntax.
         let header = source::split_header(text);
         let (options, body) = header.unwrap_or(("", text));
-        let syntax = source::syntax(options).map_err(|what| JinjaError::new(1, what))?;
+        let syntax = source::syntax(options)?;
 
         let mut found = Findings::default();
         name.clone_into(&mut found.program.main);
