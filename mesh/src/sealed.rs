@@ -35,8 +35,8 @@ impl BoxKey {
         *self.0.public_key().as_bytes()
     }
 
-    pub fn open(&self, sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, SealedError> {
-        self.0.unseal(sealed).map(Zeroizing::new).map_err(|_| SealedError)
+    pub fn open(&self, sealed: &[u8]) -> Result<Vec<u8>, SealedError> {
+        self.0.unseal(sealed).map_err(|_| SealedError)
     }
 }
 

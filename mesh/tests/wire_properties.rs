@@ -15,7 +15,6 @@ use quartermaster_mesh_proto::value::Json;
 use quartermaster_mesh_proto::vault::{Binding, SecretName};
 use quartermaster_mesh_proto::version::ProgramVersion;
 use quartermaster_mesh_proto::{Kind, accounts, esc, key, signature, unesc};
-use zeroize::Zeroizing;
 
 /// Names with dots, spaces, wildcards and non-ASCII characters.
 fn names() -> impl Strategy<Value = String> {
@@ -139,7 +138,7 @@ proptest! {
     #[test]
     fn a_line_of_the_socket_holds_any_content(content in prop::collection::vec(any::<u8>(), 0..300), id in any::<u64>()) {
         let sha256 = Digest::of(&content).hex();
-        let file = RenderedFile { path: "/a".to_owned(), content: Zeroizing::new(content), sha256, sensitive: true, secrets: Vec::new() };
+        let file = RenderedFile { path: "/a".to_owned(), content, sha256, sensitive: true, secrets: Vec::new() };
         let op = Op::Write(Write { module: "a".to_owned(), plan: Digest::of(b""), revision: id, files: vec![file] });
         let request = Request { id, op };
         let line = request.encode();

@@ -2,12 +2,17 @@
 //!
 //! The client answers because it already has the values, to fill the modules' templates.
 
-use quartermaster_kit::json::{self, Limits, to_secret_bytes};
+use quartermaster_kit::json::{self, Limits};
 use quartermaster_kit::named_enum;
 use quartermaster_kit::text::escape_bounded;
 use serde::{Deserialize, Serialize};
 
-use super::{FieldError, message::Fields, registry::Kind, value::Json};
+use super::{
+    FieldError,
+    message::{Fields, encode},
+    registry::Kind,
+    value::Json,
+};
 
 /// Maximum length of a reason in an error, in characters.
 const MAX_REASON: usize = 512;
@@ -24,7 +29,7 @@ pub struct ConfigRequest {
 
 impl ConfigRequest {
     pub fn encode(&self) -> Vec<u8> {
-        to_secret_bytes(self).to_vec()
+        encode(self)
     }
 
     /// Decodes a request.
@@ -87,7 +92,7 @@ pub fn encode_answer(answer: Result<&Json, &ConfigRequestError>) -> Vec<u8> {
         Ok(value) => AnswerOut::Value(value),
         Err(error) => AnswerOut::Error(error.to_string()),
     };
-    to_secret_bytes(&answer).to_vec()
+    encode(&answer)
 }
 
 #[derive(Serialize)]
@@ -114,7 +119,7 @@ impl ConfigChanged {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        to_secret_bytes(self).to_vec()
+        encode(self)
     }
 
     pub fn read(body: &[u8]) -> Result<Self, FieldError> {

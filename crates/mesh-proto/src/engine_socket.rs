@@ -15,11 +15,10 @@ pub use remaining::{RemainingModules, RemainingReply};
 use std::fmt;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use quartermaster_kit::json::{self, Limits, to_secret_bytes};
+use quartermaster_kit::json::{self, Limits};
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use zeroize::Zeroizing;
 
 use super::{
     FieldError,
@@ -82,14 +81,14 @@ pub struct Write {
     pub files: Vec<RenderedFile>,
 }
 
-/// A file to write. Its content is wiped when dropped.
+/// A file to write.
 #[derive(Clone, PartialEq, Eq, Serialize)]
 pub struct RenderedFile {
     /// The engine's own copy of the plan must contain this path.
     pub path: String,
     /// The whole file, or the module's part of a managed file.
     #[serde(serialize_with = "json::as_base64")]
-    pub content: Zeroizing<Vec<u8>>,
+    pub content: Vec<u8>,
     /// SHA-256 of the content in lower-case hex.
     pub sha256: String,
     /// Whether the content contains a secret.
@@ -106,10 +105,9 @@ impl fmt::Debug for RenderedFile {
 }
 
 impl Request {
-    /// Encodes the request as a line, including the line feed. Wiped when dropped.
-    pub fn encode(&self) -> Zeroizing<Vec<u8>> {
-        // Appending could reallocate the buffer and leave a copy of secrets in memory.
-        Zeroizing::new([to_secret_bytes(self).as_slice(), b"\n"].concat())
+    /// Encodes the request as a line, including the line feed.
+    pub fn encode(&self) -> Vec<u8> {
+        line(self)
     }
 
     /// Decodes a line without its line feed.
@@ -162,7 +160,7 @@ fn read_file(file: &RawValue, place: String) -> Result<RenderedFile, FieldError>
     Ok(RenderedFile { path, content, sha256, sensitive, secrets })
 }
 
-fn read_content(fields: &mut Fields<'_>) -> Result<Zeroizing<Vec<u8>>, FieldError> {
+fn read_content(fields: &mut Fields<'_>) -> Result<Vec<u8>, FieldError> {
     let encoded = fields.take("content").map(RawValue::get);
     // Base64 needs no escapes in JSON, so it is decoded directly from the line without another copy in
     // memory.
@@ -174,8 +172,7 @@ fn read_content(fields: &mut Fields<'_>) -> Result<Zeroizing<Vec<u8>>, FieldErro
         return Err(fields.fault("content", "exceeds the maximum file size"));
     }
 
-    let mut content = Zeroizing::new(Vec::with_capacity(encoded.len() / 4 * 3 + 3));
-    STANDARD.decode_vec(encoded, &mut content).map_err(|_| fields.fault("content", "is not valid base64"))?;
+    let content = STANDARD.decode(encoded).map_err(|_| fields.fault("content", "is not valid base64"))?;
     if content.len() > MAX_FILE {
         return Err(fields.fault("content", "exceeds the maximum file size"));
     }

@@ -6,7 +6,8 @@
 //! [`join`]; and how changes reach them in a [`rollout`].
 //!
 //! Unknown JSON fields are ignored, except in plans, where they are reported for the log. Every error says where
-//! the input is wrong, and none repeats a value, which could be a secret.
+//! the input is wrong, and none repeats a value, which could be a secret. Nothing here is wiped by hand: the
+//! allocator of `quartermaster-mesh` wipes all memory that is freed.
 
 #![warn(unreachable_pub)]
 

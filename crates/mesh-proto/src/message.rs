@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
 pub fn encode(message: &impl Serialize) -> Vec<u8> {
-    // Taking the buffer out of its wiping wrapper saves a copy.
+    // The kit's encoder can't fail. Taking the buffer out of its wrapper saves a copy.
     std::mem::take(&mut to_secret_bytes(message))
 }
 

@@ -5,11 +5,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use quartermaster_kit::json;
-use quartermaster_kit::json::{Limits, to_secret_bytes, to_secret_text};
+use quartermaster_kit::json::Limits;
 use serde::{Deserialize, Serialize};
-use zeroize::Zeroizing;
 
-use super::message::Fields;
+use super::message::{Fields, encode};
 use super::value::Json;
 use super::{FieldError, key};
 
@@ -37,7 +36,7 @@ impl Need {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        to_secret_bytes(self).to_vec()
+        encode(self)
     }
 
     /// Decodes a need.
@@ -110,7 +109,7 @@ impl Bound {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        to_secret_bytes(self).to_vec()
+        encode(self)
     }
 }
 
@@ -134,7 +133,7 @@ impl CollectionItem {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        to_secret_bytes(self).to_vec()
+        encode(self)
     }
 
     /// Decodes an item.
@@ -153,7 +152,7 @@ impl CollectionItem {
     }
 }
 
-/// A module that uses a provision.
+/// A module that uses a provision. `${consumers:…}` is a JSON list of these.
 #[derive(Clone, Copy, Serialize)]
 pub struct Consumer<'a> {
     /// The module's machine.
@@ -171,11 +170,6 @@ impl fmt::Debug for Consumer<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "Consumer({}.{}/{}, [redacted])", self.consumer, self.module, self.local)
     }
-}
-
-/// Encodes the list for `${consumers:…}` as compact JSON on one line.
-pub fn encode_list(consumers: &[Consumer<'_>]) -> Zeroizing<String> {
-    to_secret_text(consumers)
 }
 
 #[cfg(test)]
@@ -252,10 +246,10 @@ mod tests {
         let one = Consumer { consumer: "web1", module: "forge", local: "main", credential, value: "k\"q" };
         let none = Consumer { consumer: "web2", module: "blog", local: "", credential: "", value: "" };
         assert_eq!(
-            *encode_list(&[one, none]),
+            String::from_utf8(encode(&[one, none])).unwrap(),
             r#"[{"consumer":"web1","module":"forge","local":"main","credential":"pair/postgres/postgres/web1/forge/main","value":"k\"q"},{"consumer":"web2","module":"blog","local":"","credential":"","value":""}]"#
         );
-        assert_eq!(*encode_list(&[]), "[]");
+        assert_eq!(encode(&Vec::<Consumer<'_>>::new()), b"[]");
         assert!(!format!("{one:?}").contains("k\"q"));
     }
 }

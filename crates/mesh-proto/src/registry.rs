@@ -7,12 +7,12 @@
 //! The placement kinds are all looked up in the same way, as `placement.KIND.NAME`; what their values mean is
 //! up to the module.
 
-use quartermaster_kit::json::{Limits, to_secret_bytes};
+use quartermaster_kit::json::Limits;
 use quartermaster_kit::named_enum;
 use serde::Serialize;
 
 use super::key::is_bucket_name;
-use super::message::{Fields, ensure};
+use super::message::{Fields, encode, ensure};
 use super::{FieldError, key};
 
 named_enum! {
@@ -203,7 +203,7 @@ impl RegistryEntry {
             ValueSource::Plan => SourceOut::Plan { plan: "placement" },
             ValueSource::Vault(vault) => SourceOut::Vault(vault),
         };
-        to_secret_bytes(&EntryOut { kind: self.kind.name(), owner: &self.owner, source }).to_vec()
+        encode(&EntryOut { kind: self.kind.name(), owner: &self.owner, source })
     }
 }
 

@@ -1,7 +1,7 @@
 //! The report in which a machine's client says what has become of a module: its files are applied, it waits
 //! for something, it has failed, or it was removed. The same bytes are published and stored in a bucket.
 
-use quartermaster_kit::json::{self, Limits, to_secret_bytes};
+use quartermaster_kit::json::{self, Limits};
 use quartermaster_kit::named_enum;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_kit::time::WallClock;
@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::version::ProgramVersion;
 use super::{FieldError, stamp};
+use crate::message::encode;
 
 /// Maximum length of a reason, in bytes.
 pub const MAX_REASON: usize = 1_024;
@@ -185,7 +186,7 @@ named_enum! {
 
 impl Report {
     pub fn encode(&self) -> Vec<u8> {
-        to_secret_bytes(self).to_vec()
+        encode(self)
     }
 
     pub fn read(body: &[u8]) -> Result<Self, FieldError> {

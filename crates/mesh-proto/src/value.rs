@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 /// space.
 const MARKS_START: &str = "\t\r\t\n";
 
-/// A JSON value, exactly as stored. Don't use it for secrets, because it isn't wiped.
+/// A JSON value, exactly as stored. Don't use it for secrets, because `Debug` shows it.
 #[derive(Clone)]
 pub struct Json {
     raw: Box<RawValue>,

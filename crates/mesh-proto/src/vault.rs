@@ -6,13 +6,17 @@
 use std::{fmt, str::FromStr};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use quartermaster_kit::json::{self, Limits, to_secret_bytes};
+use quartermaster_kit::json::{self, Limits};
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_kit::time::WallClock;
 use serde::{Deserialize, Serialize};
-use zeroize::Zeroizing;
 
-use super::{FieldError, key::is_name, message::Fields, stamp};
+use super::{
+    FieldError,
+    key::is_name,
+    message::{Fields, encode},
+    stamp,
+};
 
 /// Maximum length of a value, in bytes.
 // limit: a secret of the mesh: {bytes}
@@ -128,7 +132,7 @@ pub struct GetRequest {
 
 impl GetRequest {
     pub fn encode(&self) -> Vec<u8> {
-        to_secret_bytes(self).to_vec()
+        encode(self)
     }
 
     pub fn read(body: &[u8]) -> Result<Self, FieldError> {
@@ -144,8 +148,8 @@ impl GetRequest {
 
     /// The content that the vault seals as answer. The header ties it to this request and to the version, so
     /// that neither can be changed on the way.
-    pub fn answer(&self, version: u64, value: &[u8]) -> Zeroizing<Vec<u8>> {
-        Zeroizing::new([self.answer_head(version).as_slice(), value].concat())
+    pub fn answer(&self, version: u64, value: &[u8]) -> Vec<u8> {
+        [self.answer_head(version).as_slice(), value].concat()
     }
 
     /// Returns the value from a decrypted answer. `None` if the answer belongs to another request or has
@@ -191,7 +195,7 @@ pub enum GetReply {
 
 impl GetReply {
     pub fn encode(&self) -> Vec<u8> {
-        to_secret_bytes(self).to_vec()
+        encode(self)
     }
 
     /// Decodes a reply.
@@ -246,7 +250,7 @@ pub struct PutRequest {
 
 impl PutRequest {
     pub fn encode(&self) -> Vec<u8> {
-        to_secret_bytes(self).to_vec()
+        encode(self)
     }
 
     pub fn read(body: &[u8]) -> Result<Self, FieldError> {
@@ -272,7 +276,7 @@ pub enum PutReply {
 
 impl PutReply {
     pub fn encode(&self) -> Vec<u8> {
-        to_secret_bytes(self).to_vec()
+        encode(self)
     }
 
     /// Decodes a reply.
@@ -302,7 +306,7 @@ pub struct SecretChanged {
 
 impl SecretChanged {
     pub fn encode(&self) -> Vec<u8> {
-        to_secret_bytes(self).to_vec()
+        encode(self)
     }
 
     pub fn read(body: &[u8]) -> Result<Self, FieldError> {

@@ -257,7 +257,6 @@ impl EngineSession {
         let id = self.next_id;
         self.next_id += 1;
 
-        // The line contains secrets. It is written to the socket without another copy and zeroed afterwards.
         let line = Request { id, op }.encode();
         self.write.write_all(&line).await?;
         Ok(())

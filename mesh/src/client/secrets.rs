@@ -400,7 +400,6 @@ mod tests {
 
     use quartermaster_kit::time::WallClock;
     use quartermaster_mesh_render::template::Value;
-    use zeroize::Zeroizing;
 
     use super::*;
     use crate::client::lookup::StoredValue;
@@ -438,7 +437,7 @@ mod tests {
         }
 
         fn value(&mut self, value: &str, version: u64) -> bool {
-            self.answer(VaultReply::Value(Value::bytes(Zeroizing::new(value.as_bytes().to_vec())), version))
+            self.answer(VaultReply::Value(Value::bytes(value.as_bytes().to_vec()), version))
         }
 
         fn known(&self) -> String {

@@ -11,7 +11,6 @@ use quartermaster_mesh_proto::signature::next_serial;
 use quartermaster_mesh_proto::vault::{GetReply, GetRequest, SecretChanged, SecretName};
 use quartermaster_mesh_render::template::Value;
 use tokio::time::timeout;
-use zeroize::Zeroizing;
 
 use crate::broker::{Bus, StreamEntry, StreamFilter};
 use crate::logged::OrLog as _;
@@ -116,7 +115,7 @@ impl VaultClient {
                 // later values. With 0 as the last serial number, `next_serial` is `now` in milliseconds.
                 let latest_plausible = next_serial(0, now).saturating_add(MAX_AHEAD);
                 let version = version.min(latest_plausible);
-                VaultReply::Value(Value::bytes(Zeroizing::new(value.to_vec())), version)
+                VaultReply::Value(Value::bytes(value.to_vec()), version)
             }
             Ok(GetReply::Absent { .. }) => VaultReply::Absent,
             Ok(GetReply::Refused { reason }) => VaultReply::Refused(reason),

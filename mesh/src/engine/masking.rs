@@ -6,7 +6,6 @@
 use std::collections::HashMap;
 
 use quartermaster_kit::text::escape_bounded;
-use zeroize::Zeroizing;
 
 /// A word that has this many consecutive bytes in common with a file may be a part of a secret.
 const OVERLAP: usize = 6;
@@ -21,7 +20,7 @@ const DELIMITERS: &[u8] = b"\"'`=:;,<>()[]{}@/.";
 /// The content of a file with a secret.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct PrivateText {
-    pub content: Zeroizing<Vec<u8>>,
+    pub content: Vec<u8>,
     /// It belongs to the command's module. Short words of other modules would mostly match by chance.
     pub is_own: bool,
 }
@@ -110,7 +109,7 @@ mod tests {
             ("k9\n", false, "got k9", "got ***"),
             ("", true, "red \u{1b}[31m", "red \\u{1b}[31m"),
         ] {
-            let private = PrivateText { content: file.as_bytes().to_vec().into(), is_own };
+            let private = PrivateText { content: file.as_bytes().to_vec(), is_own };
             assert_eq!(masked(output.as_bytes(), &[private], &["/etc/a".to_owned()]), expected);
         }
     }

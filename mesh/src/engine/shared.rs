@@ -7,7 +7,6 @@
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use quartermaster_mesh_proto::plan::{Managed, WriteMode};
 use quartermaster_mesh_render::managed::{self, FileClaims};
-use zeroize::Zeroizing;
 
 use super::database::FileRecord;
 use super::declaration::DeclaredFile;
@@ -28,7 +27,7 @@ struct MergeBase {
     /// The claims of the last write, if they still apply.
     claims: FileClaims,
     /// Otherwise, the file without the engine's old part, if that could be removed.
-    withdrawn: Option<Zeroizing<Vec<u8>>>,
+    withdrawn: Option<Vec<u8>>,
 }
 
 /// The note for a file whose mode was changed because of a secret.
@@ -60,11 +59,7 @@ pub(super) fn has_leftover_secret(record: &FileRecord, content: &[u8]) -> bool {
 impl SharedFile<'_> {
     /// Returns the new content, and completes the record that the engine's database will have for the file.
     /// In it, `created` says that the engine made the file, and `replaced` has the attributes to give back.
-    pub(super) fn merge(
-        &self,
-        fragment: &[u8],
-        record: &mut FileRecord,
-    ) -> Result<Zeroizing<Vec<u8>>, FileFailure> {
+    pub(super) fn merge(&self, fragment: &[u8], record: &mut FileRecord) -> Result<Vec<u8>, FileFailure> {
         if let Some(previous @ FileRecord { write: WriteMode::Managed(_), .. }) = self.previous {
             record.replaced = previous.replaced;
             record.created = previous.created;
@@ -72,7 +67,7 @@ impl SharedFile<'_> {
 
         let target = self.found.map(|(content, _)| content);
         let MergeBase { claims, withdrawn } = self.base(record, target);
-        let start = withdrawn.as_ref().map(|rest| rest.as_slice()).or(target);
+        let start = withdrawn.as_deref().or(target);
         let mut new = managed::merge(self.managed, &record.module, start, fragment, &claims)
             .map_err(|error| damaged(&error))?;
 
@@ -96,7 +91,7 @@ impl SharedFile<'_> {
 
         // Withdrawing and merging again may change only the layout, which is no reason to write the file.
         if withdrawn.is_some() && managed::means_the_same(self.managed.format, target, &new.content) {
-            new.content = target.to_vec().into();
+            new.content = target.to_vec();
         }
 
         if self.file.attributes.mode.is_none() {

@@ -15,7 +15,6 @@ use quartermaster_mesh_proto::engine_socket::{FileCode, RenderedFile, RequestCod
 use quartermaster_mesh_proto::plan::{Attributes, Digest, Format, Managed, Mode, OnChange, WriteMode};
 use quartermaster_mesh_proto::report::Action;
 use quartermaster_mesh_proto::transition::Arrival;
-use zeroize::Zeroizing;
 
 use super::database::DatabaseStore;
 use super::declaration::{Declaration, Declarations, DeclaredAttributes, DeclaredFile};
@@ -105,7 +104,7 @@ impl Machine {
     fn rendered(&self, rest: &str, content: &str) -> RenderedFile {
         RenderedFile {
             path: self.path(rest),
-            content: Zeroizing::new(content.as_bytes().to_vec()),
+            content: content.as_bytes().to_vec(),
             sha256: digest(content.as_bytes()),
             sensitive: false,
             secrets: Vec::new(),

@@ -1,7 +1,6 @@
 //! Reads lines that may contain secrets, with a length limit.
 
 use tokio::io::{AsyncRead, AsyncReadExt as _};
-use zeroize::Zeroizing;
 
 /// Size of a read. Each connection keeps such a buffer, and most lines are short.
 const CHUNK_BYTES: usize = 8 * 1024;
@@ -15,15 +14,15 @@ pub(crate) enum LineError {
     Io(#[from] std::io::Error),
 }
 
-/// Reads lines. All buffers are zeroed when dropped, including those that a line has outgrown.
+/// Reads lines. The buffer of a line leaves with it, so that the allocator wipes it when the caller is done.
 pub(crate) struct LineReader<R> {
     from: R,
     limit: usize,
-    chunk: Zeroizing<Vec<u8>>,
+    chunk: Vec<u8>,
     /// Part of `chunk` that has not been consumed yet.
     left: std::ops::Range<usize>,
     /// The start of the next line.
-    line: Zeroizing<Vec<u8>>,
+    line: Vec<u8>,
 }
 
 impl<R: AsyncRead + Unpin> LineReader<R> {
@@ -32,12 +31,12 @@ impl<R: AsyncRead + Unpin> LineReader<R> {
     }
 
     fn with_chunks(from: R, limit: usize, chunk: usize) -> Self {
-        Self { from, limit, chunk: Zeroizing::new(vec![0; chunk]), left: 0..0, line: Zeroizing::default() }
+        Self { from, limit, chunk: vec![0; chunk], left: 0..0, line: Vec::new() }
     }
 
     /// Returns the next line without its line feed, or `None` at the end of the stream. An incomplete last
     /// line is dropped. This is cancel safe.
-    pub(crate) async fn next(&mut self) -> Result<Option<Zeroizing<Vec<u8>>>, LineError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Vec<u8>>, LineError> {
         loop {
             if self.left.is_empty() {
                 let read = self.from.read(&mut self.chunk).await?;
@@ -55,12 +54,6 @@ impl<R: AsyncRead + Unpin> LineReader<R> {
                 return Err(LineError::TooLong { limit: self.limit });
             }
 
-            // A vector that grows by itself would free its old buffer without zeroing it.
-            if length > self.line.capacity() {
-                let mut larger = Zeroizing::new(Vec::with_capacity(length * 2));
-                larger.extend_from_slice(&self.line);
-                self.line = larger;
-            }
             self.line.extend_from_slice(taken);
             self.left.start += taken.len();
 
@@ -83,7 +76,7 @@ mod tests {
         let mut found = Vec::new();
         loop {
             match lines.next().await {
-                Ok(Some(line)) => found.push(String::from_utf8(line.to_vec()).unwrap()),
+                Ok(Some(line)) => found.push(String::from_utf8(line).unwrap()),
                 Ok(None) => return (found, true),
                 Err(_) => return (found, false),
             }

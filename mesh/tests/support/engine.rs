@@ -17,7 +17,6 @@ use quartermaster_mesh_proto::plan::Digest;
 use quartermaster_test_support::files::write_script;
 use quartermaster_test_support::require;
 pub use quartermaster_test_support::wait::eventually_blocking;
-use zeroize::Zeroizing;
 
 use super::child;
 
@@ -168,7 +167,7 @@ impl Engine {
     pub fn filled(&self, name: &str, content: &[u8]) -> RenderedFile {
         RenderedFile {
             path: self.path(name),
-            content: Zeroizing::new(content.to_vec()),
+            content: content.to_vec(),
             sha256: Digest::of(content).hex(),
             sensitive: true,
             secrets: Vec::new(),

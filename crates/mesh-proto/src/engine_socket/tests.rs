@@ -27,7 +27,7 @@ fn requests_are_written_as_the_page_shows() {
     let plan = Digest::of(b"{}");
     let file = RenderedFile {
         path: "/etc/forge/app.ini".to_owned(),
-        content: Zeroizing::new(b"a\0\xff".to_vec()),
+        content: b"a\0\xff".to_vec(),
         sha256: "00ff".to_owned(),
         sensitive: true,
         secrets: Vec::new(),

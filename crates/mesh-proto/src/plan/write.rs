@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 
-use quartermaster_kit::json::to_secret_bytes;
 use serde::{Serialize, Serializer, ser::SerializeMap as _};
 
 use super::path::PathOut;
@@ -14,6 +13,7 @@ use super::shape::{
     ProvisionPlan, SecretPlan, TemplateEngine, Templates, WriteMode,
 };
 use super::validators::{MODE_SUFFIX, Validators};
+use crate::message::encode;
 use crate::value::Json;
 
 impl Assignment {
@@ -45,7 +45,7 @@ impl Assignment {
             PlanOut { templates, files, placement, secrets, provisions, contents }
         });
 
-        to_secret_bytes(&AssignmentOut { node: &self.node, module: &self.module, provisioning }).to_vec()
+        encode(&AssignmentOut { node: &self.node, module: &self.module, provisioning })
     }
 }
 

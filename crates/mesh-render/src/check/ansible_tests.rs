@@ -48,7 +48,7 @@ fn rendered(members: &str, texts: &[(&str, &str)], values: &[(&str, &str)]) -> R
         });
     }
     let text = source.render(meanings, &given).map_err(|error| error.to_string())?;
-    Ok(String::from_utf8(text.to_vec()).unwrap())
+    Ok(String::from_utf8(text).unwrap())
 }
 
 fn pairs(map: &BTreeMap<String, String>) -> Vec<(&str, &str)> {

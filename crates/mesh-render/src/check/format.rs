@@ -11,7 +11,6 @@ use std::borrow::Cow;
 
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::Format;
-use zeroize::Zeroizing;
 
 use super::secrets::{first_changed, remedy};
 use super::{CheckError, Meaning, ParsedTemplate};
@@ -45,7 +44,7 @@ pub(super) struct RenderContext<'a> {
 impl RenderContext<'_> {
     /// The text with stand-ins, from `first` on, for the values with these indexes. Collections may add
     /// lines, so they have none.
-    fn numbered(&self, first: usize, is_replaced: impl Fn(usize) -> bool) -> Zeroizing<Vec<u8>> {
+    fn numbered(&self, first: usize, is_replaced: impl Fn(usize) -> bool) -> Vec<u8> {
         let mut texts: Vec<Cow<'_, [u8]>> = Vec::new();
         for (at, (value, kind)) in self.values.iter().enumerate() {
             if is_replaced(at) && *kind != Kind::Collected {
@@ -61,11 +60,11 @@ impl RenderContext<'_> {
         self.template.join(texts.iter().map(|text| &**text))
     }
 
-    pub(crate) fn with_stand_ins(&self, is_replaced: impl Fn(usize) -> bool) -> Zeroizing<Vec<u8>> {
+    pub(crate) fn with_stand_ins(&self, is_replaced: impl Fn(usize) -> bool) -> Vec<u8> {
         self.numbered(STAND_IN, is_replaced)
     }
 
-    pub(super) fn text(&self) -> Zeroizing<Vec<u8>> {
+    pub(super) fn text(&self) -> Vec<u8> {
         self.with_stand_ins(|_| false)
     }
 
@@ -118,7 +117,7 @@ impl ParsedTemplate {
     /// # Errors
     /// A filter rejects a value, a value would change more than its own setting, or a secret would be read as
     /// another text. The error names the first such value.
-    pub fn render(&self, meanings: &[Meaning], values: &[Value]) -> Result<Zeroizing<Vec<u8>>, CheckError> {
+    pub fn render(&self, meanings: &[Meaning], values: &[Value]) -> Result<Vec<u8>, CheckError> {
         let Some(jinja) = &self.jinja else {
             let values = self.inserted(meanings, values)?;
             return self.verified(&self.template, values, |line| line);
@@ -164,7 +163,7 @@ impl ParsedTemplate {
         template: &Template,
         values: Vec<(Inserted, Kind)>,
         line: impl Fn(usize) -> usize,
-    ) -> Result<Zeroizing<Vec<u8>>, CheckError> {
+    ) -> Result<Vec<u8>, CheckError> {
         let Some(format) = self.format else {
             return Ok(template.join(values.iter().map(|(value, _)| value.written.as_bytes())));
         };

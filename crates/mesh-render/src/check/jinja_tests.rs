@@ -38,7 +38,7 @@ fn rendered(format: &str, template: &str) -> Result<String, String> {
     let values: Vec<Value> = source.template.placeholders().map(value).collect();
     source
         .render(meanings, &values)
-        .map(|text| String::from_utf8(text.to_vec()).unwrap())
+        .map(|text| String::from_utf8(text).unwrap())
         .map_err(|error| error.to_string())
 }
 

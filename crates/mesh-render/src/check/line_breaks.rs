@@ -8,7 +8,6 @@
 
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::Format;
-use zeroize::Zeroizing;
 
 use super::format::{Refusal, RenderContext};
 use crate::managed::{ManagedError, guessed_settings, settings};
@@ -19,10 +18,7 @@ const MAX_SINGLE: usize = 32;
 
 impl RenderContext<'_> {
     /// Returns the text to write, or the value that prevents it. `path` is that of the file.
-    pub(crate) fn checked_text(
-        &self,
-        path: &str,
-    ) -> Result<Result<Zeroizing<Vec<u8>>, Refusal>, ManagedError> {
+    pub(crate) fn checked_text(&self, path: &str) -> Result<Result<Vec<u8>, Refusal>, ManagedError> {
         let Some(first) = self.first_refusal(path)? else { return Ok(Ok(self.text())) };
 
         let mut shortened = self.clone();
@@ -74,7 +70,7 @@ impl RenderContext<'_> {
             return false;
         }
 
-        let line = Value::bytes(line.to_vec().into());
+        let line = Value::bytes(line.to_vec());
         *value = Inserted { meant: line.clone(), written: line, ..Inserted::default() };
         true
     }

@@ -238,7 +238,7 @@ pub(super) fn rendered(format: &str, template: &str, values: &[(&str, &str)]) ->
         .map(|found| Value::stored(&Json::from_bucket(value(&found.name).as_bytes()).unwrap()).unwrap())
         .collect();
     let content = source.render(meanings, &values).map_err(|error| error.to_string())?;
-    Ok(String::from_utf8(content.to_vec()).unwrap())
+    Ok(String::from_utf8(content).unwrap())
 }
 
 #[test]
@@ -369,8 +369,8 @@ pub(crate) fn render_secret(format: &str, template: &str, secret: &[u8]) -> Resu
     let ContentSource::Template(source, meanings) = &prepared.files[0].rendered else {
         panic!("no template")
     };
-    let values = vec![Value::bytes(secret.to_vec().into()); meanings.len()];
-    source.render(meanings, &values).map(|text| text.to_vec()).map_err(|error| error.to_string())
+    let values = vec![Value::bytes(secret.to_vec()); meanings.len()];
+    source.render(meanings, &values).map_err(|error| error.to_string())
 }
 
 #[test]

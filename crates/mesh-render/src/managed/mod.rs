@@ -29,7 +29,6 @@ use quartermaster_mesh_proto::plan::{Format, Managed};
 use serde::{Deserialize, Serialize};
 pub use settings::settings;
 pub(crate) use settings::{Setting, guessed_settings};
-use zeroize::Zeroizing;
 
 use self::text::Spans as _;
 use self::yaml::YamlSyntax;
@@ -99,10 +98,16 @@ impl FileClaims {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Merged {
-    pub content: Zeroizing<Vec<u8>>,
+    pub content: Vec<u8>,
     pub ours: FileClaims,
+}
+
+impl std::fmt::Debug for Merged {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Merged").field("ours", &self.ours).finish_non_exhaustive()
+    }
 }
 
 /// Merges `fragment` into `target`, or creates the file's content if `target` is `None`.
@@ -130,7 +135,7 @@ pub fn merge(
         ours.taken.unended = own.lines().next_back().map(str::to_owned);
     }
 
-    Ok(Merged { content: encoding.encode(&text).into(), ours })
+    Ok(Merged { content: encoding.encode(&text), ours })
 }
 
 /// Removes the engine's part from `target`, and restores what it replaced.
@@ -142,9 +147,9 @@ pub fn withdraw(
     module: &str,
     target: &[u8],
     ours: &FileClaims,
-) -> Result<Zeroizing<Vec<u8>>, ManagedError> {
+) -> Result<Vec<u8>, ManagedError> {
     let (encoding, target) = Encoding::decode(target);
-    Ok(encoding.encode(&withdraw_text(managed, module, &target, ours)?).into())
+    Ok(encoding.encode(&withdraw_text(managed, module, &target, ours)?))
 }
 
 fn withdraw_text(

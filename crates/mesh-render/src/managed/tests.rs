@@ -37,7 +37,7 @@ fn check_steps(format: impl Into<Managed>, target: &str, fragments: &[&str], exp
     for fragment in fragments {
         let merged = merge(format, "forge", Some(&content), fragment.as_bytes(), &ours).unwrap();
         ours = merged.ours;
-        content = merged.content.to_vec();
+        content = merged.content;
     }
     assert_eq!(text(&content), expected);
     let left = withdraw(format, "forge", &content, &ours).unwrap();
@@ -142,7 +142,7 @@ fn t43_our_part_is_put_in_kept_and_taken_out_and_the_rest_stays_byte_for_byte() 
             for _ in 0..2 {
                 let merged = merge(format, "forge", Some(&content), fragment.as_bytes(), &keys).unwrap();
                 assert_eq!(text(&merged.content), expected);
-                (content, keys) = (merged.content.to_vec(), merged.ours);
+                (content, keys) = (merged.content, merged.ours);
             }
         }
         assert_eq!(text(&withdraw(format, "forge", &content, &keys).unwrap()), theirs);

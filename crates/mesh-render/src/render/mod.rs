@@ -11,12 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_kit::time::WallClock;
 use quartermaster_mesh_proto::Kind;
+use quartermaster_mesh_proto::message::encode;
 use quartermaster_mesh_proto::plan::{CollectionPlan, Plan};
-use quartermaster_mesh_proto::records::{Consumer, encode_list};
+use quartermaster_mesh_proto::records::Consumer;
 use quartermaster_mesh_proto::report::MissingReason;
 use quartermaster_mesh_proto::value::{Json, ValueError};
 use quartermaster_mesh_proto::vault::SecretName;
-use zeroize::Zeroizing;
 
 pub use self::consumers::Consumers;
 pub use self::state::{ConsumerRef, RegistryView, StoredValue, ValueState};
@@ -203,18 +203,12 @@ impl Values<'_> {
 
     /// Returns the content of a file or an item. Nothing that it needs may be missing. Consumers that are
     /// left out of a list are added to `skipped`.
-    pub fn render(
-        &self,
-        rendered: &ContentSource,
-        skipped: &mut Skipped,
-    ) -> Result<Zeroizing<Vec<u8>>, CheckError> {
+    pub fn render(&self, rendered: &ContentSource, skipped: &mut Skipped) -> Result<Vec<u8>, CheckError> {
         match rendered {
             // The file has no template, and consists of one secret.
             ContentSource::Value(want) => Ok(match self.found.get(want) {
-                Some(ValueState::Here(StoredValue::Secret(value))) => {
-                    Zeroizing::new(value.as_bytes().to_vec())
-                }
-                _ => Zeroizing::default(),
+                Some(ValueState::Here(StoredValue::Secret(value))) => value.as_bytes().to_vec(),
+                _ => Vec::new(),
             }),
             ContentSource::Template(source, meanings) => {
                 source.render(meanings, &self.values_for(source, meanings, skipped)?)
@@ -224,7 +218,7 @@ impl Values<'_> {
 
     pub fn render_item(&self, collection: &str, rendered: &ContentSource) -> Result<String, CheckError> {
         let content = self.render(rendered, &mut Skipped::new())?;
-        String::from_utf8(content.to_vec()).map_err(|_| CheckError::Value {
+        String::from_utf8(content).map_err(|_| CheckError::Value {
             kind: "item".to_owned(),
             name: collection.to_owned(),
             error: ValueFault::NotText,
@@ -275,7 +269,7 @@ impl Values<'_> {
             StoredValue::Secret(value) => Ok(value.clone()),
             StoredValue::Items(items) => {
                 let text = self.collected(want).map(|plan| join(plan, items)).unwrap_or_default();
-                Ok(Value::bytes(Zeroizing::new(text.into_bytes())))
+                Ok(Value::bytes(text.into_bytes()))
             }
             StoredValue::Consumers(consumers) => Ok(self.consumers(consumers, skipped)),
         }
@@ -302,7 +296,6 @@ impl Values<'_> {
 
     /// Encodes the list of a provision's consumers with their credentials.
     fn consumers(&self, consumers: &[ConsumerRef], skipped: &mut Skipped) -> Value {
-        // The list borrows the values, so that it is the only copy of them.
         let mut list = Vec::new();
         for consumer in consumers {
             // The vault's name of the credential that both sides share. `None` if the consumer has none.
@@ -330,8 +323,7 @@ impl Values<'_> {
                 value,
             })
             .collect();
-        let mut text = encode_list(&list);
-        Value::bytes(Zeroizing::new(std::mem::take(&mut *text).into_bytes()))
+        Value::bytes(encode(&list))
     }
 }
 

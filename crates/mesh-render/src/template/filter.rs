@@ -11,7 +11,6 @@ use std::fmt::Write as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quartermaster_mesh_proto::plan::Format;
-use zeroize::Zeroizing;
 
 use crate::encoding::{Encoding, lossless};
 
@@ -72,8 +71,8 @@ impl ValueFilter {
     }
 
     /// Applies the filter. `is_json` says that the value is JSON text of something other than a string.
-    pub(super) fn apply(self, value: &[u8], is_json: bool) -> Result<Zeroizing<Vec<u8>>, FilterError> {
-        Ok(Zeroizing::new(match self {
+    pub(super) fn apply(self, value: &[u8], is_json: bool) -> Result<Vec<u8>, FilterError> {
+        Ok(match self {
             Self::Quote(Format::Json | Format::Yaml) if is_json => value.to_vec(),
             Self::Quote(format) if format.is_ini() && value.contains(&0) => {
                 return Err(FilterError::Forbidden);
@@ -102,7 +101,7 @@ impl ValueFilter {
             }
             Self::Chomp => chomped(value).unwrap_or(value).to_vec(),
             Self::Line | Self::Raw => value.to_vec(),
-        }))
+        })
     }
 }
 

@@ -22,7 +22,6 @@ use std::sync::Arc;
 
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_mesh_proto::value::{Json, ValueError};
-use zeroize::Zeroizing;
 
 pub(crate) use self::filter::{FilterError, json_string};
 pub use self::filter::{ValueFilter, chomped};
@@ -123,13 +122,12 @@ impl Template {
     }
 
     /// Replaces the placeholders with these texts, in order.
-    pub fn join<'t>(&'t self, mut texts: impl Iterator<Item = &'t [u8]>) -> Zeroizing<Vec<u8>> {
+    pub fn join<'t>(&'t self, mut texts: impl Iterator<Item = &'t [u8]>) -> Vec<u8> {
         let pieces = self.parts.iter().map(|part| match part {
             TemplatePart::Text(text) => text.as_slice(),
             TemplatePart::Placeholder(_) => texts.next().unwrap_or_default(),
         });
-        // This allocates the whole length first, so no part of a secret remains in a buffer that had to grow.
-        Zeroizing::new(pieces.collect::<Vec<_>>().concat())
+        pieces.collect::<Vec<_>>().concat()
     }
 }
 
@@ -212,11 +210,10 @@ fn split_placeholder(bytes: &[u8]) -> Option<(&str, &str, &[u8])> {
     (is_kind && is_name).then_some((kind, name, after.get(1..)?))
 }
 
-/// A value to insert into a file. It is shared without copying, never printed, and zeroed when the last
-/// reference is dropped.
+/// A value to insert into a file. It is shared without copying, and never printed.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Value {
-    bytes: Arc<Zeroizing<Vec<u8>>>,
+    bytes: Arc<Vec<u8>>,
     is_json: bool,
     /// False for the default, which stands for a missing value.
     exists: bool,
@@ -227,7 +224,7 @@ pub struct Value {
 
 impl Value {
     /// Creates a value from the vault or a collection.
-    pub fn bytes(bytes: Zeroizing<Vec<u8>>) -> Self {
+    pub fn bytes(bytes: Vec<u8>) -> Self {
         Self { bytes: Arc::new(bytes), is_json: false, exists: true, marks: Arc::default() }
     }
 
@@ -236,7 +233,7 @@ impl Value {
     pub fn stored(value: &Json) -> Result<Self, ValueError> {
         let text = value.text()?.into_owned();
         Ok(Self {
-            bytes: Arc::new(Zeroizing::new(text.into_bytes())),
+            bytes: Arc::new(text.into_bytes()),
             is_json: !value.is_string(),
             exists: true,
             marks: value.marks().into(),
@@ -245,7 +242,7 @@ impl Value {
 
     /// Only Jinja templates can use it.
     pub fn null() -> Self {
-        Self { is_json: true, ..Self::bytes(b"null".to_vec().into()) }
+        Self { is_json: true, ..Self::bytes(b"null".to_vec()) }
     }
 
     pub fn as_bytes(&self) -> &[u8] {

@@ -1,5 +1,4 @@
 use proptest::prelude::*;
-use zeroize::Zeroizing;
 
 use super::*;
 
@@ -7,7 +6,7 @@ impl Template {
     fn render(
         &self,
         mut value: impl FnMut(&Placeholder) -> Value,
-    ) -> Result<Zeroizing<Vec<u8>>, (&Placeholder, FilterError)> {
+    ) -> Result<Vec<u8>, (&Placeholder, FilterError)> {
         let inserted = self
             .placeholders()
             .map(|found| Inserted::new(value(found), &found.filters).map_err(|error| (found, error)));
@@ -19,14 +18,14 @@ use quartermaster_mesh_proto::value::Json;
 use crate::template::Value;
 
 fn value(text: &str) -> Value {
-    Value::bytes(Zeroizing::new(text.as_bytes().to_vec()))
+    Value::bytes(text.as_bytes().to_vec())
 }
 
 /// Fills every placeholder with `<kind:name>`.
 fn shown(template: &str) -> String {
     let template = Template::parse(template.as_bytes(), false).unwrap();
     let rendered = template.render(|found| value(&format!("<{}:{}>", found.kind, found.name))).unwrap();
-    String::from_utf8(rendered.to_vec()).unwrap()
+    String::from_utf8(rendered).unwrap()
 }
 
 #[track_caller]
@@ -110,7 +109,7 @@ fn filtered(placeholder: &str, value: &Value) -> Result<String, String> {
     let template = Template::parse(placeholder.as_bytes(), true).map_err(|error| error.to_string())?;
     let rendered = template.render(|_| value.clone());
     let rendered = rendered.map_err(|(found, error)| format!("{}: {error}", found.name))?;
-    Ok(String::from_utf8(rendered.to_vec()).unwrap())
+    Ok(String::from_utf8(rendered).unwrap())
 }
 
 #[test]
@@ -134,7 +133,7 @@ fn a_filter_that_cannot_names_the_key_and_not_the_value() {
     let cannot = "a: the value contains a character that is not allowed here (CR, LF or NUL)".to_owned();
     assert_eq!(filtered("${secret:a|line}", &value("x\ny")), Err(cannot.clone()));
     assert_eq!(filtered("${secret:a|shell}", &value("x\0y")), Err(cannot));
-    let bytes = Value::bytes(Zeroizing::new(b"\xff".to_vec()));
+    let bytes = Value::bytes(b"\xff".to_vec());
     assert_eq!(filtered("${secret:a|json}", &bytes), Err("a: the value is not UTF-8".to_owned()));
     assert_eq!(
         filtered("\n${secret:a|jsn}", &bytes),

@@ -8,7 +8,6 @@ use tokio::{
     net::UnixListener,
     task::JoinHandle,
 };
-use zeroize::Zeroizing;
 
 use super::*;
 
@@ -48,12 +47,12 @@ impl FakeEngine {
         let request = self.request().await;
         self.reply(request.id, Body::Written(Written::default())).await;
         let Op::Write(write) = request.op else { panic!("a write") };
-        (write.module, write.files[0].content.to_vec())
+        (write.module, write.files[0].content.clone())
     }
 }
 
 fn write(module: &str) -> Write {
-    let content = Zeroizing::new(b"a\0b".to_vec());
+    let content = b"a\0b".to_vec();
     let file = RenderedFile {
         path: "/a".to_owned(),
         sha256: Digest::of(&content).hex(),
@@ -198,7 +197,7 @@ async fn a_request_that_is_longer_than_the_sockets_buffers_goes_through() {
     let (client, socket) = start(&dir).await;
     let engine = start_engine(&socket, |mut engine| async move { engine.serve().await.1.len() });
     let mut long = write("forge");
-    long.files[0].content = Zeroizing::new(vec![7; 4 * 1024 * 1024]);
+    long.files[0].content = vec![7; 4 * 1024 * 1024];
     assert!(matches!(client.write(long).await, EngineReply::Written(_)));
     assert_eq!(engine.await.unwrap(), 4 * 1024 * 1024);
 }

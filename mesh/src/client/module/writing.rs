@@ -14,7 +14,6 @@ use quartermaster_mesh_proto::report::{
     Action, FileReport, MissingReason, Program, ProgramReport, ProgramResult,
 };
 use quartermaster_mesh_render::check::{ContentSource, Meaning, PreparedFile, Want};
-use zeroize::Zeroizing;
 
 use super::Blocked;
 use crate::client::engine::EngineReply;
@@ -29,7 +28,7 @@ const MAX_SHOWN: usize = 700;
 /// A file whose template was filled with values.
 pub(super) struct RenderedContent {
     pub path: String,
-    pub content: Zeroizing<Vec<u8>>,
+    pub content: Vec<u8>,
     /// True if the content includes a secret.
     pub sensitive: bool,
     /// The names of its secrets in the vault.
@@ -37,7 +36,7 @@ pub(super) struct RenderedContent {
 }
 
 impl RenderedContent {
-    pub(super) fn new(file: &PreparedFile, content: Zeroizing<Vec<u8>>) -> Self {
+    pub(super) fn new(file: &PreparedFile, content: Vec<u8>) -> Self {
         let name = |want: &Want| if let Want::Vault(name) = want { Some(name.to_string()) } else { None };
         let secrets: BTreeSet<_> = match &file.rendered {
             ContentSource::Value(want) => name(want).into_iter().collect(),

@@ -1,6 +1,5 @@
 use quartermaster_kit::time::WallClock;
 use quartermaster_mesh_render::template::Value;
-use zeroize::Zeroizing;
 
 use super::*;
 
@@ -67,7 +66,7 @@ impl TestRequests {
     }
 
     fn value(&mut self, value: &str, version: u64) {
-        self.answer(VaultReply::Value(Value::bytes(Zeroizing::new(value.as_bytes().to_vec())), version));
+        self.answer(VaultReply::Value(Value::bytes(value.as_bytes().to_vec()), version));
     }
 
     fn changed(&mut self, version: u64) {
@@ -271,7 +270,7 @@ fn what_nobody_wanted_for_a_while_is_asked_for_again_before_it_serves() {
 fn what_nobody_wanted_for_a_while_serves_where_the_vault_has_nothing_better() {
     for (answer, told) in [
         (VaultReply::NoReply, "own/forge/a=x"),
-        (VaultReply::Value(Value::bytes(Zeroizing::new(b"older".to_vec())), 2), "own/forge/a=x"),
+        (VaultReply::Value(Value::bytes(b"older".to_vec()), 2), "own/forge/a=x"),
         (VaultReply::Absent, "own/forge/a absent"),
     ] {
         let mut drive = TestRequests::new(&[A]);
@@ -302,7 +301,7 @@ fn a_vault_that_was_set_back_is_asked_again_where_nothing_is_held() {
     drive.want(&[A], 2);
     drive.asked.clear();
     drive.told.clear();
-    drive.answer(VaultReply::Value(Value::bytes(Zeroizing::new(b"older".to_vec())), 2));
+    drive.answer(VaultReply::Value(Value::bytes(b"older".to_vec()), 2));
     assert_eq!(drive.told, ["own/forge/a outdated"], "the older value is not used");
     drive.pass(Duration::from_mins(10));
     assert!(!drive.asked.is_empty(), "and it is asked for again");

@@ -11,7 +11,6 @@ use quartermaster_common::durable;
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use quartermaster_mesh_proto::plan::Digest;
 use quartermaster_mesh_proto::vault::BOX_OVERHEAD;
-use zeroize::Zeroizing;
 
 use super::DatabaseStore;
 use super::large::CHUNK_BYTES;
@@ -43,11 +42,7 @@ impl DatabaseStore {
 }
 
 /// Passes the saved edit of a path to `output`, chunk by chunk. Returns false if there is none.
-pub(crate) fn read_edit(
-    database: &Path,
-    path: &str,
-    mut output: impl FnMut(Zeroizing<Vec<u8>>),
-) -> io::Result<bool> {
+pub(crate) fn read_edit(database: &Path, path: &str, mut output: impl FnMut(Vec<u8>)) -> io::Result<bool> {
     let copy = match File::open(copy_of(database, path)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         opened => opened?,

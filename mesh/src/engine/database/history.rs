@@ -14,7 +14,6 @@ use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use quartermaster_mesh_proto::plan::{Digest, OnChange, WriteMode};
 use redb::TableDefinition;
 use serde::{Deserialize, Serialize};
-use zeroize::Zeroizing;
 
 use super::taken::TakenKey;
 use super::{
@@ -89,14 +88,14 @@ pub(crate) enum Original {
 /// The content and attributes of a file.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct FileState {
-    pub content: Zeroizing<Vec<u8>>,
+    pub content: Vec<u8>,
     pub attributes: FileAttributes,
     /// For a file that is too large for memory: its SHA-256, which names its copy. `content` is then empty.
     pub large: Option<String>,
 }
 
 impl FileState {
-    pub(crate) const fn new(content: Zeroizing<Vec<u8>>, attributes: FileAttributes) -> Self {
+    pub(crate) const fn new(content: Vec<u8>, attributes: FileAttributes) -> Self {
         Self { content, attributes, large: None }
     }
 
@@ -317,7 +316,7 @@ impl DatabaseStore {
         Ok(STANDARD.encode(sealed).into())
     }
 
-    fn unseal(&self, sealed: &SealedBytes) -> Result<Zeroizing<Vec<u8>>, FileFailure> {
+    fn unseal(&self, sealed: &SealedBytes) -> Result<Vec<u8>, FileFailure> {
         let sealed = STANDARD.decode(sealed.0.as_bytes()).map_err(|_| damaged())?;
         TakenKey::beside(&self.path).open_bytes(&sealed).map_err(|error| {
             let reason = format!(

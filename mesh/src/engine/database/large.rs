@@ -15,7 +15,6 @@ use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use quartermaster_mesh_proto::vault::BOX_OVERHEAD;
 use sha2::{Digest as _, Sha256};
 use tempfile::NamedTempFile;
-use zeroize::Zeroizing;
 
 use super::taken::TakenKey;
 use super::{DatabaseStore, EarlierFile, FileState};
@@ -37,7 +36,7 @@ impl DatabaseStore {
         }
 
         let sha256 = self.copy_large(&file.into_file()).map_err(|error| self.copy_failure(&error))?;
-        Ok(FileState { content: Zeroizing::default(), attributes, large: Some(sha256) })
+        Ok(FileState { content: Vec::new(), attributes, large: Some(sha256) })
     }
 
     fn copy_failure(&self, error: &io::Error) -> FileFailure {

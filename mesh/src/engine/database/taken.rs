@@ -12,7 +12,6 @@ use quartermaster_common::file::{SMALL_FILE, read_bytes};
 use quartermaster_kit::json::to_secret_bytes;
 use quartermaster_mesh_render::managed::Taken;
 use redb::TableDefinition;
-use zeroize::Zeroizing;
 
 use super::DatabaseError;
 use crate::sealed::{BoxKey, seal};
@@ -65,7 +64,7 @@ impl TakenKey {
         sealed.map_err(|source| DatabaseError::File { path: self.path.display().to_string(), source })
     }
 
-    pub(crate) fn open_bytes(&mut self, sealed: &[u8]) -> io::Result<Zeroizing<Vec<u8>>> {
+    pub(crate) fn open_bytes(&mut self, sealed: &[u8]) -> io::Result<Vec<u8>> {
         self.get()?.open(sealed).map_err(io::Error::other)
     }
 

@@ -12,7 +12,6 @@ use rustix::fs::{self, AtFlags};
 use rustix::io::Errno;
 use rustix::process::{getegid, geteuid};
 use sha2::{Digest as _, Sha256};
-use zeroize::Zeroizing;
 
 use super::file::temporary_name;
 use super::folder::system_error;
@@ -120,10 +119,9 @@ fn unreadable(path: &FilePath, error: &io::Error) -> FileFailure {
 }
 
 /// Reads a file in chunks of `size` bytes. Only the last one can be shorter.
-pub(crate) fn chunks(source: &File, size: usize) -> impl Iterator<Item = io::Result<Zeroizing<Vec<u8>>>> {
+pub(crate) fn chunks(source: &File, size: usize) -> impl Iterator<Item = io::Result<Vec<u8>>> {
     std::iter::from_fn(move || {
-        // With a spare byte, the buffer doesn't grow and leave copies of secrets in memory.
-        let mut chunk = Zeroizing::new(Vec::with_capacity(size + 1));
+        let mut chunk = Vec::with_capacity(size);
         match source.take(size as u64).read_to_end(&mut chunk) {
             Ok(0) => None,
             Ok(_) => Some(Ok(chunk)),

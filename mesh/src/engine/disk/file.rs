@@ -11,7 +11,6 @@ use std::sync::Arc;
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use rustix::fs::{self, AtFlags, CWD, Dir, FileType, Gid, IFlags, Mode, OFlags, Uid};
 use rustix::io::Errno;
-use zeroize::Zeroizing;
 
 use super::candidates::is_candidate_folder;
 use super::folder::system_error;
@@ -94,15 +93,14 @@ impl ExistingFile {
     ///
     /// # Errors
     /// [`FileCode::Io`] if it is larger than `MAX_FILE_BYTES` or can't be read.
-    pub(crate) fn read(self, name: &str) -> Result<Zeroizing<Vec<u8>>, FileFailure> {
+    pub(crate) fn read(self, name: &str) -> Result<Vec<u8>, FileFailure> {
         let too_large =
             || FileFailure::new(FileCode::Io, format!("{name} is larger than {MAX_FILE_BYTES} bytes"));
         if self.is_too_large() {
             return Err(too_large());
         }
 
-        // Reserve one extra byte, so that the buffer doesn't grow and leave copies of secrets in memory.
-        let mut content = Zeroizing::new(Vec::with_capacity(usize::try_from(self.size).unwrap_or(0) + 1));
+        let mut content = Vec::with_capacity(usize::try_from(self.size).unwrap_or(0));
         let limit = MAX_FILE_BYTES as u64 + 1;
         std::fs::File::from(self.fd)
             .take(limit)

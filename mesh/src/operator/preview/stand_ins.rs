@@ -225,7 +225,7 @@ impl Attempt<'_> {
     }
 
     fn add_secret(&mut self, want: Want, name: &str) {
-        let value = Value::bytes(self.token(format!("secret:{name}")).into_bytes().into());
+        let value = Value::bytes(self.token(format!("secret:{name}")).into_bytes());
         self.found.insert(want, ValueState::Here(StoredValue::Secret(value)));
     }
 
@@ -273,7 +273,7 @@ impl Attempt<'_> {
                 if self.unknown.is_empty() {
                     check_merge(source, write, &content)?;
                 }
-                Ok(content.to_vec())
+                Ok(content)
             }),
         };
 

@@ -27,12 +27,12 @@ fn edit(request: &Json) -> Result<Json, ManagedError> {
         ours.is_changed = !last.is_empty();
         last = bytes(fragment);
         let merged = merge(&managed, "m", Some(&text), &last, &ours)?;
-        (text, ours) = (merged.content.to_vec(), merged.ours);
+        (text, ours) = (merged.content, merged.ours);
     }
     ours.is_changed = false;
     // An error from here on is a fault, not a refusal.
     let shown = |result: Result<_, ManagedError>| {
-        result.map_or_else(|error| error.to_string(), |text: zeroize::Zeroizing<Vec<u8>>| latin(&text))
+        result.map_or_else(|error| error.to_string(), |text: Vec<u8>| latin(&text))
     };
     let again = shown(merge(&managed, "m", Some(&text), &last, &ours).map(|again| again.content));
     Ok(

@@ -28,7 +28,7 @@ fn rendered(rules: Rules, template: &str) -> Result<String, JinjaError> {
     let parsed = parsed(rules, template)?;
     let content = parsed.render(&[])?;
     parsed.split(&[], &content)?;
-    Ok(String::from_utf8(content.to_vec()).unwrap())
+    Ok(String::from_utf8(content).unwrap())
 }
 
 /// The error must have these words, and the line of the template.

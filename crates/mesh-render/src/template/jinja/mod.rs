@@ -28,7 +28,6 @@ use minijinja::value::ValueKind;
 use minijinja::{Error, ErrorKind, Value as JinjaValue};
 use parking_lot::Mutex;
 use quartermaster_mesh_proto::Kind;
-use zeroize::Zeroizing;
 
 use self::budget::{Budget, count_visits, reason};
 use super::{Inserted, Placeholder, Template, TemplatePart, Value, ValueFilter, json_string};
@@ -165,9 +164,9 @@ impl JinjaTemplate {
     }
 
     /// Runs the template with one value for each reference.
-    pub fn render(&self, values: &[Value]) -> Result<Zeroizing<Vec<u8>>, JinjaError> {
+    pub fn render(&self, values: &[Value]) -> Result<Vec<u8>, JinjaError> {
         let (text, _) = self.run(values, JinjaRun::default())?;
-        Ok(text.into_bytes().into())
+        Ok(text.into_bytes())
     }
 
     /// Runs it again, and splits `content`, the result of `render`, into its text and its outputs.
@@ -389,9 +388,9 @@ fn to_stored(value: &JinjaValue) -> Result<Value, Error> {
             json.as_bytes()
         }
     };
-    Ok(Value { is_json: !json.is_empty(), ..Value::bytes(bytes.to_vec().into()) })
+    Ok(Value { is_json: !json.is_empty(), ..Value::bytes(bytes.to_vec()) })
 }
 
 fn text_value(text: &str) -> Value {
-    Value::bytes(text.as_bytes().to_vec().into())
+    Value::bytes(text.as_bytes().to_vec())
 }

@@ -218,7 +218,7 @@ impl ModuleDriver {
     }
 
     pub(super) async fn secret(&mut self, name: &str, value: &str) {
-        let value = Value::bytes(Zeroizing::new(value.as_bytes().to_vec()));
+        let value = Value::bytes(value.as_bytes().to_vec());
         let version = self.version + 1;
         self.vault(name, VaultReply::Value(value, version)).await;
     }

@@ -338,7 +338,7 @@ fn environment<'s>(run: &Arc<Mutex<JinjaRun>>) -> Environment<'s> {
     environment.add_filter("b64decode", |text: &str| {
         let bytes = base64::Engine::decode(&base64::engine::general_purpose::STANDARD, text.trim())
             .map_err(|_| refuse("a value is not base64"))?;
-        Ok::<_, Error>(from_stored(&Value::bytes(bytes.into()), false))
+        Ok::<_, Error>(from_stored(&Value::bytes(bytes), false))
     });
 
     let shared = Arc::clone(run);
