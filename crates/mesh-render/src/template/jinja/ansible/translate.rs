@@ -17,7 +17,7 @@ use minijinja::machinery::{Span, parse};
 use minijinja::syntax::SyntaxConfig;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_mesh_proto::Kind;
-use quartermaster_mesh_proto::scalar::has_jinja;
+use quartermaster_mesh_proto::value::has_jinja;
 
 use super::expression::constant_value;
 use super::{Program, Unit, source};
@@ -83,7 +83,7 @@ impl JinjaTemplate {
         // A first line that begins with `#jinja2:` has options for the syntax.
         let header = source::split_header(text);
         let (options, body) = header.unwrap_or(("", text));
-        let syntax = source::syntax(options).map_err(|what| JinjaError::new(1, what))?;
+        let syntax = source::syntax(options)?;
 
         let mut found = Findings::default();
         name.clone_into(&mut found.program.main);
