@@ -1,6 +1,6 @@
 //! A 64-bit digest, for detecting that something has changed without keeping a copy of it.
 //!
-//! Snapshots, preflight checks and the rollout use it for settings, facts, tokens and keys. Digests are stored and
+//! Snapshots, preflight checks and the tracker use it for settings, facts, tokens and keys. Digests are stored and
 //! compared across releases, so the algorithm must not change.
 
 /// The first eight bytes of the SHA-256 digest, as a big-endian number.

@@ -9,7 +9,7 @@
 //! ```text
 //! Supervisor ─┬─ JournalKeeper
 //!           ├─ BrokerLink
-//!           ├─ ClaimKeeper, the tasks `election`, `service` and `rollout`
+//!           ├─ ClaimKeeper, the tasks `election`, `service` and `tracker`
 //!           ├─ MetricsKeeper, VaultKeeper
 //!           ├─ HelperRunner ── child process
 //!           ├─ ProviderRunner ── child processes

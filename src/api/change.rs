@@ -242,7 +242,7 @@ impl ApiContext {
     /// Waits for the journal, and returns whether its disk has failed, so that a restart would lose a change of the
     /// servers' records. A cluster has its records in a bucket.
     pub(super) async fn would_lose_records(&self) -> bool {
-        !self.rollout.records.is_shared() && self.is_journal_failing().await
+        !self.tracker.records.is_shared() && self.is_journal_failing().await
     }
 
     /// Waits for the journal, and returns whether its disk has failed or doesn't respond.

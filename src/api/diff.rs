@@ -2,7 +2,7 @@
 //! they would get now. `snapshots` returns the encrypted inputs of those checks, for commands that run them locally
 //! (`diff --rules`, `helper test`).
 //!
-//! `rollout.outlook` runs the checks and keeps their results. `hosts --outdated` and `reprovision` also use the
+//! `tracker.outlook` runs the checks and keeps their results. `hosts --outdated` and `reprovision` also use the
 //! selection of servers in this file. Responses come in pages, so that each fits into a NATS message and arrives
 //! before its timeout.
 
@@ -172,9 +172,9 @@ impl Selection {
     /// Selects among the servers that have been configured. Without patterns, it selects all of them.
     async fn of_configured(api: &ApiContext, patterns: &[String]) -> Result<Self, ApiError> {
         // Just after a start, the servers that other instances have configured may not have been read yet.
-        api.rollout.records.wait_until_read().await.map_err(ApiError::not_now)?;
+        api.tracker.records.wait_until_read().await.map_err(ApiError::not_now)?;
 
-        let known = api.rollout.forecaster.servers();
+        let known = api.tracker.forecaster.servers();
         if patterns.is_empty() { Ok(known.into()) } else { Self::among(&known, patterns) }
     }
 
@@ -202,7 +202,7 @@ pub(super) fn json_size(value: &impl Serialize) -> usize {
 }
 
 async fn diff(api: Arc<ApiContext>, request: DiffRequest) -> Result<DiffPage, ApiError> {
-    let rollout = &api.rollout;
+    let tracker = &api.tracker;
     let selection = Selection::of_configured(&api, &request.names).await?;
     let unapplied = api.unapplied().await;
     let since_ms = Some(quartermaster_common::clock::unix_ms() - 1);
@@ -211,16 +211,16 @@ async fn diff(api: Arc<ApiContext>, request: DiffRequest) -> Result<DiffPage, Ap
 
     let fetched = if selection.hosts.len() <= MAX_FETCHED { hosts.as_slice() } else { &[] };
     tokio::join!(
-        api.rollout.renewal.recheck_authorization(&hosts, ANSWERS_WITHIN),
-        api.rollout.forecaster.fetch_facts(fetched)
+        api.tracker.renewal.recheck_authorization(&hosts, ANSWERS_WITHIN),
+        api.tracker.forecaster.fetch_facts(fetched)
     );
     let warns_of_stored_facts = !fetched.is_empty() && !request.names.is_empty();
 
     // `done` is the number of servers, from the first on, whose preflight check has finished in time.
-    let mut done = rollout.forecaster.refresh(&hosts, PREFLIGHT_BUDGET).await;
+    let mut done = tracker.forecaster.refresh(&hosts, PREFLIGHT_BUDGET).await;
     if done == 0 {
         hosts.truncate(SLOW_PAGE);
-        done = rollout.forecaster.refresh(&hosts, SLOW_PAGE_WITHIN).await;
+        done = tracker.forecaster.refresh(&hosts, SLOW_PAGE_WITHIN).await;
     }
     if done == 0 && !hosts.is_empty() {
         return Err(ApiError::Busy);
@@ -228,21 +228,21 @@ async fn diff(api: Arc<ApiContext>, request: DiffRequest) -> Result<DiffPage, Ap
     hosts.truncate(done);
 
     // Halve the page until it fits into a message.
-    let mut groups = rollout.forecaster.groups(&hosts, usize::MAX);
+    let mut groups = tracker.forecaster.groups(&hosts, usize::MAX);
     while hosts.len() > 1 && json_size(&groups) > MAX_PAGE_BYTES {
         hosts.truncate(hosts.len() / 2);
-        groups = rollout.forecaster.groups(&hosts, usize::MAX);
+        groups = tracker.forecaster.groups(&hosts, usize::MAX);
     }
 
-    let mut warnings = [(api.warnings)(), api.rollout.forecaster.policy_warnings(&hosts)].concat();
+    let mut warnings = [(api.warnings)(), api.tracker.forecaster.policy_warnings(&hosts)].concat();
     if warns_of_stored_facts {
-        warnings.extend(api.rollout.forecaster.stored_facts_warnings(&hosts));
+        warnings.extend(api.tracker.forecaster.stored_facts_warnings(&hosts));
     }
 
     Ok(DiffPage {
         instance: api.instance.clone(),
-        is_responsible: rollout.records.is_responsible(),
-        is_partial: rollout.view().is_partial,
+        is_responsible: tracker.records.is_responsible(),
+        is_partial: tracker.view().is_partial,
         total: selection.hosts.len(),
         next: selection.next(hosts.last()),
         missing: selection.missing,
@@ -261,7 +261,7 @@ async fn snapshots(api: Arc<ApiContext>, request: SnapshotsRequest) -> Result<Sn
         name: name.clone(),
         snapshot,
         binding: api
-            .rollout
+            .tracker
             .records
             .admissions()
             .map(|admissions| admissions.binding(name))
@@ -276,14 +276,14 @@ async fn snapshots(api: Arc<ApiContext>, request: SnapshotsRequest) -> Result<Sn
 
     if let Some(name) = &request.name {
         let name = super::operations::identity(name)?;
-        page.hosts.push(entry(&name, api.rollout.latest_snapshot(&name).await.map_err(unreadable)?));
+        page.hosts.push(entry(&name, api.tracker.latest_snapshot(&name).await.map_err(unreadable)?));
         return Ok(page);
     }
 
     let selection = Selection::of_configured(&api, &request.names).await?;
     let mut size = 0;
     for name in selection.after(request.after.as_deref()) {
-        let host = entry(name, api.rollout.snapshot(name).await.map_err(unreadable)?);
+        let host = entry(name, api.tracker.snapshot(name).await.map_err(unreadable)?);
         size += json_size(&host);
         page.hosts.push(host);
         // In a cluster, the facts of each server may need a request to JetStream.
@@ -299,7 +299,7 @@ async fn snapshots(api: Arc<ApiContext>, request: SnapshotsRequest) -> Result<Sn
 /// The servers whose configuration would change if they were reprovisioned now. Fails if the checks don't finish
 /// within `timeout`, because a partial list would be mistaken for the whole.
 pub(super) async fn outdated(api: &ApiContext, timeout: Duration) -> Result<BTreeSet<Identity>, ApiError> {
-    let forecast = &api.rollout.forecaster;
+    let forecast = &api.tracker.forecaster;
     let all = Selection::of_configured(api, &[]).await?.hosts;
 
     let left = forecast.catch_up(&all, timeout).await;
@@ -312,7 +312,7 @@ pub(super) async fn outdated(api: &ApiContext, timeout: Duration) -> Result<BTre
     if outdated.is_empty() {
         require_applied(api).await?;
         for (reason, why) in UNCOMPARED.into_iter().chain([WITHOUT_DRY_RUNS]) {
-            if !api.rollout.forecaster.with_reason(reason).is_empty() {
+            if !api.tracker.forecaster.with_reason(reason).is_empty() {
                 return Err(drift_unknown_error(&format!("{why}; see `quartermaster diff`")));
             }
         }

@@ -110,7 +110,7 @@ pub(super) async fn forget(
     // another instance without listing them, and would otherwise take them over later. A running server is only
     // selected by the most serious reason from its preflight check, under which `diff` lists it.
     let reason = cause.as_deref().and_then(PreflightReason::from_name);
-    let listed = reason.map(|reason| api.rollout.forecaster.listed_under(reason)).unwrap_or_default();
+    let listed = reason.map(|reason| api.tracker.forecaster.listed_under(reason)).unwrap_or_default();
     let query = HostQuery { state, cause, checked_with_cause: Arc::new(listed), ..named };
     let effect = if dry_run { preview_all(&api, query).await? } else { forget_all(&api, query).await? };
 
@@ -146,15 +146,15 @@ async fn forget_one(api: &ApiContext, host: Identity) -> Result<ChangeEffect, Ap
 
 /// The names of this server that forgetting it frees.
 fn protected_names(api: &ApiContext, host: &Identity) -> Vec<Identity> {
-    let Some(admissions) = api.rollout.records.admissions() else { return Vec::new() };
-    let names = std::iter::once(host.clone()).chain(api.rollout.alias(host));
+    let Some(admissions) = api.tracker.records.admissions() else { return Vec::new() };
+    let names = std::iter::once(host.clone()).chain(api.tracker.alias(host));
     names.filter(|name| admissions.can_free(name)).collect()
 }
 
 /// Frees these names of a server, unless it still has a record. Returns whether any was freed.
 async fn free_names(api: &ApiContext, host: &Identity, names: Vec<Identity>) -> Result<bool, ApiError> {
-    let has_record = api.rollout.records.state(host).is_some() || api.rollout.alias(host).is_some();
-    let Some(admissions) = api.rollout.records.admissions().filter(|_| !has_record) else { return Ok(false) };
+    let has_record = api.tracker.records.state(host).is_some() || api.tracker.alias(host).is_some();
+    let Some(admissions) = api.tracker.records.admissions().filter(|_| !has_record) else { return Ok(false) };
 
     let mut is_freed = false;
     for name in names {
@@ -199,7 +199,7 @@ async fn protected_among(
 ) -> Result<Vec<(Identity, Vec<Identity>)>, ApiError> {
     let mut protected = Vec::new();
     query.most = FLEET_PAGE;
-    while api.rollout.records.admissions().is_some() {
+    while api.tracker.records.admissions().is_some() {
         let HostPage { hosts, next, .. } = api.fleet.hosts(query.clone()).await?;
         for host in hosts
             .into_iter()

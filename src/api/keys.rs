@@ -85,18 +85,18 @@ pub(crate) struct HoldersPage {
 }
 
 async fn keys(api: Arc<ApiContext>, _: NoFields) -> Result<KeysReport, ApiError> {
-    let rollout = &api.rollout;
-    let own = rollout.own_keys().await;
+    let tracker = &api.tracker;
+    let own = tracker.own_keys().await;
 
     Ok(KeysReport {
         instance: api.instance.clone(),
-        is_responsible: rollout.records.is_responsible(),
+        is_responsible: tracker.records.is_responsible(),
         // A server with an old key could be overlooked before the first fleet scan has finished, or if other
         // instances don't share their records.
-        knows_all_hosts: rollout.forecaster.summary().has_fleet_scan && !rollout.view().is_partial,
+        knows_all_hosts: tracker.forecaster.summary().has_fleet_scan && !tracker.view().is_partial,
         missing: (api.cluster)().missing,
         waiting: waiting_without_new_token(&api, &own).await?,
-        network_brokers: rollout.further_monitored_brokers(),
+        network_brokers: tracker.further_monitored_brokers(),
         own,
     })
 }
@@ -113,7 +113,7 @@ async fn waiting_without_new_token(api: &ApiContext, own: &InstanceKeys) -> Resu
         let query = HostQuery { any_of: Some(IN_PROVISIONING_MODE), after, ..HostQuery::default() };
         let page = api.fleet.hosts(query).await?;
         for host in page.hosts {
-            if api.rollout.latest_token(&host.identity) != own.keys.token {
+            if api.tracker.latest_token(&host.identity) != own.keys.token {
                 names.push(host.identity.to_string());
             }
         }
@@ -129,17 +129,17 @@ async fn holders(api: Arc<ApiContext>, request: HoldersRequest) -> Result<Holder
     let after = request.after.as_deref().map(Identity::parse).transpose();
     let mut after = after.or_else(|error| bad("/after", error.to_string()))?;
     // Just after a start, the servers that other instances have configured may not have been read yet.
-    api.rollout.records.wait_until_read().await.map_err(ApiError::not_now)?;
+    api.tracker.records.wait_until_read().await.map_err(ApiError::not_now)?;
 
     if request.fresh {
-        let counted = api.rollout.count_running().await;
+        let counted = api.tracker.count_running().await;
         counted.map_err(|why| ApiError::not_now(format!("unable to scan the fleet: {why}")))?;
     }
 
     let began = Instant::now();
     let mut page = HoldersPage { instance: api.instance.clone(), hosts: Vec::new(), next: None };
     let mut size = 0;
-    while let Some((name, host)) = api.rollout.next_host_keys(after.as_ref()) {
+    while let Some((name, host)) = api.tracker.next_host_keys(after.as_ref()) {
         size += json_size(&host);
         page.hosts.push(host);
         if size > MAX_PAGE_BYTES || began.elapsed() > PAGE_WITHIN {

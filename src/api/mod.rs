@@ -37,7 +37,7 @@ use quartermaster_actors::control::ControlHandle;
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::model::HostState;
 use quartermaster_actors::scheduler::{HostQuery, SchedulerHandle};
-use quartermaster_actors::servers::Rollout;
+use quartermaster_actors::servers::ServerTracker;
 use quartermaster_common::supervise::{AskError, SendRefused, SupervisorHandle};
 use serde_json::Value;
 use tokio::sync::Mutex;
@@ -88,7 +88,7 @@ pub struct ApiContext {
     /// The history of each server's attempts.
     pub journal: JournalHandle,
     /// Limits how many servers are changed at once, and renews their credentials.
-    pub rollout: Arc<Rollout>,
+    pub tracker: Arc<ServerTracker>,
     /// Starts a discovery, the broadcast that finds servers in provisioning mode.
     pub start_discovery: Arc<dyn Fn() -> Result<(), SendRefused> + Send + Sync>,
     /// Returns the current state of the provisioning connection to the broker.
@@ -126,7 +126,7 @@ impl ApiContext {
     pub fn ready(&self) -> ReadyView {
         let mut view =
             report::readiness(&self.health(), &self.control.state(), &(self.link)().state, (self.cluster)());
-        view.reasons.extend(self.rollout.obstacles());
+        view.reasons.extend(self.tracker.obstacles());
         view.ready &= view.reasons.is_empty();
         view
     }
@@ -150,14 +150,14 @@ impl ApiContext {
 
     /// The status, taken from published snapshots without waiting for an actor.
     pub fn status(&self) -> StatusReport {
-        let Self { fleet, rollout, link, cluster, supervisor, warnings, started, .. } = self;
+        let Self { fleet, tracker, link, cluster, supervisor, warnings, started, .. } = self;
         let cluster = cluster();
 
         // The report's `warnings` has every message. Those that are also in `advice` don't mean that something is
         // wrong now. `findings` are the problems with the connections to brokers and to other instances, and with
         // changed files.
-        let mut faults = [warnings(), rollout.warnings()].concat();
-        let mut advice = [(self.advice)(), rollout.advice()].concat();
+        let mut faults = [warnings(), tracker.warnings()].concat();
+        let mut advice = [(self.advice)(), tracker.advice()].concat();
         let mut problems = cluster.problems;
         // A gap means that the broker doesn't deliver our requests, or that some peers don't answer.
         problems.extend(self.peers.as_ref().and_then(|peers| peers.gap()));
@@ -180,9 +180,9 @@ impl ApiContext {
             problems,
             missing: cluster.missing,
             deferral: None,
-            clock_skews: self.rollout.clock_skews(),
-            rollout: rollout.view(),
-            forecast: Some(rollout.forecaster.summary()),
+            clock_skews: self.tracker.clock_skews(),
+            tracker: tracker.view(),
+            forecast: Some(tracker.forecaster.summary()),
             run_state: run_state_view(&self.control.state()),
             link: report::link_view(link()),
             election: cluster.election,

@@ -167,7 +167,7 @@ impl ApiContext {
         let needs_all = selects_all_spellings(operation.name, fields);
         // A server's page is refreshed all the time, and this saves a search through all servers.
         let has_record = |name: &String| {
-            Identity::parse(name).is_ok_and(|name| self.rollout.records.state(&name).is_some())
+            Identity::parse(name).is_ok_and(|name| self.tracker.records.state(&name).is_some())
         };
         if !needs_all && names.iter().all(has_record) {
             return Ok(());

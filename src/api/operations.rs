@@ -5,7 +5,7 @@
 //! documentation and the button in the web UI are generated from the row, so they always agree.
 //!
 //! The functions reach the instance through `ApiContext`. Its `fleet` has the servers in provisioning mode, and its
-//! `rollout` has those that were provisioned.
+//! `tracker` has those that were provisioned.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
@@ -341,7 +341,7 @@ fn with_conditions(api: &ApiContext, query: HostQuery) -> HostQuery {
         |cause: &&str| CONDITION_REASONS.contains(cause) || PreflightReason::from_name(cause).is_some();
     let Some(reason) = query.cause.as_deref().filter(is_of_condition) else { return query };
 
-    let checked_with_cause = Arc::new(api.rollout.forecaster.with_condition(reason));
+    let checked_with_cause = Arc::new(api.tracker.forecaster.with_condition(reason));
     HostQuery { checked_with_cause, ..query }
 }
 
@@ -372,7 +372,7 @@ async fn status(api: Arc<ApiContext>, _: NoFields) -> Result<StatusReply, ApiErr
     let (overview, deferral, _) = tokio::join!(
         tokio::time::timeout(OVERVIEW_LIMIT, api.fleet.overview()),
         tokio::time::timeout(OVERVIEW_LIMIT, api.deferral()),
-        api.rollout.forecaster.catch_up(&none, OVERVIEW_LIMIT),
+        api.tracker.forecaster.catch_up(&none, OVERVIEW_LIMIT),
     );
 
     let mut overview = overview.ok().and_then(Result::ok);
@@ -418,7 +418,7 @@ async fn hosts(api: Arc<ApiContext>, mut query: HostQuery) -> Result<HostsReport
         page,
         removed,
         spellings,
-        has_rules: api.rollout.has_rules(),
+        has_rules: api.tracker.has_rules(),
     })
 }
 
@@ -447,8 +447,8 @@ async fn host(api: Arc<ApiContext>, HostName { name }: HostName) -> Result<HostR
     }
 
     let details = api.journal.details(&identity);
-    let preflight = api.rollout.forecaster.of(&identity);
-    let (proven_key, protection) = api.rollout.protection_of(&identity);
+    let preflight = api.tracker.forecaster.of(&identity);
+    let (proven_key, protection) = api.tracker.protection_of(&identity);
     Ok(HostReport {
         instance: api.instance.clone(),
         host: name,
@@ -458,11 +458,11 @@ async fn host(api: Arc<ApiContext>, HostName { name }: HostName) -> Result<HostR
         history,
         details,
         preflight,
-        conditions: api.rollout.forecaster.conditions(&identity),
+        conditions: api.tracker.forecaster.conditions(&identity),
         proven_key,
         protection,
-        clock_skew: api.rollout.clock_skew_of(&identity),
-        has_rules: api.rollout.has_rules(),
+        clock_skew: api.tracker.clock_skew_of(&identity),
+        has_rules: api.tracker.has_rules(),
     })
 }
 
@@ -495,7 +495,7 @@ async fn retry(api: Arc<ApiContext>, request: RetryRequest, _: Reason) -> Result
         (Some(name), None) => retry_host(&api, name).await,
         (None, Some(cause)) if !cause.is_empty() => {
             check_cause(Some(&cause), &[])?;
-            api.rollout.reload_providers();
+            api.tracker.reload_providers();
             let retried = api.fleet.retry_cause(&cause).await?;
 
             let is_of_running = retried.hosts == 0 && PreflightReason::from_name(&cause).is_some();
@@ -525,7 +525,7 @@ async fn retry_host(api: &ApiContext, name: String) -> Result<ChangeEffect, ApiE
 
     // A server in service that the fleet actor still tracks is retried anyway, because it may have returned to
     // provisioning mode unnoticed.
-    api.rollout.reload_providers();
+    api.tracker.reload_providers();
     let is_retried = fleet.retry(host).await?;
     if !is_retried && !is_in_service {
         return Err(ApiError::UnknownHost { name });

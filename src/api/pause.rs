@@ -55,7 +55,7 @@ pub(super) async fn pause(
 
     if changed {
         api.control.pause(who, why, quartermaster_common::clock::now().seconds()).await;
-        api.rollout.canary.note_pause();
+        api.tracker.canary.note_pause();
     }
 
     let is_in_memory = api.config.get("state_dir").is_none_or(serde_json::Value::is_null);
@@ -64,8 +64,8 @@ pub(super) async fn pause(
 
     // A pause of all instances is also stored where they share their state, for those that start later.
     let pause = api.control.state().paused.as_deref().cloned();
-    let mut is_shared = is_for_all && api.rollout.records.is_shared();
-    if is_for_all && let Err(error) = api.rollout.records.pause_all(pause).await {
+    let mut is_shared = is_for_all && api.tracker.records.is_shared();
+    if is_for_all && let Err(error) = api.tracker.records.pause_all(pause).await {
         is_shared = false;
         warning = Some(format!("instances that start later may not learn of the pause: {error}"));
     }
@@ -81,8 +81,8 @@ pub(super) async fn resume(
 ) -> Result<ChangeEffect, ApiError> {
     request.refuse_if_late(&api, &reason.who)?;
 
-    let (changed, stored) = api.rollout.resume(reason.is_for_all, request.sent_ms).await;
-    let is_shared = reason.is_for_all && api.rollout.records.is_shared() && stored.is_ok();
+    let (changed, stored) = api.tracker.resume(reason.is_for_all, request.sent_ms).await;
+    let is_shared = reason.is_for_all && api.tracker.records.is_shared() && stored.is_ok();
     let warning = stored.err().map(|error| {
         format!("other instances will only see this change once JetStream is available: {error}")
     });

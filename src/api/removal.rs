@@ -6,7 +6,7 @@
 //! was renamed when it was provisioned has a second name, its *alias*, and loses that too.
 //!
 //! The removal is stored before the server is forgotten, because a fleet scan could otherwise list the server
-//! again. `rollout.state` is only known for a server that has been configured or seen running.
+//! again. `tracker.state` is only known for a server that has been configured or seen running.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -105,7 +105,7 @@ struct TargetOutcome {
 impl ApiContext {
     /// Whether the machine that is pending under this name is one that was removed, or may be.
     pub(super) fn may_be_removed(&self, host: &HostView) -> bool {
-        let Some(admissions) = self.rollout.records.admissions() else { return false };
+        let Some(admissions) = self.tracker.records.admissions() else { return false };
         admissions.may_be_removed(&host.identity, pending_key(host).as_ref())
     }
 
@@ -119,7 +119,7 @@ fn pending_key(host: &HostView) -> Option<MachineKey> {
 }
 
 async fn removed(api: Arc<ApiContext>, request: RemovedRequest) -> Result<RemovedReport, ApiError> {
-    let mut machines = api.rollout.records.admissions().map(Admissions::removed).unwrap_or_default();
+    let mut machines = api.tracker.records.admissions().map(Admissions::removed).unwrap_or_default();
     if let Some(pattern) = &request.name {
         check_pattern(pattern)?;
         machines.retain(|machine| Identity::parse(&machine.name).is_ok_and(|name| name.matches(pattern)));
@@ -237,7 +237,7 @@ async fn select(
     for name in names {
         // The key to which the name is bound, or else that of the machine that was last removed from it.
         let last_key = admissions.last_key(&name);
-        let alias = api.rollout.alias(&name).or_else(|| admissions.alias(&name));
+        let alias = api.tracker.alias(&name).or_else(|| admissions.alias(&name));
         add_target(&mut targets, api, name, key.clone().or_else(|| last_key.clone())).await?;
 
         // The alias is only removed if it belongs to the same machine.
@@ -281,13 +281,13 @@ async fn matching_servers(api: &ApiContext, pattern: &str) -> Result<Vec<Identit
 
     // A server that is no longer listed can still be named.
     let is_known = |name: &Identity| {
-        api.rollout.records.state(name).is_some()
-            || api.rollout.alias(name).is_some()
+        api.tracker.records.state(name).is_some()
+            || api.tracker.alias(name).is_some()
             || !api.journal.history(name).is_empty()
     };
     names.extend(Identity::parse(pattern).ok().filter(is_known));
 
-    names.sort_by_cached_key(|name| (api.rollout.records.state(name).is_none(), name.as_str() != pattern));
+    names.sort_by_cached_key(|name| (api.tracker.records.state(name).is_none(), name.as_str() != pattern));
     Ok(names)
 }
 
@@ -303,14 +303,14 @@ async fn add_target(
     // If no other machine has had the name, the request is about the machine that is pending under it.
     if let Some(host) = &host
         && key.is_none()
-        && api.rollout.records.state(&name).is_none()
+        && api.tracker.records.state(&name).is_none()
         && !api.may_be_removed(host)
     {
         key = pending_key(host);
     }
 
     // A server that is being changed may get other credentials at any moment.
-    let is_changing = api.rollout.records.state(&name) == Some(HostState::Restarting);
+    let is_changing = api.tracker.records.state(&name) == Some(HostState::Restarting);
     let settled = host.filter(|host| !is_changing && host.state != HostState::Provisioning);
     let expires = settled.and_then(|host| host.credential).map(|credential| credential.expires);
 

@@ -8,7 +8,7 @@ use quartermaster_actors::broker::{LinkSnapshot, LinkState};
 use quartermaster_actors::cluster::claim::ClaimSnapshot;
 use quartermaster_actors::cluster::election::{ElectionSnapshot, ElectionState};
 use quartermaster_actors::control::RunState;
-use quartermaster_actors::model::{ClockSkewSummary, Counts, RenewalForecast, RolloutView};
+use quartermaster_actors::model::{ClockSkewSummary, Counts, RenewalForecast, TrackerView};
 use quartermaster_actors::scheduler::FleetSnapshot;
 use quartermaster_common::clock::rfc3339;
 use quartermaster_common::supervise::{ChildSnapshot, ExitCause};
@@ -136,7 +136,8 @@ pub struct StatusReport {
     /// Number of hosts by state, and totals.
     pub fleet: FleetView,
     /// Canary rollout, and expiry of the hosts' credentials.
-    pub rollout: RolloutView,
+    #[serde(rename = "rollout")]
+    pub tracker: TrackerView,
     /// What would happen if the hosts were reprovisioned.
     #[serde(rename = "outlook", default)]
     pub forecast: Option<RenewalForecast>,

@@ -3,7 +3,7 @@
 //!
 //! `reprovision` never restarts a server itself. It selects the servers and stores the request, and the renewal
 //! loop in `servers` reprovisions them later. Preflight checks run first, to find the servers that would fail and
-//! those that are outdated; `rollout.outlook` keeps their results. In a cluster, only one instance accepts the
+//! those that are outdated; `tracker.outlook` keeps their results. In a cluster, only one instance accepts the
 //! request.
 
 use std::collections::BTreeSet;
@@ -88,10 +88,10 @@ pub(super) async fn reprovision(
         return bad("/max_failures", "the failure limit must be a number from 1 to 1000000");
     }
 
-    let rollout = &api.rollout;
+    let tracker = &api.tracker;
     if cancel {
-        let changed = if dry_run { false } else { rollout.records.cancel_requests() };
-        let stored = rollout.renewal.store_requests().await;
+        let changed = if dry_run { false } else { tracker.records.cancel_requests() };
+        let stored = tracker.renewal.store_requests().await;
         let warning = stored.err().as_deref().map(failover_warning);
         return Ok(
             ChangeEffect { warning, ..changed.into() }.unsaved_if(changed && api.would_lose_records().await)
@@ -106,29 +106,29 @@ pub(super) async fn reprovision(
 
     // Any instance of a cluster may provision a server that comes back.
     if !dry_run {
-        api.rollout.reload_providers();
+        api.tracker.reload_providers();
     }
 
     // Only one instance of a cluster reprovisions servers. The others have nothing to do.
-    let takes_requests = rollout.renewal.takes_requests().await.map_err(ApiError::not_now)?;
+    let takes_requests = tracker.renewal.takes_requests().await.map_err(ApiError::not_now)?;
     if !takes_requests {
         return Ok(false.into());
     }
 
     // Servers that we have not provisioned are only known after a fleet scan.
-    let lacks_fleet_scan = expiry_unknown && !rollout.forecaster.summary().has_fleet_scan;
+    let lacks_fleet_scan = expiry_unknown && !tracker.forecaster.summary().has_fleet_scan;
 
     let exact_names = request.names.iter().filter(|name| !request.keep_running && !name.contains('*'));
     let exact_names = exact_names.map(|name| identity(name)).collect::<Result<Vec<_>, _>>()?;
     let Selection { hosts, missing } = select(&api, request).await?;
-    let named = rollout.with_recorded_names(&exact_names);
+    let named = tracker.with_recorded_names(&exact_names);
     // Selecting the outdated servers has already run the preflight check for all of them.
     let without_preflight =
-        if outdated { 0 } else { rollout.forecaster.catch_up(&hosts, PREFLIGHT_BUDGET).await };
+        if outdated { 0 } else { tracker.forecaster.catch_up(&hosts, PREFLIGHT_BUDGET).await };
     let unknown = if outdated { count_unknown(&api, hosts.len())? } else { 0 };
 
     let options = ReprovisionOptions { dry_run, named, is_forced: force, max_failures };
-    let mut request_plan = rollout.renewal.request_reprovision(&hosts, options).await;
+    let mut request_plan = tracker.renewal.request_reprovision(&hosts, options).await;
     request_plan.missing = missing;
     if outdated {
         leave_out_uncompared(&api, &mut request_plan);
@@ -146,7 +146,7 @@ pub(super) async fn reprovision(
 /// they are not reprovisioned, but neither are they known to be up to date.
 fn leave_out_uncompared(api: &ApiContext, request_plan: &mut ReprovisionReceipt) {
     for (reason, why) in super::diff::UNCOMPARED {
-        let hosts = api.rollout.forecaster.with_reason(reason);
+        let hosts = api.tracker.forecaster.with_reason(reason);
         if hosts.is_empty() {
             continue;
         }
@@ -164,17 +164,17 @@ fn leave_out_uncompared(api: &ApiContext, request_plan: &mut ReprovisionReceipt)
 async fn select_outdated(api: &ApiContext, since_ms: Option<i64>) -> Result<BTreeSet<Identity>, ApiError> {
     super::diff::require_applied(api).await?;
 
-    let rollout = &api.rollout;
-    let servers = rollout.forecaster.servers();
+    let tracker = &api.tracker;
+    let servers = tracker.forecaster.servers();
     let max_age_ms = MAX_RESULT_AGE_MS + SLOW_PREFLIGHT_MS * i64::try_from(servers.len()).unwrap_or_default();
     let since_ms = since_ms.unwrap_or_else(|| quartermaster_common::clock::unix_ms() - max_age_ms);
 
-    let left = api.rollout.refresh_preflight_since(&servers, since_ms, PREFLIGHT_BUDGET).await;
+    let left = api.tracker.refresh_preflight_since(&servers, since_ms, PREFLIGHT_BUDGET).await;
     if left > 0 {
         return Err(preflight_unfinished_error(left));
     }
 
-    Ok(&rollout.forecaster.outdated() | &rollout.forecaster.uncompared())
+    Ok(&tracker.forecaster.outdated() | &tracker.forecaster.uncompared())
 }
 
 /// Says which servers the plan leaves out or hasn't checked, and whether the request may be lost.
@@ -215,7 +215,7 @@ fn reprovision_warning(
 /// The number of servers whose configuration could not be compared. Fails if that is true of all servers, because
 /// reprovisioning none would suggest that all are up to date.
 fn count_unknown(api: &ApiContext, selected: usize) -> Result<usize, ApiError> {
-    let summary = api.rollout.forecaster.summary();
+    let summary = api.tracker.forecaster.summary();
     if summary.unknown > 0 && summary.same + selected == 0 {
         let state = "unable to determine which servers are outdated, because no server could be compared: see \
                      `quartermaster diff`, or use --all";
@@ -229,24 +229,24 @@ fn failover_warning(why: &str) -> String {
 }
 
 async fn select(api: &ApiContext, request: ReprovisionRequest) -> Result<Selection, ApiError> {
-    let rollout = &api.rollout;
+    let tracker = &api.tracker;
     match request {
         ReprovisionRequest { outdated: true, since_ms, .. } => {
             Ok(select_outdated(api, since_ms).await?.into())
         }
-        ReprovisionRequest { all: true, .. } => Ok(rollout.forecaster.servers().into()),
-        ReprovisionRequest { expiry_unknown: true, .. } => Ok(rollout.with_unknown_expiry().into()),
+        ReprovisionRequest { all: true, .. } => Ok(tracker.forecaster.servers().into()),
+        ReprovisionRequest { expiry_unknown: true, .. } => Ok(tracker.with_unknown_expiry().into()),
         ReprovisionRequest { expires_within: Some(time), .. } => {
-            Ok(api.rollout.expiring(expiry_time(&time)?).into())
+            Ok(api.tracker.expiring(expiry_time(&time)?).into())
         }
         ReprovisionRequest { names, .. } => {
             let (patterns, names): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name.contains('*'));
-            let mut selection = Selection::among(&rollout.forecaster.servers(), &patterns)?;
+            let mut selection = Selection::among(&tracker.forecaster.servers(), &patterns)?;
 
             // Unlike a pattern, an exact name can select a server that has no record yet, because the name is
             // pinged.
             let names = names.iter().map(|name| identity(name)).collect::<Result<Vec<_>, _>>()?;
-            for (name, recorded) in names.iter().zip(rollout.renewal.recorded_names(&names).await) {
+            for (name, recorded) in names.iter().zip(tracker.renewal.recorded_names(&names).await) {
                 if let Some(host) = recorded {
                     selection.hosts.insert(host);
                 } else {
@@ -278,10 +278,10 @@ pub(super) async fn progress(
     api: Arc<ApiContext>,
     ProgressRequest { request }: ProgressRequest,
 ) -> Result<ProgressReport, ApiError> {
-    let rollout = &api.rollout;
-    rollout.records.wait_until_read().await.map_err(ApiError::not_now)?;
+    let tracker = &api.tracker;
+    tracker.records.wait_until_read().await.map_err(ApiError::not_now)?;
 
-    let progress = rollout.records.is_responsible().then(|| rollout.renewal.progress(request));
+    let progress = tracker.records.is_responsible().then(|| tracker.renewal.progress(request));
     Ok(ProgressReport { instance: api.instance.clone(), progress })
 }
 
@@ -292,9 +292,9 @@ pub(super) async fn reject(
     _: Reason,
 ) -> Result<ChangeEffect, ApiError> {
     let host = identity(&name)?;
-    let rejected = api.rollout.fleet_scan.reject(&host).await;
+    let rejected = api.tracker.fleet_scan.reject(&host).await;
     let rejected = rejected.map_err(|error| ApiError::not_now(error.to_string()))?;
-    // If `rollout.reject` has found no duplicate, that is only an error if the fleet actor doesn't know the name
+    // If `tracker.reject` has found no duplicate, that is only an error if the fleet actor doesn't know the name
     // either.
     if !rejected && api.fleet.host(host.clone()).await?.is_none() {
         return Err(ApiError::UnknownHost { name });
@@ -310,7 +310,7 @@ async fn clear_duplicate(api: Arc<ApiContext>, host: Identity) {
     let Ok(Some(view)) = api.fleet.host(host.clone()).await else { return };
     let is_duplicate = view.failure.is_some_and(|failure| failure.cause == FailureReason::Duplicate.name());
 
-    if is_duplicate && api.rollout.fleet_scan.wait_until_duplicate_is_gone(&host).await {
+    if is_duplicate && api.tracker.fleet_scan.wait_until_duplicate_is_gone(&host).await {
         // If the fleet's actor doesn't respond, the scheduled attempt still ends the failure.
         let _ = api.fleet.retry(host).await;
     }

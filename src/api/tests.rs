@@ -10,7 +10,7 @@ use quartermaster_actors::control::{ControlHandle, RunState};
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::scheduler::{FleetSnapshot, RetriedHosts, SchedulerHandle};
-use quartermaster_actors::servers::RolloutSettings;
+use quartermaster_actors::servers::TrackerSettings;
 use quartermaster_common::supervise::{SendRefused, Slot, Supervisor, SupervisorHandle, SupervisorSettings};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -25,7 +25,7 @@ pub(crate) fn parts(supervisor: SupervisorHandle) -> ApiContext {
     let state = Arc::new(watch::Sender::new(RunState::working()));
     let control = ControlHandle::new(state, recorder.clone(), journal.clone());
     ApiContext {
-        rollout: RolloutSettings::for_tests(control.clone(), journal.clone(), recorder).open(),
+        tracker: TrackerSettings::for_tests(control.clone(), journal.clone(), recorder).open(),
         instance: "prov1.example.net".to_owned(),
         site: "lab".to_owned(),
         cluster_mode: "off",

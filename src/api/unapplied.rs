@@ -68,7 +68,7 @@ impl ApiContext {
         let changed = problems.filter(|problem| problem.kind == ProblemKind::Outdated);
 
         let mut unapplied: Vec<_> = changed.map(|found| format!("{}: {}", found.text, found.fix)).collect();
-        unapplied.extend(self.rollout.unapplied_rules().await);
+        unapplied.extend(self.tracker.unapplied_rules().await);
         unapplied
     }
 }

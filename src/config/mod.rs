@@ -21,7 +21,7 @@ mod pattern;
 mod providers_tests;
 #[cfg(test)]
 mod recorded_tests;
-mod rollout;
+mod fleet;
 mod rules;
 mod schema;
 pub(crate) mod sections;
@@ -41,7 +41,7 @@ pub(crate) use self::keys::default_file;
 pub use self::loading::load;
 pub(crate) use self::login::load_login;
 pub(crate) use self::networks::NetworkConfig;
-pub(crate) use self::rollout::FleetConfig;
+pub(crate) use self::fleet::FleetConfig;
 pub(crate) use self::schema::SECRET_KEYS;
 pub(crate) use self::sections::{
     Brokers, ClaimsConnection, ClusterMode, ControlConfig, HelperProtocol, ListenAddress, ListenTls,

@@ -8,7 +8,7 @@ use quartermaster_actors::vault::Security;
 use quartermaster_common::config::fault::Faults;
 use quartermaster_common::section;
 
-use super::rollout::{FleetConfig, check_collectives};
+use super::fleet::{FleetConfig, check_collectives};
 use super::sections::Brokers;
 use super::settings::Config;
 

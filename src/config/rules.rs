@@ -63,7 +63,7 @@ impl Config {
         self.check_retry(faults);
         self.control.check(self.choria_insecure, faults);
         self.complete_cluster(faults);
-        self.complete_rollout(faults);
+        self.complete_tracker(faults);
         self.complete_admission(faults);
         self.complete_facts_key(faults);
         self.complete_listen(faults);

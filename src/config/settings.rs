@@ -20,7 +20,7 @@ use serde_json::json;
 use super::choria_cfg::ChoriaCfg;
 use super::network::BrokerConfig;
 use super::pattern::{DenyList, default_deny_list};
-use super::rollout::FleetConfig;
+use super::fleet::FleetConfig;
 use super::sections::{
     ClusterConfig, ControlConfig, HelperCommand, HelperProtocol, ListenAddress, ListenTls, WebConfig,
 };

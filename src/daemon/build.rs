@@ -20,7 +20,7 @@ use quartermaster_actors::model::{LinkEvent, PausedBy};
 use quartermaster_actors::preflight::BindingLookup;
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::scheduler::{FleetSettings, FleetSnapshot, Scheduler, SchedulerHandle};
-use quartermaster_actors::servers::{FleetConnection, Rollout, RolloutSettings, RunningServers};
+use quartermaster_actors::servers::{FleetConnection, ServerTracker, TrackerSettings, RunningServers};
 use quartermaster_actors::vault::{PkiWatch, VaultEnvironment, VaultHandle, VaultKeeper};
 use quartermaster_common::child::Orphans;
 use quartermaster_common::clock::unix_ms;
@@ -38,7 +38,7 @@ use super::providers::ProviderFactory;
 use super::revision::RevisionDigest;
 use super::service::ControlService;
 use super::steps::{site, step_providers};
-use super::{AppError, NetworkTimeouts, RunOptions, rollout, settings};
+use super::{AppError, NetworkTimeouts, RunOptions, tracker, settings};
 use crate::config::settings::Config;
 use crate::config::{ClaimsConnection, ClusterMode, HelperProtocol};
 use crate::redact::redact;
@@ -56,7 +56,7 @@ pub(super) struct AppParts {
     pub control: ControlHandle,
     pub fleet: SchedulerHandle,
     pub journal: JournalHandle,
-    pub rollout: Arc<Rollout>,
+    pub tracker: Arc<ServerTracker>,
     pub link: LinkHandle,
     pub fleet_links: Vec<LinkHandle>,
     pub network_links: Vec<NetworkLinks>,
@@ -141,7 +141,7 @@ pub(super) fn build(
     let mut service = ControlService::build(config, network, &link);
     let mut fleet_link_children = Vec::new();
     let fleet_events = subscriptions(server_events(), &discovery_slot);
-    let fleet_links = rollout::fleet_links(config, network, fleet_events.clone(), &mut fleet_link_children);
+    let fleet_links = tracker::fleet_links(config, network, fleet_events.clone(), &mut fleet_link_children);
     let network_links: Vec<_> = fleet_networks::monitored(config)
         .map(|further| further.connect(network, fleet_events.clone(), &mut fleet_link_children))
         .collect();
@@ -165,11 +165,11 @@ pub(super) fn build(
     let pki = PkiWatch::default();
     let digest =
         Arc::new(RevisionDigest::new(config).with_rules(rules.clone()).with_providers(providers.clone()));
-    let instance = rollout::Instance {
+    let instance = tracker::Instance {
         identity: config.identity.clone(),
         vault: vault.clone(),
         digest: Arc::clone(&digest),
-        logins: rollout::logins(config),
+        logins: tracker::logins(config),
         network_credentials: fleet_networks::monitored(config).map(|further| further.credentials()).collect(),
         pki: pki.clone(),
         cluster: cluster.clone(),
@@ -180,8 +180,8 @@ pub(super) fn build(
     // What is known about provisioned servers, and which machine may have which name (`admissions`), can be
     // kept in a bucket for all instances.
     let store_link = fleet_links.first().unwrap_or(claims_link);
-    let shared = config.canary.shared.then(|| rollout::shared_store(config, store_link));
-    let admissions = rollout::admissions(config, shared.as_ref(), &journal, &recorder);
+    let shared = config.canary.shared.then(|| tracker::shared_store(config, store_link));
+    let admissions = tracker::admissions(config, shared.as_ref(), &journal, &recorder);
 
     let attempt = Arc::new(settings::attempt(config, site(config)?, link.reserved_names()));
     let bindings = admissions.clone().map(|all| -> BindingLookup { Box::new(move |name| all.binding(name)) });
@@ -207,7 +207,7 @@ pub(super) fn build(
             token: config.attempt.token.clone(),
         })
     };
-    let rollout_settings = RolloutSettings {
+    let tracker_settings = TrackerSettings {
         canary: config.canary,
         renewal: config.renewal.clone(),
         identity: config.identity.clone(),
@@ -231,12 +231,12 @@ pub(super) fn build(
         recorder: recorder.clone(),
         clock: Arc::new(quartermaster_common::clock::now),
         once_steps: config.steps.all().filter(|step| step.once).map(|step| step.name.clone()).collect(),
-        authorization_checker: rollout::authorization_checker(config),
+        authorization_checker: tracker::authorization_checker(config),
         fact_reader: config.fleet.is_some().then(|| Arc::clone(&preflight_checker).fact_reader()),
         preflight_checker: Some(preflight_checker),
         earlier_digests: Box::new(move || digest.earlier()),
     };
-    let rollout = rollout_settings.open();
+    let tracker = tracker_settings.open();
 
     let attempts = AttemptContext {
         settings: attempt,
@@ -245,7 +245,7 @@ pub(super) fn build(
         vault: Arc::new(vault.clone()),
         journal: journal.clone(),
         claims: cluster.claim_port(),
-        rollout: Arc::clone(&rollout),
+        tracker: Arc::clone(&tracker),
         steps: Some(Arc::new(step_providers)),
         run_state: control.subscribe(),
         recorder: recorder.clone(),
@@ -257,7 +257,7 @@ pub(super) fn build(
         attempts,
         threads: HOST_THREADS,
         host_ping_every: options.heartbeats.hosts_every,
-        roster: settings::roster(config).restore(restored, &rollout, unix_ms()),
+        roster: settings::roster(config).restore(restored, &tracker, unix_ms()),
         publish: Arc::new(publish),
     };
     let scheduler = ChildSpec::new(fleet_slot.clone(), RestartPolicy::standard().at_once(), move |notice| {
@@ -266,10 +266,10 @@ pub(super) fn build(
 
     // Discovered servers go to the fleet or, if instances share the work, through the claims.
     let seen = cluster.seen_port(&fleet);
-    let discoverer = discoverer(config, discovery_slot.clone(), &link, seen, &control, &recorder, &rollout);
+    let discoverer = discoverer(config, discovery_slot.clone(), &link, seen, &control, &recorder, &tracker);
     let further_links = network_links.iter().flat_map(|further| &further.links);
     for link in fleet_links.iter().chain(further_links).chain([&link]) {
-        rollout.clear_clock_skew_on_answer(link);
+        tracker.clear_clock_skew_on_answer(link);
     }
 
     let slots = ActorSlots {
@@ -290,7 +290,7 @@ pub(super) fn build(
         Box::new(scheduler),
         Box::new(discoverer),
         Box::new(helper_runner),
-        Box::new(rollout.child()),
+        Box::new(tracker.child()),
     ];
     let uses_vault_pki =
         config.vault.certificates.as_ref().is_some_and(|certificates| certificates.vault.is_some());
@@ -307,7 +307,7 @@ pub(super) fn build(
         control,
         fleet,
         journal,
-        rollout,
+        tracker,
         link,
         fleet_links,
         network_links,
@@ -376,9 +376,9 @@ fn discoverer(
     seen: Arc<dyn SeenPort>,
     control: &ControlHandle,
     recorder: &Recorder,
-    rollout: &Rollout,
+    tracker: &ServerTracker,
 ) -> ChildSpec<Discoverer> {
-    let skews = rollout.clock_skew_table();
+    let skews = tracker.clock_skew_table();
     let ttl = settings::link(config).ttl;
     let settings = DiscoverySettings {
         interval: config.roster.interval,

@@ -22,7 +22,7 @@ use quartermaster_kit::time::rounded;
 use super::build::build_link;
 use super::fleet_networks::{self, NetworkLinks};
 use super::network::NetworkAccess;
-use super::{NetworkTimeouts, STOP_AT_ONCE_WITHIN, STOP_WITHIN, rollout, service, settings};
+use super::{NetworkTimeouts, STOP_AT_ONCE_WITHIN, STOP_WITHIN, tracker, service, settings};
 use crate::api::{BrokerConnections, HealthProblem};
 use crate::config::settings::Config;
 use crate::config::{ClaimsConnection, ControlConfig};
@@ -77,7 +77,7 @@ pub(crate) fn connect_check(config: &Config) -> Result<(ConnectReport, LoginFind
         let mut children: Vec<Box<dyn SupervisedChild>> =
             vec![Box::new(link.child(RestartPolicy::standard()))];
         let control = config.control.enabled.then(|| service::link(config, network, &link, &mut children));
-        let fleet = rollout::fleet_links(config, network, Vec::new(), &mut children);
+        let fleet = tracker::fleet_links(config, network, Vec::new(), &mut children);
 
         let supervisor = Supervisor::launch(SupervisorSettings::default(), children, Arc::new(|_| ()));
         let report = log_in(config, &link, control.as_ref(), fleet.first()).await;
@@ -198,7 +198,7 @@ async fn log_in(
         (None, _) => link,
     };
     if config.canary.shared {
-        rollout::shared_store(config, store_link).check().await.map_err(|what| ConnectError {
+        tracker::shared_store(config, store_link).check().await.map_err(|what| ConnectError {
             key: "staging.shared",
             what: format!(
                 "the shared state in JetStream is unusable, so provisioning would be blocked: {what}"

@@ -19,7 +19,7 @@ pub(crate) mod preflight;
 pub(crate) mod providers;
 pub(crate) mod responder;
 mod revision;
-mod rollout;
+mod tracker;
 mod service;
 pub(crate) mod settings;
 mod shutdown;

@@ -168,7 +168,7 @@ pub(super) fn api(config: &Config, parts: &AppParts, supervisor: &SupervisorHand
         control: parts.control.clone(),
         fleet: parts.fleet.clone(),
         journal: parts.journal.clone(),
-        rollout: Arc::clone(&parts.rollout),
+        tracker: Arc::clone(&parts.tracker),
         start_discovery: Arc::new(move || discovery.try_send(StartDiscovery("requested by an operator"))),
         link: Arc::new(move || link.snapshot()),
         cluster: cluster_source(config, parts),
@@ -192,7 +192,7 @@ fn cluster_source(config: &Config, parts: &AppParts) -> StatusSource<ClusterView
     for network in &parts.network_links {
         logins.links.extend(network.links.iter().map(|link| (network.section, link.clone())));
     }
-    let rollout = Arc::clone(&parts.rollout);
+    let tracker = Arc::clone(&parts.tracker);
     let files = FilesInUse::new(&[&config.yaml_file, &config.choria_file], parts.providers.clone());
     let instance = config.identity.clone();
 
@@ -200,7 +200,7 @@ fn cluster_source(config: &Config, parts: &AppParts) -> StatusSource<ClusterView
         let of_logins = logins.problems(quartermaster_common::clock::now().seconds());
         let problems = of_logins.into_iter().map(|(_, problem)| problem).chain(files.problems(&instance));
         let of_networks =
-            rollout.records.network_health_problems().into_iter().map(HealthProblem::of_network);
+            tracker.records.network_health_problems().into_iter().map(HealthProblem::of_network);
         ClusterView { problems: problems.chain(of_networks).collect(), ..cluster.view() }
     })
 }

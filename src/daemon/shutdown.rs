@@ -108,7 +108,7 @@ impl Shutdown<'_> {
 
     /// Each record was written before its `configure`, so other instances can do without the latest changes.
     async fn share_records(&self) {
-        drop(tokio::time::timeout(SHARE_WITHIN, self.parts.rollout.write_records()).await);
+        drop(tokio::time::timeout(SHARE_WITHIN, self.parts.tracker.write_records()).await);
     }
 
     /// A leader that takes no new servers holds up its whole cluster, so it doesn't wait long for its last
@@ -136,11 +136,11 @@ impl Shutdown<'_> {
 
     /// Gives the running cycles of called servers the time to finish, or else to put them back.
     async fn roll_back_reprovisioned(&self) {
-        let rollout = &self.parts.rollout;
-        rollout.stop_waiting_for_helper();
+        let tracker = &self.parts.tracker;
+        tracker.stop_waiting_for_helper();
 
         let is_awaited =
-            |host: &HostView| may_soon_be_configured(host) && rollout.has_rollback_target(&host.identity);
+            |host: &HostView| may_soon_be_configured(host) && tracker.has_rollback_target(&host.identity);
         let all_are_back = async {
             while self.hosts_in_attempt().await.is_some_and(|hosts| hosts.iter().any(is_awaited)) {
                 tokio::time::sleep(POLL_EVERY).await;
@@ -189,7 +189,7 @@ impl Shutdown<'_> {
     async fn wait_and_log_progress(&self) {
         while tokio::time::timeout(DRAIN_LOG_EVERY, self.wait_until_idle()).await.is_err() {
             let in_flight =
-                self.parts.fleet.snapshot().counts.provisioning + self.parts.rollout.reprovisioned();
+                self.parts.fleet.snapshot().counts.provisioning + self.parts.tracker.reprovisioned();
             tracing::info!(component = "control", in_flight, "Draining: {in_flight} servers in progress");
         }
     }
@@ -197,7 +197,7 @@ impl Shutdown<'_> {
     /// Waits until no cycle is running, and all servers that were called back have returned.
     async fn wait_until_idle(&self) {
         let mut snapshots = self.parts.fleet.subscribe();
-        while snapshots.wait_for(is_idle).await.is_ok() && self.parts.rollout.reprovisioned() > 0 {
+        while snapshots.wait_for(is_idle).await.is_ok() && self.parts.tracker.reprovisioned() > 0 {
             tokio::time::sleep(POLL_EVERY).await;
         }
     }

@@ -240,7 +240,7 @@ impl HostList {
     /// The live part of this page. It shows the latest preflight checks of this instance, and starts none.
     pub(super) async fn parts(&self, state: &WebState) -> Result<Vec<Part>, ApiError> {
         let found = self.find(state).await?;
-        Ok(hosts_parts(self, &found, |host| state.api.rollout.forecaster.of(&host.identity)))
+        Ok(hosts_parts(self, &found, |host| state.api.tracker.forecaster.of(&host.identity)))
     }
 
     /// The servers on this page.

@@ -247,12 +247,12 @@ impl LiveView {
             Self::Hosts(list) => list.parts(state).await?,
             Self::Host(name) => pages::host_parts(&state.ask("host", &json!({"name": name})).await?, admin),
             Self::Outdated => {
-                let rollout = &state.api.rollout;
-                let groups = rollout.forecaster.groups(&rollout.forecaster.servers(), NAMES_PER_GROUP);
+                let tracker = &state.api.tracker;
+                let groups = tracker.forecaster.groups(&tracker.forecaster.servers(), NAMES_PER_GROUP);
                 pages::outdated_parts(
                     groups,
-                    rollout.forecaster.summary().not_checked,
-                    rollout.view().is_partial,
+                    tracker.forecaster.summary().not_checked,
+                    tracker.view().is_partial,
                 )
             }
             Self::Invitations => pages::invitations_parts(&state.ask("invitations", &()).await?, admin),

@@ -11,7 +11,7 @@ use quartermaster_actors::journal::{Clocks, HistoryLimits, JournalHandle, Restor
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::{AttemptResult, FailureReason, HostState};
 use quartermaster_actors::scheduler::{RetryPolicy, Roster, RosterSettings, ServerState};
-use quartermaster_actors::servers::Rollout;
+use quartermaster_actors::servers::ServerTracker;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::agents::ConfigureInput;
 use quartermaster_test_support::samples;
@@ -64,9 +64,9 @@ impl Sample {
         (roster, now)
     }
 
-    fn restored(&self) -> (Roster, Arc<Rollout>, Instant) {
+    fn restored(&self) -> (Roster, Arc<ServerTracker>, Instant) {
         let (journal, found) = self.open();
-        let records = Rollout::for_tests(&journal, &Recorder::new("test").unwrap());
+        let records = ServerTracker::for_tests(&journal, &Recorder::new("test").unwrap());
         assert!(found.only_steps.is_empty(), "{}: {:?}", self.release, found.only_steps);
         let mut roster = Roster::new(RosterSettings {
             max_pending: 1000,

@@ -6,7 +6,7 @@ use quartermaster_actors::admission::AdmissionSettings;
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::HostState;
-use quartermaster_actors::servers::Rollout;
+use quartermaster_actors::servers::ServerTracker;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Identity;
 use quartermaster_test_support::date::clock_of_samples;
@@ -51,7 +51,7 @@ fn check_journal(site: &CommandFolder, seen_at: i64) {
     let (journal, _) = JournalHandle::open(&state, HistoryLimits::STANDARD, seen_at * 1000).unwrap();
 
     let recorder = Recorder::new("test").unwrap();
-    let records = Rollout::for_tests(&journal, &recorder);
+    let records = ServerTracker::for_tests(&journal, &recorder);
     let clock = Arc::new(move || WallClock::from_seconds(seen_at));
     let admissions = AdmissionSettings::default().open(None, journal.clone(), recorder, clock);
 

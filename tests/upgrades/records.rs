@@ -9,7 +9,7 @@ use quartermaster_actors::control::{ControlHandle, RunState};
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::{FailureReason, NetworkProblem};
-use quartermaster_actors::servers::{Rollout, RolloutSettings};
+use quartermaster_actors::servers::{ServerTracker, TrackerSettings};
 use quartermaster_actors::snapshot::SnapshotKeys;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Identity;
@@ -32,15 +32,15 @@ fn dates_losses_and_pause_are_kept() {
                 (Arc::new(watch::Sender::new(RunState::working())), Recorder::new("test").unwrap());
             let control = ControlHandle::new(state, recorder.clone(), journal.clone());
             let revision = seen["rollout"]["revision"].as_str().unwrap();
-            let rollout = RolloutSettings::for_tests(control, journal, recorder).with_digest(revision).open();
-            let (view, seen) = (json!(rollout.view()), &seen["rollout"]);
+            let tracker = TrackerSettings::for_tests(control, journal, recorder).with_digest(revision).open();
+            let (view, seen) = (json!(tracker.view()), &seen["rollout"]);
             for member in ["/credentials/known", "/credentials/stranded", "/credentials/next_expiry"] {
                 assert_eq!(view.pointer(member), seen.pointer(member), "{release}: {member}");
             }
             let stranded: BTreeSet<_> =
-                rollout.expiring(Duration::ZERO).iter().map(ToString::to_string).collect();
+                tracker.expiring(Duration::ZERO).iter().map(ToString::to_string).collect();
             assert_eq!(json!(stranded), json!(["node2.example.net", "node4.example.net"]), "{release}");
-            assert!(rollout.canary.needs_resume(), "{release}");
+            assert!(tracker.canary.needs_resume(), "{release}");
         }
     }
 }
@@ -86,8 +86,8 @@ fn reasons_snapshots_and_requests_are_kept() {
     let inventory: Value = serde_json::from_str(&snapshot.helper_input().unwrap().inventory).unwrap();
     assert_eq!(inventory["facts"], json!({"cores": 2, "role": "web"}));
 
-    let rollout = Rollout::for_tests(&journal, &Recorder::new("test").unwrap());
-    let progress = rollout.renewal.progress(record["request"]["at"].as_i64().unwrap());
+    let tracker = ServerTracker::for_tests(&journal, &Recorder::new("test").unwrap());
+    let progress = tracker.renewal.progress(record["request"]["at"].as_i64().unwrap());
     assert_eq!(progress.retired, 1);
     assert_eq!(progress.waiting + progress.stuck.len(), 1);
 }
@@ -98,13 +98,13 @@ fn networks_of_servers_are_kept() {
     let sample = samples::unpack("next", "networks");
     let folder = sample.path().join("networks/state");
     let (journal, _) = JournalHandle::open(&folder, HistoryLimits::STANDARD, 0).unwrap();
-    let rollout = Rollout::for_tests(&journal, &Recorder::new("test").unwrap());
+    let tracker = ServerTracker::for_tests(&journal, &Recorder::new("test").unwrap());
 
     let removed = |name: &str, servers| NetworkProblem::Removed {
         network: name.to_owned().try_into().unwrap(),
         servers,
     };
-    assert_eq!(rollout.records.network_health_problems(), [removed("customer", 1), removed("east", 2)]);
+    assert_eq!(tracker.records.network_health_problems(), [removed("customer", 1), removed("east", 2)]);
 
     let record = |name| journal.values::<Value>(&format!("credential.{name}")).remove(0).1;
     assert_eq!(record("east2")["change"]["is_suspended"], true);

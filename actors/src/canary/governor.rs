@@ -12,7 +12,7 @@
 //! A *request* is an attempt that waits in `state.queue` for a slot. A revision's *clearance* says how many slots it
 //! may use, or that it is paused or may send one probe. A request is *cleared* if its revision's clearance allows one
 //! more slot. To *count* is to read the governor's usage: the number of slots in use (`messages`), and the sequence
-//! number of the latest one (`last_seq`). `records.lock_mut()` takes the write lock on the rollout's state.
+//! number of the latest one (`last_seq`). `records.lock_mut()` takes the write lock on the tracker's state.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ use crate::broker::GovernorUsage;
 use crate::canary::governor_state::{BLOCK, TakenSlot};
 use crate::canary::limit::Clearance;
 use crate::canary::queue::ClearedRequest;
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::store::bucket::SharedStore;
 
 /// A block is taken without compare-and-swap while this many blocks would fit below the limit.
@@ -92,7 +92,7 @@ impl CanaryRollout {
     async fn count_governor(&self, shared: &SharedStore) -> Result<GovernorUsage, String> {
         let usage = shared.usage().await?;
 
-        let RolloutState { records, bucket, governor, .. } = &mut *self.records.lock_mut();
+        let TrackerState { records, bucket, governor, .. } = &mut *self.records.lock_mut();
         governor.note_count(&usage, records, bucket.is_read());
         Ok(usage)
     }

@@ -17,7 +17,7 @@
 //! `staging` holds the settings of the canary rollout, `is_enabled` says that the limit is enforced, and a `canary_limit` is
 //! the limit of one revision. A revision begins with the `digest` of helper and configuration, to which the helper may
 //! add. *Orders* are the operators' pause and last `resume`, which all instances share. `records.lock_mut()` takes the
-//! write lock on the rollout's state.
+//! write lock on the tracker's state.
 
 mod governor;
 pub(crate) mod governor_state;
@@ -44,10 +44,10 @@ use crate::servers::record::{
 };
 use crate::servers::replication::SharedPart;
 use crate::servers::running::PingResult;
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::store::ServerStore;
 use crate::servers::store::persist::LEGACY_PAUSE_KEY;
-use crate::servers::wiring::RolloutSettings;
+use crate::servers::wiring::TrackerSettings;
 
 /// How often to look for changes by other instances while servers wait for a slot, and otherwise.
 const POLL_BUSY: Duration = Duration::from_millis(200);
@@ -64,7 +64,7 @@ const MAX_REASON: usize = 1000;
 
 /// Grants the slots of the canary rollout, and pauses provisioning if too many new machines don't come back.
 pub struct CanaryRollout {
-    pub(crate) settings: Arc<RolloutSettings>,
+    pub(crate) settings: Arc<TrackerSettings>,
     pub(crate) records: Arc<ServerStore>,
 }
 
@@ -161,7 +161,7 @@ impl CanaryRollout {
     /// the attempt starts over.
     fn grant(
         &self,
-        state: &mut RolloutState,
+        state: &mut TrackerState,
         request: SlotRequest,
         slot: Option<CanarySlot>,
         is_probe: bool,
@@ -253,7 +253,7 @@ impl CanaryRollout {
     }
 
     /// Queues a governor slot for release, because no record is going to hold it.
-    fn release_unused_slot(&self, state: &mut RolloutState, slot: Option<CanarySlot>) {
+    fn release_unused_slot(&self, state: &mut TrackerState, slot: Option<CanarySlot>) {
         if self.records.is_shared()
             && let Some(slot) = slot
         {
@@ -477,7 +477,7 @@ impl CanaryRollout {
     }
 
     /// Grants the slot with this number to a request that the canary limit has let through.
-    fn grant_slot(&self, state: &mut RolloutState, cleared: ClearedRequest, number: u64) {
+    fn grant_slot(&self, state: &mut TrackerState, cleared: ClearedRequest, number: u64) {
         // A request that is let through during a pause has no limit.
         let is_probe = cleared.limit.is_none();
         // `resumes` is only stored because earlier releases require it.

@@ -30,7 +30,7 @@ use tokio::time::Instant;
 
 use crate::canary::limit::Clearance;
 use crate::servers::record::PlannedChange;
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::time::{UnixMillis, UnixSeconds};
 
 /// During a pause, the helper is asked again for one server this often, because it may name a new revision.
@@ -107,7 +107,7 @@ impl SlotQueue {
     }
 }
 
-impl RolloutState {
+impl TrackerState {
     /// The position and the limit of the first request that may be granted while `used` slots are taken. A probe has no
     /// limit.
     pub(crate) fn first_cleared(

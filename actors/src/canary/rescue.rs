@@ -21,7 +21,7 @@ use super::CanaryRollout;
 use crate::canary::lockout::{RescueCause, ServerRescue};
 use crate::servers::failure::{RecordFailure, RecordFailureKind};
 use crate::servers::record::{PlannedChange, RecordEvent, ServerRecord};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::snapshot::SealedSnapshot;
 
 /// How long a configuration is withheld. The cause may lie elsewhere, and be repaired without our noticing.
@@ -107,7 +107,7 @@ impl CanaryRollout {
 
     /// Whether the server must not get its last configuration again, because it was already resent after one rescue
     /// and has led to another. Always false if the canary rollout is disabled or only warns (`is_enabled`).
-    pub(super) fn withholds_reply(&self, state: &RolloutState, record: &ServerRecord) -> bool {
+    pub(super) fn withholds_reply(&self, state: &TrackerState, record: &ServerRecord) -> bool {
         // The server is back in provisioning mode, and `note_rescue` has recorded that as a rescue. `record.rescue()`
         // is the rescue before that one, which led to the server's last configuration.
         let is_back = record.failure_kind == Some(RecordFailureKind::Rescued);

@@ -19,9 +19,9 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::stored::{decode, encode};
 use crate::digest::short_digest;
 use crate::model::shutdowns::RECENT_MS;
-use crate::servers::Rollout;
+use crate::servers::ServerTracker;
 use crate::servers::store::ServerStore;
-use crate::servers::wiring::RolloutSettings;
+use crate::servers::wiring::TrackerSettings;
 
 const SHUTDOWNS_KEY: &str = "shutdowns";
 /// Maximum number of withheld shutdowns that are remembered. That is as many machines as can wait for provisioning.
@@ -110,7 +110,7 @@ pub(crate) struct ShutdownLimit {
 
 impl ShutdownLimit {
     /// Counts the shutdowns in the journal. Those of names with a record were of retired servers or of duplicates.
-    pub(crate) fn restored(settings: &RolloutSettings, records: &ServerStore) -> Self {
+    pub(crate) fn restored(settings: &TrackerSettings, records: &ServerStore) -> Self {
         let recent = settings.journal.shutdowns_since(records.now_ms().0.saturating_sub(RECENT_MS));
         let of_new_machines =
             recent.into_iter().filter(|shutdown| records.lock().records.get(&shutdown.name).is_none());
@@ -153,7 +153,7 @@ impl ShutdownLimit {
     }
 }
 
-impl Rollout {
+impl ServerTracker {
     /// Counts the shutdown of a new machine. The error says why the machine has to be deferred instead.
     ///
     /// Without the fleet connection there is no limit, like there is no canary rollout.

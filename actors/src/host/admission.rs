@@ -46,16 +46,16 @@ impl Attempt {
 
     /// Whether the machine's host key is of any use. It protects the name, and some rollbacks need it.
     pub(super) fn uses_attestation(&self) -> bool {
-        let records = &self.context.rollout.records;
+        let records = &self.context.tracker.records;
         self.needs_attestation() || records.admissions().is_some() || records.is_rollback_enabled()
     }
 
     /// Whether it is worth waiting for an attestation although the facts have none yet.
     fn expects_attestation(&self) -> bool {
         let has_attested_before =
-            || self.context.rollout.records.snapshots().verified_key(&self.identity).is_some();
+            || self.context.tracker.records.snapshots().verified_key(&self.identity).is_some();
         self.needs_attestation()
-            || self.context.rollout.records.is_bound(&self.identity)
+            || self.context.tracker.records.is_bound(&self.identity)
             || (self.is_in_renewal() && has_attested_before())
     }
 
@@ -72,17 +72,17 @@ impl Attempt {
         // The machine's request for admission: its name, its invitation, and its host key or why it has none.
         let mut applicant = self.await_attestation().await?;
 
-        let rollout = &self.context.rollout;
+        let tracker = &self.context.tracker;
         // This only warns, if the host key is that of a reprovisioned server that is missing under another name.
-        rollout.forecaster.look_for_renamed(&self.identity, &self.server.host_keys);
+        tracker.forecaster.look_for_renamed(&self.identity, &self.server.host_keys);
 
         let mut labels = Labels::new();
-        if let Some(admissions) = rollout.records.admissions() {
+        if let Some(admissions) = tracker.records.admissions() {
             self.update_protection(&applicant, &self.identity).await?;
             self.choose_key(&mut applicant, &self.identity).await?;
             // If the name belongs to an ephemeral machine that has long been silent, the applicant may take it. So that
             // owner is pinged one last time.
-            self.unless_stopped(rollout.fleet_scan.look_for_ephemeral(&self.identity)).await?;
+            self.unless_stopped(tracker.fleet_scan.look_for_ephemeral(&self.identity)).await?;
 
             // Returns the labels that the machine would get, and binds nothing. `Removed`: the machine may be one that
             // was removed from the deployment.
@@ -90,7 +90,7 @@ impl Attempt {
             if matches!(examined, Err(Refusal::Removed(_))) {
                 // If the removed machine waits under the name of its running replacement, this shuts it down.
                 // Operators would otherwise see the replacement as pending.
-                rollout.fleet_scan.shut_down_removed_machine(&self.identity);
+                tracker.fleet_scan.shut_down_removed_machine(&self.identity);
             }
             labels = match examined {
                 Ok(labels) => labels,
@@ -107,12 +107,12 @@ impl Attempt {
             // Only the machine that owns the name can end the absence that is recorded for the name.
             let is_bound_key = applicant.key.as_ref().ok() == admissions.binding(&self.identity).key.as_ref();
             if is_bound_key {
-                // `change` takes the write lock of the rollout state.
-                rollout.fleet_scan.ephemeral_seen(&mut rollout.records.lock_mut(), &self.identity);
+                // `change` takes the write lock of the tracker state.
+                tracker.fleet_scan.ephemeral_seen(&mut tracker.records.lock_mut(), &self.identity);
             }
             // If a machine under this name came back unconfigured after a restart, that only counts now that
             // it has shown its right to the name.
-            rollout.fleet_scan.machine_admitted(&self.identity);
+            tracker.fleet_scan.machine_admitted(&self.identity);
             self.report(AttemptEvent::Admitted);
         }
 
@@ -127,7 +127,7 @@ impl Attempt {
 
     /// Protects this name now if its server has just been confirmed, or was confirmed by an earlier release.
     async fn update_protection(&self, applicant: &Applicant, name: &Identity) -> Result<(), AttemptStop> {
-        let protected = self.unless_stopped(self.context.rollout.records.protect_name(name)).await?;
+        let protected = self.unless_stopped(self.context.tracker.records.protect_name(name)).await?;
         protected.map_err(|error| not_admitted(applicant, error.into()))
     }
 
@@ -138,14 +138,14 @@ impl Attempt {
         }
 
         // A server that has not replied to its reprovision request may never have received it.
-        let rollout = &self.context.rollout;
-        let running = rollout.records.lock().records.running_name(&self.identity);
-        let is_unanswered = rollout
+        let tracker = &self.context.tracker;
+        let running = tracker.records.lock().records.running_name(&self.identity);
+        let is_unanswered = tracker
             .records
             .admissions()
             .is_some_and(|admissions| admissions.has_unanswered_request(&running));
         if is_unanswered
-            && self.unless_stopped(rollout.fleet_scan.original_still_runs(&self.identity)).await?
+            && self.unless_stopped(tracker.fleet_scan.original_still_runs(&self.identity)).await?
         {
             return Err(AttemptError::Duplicate.into());
         }
@@ -154,12 +154,12 @@ impl Attempt {
 
     /// Whether a machine whose facts can't be read may have its name.
     pub(super) async fn is_admitted_without_facts(&self) -> Result<bool, AttemptStop> {
-        let Some(admissions) = self.context.rollout.records.admissions() else { return Ok(true) };
+        let Some(admissions) = self.context.tracker.records.admissions() else { return Ok(true) };
         if !admissions.settings.is_implicit {
             return Ok(false);
         }
 
-        let running = self.context.rollout.records.lock().records.running_name(&self.identity);
+        let running = self.context.tracker.records.lock().records.running_name(&self.identity);
         let key = match admissions.binding(&running).key {
             Some(bound) => self.unless_stopped(self.attests_alone(&bound)).await?.then_some(bound),
             None => None,
@@ -175,7 +175,7 @@ impl Attempt {
 
     /// Whether the server's record says that we have reprovisioned it, so that a machine is expected under its name.
     fn is_expected_back(&self) -> bool {
-        let records = &self.context.rollout.records;
+        let records = &self.context.tracker.records;
         records.is_out_after_reprovision(&self.identity)
             || (!records.has_admission_section() && records.is_in_renewal_as(&self.identity))
     }
@@ -186,7 +186,7 @@ impl Attempt {
     /// bound to `name`, the key of a removed machine, or a key that had the name before. So adding a key neither costs
     /// a machine its name nor hides its removal.
     async fn choose_key(&self, applicant: &mut Applicant, name: &Identity) -> Result<(), AttemptStop> {
-        let Some(admissions) = self.context.rollout.records.admissions() else { return Ok(()) };
+        let Some(admissions) = self.context.tracker.records.admissions() else { return Ok(()) };
 
         let chosen = self.unless_stopped(admissions.deciding_key(name, &self.server.host_keys)).await?;
         if let Some(key) = chosen.map_err(|error| not_admitted(applicant, error.into()))? {
@@ -198,7 +198,7 @@ impl Attempt {
     /// Chooses the host key again for `alias`, the name that the helper gives the server, which may be bound to any
     /// of its keys. Does nothing if the server's original name is bound.
     async fn choose_key_for_alias(&mut self, alias: &Identity) -> Result<(), AttemptStop> {
-        let Some(admissions) = self.context.rollout.records.admissions() else { return Ok(()) };
+        let Some(admissions) = self.context.tracker.records.admissions() else { return Ok(()) };
         let Some(mut applicant) = self.server.applicant.clone() else { return Ok(()) };
         if *alias == self.identity || admissions.binding(&self.identity).key.is_some() {
             return Ok(());
@@ -218,7 +218,7 @@ impl Attempt {
         let fresh = self.fresh_key();
         let is_expected = self.expects_attestation();
 
-        let admissions = self.context.rollout.records.admissions();
+        let admissions = self.context.tracker.records.admissions();
         let timeout =
             admissions.map_or(ATTESTATION_WITHIN, |admissions| admissions.settings.attestation_within);
         let deadline = Instant::now() + timeout;
@@ -278,7 +278,7 @@ impl Attempt {
         }
 
         let (Some(admissions), Some(applicant)) =
-            (self.context.rollout.records.admissions(), &self.server.applicant)
+            (self.context.tracker.records.admissions(), &self.server.applicant)
         else {
             return Ok(());
         };
@@ -303,7 +303,7 @@ impl Attempt {
     /// Ends the attempt if the machine has lost its name since it was admitted, in this attempt or an earlier one.
     /// The name is then *vacant*, and the next attempt starts over.
     pub(super) async fn check_name_is_kept(&self) -> Result<(), AttemptStop> {
-        let Some(admissions) = self.context.rollout.records.admissions() else { return Ok(()) };
+        let Some(admissions) = self.context.tracker.records.admissions() else { return Ok(()) };
 
         // An attempt that resumes an earlier one has skipped admission, so it has no applicant. Another instance may
         // have changed the binding since, so it is read again. If that fails, the attempt ends too.

@@ -34,12 +34,12 @@ impl Attempt {
         issued: &IssuedConfiguration,
     ) -> Result<(), AttemptStop> {
         let reply = &issued.reply;
-        let rollout = Arc::clone(&self.context.rollout);
+        let tracker = Arc::clone(&self.context.tracker);
 
         // If the helper was replaced in the meantime, either version may have responded, so the revision names both.
         // The canary rollout drops a waiting request whose revision doesn't begin with the current digest, and the
         // next attempt then asks the new helper.
-        let current_digest = rollout.records.digest();
+        let current_digest = tracker.records.digest();
         if current_digest != revision && !current_digest.is_empty() {
             revision = format!("{revision}+{current_digest}");
         }
@@ -53,7 +53,7 @@ impl Attempt {
         let credential = change.credential;
         // In an emergency renewal, new credentials that expire no later than the old ones would lock the server out
         // just as soon. The server is deferred instead, because we can still reach it in provisioning mode.
-        if rollout.renewal.should_keep_waiting(&self.identity, &credential) {
+        if tracker.renewal.should_keep_waiting(&self.identity, &credential) {
             let (kind, signer) =
                 if token.is_some() { ("token", "`jwt_signing_token`") } else { ("certificate", "the CA") };
             let message =
@@ -83,7 +83,7 @@ impl Attempt {
     ///
     /// Slow start ignores such a change, and no authorization check follows it.
     fn is_handover(&self, reply: &HelperReply) -> bool {
-        let records = &self.context.rollout.records;
+        let records = &self.context.tracker.records;
         records.renewal_status(&self.identity).is_some_and(|renewal| renewal.is_forced)
             && self
                 .context
@@ -118,11 +118,11 @@ impl Attempt {
 
     /// Waits until the canary rollout has granted a slot, and has stored the change in the server's record.
     ///
-    /// If the rollout grants none, for example after a loss of leadership, the attempt ends and starts over later.
+    /// If the tracker grants none, for example after a loss of leadership, the attempt ends and starts over later.
     pub(super) async fn record_change(&mut self, change: PlannedChange) -> Result<(), AttemptStop> {
-        let rollout = Arc::clone(&self.context.rollout);
+        let tracker = Arc::clone(&self.context.tracker);
         let host = self.identity.clone();
-        let mut slot = Box::pin(rollout.canary.take_slot(&host, change));
+        let mut slot = Box::pin(tracker.canary.take_slot(&host, change));
         let first_wait = self.unless_stopped(tokio::time::timeout(SHORT_WAIT, &mut slot)).await?;
         let is_granted = if let Ok(granted) = first_wait {
             granted

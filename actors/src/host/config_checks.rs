@@ -43,13 +43,13 @@ impl Attempt {
     /// The server's renewal. If `reply` renames the server, it may also have been reprovisioned under that name.
     pub(super) fn renewals(&self, reply: &HelperReply) -> Vec<RenewalStatus> {
         let serves_as = reply.serves_as();
-        self.context.rollout.records.renewal_statuses(std::iter::once(&self.identity).chain(&serves_as))
+        self.context.tracker.records.renewal_statuses(std::iter::once(&self.identity).chain(&serves_as))
     }
 
     /// How the configuration would take a server that we have reprovisioned out of our reach, without `--force`.
     fn unforced_departure(&self, reply: &HelperReply) -> Option<Departure> {
         let renewal = self.renewals(reply).into_iter().find(|renewal| !renewal.is_forced)?;
-        self.context.rollout.forecaster.departure(&renewal.name, BrokerSettings::of(reply))
+        self.context.tracker.forecaster.departure(&renewal.name, BrokerSettings::of(reply))
     }
 
     /// The network of the response's configuration, if that is acceptable and the network is unreachable at the moment.
@@ -58,7 +58,7 @@ impl Attempt {
         let network = self.context.settings.replies.network.placement_of(reply).network?;
 
         let is_blocked = HelperWish::of(reply) == Ok(HelperWish::Configure)
-            && self.context.rollout.records.network_problem(&network).is_some()
+            && self.context.tracker.records.network_problem(&network).is_some()
             && self.unforced_departure(reply).is_none();
         is_blocked.then_some(network)
     }
@@ -88,7 +88,7 @@ impl Attempt {
 
     /// Keeps the server in provisioning mode while we can't reach the network to which the configuration sends it.
     pub(super) async fn defer_if_unreachable(&self, reply: &HelperReply) -> Result<(), AttemptStop> {
-        let records = &self.context.rollout.records;
+        let records = &self.context.tracker.records;
         // `placement_of` finds the network by the configuration's brokers. `refusal_of` says why it is unreachable.
         if records.has_several_networks()
             && let Some(network) = self.context.settings.replies.network.placement_of(reply).network
@@ -120,12 +120,12 @@ impl Attempt {
     /// was then the expected failure, and it has not happened: the server is in provisioning mode, so it has accepted
     /// the request.
     fn waits_after_emergency_renewal(&self, renewal: &RenewalStatus) -> bool {
-        let rollout = &self.context.rollout;
-        let network = rollout.records.network_of(&self.identity);
+        let tracker = &self.context.tracker;
+        let network = tracker.records.network_of(&self.identity);
         // Our client identity in the server's network, which its policy has to allow.
         let caller = self.context.settings.replies.network.named(network.as_ref()).login();
         let was_refusal_expected = || {
-            rollout
+            tracker
                 .records
                 .snapshots()
                 .last_policy(&self.identity)

@@ -33,7 +33,7 @@ impl Attempt {
             parts.set_signer(token.and_then(Signer::of_token));
             parts
         };
-        self.context.rollout.renewal.diff_of(&self.identity, parts)
+        self.context.tracker.renewal.diff_of(&self.identity, parts)
     }
 
     /// Waits until the server may get this change, and fails if renewal refuses it.
@@ -41,7 +41,7 @@ impl Attempt {
     /// Renewal only refuses in an emergency renewal that no operator has forced. `revision` identifies the rules or
     /// helper and our settings. A refusal is reported as an unusable configuration (`UnfitReply`).
     pub(super) async fn admit_change(&self, diff: &ReplyDiff, revision: &str) -> Result<(), AttemptStop> {
-        let renewal = &self.context.rollout.renewal;
+        let renewal = &self.context.tracker.renewal;
         let deadline = Instant::now() + FIRST_RESULT_WITHIN;
         loop {
             match renewal.admit_change(&self.identity, diff, revision) {

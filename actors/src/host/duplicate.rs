@@ -13,7 +13,7 @@ use crate::scan::duplicates::{DuplicateAction, DuplicateCheck};
 impl Attempt {
     /// Starts to look for a running server with the same name.
     pub(super) fn start_duplicate_check(&self) -> DuplicateCheck {
-        self.context.rollout.fleet_scan.check_duplicate(&self.identity)
+        self.context.tracker.fleet_scan.check_duplicate(&self.identity)
     }
 
     /// Ends the attempt if a running server has the same name, unless the settings allow that.

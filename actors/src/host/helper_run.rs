@@ -35,7 +35,7 @@ impl Attempt {
         // Even if the attempt stores no snapshot, the helper's input is then kept for `quartermaster helper test`.
         self.server.has_unrecorded_input = true;
 
-        let digest = self.context.rollout.records.digest();
+        let digest = self.context.tracker.records.digest();
         Ok((self.run_helper().await?, digest))
     }
 
@@ -44,9 +44,9 @@ impl Attempt {
     /// A running server is deferred instead unless an operator has asked for that, and a new machine if too many were
     /// shut down.
     pub(super) async fn shutdown_for_helper(&mut self, reason: &str) -> Result<AttemptOutcome, AttemptStop> {
-        let rollout = &self.context.rollout;
-        let permission = match rollout.records.renewal_status(&self.identity) {
-            None => rollout.grant_shutdown(&self.identity).await,
+        let tracker = &self.context.tracker;
+        let permission = match tracker.records.renewal_status(&self.identity) {
+            None => tracker.grant_shutdown(&self.identity).await,
             Some(renewal) if renewal.may_shut_down => Ok(()),
             Some(_) => {
                 Err("not shut down, because that needs a reprovision request with the server's exact name"
@@ -58,7 +58,7 @@ impl Attempt {
             return Err(AttemptOutcome::Deferred { message: escape_bounded(&message, MAX_MESSAGE) }.into());
         }
 
-        self.context.rollout.records.forbid_rollback(&self.identity);
+        self.context.tracker.records.forbid_rollback(&self.identity);
         self.shutdown(reason).await
     }
 
@@ -88,7 +88,7 @@ impl Attempt {
 
         let wish = HelperWish::of(&reply)?;
         if wish != HelperWish::Shutdown {
-            self.context.rollout.withdraw_shutdown(&self.identity);
+            self.context.tracker.withdraw_shutdown(&self.identity);
         }
         if wish == HelperWish::Defer {
             return Err(AttemptOutcome::Deferred { message: escape_bounded(&reply.msg, MAX_MESSAGE) }.into());

@@ -33,26 +33,26 @@ const RESTARTS_AFTER: Duration = Duration::from_secs(2);
 impl Attempt {
     /// Adds the host key to the server's snapshot in the background, if an attestation appears before the restart.
     pub(super) fn look_for_late_attestation(&self, told_to_restart: Instant) {
-        let rollout = Arc::clone(&self.context.rollout);
+        let tracker = Arc::clone(&self.context.tracker);
         // `chf` in provisioning.jwt lists the files from which the server reads its facts.
         let can_attest = self.server.claims.as_ref().is_some_and(|claims| has_attestation_file(&claims.chf));
         // `machine` is set if the attempt has already verified the machine.
         let is_wanted = self.server.machine.is_none() && self.uses_attestation();
         // The rules or helper have not accepted a machine that was rolled back, so its host key must not be stored as
         // the server's.
-        if !can_attest || !is_wanted || rollout.records.is_rolled_back(&self.identity) {
+        if !can_attest || !is_wanted || tracker.records.is_rolled_back(&self.identity) {
             return;
         }
 
         let Some(fresh) = self.fresh_key() else { return };
-        let Some(snapshot) = rollout.records.snapshots().sealed(&self.identity) else { return };
+        let Some(snapshot) = tracker.records.snapshots().sealed(&self.identity) else { return };
         let link = Arc::clone(&self.context.link);
         let host = self.identity.clone();
 
         actix::spawn(async move {
             if let Some(key) = late_key(link.as_ref(), &host, &fresh, told_to_restart).await {
                 // This does nothing if the record has another snapshot by now.
-                rollout.records.snapshots().add_verified_key(&host, &snapshot, key);
+                tracker.records.snapshots().add_verified_key(&host, &snapshot, key);
             }
         });
     }

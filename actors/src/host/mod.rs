@@ -77,7 +77,7 @@ use crate::control::RunStateReceiver;
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
 use crate::model::AttemptOutcome;
-use crate::servers::Rollout;
+use crate::servers::ServerTracker;
 
 pub use quartermaster_proto::helper::Features;
 
@@ -95,7 +95,7 @@ pub struct AttemptContext {
     /// Runs provider steps, which change other systems such as DNS; `None` if none are configured.
     pub steps: Option<Arc<dyn StepPort>>,
     /// Grants the canary slot for each `configure`, and monitors the server afterwards.
-    pub rollout: Arc<Rollout>,
+    pub tracker: Arc<ServerTracker>,
     /// Whether this instance is paused, and until when it is the leader.
     pub run_state: RunStateReceiver,
     /// Updates the metrics, and writes the log messages that belong to them.

@@ -44,7 +44,7 @@ impl AttemptContext {
     /// The record lacks them if it is from an earlier release, or has lost its encrypted part. A ledger is ignored if
     /// its server had already been in service, or if its steps are being undone.
     pub(crate) fn note_ledger(&self, host: &Identity, ledger: &Ledger) {
-        let records = &self.rollout.records;
+        let records = &self.tracker.records;
         // `has_once_steps`: any configured step has `once`. The ledger's `scope` has the roots saved at its start.
         if !records.has_once_steps() || !is_new(ledger.scope()) || ledger.undo_reason().is_some() {
             return;
@@ -67,14 +67,14 @@ impl AttemptContext {
     }
 
     fn mark_outstanding(&self, once: &mut OnceSteps, specs: &[StepSpec]) {
-        for spec in specs.iter().filter(|spec| self.rollout.records.runs_once(&spec.name)) {
+        for spec in specs.iter().filter(|spec| self.tracker.records.runs_once(&spec.name)) {
             once.mark_outstanding(&spec.name);
         }
     }
 
     /// Tells the other instances of a step that is done, or is about to be undone.
     pub(super) async fn share_step(&self, host: &Identity, record: &LedgerRecord, stops: &StopCheck) {
-        let records = &self.rollout.records;
+        let records = &self.tracker.records;
         match record {
             LedgerRecord::Ok { step, outputs, .. } if records.runs_once(step) => {
                 let referenced = self.settings.steps.referenced_outputs();
@@ -98,7 +98,7 @@ impl Attempt {
     /// Before an earlier attempt is continued or undone: waits for the shared records, and adds what our ledger
     /// knows.
     pub(super) async fn resume_once_steps(&self, resume: &Resume) {
-        let records = &self.context.rollout.records;
+        let records = &self.context.tracker.records;
         if !records.has_once_steps() || *resume == (Resume::Restart { sent: true }) {
             return;
         }
@@ -113,7 +113,7 @@ impl Attempt {
     /// Marks the steps of a new server as outstanding, except for those that the journal has as done.
     pub(super) fn plan_once_steps(&self, roots: &Members) {
         let context = &self.context;
-        let records = &context.rollout.records;
+        let records = &context.tracker.records;
         if !records.has_once_steps() {
             return;
         }
@@ -148,7 +148,7 @@ impl Attempt {
         specs: &[StepSpec],
         roots: Members,
     ) -> Option<StepsOutcome> {
-        let records = &self.context.rollout.records;
+        let records = &self.context.tracker.records;
         if !records.has_once_steps() {
             return continue_run(context, specs, roots, &EarlierRun::default(), UNDO_TRIES).await;
         }
@@ -196,7 +196,7 @@ impl Attempt {
     /// After an undo the server starts over, also with the steps that have no undo of their own.
     pub(super) fn note_undone(&self) {
         let ledger = self.steps.log().ledger();
-        self.context.rollout.records.change_once_steps(&self.identity, |once| {
+        self.context.tracker.records.change_once_steps(&self.identity, |once| {
             for entry in ledger.entries() {
                 once.undo(&entry.step);
             }

@@ -186,7 +186,7 @@ impl Attempt {
     pub(super) async fn restart(&mut self, sent_before: bool) -> Result<AttemptOutcome, AttemptStop> {
         let told_to_restart = Instant::now();
         let input = |attempt: &Self| restart_request(attempt.token()).to_json();
-        self.context.rollout.fleet_scan.expect_restart(&self.identity);
+        self.context.tracker.fleet_scan.expect_restart(&self.identity);
 
         // If an earlier attempt restarted the server, it is most likely no longer in provisioning mode and won't
         // reply. If it still is, discovery finds it again.

@@ -33,10 +33,10 @@ impl Attempt {
             return Ok(());
         }
 
-        let rollout = &self.context.rollout;
+        let tracker = &self.context.tracker;
         // The preflight checker has the keys that decrypt snapshots.
         let open = |sealed: &SealedSnapshot| {
-            rollout.forecaster.preflight_for_snapshots()?.keys().open(&self.identity, sealed)
+            tracker.forecaster.preflight_for_snapshots()?.keys().open(&self.identity, sealed)
         };
         let differs = |old: &SealedSnapshot, new: &SealedSnapshot| match (open(old), open(new)) {
             // `sent` is the summary of the configuration in a snapshot.
@@ -45,7 +45,7 @@ impl Attempt {
             _ => false,
         };
 
-        let examined = rollout.canary.check_for_rescue(&self.identity, change, differs);
+        let examined = tracker.canary.check_for_rescue(&self.identity, change, differs);
         change.rescue = examined.map_err(|withheld| AttemptError::UnfitReply(withheld.to_string()))?;
         Ok(())
     }

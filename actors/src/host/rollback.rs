@@ -119,7 +119,7 @@ impl Attempt {
         let settings = &self.context.settings;
         // `is_certified`: we have signed the certificate, and not the helper. With `ed25519`, we sign a token.
         let is_signed_here = self.server.is_certified || settings.features.ed25519;
-        if !is_signed_here || !self.context.rollout.records.stores_rollback_configuration(&self.identity) {
+        if !is_signed_here || !self.context.tracker.records.stores_rollback_configuration(&self.identity) {
             return None;
         }
 
@@ -144,23 +144,23 @@ impl Attempt {
         &self,
         trigger: RollbackTrigger,
     ) -> Option<Result<ServerSnapshot, RollbackRefusal>> {
-        let rollout = &self.context.rollout;
+        let tracker = &self.context.tracker;
         let settings = &self.context.settings;
         // The rollback target: the encrypted snapshot, and the name to decrypt it with. Its facts may be stored apart.
-        let target = rollout.records.rollback_target(&self.identity)?;
+        let target = tracker.records.rollback_target(&self.identity)?;
         let sealed = target.snapshot.with_facts(self.server.earlier_facts.clone());
         // The preflight checker has the keys that decrypt snapshots.
-        let last = rollout.forecaster.preflight_for_snapshots()?.keys().open(&target.name, &sealed)?;
+        let last = tracker.forecaster.preflight_for_snapshots()?.keys().open(&target.name, &sealed)?;
 
         let returned = ReturnedMachine {
             name: &self.identity,
             reprovisioned_as: &target.name,
             host_keys: &self.server.host_keys,
             machine: self.server.machine.as_ref(),
-            has_admission: rollout.records.has_admission_section(),
+            has_admission: tracker.records.has_admission_section(),
             attestation_need: self.attestation_need(trigger, &last),
             restored: target.restored,
-            now: rollout.records.now(),
+            now: tracker.records.now(),
         };
         if let Some(refusal) = returned.refusal(&last, &settings.replies.network) {
             return Some(Err(refusal));
@@ -169,7 +169,7 @@ impl Attempt {
         let reply = last.reply.as_ref()?.reply();
         // A deployment can have several broker networks. This is the one to which the configuration leads.
         let network = settings.replies.network.placement_of(&reply).network;
-        if network.is_some_and(|network| rollout.records.network_problem(&network).is_some()) {
+        if network.is_some_and(|network| tracker.records.network_problem(&network).is_some()) {
             return Some(Err(RollbackRefusal::NetworkUnreachable));
         }
 
@@ -190,9 +190,9 @@ impl Attempt {
 
         // `original_still_runs` pings the reprovisioned server. If that answers, this is another machine. Read the
         // stored configuration after the ping, because an operator may discard it in those seconds.
-        let rollout = &self.context.rollout;
-        let is_duplicate = rollout.records.rollback_target(&self.identity).is_some()
-            && self.unless_stopped(rollout.fleet_scan.original_still_runs(&self.identity)).await?;
+        let tracker = &self.context.tracker;
+        let is_duplicate = tracker.records.rollback_target(&self.identity).is_some()
+            && self.unless_stopped(tracker.fleet_scan.original_still_runs(&self.identity)).await?;
         let last = if is_duplicate {
             Some(Err(RollbackRefusal::Duplicate))
         } else {
@@ -224,7 +224,7 @@ impl Attempt {
         tracing::warn!(host = %self.identity, "rolling the server back to its previous configuration, because {cause}");
         // The record's entry about this rollback, with its cause and the number of rollbacks in a row.
         let destination = self.unreachable_destination().filter(|_| is_deferred);
-        let rollback = self.context.rollout.records.next_rollback(&self.identity, cause, destination);
+        let rollback = self.context.tracker.records.next_rollback(&self.identity, cause, destination);
         self.record_rollback_change(last, &reply, token.as_ref(), rollback).await?;
         self.progress.note_rollback_cause(failure);
 
@@ -246,7 +246,7 @@ impl Attempt {
         let token = self.issue_token(&reply, Some(kept.expires)).await?;
 
         // Only the certificate shows whether the stored CA bundle still trusts the CA that signs now.
-        let now = self.context.rollout.records.now();
+        let now = self.context.tracker.records.now();
         self.context.settings.require_usable(&reply, self.recipient(), now.0)?;
         Ok((reply, token))
     }

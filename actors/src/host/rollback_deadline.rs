@@ -127,7 +127,7 @@ impl Attempt {
         failure: impl Fn(Overdue) -> AttemptStop,
     ) -> Result<T, AttemptStop> {
         // Without a snapshot to roll back to, there is no deadline.
-        if self.context.rollout.records.rollback_target(&self.identity).is_none() {
+        if self.context.tracker.records.rollback_target(&self.identity).is_none() {
             return Ok(work.await);
         }
 
@@ -170,12 +170,12 @@ impl Attempt {
     }
 
     fn outage(&self) -> Outage {
-        let rollout = &self.context.rollout;
+        let tracker = &self.context.tracker;
         Outage {
             since_return: self.since_return(),
             wait_time: *self.clock.wait_time.lock(),
-            limit: rollout.rollback_within(),
-            is_stopping: rollout.is_stopping(),
+            limit: tracker.rollback_within(),
+            is_stopping: tracker.is_stopping(),
         }
     }
 
@@ -184,7 +184,7 @@ impl Attempt {
     fn since_return(&self) -> Duration {
         let now_ms = (self.context.wall_ms)();
         let time_since_reprovision =
-            self.context.rollout.records.time_since_reprovision(&self.identity).unwrap_or_default();
+            self.context.tracker.records.time_since_reprovision(&self.identity).unwrap_or_default();
 
         let history = self.context.journal.history(&self.identity);
         let ages =

@@ -58,7 +58,7 @@ impl Attempt {
     /// failure is returned, and ends the attempt.
     pub(super) fn postpone_for_rollback(&mut self, stop: AttemptStop) -> Result<(), AttemptStop> {
         let may_roll_back = recoverable_failure(&stop, self.is_committed()).is_some()
-            && self.context.rollout.records.rollback_target(&self.identity).is_some();
+            && self.context.tracker.records.rollback_target(&self.identity).is_some();
         if !may_roll_back {
             return Err(stop);
         }
@@ -72,7 +72,7 @@ impl Attempt {
     pub(super) async fn allow_rollback(&mut self) -> Result<(), AttemptStop> {
         // `unless_stopped` gives up waiting if the attempt is stopped or loses its claim.
         self.server.earlier_facts = self
-            .unless_stopped(self.context.rollout.records.snapshots().earlier_facts(&self.identity))
+            .unless_stopped(self.context.tracker.records.snapshots().earlier_facts(&self.identity))
             .await?;
         self.rollback_gate.open()
     }
@@ -82,7 +82,7 @@ impl Attempt {
     /// Undoing such a step may need an operator, so the server is rolled back instead. `None` also if the server has
     /// no snapshot to roll back to.
     pub(super) fn interrupted_step(&self) -> Option<AttemptError> {
-        self.context.rollout.records.rollback_target(&self.identity)?;
+        self.context.tracker.records.rollback_target(&self.identity)?;
 
         let step = self.steps.step_without_result()?;
         Some(AttemptError::ProviderStepUnknown {

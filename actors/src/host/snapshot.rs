@@ -43,7 +43,7 @@ impl Attempt {
         token: Option<&str>,
         credential: &ServerCredential,
     ) -> Option<SealedSnapshot> {
-        let forecaster = &self.context.rollout.forecaster;
+        let forecaster = &self.context.tracker.forecaster;
         let checker = forecaster.preflight_for_snapshots()?;
 
         let mut snapshot = self.reported();
@@ -58,7 +58,7 @@ impl Attempt {
         // Note whether the server's provisioning.jwt leads to our brokers. That only matters if we can reach running
         // servers, and so can reprovision this one.
         if let Some(claims) = &self.server.claims
-            && self.context.rollout.records.sees_servers()
+            && self.context.tracker.records.sees_servers()
         {
             snapshot.route = checker.route(claims).await;
         }
@@ -73,14 +73,14 @@ impl Attempt {
 
         // True if the journal can read the facts from this snapshot, and so needs no copy of its own.
         let is_for_journal =
-            self.context.rollout.records.snapshots().prepare_journal(&self.identity, &sealed);
+            self.context.tracker.records.snapshots().prepare_journal(&self.identity, &sealed);
         self.server.has_facts_in_snapshot = is_for_journal && has_facts && !snapshot.has_oversized_facts;
         Some(sealed)
     }
 
     /// Encrypts the snapshot for the server's record.
     pub(super) fn seal(&self, snapshot: &mut ServerSnapshot) -> Option<SealedSnapshot> {
-        let keys = self.context.rollout.forecaster.preflight_for_snapshots()?.keys();
+        let keys = self.context.tracker.forecaster.preflight_for_snapshots()?.keys();
         // Facts are encrypted apart from the rest, so that they can be stored outside the record.
         keys.seal_apart(&self.identity, snapshot)
     }
@@ -89,7 +89,7 @@ impl Attempt {
     /// `helper test` also finds the input of a server that was not configured.
     pub(super) fn keep_input(&self) {
         if self.server.has_unrecorded_input {
-            self.context.rollout.records.snapshots().keep_recent(&self.identity, self.reported());
+            self.context.tracker.records.snapshots().keep_recent(&self.identity, self.reported());
         }
     }
 

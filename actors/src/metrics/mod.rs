@@ -14,7 +14,7 @@ mod instance;
 mod keeper;
 mod process;
 mod providers;
-mod rollout;
+mod tracker;
 mod servers;
 
 pub use keeper::{MetricsHandle, MetricsKeeper};
@@ -34,9 +34,9 @@ use self::calls::CallMetrics;
 use self::cluster::{ClaimMetrics, ElectionMetrics};
 use self::instance::InstanceMetrics;
 use self::providers::ProviderMetrics;
-use self::rollout::RolloutMetrics;
+use self::tracker::TrackerMetrics;
 use self::servers::ServerMetrics;
-use crate::model::{Counts, RolloutView};
+use crate::model::{Counts, TrackerView};
 
 /// Maximum length of a server's name in the log, in characters. Valid names are shorter.
 const MAX_NAME: usize = 255;
@@ -114,7 +114,7 @@ pub struct Recorder {
 struct Metrics {
     registry: Registry,
     servers: ServerMetrics,
-    rollout: RolloutMetrics,
+    tracker: TrackerMetrics,
     admission: AdmissionMetrics,
     calls: CallMetrics,
     /// Provider steps by result. A step changes another system, such as DNS.
@@ -187,13 +187,13 @@ impl Metrics {
         // Counting an empty fleet creates the series of all states and reasons.
         let servers = ServerMetrics::new(&make)?;
         servers.count(Counts::default());
-        let rollout = RolloutMetrics::new(&make)?;
-        rollout.count(&RolloutView::default(), None, 0);
-        rollout.count_forecast(&crate::model::RenewalForecast::default());
+        let tracker = TrackerMetrics::new(&make)?;
+        tracker.count(&TrackerView::default(), None, 0);
+        tracker.count_forecast(&crate::model::RenewalForecast::default());
 
         Ok(Self {
             servers,
-            rollout,
+            tracker,
             admission: AdmissionMetrics::new(&make)?,
             calls: CallMetrics::new(&make)?,
             steps: providers::step_counters(&make)?,

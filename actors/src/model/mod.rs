@@ -17,7 +17,7 @@ mod peer_deadlines;
 pub(crate) mod preflight;
 pub(crate) mod reason;
 mod result;
-mod rollout;
+mod tracker;
 pub(crate) mod shutdowns;
 pub(crate) mod skew_table;
 pub(crate) mod states;
@@ -41,8 +41,8 @@ pub use preflight::{
 pub use reason::FailureReason;
 pub(crate) use reason::WRONG_TOKEN;
 pub use result::AttemptResult;
-pub use rollout::{CredentialView, OwnCredential, RolloutView};
-pub(crate) use rollout::{
+pub use tracker::{CredentialView, OwnCredential, TrackerView};
+pub(crate) use tracker::{
     CredentialsView, EXPIRY_DAYS, RENEW_CREDENTIALS_FIX, RenewalResult, VAULT_CA, VAULT_TOKEN, expiry_fix,
 };
 pub use shutdowns::{HostShutdown, RecentShutdowns};

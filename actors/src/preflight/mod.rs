@@ -46,7 +46,7 @@ type Problem = (PreflightReason, String);
 /// Looks up the host key to which a server's name is bound.
 pub type BindingLookup = Box<dyn Fn(&Identity) -> NameBinding + Send + Sync>;
 
-/// Runs preflight checks. The rollout uses it through the trait `PreflightPort`.
+/// Runs preflight checks. The tracker uses it through the trait `PreflightPort`.
 pub struct PreflightChecker {
     /// The settings, rules and keys that checks share with real attempts. `site.rules` is `None` if a helper is used.
     site: site::PreflightSettings,

@@ -1,7 +1,7 @@
 //! Sends authorization checks, which test whether a running server would accept a reprovision request, like
 //! `kubectl auth can-i`.
 //!
-//! They reveal a policy that would prevent renewal long before the credentials expire. `Rollout::child` runs the
+//! They reveal a policy that would prevent renewal long before the credentials expire. `ServerTracker::child` runs the
 //! loop, `authorization_schedule.rs` schedules the checks, and `quartermaster diff` can request new ones. Each answer is
 //! stored in the server's record.
 //!
@@ -14,7 +14,7 @@
 //!
 //! `authorization_checks` is the schedule of the checks: `open` has those in flight, `move_to` sets the time of a
 //! server's next check, and `note` derives that time from the record. A record `awaits_check` from the confirmation
-//! of its renewal until the first check has a result. `records.lock_mut()` takes the write lock on the rollout's state.
+//! of its renewal until the first check has a result. `records.lock_mut()` takes the write lock on the tracker's state.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ use super::{POLL, Renewal};
 use crate::renewal::authorization_schedule::AuthorizationResult;
 use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::running::{AuthorizationChecker, PingResult};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::time::DAY;
 
 /// The time between two checks if an operator or a renewal waits for the answer.
@@ -230,7 +230,7 @@ impl Renewal {
 }
 
 /// Whether the server has stayed in service, unchanged, since its record was `asked`.
-fn is_still_in_service(state: &RolloutState, host: &Identity, asked: &ServerRecord) -> bool {
+fn is_still_in_service(state: &TrackerState, host: &Identity, asked: &ServerRecord) -> bool {
     state
         .records
         .get(host)

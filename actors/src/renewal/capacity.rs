@@ -11,7 +11,7 @@ use quartermaster_common::text::counted;
 use super::schedule::is_running;
 use crate::renewal::window::RenewalWindow;
 use crate::servers::settings::Percent;
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 
 const HOUR: Duration = Duration::from_hours(1);
 /// The highest value of `renewal.rate`.
@@ -84,7 +84,7 @@ impl Capacity {
     }
 }
 
-impl RolloutState {
+impl TrackerState {
     /// The capacity while the failure limit leaves room for this many servers in progress.
     pub(crate) fn capacity(&self, room: usize) -> Capacity {
         Capacity {

@@ -8,7 +8,7 @@
 //! The *pace* limits how many renewals are in progress at once. The *schedule* is the queue of servers by the time at
 //! which each has to be considered next.
 //!
-//! `digest` identifies the current helper and configuration. `records.lock_mut()` takes the write lock on the rollout's
+//! `digest` identifies the current helper and configuration. `records.lock_mut()` takes the write lock on the tracker's
 //! state. A *silent* server is one that has missed its last ping or fleet scan.
 
 use std::collections::VecDeque;
@@ -18,7 +18,7 @@ use quartermaster_proto::choria::Identity;
 use super::Renewal;
 use crate::renewal::decision::{FleetState, RenewalDecision, WaitReason};
 use crate::servers::credential::ServerCredential;
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::time::UnixSeconds;
 
 /// A list has enough candidates for ten seconds at `renewal.rate`.
@@ -29,7 +29,7 @@ const MIN_CANDIDATES: usize = 64;
 const MAX_SILENT: usize = 64;
 
 /// Sorts servers by the expiry of their credentials. Those without a known expiry go last.
-fn sort_by_expiry(state: &RolloutState, hosts: &mut [Identity]) {
+fn sort_by_expiry(state: &TrackerState, hosts: &mut [Identity]) {
     hosts.sort_by_cached_key(|host| {
         let expires = state.records.get(host).and_then(|known| known.credential.expires);
         (expires.unwrap_or(UnixSeconds::END), host.clone())
@@ -54,7 +54,7 @@ impl Renewal {
     }
 
     /// The fleet-wide inputs of a renewal decision.
-    pub(super) fn fleet_state<'a>(&self, state: &'a RolloutState, digest: &str) -> FleetState<'a> {
+    pub(super) fn fleet_state<'a>(&self, state: &'a TrackerState, digest: &str) -> FleetState<'a> {
         // `admits` is false while this instance is paused or draining.
         let is_paused = !self.settings.control.state().admits();
         state.fleet_state(digest, is_paused, self.records.now_ms())
@@ -70,7 +70,7 @@ impl Renewal {
     /// again when the hold ends.
     fn keep_in_line(
         &self,
-        state: &mut RolloutState,
+        state: &mut TrackerState,
         digest: &str,
         hosts: impl IntoIterator<Item = Identity>,
     ) -> Vec<Identity> {
@@ -92,7 +92,7 @@ impl Renewal {
     }
 
     /// The servers that an operator has requested, and that are in line.
-    fn requested_in_line(&self, state: &RolloutState, digest: &str) -> Vec<Identity> {
+    fn requested_in_line(&self, state: &TrackerState, digest: &str) -> Vec<Identity> {
         let now = self.records.now_ms();
         let fleet = self.fleet_state(state, digest);
         let is_in_line =

@@ -24,7 +24,7 @@ use quartermaster_proto::choria::Identity;
 
 use super::diffs::ReplyDiff;
 use crate::servers::record::{LossInsight, ServerRecord};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::time::UnixMillis;
 
 /// Number of failed servers that the message about a stop names.
@@ -151,7 +151,7 @@ impl ServerRecord {
     }
 }
 
-impl RolloutState {
+impl TrackerState {
     /// When the server failed, unless `resume` has cleared that.
     pub(crate) fn uncleared_failure(&self, record: &ServerRecord) -> Option<UnixMillis> {
         record.failed_at().filter(|at| *at >= self.orders().resumed)

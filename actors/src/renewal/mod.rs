@@ -1,7 +1,7 @@
 //! Reprovisions running servers when their credentials are due for renewal, or when an operator asks for it.
 //!
 //! Choria only accepts new credentials in provisioning mode, so this module sends a server the `reprovision` request.
-//! The server is then provisioned like any other. `Rollout::child` runs the loop, which repeats these steps:
+//! The server is then provisioned like any other. `ServerTracker::child` runs the loop, which repeats these steps:
 //!
 //! 1. Choose a list of *candidates* (`choice.rs`), among the servers that `decision.rs` allows.
 //! 2. Check that each is running and passes a preflight check. It must also have no duplicate in provisioning mode,
@@ -17,7 +17,7 @@
 //!
 //! A server's configuration can rename it: `host` is the name in its record, and `running` the one under which it
 //! answers. `servers` only exists with a fleet connection, and also pings duplicates in provisioning mode. `forecaster`
-//! runs the preflight checks, through the port `preflight_checker`. `records.lock_mut()` takes the write lock on the rollout's
+//! runs the preflight checks, through the port `preflight_checker`. `records.lock_mut()` takes the write lock on the tracker's
 //! state. Choosing a candidate takes it out of the schedule, and `plan_again` returns it there, so that the loop
 //! reconsiders it.
 
@@ -62,7 +62,7 @@ use crate::servers::record::{RecordEvent, ServerChange};
 use crate::servers::running::{PingResult, RunningServers};
 use crate::servers::store::ServerStore;
 use crate::servers::time::UnixSeconds;
-use crate::servers::wiring::RolloutSettings;
+use crate::servers::wiring::TrackerSettings;
 use crate::snapshot::SealedSnapshot;
 use crate::vault::latest_issuable_expiry;
 
@@ -85,7 +85,7 @@ const MAX_DUPLICATE_LAG: Duration = Duration::from_millis(100);
 
 /// Sends reprovision requests and authorization checks to running servers.
 pub struct Renewal {
-    pub(crate) settings: Arc<RolloutSettings>,
+    pub(crate) settings: Arc<TrackerSettings>,
     pub(crate) records: Arc<ServerStore>,
     pub(crate) fleet_scan: Arc<FleetScanner>,
     pub(crate) forecaster: Arc<Forecaster>,

@@ -24,7 +24,7 @@ use super::failure_limit::{RenewalStop, RenewalTally};
 use crate::servers::record::ReprovisionRequest;
 use crate::servers::results::{ChangeOutcome, ChangeResult, ChangeResults};
 use crate::servers::settings::CanarySettings;
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::time::{UnixMillis, UnixSeconds};
 
 /// The longest backoff after rollbacks.
@@ -340,7 +340,7 @@ fn rollback_cause(result: &ChangeResult) -> Option<&str> {
     }
 }
 
-impl RolloutState {
+impl TrackerState {
     /// The limits for the latest revision with this digest.
     ///
     /// `digest` identifies the present rules or helper and our settings. A revision is that digest, plus anything

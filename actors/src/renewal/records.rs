@@ -13,7 +13,7 @@
 //! `is_reprovisioning` until the server is configured, and `is_in_renewal` until the server is in service again.
 //!
 //! If its configuration renames a server, the record keeps the original name (`recorded_name`), and `serves_as` has the
-//! new one. `self.read()` and `self.change()` take the lock on the rollout's state, whereas `record.change` describes
+//! new one. `self.read()` and `self.change()` take the lock on the tracker's state, whereas `record.change` describes
 //! the server's latest provisioning or renewal. `apply` passes an event to a record's state machine.
 
 use quartermaster_proto::choria::Identity;
@@ -21,7 +21,7 @@ use quartermaster_proto::choria::Identity;
 use crate::discovery::SeenHost;
 use crate::model::RenewalResult;
 use crate::servers::record::{RecordEvent, RecordPhase, ReprovisionRequest, ServerRecord};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::store::ServerStore;
 use crate::servers::store::persist::REQUESTED;
 use crate::servers::time::UnixSeconds;
@@ -52,7 +52,7 @@ impl ServerStore {
     }
 
     /// Moves the record of a reprovisioned server to another of its names. Does nothing for other servers.
-    pub(crate) fn move_record(&self, state: &mut RolloutState, from: &Identity, to: &Identity) {
+    pub(crate) fn move_record(&self, state: &mut TrackerState, from: &Identity, to: &Identity) {
         let Some(record) = state.records.get(from) else { return };
         if !record.is_reprovisioning() || from == to {
             return;
@@ -74,7 +74,7 @@ impl ServerStore {
     /// interval.
     pub(crate) fn reprovision_failed(
         &self,
-        state: &mut RolloutState,
+        state: &mut TrackerState,
         host: &Identity,
         result: RenewalResult,
         reason: &str,
@@ -87,7 +87,7 @@ impl ServerStore {
     /// Handles a server that has refused or ignored its reprovision request, and reverts its record.
     pub(crate) fn reprovision_refused(
         &self,
-        state: &mut RolloutState,
+        state: &mut TrackerState,
         host: &Identity,
         result: RenewalResult,
         reason: &str,
@@ -109,7 +109,7 @@ impl ServerStore {
     }
 
     /// Stores an operator's reprovision request in a server's record, which is created if necessary.
-    pub(crate) fn request(&self, state: &mut RolloutState, host: &Identity, request: ReprovisionRequest) {
+    pub(crate) fn request(&self, state: &mut TrackerState, host: &Identity, request: ReprovisionRequest) {
         if self.is_removed(host) {
             return;
         }
@@ -123,7 +123,7 @@ impl ServerStore {
 
     /// Migrates the requests that earlier releases stored under separate keys into the records. The records must have
     /// been loaded.
-    pub(crate) fn convert_requests(&self, state: &mut RolloutState) {
+    pub(crate) fn convert_requests(&self, state: &mut TrackerState) {
         for (host, since) in self.by_host::<UnixSeconds>(REQUESTED) {
             // A request is met if the server has got credentials since, or is being changed right now.
             let is_met =
@@ -165,11 +165,11 @@ impl ServerStore {
     /// such servers.
     ///
     /// The lost server may have had no valid token, and then the others probably have none either.
-    pub(crate) fn cancel_if_unknown(&self, state: &mut RolloutState, lost: &Identity) {
+    pub(crate) fn cancel_if_unknown(&self, state: &mut TrackerState, lost: &Identity) {
         if state.has_unknown_jwt_expiry(lost)
             && state.records.get(lost).is_some_and(ServerRecord::is_reprovisioning)
         {
-            let others = self.drop_requests(state, RolloutState::has_unknown_jwt_expiry);
+            let others = self.drop_requests(state, TrackerState::has_unknown_jwt_expiry);
             self.settings.recorder.probe_did_not_return(lost.as_str(), others);
         }
     }
@@ -177,8 +177,8 @@ impl ServerStore {
     /// Cancels the unsent requests of the selected servers, and returns their number.
     fn drop_requests(
         &self,
-        state: &mut RolloutState,
-        select: impl Fn(&RolloutState, &Identity) -> bool,
+        state: &mut TrackerState,
+        select: impl Fn(&TrackerState, &Identity) -> bool,
     ) -> usize {
         let hosts: Vec<_> =
             state.records.requested().iter().filter(|host| select(state, host)).cloned().collect();

@@ -1,12 +1,12 @@
 //! Handles `quartermaster reprovision`, an operator's request to reprovision servers. `src/api` reaches this
-//! through the methods of `Rollout`.
+//! through the methods of `ServerTracker`.
 //!
 //! This file sends no reprovision request itself. It stores the operator's request in each server's record, and the
 //! renewal loop in `mod.rs` acts on it later, within its usual limits. The operator immediately gets a [`ReprovisionReceipt`],
 //! which is based on each server's latest preflight check, and can then poll the [`ReprovisionProgress`]. In these released
 //! type names, "call" means a reprovision request.
 //!
-//! `records.lock_mut()` takes the write lock on the rollout's state. `forecaster` has the results of the preflight checks,
+//! `records.lock_mut()` takes the write lock on the tracker's state. `forecaster` has the results of the preflight checks,
 //! which the field `rehearsal` of the plan shows in groups.
 //!
 //! Each server's `assessment` says whether that server can be renewed. `fleet` has the inputs of that decision which

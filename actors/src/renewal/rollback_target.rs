@@ -7,7 +7,7 @@
 //! is not stored for a name that several machines share.
 //!
 //! If its configuration renames a server, the record keeps the original name (`recorded_name`), and the server answers
-//! to the new one (`running_name`). `read()` and `change()` take the lock on the rollout's state.
+//! to the new one (`running_name`). `read()` and `change()` take the lock on the tracker's state.
 //!
 //! An attempt replaces the server's record when it gets a slot. `before_attempt()` returns the record from before
 //! that, which still describes the previous configuration, or the record itself if there is no such attempt.
@@ -18,7 +18,7 @@ use crate::model::NetworkName;
 use crate::renewal::rollback::Rollback;
 use crate::servers::credential::token_id;
 use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::store::ServerStore;
 use crate::servers::time::UnixSeconds;
 use crate::snapshot::SealedSnapshot;
@@ -32,7 +32,7 @@ pub(crate) struct RollbackTarget {
     pub restored: UnixSeconds,
 }
 
-impl RolloutState {
+impl TrackerState {
     /// Whether a server that has just answered with this token is known to run the configuration in its record.
     pub(crate) fn runs_recorded_configuration(
         &self,

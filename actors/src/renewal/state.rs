@@ -1,4 +1,4 @@
-//! Connects the pure function [`decide`] to the rollout's state, for the renewal loop and for `assessment/`.
+//! Connects the pure function [`decide`] to the tracker's state, for the renewal loop and for `assessment/`.
 //!
 //! The methods here gather the inputs of a decision, and take due servers from the schedule. A due server that is
 //! taken is always scheduled again, so a renewal that is blocked or fails is retried. [`RenewalState`] holds the few
@@ -19,7 +19,7 @@ use super::schedule::NextEvaluation;
 use crate::model::{OwnCredential, PreflightReason, PreflightResult};
 use crate::servers::failure::RecordFailureKind;
 use crate::servers::record::{RecordPhase, ServerRecord};
-use crate::servers::state::{RolloutState, Waiter};
+use crate::servers::state::{TrackerState, Waiter};
 use crate::servers::time::{DAY, UnixMillis, UnixSeconds};
 
 /// The longest time before a blocked server is evaluated again. An evaluation sends no request.
@@ -73,7 +73,7 @@ const fn next_evaluation(
     NextEvaluation { longest, until, is_held }
 }
 
-impl RolloutState {
+impl TrackerState {
     /// Gathers the inputs of [`decide`] that concern this server.
     ///
     /// The record keeps an operator's request until the server is configured, so `request` leaves out one that has been

@@ -7,7 +7,7 @@ use quartermaster_proto::choria::Identity;
 
 use crate::renewal::schedule::RenewalSchedule;
 use crate::servers::record::{ReprovisionRequest, ServerRecord};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::store::ServerStore;
 use crate::servers::time::UnixSeconds;
 
@@ -55,7 +55,7 @@ impl RenewalStatus {
     }
 }
 
-impl RolloutState {
+impl TrackerState {
     pub(crate) fn renewal_status(&self, host: &Identity, now: UnixSeconds) -> Option<RenewalStatus> {
         RenewalStatus::of(host, self.records.get(host)?, self.records.schedule(), now)
     }

@@ -22,7 +22,7 @@
 //! Pings need the optional fleet connection (`sees_servers`). Without it, a startup event counts as the reply, and a
 //! server that isn't seen in time becomes `Unverified` instead of `Lost`.
 //!
-//! `records.lock_mut()` takes the write lock on the rollout's state, and has nothing to do with a server's change.
+//! `records.lock_mut()` takes the write lock on the tracker's state, and has nothing to do with a server's change.
 //! `records.apply` moves a record on by one event and stores it. `tell_fleet` notifies the fleet actor.
 
 use std::collections::HashSet;
@@ -41,7 +41,7 @@ use crate::servers::credential::token_digest;
 use crate::servers::failure::RecordFailure;
 use crate::servers::record::{LossInsight, RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::running::{PingResult, RunningServers};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::store::ServerStore;
 
 /// Shortest time between two searches for servers that need a ping.
@@ -154,7 +154,7 @@ impl FleetScanner {
     /// Records the result of the change that a provisioning attempt was making, if it got far enough to start one.
     fn end_change(
         &self,
-        state: &mut RolloutState,
+        state: &mut TrackerState,
         host: &Identity,
         outcome: &AttemptOutcome,
         may_be_configured: bool,
@@ -197,7 +197,7 @@ impl FleetScanner {
     ///
     /// A *foreseen* failure, which was expected when the server was reprovisioned, says nothing about other servers.
     /// Nor does a configuration that an emergency renewal has withheld.
-    fn slow_down_renewal(&self, state: &mut RolloutState, host: &Identity, error: &AttemptError) {
+    fn slow_down_renewal(&self, state: &mut TrackerState, host: &Identity, error: &AttemptError) {
         // `is_reprovisioning`: the server was sent a reprovision request, and has not been configured since.
         let requested = state.records.get(host).filter(|record| record.is_reprovisioning());
         let is_foreseen = requested.is_some_and(|record| record.is_foreseen() || record.is_withheld());
@@ -212,7 +212,7 @@ impl FleetScanner {
     /// Records that a reprovisioned server has been shut down, or is stuck in provisioning mode.
     fn record_reprovision_outcome(
         &self,
-        state: &mut RolloutState,
+        state: &mut TrackerState,
         host: &Identity,
         outcome: &AttemptOutcome,
     ) {
@@ -271,7 +271,7 @@ impl FleetScanner {
     }
 
     /// Counts a server as lost because its restart has not applied its configuration.
-    fn mark_lost_if_unapplied(&self, state: &mut RolloutState, host: &Identity) {
+    fn mark_lost_if_unapplied(&self, state: &mut TrackerState, host: &Identity) {
         if matches!(state.records.phase(host), Some(RecordPhase::Restarting | RecordPhase::Unverified)) {
             self.mark_lost(state, host, RecordFailure::other("still in provisioning mode after the restart"));
         }
@@ -328,7 +328,7 @@ impl FleetScanner {
     }
 
     /// Records a server as in service although no ping has shown that.
-    fn assume_in_service(&self, state: &mut RolloutState, host: &Identity) {
+    fn assume_in_service(&self, state: &mut TrackerState, host: &Identity) {
         match state.records.phase(host) {
             Some(RecordPhase::Serving) => {}
             // A vacant name was taken from its machine by an operator. That machine may still run, but must not get a
@@ -345,7 +345,7 @@ impl FleetScanner {
 
     /// Schedules a ping if the server is awaited and we have a fleet connection. Returns whether some instance will
     /// ping it.
-    fn schedule_ping(&self, state: &mut RolloutState, running: &Identity) -> bool {
+    fn schedule_ping(&self, state: &mut TrackerState, running: &Identity) -> bool {
         if !self.records.sees_servers() {
             return false;
         }
@@ -371,7 +371,7 @@ impl FleetScanner {
     }
 
     /// Records that a server did not come back after a change.
-    fn mark_lost(&self, state: &mut RolloutState, host: &Identity, why: RecordFailure) {
+    fn mark_lost(&self, state: &mut TrackerState, host: &Identity, why: RecordFailure) {
         // Unlike `is_reprovisioning`, `is_in_renewal` stays true after `configure`, until the server is in service.
         if state.records.get(host).is_some_and(ServerRecord::is_in_renewal) {
             self.settings.recorder.renewal_ended(host.as_str(), RenewalResult::Lost, &why.text);
@@ -577,7 +577,7 @@ impl FleetScanner {
 
     /// Suspends a change while the server's network is unreachable. A suspended change gives up its canary slot and
     /// counts against no limit, so that the other networks can continue.
-    fn update_suspension(&self, state: &mut RolloutState, host: &Identity, is_network_unreachable: bool) {
+    fn update_suspension(&self, state: &mut TrackerState, host: &Identity, is_network_unreachable: bool) {
         let Some(record) = state.records.get(host).filter(|record| record.phase().is_under_way()) else {
             return;
         };
@@ -599,7 +599,7 @@ impl FleetScanner {
     }
 
     /// Handles a server that was not seen in time.
-    fn time_out(&self, state: &mut RolloutState, host: &Identity, why: RecordFailure) {
+    fn time_out(&self, state: &mut TrackerState, host: &Identity, why: RecordFailure) {
         // Without pings, silence only suggests a fault if startup events are known to reach us.
         let sees_restarts = self.records.sees_servers() || state.fleet_scan.has_seen_restart;
         self.settings.recorder.host_unconfirmed(host.as_str(), sees_restarts);
@@ -612,7 +612,7 @@ impl FleetScanner {
     }
 
     /// Records that a server has answered and is in service, and reports a renewal that this completes.
-    pub(crate) fn confirm(&self, state: &mut RolloutState, host: &Identity) {
+    pub(crate) fn confirm(&self, state: &mut TrackerState, host: &Identity) {
         let is_renewed = |record: &ServerRecord| {
             record.is_in_renewal() && !record.is_reprovisioning() && !record.is_rolled_back()
         };

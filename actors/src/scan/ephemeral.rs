@@ -9,7 +9,7 @@
 //!
 //! A silent machine loses its name in two stages. After one fleet scan interval the name is *reclaimable*: another
 //! ephemeral machine may take it, but an answer from the owner still ends that. After `FORGET_AFTER` intervals the
-//! binding is released, and the record is deleted. `records.lock_mut()` locks the rollout's state for an update.
+//! binding is released, and the record is deleted. `records.lock_mut()` locks the tracker's state for an update.
 
 use std::collections::HashMap;
 
@@ -24,7 +24,7 @@ use crate::discovery::SeenHost;
 use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::running::PingResult;
 use crate::servers::seconds;
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 
 /// How often a machine is pinged in one fleet scan interval. Its name is freed after one such interval of silence.
 const PINGS_PER_INTERVAL: u32 = 5;
@@ -137,7 +137,7 @@ impl FleetScanner {
     }
 
     /// Resets a machine's period of silence, so that it keeps its name.
-    pub(crate) fn ephemeral_seen(&self, state: &mut RolloutState, name: &Identity) {
+    pub(crate) fn ephemeral_seen(&self, state: &mut TrackerState, name: &Identity) {
         let was_silent = state.fleet_scan.offline_since.remove(name).is_some();
         if was_silent && let Some(admissions) = self.records.admissions() {
             admissions.clear_reclaimable(name);

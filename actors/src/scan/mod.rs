@@ -2,7 +2,7 @@
 //! state that we store for each server).
 //!
 //! The scan finds servers that somebody else has provisioned, and servers that have stopped responding.
-//! `Rollout::child` runs the loops of this module. Renewal and operators can also start a scan.
+//! `ServerTracker::child` runs the loops of this module. Renewal and operators can also start a scan.
 //!
 //! A scan runs at startup, after a reconnect, and every five times `confirm_within`, but at least hourly. A server
 //! that misses a scan is *silent*. It only becomes *absent* if it stays silent for a whole interval and then misses a
@@ -21,7 +21,7 @@
 //! - `networks` merges the scans of several broker networks, and `restored` corrects a network after a restore.
 //! - `incomplete` handles a scan that has lost replies.
 //!
-//! `records.lock_mut()` takes the write lock on the rollout's state. `records.apply` moves a record on by one event and
+//! `records.lock_mut()` takes the write lock on the tracker's state. `records.apply` moves a record on by one event and
 //! stores it, `replace` stores a record or with `None` deletes it, and `adopt` does the same in memory only.
 
 mod confirm;
@@ -52,10 +52,10 @@ use crate::servers::credential::ServerCredential;
 use crate::servers::networks::ScanCoverage;
 use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::running::PingResult;
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::store::ServerStore;
 use crate::servers::time::{UnixMillis, UnixSeconds};
-use crate::servers::wiring::RolloutSettings;
+use crate::servers::wiring::TrackerSettings;
 
 const NOBODY_ANSWERS: &str = "no server answered the fleet scan";
 /// The delay before a failed scan is repeated, and the longest wait for connections before the first scan.
@@ -91,7 +91,7 @@ pub(crate) struct ScanSummary {
 
 /// Finds out which servers are running, by fleet scans and by pings of single servers.
 pub struct FleetScanner {
-    pub(crate) settings: Arc<RolloutSettings>,
+    pub(crate) settings: Arc<TrackerSettings>,
     pub(crate) records: Arc<ServerStore>,
 }
 
@@ -343,7 +343,7 @@ impl FleetScanner {
     /// the record's phase decides what the reply means.
     pub(crate) fn found_running(
         &self,
-        state: &mut RolloutState,
+        state: &mut TrackerState,
         host: &Identity,
         credential: Option<ServerCredential>,
         asked: UnixMillis,
@@ -450,7 +450,7 @@ impl FleetScanner {
     }
 
     /// Handles a missing server that has not answered its ping either.
-    fn found_absent(&self, state: &mut RolloutState, host: &Identity) {
+    fn found_absent(&self, state: &mut TrackerState, host: &Identity) {
         let record = state.records.get(host);
         let expires = record.and_then(|record| record.credential.expires);
         let has_expired_first = match (expires, state.fleet_scan.silent.since(host)) {

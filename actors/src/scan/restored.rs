@@ -13,7 +13,7 @@ use crate::model::network::NetworkName;
 use crate::servers::credential::ServerCredential;
 use crate::servers::record::RecordEvent;
 use crate::servers::running::{PingResult, ScanReplies};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 
 impl FleetScanner {
     /// Assigns servers to the network of this scan if they may have moved there, and are silent in their recorded one.
@@ -53,7 +53,7 @@ impl FleetScanner {
 /// `shown` is the token that signed the reply. A move would have given the server a newer token than the recorded
 /// one. If the reply has no verified token, `shown` is `None`, and the other conditions decide alone.
 fn may_have_moved(
-    state: &RolloutState,
+    state: &TrackerState,
     name: &Identity,
     network: &NetworkName,
     shown: Option<&ServerCredential>,

@@ -17,7 +17,7 @@
 //!
 //! A server is *only sighted* if it has answered a scan and has no stored record: each instance then keeps a record in
 //! memory alone. A scan's *coverage* is the set of broker networks that it has scanned completely. `records.lock_mut()`
-//! takes the write lock on the rollout's state.
+//! takes the write lock on the tracker's state.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;

@@ -174,10 +174,10 @@ impl Scheduler {
     }
 
     /// Reports the attempt's outcome to `servers`, which tracks servers from their `configure` on.
-    pub(super) fn report_to_rollout(&self, identity: &Identity, outcome: &AttemptOutcome) {
+    pub(super) fn report_to_tracker(&self, identity: &Identity, outcome: &AttemptOutcome) {
         // `must_continue`: `configure` may have been sent, and a later attempt has to finish this one.
         let may_be_configured = self.roster().get(identity).is_some_and(RosterEntry::must_continue);
-        self.rollout().fleet_scan.attempt_ended(identity, outcome, may_be_configured);
+        self.tracker().fleet_scan.attempt_ended(identity, outcome, may_be_configured);
     }
 
     /// Records the result of an attempt in the roster, the journal and the log.
@@ -201,7 +201,7 @@ impl Scheduler {
         let after = roster.finish_with(attempt_id, outcome.clone(), progress.helper(), now, random);
         drop(roster);
 
-        self.report_to_rollout(&identity, &outcome);
+        self.report_to_tracker(&identity, &outcome);
 
         // A server that was rolled back has left provisioning mode, but history and metrics must show the failure.
         // `put_back` is the outcome that caused the rollback.

@@ -52,7 +52,7 @@ use self::roster::OpenReprovisions;
 use crate::host::{AttemptContext, AttemptProgress, HostProvisioner, StopAttempt};
 use crate::journal::{Clocks, RestoredState};
 use crate::model::{AttemptOutcome, Counts};
-use crate::servers::Rollout;
+use crate::servers::ServerTracker;
 
 /// Mailbox capacity. Senders count the sightings that don't fit; the next discovery finds those servers
 /// again.
@@ -107,14 +107,14 @@ pub struct SharedRoster(Arc<Mutex<Roster>>);
 impl roster::RosterSettings {
     /// Creates a roster from the contents of the journal, and completes the records from the rows of earlier
     /// releases.
-    pub fn restore(self, found: RestoredState, rollout: &Rollout, wall_ms: i64) -> SharedRoster {
+    pub fn restore(self, found: RestoredState, tracker: &ServerTracker, wall_ms: i64) -> SharedRoster {
         let mut roster = Roster::new(self);
         let clocks = Clocks { now: now(), wall_ms };
         roster.count_attempts_from(found.next_attempt_id);
 
         for host in found.hosts {
             // Earlier releases stored in this row, and not in the record, whether the server is in service.
-            rollout.records.complete(&host.host, host.server.state);
+            tracker.records.complete(&host.host, host.server.state);
             roster.restore(host, clocks);
         }
         // Provider steps change other systems, such as DNS. They have to be undone even if nothing else is
@@ -201,8 +201,8 @@ impl Scheduler {
         self.settings.roster.lock()
     }
 
-    fn rollout(&self) -> &Rollout {
-        &self.settings.attempts.rollout
+    fn tracker(&self) -> &ServerTracker {
+        &self.settings.attempts.tracker
     }
 
     /// Takes the next server whose attempt may start from the queue.
@@ -274,7 +274,7 @@ impl Scheduler {
         // `release` only has an effect without a fleet connection or shared records. We then learn nothing more about
         // these servers, so it deletes their records, except those whose credentials have an expiry date.
         for host in removed {
-            self.rollout().records.release(&host);
+            self.tracker().records.release(&host);
         }
     }
 
@@ -370,7 +370,7 @@ impl Scheduler {
 
     /// Becomes the roster's keeper, and records the attempts of an earlier keeper as interrupted.
     fn take_over_roster(&mut self) {
-        let records = Arc::clone(&self.rollout().records);
+        let records = Arc::clone(&self.tracker().records);
         // Lets the roster ask the records which servers were sent a reprovision request and are not back in service.
         self.roster().reprovisions = OpenReprovisions::new(move |host| records.time_since_reprovision(host));
 
@@ -392,7 +392,7 @@ impl Scheduler {
 
         let clocks = self.clocks();
         for (attempt_id, identity) in lost {
-            self.report_to_rollout(&identity, &AttemptOutcome::Interrupted);
+            self.report_to_tracker(&identity, &AttemptOutcome::Interrupted);
             let server = self.roster().saved(&identity, clocks);
             let journal = &self.settings.attempts.journal;
             journal.change(|journal| journal.lose_attempt(identity, attempt_id, server, clocks.wall_ms));

@@ -24,7 +24,7 @@ impl Scheduler {
     /// Copies which `once` steps are done or outstanding into the records that lack this, such as those of an earlier
     /// release. Only this instance's journal knows it otherwise.
     fn record_outstanding_steps(&self) {
-        let records = &self.rollout().records;
+        let records = &self.tracker().records;
         if !records.has_once_steps() {
             return;
         }
@@ -47,7 +47,7 @@ impl Scheduler {
     /// Such a server was confirmed before its attempt was interrupted. Its record doesn't change again, so no further
     /// confirmation would arrive to take it out of the queue.
     fn finish_confirmed_restarts(&self) {
-        let records = &self.rollout().records;
+        let records = &self.tracker().records;
         // Without the fleet connection, servers are confirmed by startup events, which can be forged.
         if !records.sees_servers() {
             return;
@@ -74,7 +74,7 @@ impl Scheduler {
     /// Removes the servers that wait here, but that another instance has configured since they were last seen. Also
     /// removes those that were forgotten while this instance was offline.
     fn drop_superseded(&mut self) {
-        if !self.rollout().records.is_shared() {
+        if !self.tracker().records.is_shared() {
             return;
         }
 
@@ -93,7 +93,7 @@ impl Scheduler {
 
     /// Whether the shared records have newer information that makes this entry of the roster obsolete.
     fn is_superseded(&self, host: &Identity, entry: &RosterEntry, clocks: Clocks) -> bool {
-        let records = &self.rollout().records;
+        let records = &self.tracker().records;
         // The server was told to restart, and this instance has no work left for it. Such a server was configured
         // or was in service, so it had a record. If that record is gone, an operator has forgotten the server.
         if entry.is_only_history() {
@@ -119,7 +119,7 @@ impl Scheduler {
     /// Applies a `forget` command that only reached other instances. Discovery finds the server again if it is
     /// still in provisioning mode.
     fn drop_forgotten(&mut self) {
-        let forgotten = self.rollout().records.take_forgotten();
+        let forgotten = self.tracker().records.take_forgotten();
         if forgotten.is_empty() {
             return;
         }

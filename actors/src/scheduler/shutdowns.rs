@@ -17,7 +17,7 @@ impl Scheduler {
     pub(super) fn shutdown_overview(&self) -> RecentShutdowns {
         let sent = RecentShutdowns::of(self.recent_shutdowns());
         let roster = self.roster();
-        let withheld = self.rollout().withheld_shutdowns(|name| roster.get(name).is_some());
+        let withheld = self.tracker().withheld_shutdowns(|name| roster.get(name).is_some());
         RecentShutdowns { withheld, ..sent }
     }
 
@@ -29,7 +29,7 @@ impl Scheduler {
 
         shutdowns.retain(|shutdown| {
             // When the server was last seen, if another instance has configured it.
-            let seen_ms = self.rollout().records.configured_elsewhere(&shutdown.name);
+            let seen_ms = self.tracker().records.configured_elsewhere(&shutdown.name);
             seen_ms.is_none_or(|seen_ms| seen_ms <= shutdown.at_ms)
         });
         shutdowns

@@ -49,7 +49,7 @@ impl Scheduler {
                 // Events can be forged, so `servers` needs to know whether one of our attempts may have configured
                 // the server without reporting it, for example after a lost reply.
                 let may_have_left = self.roster().get(&host).is_some_and(RosterEntry::may_have_left);
-                self.rollout().fleet_scan.announced(&host, may_have_left);
+                self.tracker().fleet_scan.announced(&host, may_have_left);
                 self.drop_if_serving(&host)
             }
             SeenHost::Confirmed(host) => self.confirmed(&host, now),
@@ -73,7 +73,7 @@ impl Scheduler {
     fn note_arrival_if_responsible(&self, host: &Identity) -> bool {
         // `is_responsible`: no other instance is the leader.
         let is_responsible = self.settings.attempts.run_state.borrow().is_responsible();
-        is_responsible && self.rollout().records.note_arrival(host)
+        is_responsible && self.tracker().records.note_arrival(host)
     }
 
     /// Handles a server in provisioning mode. Returns whether the roster has changed.
@@ -97,13 +97,13 @@ impl Scheduler {
 
         // The roster needs to know whether the server has been in service, and whether this instance sees restarts
         // at all. Only then does a missing confirmation mean something.
-        let records = &self.rollout().records;
+        let records = &self.tracker().records;
         let standing =
             Standing { served_for: records.served_for(host), sees_restarts: records.sees_restarts() };
         let outcome = self.roster().notice(host, sighting, standing, now, rand::rng().random());
         // If `servers` can't ping servers, this is its only sign that a server is back from a Choria upgrade.
         if outcome == SightingOutcome::Queued {
-            self.rollout().fleet_scan.queued(host);
+            self.tracker().fleet_scan.queued(host);
         }
 
         match outcome {
@@ -124,7 +124,7 @@ impl Scheduler {
             SightingOutcome::Known | SightingOutcome::Replayed => return false,
             // The server is still in provisioning mode after its restart, so its last attempt has failed after all.
             SightingOutcome::CameBack { attempt, retry_in } => {
-                self.rollout().fleet_scan.still_in_provisioning_mode(host);
+                self.tracker().fleet_scan.still_in_provisioning_mode(host);
                 self.save_server(host);
                 self.settings.publish.send_modify(|snapshot| snapshot.failed += 1);
                 let failed = AttemptOutcome::Failed(AttemptError::CameBack);
@@ -144,7 +144,7 @@ impl Scheduler {
 
         let has_left = matches!(before, Some((ServerState::Left { .. }, _)));
         // Another instance made the server's latest change, so that instance reports the success.
-        if has_left && !self.rollout().records.is_changed_here(host) {
+        if has_left && !self.tracker().records.is_changed_here(host) {
             return false;
         }
 
@@ -175,10 +175,10 @@ impl Scheduler {
             return false;
         }
 
-        let rollout = self.rollout();
+        let tracker = self.tracker();
         // Unless we can ping running servers, the record may be out of date and the server really waiting.
         let is_serving =
-            rollout.records.sees_servers() && rollout.records.state(host) == Some(HostState::Serving);
+            tracker.records.sees_servers() && tracker.records.state(host) == Some(HostState::Serving);
         if !is_serving {
             return false;
         }

@@ -15,7 +15,7 @@ use crate::model::HostState;
 use crate::model::reason::FailureReason;
 use crate::servers::UnixSeconds;
 use crate::servers::record::ServerRecord;
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 
 /// What this instance knows of one server.
 pub(super) struct ServerSummary<'a> {
@@ -77,7 +77,7 @@ impl<'a> ServerSummary<'a> {
         FailureReason::of_state(self.state).filter(|_| !is_expected)
     }
 
-    /// See [`RolloutState::needs_renewal_within`].
+    /// See [`TrackerState::needs_renewal_within`].
     pub(super) fn needs_renewal_within(&self, time: Duration) -> bool {
         self.record.is_some_and(|(record, fleet)| fleet.state.needs_renewal_within(record, time, fleet.now))
     }
@@ -111,7 +111,7 @@ pub(super) fn shown_state(entry: &RosterEntry, record: Option<HostState>) -> Hos
 /// The roster and the records at one moment.
 pub(super) struct Fleet<'a> {
     roster: &'a Roster,
-    state: &'a RolloutState,
+    state: &'a TrackerState,
     now: UnixSeconds,
     /// Sorted by name.
     with_outstanding_steps: Vec<Identity>,
@@ -166,7 +166,7 @@ impl Fleet<'_> {
 impl Scheduler {
     /// The lock on the records is held while `read` runs, so it must not use the `ServerStore`.
     pub(super) fn read_fleet<T>(&self, roster: &Roster, read: impl FnOnce(&Fleet<'_>) -> T) -> T {
-        let records = &self.rollout().records;
+        let records = &self.tracker().records;
         let with_outstanding_steps = records.with_outstanding_steps();
         let state = records.lock();
 

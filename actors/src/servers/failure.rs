@@ -1,6 +1,6 @@
 //! Why a server is not in service, as its record stores it: a kind for decisions, and a text for operators.
 //!
-//! The rollout's loops pass a [`RecordFailure`] with the event that marks a server as failed. Release 0.2.0 stores no
+//! The tracker's loops pass a [`RecordFailure`] with the event that marks a server as failed. Release 0.2.0 stores no
 //! kind and compares the texts, so the texts that it knows must never change.
 
 use serde::{Deserialize, Serialize};

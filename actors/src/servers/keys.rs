@@ -10,10 +10,10 @@ use std::ops::Bound;
 
 use quartermaster_proto::choria::Identity;
 
-use super::Rollout;
+use super::ServerTracker;
 use crate::model::{HostKeys, InstanceKeys, KeySet};
 
-impl Rollout {
+impl ServerTracker {
     /// The signing key, the root CAs and the provisioning tokens that a provisioning attempt would use now.
     pub async fn own_keys(&self) -> InstanceKeys {
         match &self.settings.preflight_checker {

@@ -1,12 +1,12 @@
 //! Tracks every server from its `configure` request on: limits how fast a new configuration spreads (the canary
 //! rollout), confirms that servers come into service, and renews their credentials.
 //!
-//! [`Rollout`] is not an actor. It is a set of loops around one lock. The lock (`store/guard.rs`) protects one
-//! `RolloutState`, whose core is one stored *record* per server. A loop takes the lock to decide or to update the
+//! [`ServerTracker`] is not an actor. It is a set of loops around one lock. The lock (`store/guard.rs`) protects one
+//! `TrackerState`, whose core is one stored *record* per server. A loop takes the lock to decide or to update the
 //! state, and releases it before it waits or does I/O. An update wakes the loops that it affects. Provisioning
-//! attempts and operator commands use the same lock, through [`Rollout`] and its parts.
+//! attempts and operator commands use the same lock, through [`ServerTracker`] and its parts.
 //!
-//! [`Rollout::child`] runs all loops in one supervised task:
+//! [`ServerTracker::child`] runs all loops in one supervised task:
 //!
 //! | loop | job |
 //! |---|---|
@@ -63,7 +63,7 @@ pub(crate) use self::running::FactReader;
 pub use self::running::{FleetConnection, RunningServers};
 pub use self::settings::{CanarySettings, RenewalSettings};
 pub use self::store::bucket::SharedStore;
-pub use self::wiring::RolloutSettings;
+pub use self::wiring::TrackerSettings;
 pub use settings::DuplicatePolicy;
 pub(crate) use time::{UnixMillis, UnixSeconds};
 
@@ -89,7 +89,7 @@ use crate::renewal::Renewal;
 use crate::renewal::requests::{ReprovisionOptions, ReprovisionPlan};
 use crate::scan::{FleetScanner, ScanScope};
 
-/// What the rollout needs to know about this instance.
+/// What the tracker needs to know about this instance.
 pub trait InstancePort: Send + Sync {
     /// The expiry of `jwt_signing_token` in Unix seconds, or why no token can be issued.
     fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, String>>;
@@ -112,8 +112,8 @@ pub trait InstancePort: Send + Sync {
 }
 
 /// The handle to the canary rollout, the fleet scan and renewal of one instance.
-pub struct Rollout {
-    pub(crate) settings: Arc<wiring::RolloutSettings>,
+pub struct ServerTracker {
+    pub(crate) settings: Arc<wiring::TrackerSettings>,
     pub records: Arc<ServerStore>,
     pub canary: Arc<CanaryRollout>,
     pub fleet_scan: Arc<FleetScanner>,
@@ -130,9 +130,9 @@ pub struct Rollout {
     is_stopping: AtomicBool,
 }
 
-impl wiring::RolloutSettings {
-    /// Creates the rollout from the records in the journal. The caller has to supervise [`Rollout::child`].
-    pub fn open(self) -> Arc<Rollout> {
+impl wiring::TrackerSettings {
+    /// Creates the tracker from the records in the journal. The caller has to supervise [`ServerTracker::child`].
+    pub fn open(self) -> Arc<ServerTracker> {
         let settings = Arc::new(self);
         let records = Arc::new(ServerStore::open(Arc::clone(&settings)));
         let canary =
@@ -148,7 +148,7 @@ impl wiring::RolloutSettings {
             last_scan_at: Mutex::default(),
         });
 
-        Arc::new(Rollout {
+        Arc::new(ServerTracker {
             shutdown_limit: Mutex::new(ShutdownLimit::restored(&settings, &records)),
             settings,
             records,
@@ -163,24 +163,24 @@ impl wiring::RolloutSettings {
     }
 }
 
-impl Rollout {
+impl ServerTracker {
     /// The task that runs all loops. The state is kept outside of the task, and survives its restarts.
     pub fn child(self: &Arc<Self>) -> ChildSpec<Task> {
-        let rollout = Arc::clone(self);
+        let tracker = Arc::clone(self);
         task("rollout", RestartPolicy::standard().at_once(), move || {
-            let rollout = Arc::clone(&rollout);
+            let tracker = Arc::clone(&tracker);
             async move {
                 // `fleet_scan.run` has five of the loops in the table above, from confirmation to ephemeral machines.
                 // `records.run` is the sharing.
                 let parts = [
-                    rollout.canary.manage_slots().boxed_local(),
-                    rollout.fleet_scan.run().boxed_local(),
-                    rollout.forecaster.run().boxed_local(),
-                    rollout.renewal.renew_servers().boxed_local(),
-                    rollout.renewal.run_authorization_checks().boxed_local(),
-                    rollout.records.run().boxed_local(),
-                    rollout.records.watch_networks().boxed_local(),
-                    rollout.report().boxed_local(),
+                    tracker.canary.manage_slots().boxed_local(),
+                    tracker.fleet_scan.run().boxed_local(),
+                    tracker.forecaster.run().boxed_local(),
+                    tracker.renewal.renew_servers().boxed_local(),
+                    tracker.renewal.run_authorization_checks().boxed_local(),
+                    tracker.records.run().boxed_local(),
+                    tracker.records.watch_networks().boxed_local(),
+                    tracker.report().boxed_local(),
                 ];
 
                 // Unlike `join!`, this only polls the loop that was woken.

@@ -13,7 +13,7 @@ use super::record::ServerRecord;
 use crate::model::PreflightResult;
 use crate::model::network::{BROKERS, NetworkDirectory, NetworkName};
 use crate::renewal::assessment::Obstacle;
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::time::UnixMillis;
 
 #[derive(Default)]
@@ -79,7 +79,7 @@ impl NetworkState {
     }
 }
 
-impl RolloutState {
+impl TrackerState {
     /// Sets the unreachable networks. If one has become reachable again, renewal reconsiders the due servers and
     /// restarts slow start.
     pub(crate) fn set_unreachable(&mut self, networks: BTreeSet<NetworkName>, now: UnixMillis) {

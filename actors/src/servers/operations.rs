@@ -1,4 +1,4 @@
-//! What the daemon and operators' commands ask of [`Rollout`]: reading the records of servers in service, repeating
+//! What the daemon and operators' commands ask of [`ServerTracker`]: reading the records of servers in service, repeating
 //! their preflight checks, and controlling renewal.
 
 use std::collections::BTreeSet;
@@ -11,10 +11,10 @@ use crate::broker::LinkHandle;
 use crate::model::clock_skew::{ClockSkew, ClockSkewSummary};
 use crate::model::skew_table::ClockSkews;
 use crate::preflight::forecast::port::{Decider, PreflightPort};
-use crate::servers::{Rollout, UnixMillis};
+use crate::servers::{ServerTracker, UnixMillis};
 use crate::snapshot::SealedSnapshot;
 
-impl Rollout {
+impl ServerTracker {
     /// The table of servers with clock skew, which discovery fills.
     pub fn clock_skew_table(&self) -> Arc<ClockSkews> {
         Arc::clone(&self.clock_skews)

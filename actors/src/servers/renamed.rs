@@ -11,7 +11,7 @@
 
 use quartermaster_proto::choria::Identity;
 
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::time::UnixMillis;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,7 +32,7 @@ impl Renaming {
     }
 }
 
-impl RolloutState {
+impl TrackerState {
     /// Notes that the server `old` has come back as `new`. Returns false if that was known already, or if `old` is
     /// not being reprovisioned.
     pub(crate) fn note_renaming(&mut self, old: &Identity, new: &Identity) -> bool {

@@ -13,7 +13,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use quartermaster_proto::choria::Identity;
 
 use super::record::ServerRecord;
-use crate::servers::state::{RolloutState, Waiter};
+use crate::servers::state::{TrackerState, Waiter};
 use crate::servers::time::UnixMillis;
 
 /// The prefix of a record's key in the journal and in the bucket. The server's name follows.
@@ -156,7 +156,7 @@ pub(crate) enum SharedPart {
     Governor,
 }
 
-impl RolloutState {
+impl TrackerState {
     /// Queues a server's record, or its removal, for writing to the bucket.
     pub(crate) fn mark_unwritten(&mut self, host: &Identity) {
         self.records.unwritten.insert(host.clone());

@@ -1,10 +1,10 @@
 //! Reports on the canary rollout and on credential expiry, for operator commands and for the metrics. Reports never
 //! change a server's record.
 //!
-//! [`Rollout::view`] has the figures, and `summarize` explains those about credentials. Messages have three levels:
+//! [`ServerTracker::view`] has the figures, and `summarize` explains those about credentials. Messages have three levels:
 //! *obstacles* stop provisioning, *warnings* include the obstacles and need a fix, and *advice* can wait.
 //!
-//! The reports use these names from the rollout's settings and state:
+//! The reports use these names from the tracker's settings and state:
 //!
 //! - `digest` identifies the rules or the helper, and our configuration. A *revision* is that digest, followed by the
 //!   helper's own `revision` if it returns one.
@@ -25,25 +25,25 @@ use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
 
 use super::time::{DAY, UnixSeconds, summary_lifetime};
-use super::{Rollout, seconds};
+use super::{ServerTracker, seconds};
 use crate::canary::limit::CanaryPause;
 use crate::model::{
-    CredentialsView, EXPIRY_DAYS, OwnCredential, RENEW_CREDENTIALS_FIX, RolloutView, VAULT_CA, expiry_fix,
+    CredentialsView, EXPIRY_DAYS, OwnCredential, RENEW_CREDENTIALS_FIX, TrackerView, VAULT_CA, expiry_fix,
 };
 use crate::servers::record::{RecordPhase, ServerRecord};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::store::ServerStore;
 use crate::vault::CA_CERTIFICATE;
 
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 /// Number of weeks for which expiries are counted.
 const WEEKS: usize = 53;
-/// Number of servers that [`RolloutView::not_serving`] names.
+/// Number of servers that [`TrackerView::not_serving`] names.
 const MAX_NOT_SERVING: usize = 50;
 /// How long before its expiry a credential of our own is warned about, in seconds.
 const WARN_BEFORE: i64 = 30 * 86_400;
 
-impl RolloutState {
+impl TrackerState {
     /// Whether the server's credentials expire within this time, the server is out of service, or its credentials
     /// expired while it was absent and it won't enter provisioning mode by itself.
     pub(crate) fn needs_renewal_within(
@@ -85,9 +85,9 @@ fn span(seconds: i64) -> String {
     rounded(Duration::from_secs(seconds.unsigned_abs()))
 }
 
-impl Rollout {
+impl ServerTracker {
     /// The current figures of the canary rollout and of renewal.
-    pub fn view(&self) -> RolloutView {
+    pub fn view(&self) -> TrackerView {
         let digest = self.records.digest();
         let canary = &self.settings.canary;
         let now = self.records.now_ms();
@@ -114,7 +114,7 @@ impl Rollout {
         let renewing =
             under_way.filter(|(_, record)| record.slot.is_none() && record.is_in_renewal()).count();
 
-        RolloutView {
+        TrackerView {
             limit: canary.is_enabled().then_some(limit),
             // The governor's last count also includes slots that no record here names yet.
             unconfirmed: state.records.slots().len().max(state.governor.used) + renewing,
@@ -138,7 +138,7 @@ impl Rollout {
     /// Why renewal is slowed down or stopped.
     fn fleet_wait_reason(
         &self,
-        state: &RolloutState,
+        state: &TrackerState,
         digest: &str,
         credentials: &CredentialsView,
     ) -> Option<String> {
@@ -167,7 +167,7 @@ impl Rollout {
     ///
     /// It is always reused until `fresh_until`, for 50 ms per thousand servers. After that, it is reused while no
     /// record has changed, until the next round of `report` discards it.
-    fn cached_summary(&self, state: &RolloutState) -> (CredentialsView, f64) {
+    fn cached_summary(&self, state: &TrackerState) -> (CredentialsView, f64) {
         let mut last = self.credentials.lock();
         let generation = state.records.generation();
         if let Some(cached) = &*last
@@ -189,7 +189,7 @@ impl Rollout {
     /// `known` counts the records with an expiry date, and `stranded` the servers that are out of service.
     /// `expiry_unknown` is about a server's token or certificate, whereas `token_unknown` is about its
     /// provisioning.jwt.
-    fn summarize(&self, state: &RolloutState) -> CredentialsView {
+    fn summarize(&self, state: &TrackerState) -> CredentialsView {
         let now = self.records.now();
         let schedule = state.records.schedule();
         let mut view = CredentialsView {
@@ -257,7 +257,7 @@ impl Rollout {
         self.select(|state, record| self.records.has_unknown_expiry(state, record) || has_unknown_jwt(record))
     }
 
-    fn select(&self, matches: impl Fn(&RolloutState, &ServerRecord) -> bool) -> BTreeSet<Identity> {
+    fn select(&self, matches: impl Fn(&TrackerState, &ServerRecord) -> bool) -> BTreeSet<Identity> {
         let state = self.records.lock();
         let selected = state.records.all().iter().filter(|(_, record)| matches(&state, record));
         selected.map(|(host, _)| host.clone()).collect()
@@ -383,7 +383,7 @@ impl Rollout {
     }
 
     /// Warns of servers that are not renewed, and of expired credentials on which this instance depends.
-    fn credential_warnings(&self, state: &RolloutState, credentials: &CredentialsView) -> Vec<String> {
+    fn credential_warnings(&self, state: &TrackerState, credentials: &CredentialsView) -> Vec<String> {
         let CredentialsView { expiry_unknown, token_unknown, .. } = *credentials;
         let mut warnings = Vec::new();
 
@@ -478,7 +478,7 @@ impl Rollout {
     }
 
     /// The remaining lifetimes of this instance's own credentials, and of the CA that the helper returns.
-    fn lifetimes(&self, state: &RolloutState) -> Vec<CredentialLifetime> {
+    fn lifetimes(&self, state: &TrackerState) -> Vec<CredentialLifetime> {
         let UnixSeconds(now) = self.records.now();
         let mut lifetimes = Vec::new();
 
@@ -529,7 +529,7 @@ impl Rollout {
                 || self.has_expired_signer()
                 || self.settings.instance.pki_problem().is_some()
                 || !self.settings.instance.can_provision();
-            self.settings.recorder.rollout_counted(
+            self.settings.recorder.tracker_counted(
                 &self.view(),
                 control.state().paused.as_deref(),
                 is_blocked,
@@ -563,7 +563,7 @@ fn count_expiry(view: &mut CredentialsView, expires: UnixSeconds, now: UnixSecon
 }
 
 /// The warning about servers with an outstanding `once` step whose data this instance can't decrypt.
-fn unreadable_steps_warning(state: &RolloutState) -> Option<String> {
+fn unreadable_steps_warning(state: &TrackerState) -> Option<String> {
     let is_unreadable =
         |host: &&Identity| state.records.get(host).is_some_and(ServerRecord::has_unreadable_steps);
     let mut hosts = state.records.with_outstanding_steps().iter().filter(is_unreadable);

@@ -2,7 +2,7 @@
 //! facts.
 //!
 //! The provisioning connection only reaches machines in provisioning mode, so these requests use a second one, the
-//! fleet connection. The rollout's loops use the trait [`RunningServers`], which [`FleetConnection`] implements over the
+//! fleet connection. The tracker's loops use the trait [`RunningServers`], which [`FleetConnection`] implements over the
 //! broker and tests simulate. A failure on our side is never reported as a server that is not responding.
 
 use std::sync::Arc;
@@ -51,7 +51,7 @@ pub enum PingResult {
     Unknown,
 }
 
-/// The requests that the rollout sends to the servers of one broker network. Tests implement this with a simulation.
+/// The requests that the tracker sends to the servers of one broker network. Tests implement this with a simulation.
 pub trait RunningServers: Send + Sync {
     /// Why servers can't be reached.
     fn problem(&self) -> Option<String>;

@@ -1,4 +1,4 @@
-//! A ready-made [`Rollout`] for the tests of other modules: a single instance that can't reach running servers.
+//! A ready-made [`ServerTracker`] for the tests of other modules: a single instance that can't reach running servers.
 //!
 //! The setting `servers`, which stands for the fleet connection, is `None` here. The setting `fleet` is unrelated to
 //! that connection: it receives news of servers that were seen, and here it ignores them.
@@ -9,14 +9,14 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use quartermaster_common::supervise::SendRefused;
 
-use super::{DuplicatePolicy, InstancePort, Rollout};
+use super::{DuplicatePolicy, InstancePort, ServerTracker};
 use crate::control::{ControlHandle, RunState};
 use crate::discovery::{SeenHost, SeenPort};
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
 use crate::model::OwnCredential;
 use crate::servers::settings::{CanarySettings, RenewalSettings};
-use crate::servers::wiring::RolloutSettings;
+use crate::servers::wiring::TrackerSettings;
 
 /// An instance that is always able to provision. It holds the digest of its helper and configuration.
 pub(crate) struct SingleInstance(pub String);
@@ -51,7 +51,7 @@ impl SeenPort for SingleInstance {
     }
 }
 
-impl RolloutSettings {
+impl TrackerSettings {
     /// The defaults of a single instance without the fleet connection, whose clock stands still.
     pub fn for_tests(control: ControlHandle, journal: JournalHandle, recorder: Recorder) -> Self {
         Self {
@@ -88,8 +88,8 @@ impl RolloutSettings {
     }
 }
 
-impl Rollout {
-    /// The rollout of a single instance that has no fleet connection and doesn't enforce the canary rollout. Its
+impl ServerTracker {
+    /// The tracker of a single instance that has no fleet connection and doesn't enforce the canary rollout. Its
     /// clock starts at 0 and follows tokio's.
     pub fn for_tests(journal: &JournalHandle, recorder: &Recorder) -> Arc<Self> {
         let state = Arc::new(tokio::sync::watch::Sender::new(RunState::working()));
@@ -102,11 +102,11 @@ impl Rollout {
             )
         };
 
-        let settings = RolloutSettings {
+        let settings = TrackerSettings {
             // The canary rollout then neither delays nor pauses provisioning.
             canary: CanarySettings { only_warns: true, ..CanarySettings::default() },
             clock: Arc::new(now),
-            ..RolloutSettings::for_tests(control, journal.clone(), recorder.clone())
+            ..TrackerSettings::for_tests(control, journal.clone(), recorder.clone())
         };
         settings.open()
     }

@@ -1,5 +1,5 @@
-//! The data behind the rollout's one lock, and the decisions that follow from it. The rollout's loops reach
-//! [`RolloutState`] through `ServerStore::lock`, or `ServerStore::lock_mut` to modify it; both take the lock. Nothing here
+//! The data behind the rollout's one lock, and the decisions that follow from it. The tracker's loops reach
+//! [`TrackerState`] through `ServerStore::lock`, or `ServerStore::lock_mut` to modify it; both take the lock. Nothing here
 //! waits or reads the wall clock, so callers pass in `now`.
 //!
 //! The authoritative data is one *record* per server (`record/`). `table.rs` holds the records, and derives its
@@ -45,9 +45,9 @@ pub(crate) enum Waiter {
     Readers,
 }
 
-/// All state that the rollout's loops share. It survives restarts of their task.
+/// All state that the tracker's loops share. It survives restarts of their task.
 #[derive(Default)]
-pub(crate) struct RolloutState {
+pub(crate) struct TrackerState {
     /// The records of all servers. Only this module can replace or remove one, so that the loops are always woken.
     pub records: RecordTable,
     /// How the records compare with the JetStream bucket in which a cluster shares them.
@@ -73,7 +73,7 @@ pub(crate) struct RolloutState {
     to_wake: Vec<Waiter>,
 }
 
-impl RolloutState {
+impl TrackerState {
     pub(crate) fn new(records: RecordTable, canary: CanarySettings) -> Self {
         Self { records, canary, ..Self::default() }
     }

@@ -1,9 +1,9 @@
-//! The in-memory table of all servers' records, and everything that is derived from them. The rollout's loops read it
-//! as `RolloutState::records`.
+//! The in-memory table of all servers' records, and everything that is derived from them. The tracker's loops read it
+//! as `TrackerState::records`.
 //!
 //! Only the map `servers` is authoritative. [`RecordTable::set`] keeps the derived parts consistent with it: the
 //! indexes, the schedules of renewals and authorization checks, and the results that feed the canary limits and slow
-//! start. This module does no I/O; the rollout's `store/` stores the records.
+//! start. This module does no I/O; the tracker's `store/` stores the records.
 //!
 //! A record is kept under the name with which its server was provisioned. If the configuration gives the server another
 //! `identity`, that *running name* is the record's `serves_as`.

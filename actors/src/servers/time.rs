@@ -1,4 +1,4 @@
-//! Wall-clock timestamps for the rollout's records and decisions.
+//! Wall-clock timestamps for the tracker's records and decisions.
 //!
 //! Credentials are dated in seconds, and changes to servers in milliseconds. Two types keep these units from being
 //! confused. Both are stored as plain numbers, and all arithmetic saturates, because a stored time may have any

@@ -1,7 +1,7 @@
-//! The settings and dependencies from which a `Rollout` is created.
+//! The settings and dependencies from which a `ServerTracker` is created.
 //!
-//! The daemon fills in [`RolloutSettings`] at startup (`src/daemon` of the root package), and tests start from the
-//! defaults in `single.rs`. All loops of the rollout share the value, and it never changes after `open`.
+//! The daemon fills in [`TrackerSettings`] at startup (`src/daemon` of the root package), and tests start from the
+//! defaults in `single.rs`. All loops of the tracker share the value, and it never changes after `open`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use crate::model::network::{NetworkDirectory, NetworkName};
 use crate::preflight::forecast::port::PreflightPort;
 use crate::servers::running::{AuthorizationChecker, FactReader};
 
-/// The configuration of the rollout, and its handles to the rest of the instance.
-pub struct RolloutSettings {
+/// The configuration of the tracker, and its handles to the rest of the instance.
+pub struct TrackerSettings {
     /// The name of this instance.
     pub identity: String,
     /// The settings of the canary rollout.

@@ -255,7 +255,7 @@ impl FakeFleet {
             link: Arc::new(self.clone()),
             helper: Arc::new(helper.clone()),
             vault: Arc::new(FakeVault),
-            rollout: crate::servers::Rollout::for_tests(&journal, &recorder),
+            tracker: crate::servers::ServerTracker::for_tests(&journal, &recorder),
             journal,
             claims: None,
             steps: None,

@@ -76,7 +76,7 @@ impl SimulatedFleet {
             roster: SharedRoster::new(Roster::new(roster)),
             publish: Arc::new(publish),
         };
-        tokio::task::spawn_local(Arc::clone(&settings.attempts.rollout).follow_servers());
+        tokio::task::spawn_local(Arc::clone(&settings.attempts.tracker).follow_servers());
         let fleet = SchedulerHandle::new(slot.clone(), published);
         let mut site = Self {
             hosts,

@@ -70,7 +70,7 @@ fn pause(status: &StatusReport, is_all_paused: bool) -> Option<HealthProblem> {
         .text(format!("{what} by {} since {}", pause.who, rfc3339(pause.since)))
         .because(&pause.why);
 
-    let problem = match status.rollout.credentials.next_expiry {
+    let problem = match status.tracker.credentials.next_expiry {
         Some(expires) => {
             let text =
                 format!("{}; the first server credentials expire at {}", problem.text, rfc3339(expires));
@@ -86,7 +86,7 @@ fn pause(status: &StatusReport, is_all_paused: bool) -> Option<HealthProblem> {
 fn warnings(status: &StatusReport) -> impl Iterator<Item = HealthProblem> {
     let mut covered: BTreeSet<_> = status.advice.iter().collect();
     covered.extend(&status.ready.reasons);
-    covered.extend(&status.rollout.renewal_held);
+    covered.extend(&status.tracker.renewal_held);
     covered.extend(status.problems.iter().map(|problem| &problem.text));
 
     status.warnings.iter().filter(move |warning| !covered.contains(warning)).map(|warning| {

@@ -41,7 +41,7 @@ impl<'a> ServerFigures<'a> {
     /// maximum.
     fn total(&self, count: impl Fn(&StatusReport) -> usize) -> usize {
         let instances = &self.reports.instances;
-        let has_own_servers = |status: &&StatusReport| status.rollout.is_partial || status.cluster == "off";
+        let has_own_servers = |status: &&StatusReport| status.tracker.is_partial || status.cluster == "off";
 
         let counts = instances.iter().map(|status| count(status));
         if instances.iter().all(has_own_servers) {
@@ -189,7 +189,7 @@ impl<'a> ServerFigures<'a> {
         // running servers and renews them, if an operator has requested it, or if a server has already refused a
         // request.
         let reprovisions_servers = self.any(|forecast| forecast.sees_servers && forecast.renews)
-            || self.total(|status| status.rollout.requested) > 0
+            || self.total(|status| status.tracker.requested) > 0
             || group.preflight.reason == Some(PreflightReason::CallRefused);
         let problem = if reprovisions_servers {
             let sentence = group.preflight.reason.and_then(sentences::would_fail);
@@ -206,7 +206,7 @@ impl<'a> ServerFigures<'a> {
         let cause = self.forecasts().find_map(|forecast| forecast.blocked_by.as_ref())?;
         let count = self.count(|forecast| forecast.blocked);
 
-        let problem = if self.total(|status| status.rollout.credentials.overdue) > 0 {
+        let problem = if self.total(|status| status.tracker.credentials.overdue) > 0 {
             HealthProblem::bad(ProblemKind::WouldFail, format!("{} cannot be renewed", servers(count)))
                 .because(cause)
         } else {
@@ -237,7 +237,7 @@ impl<'a> ServerFigures<'a> {
     /// don't know when their credentials or their provisioning.jwt expire.
     fn not_adopted(&self) -> Option<HealthProblem> {
         let count = self.total(|status| {
-            let credentials = &status.rollout.credentials;
+            let credentials = &status.tracker.credentials;
             credentials.expiry_unknown + credentials.token_unknown
         });
         if count == 0 || !self.any(|forecast| forecast.renews) {
@@ -438,7 +438,7 @@ impl<'a> ServerFigures<'a> {
     fn renewal(&self) -> Vec<HealthProblem> {
         let mut problems = Vec::new();
 
-        let stranded = self.total(|status| status.rollout.credentials.stranded);
+        let stranded = self.total(|status| status.tracker.credentials.stranded);
         if stranded > 0 {
             let summary =
                 format!("{} {} out of service", servers(stranded), by_number(stranded, "is", "are"));
@@ -451,7 +451,7 @@ impl<'a> ServerFigures<'a> {
         }
 
         for status in &self.reports.instances {
-            let Some(why) = &status.rollout.renewal_held else { continue };
+            let Some(why) = &status.tracker.renewal_held else { continue };
             let fix = if status.forecast.as_ref().is_some_and(|forecast| forecast.is_stopped) {
                 "fix the cause, then repair or `forget` the failed servers, or run: quartermaster resume \
                  --reason corrected"
@@ -462,7 +462,7 @@ impl<'a> ServerFigures<'a> {
             problems.push(HealthProblem::bad(ProblemKind::Renewal, shortened(why)).text(why).fix(fix));
         }
 
-        let overdue = self.total(|status| status.rollout.credentials.overdue);
+        let overdue = self.total(|status| status.tracker.credentials.overdue);
         if overdue > 0 {
             let problem = HealthProblem::bad(
                 ProblemKind::Renewal,

@@ -217,9 +217,9 @@ async fn headline_names_the_cause() {
 #[actix::test]
 async fn headline_names_a_stop_of_renewal_once() {
     let stopped = |stranded: usize| {
-        let rollout =
+        let tracker =
             json!({"renewal_held": "renewal is stopped, because …", "credentials": {"stranded": stranded}});
-        json!({"rollout": rollout, "outlook": {"is_stopped": true}})
+        json!({"rollout": tracker, "outlook": {"is_stopped": true}})
     };
 
     check(&stopped(0), "✗ renewal is stopped, because …");

@@ -4,7 +4,7 @@
 //! programs get all lines of every instance, followed by the findings and the verdict. This file only renders
 //! verdicts; `operate::health` draws them.
 
-use quartermaster_actors::model::{HostState, RolloutView, shown_cause};
+use quartermaster_actors::model::{HostState, TrackerView, shown_cause};
 use quartermaster_actors::scheduler::{CANNOT_CONFIRM, FleetOverview, Problem};
 use quartermaster_common::cli::screen::{ProblemRow, Screen, Terminal};
 use quartermaster_common::clock::{now, rfc3339};
@@ -108,7 +108,7 @@ fn screen(JudgedSite { replies, overview, health_summary, .. }: &JudgedSite) -> 
 
     // A standby, which only waits to replace the leader, knows less about staging and renewal.
     let active = instances.iter().find(|instance| instance.run_state.leading).unwrap_or(first);
-    lines.extend(notes(&active.rollout));
+    lines.extend(notes(&active.tracker));
     if let Some(oldest) = &overview.oldest_waiting {
         lines.push(("queue", format!("{} has waited longest ({})", oldest.identity, span(oldest.waited_ms))));
     }
@@ -170,8 +170,8 @@ fn context(first: &StatusReport, all: &[&StatusReport]) -> String {
 }
 
 /// The screen's notes on renewal and staging, each with its label.
-fn notes(view: &RolloutView) -> Vec<(&'static str, String)> {
-    let RolloutView { revision, unconfirmed, requested, credentials, .. } = view;
+fn notes(view: &TrackerView) -> Vec<(&'static str, String)> {
+    let TrackerView { revision, unconfirmed, requested, credentials, .. } = view;
     let mut notes = Vec::new();
 
     if let Some(at) = credentials.next_expiry {
@@ -251,14 +251,14 @@ fn status(StatusReply { status, overview, .. }: &StatusReply) -> String {
         ));
     }
 
-    lines.extend(rollout(&status.rollout));
+    lines.extend(tracker(&status.tracker));
     lines.extend(overview.iter().flat_map(attention));
     format!("{instance}: {}\n", lines.join(&format!("\n{instance}: ")))
 }
 
 /// The lines on staging, on requests to reprovision, and on the expiry of credentials.
-fn rollout(view: &RolloutView) -> Vec<String> {
-    let RolloutView { revision, unconfirmed, requested, credentials, .. } = view;
+fn tracker(view: &TrackerView) -> Vec<String> {
+    let TrackerView { revision, unconfirmed, requested, credentials, .. } = view;
     let mut lines = Vec::new();
 
     if *unconfirmed > 0

@@ -92,7 +92,7 @@ fn root_cause(root: &HealthProblem, data: &PageData, admin: bool) -> Markup {
     let is_pause = root.kind == ProblemKind::Paused;
     // After an automatic pause, these are the latest servers that did not come back from their restart.
     // The button only resumes this instance, so it is not offered for the pause of another one.
-    let not_serving = &data.status.rollout.not_serving;
+    let not_serving = &data.status.tracker.not_serving;
     let more = root.beyond_summary();
     html! {
         @if !more.is_empty() { p { (with_code(&more)) } }

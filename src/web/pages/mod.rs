@@ -126,7 +126,7 @@ impl Shell<'_> {
                 a href="/" aria-current=(current(PageKind::Fleet)) { "Fleet" } " "
                 a href="/hosts" aria-current=(current(PageKind::Hosts)) { "Servers" } " "
                 a href="/outdated" aria-current=(current(PageKind::Outdated)) { "Outdated" } " "
-                @if data.status.rollout.has_admission {
+                @if data.status.tracker.has_admission {
                     a href="/invitations" aria-current=(current(PageKind::Invitations)) { "Invitations" } " "
                 }
             }

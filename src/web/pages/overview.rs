@@ -3,7 +3,7 @@
 //! The same functions render the first view and all updates.
 
 use maud::{Markup, html};
-use quartermaster_actors::model::{HostState, RolloutView, shown_cause};
+use quartermaster_actors::model::{HostState, TrackerView, shown_cause};
 use quartermaster_actors::scheduler::{CANNOT_CONFIRM, FleetOverview, RetriedHosts, SlowestStep};
 use quartermaster_common::page::{Text, clock, count, grouped, in_url, short_span, span};
 use quartermaster_kit::time::WallClock;
@@ -92,7 +92,7 @@ pub(in crate::web) fn parts(data: &PageData, admin: bool) -> Vec<Part> {
         ("states", states(data)),
         ("failures", problems(data, admin)),
         ("rate", rate(data.rate)),
-        ("rollout", rollout(&data.status.rollout)),
+        ("rollout", tracker(&data.status.tracker)),
         ("process", process(data)),
     ];
     if admin {
@@ -196,7 +196,7 @@ const fn state_meaning(state: HostState) -> &'static str {
 fn states(data: &PageData) -> Markup {
     let fleet = &data.status.fleet;
     // Servers only wait to be let in on a site that checks which machine may have which name.
-    let can_occur = |state: &HostState| *state != HostState::Pending || data.status.rollout.has_admission;
+    let can_occur = |state: &HostState| *state != HostState::Pending || data.status.tracker.has_admission;
 
     html! {
         (bar(&HostState::ALL.map(|state| (state.name(), fleet.counts.of(state)))))
@@ -227,7 +227,7 @@ fn states(data: &PageData) -> Markup {
 }
 
 /// The limit of staging, and when credentials expire.
-fn rollout(view: &RolloutView) -> Markup {
+fn tracker(view: &TrackerView) -> Markup {
     let credentials = &view.credentials;
     let figures = [
         ("configuration revision", Some(view.revision.clone())),
@@ -247,7 +247,7 @@ fn rollout(view: &RolloutView) -> Markup {
 }
 
 /// A bar for each week in which the credentials of servers expire.
-fn expiry_by_week(view: &RolloutView) -> Markup {
+fn expiry_by_week(view: &TrackerView) -> Markup {
     let credentials = &view.credentials;
     // Week 0 has the stranded servers: their credentials have expired, or they have not come back into
     // service after a change.

@@ -280,7 +280,7 @@ impl Stage {
             link: stage.clone(),
             helper: stage.clone(),
             vault: stage.clone(),
-            rollout: crate::servers::Rollout::for_tests(&journal, &recorder),
+            tracker: crate::servers::ServerTracker::for_tests(&journal, &recorder),
             journal,
             claims: claimed_elsewhere.then(|| stage.clone() as Arc<dyn ClaimPort>),
             steps: Some(stage.clone()),

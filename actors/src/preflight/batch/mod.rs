@@ -412,7 +412,7 @@ impl<'a> PreflightBatch<'a> {
             server.checks.observed.push(ConditionKind::Decided);
         }
         signed?;
-        // This comes last, because the rollout may withdraw the problem, and it must then not have hidden another.
+        // This comes last, because the tracker may withdraw the problem, and it must then not have hidden another.
         self.check_departure(server, reply)
     }
 

@@ -14,16 +14,16 @@ use super::port::PreflightInput;
 use crate::model::network::{BrokerSettings, Departure, share_a_broker};
 use crate::model::{PreflightReason, PreflightResult};
 use crate::servers::record::{RecordPhase, ServerRecord};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 
 /// The lists of undeclared brokers with which servers are in service. This reads all records.
-fn confirmed_brokers(state: &RolloutState) -> BTreeSet<&str> {
+fn confirmed_brokers(state: &TrackerState) -> BTreeSet<&str> {
     let serving = state.records.all().values().filter(|record| record.phase() == RecordPhase::Serving);
     serving.filter_map(|record| record.placement.undeclared_brokers.as_deref()).collect()
 }
 
 /// Whether a confirmed server is where this departure leads.
-fn is_confirmed(departure: &Departure, state: &RolloutState, brokers: &BTreeSet<&str>) -> bool {
+fn is_confirmed(departure: &Departure, state: &TrackerState, brokers: &BTreeSet<&str>) -> bool {
     match departure {
         Departure::Unmonitored(_) => false,
         Departure::UnknownBrokers(new) => brokers.iter().any(|known| share_a_broker(new, known)),

@@ -5,14 +5,14 @@
 //! in `mod.rs` stores that as `ReplyWorks` in the machine's record, where all instances see it. The loss still counts,
 //! but if all losses are blameless, single probe servers may test whether the pause can end.
 //!
-//! `records.lock_mut()` takes the lock on the rollout's state. A record's `change` is the server's latest provisioning or
+//! `records.lock_mut()` takes the lock on the tracker's state. A record's `change` is the server's latest provisioning or
 //! renewal, and its `insight` is the explanation. Only the *responsible* instance, which renews servers, adds one.
 
 use quartermaster_proto::choria::Identity;
 
 use super::Forecaster;
 use crate::servers::record::{LossInsight, RecordEvent, RecordPhase, ServerRecord};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::snapshot::SealedSnapshot;
 
 /// Maximum number of lost servers, and of servers in service, whose snapshots are decrypted in one round.
@@ -61,7 +61,7 @@ type Snapshots = Vec<(Identity, SealedSnapshot)>;
 /// to compare them with.
 ///
 /// Servers with similar names tend to get the same configuration, so the neighbors of the first lost name are chosen.
-fn snapshots_to_compare(state: &RolloutState) -> (Snapshots, Snapshots) {
+fn snapshots_to_compare(state: &TrackerState) -> (Snapshots, Snapshots) {
     let with_snapshot =
         |(host, record): (&Identity, &ServerRecord)| Some((host.clone(), record.snapshot.clone()?));
 

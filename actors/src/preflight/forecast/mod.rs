@@ -9,7 +9,7 @@
 //! our configuration and keys, the last restore from a backup, and whether this instance renews servers.
 //!
 //! A `PreflightResult` is the result of a check, and the `preflight_checker` runs the checks. `records.read()` and `records.lock_mut()`
-//! take the lock on the rollout's state. The *responsible* instance is the one that renews servers.
+//! take the lock on the tracker's state. The *responsible* instance is the one that renews servers.
 //!
 //! A check needs the server's Choria facts. *Stored* facts are those of its last provisioning, and are kept apart from
 //! the snapshot (`snapshot/store`). *Current* facts are fetched from the running server (`facts.rs`). The *inventory*
@@ -46,7 +46,7 @@ use self::sweep::{BatchTally, SweepPace};
 use crate::model::PreflightResult;
 use crate::servers::store::ServerStore;
 use crate::servers::time::UnixMillis;
-use crate::servers::wiring::RolloutSettings;
+use crate::servers::wiring::TrackerSettings;
 use crate::snapshot::store::{ConversionPass, FactsUnreadable};
 
 /// The pause between two batches in the background.
@@ -76,7 +76,7 @@ fn is_blocked(found: &PreflightResult) -> bool {
 
 /// The renewal forecast: what would happen to each server if it were reprovisioned now.
 pub struct Forecaster {
-    pub(crate) settings: Arc<RolloutSettings>,
+    pub(crate) settings: Arc<TrackerSettings>,
     pub(crate) records: Arc<ServerStore>,
     summary: Mutex<Option<CachedForecast>>,
     /// The current facts that running servers have reported, as opposed to those stored with their snapshots.
@@ -84,7 +84,7 @@ pub struct Forecaster {
 }
 
 impl Forecaster {
-    pub(crate) fn new(settings: Arc<RolloutSettings>, records: Arc<ServerStore>) -> Self {
+    pub(crate) fn new(settings: Arc<TrackerSettings>, records: Arc<ServerStore>) -> Self {
         Self { settings, records, summary: Mutex::new(None), facts: Mutex::default() }
     }
 

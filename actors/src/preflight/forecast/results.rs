@@ -7,7 +7,7 @@
 //! state, and gets the failure at once.
 //!
 //! A `PreflightResult` is the result of a check. A *stale* result stays readable, and the background loop checks its server
-//! again. `records.lock_mut()` takes the lock on the rollout's state.
+//! again. `records.lock_mut()` takes the lock on the tracker's state.
 //!
 //! A result has the `reason` of a predicted failure, and the `changes`: how the new configuration would differ from the
 //! one in the snapshot. Its `checks` say how it came about. They have any `outage` of the inventory, and the
@@ -23,7 +23,7 @@ use super::port::PreflightInput;
 use super::sweep::BatchTally;
 use crate::model::conditions::InventoryOutage;
 use crate::model::{PreflightReason, PreflightResult};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::time::UnixMillis;
 use crate::snapshot::store::FactsUnreadable;
 
@@ -181,7 +181,7 @@ impl Forecaster {
     /// Stores one result, after correcting it with what the record knows. Reports a new failure.
     fn store_result(
         &self,
-        state: &mut RolloutState,
+        state: &mut TrackerState,
         host: &Identity,
         mut found: PreflightResult,
         at: UnixMillis,

@@ -21,7 +21,7 @@ use crate::model::preflight::policy_warnings;
 use crate::model::{PreflightGroup, PreflightReason, PreflightResult, RenewalForecast};
 use crate::renewal::assessment::{Assessment, ForecastCounts};
 use crate::servers::record::{RecordPhase, ServerRecord};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::time::summary_lifetime;
 
 /// How long a summary is reused while no record and no result changes.
@@ -159,7 +159,7 @@ impl Forecaster {
     }
 
     /// Adds the figures that can change while all records stay the same.
-    fn with_present_figures(&self, state: &RolloutState, summary: RenewalForecast) -> RenewalForecast {
+    fn with_present_figures(&self, state: &TrackerState, summary: RenewalForecast) -> RenewalForecast {
         RenewalForecast {
             // Whether a fleet scan has run.
             has_fleet_scan: state.fleet_scan.was_taken(),
@@ -172,7 +172,7 @@ impl Forecaster {
         }
     }
 
-    fn summarize(&self, state: &RolloutState) -> RenewalForecast {
+    fn summarize(&self, state: &TrackerState) -> RenewalForecast {
         let now = self.records.now_ms();
         let has_admission = self.records.has_admission_section();
         let mut counts = ForecastCounts::default();

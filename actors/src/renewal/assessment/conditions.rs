@@ -1,6 +1,6 @@
 //! Evaluates the six conditions for the renewal of a server, which `quartermaster host` lists.
 //!
-//! `RolloutState::assess` gathers the [`Observations`], and the pure function [`conditions`] evaluates them. As in
+//! `TrackerState::assess` gathers the [`Observations`], and the pure function [`conditions`] evaluates them. As in
 //! Kubernetes, a condition is true, false or unknown. It is only true if an observation supports it. An obstacle
 //! makes it false, even if the obstacle will only arise on the day of the renewal.
 //!

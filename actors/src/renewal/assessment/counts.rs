@@ -24,7 +24,7 @@ use super::{Assessment, Condition, Obstacle};
 use crate::model::conditions::{ConditionGap, ConditionKind, ConditionStatus};
 use crate::model::{PreflightGroup, PreflightOutcome, PreflightReason, PreflightResult, RenewalForecast};
 use crate::servers::record::{RecordPhase, ServerRecord};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::time::UnixMillis;
 
 /// Number of servers that a summary names for each reason.
@@ -43,7 +43,7 @@ pub(crate) struct ForecastCounts {
 impl ForecastCounts {
     pub(crate) fn add(
         &mut self,
-        state: &RolloutState,
+        state: &TrackerState,
         host: &Identity,
         record: &ServerRecord,
         now: UnixMillis,

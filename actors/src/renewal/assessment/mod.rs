@@ -1,6 +1,6 @@
 //! Answers "will this server be renewed?" for every screen.
 //!
-//! [`RolloutState::assess`] makes one [`Assessment`] from a server's record, its preflight check and the failure
+//! [`TrackerState::assess`] makes one [`Assessment`] from a server's record, its preflight check and the failure
 //! limit. `views.rs` turns that into what each command shows, and `counts.rs` into the figures of the health
 //! summary, so the screens can't contradict each other. An assessment only informs: `renewal/decision.rs` decides when a
 //! server is reprovisioned, and shares only the type [`Obstacle`] with it.
@@ -18,7 +18,7 @@ pub(crate) use self::obstacle::Obstacle;
 pub(crate) use self::views::RequestOutcome;
 use super::decision::{FleetState, RenewalDecision, RenewalSubject, decide};
 use crate::servers::record::{ReprovisionRequest, ServerRecord};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::time::UnixMillis;
 
 /// Everything that operators are told about the renewal of one server.
@@ -47,7 +47,7 @@ impl<'a> Assessment<'a> {
     }
 }
 
-impl RolloutState {
+impl TrackerState {
     /// Collects what is known about one server, and evaluates the conditions for its renewal.
     pub(crate) fn assess<'a>(
         &'a self,

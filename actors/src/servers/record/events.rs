@@ -1,7 +1,7 @@
 //! The state machine of a server's record: [`ServerRecord::after`] returns the record that follows from a
 //! [`RecordEvent`].
 //!
-//! `ServerStore::apply` calls it for provisioning attempts and for the rollout's loops, and stores the result. The
+//! `ServerStore::apply` calls it for provisioning attempts and for the tracker's loops, and stores the result. The
 //! function is pure, and every event raises the record's version. It also decides when a server begins and ceases to
 //! count against the failure limit of renewal.
 //!

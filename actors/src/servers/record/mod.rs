@@ -1,5 +1,5 @@
 //! The *record* of a server: everything that is stored about it from its first `configure` request on. All loops of
-//! the rollout read records, and `events.rs` has the state machine that changes them. There is no I/O here.
+//! the tracker read records, and `events.rs` has the state machine that changes them. There is no I/O here.
 //!
 //! A *change* is one provisioning or renewal of a server. A new server goes from the phase `Configuring` through
 //! `Restarting` to `Serving`. A renewal begins with a reprovision request (`Expected`), and continues in the same

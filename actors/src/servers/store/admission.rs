@@ -5,7 +5,7 @@
 //! (`protection.rs`). Any machine can claim a name, so one that is not admitted never changes the record of a server
 //! in service.
 //!
-//! `read()` and `change()` take the lock on the rollout's state. A *clone* is one of several machines that answer to
+//! `read()` and `change()` take the lock on the tracker's state. A *clone* is one of several machines that answer to
 //! the same name.
 
 use std::collections::BTreeSet;
@@ -19,7 +19,7 @@ use crate::model::PendingMachine;
 use crate::servers::failure::RecordFailure;
 use crate::servers::networks::ScanCoverage;
 use crate::servers::record::{RecordEvent, ServerRecord};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 
 impl ServerStore {
     pub fn admissions(&self) -> Option<&Admissions> {
@@ -55,7 +55,7 @@ impl ServerStore {
     ///
     /// Such a name is also *ambiguous* if it is not bound, because no host key then says which machine owns it.
     /// Renewal skips ambiguous names, so a name that is no longer ambiguous is scheduled again.
-    pub(crate) fn note_clones(&self, state: &mut RolloutState, names: BTreeSet<Identity>) {
+    pub(crate) fn note_clones(&self, state: &mut TrackerState, names: BTreeSet<Identity>) {
         let ambiguous: BTreeSet<_> = names.iter().filter(|name| !self.is_bound(name)).cloned().collect();
         state.fleet_scan.cloned = names;
 
@@ -71,7 +71,7 @@ impl ServerStore {
     /// Like [`Self::note_clones`] after a fleet scan, but keeps the clones in networks that the scan has not covered.
     pub(crate) fn note_scanned_clones(
         &self,
-        state: &mut RolloutState,
+        state: &mut TrackerState,
         mut names: BTreeSet<Identity>,
         coverage: &ScanCoverage,
     ) {
@@ -115,7 +115,7 @@ impl ServerStore {
     /// `Returned`, if we have reprovisioned the server of this name.
     pub(crate) fn machine_pending(
         &self,
-        state: &mut RolloutState,
+        state: &mut TrackerState,
         host: &Identity,
         machine: &PendingMachine,
     ) {

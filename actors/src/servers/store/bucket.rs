@@ -19,7 +19,7 @@
 //! yet. If it reads from such a broker, it can list a forgotten server again, and the operator has to repeat
 //! `forget`.
 //!
-//! `read()` and `change()` take the lock on the rollout's state. In that state, `bucket.stored` has the sequence number
+//! `read()` and `change()` take the lock on the tracker's state. In that state, `bucket.stored` has the sequence number
 //! and version of each record in the bucket, and `bucket.highest_seen` the highest sequence number of any key so far.
 //! `adopt` puts a record into memory without writing it back. `upgraded` decrypts the private part of a record from
 //! the bucket, and completes a record of an earlier release.
@@ -40,7 +40,7 @@ use crate::cluster::stored::{decode, encode, why_unreadable};
 use crate::servers::orders::OperatorOrders;
 use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::replication::{RECORD, RecordStamp, SharedPart};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::store::persist::{LEGACY_PAUSE_KEY, LegacyPause, ORDERS, SCAN_REPORT_KEY};
 use crate::snapshot::store::FACTS;
 
@@ -441,7 +441,7 @@ impl ServerStore {
     }
 
     /// Applies a value from the bucket to our state, according to its key.
-    fn changed_elsewhere(&self, state: &mut RolloutState, key: &str, sequence: u64, value: &[u8]) {
+    fn changed_elsewhere(&self, state: &mut TrackerState, key: &str, sequence: u64, value: &[u8]) {
         match key {
             ORDERS => state.change_orders(|orders| orders.merge(decode(value).unwrap_or_default())),
             SCAN_REPORT_KEY => {
@@ -470,7 +470,7 @@ impl ServerStore {
     }
 
     /// Drops our copy of a record that the bucket shows as removed, unless we have an unwritten change of it.
-    fn record_removed_elsewhere(&self, state: &mut RolloutState, host: &Identity, sequence: u64) {
+    fn record_removed_elsewhere(&self, state: &mut TrackerState, host: &Identity, sequence: u64) {
         let previous = state.bucket.stored.insert(host.clone(), RecordStamp { sequence, version: 0 });
         let own = state.records.get(host);
 
@@ -495,7 +495,7 @@ impl ServerStore {
     /// Adopts a record from the bucket if it is newer than ours, but keeps the newer state of its `once` steps.
     fn record_written_elsewhere(
         &self,
-        state: &mut RolloutState,
+        state: &mut TrackerState,
         host: &Identity,
         sequence: u64,
         record: ServerRecord,

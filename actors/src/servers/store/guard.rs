@@ -1,4 +1,4 @@
-//! The lock around the rollout's state, and the notifications that wake its loops.
+//! The lock around the tracker's state, and the notifications that wake its loops.
 //!
 //! All code reaches the state through [`ServerStore::lock`] or [`ServerStore::lock_mut`]. While the state is changed, it notes
 //! which loops are affected, and the guard that `change` returns wakes them when it is dropped. So no caller can
@@ -11,11 +11,11 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 use super::ServerStore;
-use crate::servers::state::{RolloutState, Waiter};
+use crate::servers::state::{TrackerState, Waiter};
 
 /// The state, and one notification for each [`Waiter`].
 pub(crate) struct SharedState {
-    state: Mutex<RolloutState>,
+    state: Mutex<TrackerState>,
     canary: Notify,
     confirmation: Notify,
     renewal: Notify,
@@ -25,7 +25,7 @@ pub(crate) struct SharedState {
 }
 
 impl SharedState {
-    pub(crate) fn new(state: RolloutState) -> Self {
+    pub(crate) fn new(state: TrackerState) -> Self {
         Self {
             state: Mutex::new(state),
             canary: Notify::new(),
@@ -37,7 +37,7 @@ impl SharedState {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, RolloutState> {
+    fn lock(&self) -> MutexGuard<'_, TrackerState> {
         // This mutex is not poisoned by a panic, so the loops continue with the state as it was left. At worst, a
         // canary slot stays taken until its timeout.
         self.state.lock()
@@ -50,32 +50,32 @@ impl SharedState {
 }
 
 /// Read access to the locked state.
-pub(crate) struct StateReader<'a>(MutexGuard<'a, RolloutState>);
+pub(crate) struct StateReader<'a>(MutexGuard<'a, TrackerState>);
 
 impl Deref for StateReader<'_> {
-    type Target = RolloutState;
+    type Target = TrackerState;
 
-    fn deref(&self) -> &RolloutState {
+    fn deref(&self) -> &TrackerState {
         &self.0
     }
 }
 
 /// Write access to the locked state. Dropping it wakes the loops that the changes affect.
 pub(crate) struct StateWriter<'a> {
-    state: MutexGuard<'a, RolloutState>,
+    state: MutexGuard<'a, TrackerState>,
     shared: &'a SharedState,
 }
 
 impl Deref for StateWriter<'_> {
-    type Target = RolloutState;
+    type Target = TrackerState;
 
-    fn deref(&self) -> &RolloutState {
+    fn deref(&self) -> &TrackerState {
         &self.state
     }
 }
 
 impl DerefMut for StateWriter<'_> {
-    fn deref_mut(&mut self) -> &mut RolloutState {
+    fn deref_mut(&mut self) -> &mut TrackerState {
         &mut self.state
     }
 }

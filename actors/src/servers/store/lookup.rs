@@ -7,7 +7,7 @@
 //! A server is `Lost` if it wasn't seen in time after a change. It is `Returned` if a reprovision request has brought
 //! it into provisioning mode, but its provisioning fails or is deferred.
 //!
-//! `read()` takes the lock on the rollout's state. `settings.servers` is the fleet connection, and `settings.shared` is
+//! `read()` takes the lock on the tracker's state. `settings.servers` is the fleet connection, and `settings.shared` is
 //! a cluster's bucket.
 //!
 //! A record's `change` is the server's latest provisioning or renewal, and `is_own` says that this instance started it.
@@ -24,7 +24,7 @@ use crate::model::{CredentialView, HostState};
 use crate::servers::failure::{NOT_SEEN, RecordFailureKind};
 use crate::servers::out_of_service::OutOfService;
 use crate::servers::record::{LossInsight, RecordPhase, ServerRecord};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::time::UnixSeconds;
 
 /// What the record of a server says. Times are Unix milliseconds.
@@ -142,7 +142,7 @@ impl ServerStore {
     }
 
     /// Whether the server is running with credentials whose dates we have never seen, or that it may have replaced.
-    pub(crate) fn has_unknown_expiry(&self, state: &RolloutState, record: &ServerRecord) -> bool {
+    pub(crate) fn has_unknown_expiry(&self, state: &TrackerState, record: &ServerRecord) -> bool {
         self.settings.issues_credentials
             && self.sees_servers()
             && (record.credential.issued.is_unset() || state.may_be_outdated(record))
@@ -151,7 +151,7 @@ impl ServerStore {
 
     /// Whether the server is out of service after a change of ours, or its credentials are known to have expired.
     pub(crate) fn is_stuck_out_of_service(
-        state: &RolloutState,
+        state: &TrackerState,
         record: &ServerRecord,
         now: UnixSeconds,
     ) -> bool {
@@ -235,7 +235,7 @@ impl ServerStore {
     }
 
     /// Explains the server's state to operators.
-    fn state_note(&self, state: &RolloutState, host: &Identity, record: &ServerRecord) -> Option<String> {
+    fn state_note(&self, state: &TrackerState, host: &Identity, record: &ServerRecord) -> Option<String> {
         // The server was reprovisioned, and a machine with its host key has appeared under another name.
         if let Some(note) = state.note_on_old_name(host) {
             return Some(note);

@@ -1,4 +1,4 @@
-//! Owns the rollout's state behind one lock, and persists its records.
+//! Owns the tracker's state behind one lock, and persists its records.
 //!
 //! A *record* is what we store about one server from its `configure` on: its phase, its credentials and its latest
 //! change. A single instance keeps records in its journal (its database on disk), and a cluster in a JetStream
@@ -47,19 +47,19 @@ use crate::discovery::SeenHost;
 use crate::renewal::schedule::RenewalSchedule;
 use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::replication::RECORD;
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::table::RecordTable;
 use crate::servers::time::{UnixMillis, UnixSeconds};
-use crate::servers::wiring::RolloutSettings;
+use crate::servers::wiring::TrackerSettings;
 use crate::snapshot::store::SnapshotState;
 
 /// The interval between fleet scans is this multiple of `confirm_within`, up to `MAX_SCAN_INTERVAL`.
 const SCAN_INTERVAL_FACTOR: u32 = 5;
 const MAX_SCAN_INTERVAL: Duration = Duration::from_hours(1);
 
-/// The records of all servers and the rest of the rollout's state, with the means to persist them.
+/// The records of all servers and the rest of the tracker's state, with the means to persist them.
 pub struct ServerStore {
-    pub(crate) settings: Arc<RolloutSettings>,
+    pub(crate) settings: Arc<TrackerSettings>,
     /// The state behind its lock. This is shared between tasks, whereas `settings.shared` is a cluster's storage.
     pub(crate) shared: SharedState,
     /// Lets only one task at a time write a server's record to the bucket.
@@ -73,8 +73,8 @@ pub struct ServerStore {
 
 impl ServerStore {
     /// Loads the records from the journal.
-    pub(crate) fn open(settings: Arc<RolloutSettings>) -> Self {
-        let RolloutSettings { canary, token_validity, .. } = *settings;
+    pub(crate) fn open(settings: Arc<TrackerSettings>) -> Self {
+        let TrackerSettings { canary, token_validity, .. } = *settings;
         let schedule = RenewalSchedule::new(settings.renewal.clone(), token_validity, canary.confirm_within);
         // `settings.servers` is the fleet connection, so the last argument says that there is none.
         let mut table = RecordTable::new(CanaryLimits::new(canary), schedule, settings.servers.is_none());
@@ -83,7 +83,7 @@ impl ServerStore {
             // Answers to authorization checks only count for the client identity that has sent them.
             table.check_as(authorization_checker.client_identity_digest());
         }
-        let mut state = RolloutState::new(table, canary);
+        let mut state = TrackerState::new(table, canary);
         state.networks.directory = Arc::clone(&settings.directory);
 
         let shared = SharedState::new(state);
@@ -127,7 +127,7 @@ impl ServerStore {
     }
 
     /// Applies an event to a server's record, and stores the result.
-    pub(crate) fn apply(&self, state: &mut RolloutState, host: &Identity, event: RecordEvent) {
+    pub(crate) fn apply(&self, state: &mut TrackerState, host: &Identity, event: RecordEvent) {
         let mut record =
             state.records.get(host).unwrap_or(&ServerRecord::default()).after(event, self.now_ms());
 
@@ -156,7 +156,7 @@ impl ServerStore {
     /// Replaces or removes a server's record, stores that, and frees the slot that it no longer holds.
     pub(crate) fn replace(
         &self,
-        state: &mut RolloutState,
+        state: &mut TrackerState,
         host: &Identity,
         mut record: Option<ServerRecord>,
     ) {
@@ -210,7 +210,7 @@ impl ServerStore {
     /// previous record.
     pub(crate) fn adopt(
         &self,
-        state: &mut RolloutState,
+        state: &mut TrackerState,
         host: &Identity,
         record: Option<ServerRecord>,
     ) -> Option<ServerRecord> {

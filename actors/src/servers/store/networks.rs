@@ -31,7 +31,7 @@ use crate::servers::credential::token_digest;
 use crate::servers::networks::ScanCoverage;
 use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::running::{PingResult, RunningServers};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 
 const WATCH_EVERY: Duration = Duration::from_millis(500);
 /// After the instance starts, provisioning attempts wait this long for a network that is not connected yet.
@@ -133,7 +133,7 @@ impl ServerStore {
     }
 
     /// Records the network in which a fleet scan has found a server whose network was not known.
-    pub(crate) fn assign_network(&self, state: &mut RolloutState, host: &Identity, network: &NetworkName) {
+    pub(crate) fn assign_network(&self, state: &mut TrackerState, host: &Identity, network: &NetworkName) {
         let Some(record) = state.records.get(host) else { return };
         // While a change is under way, the reply may come from another machine with this name. `accept_answer` then
         // sets the network, because it checks the token in the reply.
@@ -286,7 +286,7 @@ impl ServerStore {
 
 /// For each network, one name that replied there although its record names another network. This is checked again,
 /// because the record may have been forgotten or moved since the scan.
-fn foreign_names(state: &RolloutState) -> impl Iterator<Item = NetworkProblem> {
+fn foreign_names(state: &TrackerState) -> impl Iterator<Item = NetworkProblem> {
     state.networks.foreign_names.iter().filter_map(|(found_in, names)| {
         names.iter().find_map(|name| {
             let Placement { network, .. } = &state.records.get(state.records.recorded_name(name))?.placement;
@@ -298,7 +298,7 @@ fn foreign_names(state: &RolloutState) -> impl Iterator<Item = NetworkProblem> {
 
 /// The broker addresses that belong to no declared network, and whose servers are lost. Without losses, such an
 /// address may just be an alias.
-fn undeclared(state: &RolloutState) -> Vec<NetworkProblem> {
+fn undeclared(state: &TrackerState) -> Vec<NetworkProblem> {
     let mut by_brokers = BTreeMap::new();
     for (host, record) in state.records.awaited_records() {
         // Counts the servers that were lost after we sent them these brokers. A server that `is_reprovisioning` was

@@ -4,14 +4,14 @@
 //! instance can skip, finish or report the step. `host/once.rs` reads and changes it. The state has its own version,
 //! so that `bucket.rs` can keep the newer one when two instances write the same record.
 //!
-//! In names, "owed" means outstanding. `read()` and `change()` take the lock on the rollout's state.
+//! In names, "owed" means outstanding. `read()` and `change()` take the lock on the tracker's state.
 
 use quartermaster_proto::choria::Identity;
 
 use super::ServerStore;
 use crate::servers::once::OnceSteps;
 use crate::servers::record::{RecordEvent, ServerRecord};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::time::UnixMillis;
 
 impl ServerStore {
@@ -71,7 +71,7 @@ impl ServerStore {
     /// configured don't count.
     pub(super) fn outstanding_step<'a>(
         &self,
-        state: &'a RolloutState,
+        state: &'a TrackerState,
         host: &Identity,
     ) -> Option<&'a String> {
         // The table's `with_outstanding_steps` is an index of names, so this ends early for all other servers.

@@ -6,7 +6,7 @@
 //! that this instance has configured, which it needs to decrypt their facts. Data from earlier releases is converted
 //! when it is read.
 //!
-//! `change()` takes the lock on the rollout's state, and `is_shared()` means that the records are in a cluster's
+//! `change()` takes the lock on the tracker's state, and `is_shared()` means that the records are in a cluster's
 //! bucket. A *snapshot* is the encrypted copy of a server's last provisioning. `sealed` encrypts the private part of a
 //! record, and `opened` decrypts it.
 
@@ -24,7 +24,7 @@ use crate::servers::credential::ServerCredential;
 use crate::servers::orders::OperatorOrders;
 use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::replication::RECORD;
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::time::UnixMillis;
 
 /// The key prefix under which earlier releases stored reprovision requests. A server's name follows.
@@ -170,7 +170,7 @@ impl ServerStore {
     }
 
     /// Queues the write of a server's record, or of its removal. `old` is the previous record.
-    pub(crate) fn store(&self, state: &mut RolloutState, host: &Identity, old: Option<&ServerRecord>) {
+    pub(crate) fn store(&self, state: &mut TrackerState, host: &Identity, old: Option<&ServerRecord>) {
         // If we only know that a server is running, its record stays in memory.
         let record = state.records.get(host).filter(|record| record.is_stored());
         let was_stored = old.is_some_and(ServerRecord::is_stored);

@@ -19,7 +19,7 @@ use crate::servers::record::{RecordPhase, ServerRecord};
 
 /// How long a server is left to the instance that has changed it, and the delay after a failed write.
 const WAIT: Duration = Duration::from_secs(2);
-/// Number of servers after which the other loops of the rollout get their turn.
+/// Number of servers after which the other loops of the tracker get their turn.
 const BATCH: usize = 256;
 
 /// The servers whose records may call for a change of their protection. There is at most one entry for each record.

@@ -6,14 +6,14 @@ use super::*;
 use crate::admission::AdmissionSettings;
 use crate::model::{HostState, PendingMachine};
 
-async fn site_with_bound(number: usize) -> SimulatedRollout {
-    let site = SimulatedRollout::start(|settings| {
-        let RolloutSettings { journal, recorder, clock, .. } = &*settings;
+async fn site_with_bound(number: usize) -> SimulatedTracker {
+    let site = SimulatedTracker::start(|settings| {
+        let TrackerSettings { journal, recorder, clock, .. } = &*settings;
         let admissions =
             AdmissionSettings::default().open(None, journal.clone(), recorder.clone(), Arc::clone(clock));
         settings.admissions = Some(Arc::new(admissions));
     });
-    site.rollout()
+    site.tracker()
         .records
         .admissions()
         .unwrap()
@@ -34,7 +34,7 @@ fn a_bound_server_is_never_dropped_as_absent() {
         site.world().clock_jump = 2 * YEAR;
         sleep(60 * MINUTE).await;
         assert_eq!(
-            [1, 2].map(|number| site.rollout().records.state(&host(number))),
+            [1, 2].map(|number| site.tracker().records.state(&host(number))),
             [Some(HostState::Absent), None]
         );
     });
@@ -46,21 +46,21 @@ fn only_the_machine_itself_can_say_that_its_restart_failed() {
         let site = site_with_bound(1).await;
         site.world().broken = Some("web");
         site.provision(1..2, Duration::from_secs(5)).await;
-        let (rollout, name) = (site.rollout(), host(1));
+        let (tracker, name) = (site.tracker(), host(1));
         let impostor =
             AttemptOutcome::Pending(PendingMachine { reason: String::new(), key: None, is_known: true });
-        rollout.fleet_scan.still_in_provisioning_mode(&name);
-        rollout.fleet_scan.attempt_ended(&name, &impostor, false);
-        assert_eq!(rollout.records.state(&name), Some(HostState::Restarting));
-        rollout.fleet_scan.still_in_provisioning_mode(&name);
-        rollout.fleet_scan.machine_admitted(&name);
-        assert_eq!(rollout.records.state(&name), Some(HostState::Unconfirmed));
+        tracker.fleet_scan.still_in_provisioning_mode(&name);
+        tracker.fleet_scan.attempt_ended(&name, &impostor, false);
+        assert_eq!(tracker.records.state(&name), Some(HostState::Restarting));
+        tracker.fleet_scan.still_in_provisioning_mode(&name);
+        tracker.fleet_scan.machine_admitted(&name);
+        assert_eq!(tracker.records.state(&name), Some(HostState::Unconfirmed));
     });
 }
 
 /// A fleet on this day of its credentials' lifetime, whose first reprovisioned server is pending admission.
-async fn with_a_pending_server(day: i64) -> (SimulatedRollout, Identity) {
-    let site = SimulatedRollout::renewing(20);
+async fn with_a_pending_server(day: i64) -> (SimulatedTracker, Identity) {
+    let site = SimulatedTracker::renewing(20);
     let machine = PendingMachine { reason: "it shows no evidence".to_owned(), key: None, is_known: true };
     site.world().helper = Some(AttemptOutcome::Pending(machine));
     site.world().clock_jump = day * DAY;
@@ -81,12 +81,12 @@ fn pending_server_counts_as_failed_until_resume() {
     simulate(async {
         let (site, _) = with_a_pending_server(300).await;
 
-        let view = site.rollout().view();
+        let view = site.tracker().view();
         assert_eq!((site.world().calls.len(), view.pending_after_call, view.renewal_held), (20, 1, None));
-        assert_eq!(site.rollout().forecaster.summary().failed, 1);
+        assert_eq!(site.tracker().forecaster.summary().failed, 1);
 
-        site.rollout().canary.resume(false).await.unwrap();
-        assert_eq!(site.rollout().forecaster.summary().failed, 0);
+        site.tracker().canary.resume(false).await.unwrap();
+        assert_eq!(site.tracker().forecaster.summary().failed, 0);
     });
 }
 
@@ -95,7 +95,7 @@ fn a_pending_server_lets_no_other_expire() {
     simulate(async {
         let (site, _) = with_a_pending_server(350).await;
 
-        let view = site.rollout().view();
+        let view = site.tracker().view();
         assert_eq!((site.world().configured.len(), view.pending_after_call), (19, 1));
     });
 }
@@ -103,10 +103,10 @@ fn a_pending_server_lets_no_other_expire() {
 #[test]
 fn a_decision_of_a_replaced_helper_gets_no_slot() {
     simulate(async {
-        let site = SimulatedRollout::start(|_| ());
+        let site = SimulatedTracker::start(|_| ());
         for (revision, expected) in [("0bad", false), ("0bad+4f2a", false), ("4f2a", true)] {
             let change = PlannedChange::new(revision.to_owned(), credential(START), None);
-            assert_eq!(site.rollout().canary.take_slot(&host(1), change).await, expected, "{revision}");
+            assert_eq!(site.tracker().canary.take_slot(&host(1), change).await, expected, "{revision}");
         }
     });
 }
@@ -115,21 +115,21 @@ fn a_decision_of_a_replaced_helper_gets_no_slot() {
 #[test]
 fn a_server_counts_as_reprovisioned_until_it_is_in_service() {
     simulate(async {
-        let site = SimulatedRollout::renewing(1);
-        let (rollout, name) = (site.rollout(), host(0));
-        assert!(!rollout.records.is_out_after_reprovision(&name));
+        let site = SimulatedTracker::renewing(1);
+        let (tracker, name) = (site.tracker(), host(0));
+        assert!(!tracker.records.is_out_after_reprovision(&name));
         site.world().broken = Some("web");
         site.world().clock_jump = 364 * DAY;
         sleep(10 * MINUTE).await;
         assert_eq!(
-            (site.world().configured.len(), rollout.records.state(&name)),
+            (site.world().configured.len(), tracker.records.state(&name)),
             (1, Some(HostState::Unconfirmed))
         );
-        assert!(rollout.records.is_out_after_reprovision(&name));
+        assert!(tracker.records.is_out_after_reprovision(&name));
         site.world().broken = None;
         site.provision(0..1, MINUTE).await;
         assert_eq!(
-            (rollout.records.state(&name), rollout.records.is_out_after_reprovision(&name)),
+            (tracker.records.state(&name), tracker.records.is_out_after_reprovision(&name)),
             (Some(HostState::Serving), false)
         );
     });
@@ -140,7 +140,7 @@ fn ephemeral_server_outlasts_an_outage() {
     use crate::admission::{Applicant, Labels, NameInvitation, new_invitation};
     simulate(async {
         let site = site_with_bound(9).await;
-        let admissions = site.rollout().records.admissions().unwrap();
+        let admissions = site.tracker().records.admissions().unwrap();
         let (_, digest) = new_invitation();
         let terms = NameInvitation {
             pattern: "*".to_owned(),
@@ -158,7 +158,7 @@ fn ephemeral_server_outlasts_an_outage() {
         };
         admissions.admit(&machine, &Labels::new(), None, None).await.unwrap();
         site.knows(&host(1), credential(START));
-        let fleet_scan = Arc::clone(&site.rollout().fleet_scan);
+        let fleet_scan = Arc::clone(&site.tracker().fleet_scan);
         tokio::task::spawn_local(async move { fleet_scan.monitor_ephemeral_machines().await });
 
         site.world().is_disconnected = true;
@@ -171,7 +171,7 @@ fn ephemeral_server_outlasts_an_outage() {
             (4, None),
         ] {
             sleep(minutes * MINUTE).await;
-            assert_eq!(site.rollout().records.state(&host(1)), expected);
+            assert_eq!(site.tracker().records.state(&host(1)), expected);
         }
         assert_eq!(admissions.binding(&host(1)).key, None);
     });

@@ -16,10 +16,10 @@ impl SeenPort for Confirmations {
 }
 
 /// An instance without the fleet connection, which is about to configure one server.
-async fn configuring() -> SimulatedRollout {
-    let site = SimulatedRollout::start(|settings| settings.servers = None);
+async fn configuring() -> SimulatedTracker {
+    let site = SimulatedTracker::start(|settings| settings.servers = None);
     let change = PlannedChange::new("4f2a".to_owned(), credential(START), None);
-    assert!(site.rollout().canary.take_slot(&host(1), change).await);
+    assert!(site.tracker().canary.take_slot(&host(1), change).await);
     site
 }
 
@@ -38,10 +38,10 @@ fn no_reply() -> AttemptOutcome {
 fn refused_call_is_no_confirmation() {
     simulate(async {
         let confirmations = Arc::new(Confirmations::default());
-        let site = SimulatedRollout::start(|settings| settings.fleet = confirmations.clone());
+        let site = SimulatedTracker::start(|settings| settings.fleet = confirmations.clone());
         site.provision(0..1, MINUTE).await;
         site.world().refusing = [host(0)].into();
-        site.rollout().reprovision([host(0)].into(), false).await.unwrap();
+        site.tracker().reprovision([host(0)].into(), false).await.unwrap();
         sleep(MINUTE).await;
         assert_eq!((site.world().calls.len(), *confirmations.0.lock().unwrap()), (1, 1));
     });
@@ -51,9 +51,9 @@ fn refused_call_is_no_confirmation() {
 fn event_before_lost_reply_keeps_the_expiry() {
     simulate(async {
         let site = configuring().await;
-        site.rollout().fleet_scan.announced(&host(1), true);
-        site.rollout().fleet_scan.attempt_ended(&host(1), &no_reply(), false);
-        let record = site.rollout().records.record(&host(1)).unwrap();
+        site.tracker().fleet_scan.announced(&host(1), true);
+        site.tracker().fleet_scan.attempt_ended(&host(1), &no_reply(), false);
+        let record = site.tracker().records.record(&host(1)).unwrap();
         assert_eq!((record.state, record.credential.unwrap().expires), (HostState::Serving, START + YEAR));
     });
 }
@@ -62,11 +62,11 @@ fn event_before_lost_reply_keeps_the_expiry() {
 fn late_restart_is_awaited_again() {
     simulate(async {
         let site = configuring().await;
-        site.rollout().fleet_scan.attempt_ended(&host(1), &no_reply(), true);
+        site.tracker().fleet_scan.attempt_ended(&host(1), &no_reply(), true);
         sleep(3 * MINUTE).await;
-        assert_eq!(site.rollout().records.state(&host(1)), Some(HostState::Unconfirmed));
-        site.rollout().fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Provisioned, false);
-        assert_eq!(site.rollout().records.state(&host(1)), Some(HostState::Restarting));
+        assert_eq!(site.tracker().records.state(&host(1)), Some(HostState::Unconfirmed));
+        site.tracker().fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Provisioned, false);
+        assert_eq!(site.tracker().records.state(&host(1)), Some(HostState::Restarting));
     });
 }
 
@@ -74,15 +74,15 @@ fn late_restart_is_awaited_again() {
 fn events_confirm_neither_update_nor_loss() {
     simulate(async {
         let site = configuring().await;
-        site.rollout().fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Updating, false);
-        site.rollout().fleet_scan.announced(&host(1), false);
-        assert_eq!(site.rollout().records.state(&host(1)), Some(HostState::Restarting));
+        site.tracker().fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Updating, false);
+        site.tracker().fleet_scan.announced(&host(1), false);
+        assert_eq!(site.tracker().records.state(&host(1)), Some(HostState::Restarting));
 
         let site = configuring().await;
-        site.rollout().fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Provisioned, false);
-        site.rollout().fleet_scan.still_in_provisioning_mode(&host(1));
-        site.rollout().fleet_scan.announced(&host(1), true);
-        assert_eq!(site.rollout().records.state(&host(1)), Some(HostState::Unconfirmed));
+        site.tracker().fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Provisioned, false);
+        site.tracker().fleet_scan.still_in_provisioning_mode(&host(1));
+        site.tracker().fleet_scan.announced(&host(1), true);
+        assert_eq!(site.tracker().records.state(&host(1)), Some(HostState::Unconfirmed));
     });
 }
 
@@ -91,12 +91,12 @@ fn updated_server_is_not_missed_while_it_waits() {
     for (returns, missed) in [(true, 0), (false, 1)] {
         simulate(async {
             let site = configuring().await;
-            site.rollout().fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Updating, false);
+            site.tracker().fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Updating, false);
             if returns {
-                site.rollout().fleet_scan.queued(&host(1));
+                site.tracker().fleet_scan.queued(&host(1));
             }
             sleep(3 * MINUTE).await;
-            let metrics = String::from_utf8(site.rollout().settings.recorder.render().unwrap()).unwrap();
+            let metrics = String::from_utf8(site.tracker().settings.recorder.render().unwrap()).unwrap();
             let line = metrics
                 .lines()
                 .find(|line| line.starts_with("quartermaster_hosts_unconfirmed_total"))
@@ -111,7 +111,7 @@ fn released_server_keeps_only_its_expiry() {
     simulate(async {
         let site = configuring().await;
         assert!(
-            site.rollout()
+            site.tracker()
                 .canary
                 .take_slot(
                     &host(2),
@@ -120,13 +120,13 @@ fn released_server_keeps_only_its_expiry() {
                 .await
         );
         for host in [host(1), host(2)] {
-            site.rollout().fleet_scan.attempt_ended(&host, &AttemptOutcome::Provisioned, false);
-            site.rollout().fleet_scan.announced(&host, false);
-            assert_eq!(site.rollout().records.state(&host), Some(HostState::Serving));
-            site.rollout().records.release(&host);
+            site.tracker().fleet_scan.attempt_ended(&host, &AttemptOutcome::Provisioned, false);
+            site.tracker().fleet_scan.announced(&host, false);
+            assert_eq!(site.tracker().records.state(&host), Some(HostState::Serving));
+            site.tracker().records.release(&host);
         }
         assert_eq!(
-            [1, 2].map(|number| site.rollout().records.state(&host(number))),
+            [1, 2].map(|number| site.tracker().records.state(&host(number))),
             [Some(HostState::Unconfirmed), None]
         );
     });
@@ -135,17 +135,17 @@ fn released_server_keeps_only_its_expiry() {
 #[test]
 fn only_its_own_token_shows_that_a_server_has_its_reply() {
     simulate(async {
-        let site = SimulatedRollout::start(|_| ());
+        let site = SimulatedTracker::start(|_| ());
         site.provision(0..1, MINUTE).await;
         let own = site.world().serving[&host(0)].clone();
         let holds_reply = |token| {
-            let state = site.rollout().records.lock();
+            let state = site.tracker().records.lock();
             state.runs_recorded_configuration(&host(0), state.records.get(&host(0)).unwrap(), token)
         };
 
         assert_eq!([Some(own.as_str()), Some("another"), None].map(holds_reply), [true, false, false]);
 
-        site.rollout().records.lock_mut().fleet_scan.cloned.insert(host(0));
+        site.tracker().records.lock_mut().fleet_scan.cloned.insert(host(0));
         assert!(!holds_reply(Some(&own)));
     });
 }

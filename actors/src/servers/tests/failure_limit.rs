@@ -10,7 +10,7 @@ use crate::servers::failure::RecordFailure;
 use crate::servers::record::{LossInsight, ReprovisionRequest, ServerChange};
 
 const HOUR: Duration = Duration::from_hours(1);
-/// All servers of [`SimulatedRollout::renewing`] are due by then, and none is near its expiry.
+/// All servers of [`SimulatedTracker::renewing`] are due by then, and none is near its expiry.
 const ALL_DUE: i64 = 300 * DAY;
 
 pub(super) fn setting(name: &str, value: &str) -> PartChange {
@@ -21,7 +21,7 @@ fn wrong_broker() -> PartChange {
     setting("plugin.choria.middleware_hosts", "nats://london.invalid:4222")
 }
 
-impl SimulatedRollout {
+impl SimulatedTracker {
     /// Servers that are all due, and that don't come back with their new broker.
     pub(super) async fn stopped(servers: usize) -> Self {
         let site = Self::with_preflight_checks(servers);
@@ -34,11 +34,11 @@ impl SimulatedRollout {
     }
 
     fn is_stopped(&self) -> bool {
-        self.rollout().forecaster.summary().is_stopped
+        self.tracker().forecaster.summary().is_stopped
     }
 
     fn failed(&self) -> usize {
-        self.rollout().forecaster.summary().failed
+        self.tracker().forecaster.summary().failed
     }
 
     /// Makes the servers fail that are reprovisioned from now on, and returns their number after an hour.
@@ -53,7 +53,7 @@ impl SimulatedRollout {
 #[test]
 fn edits_and_restarts_do_not_end_a_stop() {
     simulate(async {
-        let site = SimulatedRollout::stopped(30).await;
+        let site = SimulatedTracker::stopped(30).await;
 
         site.world().revision = "+2".to_owned();
         site.world().table = "edited".to_owned();
@@ -73,10 +73,10 @@ fn edits_and_restarts_do_not_end_a_stop() {
 #[test]
 fn each_cleared_failure_makes_room_for_one_server() {
     simulate(async {
-        let site = SimulatedRollout::stopped(30).await;
+        let site = SimulatedTracker::stopped(30).await;
         let failed: Vec<_> = site.reprovisioned().into_iter().collect();
 
-        site.rollout().records.forget(&failed[0]);
+        site.tracker().records.forget(&failed[0]);
         sleep(MINUTE).await;
         assert_eq!(site.reprovisioned().len(), 6);
 
@@ -91,13 +91,13 @@ fn each_cleared_failure_makes_room_for_one_server() {
 #[test]
 fn resume_clears_present_failures_but_not_servers_in_progress() {
     simulate(async {
-        let site = SimulatedRollout::with_preflight_checks(30);
+        let site = SimulatedTracker::with_preflight_checks(30);
         site.world().broken = Some("web");
         site.world().clock_jump = ALL_DUE;
         sleep(5 * MINUTE).await;
         assert_eq!((site.reprovisioned().len(), site.failed()), (3, 2));
 
-        site.rollout().canary.resume(true).await.unwrap();
+        site.tracker().canary.resume(true).await.unwrap();
         assert_eq!(site.failed(), 0);
         sleep(HOUR).await;
         assert_eq!((site.reprovisioned().len(), site.failed()), (7, 5));
@@ -107,7 +107,7 @@ fn resume_clears_present_failures_but_not_servers_in_progress() {
 #[test]
 fn limit_has_its_own_key() {
     simulate(async {
-        let site = SimulatedRollout::start(|settings| {
+        let site = SimulatedTracker::start(|settings| {
             settings.renewal.enabled = true;
             settings.renewal.max_failures = Some(8);
         });
@@ -134,11 +134,11 @@ fn servers_in_progress_always_count() {
         (Some(limited_to(2)), 0, 2),
     ] {
         simulate(async {
-            let site = SimulatedRollout::with_preflight_checks(300);
+            let site = SimulatedTracker::with_preflight_checks(300);
             site.world().changes = vec![setting("loglevel", "warn")];
             site.world().clock_jump = jump;
             if let Some(options) = request.clone() {
-                site.rollout().renewal.request_reprovision(&(0..300).map(host).collect(), options).await;
+                site.tracker().renewal.request_reprovision(&(0..300).map(host).collect(), options).await;
             }
             while site.world().configured.len() < 50 {
                 sleep(Duration::from_millis(100)).await;
@@ -156,15 +156,15 @@ fn servers_in_progress_always_count() {
 #[test]
 fn limit_of_a_request_applies_only_to_its_servers() {
     simulate(async {
-        let site = SimulatedRollout::stopped(30).await;
+        let site = SimulatedTracker::stopped(30).await;
         let chosen: BTreeSet<_> = site.world().serving.keys().take(10).cloned().collect();
         let failed = site.reprovisioned();
 
-        let plan = site.rollout().renewal.request_reprovision(&chosen, limited_to(8)).await;
+        let plan = site.tracker().renewal.request_reprovision(&chosen, limited_to(8)).await;
         sleep(HOUR).await;
         assert_eq!((plan.plan.hosts, site.failed()), (10, 8), "earlier failures count toward it");
         assert!(site.reprovisioned().difference(&failed).all(|host| chosen.contains(host)));
-        assert!(site.rollout().renewal.progress(plan.request.unwrap()).is_stopped);
+        assert!(site.tracker().renewal.progress(plan.request.unwrap()).is_stopped);
     });
 }
 
@@ -190,7 +190,7 @@ fn short_window_is_reported_with_the_limit_to_set() {
     // 1,000 servers need 1,000 renewals in 12 hours. Five at a time and 12 s each allow 3,000 in two hours.
     for (hours, expected) in [("00:00-24:00", None), ("23:00-01:00", Some("`renewal.max_failures: 7`"))] {
         simulate(async {
-            let site = SimulatedRollout::start(|settings| {
+            let site = SimulatedTracker::start(|settings| {
                 settings.renewal.enabled = true;
                 settings.renewal.window = Some(RenewalWindow::of(&[], hours, "UTC"));
             });
@@ -198,7 +198,7 @@ fn short_window_is_reported_with_the_limit_to_set() {
                 site.knows(&host, ServerCredential { expires: Some(at(START + DAY)), ..credential(START) });
             }
 
-            let warnings = site.rollout().warnings();
+            let warnings = site.tracker().warnings();
             let warning = warnings.iter().find(|warning| warning.contains("capacity"));
             assert_eq!(warning.is_some(), expected.is_some(), "{warnings:?}");
             assert!(warning.zip(expected).is_none_or(|(warning, fix)| warning.contains(fix)), "{warnings:?}");
@@ -209,15 +209,15 @@ fn short_window_is_reported_with_the_limit_to_set() {
 #[test]
 fn force_overrides_only_earlier_failures() {
     simulate(async {
-        let site = SimulatedRollout::stopped(30).await;
+        let site = SimulatedTracker::stopped(30).await;
         let spared: BTreeSet<_> = site.world().serving.keys().cloned().collect();
 
-        let plan = site.rollout().renewal.request_reprovision(&spared, ReprovisionOptions::default()).await;
+        let plan = site.tracker().renewal.request_reprovision(&spared, ReprovisionOptions::default()).await;
         sleep(HOUR).await;
         assert_eq!((plan.plan.hosts, plan.held, site.reprovisioned().len()), (0, 25, 5));
 
         let plan = site
-            .rollout()
+            .tracker()
             .renewal
             .request_reprovision(
                 &spared,
@@ -232,7 +232,7 @@ fn force_overrides_only_earlier_failures() {
 #[test]
 fn emergency_renewal_passes_a_stop() {
     simulate(async {
-        let site = SimulatedRollout::stopped(300).await;
+        let site = SimulatedTracker::stopped(300).await;
         site.world().changes.clear();
         site.world().broken = None;
 
@@ -251,7 +251,7 @@ fn emergency_renewal_passes_a_stop() {
 #[test]
 fn emergency_renewal_withholds_a_known_bad_change() {
     simulate(async {
-        let site = SimulatedRollout::stopped(30).await;
+        let site = SimulatedTracker::stopped(30).await;
         site.world().clock_jump = 358 * DAY;
         sleep(15 * MINUTE).await;
         assert_eq!(site.world().configured.len(), 5);
@@ -274,11 +274,11 @@ fn emergency_renewal_withholds_a_known_bad_change() {
 #[test]
 fn long_stop_does_not_hide_a_server_that_expires_sooner() {
     simulate(async {
-        let site = SimulatedRollout::stopped(300).await;
+        let site = SimulatedTracker::stopped(300).await;
         site.world().changes.clear();
         site.world().broken = None;
 
-        let now = site.rollout().records.now();
+        let now = site.tracker().records.now();
         let short_lived = ServerCredential { expires: Some(now + 10 * HOUR), ..credential(now.0) };
         site.knows(&host(999), short_lived);
         site.world().serving.insert(host(999), String::new());

@@ -10,10 +10,10 @@ fn force_counts_as_of_the_start_of_the_renewal() {
         [(60, 30, true), (3 * DAY, 3 * DAY - 60, true), (DAY + 60, 30, false), (30, 3 * DAY, true)]
     {
         simulate(async move {
-            let site = SimulatedRollout::renewing(0);
-            let (rollout, host) = (site.rollout(), host(0));
-            let apply = |event| rollout.records.apply(&mut rollout.records.lock_mut(), &host, event);
-            let status = || rollout.records.renewal_status(&host);
+            let site = SimulatedTracker::renewing(0);
+            let (tracker, host) = (site.tracker(), host(0));
+            let apply = |event| tracker.records.apply(&mut tracker.records.lock_mut(), &host, event);
+            let status = || tracker.records.renewal_status(&host);
             let case = format!("requested {requested} s and started {started} s ago");
 
             let expiring = credential(START - YEAR + 60);
@@ -29,7 +29,7 @@ fn force_counts_as_of_the_start_of_the_renewal() {
             let renewal = status().unwrap();
             assert!(renewal.is_emergency, "{case}");
             assert_eq!((renewal.is_forced, renewal.may_shut_down), (is_forced, is_forced), "{case}");
-            assert_eq!(rollout.renewal.should_keep_waiting(&host, &expiring), !is_forced, "{case}");
+            assert_eq!(tracker.renewal.should_keep_waiting(&host, &expiring), !is_forced, "{case}");
 
             apply(RecordEvent::Configuring(change, Box::default(), None));
             assert_eq!(status().unwrap().is_forced, is_forced, "{case}, after the request was met");

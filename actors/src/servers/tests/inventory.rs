@@ -43,17 +43,17 @@ impl Inventory {
 }
 
 /// All servers have a good result, and the inventory has counted nothing yet.
-async fn checked(servers: usize) -> SimulatedRollout {
-    let site = SimulatedRollout::with_preflight_checks(servers);
+async fn checked(servers: usize) -> SimulatedTracker {
+    let site = SimulatedTracker::with_preflight_checks(servers);
     sleep(MINUTE + 10 * SECOND).await;
-    assert_eq!(site.rollout().forecaster.summary().same, servers);
+    assert_eq!(site.tracker().forecaster.summary().same, servers);
 
     site.world().inventory = Inventory::default();
     site
 }
 
-fn decided(site: &SimulatedRollout) -> ConditionStatus {
-    let conditions = site.rollout().forecaster.conditions(&host(0));
+fn decided(site: &SimulatedTracker) -> ConditionStatus {
+    let conditions = site.tracker().forecaster.conditions(&host(0));
     conditions.iter().find(|condition| condition.kind == ConditionKind::Decided).unwrap().status
 }
 
@@ -66,11 +66,11 @@ fn sweep_leaves_room_in_a_quota_and_ends() {
 
         for second in 0..900 {
             sleep(SECOND).await;
-            assert_eq!(site.rollout().forecaster.summary().would_fail, 0);
+            assert_eq!(site.tracker().forecaster.summary().would_fail, 0);
             assert!(second < 60 || site.world().inventory.used() <= 9, "no room after {second} s");
         }
 
-        let summary = site.rollout().forecaster.summary();
+        let summary = site.tracker().forecaster.summary();
         assert_eq!((summary.same, summary.not_checked), (100, 0));
         // Each server once, and a sample in 30 seconds.
         assert!((100..=131).contains(&site.world().inventory.answered.len()));
@@ -85,12 +85,12 @@ fn short_outage_is_no_result_and_no_news() {
         site.world().inventory.is_down = true;
         while site.world().inventory.refused < 3 {
             sleep(SECOND).await;
-            assert_eq!(site.rollout().forecaster.summary().same, 100);
+            assert_eq!(site.tracker().forecaster.summary().same, 100);
         }
 
         site.world().inventory.is_down = false;
         sleep(2 * MINUTE).await;
-        assert_eq!(site.rollout().forecaster.summary().not_checked, 0);
+        assert_eq!(site.tracker().forecaster.summary().not_checked, 0);
         assert!(site.world().inventory.answered.len() <= 6);
     });
 }
@@ -101,14 +101,14 @@ fn long_outage_shows_and_passes() {
         let site = checked(100).await;
         site.world().inventory.is_down = true;
         sleep(2 * MINUTE).await;
-        assert!(site.rollout().forecaster.summary().would_fail > 0);
+        assert!(site.tracker().forecaster.summary().would_fail > 0);
 
         sleep(8 * MINUTE).await;
         assert!(site.world().inventory.refused < 300);
 
         site.world().inventory.is_down = false;
         sleep(3 * MINUTE).await;
-        assert_eq!(site.rollout().forecaster.summary().same, 100);
+        assert_eq!(site.tracker().forecaster.summary().same, 100);
         assert!(site.world().inventory.answered.len() < 50);
     });
 }
@@ -118,7 +118,7 @@ fn endless_quota_is_unknown_and_then_a_failure() {
     simulate(async {
         let site = checked(1).await;
         let counts = || {
-            let summary = site.rollout().forecaster.summary();
+            let summary = site.tracker().forecaster.summary();
             (summary.same, summary.unknown, summary.would_fail)
         };
         site.world().inventory.quota = Some(0);
@@ -137,9 +137,9 @@ fn renewals_wait_for_the_quota() {
     simulate(async {
         let site = checked(20).await;
         site.world().inventory.quota = Some(0);
-        site.rollout().reprovision((0..20).map(host).collect(), false).await.unwrap();
+        site.tracker().reprovision((0..20).map(host).collect(), false).await.unwrap();
         sleep(MINUTE).await;
-        let summary = site.rollout().forecaster.summary();
+        let summary = site.tracker().forecaster.summary();
         assert_eq!((site.reprovisioned().len(), summary.unknown, summary.would_fail), (0, 20, 0));
 
         site.world().inventory.quota = Some(15);
@@ -156,7 +156,7 @@ fn broken_row_does_not_stop_the_sweep() {
         site.world().table = "new".to_owned();
         sleep(2 * MINUTE).await;
 
-        let summary = site.rollout().forecaster.summary();
+        let summary = site.tracker().forecaster.summary();
         assert_eq!((summary.same, summary.would_fail, summary.not_checked), (99, 1, 0));
     });
 }

@@ -1,4 +1,4 @@
-//! The harness for the rollout's tests, `SimulatedRollout`, which runs the real loops against simulated servers and
+//! The harness for the tracker's tests, `SimulatedTracker`, which runs the real loops against simulated servers and
 //! time.
 
 use std::collections::{BTreeSet, HashMap};
@@ -37,7 +37,7 @@ use crate::renewal::diffs::ReplyDiff;
 use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::running::{PingResult, ScanReplies, ServerRoute};
 use crate::servers::settings::RenewalSettings;
-use crate::servers::wiring::RolloutSettings;
+use crate::servers::wiring::TrackerSettings;
 use crate::snapshot::SnapshotKeys;
 
 const DAY: i64 = 86_400;
@@ -110,23 +110,23 @@ struct World {
 }
 
 #[derive(Clone, Default)]
-struct SimulatedRollout {
+struct SimulatedTracker {
     world: Arc<Mutex<World>>,
-    rollout: Arc<OnceLock<Arc<Rollout>>>,
+    tracker: Arc<OnceLock<Arc<ServerTracker>>>,
 }
 
-impl SimulatedRollout {
-    fn start(change: impl FnOnce(&mut RolloutSettings)) -> Self {
+impl SimulatedTracker {
+    fn start(change: impl FnOnce(&mut TrackerSettings)) -> Self {
         Self::default().started(change)
     }
 
-    fn started(self, change: impl FnOnce(&mut RolloutSettings)) -> Self {
+    fn started(self, change: impl FnOnce(&mut TrackerSettings)) -> Self {
         let site = self;
         let (journal, recorder) = (JournalHandle::in_memory(), Recorder::new("test").unwrap());
         let state = Arc::new(watch::Sender::new(RunState::working()));
         let control = ControlHandle::new(state, recorder.clone(), journal.clone());
         let (began, clock) = (Instant::now(), site.clone());
-        let mut settings = RolloutSettings {
+        let mut settings = TrackerSettings {
             servers: Some(Arc::new(site.clone())),
             clock: Arc::new(move || {
                 WallClock::from_nanos(
@@ -134,18 +134,18 @@ impl SimulatedRollout {
                         + i64::try_from(began.elapsed().as_millis()).unwrap() * 1_000_000,
                 )
             }),
-            ..RolloutSettings::for_tests(control, journal, recorder)
+            ..TrackerSettings::for_tests(control, journal, recorder)
         };
         change(&mut settings);
         let preflight_checker =
             Arc::new(preflight::Predictions(site.clone(), SnapshotKeys::new(Vec::new(), None, false)));
         settings.preflight_checker = Some(preflight_checker);
-        let rollout = Arc::clone(site.rollout.get_or_init(|| settings.open()));
+        let tracker = Arc::clone(site.tracker.get_or_init(|| settings.open()));
         tokio::task::spawn_local(async move {
             tokio::join!(
-                rollout.canary.manage_slots(),
-                rollout.fleet_scan.confirm_servers(),
-                rollout.renewal.renew_servers()
+                tracker.canary.manage_slots(),
+                tracker.fleet_scan.confirm_servers(),
+                tracker.renewal.renew_servers()
             );
         });
         site
@@ -162,24 +162,24 @@ impl SimulatedRollout {
     }
 
     fn knows(&self, host: &Identity, credential: ServerCredential) {
-        self.rollout().records.apply(
-            &mut self.rollout().records.lock_mut(),
+        self.tracker().records.apply(
+            &mut self.tracker().records.lock_mut(),
             host,
             RecordEvent::Discovered(credential),
         );
     }
 
     fn count_servers(&self) {
-        let rollout = Arc::clone(self.rollout.get().unwrap());
-        tokio::task::spawn_local(async move { rollout.fleet_scan.scan_periodically().await });
+        let tracker = Arc::clone(self.tracker.get().unwrap());
+        tokio::task::spawn_local(async move { tracker.fleet_scan.scan_periodically().await });
     }
 
     /// Another process, which knows only the stored records.
     fn restarted(&self) -> Self {
         let site = Self::start(|settings| settings.renewal.enabled = true);
-        for (host, record) in self.rollout().records.lock().records.all() {
+        for (host, record) in self.tracker().records.lock().records.all() {
             let stored = serde_json::from_str(&serde_json::to_string(record).unwrap()).unwrap();
-            site.rollout().records.adopt(&mut site.rollout().records.lock_mut(), host, stored);
+            site.tracker().records.adopt(&mut site.tracker().records.lock_mut(), host, stored);
         }
         site
     }
@@ -188,12 +188,12 @@ impl SimulatedRollout {
         self.world.lock().unwrap()
     }
 
-    fn rollout(&self) -> &Rollout {
-        self.rollout.get().unwrap()
+    fn tracker(&self) -> &ServerTracker {
+        self.tracker.get().unwrap()
     }
 
     fn is_paused(&self) -> bool {
-        self.rollout().settings.control.state().is_paused_automatically()
+        self.tracker().settings.control.state().is_paused_automatically()
     }
 
     /// Starts provisioning attempts, and returns how many servers are configured within this time.
@@ -207,7 +207,7 @@ impl SimulatedRollout {
     }
 
     async fn attempt(self, host: Identity) {
-        let (rollout, revision) = (self.rollout(), format!("4f2a{}", self.world().revision));
+        let (tracker, revision) = (self.tracker(), format!("4f2a{}", self.world().revision));
         let mut outcome = self.world().helper.clone();
         let finding = self.world().findings.get(&host).copied();
         if finding.is_some_and(|reason| reason.is_failure() && reason != PreflightReason::CallerDenied) {
@@ -215,10 +215,10 @@ impl SimulatedRollout {
             outcome = Some(AttemptOutcome::Deferred { message: String::new() });
         }
         if let Some(outcome) = outcome {
-            return rollout.fleet_scan.attempt_ended(&host, &outcome, false);
+            return tracker.fleet_scan.attempt_ended(&host, &outcome, false);
         }
-        let token = format!("{host} {}", rollout.records.now().0);
-        let (credential, ca_expires) = (credential(rollout.records.now().0), self.world().ca_expires);
+        let token = format!("{host} {}", tracker.records.now().0);
+        let (credential, ca_expires) = (credential(tracker.records.now().0), self.world().ca_expires);
         let expires = credential.expires.into_iter().chain(ca_expires).chain(self.world().latest_end).min();
         let mut change = PlannedChange::new(
             revision,
@@ -227,39 +227,39 @@ impl SimulatedRollout {
         );
         let brokers = self.world().networks.brokers.get(&host).cloned();
         let destination = BrokerSettings { brokers: brokers.as_deref(), srv_domain: None };
-        change.placement = rollout.settings.directory.place(destination);
+        change.placement = tracker.settings.directory.place(destination);
         change.brokers = Some(destination.digest());
         if self.world().has_rescue {
-            match rollout.canary.check_for_rescue(&host, &change, |_, _| false) {
+            match tracker.canary.check_for_rescue(&host, &change, |_, _| false) {
                 Ok(rescue) => change.rescue = rescue,
                 Err(withheld) => {
                     let outcome = AttemptOutcome::Failed(AttemptError::UnfitReply(withheld.to_string()));
-                    return rollout.fleet_scan.attempt_ended(&host, &outcome, false);
+                    return tracker.fleet_scan.attempt_ended(&host, &outcome, false);
                 }
             }
         }
         self.world().waiting.insert(host.clone());
-        if rollout.renewal.should_keep_waiting(&host, &change.credential) {
-            return rollout.fleet_scan.attempt_ended(
+        if tracker.renewal.should_keep_waiting(&host, &change.credential) {
+            return tracker.fleet_scan.attempt_ended(
                 &host,
                 &AttemptOutcome::Deferred { message: String::new() },
                 false,
             );
         }
-        if rollout.records.renewal_status(&host).is_some() {
+        if tracker.records.renewal_status(&host).is_some() {
             let diff = ReplyDiff::of(&self.world().changes);
-            if let Err(refusal) = rollout.renewal.admit_change(&host, &diff, &change.revision) {
+            if let Err(refusal) = tracker.renewal.admit_change(&host, &diff, &change.revision) {
                 let outcome = AttemptOutcome::Failed(AttemptError::UnfitReply(refusal.to_string()));
-                rollout.fleet_scan.attempt_ended(&host, &outcome, false);
+                tracker.fleet_scan.attempt_ended(&host, &outcome, false);
                 sleep(Duration::from_secs(30)).await;
                 return self.retry(host);
             }
             change.diff = Some(diff);
         }
-        let is_granted = rollout.canary.take_slot(&host, change).await;
+        let is_granted = tracker.canary.take_slot(&host, change).await;
         self.world().waiting.remove(&host);
         if !is_granted {
-            rollout.fleet_scan.attempt_ended(&host, &AttemptOutcome::Interrupted, false);
+            tracker.fleet_scan.attempt_ended(&host, &AttemptOutcome::Interrupted, false);
             return self.retry(host);
         }
         let network = brokers.map(|brokers| (host.clone(), brokers.replace(":4222", "")));
@@ -268,15 +268,15 @@ impl SimulatedRollout {
         self.world().configured.push(Instant::now());
         // Servers are not equally fast, so their results arrive one by one.
         sleep(Duration::from_millis(150 * (position as u64 % 5))).await;
-        rollout.fleet_scan.attempt_ended(&host, &AttemptOutcome::Provisioned, false);
+        tracker.fleet_scan.attempt_ended(&host, &AttemptOutcome::Provisioned, false);
         sleep(Duration::from_secs(2)).await;
         let is_broken = self.world().broken.is_some_and(|prefix| host.as_str().starts_with(prefix));
         if !is_broken && !self.world().bad.contains(&position) {
             self.world().serving.insert(host.clone(), token);
         }
         // Where a ping can tell, the event is forged for servers that don't come into service.
-        if rollout.records.sees_servers() || self.world().serving.contains_key(&host) {
-            rollout.fleet_scan.announced(&host, false);
+        if tracker.records.sees_servers() || self.world().serving.contains_key(&host) {
+            tracker.fleet_scan.announced(&host, false);
         }
     }
 
@@ -294,7 +294,7 @@ impl SimulatedRollout {
     }
 }
 
-impl RunningServers for SimulatedRollout {
+impl RunningServers for SimulatedTracker {
     fn problem(&self) -> Option<String> {
         None
     }

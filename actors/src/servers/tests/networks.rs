@@ -1,4 +1,4 @@
-//! Tests the rollout with several broker networks: `default`, `east`, and `customer`, which is not monitored. The
+//! Tests the tracker with several broker networks: `default`, `east`, and `customer`, which is not monitored. The
 //! only broker of each is `NAME:4222`.
 
 use quartermaster_proto::helper::HelperReply;
@@ -27,7 +27,7 @@ pub(super) struct Networks {
 }
 
 struct SimulatedNetwork {
-    site: SimulatedRollout,
+    site: SimulatedTracker,
     name: &'static str,
 }
 
@@ -100,8 +100,8 @@ fn name(text: &str) -> NetworkName {
     text.to_owned().try_into().unwrap()
 }
 
-fn deployment() -> SimulatedRollout {
-    let site = SimulatedRollout::default();
+fn deployment() -> SimulatedTracker {
+    let site = SimulatedTracker::default();
     let network =
         |name| -> Arc<dyn RunningServers> { Arc::new(SimulatedNetwork { site: site.clone(), name }) };
     let mut directory = NetworkDirectory::new([("default", 4222)], None);
@@ -114,14 +114,14 @@ fn deployment() -> SimulatedRollout {
         settings.networks = [(name("east"), network("east"))].into();
         settings.directory = Arc::new(directory);
     });
-    let rollout = Arc::clone(site.rollout.get().unwrap());
+    let tracker = Arc::clone(site.tracker.get().unwrap());
     tokio::task::spawn_local(async move {
-        tokio::join!(rollout.fleet_scan.scan_periodically(), rollout.records.watch_networks());
+        tokio::join!(tracker.fleet_scan.scan_periodically(), tracker.records.watch_networks());
     });
     site
 }
 
-impl SimulatedRollout {
+impl SimulatedTracker {
     fn direct(&self, hosts: std::ops::Range<usize>, network: &str) {
         self.world().networks.brokers.extend(hosts.map(|number| (host(number), format!("{network}:4222"))));
     }
@@ -138,20 +138,20 @@ impl SimulatedRollout {
     }
 
     fn place_of(&self, number: usize) -> (RecordPhase, String) {
-        let records = &self.rollout().records;
+        let records = &self.tracker().records;
         let network = records.network_of(&host(number)).map(String::from).unwrap_or_default();
         (records.lock().records.phase(&host(number)).unwrap(), network)
     }
 
     async fn request(&self, hosts: std::ops::Range<usize>) -> ReprovisionReceipt {
-        self.rollout()
+        self.tracker()
             .renewal
             .request_reprovision(&hosts.map(host).collect(), ReprovisionOptions::default())
             .await
     }
 
     fn findings(&self) -> Vec<NetworkProblem> {
-        self.rollout().records.network_health_problems()
+        self.tracker().records.network_health_problems()
     }
 }
 
@@ -209,10 +209,10 @@ fn incomplete_scan_only_affects_its_network() {
         sleep(40 * MINUTE).await;
 
         assert_eq!([site.place_of(0).0, site.place_of(2).0], [RecordPhase::Absent, RecordPhase::Serving]);
-        assert!(!site.rollout().records.lock().fleet_scan.silent.contains(&host(2)));
-        let warnings = site.rollout().warnings().join("\n");
+        assert!(!site.tracker().records.lock().fleet_scan.silent.contains(&host(2)));
+        let warnings = site.tracker().warnings().join("\n");
         assert!(warnings.contains("scan of the network `east` is incomplete"), "{warnings}");
-        assert!(site.rollout().count_running().await.is_err());
+        assert!(site.tracker().count_running().await.is_err());
     });
 }
 
@@ -230,7 +230,7 @@ fn first_scan_assigns_the_network() {
         sleep(20 * MINUTE).await;
 
         assert_eq!([site.place_of(0), site.place_of(1)], [serving("east"), serving("east")]);
-        let state = site.rollout().records.lock();
+        let state = site.tracker().records.lock();
         assert_eq!(serde_json::to_value(state.records.get(&host(0))).unwrap()["network"], "east");
     });
 }
@@ -257,7 +257,7 @@ fn outage_suspends_new_servers_and_frees_their_slots() {
 
         assert_eq!(site.send(5..40, "default", 30 * MINUTE).await, 35);
         assert!((0..5).all(|number| site.place_of(number).0 == RecordPhase::Restarting));
-        assert!(!site.is_paused() && site.rollout().obstacles().is_empty());
+        assert!(!site.is_paused() && site.tracker().obstacles().is_empty());
         assert_eq!(
             site.findings(),
             [NetworkProblem::Unreachable { network: name("east"), error: "refused".to_owned() }]
@@ -295,7 +295,7 @@ fn outage_stops_renewal_only_in_its_network() {
             |network| site.world().networks.requests.iter().filter(|(name, _)| *name == network).count();
         assert_eq!((count("east"), count("default")), (1, 10));
         assert_eq!((site.place_of(0).0, site.place_of(1)), (RecordPhase::Restarting, serving("east")));
-        let summary = site.rollout().forecaster.summary();
+        let summary = site.tracker().forecaster.summary();
         assert_eq!((summary.failed, summary.silent), (0, 0));
 
         site.set_down("east", false);
@@ -331,11 +331,11 @@ fn expiring_credentials_of_a_network_only_block_its_servers() {
         site.send(0..1, "east", MINUTE).await;
         site.send(1..2, "default", MINUTE).await;
 
-        let records = &site.rollout().records;
+        let records = &site.tracker().records;
         let token = OwnCredential { key: "fleet.networks.east.token_file".to_owned(), expires: START + DAY };
         records.lock_mut().note_own_credentials(vec![token], None, records.now());
 
-        assert_eq!(site.rollout().forecaster.with_condition("login_ends"), [host(0)].into());
+        assert_eq!(site.tracker().forecaster.with_condition("login_ends"), [host(0)].into());
     });
 }
 
@@ -350,14 +350,14 @@ fn unmonitored_servers_count_for_nothing() {
         assert!(
             (0..30).all(|number| site.place_of(number) == (RecordPhase::Unverified, "customer".to_owned()))
         );
-        let view = site.rollout().view();
+        let view = site.tracker().view();
         assert_eq!((view.limit, view.unconfirmed), (Some(5), 0));
         assert_eq!((view.credentials.known, view.credentials.stranded), (0, 0));
         assert!(!site.is_paused());
         assert_eq!(site.findings(), [NetworkProblem::Unmonitored { network: name("customer"), servers: 30 }]);
 
         let forced = ReprovisionOptions { is_forced: true, ..ReprovisionOptions::default() };
-        assert_eq!(site.rollout().renewal.request_reprovision(&[host(0)].into(), forced).await.refused, 1);
+        assert_eq!(site.tracker().renewal.request_reprovision(&[host(0)].into(), forced).await.refused, 1);
     });
 }
 
@@ -380,7 +380,7 @@ fn declaring_a_network_reassigns_its_lost_servers() {
         let stored =
             r#"{"version": 7, "phase": "lost", "lost": true, "undeclared_brokers": "customer:4222"}"#;
         let site = deployment();
-        let records = &site.rollout().records;
+        let records = &site.tracker().records;
         records.adopt(&mut records.lock_mut(), &host(0), serde_json::from_str(stored).unwrap());
 
         assert_eq!(site.place_of(0), (RecordPhase::Unverified, "customer".to_owned()));
@@ -392,7 +392,7 @@ fn servers_of_a_removed_network_are_reported_and_left_alone() {
     simulate(async {
         let stored = r#"{"version": 7, "phase": "serving", "network": "asia"}"#;
         let site = deployment();
-        let records = &site.rollout().records;
+        let records = &site.tracker().records;
         records.adopt(&mut records.lock_mut(), &host(0), serde_json::from_str(stored).unwrap());
         sleep(40 * MINUTE).await;
 
@@ -411,8 +411,8 @@ fn snapshot_restores_a_network_that_an_earlier_release_dropped() {
 
         let mut record: ServerRecord = serde_json::from_str(r#"{"version": 7, "phase": "serving"}"#).unwrap();
         record.snapshot =
-            site.rollout().forecaster.preflight_checker().unwrap().keys().seal(&host(0), &mut snapshot);
-        let records = &site.rollout().records;
+            site.tracker().forecaster.preflight_checker().unwrap().keys().seal(&host(0), &mut snapshot);
+        let records = &site.tracker().records;
         records.adopt(&mut records.lock_mut(), &host(0), Some(record));
 
         assert_eq!(site.place_of(0), serving("east"));

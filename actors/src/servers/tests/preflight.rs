@@ -7,7 +7,7 @@ use crate::model::{HostState, PartChange, PreflightReason, PreflightResult};
 use crate::preflight::forecast::port::{Decider, PreflightInput, PreflightPort};
 use crate::snapshot::{RouteNote, SnapshotKeys};
 
-pub(super) struct Predictions(pub SimulatedRollout, pub SnapshotKeys);
+pub(super) struct Predictions(pub SimulatedTracker, pub SnapshotKeys);
 
 impl PreflightPort for Predictions {
     fn keys(&self) -> &SnapshotKeys {
@@ -38,10 +38,10 @@ impl PreflightPort for Predictions {
     }
 }
 
-impl SimulatedRollout {
+impl SimulatedTracker {
     pub(super) fn with_preflight_checks(servers: usize) -> Self {
         let site = Self::renewing(servers);
-        let forecaster = Arc::clone(&site.rollout().forecaster);
+        let forecaster = Arc::clone(&site.tracker().forecaster);
         tokio::task::spawn_local(async move { forecaster.run().await });
         site
     }
@@ -69,12 +69,12 @@ impl SimulatedRollout {
 #[test]
 fn held_servers_delay_nobody_and_follow() {
     simulate(async {
-        let site = SimulatedRollout::with_preflight_checks(220);
+        let site = SimulatedTracker::with_preflight_checks(220);
         site.finds(PreflightReason::WouldDefer, 0..200);
         site.world().clock_jump = 300 * DAY;
         sleep(MINUTE).await;
         assert_eq!(site.reprovisioned(), (200..220).map(host).collect());
-        assert_eq!(site.rollout().forecaster.summary().would_fail, 200);
+        assert_eq!(site.tracker().forecaster.summary().would_fail, 200);
 
         site.world().findings.clear();
         sleep(6 * MINUTE).await;
@@ -85,7 +85,7 @@ fn held_servers_delay_nobody_and_follow() {
 #[test]
 fn change_stops_queued_renewals() {
     simulate(async {
-        let site = SimulatedRollout::renewing(60);
+        let site = SimulatedTracker::renewing(60);
         site.world().clock_jump = 300 * DAY;
         sleep(Duration::from_millis(10_500)).await;
         let before = site.reprovisioned().len();
@@ -100,7 +100,7 @@ fn change_stops_queued_renewals() {
 #[test]
 fn emergency_renewal_needs_a_server_that_can_return() {
     simulate(async {
-        let site = SimulatedRollout::with_preflight_checks(30);
+        let site = SimulatedTracker::with_preflight_checks(30);
         site.finds(PreflightReason::WouldDefer, 0..20);
         site.finds(PreflightReason::BrokerGone, 20..30);
         site.world().clock_jump = 357 * DAY;
@@ -110,7 +110,7 @@ fn emergency_renewal_needs_a_server_that_can_return() {
         site.world().clock_jump = 359 * DAY;
         sleep(10 * MINUTE).await;
         assert_eq!(site.reprovisioned(), (0..20).map(host).collect());
-        assert_eq!(site.rollout().forecaster.summary().failed, 0, "they wait as predicted");
+        assert_eq!(site.tracker().forecaster.summary().failed, 0, "they wait as predicted");
     });
 }
 
@@ -118,7 +118,7 @@ fn emergency_renewal_needs_a_server_that_can_return() {
 fn emergency_renewals_begin_in_time_for_all() {
     simulate(async {
         // The reprovision requests take ten minutes, and 2 % of the lifetime are six.
-        let site = SimulatedRollout::expiring_together(600, 300 * 60, PreflightReason::WouldDefer);
+        let site = SimulatedTracker::expiring_together(600, 300 * 60, PreflightReason::WouldDefer);
         site.world().clock_jump = 275 * 60;
         sleep(4 * MINUTE).await;
         assert_eq!(site.reprovisioned().len(), 0);
@@ -132,7 +132,7 @@ fn emergency_renewals_begin_in_time_for_all() {
 #[test]
 fn backlog_spares_servers_with_time_left() {
     simulate(async {
-        let site = SimulatedRollout::expiring_together(200, 1000, PreflightReason::WouldDefer);
+        let site = SimulatedTracker::expiring_together(200, 1000, PreflightReason::WouldDefer);
         sleep(Duration::from_secs(890)).await;
         assert_eq!(site.reprovisioned().len(), 0);
 
@@ -144,7 +144,7 @@ fn backlog_spares_servers_with_time_left() {
 #[test]
 fn denied_servers_are_tried_in_time() {
     simulate(async {
-        let site = SimulatedRollout::expiring_together(200, 1000, PreflightReason::CallerDenied);
+        let site = SimulatedTracker::expiring_together(200, 1000, PreflightReason::CallerDenied);
         sleep(Duration::from_secs(590)).await;
         assert_eq!(site.reprovisioned().len(), 0);
 
@@ -156,7 +156,7 @@ fn denied_servers_are_tried_in_time() {
 #[test]
 fn refused_early_renewal_is_not_repeated() {
     simulate(async {
-        let site = SimulatedRollout::expiring_together(200, 1000, PreflightReason::CallerDenied);
+        let site = SimulatedTracker::expiring_together(200, 1000, PreflightReason::CallerDenied);
         site.world().refusing = (0..200).map(host).collect();
         sleep(Duration::from_secs(890)).await;
 
@@ -169,7 +169,7 @@ fn refused_early_renewal_is_not_repeated() {
 #[test]
 fn early_renewals_respect_the_failure_limit() {
     simulate(async {
-        let site = SimulatedRollout::expiring_together(200, 1000, PreflightReason::CallerDenied);
+        let site = SimulatedTracker::expiring_together(200, 1000, PreflightReason::CallerDenied);
         site.world().helper = Some(AttemptOutcome::Deferred { message: String::new() });
         sleep(Duration::from_secs(890)).await;
         assert!((1..=5).contains(&site.reprovisioned().len()));
@@ -180,11 +180,11 @@ fn early_renewals_respect_the_failure_limit() {
 fn unknown_servers_go_one_at_a_time_until_one_has_returned() {
     for (has_one_returned, expected) in [(false, 1), (true, 5)] {
         simulate(async {
-            let site = SimulatedRollout::with_preflight_checks(30);
+            let site = SimulatedTracker::with_preflight_checks(30);
             site.finds(PreflightReason::FactsUnknown, 10..30);
             // Servers with known facts end slow start.
             let first = (0..10 + usize::from(has_one_returned)).map(host).collect();
-            site.rollout().reprovision(first, false).await.unwrap();
+            site.tracker().reprovision(first, false).await.unwrap();
             sleep(MINUTE).await;
             let before = site.reprovisioned().len();
 
@@ -201,7 +201,7 @@ fn unknown_servers_go_one_at_a_time_until_one_has_returned() {
 #[test]
 fn silent_servers_take_no_turns() {
     simulate(async {
-        let site = SimulatedRollout::renewing(10);
+        let site = SimulatedTracker::renewing(10);
         site.world().ping_timeout = Duration::from_secs(2);
         for number in 10..3000 {
             site.knows(&host(number), credential(START - 10));
@@ -216,9 +216,9 @@ fn silent_servers_take_no_turns() {
 #[test]
 fn request_waits_for_its_server() {
     simulate(async {
-        let first = SimulatedRollout::renewing(2);
+        let first = SimulatedTracker::renewing(2);
         first.world().serving.clear();
-        first.rollout().reprovision([host(0)].into(), false).await.unwrap();
+        first.tracker().reprovision([host(0)].into(), false).await.unwrap();
         sleep(MINUTE).await;
 
         let next = first.restarted();
@@ -226,25 +226,25 @@ fn request_waits_for_its_server() {
         next.world().serving = [0, 1].map(|number| (host(number), String::new())).into();
         sleep(30 * MINUTE).await;
         assert_eq!(next.world().calls.len(), 1);
-        assert_eq!(next.rollout().view().requested, 0);
+        assert_eq!(next.tracker().view().requested, 0);
     });
 }
 
 #[test]
 fn shut_down_servers_are_retired() {
     simulate(async {
-        let site = SimulatedRollout::renewing(100);
+        let site = SimulatedTracker::renewing(100);
         site.world().helper = Some(AttemptOutcome::ShutDown { message: String::new() });
-        site.rollout().reprovision([host(0)].into(), false).await.unwrap();
+        site.tracker().reprovision([host(0)].into(), false).await.unwrap();
         sleep(10 * MINUTE).await;
-        let view = site.rollout().view();
+        let view = site.tracker().view();
         assert_eq!((view.credentials.stranded, view.renewal_held), (0, None));
-        assert_eq!(site.rollout().records.state(&host(0)), Some(HostState::Absent));
+        assert_eq!(site.tracker().records.state(&host(0)), Some(HostState::Absent));
 
-        site.rollout().reprovision((1..100).map(host).collect(), false).await.unwrap();
+        site.tracker().reprovision((1..100).map(host).collect(), false).await.unwrap();
         sleep(60 * MINUTE).await;
-        assert_eq!((site.reprovisioned().len(), site.rollout().forecaster.summary().retired), (5, 5));
-        assert!(site.rollout().canary.needs_resume());
+        assert_eq!((site.reprovisioned().len(), site.tracker().forecaster.summary().retired), (5, 5));
+        assert!(site.tracker().canary.needs_resume());
     });
 }
 
@@ -252,21 +252,21 @@ fn shut_down_servers_are_retired() {
 fn background_is_bounded_and_daily() {
     simulate(async {
         // More than the samples of one day reach.
-        let site = SimulatedRollout::with_preflight_checks(4000);
+        let site = SimulatedTracker::with_preflight_checks(4000);
         sleep(MINUTE).await;
         assert!((400..500).contains(&site.world().preflight_count));
 
         sleep(10 * MINUTE).await;
         site.finds(PreflightReason::WouldDefer, 999..1000);
         sleep(Duration::from_hours(24)).await;
-        assert_eq!(site.rollout().forecaster.summary().would_fail, 1);
+        assert_eq!(site.tracker().forecaster.summary().would_fail, 1);
 
         site.finds(PreflightReason::WouldDefer, 998..999);
         site.world().table = "new".to_owned();
         sleep(MINUTE).await;
-        assert!((3400..3700).contains(&site.rollout().forecaster.summary().same_before_change));
+        assert!((3400..3700).contains(&site.tracker().forecaster.summary().same_before_change));
         sleep(10 * MINUTE).await;
-        let summary = site.rollout().forecaster.summary();
+        let summary = site.tracker().forecaster.summary();
         assert_eq!((summary.would_fail, summary.same_before_change), (2, 0));
     });
 }
@@ -275,10 +275,10 @@ fn background_is_bounded_and_daily() {
 fn only_shown_shutdowns_pass_the_failure_limit() {
     for (is_shown, expected) in [(true, 20), (false, 5)] {
         simulate(async {
-            let site = SimulatedRollout::with_preflight_checks(20);
+            let site = SimulatedTracker::with_preflight_checks(20);
             site.world().changes.extend(is_shown.then(PartChange::shutdown));
             sleep(MINUTE).await;
-            site.rollout().reprovision((0..20).map(host).collect(), false).await.unwrap();
+            site.tracker().reprovision((0..20).map(host).collect(), false).await.unwrap();
 
             site.world().changes = vec![PartChange::shutdown()];
             site.world().helper = Some(AttemptOutcome::ShutDown { message: String::new() });
@@ -291,10 +291,10 @@ fn only_shown_shutdowns_pass_the_failure_limit() {
 #[test]
 fn unannounced_shutdowns_stop_renewal_until_resume() {
     simulate(async {
-        let site = SimulatedRollout::with_preflight_checks(20);
+        let site = SimulatedTracker::with_preflight_checks(20);
         let edit_table = |name: &str| site.world().table = name.to_owned();
         sleep(MINUTE).await;
-        site.rollout().reprovision((0..20).map(host).collect(), false).await.unwrap();
+        site.tracker().reprovision((0..20).map(host).collect(), false).await.unwrap();
         site.world().changes = vec![PartChange::shutdown()];
         site.world().helper = Some(AttemptOutcome::ShutDown { message: String::new() });
         sleep(10 * MINUTE).await;
@@ -309,7 +309,7 @@ fn unannounced_shutdowns_stop_renewal_until_resume() {
         sleep(10 * MINUTE).await;
         assert_eq!(site.reprovisioned().len(), 5);
 
-        site.rollout().canary.resume(true).await.unwrap();
+        site.tracker().canary.resume(true).await.unwrap();
         sleep(MINUTE).await;
         assert_eq!(site.reprovisioned().len(), 20);
     });
@@ -318,8 +318,8 @@ fn unannounced_shutdowns_stop_renewal_until_resume() {
 #[test]
 fn absent_server_that_answers_holds_its_reply() {
     simulate(async {
-        let site = SimulatedRollout::renewing(1);
-        let records = &site.rollout().records;
+        let site = SimulatedTracker::renewing(1);
+        let records = &site.tracker().records;
         let state = &mut *records.lock_mut();
         records.apply(state, &host(0), RecordEvent::Silent);
 
@@ -330,12 +330,12 @@ fn absent_server_that_answers_holds_its_reply() {
 #[test]
 fn cancel_ends_an_ignored_reprovision_request() {
     simulate(async {
-        let site = SimulatedRollout::renewing(1);
+        let site = SimulatedTracker::renewing(1);
         site.world().deaf = [host(0)].into();
-        site.rollout().reprovision([host(0)].into(), false).await.unwrap();
+        site.tracker().reprovision([host(0)].into(), false).await.unwrap();
         sleep(MINUTE).await;
 
-        site.rollout().records.cancel_requests();
+        site.tracker().records.cancel_requests();
         sleep(60 * MINUTE).await;
         assert_eq!(site.world().calls.len(), 1);
     });
@@ -345,21 +345,21 @@ fn cancel_ends_an_ignored_reprovision_request() {
 fn request_of_an_earlier_release_is_met() {
     simulate(async {
         let key = "requested.web0.example.net";
-        let site = SimulatedRollout::start(|settings| {
+        let site = SimulatedTracker::start(|settings| {
             settings.journal.change(|journal| journal.set_value(key.to_owned(), Some(START.to_string())));
         });
         site.world().serving.insert(host(0), String::new());
 
         sleep(10 * MINUTE).await;
         assert_eq!(site.world().calls.len(), 1);
-        assert_eq!(site.rollout().settings.journal.texts(key), []);
+        assert_eq!(site.tracker().settings.journal.texts(key), []);
     });
 }
 
 #[test]
 fn ending_ca_gets_one_emergency_renewal() {
     simulate(async {
-        let site = SimulatedRollout::with_preflight_checks(20);
+        let site = SimulatedTracker::with_preflight_checks(20);
         let ca_expires = Some(at(START + YEAR));
         site.world().ca_expires = ca_expires;
         for number in 0..20 {
@@ -379,7 +379,7 @@ fn ending_ca_gets_one_emergency_renewal() {
 #[test]
 fn only_a_fixed_end_blocks_renewal() {
     simulate(async {
-        let site = SimulatedRollout::with_preflight_checks(1);
+        let site = SimulatedTracker::with_preflight_checks(1);
 
         for (day, end, calls, blocked) in
             [(290, 320, 1, 0), (315, 345, 2, 0), (340, 345, 3, 1), (344, 374, 3, 1)]
@@ -389,7 +389,7 @@ fn only_a_fixed_end_blocks_renewal() {
             sleep(10 * MINUTE).await;
 
             assert_eq!(site.world().calls.len(), calls, "day {day}");
-            assert_eq!(site.rollout().forecaster.summary().blocked, blocked, "day {day}");
+            assert_eq!(site.tracker().forecaster.summary().blocked, blocked, "day {day}");
         }
     });
 }
@@ -397,12 +397,12 @@ fn only_a_fixed_end_blocks_renewal() {
 #[test]
 fn request_outlasts_a_restart() {
     simulate(async {
-        let site = SimulatedRollout::with_preflight_checks(0);
+        let site = SimulatedTracker::with_preflight_checks(0);
         site.finds(PreflightReason::HelperDecides, 0..1);
         site.provision(0..1, Duration::from_millis(1500)).await;
-        assert_eq!(site.rollout().records.state(&host(0)), Some(HostState::Restarting));
+        assert_eq!(site.tracker().records.state(&host(0)), Some(HostState::Restarting));
 
-        site.rollout().reprovision([host(0)].into(), false).await.unwrap();
+        site.tracker().reprovision([host(0)].into(), false).await.unwrap();
         sleep(10 * MINUTE).await;
         assert_eq!(site.world().calls.len(), 1);
     });
@@ -412,7 +412,7 @@ fn request_outlasts_a_restart() {
 fn change_is_worth_a_renewal_without_more_time() {
     for (is_outdated, calls) in [(true, 1), (false, 0)] {
         simulate(async {
-            let site = SimulatedRollout::with_preflight_checks(1);
+            let site = SimulatedTracker::with_preflight_checks(1);
             site.knows(
                 &host(0),
                 ServerCredential { ca_expires: Some(at(START + YEAR)), ..credential(START) },
@@ -421,7 +421,7 @@ fn change_is_worth_a_renewal_without_more_time() {
             site.world().changes.extend(is_outdated.then_some(change));
             sleep(MINUTE).await;
 
-            site.rollout().reprovision([host(0)].into(), false).await.unwrap();
+            site.tracker().reprovision([host(0)].into(), false).await.unwrap();
             sleep(10 * MINUTE).await;
             assert_eq!(site.world().calls.len(), calls);
         });

@@ -11,7 +11,7 @@ fn batch(servers: usize, broken: f64, seed: u64) -> (usize, Duration, bool) {
     let mut result = (0, Duration::ZERO, false);
     simulate(async {
         let (site, began, mut random) =
-            (SimulatedRollout::start(|_| ()), Instant::now(), StdRng::seed_from_u64(seed));
+            (SimulatedTracker::start(|_| ()), Instant::now(), StdRng::seed_from_u64(seed));
         site.world().bad = (0..servers).filter(|_| random.random_bool(broken)).collect();
         site.provision(0..servers, Duration::ZERO).await;
         for _ in 0..30 {
@@ -54,12 +54,12 @@ fn healthy_batch_takes_five_rounds() {
 #[test]
 fn pause_ends_when_servers_turn_up() {
     simulate(async {
-        let site = SimulatedRollout::start(|_| ());
+        let site = SimulatedTracker::start(|_| ());
         site.world().bad = (0..5).collect();
         assert_eq!(site.provision(0..50, 5 * MINUTE).await, 5);
         assert!(site.is_paused());
         let late: Vec<_> =
-            (0..50).map(host).filter(|host| site.rollout().records.state(host).is_some()).collect();
+            (0..50).map(host).filter(|host| site.tracker().records.state(host).is_some()).collect();
         site.world().serving.extend(late.into_iter().map(|host| (host.clone(), format!("{host} {START}"))));
         assert_eq!(site.provision(0..0, 5 * MINUTE).await, 45);
         assert!(!site.is_paused());
@@ -69,7 +69,7 @@ fn pause_ends_when_servers_turn_up() {
 #[test]
 fn proven_revision_probes_after_scale_in() {
     simulate(async {
-        let site = SimulatedRollout::start(|_| ());
+        let site = SimulatedTracker::start(|_| ());
         assert_eq!(site.provision(0..40, MINUTE).await, 40);
         site.world().bad = (40..46).collect();
         site.provision(40..46, 3 * MINUTE).await;
@@ -82,8 +82,8 @@ fn proven_revision_probes_after_scale_in() {
 #[test]
 fn renewals_prove_a_revision() {
     simulate(async {
-        let site = SimulatedRollout::renewing(40);
-        site.rollout().reprovision((0..40).map(host).collect(), false).await.unwrap();
+        let site = SimulatedTracker::renewing(40);
+        site.tracker().reprovision((0..40).map(host).collect(), false).await.unwrap();
         sleep(2 * MINUTE).await;
 
         site.world().bad = (40..45).collect();
@@ -96,7 +96,7 @@ fn renewals_prove_a_revision() {
 #[test]
 fn renewal_continues_during_pause_of_new_machines() {
     simulate(async {
-        let site = SimulatedRollout::start(|settings| settings.renewal.enabled = true);
+        let site = SimulatedTracker::start(|settings| settings.renewal.enabled = true);
         assert_eq!(site.provision(0..40, MINUTE).await, 40);
         site.world().bad = (40..46).collect();
         site.provision(40..46, 3 * MINUTE).await;
@@ -111,15 +111,15 @@ fn renewal_continues_during_pause_of_new_machines() {
 #[test]
 fn fleet_scan_finds_unknown_and_absent_servers() {
     simulate(async {
-        let site = SimulatedRollout::renewing(10);
+        let site = SimulatedTracker::renewing(10);
         site.world().serving.insert(host(77), String::new());
         site.world().serving.remove(&host(3));
         site.count_servers();
         sleep(60 * MINUTE).await;
-        assert_eq!(site.rollout().with_unknown_expiry(), [host(77)].into());
-        assert!(site.rollout().warnings().iter().any(|warning| warning.contains("expiry is unknown for 1 ")));
-        assert_eq!(site.rollout().records.record(&host(3)).unwrap().state, crate::model::HostState::Absent);
-        assert_eq!(site.rollout().view().credentials.stranded, 0);
+        assert_eq!(site.tracker().with_unknown_expiry(), [host(77)].into());
+        assert!(site.tracker().warnings().iter().any(|warning| warning.contains("expiry is unknown for 1 ")));
+        assert_eq!(site.tracker().records.record(&host(3)).unwrap().state, crate::model::HostState::Absent);
+        assert_eq!(site.tracker().view().credentials.stranded, 0);
     });
 }
 
@@ -127,22 +127,22 @@ fn fleet_scan_finds_unknown_and_absent_servers() {
 fn incomplete_scan_marks_no_server_as_absent() {
     for is_loss_late in [false, true] {
         simulate(async {
-            let site = SimulatedRollout::renewing(10);
+            let site = SimulatedTracker::renewing(10);
             site.world().serving.insert(host(77), String::new());
             site.world().serving.remove(&host(3));
             site.world().scan_loss = Some("the queue was full".to_owned());
             site.world().is_loss_late = is_loss_late;
-            let state = || site.rollout().records.record(&host(3)).unwrap().state;
-            let warnings = || site.rollout().warnings().join("\n");
+            let state = || site.tracker().records.record(&host(3)).unwrap().state;
+            let warnings = || site.tracker().warnings().join("\n");
 
             site.count_servers();
             sleep(30 * MINUTE).await;
             assert_eq!(state(), crate::model::HostState::Serving);
-            assert_eq!(site.rollout().with_unknown_expiry(), [host(77)].into());
+            assert_eq!(site.tracker().with_unknown_expiry(), [host(77)].into());
             assert!(
                 warnings().contains("scan is incomplete, so no server is marked as absent: the queue was")
             );
-            assert_eq!(site.rollout().records.lock().fleet_scan.silent.contains(&host(3)), is_loss_late);
+            assert_eq!(site.tracker().records.lock().fleet_scan.silent.contains(&host(3)), is_loss_late);
 
             site.world().scan_loss = None;
             sleep(60 * MINUTE).await;
@@ -155,8 +155,8 @@ fn incomplete_scan_marks_no_server_as_absent() {
 #[test]
 fn incomplete_scan_is_repeated_soon_and_keeps_known_clones() {
     simulate(async {
-        let site = SimulatedRollout::renewing(3);
-        let cloned = || site.rollout().records.lock().fleet_scan.cloned.clone();
+        let site = SimulatedTracker::renewing(3);
+        let cloned = || site.tracker().records.lock().fleet_scan.cloned.clone();
         site.world().answering_twice.insert(host(1));
         site.count_servers();
         sleep(MINUTE).await;
@@ -172,7 +172,7 @@ fn incomplete_scan_is_repeated_soon_and_keeps_known_clones() {
 #[test]
 fn probes_avoid_the_broken_batch() {
     simulate(async {
-        let site = SimulatedRollout::start(|_| ());
+        let site = SimulatedTracker::start(|_| ());
         assert_eq!(site.provision(0..40, MINUTE).await, 40);
         site.world().broken = Some("web9");
         site.provision(900..906, 3 * MINUTE).await;
@@ -186,19 +186,19 @@ fn probes_avoid_the_broken_batch() {
 #[test]
 fn overdue_servers_go_five_at_a_time() {
     simulate(async {
-        let site = SimulatedRollout::renewing(200);
+        let site = SimulatedTracker::renewing(200);
         site.world().bad = (30..200).collect();
         site.world().clock_jump = 300 * DAY;
         sleep(60 * MINUTE).await;
         assert_eq!(site.world().serving.len(), 195);
-        assert!(site.rollout().view().renewal_held.is_some());
+        assert!(site.tracker().view().renewal_held.is_some());
     });
 }
 
 #[test]
 fn one_server_looks_for_a_new_ca() {
     simulate(async {
-        let site = SimulatedRollout::start(|settings| settings.renewal.enabled = true);
+        let site = SimulatedTracker::start(|settings| settings.renewal.enabled = true);
         for host in (0..10).map(host) {
             site.knows(&host, ServerCredential { ca_expires: Some(at(START + YEAR)), ..credential(START) });
             site.world().serving.insert(host, String::new());
@@ -211,7 +211,7 @@ fn one_server_looks_for_a_new_ca() {
         site.world().clock_jump = 320 * DAY;
         sleep(3 * 24 * 60 * MINUTE).await;
         assert_eq!(
-            site.rollout().expiring(Duration::from_hours(24 * 90)).len(),
+            site.tracker().expiring(Duration::from_hours(24 * 90)).len(),
             1,
             "the first one is not due yet"
         );
@@ -221,35 +221,35 @@ fn one_server_looks_for_a_new_ca() {
 #[test]
 fn attempt_of_an_earlier_process_confirms_nothing() {
     simulate(async {
-        let site = SimulatedRollout::start(|_| ());
-        let rollout = site.rollout();
+        let site = SimulatedTracker::start(|_| ());
+        let tracker = site.tracker();
         assert!(
-            rollout
+            tracker
                 .canary
                 .take_slot(&host(1), PlannedChange::new("4f2a".to_owned(), credential(START), None))
                 .await
         );
-        let stored = serde_json::to_string(&rollout.records.lock().records.get(&host(1))).unwrap();
-        rollout.records.adopt(
-            &mut rollout.records.lock_mut(),
+        let stored = serde_json::to_string(&tracker.records.lock().records.get(&host(1))).unwrap();
+        tracker.records.adopt(
+            &mut tracker.records.lock_mut(),
             &host(1),
             serde_json::from_str(&stored).unwrap(),
         );
-        rollout.fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Elsewhere, false);
+        tracker.fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Elsewhere, false);
         sleep(5 * MINUTE).await;
-        assert_eq!(rollout.records.lock().records.phase(&host(1)), Some(RecordPhase::Lost));
+        assert_eq!(tracker.records.lock().records.phase(&host(1)), Some(RecordPhase::Lost));
     });
 }
 
 #[test]
 fn unknown_tokens_go_alone_after_other_renewals() {
     simulate(async {
-        let site = SimulatedRollout::renewing(30);
-        site.rollout().reprovision((0..30).map(host).collect(), false).await.unwrap();
+        let site = SimulatedTracker::renewing(30);
+        site.tracker().reprovision((0..30).map(host).collect(), false).await.unwrap();
         sleep(MINUTE).await;
         site.world().serving.extend((30..60).map(|number| (host(number), String::new())));
         site.world().never_return = true;
-        site.rollout().reprovision((30..60).map(host).collect(), false).await.unwrap();
+        site.tracker().reprovision((30..60).map(host).collect(), false).await.unwrap();
         sleep(10 * MINUTE).await;
         assert_eq!(site.world().calls.len(), 31);
     });
@@ -258,14 +258,14 @@ fn unknown_tokens_go_alone_after_other_renewals() {
 #[test]
 fn refused_reprovision_request_changes_nothing() {
     simulate(async {
-        let site = SimulatedRollout::renewing(1);
+        let site = SimulatedTracker::renewing(1);
         site.world().serving.insert(host(7), String::new());
         site.world().refusing = [host(0), host(7)].into();
         site.count_servers();
         sleep(MINUTE).await;
-        site.rollout().reprovision([host(0), host(7)].into(), false).await.unwrap();
+        site.tracker().reprovision([host(0), host(7)].into(), false).await.unwrap();
         sleep(MINUTE).await;
-        assert_eq!((site.world().calls.len(), site.rollout().with_unknown_expiry()), (2, [host(7)].into()));
+        assert_eq!((site.world().calls.len(), site.tracker().with_unknown_expiry()), (2, [host(7)].into()));
         site.world().refusing.clear();
         site.world().clock_jump = 300 * DAY;
         sleep(10 * MINUTE).await;
@@ -276,7 +276,7 @@ fn refused_reprovision_request_changes_nothing() {
 #[test]
 fn deaf_server_delays_others_once() {
     simulate(async {
-        let site = SimulatedRollout::renewing(10);
+        let site = SimulatedTracker::renewing(10);
         site.world().deaf = [host(0)].into();
         site.world().clock_jump = 300 * DAY;
         sleep(20 * MINUTE).await;
@@ -288,57 +288,57 @@ fn deaf_server_delays_others_once() {
 #[test]
 fn restart_keeps_both_judgements() {
     simulate(async {
-        let site = SimulatedRollout::start(|settings| settings.renewal.enabled = true);
+        let site = SimulatedTracker::start(|settings| settings.renewal.enabled = true);
         site.world().bad = [30, 31, 32].into();
         site.provision(0..60, 5 * MINUTE).await;
         site.world().clock_jump = 300 * DAY;
         sleep(20 * MINUTE).await;
         assert_eq!(site.world().calls.len(), 57);
-        assert!(!site.restarted().rollout().canary.needs_resume());
+        assert!(!site.restarted().tracker().canary.needs_resume());
 
         site.world().revision = "+bad".to_owned();
         site.world().bad = (0..1000).collect();
         site.world().clock_jump = 596 * DAY;
         sleep(60 * MINUTE).await;
-        let held = site.rollout().view().renewal_held;
-        assert!(held.is_some() && site.restarted().rollout().view().renewal_held == held, "{held:?}");
+        let held = site.tracker().view().renewal_held;
+        assert!(held.is_some() && site.restarted().tracker().view().renewal_held == held, "{held:?}");
     });
 }
 
 #[test]
 fn silent_servers_are_not_serving() {
     simulate(async {
-        let site = SimulatedRollout::renewing(2);
+        let site = SimulatedTracker::renewing(2);
         site.world().refusing = [host(0), host(1)].into();
         site.world().clock_jump = 2 * YEAR;
         site.world().serving.remove(&host(0));
         site.count_servers();
         sleep(60 * MINUTE).await;
         assert_eq!(
-            site.rollout().records.record(&host(0)).unwrap().state,
+            site.tracker().records.record(&host(0)).unwrap().state,
             crate::model::HostState::Unconfirmed
         );
         site.world().serving.clear();
         sleep(20 * MINUTE).await;
-        assert!(site.rollout().warnings().iter().any(|warning| warning.contains("no server answered")));
+        assert!(site.tracker().warnings().iter().any(|warning| warning.contains("no server answered")));
     });
 }
 
 #[test]
 fn overtaken_attempt_gets_no_slot() {
     simulate(async {
-        let site = SimulatedRollout::start(|_| ());
+        let site = SimulatedTracker::start(|_| ());
         site.provision(0..5, Duration::from_secs(1)).await;
 
         let name = host(9);
         let change = PlannedChange::new("4f2a".to_owned(), credential(START), None);
         let elsewhere = async { site.knows(&name, credential(START + 1)) };
         let (is_granted, ()) =
-            tokio::join!(biased; site.rollout().canary.take_slot(&name, change), elsewhere);
+            tokio::join!(biased; site.tracker().canary.take_slot(&name, change), elsewhere);
 
         assert!(!is_granted);
         assert_eq!(
-            site.rollout().records.lock().records.get(&name).unwrap().credential,
+            site.tracker().records.lock().records.get(&name).unwrap().credential,
             credential(START + 1)
         );
     });

@@ -11,22 +11,22 @@ fn record() -> Vec<u8> {
     crate::cluster::stored::encode(&record).unwrap()
 }
 
-fn deliver(site: &SimulatedRollout, number: usize, sequence: u64, value: &[u8]) {
-    site.rollout().records.delivered(&format!("{RECORD}{}", host(number)), sequence, value);
+fn deliver(site: &SimulatedTracker, number: usize, sequence: u64, value: &[u8]) {
+    site.tracker().records.delivered(&format!("{RECORD}{}", host(number)), sequence, value);
 }
 
-fn is_listed(site: &SimulatedRollout, number: usize) -> bool {
-    site.rollout().records.lock().records.get(&host(number)).is_some()
+fn is_listed(site: &SimulatedTracker, number: usize) -> bool {
+    site.tracker().records.lock().records.get(&host(number)).is_some()
 }
 
 /// Server 1 was forgotten, and server 2 has come back after that.
-fn reconnected() -> SimulatedRollout {
-    let site = SimulatedRollout::start(|_| {});
+fn reconnected() -> SimulatedTracker {
+    let site = SimulatedTracker::start(|_| {});
     deliver(&site, 1, 5, &record());
     deliver(&site, 1, 6, b"");
     deliver(&site, 2, 7, b"");
     deliver(&site, 2, 8, &record());
-    site.rollout().records.watch_restarted();
+    site.tracker().records.watch_restarted();
     site
 }
 
@@ -37,7 +37,7 @@ async fn forgotten_server_stays_forgotten() {
     deliver(&site, 1, 5, &record());
     assert!(!is_listed(&site, 1));
 
-    site.rollout().records.note_reread(&host(1), 5, 0, b"");
+    site.tracker().records.note_reread(&host(1), 5, 0, b"");
     assert!(!is_listed(&site, 1));
 }
 
@@ -48,7 +48,7 @@ async fn old_removal_is_ignored() {
     deliver(&site, 2, 7, b"");
     assert!(is_listed(&site, 2));
 
-    site.rollout().records.note_reread(&host(2), 7, 8, &record());
+    site.tracker().records.note_reread(&host(2), 7, 8, &record());
     assert!(is_listed(&site, 2));
 }
 
@@ -57,7 +57,7 @@ async fn new_bucket_is_followed() {
     let site = reconnected();
 
     deliver(&site, 3, 1, &record());
-    site.rollout().records.note_reread(&host(3), 1, 1, &record());
+    site.tracker().records.note_reread(&host(3), 1, 1, &record());
     assert!(is_listed(&site, 3));
 
     deliver(&site, 4, 2, &record());
@@ -67,7 +67,7 @@ async fn new_bucket_is_followed() {
 #[actix::test]
 async fn write_back_respects_removal() {
     let site = reconnected();
-    let records = &site.rollout().records;
+    let records = &site.tracker().records;
 
     records.compare(&[].into());
     records.note_reread(&host(2), 0, 9, b"");
@@ -79,7 +79,7 @@ async fn write_back_respects_removal() {
 #[actix::test]
 async fn lost_record_is_written_back() {
     let site = reconnected();
-    let records = &site.rollout().records;
+    let records = &site.tracker().records;
 
     records.compare(&[].into());
     records.note_reread(&host(2), 0, 0, b"");
@@ -89,8 +89,8 @@ async fn lost_record_is_written_back() {
 
 #[actix::test]
 async fn record_that_overtakes_our_removal_is_read_again() {
-    let site = SimulatedRollout::start(|_| {});
-    let records = &site.rollout().records;
+    let site = SimulatedTracker::start(|_| {});
+    let records = &site.tracker().records;
 
     records.lock_mut().mark_unwritten(&host(1));
     deliver(&site, 1, 7, &record());

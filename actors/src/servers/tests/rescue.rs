@@ -7,7 +7,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// About the time after which the script acts.
 const LOCKED_OUT: Duration = Duration::from_mins(11);
 
-impl SimulatedRollout {
+impl SimulatedTracker {
     /// From now on, no configuration works.
     fn locking_out(self) -> Self {
         self.world().has_rescue = true;
@@ -25,16 +25,16 @@ impl SimulatedRollout {
     }
 
     fn rescues(&self, cause: &str) -> usize {
-        let metrics = String::from_utf8(self.rollout().settings.recorder.render().unwrap()).unwrap();
+        let metrics = String::from_utf8(self.tracker().settings.recorder.render().unwrap()).unwrap();
         let name = format!("quartermaster_rescues_total{{cause=\"{cause}\"");
         let line = metrics.lines().find(|line| line.starts_with(&name)).unwrap();
         line.rsplit(' ').next().unwrap().parse().unwrap()
     }
 }
 
-async fn withholding(confirm_within: Duration) -> SimulatedRollout {
+async fn withholding(confirm_within: Duration) -> SimulatedTracker {
     let site =
-        SimulatedRollout::start(|settings| settings.canary.confirm_within = confirm_within).locking_out();
+        SimulatedTracker::start(|settings| settings.canary.confirm_within = confirm_within).locking_out();
     site.provision(0..1, LOCKED_OUT).await;
 
     assert_eq!(site.rescue(0, 5).await, 1);
@@ -47,13 +47,13 @@ fn new_revision_ends_withholding() {
     for confirm_within in [2 * MINUTE, 30 * MINUTE] {
         simulate(async {
             let site = withholding(confirm_within).await;
-            assert!(site.restarted().rollout().canary.needs_resume());
+            assert!(site.restarted().tracker().canary.needs_resume());
 
             site.world().broken = None;
             site.world().revision = "+2".to_owned();
             assert_eq!(site.rescue(0, 1).await, 1);
 
-            let record = site.rollout().records.record(&host(0)).unwrap();
+            let record = site.tracker().records.record(&host(0)).unwrap();
             assert_eq!(record.state, HostState::Serving);
             assert!(record.note.unwrap().contains("the rescue script recovered"));
         });
@@ -65,7 +65,7 @@ fn resume_or_a_day_allows_one_attempt() {
     simulate(async {
         let site = withholding(2 * MINUTE).await;
 
-        site.rollout().canary.resume(true).await.unwrap();
+        site.tracker().canary.resume(true).await.unwrap();
         sleep(SECOND).await;
         assert_eq!(site.rescue(0, 3).await, 1);
 
@@ -77,7 +77,7 @@ fn resume_or_a_day_allows_one_attempt() {
 #[test]
 fn loss_counts_during_second_attempt() {
     simulate(async {
-        let site = SimulatedRollout::start(|_| ()).locking_out();
+        let site = SimulatedTracker::start(|_| ()).locking_out();
         site.provision(0..1, LOCKED_OUT).await;
         site.provision(1..2, 90 * SECOND).await;
 
@@ -89,11 +89,11 @@ fn loss_counts_during_second_attempt() {
 #[test]
 fn resume_discards_rescues() {
     simulate(async {
-        let site = SimulatedRollout::start(|_| ()).locking_out();
+        let site = SimulatedTracker::start(|_| ()).locking_out();
         site.provision(0..5, LOCKED_OUT).await;
         assert_eq!(site.provision(0..5, LOCKED_OUT).await, 0);
 
-        site.rollout().canary.resume(true).await.unwrap();
+        site.tracker().canary.resume(true).await.unwrap();
         assert_eq!(site.provision(0..0, MINUTE).await, 5);
         assert!(!site.is_paused());
     });
@@ -102,7 +102,7 @@ fn resume_discards_rescues() {
 #[test]
 fn rescues_do_not_release_renewal() {
     simulate(async {
-        let site = SimulatedRollout::renewing(20).locking_out();
+        let site = SimulatedTracker::renewing(20).locking_out();
         site.world().clock_jump = YEAR * 81 / 100;
         sleep(90 * MINUTE).await;
         let reprovisioned = site.world().calls.clone();
@@ -113,7 +113,7 @@ fn rescues_do_not_release_renewal() {
                 site.retry(host.clone());
             }
             sleep(MINUTE).await;
-            assert!(site.rollout().view().renewal_held.is_some());
+            assert!(site.tracker().view().renewal_held.is_some());
             sleep(LOCKED_OUT).await;
         }
         assert_eq!(site.world().calls.len(), 5);
@@ -125,7 +125,7 @@ fn rescues_do_not_release_renewal() {
 fn crash_after_confirmation_counts() {
     for (served_for, rescues) in [(SECOND * 10, 1), (MINUTE * 30, 0)] {
         simulate(async {
-            let site = SimulatedRollout::start(|_| ());
+            let site = SimulatedTracker::start(|_| ());
             site.world().has_rescue = true;
             site.count_servers();
             site.provision(0..2, served_for).await;
@@ -141,7 +141,7 @@ fn crash_after_confirmation_counts() {
 #[test]
 fn expiry_is_no_fault_of_the_revision() {
     simulate(async {
-        let site = SimulatedRollout::start(|_| ());
+        let site = SimulatedTracker::start(|_| ());
         site.world().has_rescue = true;
         site.provision(0..10, MINUTE).await;
         site.world().clock_jump = 2 * YEAR;

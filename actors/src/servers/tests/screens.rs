@@ -27,36 +27,36 @@ struct Screens {
     is_named_by_rotate: bool,
 }
 
-impl SimulatedRollout {
+impl SimulatedTracker {
     fn happens(&self, name: &Identity, event: RecordEvent) {
-        self.rollout().records.apply(&mut self.rollout().records.lock_mut(), name, event);
+        self.tracker().records.apply(&mut self.tracker().records.lock_mut(), name, event);
     }
 
     async fn screens(&self, name: &Identity) -> Screens {
-        let rollout = self.rollout();
+        let tracker = self.tracker();
         let hosts = BTreeSet::from([name.clone()]);
-        rollout.forecaster.run_preflight(std::slice::from_ref(name)).await;
+        tracker.forecaster.run_preflight(std::slice::from_ref(name)).await;
 
-        let problem = rollout.records.record(name).unwrap().credential.unwrap().problem;
-        let conditions = rollout.forecaster.conditions(name);
+        let problem = tracker.records.record(name).unwrap().credential.unwrap().problem;
+        let conditions = tracker.forecaster.conditions(name);
         let condition = conditions.iter().find(|condition| condition.status == ConditionStatus::False);
         if let Some(condition) = condition {
-            assert!(rollout.forecaster.with_condition(&condition.reason).contains(name));
+            assert!(tracker.forecaster.with_condition(&condition.reason).contains(name));
             assert_eq!(problem.as_ref(), Some(&condition.detail), "`hosts` and `host` say the same");
         }
 
-        *rollout.credentials.lock() = None;
-        let (summary, credentials) = (rollout.forecaster.summary(), rollout.view().credentials);
+        *tracker.credentials.lock() = None;
+        let (summary, credentials) = (tracker.forecaster.summary(), tracker.view().credentials);
         let gaps = summary.gaps.iter().flatten().filter(|gap| gap.condition.status == ConditionStatus::False);
         let counts = [summary.would_fail, summary.blocked, summary.would_shut_down, summary.locked_out];
         let problems = counts.iter().sum::<usize>() + gaps.count() + credentials.token_unknown;
 
-        let mut keys = std::iter::successors(rollout.next_host_keys(None), |(last, _)| {
-            rollout.next_host_keys(Some(last))
+        let mut keys = std::iter::successors(tracker.next_host_keys(None), |(last, _)| {
+            tracker.next_host_keys(Some(last))
         });
         let is_named_by_rotate = keys.find(|(host, _)| host == name).unwrap().1.obstacle.is_some();
 
-        let plan = rollout.renewal.request_reprovision(&hosts, ReprovisionOptions::default()).await;
+        let plan = tracker.renewal.request_reprovision(&hosts, ReprovisionOptions::default()).await;
         let request = match (plan.plan.hosts, plan.held, plan.refused) {
             (1, 0, 0) => "planned",
             (0, 1, 0) => "held",
@@ -65,7 +65,7 @@ impl SimulatedRollout {
         };
         if request == "held" {
             assert_eq!(
-                rollout.renewal.progress(plan.request.unwrap()).stuck.len(),
+                tracker.renewal.progress(plan.request.unwrap()).stuck.len(),
                 1,
                 "`--wait` doesn't wait for it"
             );
@@ -74,7 +74,7 @@ impl SimulatedRollout {
         Screens {
             is_blocked: problem.is_some(),
             condition: condition.map(|condition| condition.reason.clone()),
-            diff: rollout.forecaster.of(name).and_then(|found| found.reason),
+            diff: tracker.forecaster.of(name).and_then(|found| found.reason),
             is_reported: problems > 0 || credentials.stranded > 0 || summary.is_stopped,
             request,
             is_named_by_rotate,
@@ -87,15 +87,15 @@ fn blocked(condition: &str, diff: Option<PreflightReason>, request: &'static str
     Screens { is_blocked: true, condition, diff, is_reported: true, request, is_named_by_rotate: rotate }
 }
 
-fn check(expected: &Screens, prepare: impl FnOnce(&SimulatedRollout, &Identity)) {
+fn check(expected: &Screens, prepare: impl FnOnce(&SimulatedTracker, &Identity)) {
     simulate(async {
-        let site = SimulatedRollout::renewing(1);
+        let site = SimulatedTracker::renewing(1);
         prepare(&site, &host(0));
         assert_eq!(site.screens(&host(0)).await, *expected);
     });
 }
 
-fn with_credential(change: impl FnOnce(&mut ServerCredential)) -> impl FnOnce(&SimulatedRollout, &Identity) {
+fn with_credential(change: impl FnOnce(&mut ServerCredential)) -> impl FnOnce(&SimulatedTracker, &Identity) {
     let mut credential = credential(START);
     change(&mut credential);
     move |site, name| site.knows(name, credential)
@@ -118,7 +118,7 @@ fn obstacles_of_the_preflight_check() {
         site.world().changes = vec![PartChange::shutdown()];
     });
     check(&blocked("cloned", Some(Cloned), "held", true), |site, name| {
-        let records = &site.rollout().records;
+        let records = &site.tracker().records;
         records.note_clones(&mut records.lock_mut(), [name.clone()].into());
     });
 }
@@ -138,16 +138,16 @@ fn obstacles_of_dates() {
     check(&blocked("gains_no_time", None, "planned", false), with_credential(|old| old.not_extended = true));
     check(&blocked("login_ends", None, "planned", false), |site, _| {
         let login = OwnCredential { key: "fleet".to_owned(), expires: START + DAY };
-        site.rollout().records.lock_mut().note_own_credentials(vec![login], None, at(START));
+        site.tracker().records.lock_mut().note_own_credentials(vec![login], None, at(START));
     });
 
     simulate(async {
-        let site = SimulatedRollout::start(|settings| {
+        let site = SimulatedTracker::start(|settings| {
             settings.renewal.enabled = true;
             settings.token_validity = Some(Duration::from_hours(365 * 24));
         });
         site.knows(&host(0), credential(START));
-        site.rollout().records.lock_mut().note_signer(Ok(Some(at(START + YEAR))));
+        site.tracker().records.lock_mut().note_signer(Ok(Some(at(START + YEAR))));
         assert_eq!(site.screens(&host(0)).await, blocked("gains_no_time", None, "refused", true));
     });
 }
@@ -159,7 +159,7 @@ fn obstacles_of_the_last_attempt() {
         || ServerChange { is_renewal: true, revision: "4f2a".to_owned(), ..ServerChange::default() };
 
     check(&blocked("would_refuse", Some(WouldRefuse), "planned", false), |site, name| {
-        site.rollout().records.lock_mut().records.check_as(1);
+        site.tracker().records.lock_mut().records.check_as(1);
         site.happens(
             name,
             RecordEvent::AuthorizationChecked(AuthorizationResult {
@@ -173,7 +173,7 @@ fn obstacles_of_the_last_attempt() {
         site.happens(name, RecordEvent::Refused("denied".to_owned()));
     });
     check(&blocked("failed", None, "planned", false), |site, name| {
-        site.rollout()
+        site.tracker()
             .records
             .lock_mut()
             .records
@@ -199,7 +199,7 @@ fn obstacles_of_the_last_attempt() {
 #[test]
 fn known_bad_change_during_a_stop() {
     simulate(async {
-        let site = SimulatedRollout::stopped(6).await;
+        let site = SimulatedTracker::stopped(6).await;
         let spared = site.world().serving.keys().next().unwrap().clone();
 
         assert_eq!(site.screens(&spared).await, blocked("change_is_held", None, "held", true));

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::SnapshotStore;
 use crate::servers::record::ServerRecord;
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::store::ServerStore;
 use crate::snapshot::{SealedFacts, SealedSnapshot, ServerSnapshot};
 
@@ -41,7 +41,7 @@ pub(crate) struct ConversionPass {
 }
 
 impl ConversionPass {
-    fn next_batch(&mut self, state: &RolloutState) -> Vec<Identity> {
+    fn next_batch(&mut self, state: &TrackerState) -> Vec<Identity> {
         if self.has_ended {
             return Vec::new();
         }
@@ -57,7 +57,7 @@ impl ConversionPass {
 
 impl SnapshotStore<'_> {
     /// Stores the facts that were attached to the server's present record.
-    pub(crate) fn store_facts(self, state: &RolloutState, host: &Identity, facts: SealedFacts) {
+    pub(crate) fn store_facts(self, state: &TrackerState, host: &Identity, facts: SealedFacts) {
         let journal = self.journal();
         let snapshot = state.records.get(host).and_then(|record| record.snapshot.as_ref());
         let Some(snapshot) = snapshot else { return };
@@ -123,7 +123,7 @@ impl SnapshotStore<'_> {
     /// Puts the facts that are attached to `loaded` into the server's record, in preparation for a rollback.
     pub(crate) fn move_facts_into_record(
         self,
-        state: &mut RolloutState,
+        state: &mut TrackerState,
         host: &Identity,
         loaded: &SealedSnapshot,
     ) {

@@ -24,7 +24,7 @@ use self::shared_facts::SharedFacts;
 use super::{SealedSnapshot, ServerSnapshot, SnapshotKeys};
 use crate::journal::JournalHandle;
 use crate::servers::record::{RecordEvent, ServerRecord};
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::store::ServerStore;
 
 /// What the store keeps beside the records.
@@ -122,7 +122,7 @@ impl<'a> SnapshotStore<'a> {
     }
 
     /// Puts `new` into the server's record, unless that has got another snapshot since `old` was read.
-    fn replace(self, state: &mut RolloutState, host: &Identity, old: &SealedSnapshot, new: SealedSnapshot) {
+    fn replace(self, state: &mut TrackerState, host: &Identity, old: &SealedSnapshot, new: SealedSnapshot) {
         if state.records.get(host).is_some_and(|record| record.snapshot.as_ref() == Some(old)) {
             self.records.apply(state, host, RecordEvent::Resealed(new));
         }

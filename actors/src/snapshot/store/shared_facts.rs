@@ -29,7 +29,7 @@ use crate::cluster::stored::decode;
 use crate::digest::short_digest;
 use crate::servers::record::ServerRecord;
 use crate::servers::replication::RECORD;
-use crate::servers::state::RolloutState;
+use crate::servers::state::TrackerState;
 use crate::servers::store::bucket::{SharedStore, TIMEOUT};
 use crate::snapshot::{SealedFacts, SealedSnapshot};
 
@@ -156,7 +156,7 @@ impl SnapshotStore<'_> {
 
     /// Handles facts from the watch. If they have changed, marks the server's preflight result as stale, and queues
     /// the server if our journal or the bucket may need an update.
-    pub(crate) fn facts_delivered(self, state: &mut RolloutState, name: &str, sequence: u64, value: &[u8]) {
+    pub(crate) fn facts_delivered(self, state: &mut TrackerState, name: &str, sequence: u64, value: &[u8]) {
         let known = state.records.all().get_key_value(name);
         let has_snapshot = known.is_some_and(|(_, record)| record.snapshot.is_some());
         // Cloning the record's name instead of parsing the key saves an allocation.
@@ -185,7 +185,7 @@ impl SnapshotStore<'_> {
 
     /// Queues the servers whose facts the bucket may lack, and those whose facts have outlived their snapshot.
     /// `keys` are all that the bucket has.
-    pub(crate) fn compare(self, state: &RolloutState, keys: &HashSet<String>) {
+    pub(crate) fn compare(self, state: &TrackerState, keys: &HashSet<String>) {
         // The cluster may have removed records while this instance was down or disconnected.
         for host in self.journal().snapshot_hosts() {
             if state.records.get(&host).is_none() {

@@ -1,4 +1,4 @@
-//! Creates what the rollout needs from the rest of the instance.
+//! Creates what the tracker needs from the rest of the instance.
 //!
 //! That is the login `fleet`, the store that the instances of a cluster share, and answers about this instance.
 
@@ -54,7 +54,7 @@ pub(super) fn fleet_links(
     links
 }
 
-/// Answers the rollout's questions about this instance.
+/// Answers the tracker's questions about this instance.
 pub(super) struct Instance {
     pub identity: String,
     pub vault: VaultHandle,

@@ -17,7 +17,7 @@ pub(crate) const EXPIRY_DAYS: [i64; 3] = [1, 7, 30];
 
 /// State of the canary rollout and of the hosts' credentials.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct RolloutView {
+pub struct TrackerView {
     /// Digest of helper and configuration, followed by the helper's own `revision` if it returns one.
     pub revision: String,
     /// Number of hosts that may be unconfirmed at once. Null if the canary rollout is disabled.

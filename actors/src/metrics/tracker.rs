@@ -9,11 +9,11 @@ use prometheus::{GaugeVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
 use super::{MetricFactory, Recorder, log_event, metric_group, name, set, text};
 use crate::model::{
-    EXPIRY_DAYS, PausedBy, PreflightReason, RenewalForecast, RenewalResult, RolloutView, VAULT_TOKEN,
+    EXPIRY_DAYS, PausedBy, PreflightReason, RenewalForecast, RenewalResult, TrackerView, VAULT_TOKEN,
 };
 
 metric_group! {
-    RolloutMetrics {
+    TrackerMetrics {
         /// Servers that were configured or sent a reprovision request, and have not been seen in service since. They
         /// count against the canary rollout's limit
         unconfirmed: IntGauge = gauge("quartermaster_hosts_unconfirmed"),
@@ -65,7 +65,7 @@ metric_group! {
     }
 }
 
-impl RolloutMetrics {
+impl TrackerMetrics {
     /// Sets the gauges that come from the renewal forecast, which summarizes the preflight checks of all servers.
     pub(super) fn count_forecast(&self, forecast: &RenewalForecast) {
         set(&self.outdated, forecast.outdated);
@@ -79,7 +79,7 @@ impl RolloutMetrics {
     }
 
     /// Sets the gauges of the canary rollout and of expiring credentials. `now` is in Unix seconds.
-    pub(super) fn count(&self, view: &RolloutView, pause: Option<&PausedBy>, now: i64) {
+    pub(super) fn count(&self, view: &TrackerView, pause: Option<&PausedBy>, now: i64) {
         let credentials = &view.credentials;
         set(&self.unconfirmed, view.unconfirmed);
         set(&self.limit, view.limit.unwrap_or(0));
@@ -120,22 +120,22 @@ impl RolloutMetrics {
 }
 
 impl Recorder {
-    /// Updates the gauges from the current state of the rollout. `now` is in Unix seconds. Not logged.
-    pub(crate) fn rollout_counted(
+    /// Updates the gauges from the current state of the tracker. `now` is in Unix seconds. Not logged.
+    pub(crate) fn tracker_counted(
         &self,
-        view: &RolloutView,
+        view: &TrackerView,
         pause: Option<&PausedBy>,
         is_blocked: bool,
         now: i64,
     ) {
-        self.metrics.rollout.blocked.set(is_blocked.into());
+        self.metrics.tracker.blocked.set(is_blocked.into());
         // The number of reprovisioned servers that wait for admission, which is a gauge of `admission.rs`.
         self.pending_counted(view.pending_after_call);
-        self.metrics.rollout.count(view, pause, now);
+        self.metrics.tracker.count(view, pause, now);
     }
 
     pub(crate) fn unmonitored_counted(&self, servers: usize) {
-        set(&self.metrics.rollout.unmonitored, servers);
+        set(&self.metrics.tracker.unmonitored, servers);
     }
 
     pub(crate) fn paused_automatically(&self, reason: &str) {
@@ -152,7 +152,7 @@ impl Recorder {
     }
 
     pub(crate) fn forecast_counted(&self, forecast: &RenewalForecast) {
-        self.metrics.rollout.count_forecast(forecast);
+        self.metrics.tracker.count_forecast(forecast);
     }
 
     /// A preflight check shows that reprovisioning this server would fail.
@@ -168,7 +168,7 @@ impl Recorder {
 
     /// The rules or the helper shut down a server that was being reprovisioned.
     pub(crate) fn host_retired(&self, host: &str) {
-        self.metrics.rollout.renewals.with_label_values(&[RenewalResult::Retired.name()]).inc();
+        self.metrics.tracker.renewals.with_label_values(&[RenewalResult::Retired.name()]).inc();
         log_event!(self, info, host; "{host} was shut down after its call, and counts as retired");
     }
 
@@ -183,7 +183,7 @@ impl Recorder {
     }
 
     pub(crate) fn renewal_ended(&self, host: &str, result: RenewalResult, reason: &str) {
-        self.metrics.rollout.renewals.with_label_values(&[result.name()]).inc();
+        self.metrics.tracker.renewals.with_label_values(&[result.name()]).inc();
         if result == RenewalResult::Renewed {
             log_event!(self, info, host; "Renewed {host}");
         } else {
@@ -199,14 +199,14 @@ impl Recorder {
     }
 
     pub(crate) fn returned_unexpectedly(&self, host: &str) {
-        self.metrics.rollout.unexpected_returns.inc();
+        self.metrics.tracker.unexpected_returns.inc();
         log_event!(self, warn, host; "{host} is in provisioning mode again, although it was not called back");
     }
 
     /// A server that could not connect, because of its configuration or expired credentials, has returned to
     /// provisioning mode.
     pub(crate) fn host_rescued(&self, host: &str, cause: &str, reason: &str) {
-        self.metrics.rollout.rescues.with_label_values(&[cause]).inc();
+        self.metrics.tracker.rescues.with_label_values(&[cause]).inc();
         log_event!(self, warn, host, reason; "{host} is back in provisioning mode: {reason}");
     }
 
@@ -224,7 +224,7 @@ impl Recorder {
 
     /// A machine in provisioning mode has the name of a running server. With `is_allowed`, it is provisioned anyway.
     pub(crate) fn duplicate_found(&self, host: &str, is_allowed: bool) {
-        self.metrics.rollout.duplicates.inc();
+        self.metrics.tracker.duplicates.inc();
         let effect = if is_allowed {
             "is provisioned too; `duplicates: wait` prevents that"
         } else {
@@ -235,7 +235,7 @@ impl Recorder {
 
     /// For this many `names`, of which `host` is one, several running machines have answered.
     pub(crate) fn names_shared(&self, host: &str, names: usize) {
-        self.metrics.rollout.duplicates.inc_by(names as u64);
+        self.metrics.tracker.duplicates.inc_by(names as u64);
         log_event!(self, warn, host; "Several running machines answer to the name {host}, such as clones of one disk"; names);
     }
 

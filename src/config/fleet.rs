@@ -51,7 +51,7 @@ impl Config {
         if matches!(self.security, Security::Choria { .. }) { "choria" } else { "mcollective" }
     }
 
-    pub(super) fn complete_rollout(&mut self, faults: &mut Faults) {
+    pub(super) fn complete_tracker(&mut self, faults: &mut Faults) {
         self.check_canary_and_renewal(faults);
 
         let collective = self.default_collective();
