@@ -11,6 +11,7 @@ mod callers;
 pub mod choria_cfg;
 mod decisions;
 mod facts;
+mod fleet;
 pub mod keys;
 pub(crate) mod loading;
 mod login;
@@ -21,7 +22,6 @@ mod pattern;
 mod providers_tests;
 #[cfg(test)]
 mod recorded_tests;
-mod fleet;
 mod rules;
 mod schema;
 pub(crate) mod sections;
@@ -37,11 +37,11 @@ mod written;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+pub(crate) use self::fleet::FleetConfig;
 pub(crate) use self::keys::default_file;
 pub use self::loading::load;
 pub(crate) use self::login::load_login;
 pub(crate) use self::networks::NetworkConfig;
-pub(crate) use self::fleet::FleetConfig;
 pub(crate) use self::schema::SECRET_KEYS;
 pub(crate) use self::sections::{
     Brokers, ClaimsConnection, ClusterMode, ControlConfig, HelperProtocol, ListenAddress, ListenTls,

@@ -18,9 +18,9 @@ use secrecy::SecretString;
 use serde_json::json;
 
 use super::choria_cfg::ChoriaCfg;
+use super::fleet::FleetConfig;
 use super::network::BrokerConfig;
 use super::pattern::{DenyList, default_deny_list};
-use super::fleet::FleetConfig;
 use super::sections::{
     ClusterConfig, ControlConfig, HelperCommand, HelperProtocol, ListenAddress, ListenTls, WebConfig,
 };

@@ -22,7 +22,7 @@ use quartermaster_kit::time::rounded;
 use super::build::build_link;
 use super::fleet_networks::{self, NetworkLinks};
 use super::network::NetworkAccess;
-use super::{NetworkTimeouts, STOP_AT_ONCE_WITHIN, STOP_WITHIN, tracker, service, settings};
+use super::{NetworkTimeouts, STOP_AT_ONCE_WITHIN, STOP_WITHIN, service, settings, tracker};
 use crate::api::{BrokerConnections, HealthProblem};
 use crate::config::settings::Config;
 use crate::config::{ClaimsConnection, ControlConfig};

@@ -19,12 +19,12 @@ pub(crate) mod preflight;
 pub(crate) mod providers;
 pub(crate) mod responder;
 mod revision;
-mod tracker;
 mod service;
 pub(crate) mod settings;
 mod shutdown;
 pub(crate) mod steps;
 pub(crate) mod trace;
+mod tracker;
 pub(crate) mod web;
 
 use std::path::{Path, PathBuf};

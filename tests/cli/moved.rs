@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::site::{BINARY, CFG, Site, YAML, code, stderr};
+use crate::cli::site::{BINARY, CFG, Site, YAML, code, stderr};
 
 #[test]
 fn commands_of_other_binaries_are_refused() {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::code::{shipped, within};
-use crate::tree::{Offence, Tree, is_test_file};
+use crate::conventions::code::{shipped, within};
+use crate::conventions::tree::{Offence, Tree, is_test_file};
 
 /// Finds the paths for which `banned` is true in files below `prefix`, except tests.
 fn names(tree: &Tree, prefix: &str, rule: &'static str, banned: impl Fn(&str, &str) -> bool) -> Vec<Offence> {

@@ -1,7 +1,7 @@
 //! Rules about the existence and format of files.
 
-use crate::code::shipped;
-use crate::tree::{Offence, Tree, is_test_file};
+use crate::conventions::code::shipped;
+use crate::conventions::tree::{Offence, Tree, is_test_file};
 
 fn offence(file: &str, line: usize, found: impl Into<String>, rule: &'static str) -> Offence {
     Offence { file: file.to_owned(), line, found: found.into(), rule }

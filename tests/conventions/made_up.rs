@@ -1,8 +1,8 @@
 //! Tests the rules themselves on small made-up trees.
 
-use crate::code::{paths, shipped};
-use crate::tree::{Offence, Tree};
-use crate::{dependencies, layout, messages, packages};
+use crate::conventions::code::{paths, shipped};
+use crate::conventions::tree::{Offence, Tree};
+use crate::conventions::{dependencies, layout, messages, packages};
 
 /// `expected` contains the offences as `file:line found`.
 fn check(rule: impl Fn(&Tree) -> Vec<Offence>, files: &[(&str, &str)], expected: &[&str]) {
@@ -344,7 +344,7 @@ fn retired_words_offend_outside_of_names() {
     let page = "The Census runs.\n```\nverdict: ok\n```\nSee [this](staging.md) and `--unfit`.\nA rehearsal.";
     let log = "log_event!(\"Calling it back failed\");\nsay(\"servers that were called back\")";
     check(
-        crate::terms::are_standard,
+        crate::conventions::terms::are_standard,
         &[
             ("src/a.rs", code),
             ("docs/a.md", page),

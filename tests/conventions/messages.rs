@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use std::ops::Range;
 use std::path::Path;
 
-use crate::code::shipped_texts;
-use crate::tree::{Offence, Tree, is_test_file};
+use crate::conventions::code::shipped_texts;
+use crate::conventions::tree::{Offence, Tree, is_test_file};
 
 /// Phrases to avoid, each with a suggestion.
 const PHRASES: [(&str, &str); 20] = [

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use cargo_metadata::{DependencyKind, MetadataCommand};
 
-use crate::tree::{Offence, Tree};
+use crate::conventions::tree::{Offence, Tree};
 
 /// The dependencies of each package in this workspace, except those only for tests.
 pub type Packages = BTreeMap<String, Vec<String>>;

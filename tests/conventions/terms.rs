@@ -6,8 +6,8 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
-use crate::messages::messages;
-use crate::tree::{Offence, Tree};
+use crate::conventions::messages::messages;
+use crate::conventions::tree::{Offence, Tree};
 
 /// A pattern for each retired word, and what to write instead.
 const RETIRED: [(&str, &str); 16] = [

@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::Path;
 use std::sync::{LazyLock, OnceLock};
 
-use crate::code::{Named, paths, shipped, without_comments_and_strings};
+use crate::conventions::code::{Named, paths, shipped, without_comments_and_strings};
 
 /// Folders that are not part of the sources.
 const SKIPPED: [&str; 4] = [".git", "target", ".cache", "node_modules"];

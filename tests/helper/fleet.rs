@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::rules::{initialised, quartermaster};
+use crate::helper::rules::{initialised, quartermaster};
 
 /// The option of `init`, the collective, and the ending of caller IDs.
 const KINDS: [(&str, &str, &str); 2] =

@@ -7,7 +7,7 @@ use quartermaster_actors::rules::{Rules, RulesSite};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::IDENTITY;
+use crate::helper::support::IDENTITY;
 
 /// The place in a reply, its text with `§` for the value, a value that is kept, and values that are refused.
 /// A place that ends with `[]` is a list with this item.

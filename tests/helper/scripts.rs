@@ -12,7 +12,7 @@ use serde_json::value::to_raw_value;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::{must, recorded, repository};
+use crate::helper::support::{must, recorded, repository};
 
 const ATTESTATION: &str = "src/site/init/image/quartermaster-evidence";
 /// The first example of RFC 8032.

@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::rules::{initialised, quartermaster};
+use crate::helper::rules::{initialised, quartermaster};
 
 const HOSTS: &str = "name,site,state\nweb1.example.net,london,active\nweb2.example.net,,active\n\
                      db1.example.net,paris,retired\nmail.example.org,rome,active\npatch panel,rome,active\n";

@@ -14,8 +14,8 @@ mod instance;
 mod keeper;
 mod process;
 mod providers;
-mod tracker;
 mod servers;
+mod tracker;
 
 pub use keeper::{MetricsHandle, MetricsKeeper};
 
@@ -34,8 +34,8 @@ use self::calls::CallMetrics;
 use self::cluster::{ClaimMetrics, ElectionMetrics};
 use self::instance::InstanceMetrics;
 use self::providers::ProviderMetrics;
-use self::tracker::TrackerMetrics;
 use self::servers::ServerMetrics;
+use self::tracker::TrackerMetrics;
 use crate::model::{Counts, TrackerView};
 
 /// Maximum length of a server's name in the log, in characters. Valid names are shorter.

@@ -17,11 +17,11 @@ mod peer_deadlines;
 pub(crate) mod preflight;
 pub(crate) mod reason;
 mod result;
-mod tracker;
 pub(crate) mod shutdowns;
 pub(crate) mod skew_table;
 pub(crate) mod states;
 mod steps;
+mod tracker;
 
 pub use clock_skew::{ClockSkew, ClockSkewSummary};
 pub use conditions::{CONDITION_REASONS, ConditionGap, ConditionStatus, RenewalCondition};
@@ -41,13 +41,13 @@ pub use preflight::{
 pub use reason::FailureReason;
 pub(crate) use reason::WRONG_TOKEN;
 pub use result::AttemptResult;
-pub use tracker::{CredentialView, OwnCredential, TrackerView};
-pub(crate) use tracker::{
-    CredentialsView, EXPIRY_DAYS, RENEW_CREDENTIALS_FIX, RenewalResult, VAULT_CA, VAULT_TOKEN, expiry_fix,
-};
 pub use shutdowns::{HostShutdown, RecentShutdowns};
 pub use states::{Counts, HostState};
 pub use steps::Step;
 pub(crate) use steps::{
     CALLS, CONFIGURE, GEN25519, GENCSR, INVENTORY, JWT, RESTART, RemoteAction, SHUTDOWN, UPDATE,
+};
+pub use tracker::{CredentialView, OwnCredential, TrackerView};
+pub(crate) use tracker::{
+    CredentialsView, EXPIRY_DAYS, RENEW_CREDENTIALS_FIX, RenewalResult, VAULT_CA, VAULT_TOKEN, expiry_fix,
 };

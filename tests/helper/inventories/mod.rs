@@ -13,7 +13,7 @@ use quartermaster_test_support::files::write_private;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::rules::{initialised, quartermaster};
+use crate::helper::rules::{initialised, quartermaster};
 
 /// Says `unknown`, or `in SITE`.
 const BY_SITE: &str = "[{when: '${row == null}', defer: unknown}, {defer: 'in ${row.site}'}]";

@@ -9,8 +9,8 @@ use quartermaster_test_support::{repository, require};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::{go_program, program, sample, text};
-use crate::verbs::check_good;
+use crate::provider::support::{go_program, program, sample, text};
+use crate::provider::verbs::check_good;
 
 const SCHEMA: &str = r#"{"name":"careless","version":"1","protocol":"1","actions":{"noisy":{},"unsendable":{"attrs":{"kind":{"type":"string"}}},
 "echo":{"attrs":{"records":{"type":"list(object({rr = object({type=string, value=string}), any: optional(any)\npair = tuple([map(string), any])}))"},"whole":{"type":"any"}}}}}"#;

@@ -4,7 +4,7 @@ use quartermaster_test_support::files::set_mode;
 
 use super::folder::StepsFolder;
 use super::observed::lines;
-use crate::support::program;
+use crate::provider::support::program;
 
 /// A provider that reports its own limits and privileges in its schema's description and its reply.
 const TELLING: &str = r#"

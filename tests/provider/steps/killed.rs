@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use super::folder::StepsFolder;
 use super::observed::lines;
 use super::setup::{Running, make, step};
-use crate::killed::alive;
+use crate::provider::killed::alive;
 
 /// The provider can look up the outcome of a step, and its undo may be repeated.
 const MORE: &str =

@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::folder::StepsFolder;
-use crate::support::sample;
+use crate::provider::support::sample;
 
 #[test]
 fn example_plans_applies_and_undoes() {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::folder::StepsFolder;
 use super::setup::step;
-use crate::support::text;
+use crate::provider::support::text;
 
 const CANARY: &str = "c4n4ry/0f&the=m1ne";
 /// The forms in which the provider writes it to its errors and to stderr.

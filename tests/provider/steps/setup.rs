@@ -8,7 +8,7 @@ use quartermaster_test_support::require;
 
 use super::folder::StepsFolder;
 use super::observed::lines;
-use crate::support::{program, text};
+use crate::provider::support::{program, text};
 
 /// The providers of every file.
 const HEAD: &str = "providers:\n  things: {source: \"exec:./bin/things\"}\n";

@@ -1,7 +1,5 @@
 //! Checks the source tree against the project's rules. The rules themselves are tested on small made-up trees.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 mod code;
 mod dependencies;
 mod layout;

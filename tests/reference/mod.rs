@@ -1,7 +1,5 @@
-//! The pages of docs/reference, the reasons and the alerts are generated from the code that they describe. `UPDATE_DOCS=1 cargo test --test reference`
+//! The pages of docs/reference, the reasons and the alerts are generated from the code that they describe. `UPDATE_DOCS=1 cargo test --test main reference::`
 //! writes them; without it, the tests fail if a page is out of date.
-#![cfg(test)]
-
 mod configuration;
 mod faults;
 mod limits;
@@ -22,5 +20,5 @@ fn check_file(file: &str, text: &str) {
         std::fs::write(&path, text).unwrap();
     }
     let page = std::fs::read_to_string(&path).unwrap_or_default();
-    assert!(page == text, "{path} is out of date. Run: UPDATE_DOCS=1 cargo test --test reference");
+    assert!(page == text, "{path} is out of date. Run: UPDATE_DOCS=1 cargo test --test main reference::");
 }

@@ -1,6 +1,4 @@
 //! Tests `quartermaster provider` with the sample providers, a broken one and killed hosts, and `quartermaster steps`.
-#![cfg(test)]
-
 mod builtins;
 mod kits;
 mod steps;

@@ -1,6 +1,4 @@
 //! Tests the sample helpers, `quartermaster helper test`, and the provisioner as PID 1.
-#![cfg(test)]
-
 mod dry_runs;
 mod fleet;
 mod folder;

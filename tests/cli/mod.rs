@@ -1,6 +1,4 @@
 //! Tests the built program as people, scripts and service managers use it: exit codes, closed streams and program names.
-#![cfg(test)]
-
 mod checks;
 mod conventions;
 mod definitions;
