@@ -64,8 +64,8 @@ pub fn modules_say_their_purpose(tree: &Tree) -> Vec<Offence> {
 }
 
 pub fn map_shows_every_actor(tree: &Tree) -> Vec<Offence> {
-    let rule = "ARCHITECTURE.md shows every actor: its mailbox, bound, restart policy and what happens when it is full";
-    let map = tree.get("ARCHITECTURE.md").unwrap_or_default();
+    let rule = "actors/README.md shows every actor: its mailbox, bound, restart policy and what happens when it is full";
+    let map = tree.get("actors/README.md").unwrap_or_default();
     let mut offences = Vec::new();
     for (file, text) in ["actors/src/", "crates/providers/src/", "crates/common/src/"]
         .into_iter()
@@ -87,9 +87,13 @@ pub fn map_shows_every_actor(tree: &Tree) -> Vec<Offence> {
     offences
 }
 
+fn section<'a>(page: Option<&'a str>, heading: &str) -> Option<&'a str> {
+    page?.split_once(heading).unwrap().1.split("\n## ").next()
+}
+
 /// A path may be relative to any folder, as the text around it says.
 pub fn map_names_existing_paths(tree: &Tree) -> Vec<Offence> {
-    let rule = "the files and folders that ARCHITECTURE.md names exist";
+    let rule = "the files and folders that a map of the code names exist";
     let paths: Vec<_> = tree.files().map(|(file, _)| format!("/{file}/")).collect();
     let is_path = |code: &&str| {
         let is_rust_file = code.rsplit_once('.').is_some_and(|(_, extension)| extension == "rs");
@@ -97,11 +101,18 @@ pub fn map_names_existing_paths(tree: &Tree) -> Vec<Offence> {
     };
 
     let mut offences = Vec::new();
-    for (number, line) in tree.get("ARCHITECTURE.md").unwrap_or_default().lines().enumerate() {
-        for named in line.split('`').skip(1).step_by(2).filter(is_path) {
-            let part = format!("/{}/", named.trim_end_matches('/'));
-            if !paths.iter().any(|path| path.contains(&part)) {
-                offences.push(offence("ARCHITECTURE.md", number + 1, named, rule));
+    for (page, text) in [
+        ("ARCHITECTURE.md", tree.get("ARCHITECTURE.md")),
+        ("actors/README.md", tree.get("actors/README.md")),
+        ("mesh/README.md", section(tree.get("mesh/README.md"), "## From a value to a file")),
+        ("CONTRIBUTING.md", section(tree.get("CONTRIBUTING.md"), "## Where to put new code")),
+    ] {
+        for (number, line) in text.unwrap_or_default().lines().enumerate() {
+            for named in line.split('`').skip(1).step_by(2).filter(is_path) {
+                let part = format!("/{}/", named.trim_end_matches('/'));
+                if !paths.iter().any(|path| path.contains(&part)) {
+                    offences.push(offence(page, number + 1, named, rule));
+                }
             }
         }
     }

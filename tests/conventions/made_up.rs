@@ -221,7 +221,7 @@ fn an_actor_that_is_not_on_the_map_offends() {
     check(
         layout::map_shows_every_actor,
         &[
-            ("ARCHITECTURE.md", "| VaultKeeper | 64 |"),
+            ("actors/README.md", "| VaultKeeper | 64 |"),
             ("actors/src/vault/actor.rs", "impl Actor for VaultKeeper {"),
             ("actors/src/broker/actor.rs", "\nimpl actix::Actor for BrokerLink {"),
         ],

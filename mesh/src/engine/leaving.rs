@@ -42,7 +42,7 @@ impl ModuleRequest {
         if self.kind == RequestKind::Checkpoint || self.declarations.undoes(module, path) {
             return Disposal::Restore;
         }
-        if self.declarations.keeps(module, path) {
+        if self.declarations.is_kept_by_operator(module, path) {
             return Disposal::Keep;
         }
 

@@ -38,7 +38,7 @@ impl Declarations {
     }
 
     /// Whether this path has left the module with `--keep-files`.
-    pub(super) fn keeps(&self, module: &str, path: &FilePath) -> bool {
+    pub(super) fn is_kept_by_operator(&self, module: &str, path: &FilePath) -> bool {
         self.arrivals.get(module).is_some_and(|arrival| arrival.transition.keeps(self.planned_path(path)))
     }
 
