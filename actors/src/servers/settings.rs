@@ -33,7 +33,7 @@ section! {
         /// Pause provisioning if more than this percentage of the last 200 servers, and at least two servers, did not
         /// come into service.
         pause_at: Percent = Percent(10);
-        /// Share the tracker limit, the pause and the expiry dates of credentials with other instances through
+        /// Share the rollout limit, the pause and the expiry dates of credentials with other instances through
         /// JetStream. This is always enabled in a cluster that has a `fleet` section.
         shared: bool = false;
     }

@@ -217,7 +217,7 @@ fn newer_stores_are_refused_unchanged() {
         assert!(
             said.contains(&format!(
                 "{file} has format {}",
-                if file.contains(".json") { next_format(file) } else { 7 }
+                if file.contains(".json") { next_format(file) } else { 8 }
             )),
             "{line}: {said}"
         );
@@ -239,10 +239,10 @@ fn newer_stores_are_refused_unchanged() {
     }
     for (database, line) in [("web1/engine/ledger", sample.engine()), ("vault/store", sample.vault())] {
         sample.edit(database, |transaction| {
-            transaction.open_table(META).unwrap().insert("format", 7).unwrap();
+            transaction.open_table(META).unwrap().insert("format", 8).unwrap();
         });
         is_refused(&line, database, 78);
-        assert_eq!(sample.format_of(database), Some(7));
+        assert_eq!(sample.format_of(database), Some(8));
     }
     assert_eq!(sample.files("web1/root"), sample.files("seen/root-web1"));
 }

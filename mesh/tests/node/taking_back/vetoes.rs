@@ -25,7 +25,7 @@ impl OneMachineMesh {
         self.module("web", &[("a", "${secret:pw}")], plan);
         self.assign("web");
         self.0.ok("vault set own/web/pw < good").await;
-        self.0.ok(APPLY).await;
+        self.0.ok("apply site --now --wait").await;
     }
 
     /// Kills client and engine, and waits until the new ones have the files of all modules.
@@ -33,9 +33,9 @@ impl OneMachineMesh {
         self.0.kill("web1");
         self.start();
 
-        let survey = HealthRequest { status_poll: true, ..HealthRequest::default() };
+        let poll = HealthRequest { status_poll: true, ..HealthRequest::default() };
         Fleet::until(Some(modules), async || {
-            let reply = self.0.ask_machine("web1", &survey).await?;
+            let reply = self.0.ask_machine("web1", &poll).await?;
             let answer: serde_json::Value = serde_json::from_slice(&reply).ok()?;
             Some(
                 answer["modules"]
@@ -122,7 +122,7 @@ async fn rollback_of_items_cannot_be_refused_after_a_restart_slow() {
     let mut site = OneMachineMesh::new().await;
     site.command("valid", r#"[ "${1##*/}" != wall ] || ! grep -qs bad wall"#);
     site.write_collection(long_rollout());
-    site.0.ok(APPLY).await;
+    site.0.ok("apply site --now --wait").await;
     site.has_files("packaged one # port one").await;
 
     site.0.ok("config set web1 port word bad").await;
