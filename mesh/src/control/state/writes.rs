@@ -13,7 +13,7 @@ use quartermaster_mesh_proto::message::{decode, encode};
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::revision::{MANIFEST, Manifest};
 use quartermaster_mesh_proto::rollout::TextId;
-use quartermaster_mesh_proto::transition::ChangeCause;
+use quartermaster_mesh_proto::transition::{ChangeCause, Transition};
 
 use super::deliver::Entries;
 use super::{Inputs, ModuleRevisions, ModuleSetting, PLAN, Scope, Side};
@@ -133,8 +133,10 @@ impl MachineEntries<'_> {
 
     /// Whether the operator has passed `--restore` or `--keep-files` for this assignment.
     fn has_choice(&self, side: Side) -> bool {
-        let cause = || self.revisions.target_transition(self.node).cause;
-        side == Side::Target && matches!(cause(), ChangeCause::Restore | ChangeCause::Keep)
+        // After a rollback, machines stay on the side `Undo` until the next rollout.
+        let header = self.revisions.transition(side, self.node).filter(|_| side != Side::Before);
+        let cause = header.and_then(Transition::read).map(|transition| transition.cause);
+        matches!(cause, Some(ChangeCause::Restore | ChangeCause::Keep))
     }
 
     /// Whether the assignment or its removal was signed again since it was written.

@@ -102,6 +102,22 @@ async fn rollback_does_not_revive_a_file_that_was_dropped_earlier() {
 }
 
 #[tokio::test]
+async fn choice_arrives_after_a_rolled_back_rollout() {
+    let site = OneMachineMesh::new().await;
+    site.module("web", &[("a", "one"), ("main", "ours")], staged());
+    site.assign("web");
+    site.0.ok(APPLY).await;
+    site.module("web", &[("a", "bad"), ("main", "ours")], staged());
+    site.0.fails(APPLY, "rolled-back").await;
+
+    site.module("web", &[("a", "one")], staged());
+    site.0.ok("apply site --now").await;
+    site.report_with("existed before").await;
+    site.0.ok("apply site --restore --wait").await;
+    assert_eq!(site.files(), "one packaged");
+}
+
+#[tokio::test]
 async fn keep_files_holds_for_a_machine_that_missed_it() {
     let mut site = OneMachineMesh::new().await;
     site.module("web", &[("a", "one"), ("b", "kept"), ("c", "dropped")], json!({}));
