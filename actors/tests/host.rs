@@ -8,6 +8,7 @@ use actix::{Actor, Addr, Context, Handler};
 use ed25519_dalek::{Signer as _, SigningKey};
 use quartermaster_actors::broker::{AgentCall, LinkError};
 use quartermaster_actors::control::RunState;
+use quartermaster_actors::host::CertificateError;
 use quartermaster_actors::host::{
     AttemptContext, AttemptEvent, AttemptProgress, AttemptReport, AttemptSettings, AttemptStart, ClaimEnd,
     ClaimPort, ClaimedHost, Commitment, Features, HostProvisioner, LinkPort, Resume, StopAttempt, VaultPort,
@@ -15,6 +16,7 @@ use quartermaster_actors::host::{
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::AttemptError;
 use quartermaster_actors::testing::{FakeFleet, FakeHelper, FakeHost, run_local};
+use quartermaster_actors::vault::VaultError;
 use quartermaster_actors::vault::{IssuedCertificate, SealedKey};
 use quartermaster_common::supervise::{ChildExited, ChildId, Ending, ExitCause, ExitNotice, Force};
 use quartermaster_proto::choria::chain::ServerTokenOrder;
@@ -303,7 +305,7 @@ impl VaultPort for LateKey {
         Box::pin(async { Err(AttemptError::invalid_token(message)) })
     }
 
-    fn sign_token(&self, _: ServerTokenOrder, _: Option<i64>) -> Boxed<Result<SecretString, String>> {
+    fn sign_token(&self, _: ServerTokenOrder, _: Option<i64>) -> Boxed<Result<SecretString, VaultError>> {
         Box::pin(async { Ok(SecretString::from("token")) })
     }
 
@@ -312,12 +314,12 @@ impl VaultPort for LateKey {
         _: Identity,
         _: String,
         _: Option<i64>,
-    ) -> Boxed<Result<IssuedCertificate, String>> {
-        Box::pin(async { Err("there is no CA".to_owned()) })
+    ) -> Boxed<Result<IssuedCertificate, CertificateError>> {
+        Box::pin(async { Err(CertificateError::Signing(VaultError::NotConfigured { what: "a CA" })) })
     }
 
-    fn seal(&self, _: SecretString, _: String) -> Boxed<Result<SealedKey, String>> {
-        Box::pin(async { Err("there is no key to encrypt".to_owned()) })
+    fn seal(&self, _: SecretString, _: String) -> Boxed<Result<SealedKey, VaultError>> {
+        Box::pin(async { Err(VaultError::NotConfigured { what: "a key" }) })
     }
 }
 

@@ -255,8 +255,7 @@ async fn diff(api: Arc<ApiContext>, request: DiffRequest) -> Result<DiffPage, Ap
 
 async fn snapshots(api: Arc<ApiContext>, request: SnapshotsRequest) -> Result<SnapshotsPage, ApiError> {
     let began = tokio::time::Instant::now();
-    let unreadable =
-        |error: String| ApiError::not_now(format!("unable to return the stored server facts: {error}"));
+    let unreadable = |error| ApiError::not_now(format!("unable to return the stored server facts: {error}"));
     let entry = |name: &Identity, snapshot| HostSnapshot {
         name: name.clone(),
         snapshot,

@@ -132,7 +132,7 @@ async fn holders(api: Arc<ApiContext>, request: HoldersRequest) -> Result<Holder
     api.tracker.records.wait_until_read().await.map_err(ApiError::not_now)?;
 
     if request.fresh {
-        let counted = api.tracker.count_running().await;
+        let counted = api.tracker.scan_now().await;
         counted.map_err(|why| ApiError::not_now(format!("unable to scan the fleet: {why}")))?;
     }
 

@@ -228,8 +228,8 @@ pub enum ApiError {
 
 impl ApiError {
     /// `state` completes the sentence "not possible while this instance is".
-    fn not_now(state: impl Into<String>) -> Self {
-        Self::NotNow { state: state.into() }
+    fn not_now(state: impl std::fmt::Display) -> Self {
+        Self::NotNow { state: state.to_string() }
     }
 
     pub const fn code(&self) -> &'static str {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use quartermaster_actors::model::FailureReason;
 use quartermaster_actors::renewal::{LeftOut, ReprovisionOptions, ReprovisionProgress, ReprovisionReceipt};
+use quartermaster_actors::servers::SharedStoreError;
 use quartermaster_common::threads::spawn;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
@@ -92,7 +93,7 @@ pub(super) async fn reprovision(
     if cancel {
         let changed = if dry_run { false } else { tracker.records.cancel_requests() };
         let stored = tracker.renewal.store_requests().await;
-        let warning = stored.err().as_deref().map(failover_warning);
+        let warning = stored.as_ref().err().map(failover_warning);
         return Ok(
             ChangeEffect { warning, ..changed.into() }.unsaved_if(changed && api.would_lose_records().await)
         );
@@ -224,7 +225,7 @@ fn count_unknown(api: &ApiContext, selected: usize) -> Result<usize, ApiError> {
     Ok(summary.unknown)
 }
 
-fn failover_warning(why: &str) -> String {
+fn failover_warning(why: &SharedStoreError) -> String {
     format!("this request may be lost in a failover: {why}")
 }
 

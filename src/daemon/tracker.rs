@@ -12,9 +12,8 @@ use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::OwnCredential;
 use quartermaster_actors::servers::{AuthorizationChecker, InstancePort, SharedStore};
-use quartermaster_actors::vault::{LoginFile, PkiWatch, VaultEnvironment, VaultHandle};
+use quartermaster_actors::vault::{LoginFile, PkiWatch, VaultEnvironment, VaultError, VaultHandle};
 use quartermaster_common::supervise::{RestartPolicy, SupervisedChild};
-use quartermaster_common::text::chain;
 
 use super::cluster::ClusterActors;
 use super::fleet_networks::NetworkCredentials;
@@ -71,8 +70,8 @@ pub(super) struct Instance {
 }
 
 impl InstancePort for Instance {
-    fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, String>> {
-        Box::pin(async { self.vault.signer_expires().await.map_err(|error| chain(&error)) })
+    fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, VaultError>> {
+        Box::pin(self.vault.signer_expires())
     }
 
     fn logins(&self) -> Vec<OwnCredential> {

@@ -237,7 +237,7 @@ pub struct CasKey {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum CasFault {
+pub enum CasFault {
     /// Another instance wrote the key first.
     #[error("another instance has written the key")]
     Conflict {

@@ -25,6 +25,16 @@ const FULL: u64 = 10_077;
 /// Error codes for a message or stream that does not exist.
 const GONE: [u64; 4] = [10_037, 10_043, 10_057, 10_059];
 
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum GovernorError {
+    #[error("governor {name}: JetStream has no stream for `{subject}`")]
+    NoStream { name: String, subject: String },
+    #[error("governor {name}: {fault}")]
+    Request { name: String, fault: CasFault },
+    #[error("{cause}; enable JetStream and run `{command}`")]
+    NotCreated { cause: Box<Self>, command: String },
+}
+
 /// The configuration of a governor that is created.
 #[derive(Debug, Clone)]
 pub struct GovernorSpec {
@@ -70,23 +80,17 @@ impl GovernorSpec {
         })
     }
 
-    /// The message for a governor that could not be created, with the command that creates it.
-    fn creation_error(&self, fault: &CasFault, replicas: usize) -> String {
+    fn creation_error(&self, fault: CasFault, replicas: usize) -> GovernorError {
         let Self { name, slots, max_age, .. } = self;
-        let error = self.error(fault);
-        let seconds = max_age.as_secs();
-
-        format!(
-            "{error}; enable JetStream and run `choria governor add {name} {slots} {seconds}s {replicas}`"
-        )
+        let command = format!("choria governor add {name} {slots} {}s {replicas}", max_age.as_secs());
+        GovernorError::NotCreated { cause: Box::new(self.error(fault)), command }
     }
 
-    fn error(&self, fault: &CasFault) -> String {
+    fn error(&self, fault: CasFault) -> GovernorError {
+        let name = self.name.clone();
         match fault {
-            CasFault::NoBucket { .. } => {
-                format!("governor {}: JetStream has no stream for `{}`", self.name, self.subject())
-            }
-            fault => format!("governor {}: {fault}", self.name),
+            CasFault::NoBucket { .. } => GovernorError::NoStream { name, subject: self.subject() },
+            fault => GovernorError::Request { name, fault },
         }
     }
 }
@@ -97,10 +101,10 @@ impl LinkHandle {
         &self,
         spec: &GovernorSpec,
         timeout: Duration,
-    ) -> Result<GovernorUsage, String> {
+    ) -> Result<GovernorUsage, GovernorError> {
         match self.request_usage(spec, timeout).await {
             Err(CasFault::NoBucket { .. }) => {}
-            usage => return usage.map_err(|fault| spec.error(&fault)),
+            usage => return usage.map_err(|fault| spec.error(fault)),
         }
 
         let create = |replicas: usize| async move {
@@ -111,7 +115,7 @@ impl LinkHandle {
             match reply.and_then(|reply| reply.result(&spec.name)) {
                 Ok(info) => Ok(info.state),
                 Err(fault) => {
-                    Err(CreateFailure { error: spec.creation_error(&fault, replicas), refuses_replicas })
+                    Err(CreateFailure { error: spec.creation_error(fault, replicas), refuses_replicas })
                 }
             }
         };
@@ -131,7 +135,7 @@ impl LinkHandle {
         holder: &str,
         previous: Option<u64>,
         timeout: Duration,
-    ) -> Result<Option<u64>, String> {
+    ) -> Result<Option<u64>, GovernorError> {
         let headers = previous.map(|previous| {
             let mut headers = HeaderMap::new();
             headers.insert("Nats-Expected-Last-Sequence", previous.to_string().as_str());
@@ -140,7 +144,7 @@ impl LinkHandle {
 
         let reply =
             self.request_jetstream::<Ack>(spec.subject(), headers, holder.into(), &spec.name, timeout).await;
-        let reply = reply.map_err(|fault| spec.error(&fault))?;
+        let reply = reply.map_err(|fault| spec.error(fault))?;
         if reply.has_error(&[FULL]) {
             return Ok(None);
         }
@@ -148,7 +152,7 @@ impl LinkHandle {
         match reply.result(&spec.name) {
             Ok(Ack { seq }) => Ok(Some(seq)),
             Err(CasFault::Conflict { .. }) => Ok(None),
-            Err(fault) => Err(spec.error(&fault)),
+            Err(fault) => Err(spec.error(fault)),
         }
     }
 
@@ -158,16 +162,16 @@ impl LinkHandle {
         spec: &GovernorSpec,
         slot: u64,
         timeout: Duration,
-    ) -> Result<(), String> {
+    ) -> Result<(), GovernorError> {
         // `no_erase` spares the broker from overwriting the deleted message on disk.
         let request = json!({"seq": slot, "no_erase": true});
         let reply = self.request_governor::<IgnoredAny>(spec, "MSG.DELETE", request, timeout).await;
-        let reply = reply.map_err(|fault| spec.error(&fault))?;
+        let reply = reply.map_err(|fault| spec.error(fault))?;
         if reply.has_error(&GONE) {
             return Ok(());
         }
 
-        reply.result(&spec.name).map(drop).map_err(|fault| spec.error(&fault))
+        reply.result(&spec.name).map(drop).map_err(|fault| spec.error(fault))
     }
 
     async fn request_usage(&self, spec: &GovernorSpec, timeout: Duration) -> Result<GovernorUsage, CasFault> {

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use futures::future::join_all;
 
 use super::CanaryRollout;
-use crate::broker::GovernorUsage;
+use crate::broker::{GovernorError, GovernorUsage};
 use crate::canary::governor_state::{BLOCK, TakenSlot};
 use crate::canary::limit::Clearance;
 use crate::canary::queue::ClearedRequest;
@@ -31,7 +31,7 @@ const AMPLE_BLOCKS: usize = 4;
 
 impl CanaryRollout {
     /// Grants spare slots and at most one new block, and frees the slots that no server holds.
-    pub(super) async fn grant_shared_slots(&self, shared: &SharedStore) -> Result<(), String> {
+    pub(super) async fn grant_shared_slots(&self, shared: &SharedStore) -> Result<(), GovernorError> {
         let mut clearances = self.shared_clearances();
         self.grant_spare_slots(&mut clearances);
         self.free_slots(shared).await?;
@@ -66,7 +66,7 @@ impl CanaryRollout {
         }
     }
 
-    async fn free_slots(&self, shared: &SharedStore) -> Result<(), String> {
+    async fn free_slots(&self, shared: &SharedStore) -> Result<(), GovernorError> {
         let slots = self.records.lock().governor.to_free.clone();
         shared.free_slots(&slots).await?;
 
@@ -89,7 +89,7 @@ impl CanaryRollout {
     }
 
     /// Counts the slots, and plans to free those that no server holds, whoever took them.
-    async fn count_governor(&self, shared: &SharedStore) -> Result<GovernorUsage, String> {
+    async fn count_governor(&self, shared: &SharedStore) -> Result<GovernorUsage, GovernorError> {
         let usage = shared.usage().await?;
 
         let TrackerState { records, bucket, governor, .. } = &mut *self.records.lock_mut();
@@ -98,7 +98,7 @@ impl CanaryRollout {
     }
 
     /// Takes a block from the governor, and grants its slots to the requests that have a clearance.
-    async fn grant_block(&self, shared: &SharedStore, usage: GovernorUsage) -> Result<(), String> {
+    async fn grant_block(&self, shared: &SharedStore, usage: GovernorUsage) -> Result<(), GovernorError> {
         // A slot may be free in the governor while a record here still names it. It counts as used until this instance
         // also knows what became of its server.
         let used = self.records.lock().records.slots().len().max(usage.messages);

@@ -46,6 +46,7 @@ use crate::servers::replication::SharedPart;
 use crate::servers::running::PingResult;
 use crate::servers::state::TrackerState;
 use crate::servers::store::ServerStore;
+use crate::servers::store::bucket::SharedStoreError;
 use crate::servers::store::persist::LEGACY_PAUSE_KEY;
 use crate::servers::wiring::TrackerSettings;
 
@@ -294,7 +295,7 @@ impl CanaryRollout {
             self.update_automatic_pause();
 
             let error = if let Some(shared) = shared {
-                self.grant_shared_slots(shared).await.err()
+                self.grant_shared_slots(shared).await.err().map(|error| error.to_string())
             } else {
                 self.grant_own_slots();
                 None
@@ -370,7 +371,7 @@ impl CanaryRollout {
 
     /// Ends an automatic pause and clears failed renewals, on all instances. With `ends_pause`, also ends an
     /// operator's pause of the whole cluster.
-    pub(crate) async fn resume(&self, ends_pause: bool) -> Result<(), String> {
+    pub(crate) async fn resume(&self, ends_pause: bool) -> Result<(), SharedStoreError> {
         // `order_pause(None)` lifts the cluster's pause in memory. It returns false on a single instance.
         let is_ordered = if ends_pause { self.records.order_pause(None) } else { false };
 
@@ -411,7 +412,7 @@ impl CanaryRollout {
         &self,
         is_for_all: bool,
         command: Option<u64>,
-    ) -> (bool, Result<(), String>) {
+    ) -> (bool, Result<(), SharedStoreError>) {
         let control = &self.settings.control;
         let is_paused = control.state().paused.is_some_and(|pause| !pause.automatic);
         // Some instance was paused by an operator. That stays true if another instance has already ended the pause for

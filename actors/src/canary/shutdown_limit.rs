@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::mirror::BucketError;
 use crate::cluster::stored::{decode, encode};
 use crate::digest::short_digest;
 use crate::model::shutdowns::RECENT_MS;
@@ -153,11 +154,22 @@ impl ShutdownLimit {
     }
 }
 
+/// Why a machine is deferred although the rules or the helper want to shut it down.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ShutdownRefusal {
+    #[error("not shut down, because the limit of {0} in 24 hours (`staging.canary`) is reached")]
+    LimitReached(usize),
+    #[error("not shut down, because the cluster's shutdowns can't be counted ({0})")]
+    NotCounted(BucketError),
+    #[error("not shut down, because that needs a reprovision request with the server's exact name")]
+    NotRequested,
+}
+
 impl ServerTracker {
-    /// Counts the shutdown of a new machine. The error says why the machine has to be deferred instead.
+    /// Counts the shutdown of a new machine.
     ///
     /// Without the fleet connection there is no limit, like there is no canary rollout.
-    pub(crate) async fn grant_shutdown(&self, host: &Identity) -> Result<(), String> {
+    pub(crate) async fn grant_shutdown(&self, host: &Identity) -> Result<(), ShutdownRefusal> {
         if !self.records.sees_servers() {
             return Ok(());
         }
@@ -180,12 +192,8 @@ impl ServerTracker {
 
         match stored {
             _ if is_granted => Ok(()),
-            Ok(()) => Err(format!(
-                "not shut down, because the limit of {limit} in 24 hours (`staging.canary`) is reached"
-            )),
-            Err(error) => {
-                Err(format!("not shut down, because the cluster's shutdowns can't be counted ({error})"))
-            }
+            Ok(()) => Err(ShutdownRefusal::LimitReached(limit)),
+            Err(error) => Err(ShutdownRefusal::NotCounted(error)),
         }
     }
 
@@ -193,7 +201,7 @@ impl ServerTracker {
     async fn update_shared_shutdowns(
         &self,
         mut change: impl FnMut(&mut SharedShutdowns) -> bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), BucketError> {
         let Some(shared) = &self.settings.shared else { return Ok(()) };
 
         let changed = |stored: &[u8]| {
@@ -216,7 +224,7 @@ impl ServerTracker {
     }
 
     /// Returns whether any shutdown was withheld, and whether the other instances can know that it is allowed.
-    pub(crate) async fn allow_withheld_shutdowns(&self) -> (bool, Result<(), String>) {
+    pub(crate) async fn allow_withheld_shutdowns(&self) -> (bool, Result<(), BucketError>) {
         let now_ms = self.records.now_ms().0;
         let hosts = self.shutdown_limit.lock().allow_withheld(now_ms);
         if hosts.is_empty() {

@@ -29,6 +29,7 @@ use quartermaster_providers::steps::Boxed;
 use tokio::time::Instant;
 
 use self::plan::{DiscoveryInput, DiscoveryPlan, Effect};
+use crate::broker::LinkError;
 use crate::broker::LinkHandle;
 use crate::control::RunStateReceiver;
 use crate::metrics::Recorder;
@@ -76,20 +77,20 @@ pub trait SeenPort: Send + Sync {
 pub trait DiscoveryPort: Send + Sync {
     /// Sends one broadcast and calls `each` for every host as soon as it answers. Returns the number of
     /// hosts.
-    fn broadcast(&self, each: Arc<dyn Fn(Identity) + Send + Sync>) -> Boxed<Result<usize, String>>;
+    fn broadcast(&self, each: Arc<dyn Fn(Identity) + Send + Sync>) -> Boxed<Result<usize, LinkError>>;
     /// Completes when a connection to the broker is established.
     fn connected(&self) -> Boxed<()>;
 }
 
 impl DiscoveryPort for LinkHandle {
-    fn broadcast(&self, each: Arc<dyn Fn(Identity) + Send + Sync>) -> Boxed<Result<usize, String>> {
+    fn broadcast(&self, each: Arc<dyn Fn(Identity) + Send + Sync>) -> Boxed<Result<usize, LinkError>> {
         let handle = self.clone();
         Box::pin(async move {
             let discovered = handle.discover(move |identity| {
                 each(identity);
                 Ok(())
             });
-            discovered.await.map(|discovered| discovered.found).map_err(|error| chain(&error))
+            discovered.await.map(|discovered| discovered.found)
         })
     }
 
@@ -175,7 +176,7 @@ impl Discoverer {
             let ok = result.is_ok();
             match result {
                 Ok(found) => me.settings.recorder.discovery_ended(found, began.elapsed()),
-                Err(error) => me.settings.recorder.discovery_failed(&error),
+                Err(error) => me.settings.recorder.discovery_failed(&chain(&error)),
             }
             me.apply_input(DiscoveryInput::Ended { ok }, ctx);
         }));

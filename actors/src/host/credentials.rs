@@ -10,6 +10,7 @@
 
 use std::sync::Arc;
 
+use quartermaster_common::text::chain;
 use quartermaster_proto::choria::agents::ConfigureInput;
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::helper::HelperReply;
@@ -77,7 +78,8 @@ impl Attempt {
         self.enter(Step::Certificate)?;
         let issued = self.context.vault.sign_certificate(self.identity.clone(), csr, until);
         let issued = self.unless_stopped(issued.instrument(info_span!("step", step = "certificate"))).await?;
-        let IssuedCertificate { certificate, ca } = issued.map_err(AttemptError::Certificate)?;
+        let IssuedCertificate { certificate, ca } =
+            issued.map_err(|error| AttemptError::Certificate(error.to_string()))?;
         self.server.is_certified = true;
 
         let mut reply = Arc::unwrap_or_clone(reply);
@@ -110,7 +112,7 @@ impl Attempt {
         let issued = self.context.vault.sign_token(order, until);
         let issued =
             self.unless_stopped(issued.instrument(info_span!("step", step = "server_token"))).await?;
-        Ok(Some(issued.map_err(AttemptError::ServerToken)?))
+        Ok(Some(issued.map_err(|error| AttemptError::ServerToken(chain(&error)))?))
     }
 
     /// Encrypts the private key that the helper returned, so that only the server can read it.
@@ -123,7 +125,7 @@ impl Attempt {
 
         let sealed = self.context.vault.seal(pem.clone(), self.server.ecdh_public.clone());
         let sealed = self.unless_stopped(sealed.instrument(info_span!("step", step = "seal_key"))).await?;
-        Ok(sealed.map_err(AttemptError::SealKey)?)
+        Ok(sealed.map_err(|error| AttemptError::SealKey(chain(&error)))?)
     }
 
     /// Builds the input of `configure` as JSON, without the provisioning token, which is added when it is sent.

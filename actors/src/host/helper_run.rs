@@ -14,6 +14,7 @@ use tracing::{Instrument as _, info_span};
 use super::attempt::{Attempt, AttemptStop};
 use super::configuration::HelperWish;
 use super::ports::{HelperAnswer, HelperFailure};
+use crate::canary::shutdown_limit::ShutdownRefusal;
 use crate::journal::ServerDetails;
 use crate::model::{AttemptError, AttemptOutcome, Step};
 
@@ -48,13 +49,10 @@ impl Attempt {
         let permission = match tracker.records.renewal_status(&self.identity) {
             None => tracker.grant_shutdown(&self.identity).await,
             Some(renewal) if renewal.may_shut_down => Ok(()),
-            Some(_) => {
-                Err("not shut down, because that needs a reprovision request with the server's exact name"
-                    .to_owned())
-            }
+            Some(_) => Err(ShutdownRefusal::NotRequested),
         };
         if let Err(why) = permission {
-            let message = if reason.is_empty() { why } else { format!("{why}: {reason}") };
+            let message = if reason.is_empty() { why.to_string() } else { format!("{why}: {reason}") };
             return Err(AttemptOutcome::Deferred { message: escape_bounded(&message, MAX_MESSAGE) }.into());
         }
 

@@ -56,7 +56,7 @@ pub use configuration::{
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use ports::HelperAnswer;
 pub(crate) use ports::HelperPort;
-pub use ports::{ClaimPort, HelperFailure, LinkPort, VaultPort};
+pub use ports::{CertificateError, ClaimPort, HelperFailure, LinkPort, VaultPort};
 pub use progress::AttemptProgress;
 pub use reply_check::ReplyCheck;
 pub(crate) use reply_check::ReplyRecipient;

@@ -14,6 +14,7 @@ use quartermaster_kit::time::{rounded, whole_ms};
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::token::{ProvisioningClaims, TokenError};
+use quartermaster_proto::choria::trust::ChainRefusal;
 use quartermaster_proto::helper::{HelperInput, HelperReply};
 use quartermaster_providers::provider::CallOutcome;
 use quartermaster_providers::steps::{Boxed, StepReference};
@@ -25,7 +26,7 @@ use crate::helper::{FailedRun, HelperError, HelperHandle, HelperRun, RunHelper};
 use crate::journal::HelperRecord;
 use crate::model::reason::FailureReason;
 use crate::model::{AttemptError, HelperDetails};
-use crate::rules::Rules;
+use crate::rules::{Rules, RulesError};
 use crate::vault::{IssuedCertificate, SealedKey, VaultError, VaultHandle};
 
 /// Reaches servers through the broker.
@@ -76,7 +77,7 @@ pub trait HelperPort: Send + Sync {
     }
 
     /// Looks the server up in the operator's inventory. Returns the value `row`, to which provider steps can refer.
-    fn look_up(&self, _input: HelperInput) -> Boxed<Result<Members, String>> {
+    fn look_up(&self, _input: HelperInput) -> Boxed<Result<Members, RulesError>> {
         Box::pin(async { Ok(Members::new()) })
     }
 }
@@ -139,11 +140,11 @@ impl HelperPort for HelperHandle {
         })
     }
 
-    fn look_up(&self, input: HelperInput) -> Boxed<Result<Members, String>> {
+    fn look_up(&self, input: HelperInput) -> Boxed<Result<Members, RulesError>> {
         let handle = self.clone();
         Box::pin(async move {
             let Some(rules) = handle.rules() else { return Ok(Members::new()) };
-            rules.row_roots(&input).await.map_err(|error| chain(&error))
+            rules.row_roots(&input).await
         })
     }
 
@@ -217,13 +218,25 @@ fn token_refusal(error: VaultError) -> AttemptError {
     AttemptError::Token { reason, message }
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum CertificateError {
+    #[error("{}", chain(.0))]
+    Signing(VaultError),
+    #[error("the broker would refuse the certificate: {0}")]
+    Refused(ChainRefusal),
+}
+
 /// Does the work that needs the deployment's keys, so that an attempt never holds them.
 pub trait VaultPort: Send + Sync {
     /// Verifies a server's provisioning token.
     fn verify_token(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, AttemptError>>;
 
     /// Signs a server's token. `until` limits its expiry, in Unix seconds.
-    fn sign_token(&self, order: ServerTokenOrder, until: Option<i64>) -> Boxed<Result<SecretString, String>>;
+    fn sign_token(
+        &self,
+        order: ServerTokenOrder,
+        until: Option<i64>,
+    ) -> Boxed<Result<SecretString, VaultError>>;
 
     /// Signs a certificate for the key in `csr`. `until` limits its expiry, in Unix seconds.
     fn sign_certificate(
@@ -231,11 +244,11 @@ pub trait VaultPort: Send + Sync {
         name: Identity,
         csr: String,
         until: Option<i64>,
-    ) -> Boxed<Result<IssuedCertificate, String>>;
+    ) -> Boxed<Result<IssuedCertificate, CertificateError>>;
 
     /// Encrypts a private key, so that only the server can read it.
     /// `host_public` is the server's public key for the Diffie-Hellman exchange, in hexadecimal.
-    fn seal(&self, pem: SecretString, host_public: String) -> Boxed<Result<SealedKey, String>>;
+    fn seal(&self, pem: SecretString, host_public: String) -> Boxed<Result<SealedKey, VaultError>>;
 }
 
 impl VaultPort for VaultHandle {
@@ -244,14 +257,17 @@ impl VaultPort for VaultHandle {
         Box::pin(async move { handle.verify_provisioning(jwt).await.map(Box::new).map_err(token_refusal) })
     }
 
-    fn sign_token(&self, order: ServerTokenOrder, until: Option<i64>) -> Boxed<Result<SecretString, String>> {
+    fn sign_token(
+        &self,
+        order: ServerTokenOrder,
+        until: Option<i64>,
+    ) -> Boxed<Result<SecretString, VaultError>> {
         let handle = self.clone();
         Box::pin(async move {
-            let issued = match until {
+            match until {
                 Some(until) => handle.issue_token_until(order, until).await,
                 None => handle.issue_server_token(order).await,
-            };
-            issued.map_err(|error| chain(&error))
+            }
         })
     }
 
@@ -260,20 +276,18 @@ impl VaultPort for VaultHandle {
         name: Identity,
         csr: String,
         until: Option<i64>,
-    ) -> Boxed<Result<IssuedCertificate, String>> {
+    ) -> Boxed<Result<IssuedCertificate, CertificateError>> {
         let handle = self.clone();
         Box::pin(async move {
-            // The outer error is a failure to sign. The inner one is a certificate that brokers would not accept.
-            let signed = handle.certify_or_refuse(name, csr, until).await.map_err(|error| chain(&error))?;
-            signed.map_err(|refusal| format!("the broker would refuse the certificate: {refusal}"))
+            let signed =
+                handle.certify_or_refuse(name, csr, until).await.map_err(CertificateError::Signing)?;
+            signed.map_err(CertificateError::Refused)
         })
     }
 
-    fn seal(&self, pem: SecretString, host_public: String) -> Boxed<Result<SealedKey, String>> {
+    fn seal(&self, pem: SecretString, host_public: String) -> Boxed<Result<SealedKey, VaultError>> {
         let handle = self.clone();
-        Box::pin(
-            async move { handle.seal_private_key(pem, host_public).await.map_err(|error| chain(&error)) },
-        )
+        Box::pin(async move { handle.seal_private_key(pem, host_public).await })
     }
 }
 

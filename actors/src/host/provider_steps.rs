@@ -26,6 +26,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use quartermaster_common::text::chain;
 use quartermaster_kit::provider::{Mask, Members, Value};
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_providers::steps::{
@@ -81,7 +82,7 @@ impl Attempt {
         let inventory = self.server.inventory.as_ref().map(|inventory| inventory.raw.get().to_owned());
         let lookup = self.context.helper.look_up(self.server_input(inventory.unwrap_or_default())?);
         let found = self.wait_for_decision(lookup).await?;
-        self.server.row = found.map_err(|reason| self.helper_failed(&reason))?;
+        self.server.row = found.map_err(|error| self.helper_failed(&chain(&error)))?;
         Ok(())
     }
 

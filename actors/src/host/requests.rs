@@ -31,7 +31,7 @@ use super::{Material, Resume};
 use crate::journal::ServerDetails;
 use crate::model::{
     AttemptError, AttemptOutcome, CONFIGURE, CallFailure, GEN25519, GENCSR, INVENTORY, JWT, RESTART,
-    RemoteAction, RetryRule, SHUTDOWN,
+    RemoteAction, SHUTDOWN,
 };
 
 impl Attempt {
@@ -159,7 +159,7 @@ impl Attempt {
                 "the interrupted attempt cannot be resumed, because its saved configuration \
                 cannot be read: {error}"
             );
-            AttemptError::Helper { reason, retry: RetryRule::Backoff, details: None }
+            AttemptError::Helper { reason, details: None }
         })?;
 
         let request =

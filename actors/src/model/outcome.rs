@@ -225,7 +225,7 @@ pub enum AttemptError {
     Csr(String),
     /// `reason` begins with who has failed: the helper or the rules.
     #[error("{reason}")]
-    Helper { reason: String, retry: RetryRule, details: Option<HelperDetails> },
+    Helper { reason: String, details: Option<HelperDetails> },
     #[error("the rules or the helper produced an empty configuration")]
     EmptyConfiguration,
     #[error("could not issue the server's token: {0}")]
@@ -314,7 +314,7 @@ impl AttemptError {
 
     pub(crate) fn helper_with(has_rules: bool, why: &str, details: HelperDetails) -> Self {
         let reason = format!("{} failed: {why}", decider(has_rules));
-        Self::Helper { reason, retry: RetryRule::Backoff, details: Some(details) }
+        Self::Helper { reason, details: Some(details) }
     }
 
     /// The server's provisioning.jwt is missing or malformed.
@@ -350,7 +350,7 @@ impl AttemptError {
             Self::Token { reason, .. } => ("token", *reason, Backoff),
             Self::KeyProof(_) | Self::KeyReplaced => ("key_proof", Reason::KeyProof, Backoff),
             Self::Csr(_) => ("csr", Reason::Csr, Backoff),
-            Self::Helper { retry, .. } => (Step::Helper.name(), Reason::Helper, *retry),
+            Self::Helper { .. } => (Step::Helper.name(), Reason::Helper, Backoff),
             Self::EmptyConfiguration => ("empty_configuration", Reason::UnfitReply, Backoff),
             Self::ServerToken(_) => (Step::ServerToken.name(), Reason::Signing, Backoff),
             Self::Certificate(_) => (Step::Certificate.name(), Reason::Signing, Backoff),

@@ -61,9 +61,11 @@ use crate::scan::{FleetScanner, ScanScope};
 use crate::servers::record::{RecordEvent, ServerChange};
 use crate::servers::running::{PingResult, RunningServers};
 use crate::servers::store::ServerStore;
+use crate::servers::store::admission::RequestNotStored;
 use crate::servers::time::UnixSeconds;
 use crate::servers::wiring::TrackerSettings;
 use crate::snapshot::SealedSnapshot;
+use crate::vault::VaultError;
 use crate::vault::latest_issuable_expiry;
 
 /// Candidates that have waited this long are chosen and checked again.
@@ -196,12 +198,10 @@ impl Renewal {
     }
 
     /// Updates the state with the expiry of `jwt_signing_token`, or with the reason why no token can be issued.
-    pub(crate) async fn refresh_signer_expiry(&self) -> Result<(), String> {
+    pub(crate) async fn refresh_signer_expiry(&self) -> Result<(), VaultError> {
         let expires = self.settings.instance.signer_expires().await;
-
-        let result = expires.clone().map(drop);
-        self.records.lock_mut().note_signer(expires.map(|expires| expires.map(UnixSeconds)));
-        result
+        self.records.lock_mut().note_signer(expires.as_ref().map(|expires| expires.map(UnixSeconds)));
+        expires.map(drop)
     }
 
     /// Updates the state with whether the journal is unwritable, and returns that.
@@ -249,7 +249,7 @@ impl Renewal {
         // for each.
         if may_scan && count_silent() >= silent_before + MANY_SILENT {
             let counted = self.fleet_scan.scan_and_update_records(ScanScope::AllNetworks).await;
-            self.records.lock_mut().fleet_scan.error = counted.err();
+            self.records.lock_mut().fleet_scan.error = counted.err().map(|error| error.to_string());
             *last_scan_at() = Some(Instant::now());
         }
 
@@ -383,9 +383,9 @@ impl Renewal {
         self.settings.journal.flushed().await;
         let noted = self.records.note_reprovision_request(&host, &running).await;
         let written = self.records.write_record(&host).await;
-        let stored = noted.and(written);
+        let stored = noted.and(written.map_err(RequestNotStored::Bucket));
         if let Err(error) = &stored {
-            self.settings.recorder.reprovision_skipped(host.as_str(), error);
+            self.settings.recorder.reprovision_skipped(host.as_str(), &error.to_string());
         }
         // The journal may have failed, or a pause may have started, during the writes. `Unchanged` reverts the record.
         let lacks_journal = self.refresh_journal_state() && !urgency.is_emergency();
@@ -410,7 +410,12 @@ impl Renewal {
                 }
                 Err(why) => {
                     // This reverts the record, and stores the refusal.
-                    records.reprovision_refused(&mut records.lock_mut(), &host, RenewalResult::Refused, &why);
+                    records.reprovision_refused(
+                        &mut records.lock_mut(),
+                        &host,
+                        RenewalResult::Refused,
+                        &why.to_string(),
+                    );
                 }
             }
         });

@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
+use quartermaster_common::text::chain;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::authorization_check::AuthorizationAnswer;
 use serde::{Deserialize, Serialize};
@@ -30,7 +31,9 @@ use crate::renewal::decision::{RenewalDecision, WaitReason};
 use crate::renewal::pace::FleetWaitReason;
 use crate::servers::record::{RecordPhase, ReprovisionRequest, ServerRecord};
 use crate::servers::running::PingResult;
+use crate::servers::store::bucket::{RecordsLoading, SharedStoreError};
 use crate::servers::time::UnixMillis;
+use crate::vault::VaultError;
 
 /// Number of servers that a group names.
 const EXAMPLES: usize = 5;
@@ -107,7 +110,7 @@ pub struct ReprovisionReceipt {
     pub policy_warnings: Vec<String>,
     /// Why a failover may lose the request.
     #[serde(skip)]
-    pub unshared: Option<String>,
+    pub unshared: Option<SharedStoreError>,
 }
 
 /// How far the hosts of one `reprovision` are. Those that were forgotten, cancelled or requested again are not counted.
@@ -152,23 +155,33 @@ impl LeftOutGroups {
     }
 }
 
+/// Why an instance takes no reprovision requests. Each message completes "this instance is …".
+#[derive(Debug, thiserror::Error)]
+pub enum ReprovisionUnavailable {
+    #[error(
+        "running without a fleet connection, which it needs to reach servers in service: add the section `fleet` to \
+         its configuration"
+    )]
+    NoFleetConnection,
+    #[error(
+        "running without the canary rollout, which stops reprovisioning if servers don't come back: set \
+         `staging.enabled`"
+    )]
+    NoCanaryRollout,
+    #[error(transparent)]
+    Loading(#[from] RecordsLoading),
+    #[error("unable to issue tokens: {}", chain(.0))]
+    Signing(VaultError),
+}
+
 impl Renewal {
-    /// Whether this instance accepts reprovision requests. False if another instance renews for the cluster. The
-    /// error completes the sentence "this instance is …".
-    pub async fn takes_requests(&self) -> Result<bool, String> {
+    /// Whether this instance accepts reprovision requests. False if another instance renews for the cluster.
+    pub async fn takes_requests(&self) -> Result<bool, ReprovisionUnavailable> {
         if self.settings.servers.is_none() {
-            return Err(
-                "running without a fleet connection, which it needs to reach servers in service: add the \
-                section `fleet` to its configuration"
-                    .to_owned(),
-            );
+            return Err(ReprovisionUnavailable::NoFleetConnection);
         }
         if !self.settings.canary.enabled {
-            return Err(
-                "running without the canary rollout, which stops reprovisioning if servers don't come back: set \
-                 `staging.enabled`"
-                    .to_owned(),
-            );
+            return Err(ReprovisionUnavailable::NoCanaryRollout);
         }
         if !self.records.is_responsible() {
             return Ok(false);
@@ -176,7 +189,7 @@ impl Renewal {
 
         self.records.wait_until_read().await?;
         // Renewal decisions depend on when our signing token, our own credentials and our CA expire.
-        self.refresh_signer_expiry().await.map_err(|error| format!("unable to issue tokens: {error}"))?;
+        self.refresh_signer_expiry().await.map_err(ReprovisionUnavailable::Signing)?;
         self.refresh_own_credentials();
         Ok(true)
     }
@@ -276,10 +289,10 @@ impl Renewal {
     }
 
     /// Waits a moment until requests and cancellations would survive a failover.
-    pub async fn store_requests(&self) -> Result<(), String> {
+    pub async fn store_requests(&self) -> Result<(), SharedStoreError> {
         self.settings.journal.flushed().await;
         let written = timeout(SLOW_STEP_TIMEOUT, self.records.write_records()).await;
-        written.unwrap_or_else(|_| Err("JetStream has not stored all changes yet".to_owned()))
+        Ok(written.map_err(|_| SharedStoreError::RecordsTimedOut)??)
     }
 
     /// Maps each name to the name in its server's record, which differs for a renamed server. Names without a record

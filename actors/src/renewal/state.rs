@@ -10,6 +10,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use quartermaster_common::text::chain;
 use quartermaster_proto::choria::Identity;
 
 use super::decision::{FleetState, RenewalDecision, RenewalSubject, WaitReason, decide};
@@ -21,6 +22,7 @@ use crate::servers::failure::RecordFailureKind;
 use crate::servers::record::{RecordPhase, ServerRecord};
 use crate::servers::state::{TrackerState, Waiter};
 use crate::servers::time::{DAY, UnixMillis, UnixSeconds};
+use crate::vault::VaultError;
 
 /// The longest time before a blocked server is evaluated again. An evaluation sends no request.
 const MAX_OBSTACLE_DELAY: Duration = Duration::from_mins(5);
@@ -284,11 +286,11 @@ impl TrackerState {
     }
 
     /// Notes when `jwt_signing_token` expires, or why no token can be issued.
-    pub(crate) fn note_signer(&mut self, expires: Result<Option<UnixSeconds>, String>) {
+    pub(crate) fn note_signer(&mut self, expires: Result<Option<UnixSeconds>, &VaultError>) {
         if let Ok(expires) = expires {
             self.records.schedule.signer_expires = expires;
         }
-        self.renewal.signer_error = expires.err();
+        self.renewal.signer_error = expires.err().map(|error| chain(error));
     }
 
     /// The tokens and certificates of this instance.

@@ -132,7 +132,7 @@ impl RuleSet {
                 }
                 Err(defect) => {
                     counts.failed += 1;
-                    problems.add("lookup.file", Severity::Error, defect, &key);
+                    problems.add("lookup.file", Severity::Error, defect.to_string(), &key);
                 }
             }
         }

@@ -23,6 +23,7 @@ use tokio::time::sleep;
 use super::FleetScanner;
 use crate::discovery::SeenHost;
 use crate::servers::DuplicatePolicy;
+use crate::servers::ServerRequestError;
 use crate::servers::record::ServerRecord;
 use crate::servers::running::{PingResult, RunningServers};
 
@@ -115,7 +116,7 @@ pub enum RejectError {
     )]
     NoOriginal,
     #[error("unable to shut the duplicate down: {0}")]
-    Refused(String),
+    Refused(ServerRequestError),
 }
 
 /// Why a duplicate still blocks the renewal of its original.

@@ -41,11 +41,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use quartermaster_common::text::chain;
 use quartermaster_proto::choria::Identity;
 use tokio::time::{sleep, timeout};
 
 use self::networks::JoinedScan;
 pub(crate) use self::networks::ScanScope;
+use crate::broker::LinkError;
 use crate::discovery::SeenHost;
 use crate::model::network::NetworkName;
 use crate::servers::credential::ServerCredential;
@@ -57,7 +59,6 @@ use crate::servers::store::ServerStore;
 use crate::servers::time::{UnixMillis, UnixSeconds};
 use crate::servers::wiring::TrackerSettings;
 
-const NOBODY_ANSWERS: &str = "no server answered the fleet scan";
 /// The delay before a failed scan is repeated, and the longest wait for connections before the first scan.
 const RETRY_EVERY: Duration = Duration::from_secs(10);
 /// The time that servers need to reconnect after a broker outage. A second scan follows after this time.
@@ -72,6 +73,20 @@ const MAX_PINGS: usize = 256;
 /// How often to check whether the first scan can start.
 const CONNECTION_POLL: Duration = Duration::from_millis(100);
 const BUCKET_POLL: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ScanError {
+    /// The fleet connection to the network is down, for this reason.
+    #[error("{0}")]
+    Unreachable(String),
+    #[error("{}", chain(.0))]
+    Broadcast(LinkError),
+    #[error("no server answered the fleet scan")]
+    NoAnswer,
+    /// Replies may have been lost, for this reason.
+    #[error("the fleet scan is incomplete: {0}")]
+    Incomplete(String),
+}
 
 /// A server that has been silent long enough to be absent.
 pub(crate) struct MissingServer {
@@ -210,7 +225,7 @@ impl FleetScanner {
             let fleet_scan = &mut self.records.lock_mut().fleet_scan;
             fleet_scan.began = began;
             fleet_scan.is_first_pending = false;
-            fleet_scan.error = counted.as_ref().err().cloned();
+            fleet_scan.error = counted.as_ref().err().map(ToString::to_string);
         }
 
         if let Ok(coverage) = counted
@@ -234,7 +249,7 @@ impl FleetScanner {
         &self,
         scope: ScanScope,
         began: UnixMillis,
-    ) -> Result<ScanCoverage, String> {
+    ) -> Result<ScanCoverage, ScanError> {
         let ScanSummary { missing, coverage, mut quiet } = self.scan_and_update_records(scope).await?;
 
         let ping = async |server: MissingServer| {
@@ -260,14 +275,14 @@ impl FleetScanner {
         // them.
         quiet.retain(|network| self.expects_answers(network, began));
         let is_all_quiet = quiet.len() == coverage.networks.len();
-        let errors = quiet.into_iter().map(|network| (network, NOBODY_ANSWERS.to_owned()));
+        let errors = quiet.into_iter().map(|network| (network, ScanError::NoAnswer.to_string()));
         self.records.lock_mut().networks.scan_errors.extend(errors);
 
-        if is_all_quiet { Err(NOBODY_ANSWERS.to_owned()) } else { Ok(coverage) }
+        if is_all_quiet { Err(ScanError::NoAnswer) } else { Ok(coverage) }
     }
 
     /// Broadcasts a ping, updates the records of the servers that reply, and notes the others as silent.
-    pub(crate) async fn scan_and_update_records(&self, scope: ScanScope) -> Result<ScanSummary, String> {
+    pub(crate) async fn scan_and_update_records(&self, scope: ScanScope) -> Result<ScanSummary, ScanError> {
         let began = self.records.now_ms();
         // `incomplete` has the networks whose scan has lost replies: their replies count, but a missing one says
         // nothing. `newly_located` has the network in which each server answered whose network was unknown.
@@ -304,9 +319,7 @@ impl FleetScanner {
         }
 
         match found.loss {
-            Some(loss) if coverage.networks.is_empty() => {
-                Err(format!("the fleet scan is incomplete: {loss}"))
-            }
+            Some(loss) if coverage.networks.is_empty() => Err(ScanError::Incomplete(loss)),
             _ => Ok(ScanSummary { missing, coverage, quiet }),
         }
     }

@@ -7,10 +7,10 @@
 use std::collections::{BTreeSet, HashMap};
 
 use futures::future::{join_all, select_all};
-use quartermaster_common::text::chain;
 use quartermaster_proto::choria::Identity;
 use tokio::time::sleep;
 
+use super::ScanError;
 use super::{FleetScanner, RETRY_EVERY};
 use crate::model::network::NetworkName;
 use crate::servers::networks::ScanCoverage;
@@ -54,7 +54,7 @@ impl FleetScanner {
         &self,
         scope: ScanScope,
         began: UnixMillis,
-    ) -> Result<JoinedScan, String> {
+    ) -> Result<JoinedScan, ScanError> {
         let is_in_scope = |network: &NetworkName| {
             scope == ScanScope::AllNetworks || self.records.lock().networks.scan_errors.contains_key(network)
         };
@@ -63,9 +63,8 @@ impl FleetScanner {
         for (network, servers) in self.records.connections().filter(|(network, _)| is_in_scope(network)) {
             scans.push(async move {
                 let found = match self.records.network_problem(network) {
-                    Some(problem) => Err(problem),
-                    // `census` broadcasts the ping, and collects the replies.
-                    None => servers.fleet_scan().await.map_err(|error| chain(&error)),
+                    Some(problem) => Err(ScanError::Unreachable(problem)),
+                    None => servers.fleet_scan().await.map_err(ScanError::Broadcast),
                 };
                 (network, found)
             });
@@ -81,7 +80,7 @@ impl FleetScanner {
                     scanned.push((network, found));
                 }
                 Err(error) => {
-                    networks.scan_errors.insert(network.clone(), error.clone());
+                    networks.scan_errors.insert(network.clone(), error.to_string());
                     first_error.get_or_insert(error);
                 }
             }

@@ -26,6 +26,7 @@ use quartermaster_proto::choria::Identity;
 use tokio::time::{Instant, sleep};
 
 use super::{FleetScanner, MissingServer};
+use crate::cluster::mirror::BucketError;
 use crate::cluster::stored::encode;
 use crate::model::network::NetworkName;
 use crate::scan::state::{FleetScanReport, NetworkReport};
@@ -43,6 +44,16 @@ const MIN_GRACE: Duration = Duration::from_secs(5);
 const MAX_GRACE: Duration = Duration::from_mins(1);
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PublishError {
+    #[error(transparent)]
+    Encode(#[from] serde_json::Error),
+    #[error("too many servers did not answer or have no record")]
+    TooLarge,
+    #[error(transparent)]
+    Bucket(#[from] BucketError),
+}
+
 impl FleetScanner {
     /// Whether another instance is expected to scan the fleet for this one.
     fn expects_reports(&self) -> bool {
@@ -55,15 +66,15 @@ impl FleetScanner {
         &self,
         began: UnixMillis,
         coverage: &ScanCoverage,
-    ) -> Result<(), String> {
+    ) -> Result<(), PublishError> {
         let Some(shared) = &self.settings.shared else { return Ok(()) };
         if self.expects_reports() {
             return Ok(());
         }
 
-        let report = encode(&self.report(began, coverage)).map_err(|error| error.to_string())?;
+        let report = encode(&self.report(began, coverage))?;
         if report.len() > MAX_REPORT_BYTES {
-            return Err("too many servers did not answer or have no record".to_owned());
+            return Err(PublishError::TooLarge);
         }
 
         // The report only makes sense together with the records that this scan has changed.

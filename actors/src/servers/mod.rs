@@ -60,9 +60,9 @@ pub(crate) use self::once::OnceSteps;
 pub(crate) use self::record::PlannedChange;
 pub use self::running::AuthorizationChecker;
 pub(crate) use self::running::FactReader;
-pub use self::running::{FleetConnection, RunningServers};
+pub use self::running::{FleetConnection, RunningServers, ServerRequestError};
 pub use self::settings::{CanarySettings, RenewalSettings};
-pub use self::store::bucket::SharedStore;
+pub use self::store::bucket::{SharedStore, SharedStoreError};
 pub use self::wiring::TrackerSettings;
 pub use settings::DuplicatePolicy;
 pub(crate) use time::{UnixMillis, UnixSeconds};
@@ -82,17 +82,19 @@ use quartermaster_proto::choria::Identity;
 use self::store::ServerStore;
 use crate::canary::CanaryRollout;
 use crate::canary::shutdown_limit::ShutdownLimit;
+use crate::cluster::mirror::BucketError;
 use crate::model::OwnCredential;
 use crate::model::skew_table::ClockSkews;
 use crate::preflight::forecast::Forecaster;
 use crate::renewal::Renewal;
-use crate::renewal::requests::{ReprovisionOptions, ReprovisionPlan};
-use crate::scan::{FleetScanner, ScanScope};
+use crate::renewal::requests::{ReprovisionOptions, ReprovisionPlan, ReprovisionUnavailable};
+use crate::scan::{FleetScanner, ScanError, ScanScope};
+use crate::vault::VaultError;
 
 /// What the tracker needs to know about this instance.
 pub trait InstancePort: Send + Sync {
     /// The expiry of `jwt_signing_token` in Unix seconds, or why no token can be issued.
-    fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, String>>;
+    fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, VaultError>>;
     /// The tokens and certificates with which this instance authenticates to the broker.
     fn logins(&self) -> Vec<OwnCredential>;
     /// Why Vault can't sign certificates now.
@@ -204,7 +206,7 @@ impl ServerTracker {
     }
 
     /// Writes all records that have changed, and their facts.
-    pub async fn write_records(&self) -> Result<(), String> {
+    pub async fn write_records(&self) -> Result<(), BucketError> {
         self.records.write_records().await?;
         self.records.snapshots().write_facts().await;
         Ok(())
@@ -225,7 +227,7 @@ impl ServerTracker {
     }
 
     /// Reprovisions these servers by name, after those requested earlier that expire sooner. Returns `None` if another
-    /// instance is responsible. The error completes "this instance is …".
+    /// instance is responsible.
     ///
     /// This combines `takes_requests` and `request_reprovision`, without `--force`. It only stores the request, which the
     /// renewal loop then carries out.
@@ -233,7 +235,7 @@ impl ServerTracker {
         &self,
         hosts: BTreeSet<Identity>,
         dry_run: bool,
-    ) -> Result<Option<ReprovisionPlan>, String> {
+    ) -> Result<Option<ReprovisionPlan>, ReprovisionUnavailable> {
         if !self.renewal.takes_requests().await? {
             return Ok(None);
         }
@@ -244,15 +246,13 @@ impl ServerTracker {
     }
 
     /// Runs a fleet scan now. Fails if the scan is incomplete.
-    pub async fn count_running(&self) -> Result<(), String> {
+    pub async fn scan_now(&self) -> Result<(), ScanError> {
         if !self.records.sees_servers() {
             return Ok(());
         }
 
         self.fleet_scan.scan_and_update_records(ScanScope::AllNetworks).await?;
-        self.fleet_scan
-            .scan_loss()
-            .map_or(Ok(()), |loss| Err(format!("the fleet scan is incomplete: {loss}")))
+        self.fleet_scan.scan_loss().map_or(Ok(()), |loss| Err(ScanError::Incomplete(loss)))
     }
 }
 

@@ -11,8 +11,10 @@ use crate::broker::LinkHandle;
 use crate::model::clock_skew::{ClockSkew, ClockSkewSummary};
 use crate::model::skew_table::ClockSkews;
 use crate::preflight::forecast::port::{Decider, PreflightPort};
+use crate::servers::store::bucket::SharedStoreError;
 use crate::servers::{ServerTracker, UnixMillis};
 use crate::snapshot::SealedSnapshot;
+use crate::snapshot::store::FactsUnreadable;
 
 impl ServerTracker {
     /// The table of servers with clock skew, which discovery fills.
@@ -39,15 +41,14 @@ impl ServerTracker {
     }
 
     /// The server's stored snapshot with its facts, encrypted again for the operator's command that has asked for it.
-    /// The error says why the facts can't be read.
-    pub async fn snapshot(&self, host: &Identity) -> Result<Option<SealedSnapshot>, String> {
+    pub async fn snapshot(&self, host: &Identity) -> Result<Option<SealedSnapshot>, FactsUnreadable> {
         let store = self.records.snapshots();
-        let loaded = store.load(host).await.map_err(|error| error.to_string())?;
+        let loaded = store.load(host).await?;
         Ok(store.for_command(host, loaded))
     }
 
     /// Like [`Self::snapshot`], but for the server's latest attempt, even if that has failed.
-    pub async fn latest_snapshot(&self, host: &Identity) -> Result<Option<SealedSnapshot>, String> {
+    pub async fn latest_snapshot(&self, host: &Identity) -> Result<Option<SealedSnapshot>, FactsUnreadable> {
         let store = self.records.snapshots();
         match store.for_command(host, store.recent(host)) {
             Some(recent) => Ok(Some(recent)),
@@ -61,7 +62,11 @@ impl ServerTracker {
     /// `is_for_all` means that the command was sent to every instance. `sent_ms` is when it was sent, and identifies
     /// it, so that one instance doesn't clear failures because another has already ended the pause. Returns whether
     /// anything has changed, and whether that change is stored for the other instances.
-    pub async fn resume(&self, is_for_all: bool, sent_ms: Option<u64>) -> (bool, Result<(), String>) {
+    pub async fn resume(
+        &self,
+        is_for_all: bool,
+        sent_ms: Option<u64>,
+    ) -> (bool, Result<(), SharedStoreError>) {
         let is_paused = self.settings.control.state().paused.is_some_and(|pause| !pause.automatic);
         let is_other_paused =
             is_for_all && self.records.is_shared() && self.records.lock().orders().is_pause_ended_by(sent_ms);
@@ -71,7 +76,7 @@ impl ServerTracker {
             return (has_changed, stored);
         }
         let (has_allowed, shared) = self.allow_withheld_shutdowns().await;
-        (has_changed || has_allowed, stored.and(shared))
+        (has_changed || has_allowed, stored.and(shared.map_err(SharedStoreError::Bucket)))
     }
 
     /// The names of these servers' records, which differ for a server that its configuration has renamed.

@@ -51,6 +51,15 @@ pub enum PingResult {
     Unknown,
 }
 
+/// Why a server will certainly not act on a request.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ServerRequestError {
+    #[error("the server's collective is unknown")]
+    UnknownCollective,
+    #[error("the server refused `{action}`: {message}; check its action policy and `token`")]
+    Refused { action: &'static str, message: String },
+}
+
 /// The requests that the tracker sends to the servers of one broker network. Tests implement this with a simulation.
 pub trait RunningServers: Send + Sync {
     /// Why servers can't be reached.
@@ -71,13 +80,13 @@ pub trait RunningServers: Send + Sync {
         &'a self,
         host: &'a Identity,
         route: ServerRoute,
-    ) -> BoxFuture<'a, Result<bool, String>>;
+    ) -> BoxFuture<'a, Result<bool, ServerRequestError>>;
 
     /// Pings a machine in provisioning mode.
     fn ping_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult>;
 
     /// Shuts down a machine in provisioning mode. Fails only if it refuses.
-    fn shut_down_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, Result<(), String>>;
+    fn shut_down_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, Result<(), ServerRequestError>>;
 
     /// Runs a fleet scan, which returns all running servers.
     fn fleet_scan(&self) -> BoxFuture<'_, Result<ScanReplies, LinkError>>;
@@ -148,14 +157,14 @@ impl RunningServers for FleetConnection {
         &'a self,
         host: &'a Identity,
         route: ServerRoute,
-    ) -> BoxFuture<'a, Result<bool, String>> {
+    ) -> BoxFuture<'a, Result<bool, ServerRequestError>> {
         Box::pin(async move {
-            let link = route.link.clone().ok_or("the server's collective is unknown")?;
+            let link = route.link.clone().ok_or(ServerRequestError::UnknownCollective)?;
             self.send_with_token(&link, host, "reprovision", route).await
         })
     }
 
-    fn shut_down_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, Result<(), String>> {
+    fn shut_down_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, Result<(), ServerRequestError>> {
         Box::pin(async move {
             self.send_with_token(&self.provisioning, host, "shutdown", ServerRoute::default()).await.map(drop)
         })
@@ -196,7 +205,7 @@ impl FleetConnection {
         host: &Identity,
         action: &'static str,
         route: ServerRoute,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, ServerRequestError> {
         let previous = self.vault.previous_token();
         let mut refusal = String::new();
         let mut may_have_accepted = false;
@@ -223,7 +232,7 @@ impl FleetConnection {
         if may_have_accepted {
             return Ok(false);
         }
-        Err(format!("the server refused `{action}`: {refusal}; check its action policy and `token`"))
+        Err(ServerRequestError::Refused { action, message: refusal })
     }
 }
 

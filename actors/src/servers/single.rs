@@ -17,6 +17,7 @@ use crate::metrics::Recorder;
 use crate::model::OwnCredential;
 use crate::servers::settings::{CanarySettings, RenewalSettings};
 use crate::servers::wiring::TrackerSettings;
+use crate::vault::VaultError;
 
 /// An instance that is always able to provision. It holds the digest of its helper and configuration.
 pub(crate) struct SingleInstance(pub String);
@@ -24,7 +25,7 @@ pub(crate) struct SingleInstance(pub String);
 // The instance has no signing token that expires, and no credentials of its own for the broker (`logins`). It is always
 // the one that renews servers.
 impl InstancePort for SingleInstance {
-    fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, String>> {
+    fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, VaultError>> {
         Box::pin(async { Ok(None) })
     }
 

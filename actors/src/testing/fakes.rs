@@ -20,12 +20,14 @@ use secrecy::SecretString;
 use crate::broker::{AgentCall, LinkError};
 use crate::control::RunStateReceiver;
 use crate::discovery::DiscoveryPort;
+use crate::host::CertificateError;
 use crate::host::{
     AttemptContext, AttemptSettings, HelperAnswer, HelperFailure, HelperPort, LinkPort, VaultPort,
 };
 use crate::journal::{HelperRecord, JournalHandle};
 use crate::metrics::Recorder;
 use crate::model::AttemptError;
+use crate::vault::VaultError;
 use crate::vault::{IssuedCertificate, SealedKey};
 
 /// How long a call to an unreachable host takes: the timeouts of the Choria Provisioner, 20 s and 2 s.
@@ -132,7 +134,7 @@ impl LinkPort for FakeFleet {
 }
 
 impl DiscoveryPort for FakeFleet {
-    fn broadcast(&self, each: Arc<dyn Fn(Identity) + Send + Sync>) -> Boxed<Result<usize, String>> {
+    fn broadcast(&self, each: Arc<dyn Fn(Identity) + Send + Sync>) -> Boxed<Result<usize, LinkError>> {
         // A host that has restarted is no longer in provisioning mode.
         let answering: Vec<_> = self
             .hosts()
@@ -215,14 +217,16 @@ impl HelperPort for FakeHelper {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FakeVault;
 
+const NO_KEY: VaultError = VaultError::NotConfigured { what: "a key" };
+
 impl VaultPort for FakeVault {
     fn verify_token(&self, _: String) -> Boxed<Result<Box<ProvisioningClaims>, AttemptError>> {
         let message = "this vault is empty".to_owned();
         Box::pin(async { Err(AttemptError::invalid_token(message)) })
     }
 
-    fn sign_token(&self, _: ServerTokenOrder, _: Option<i64>) -> Boxed<Result<SecretString, String>> {
-        Box::pin(async { Err("this vault is empty".to_owned()) })
+    fn sign_token(&self, _: ServerTokenOrder, _: Option<i64>) -> Boxed<Result<SecretString, VaultError>> {
+        Box::pin(async { Err(NO_KEY) })
     }
 
     fn sign_certificate(
@@ -230,12 +234,12 @@ impl VaultPort for FakeVault {
         _: Identity,
         _: String,
         _: Option<i64>,
-    ) -> Boxed<Result<IssuedCertificate, String>> {
-        Box::pin(async { Err("this vault is empty".to_owned()) })
+    ) -> Boxed<Result<IssuedCertificate, CertificateError>> {
+        Box::pin(async { Err(CertificateError::Signing(NO_KEY)) })
     }
 
-    fn seal(&self, _: SecretString, _: String) -> Boxed<Result<SealedKey, String>> {
-        Box::pin(async { Err("this vault is empty".to_owned()) })
+    fn seal(&self, _: SecretString, _: String) -> Boxed<Result<SealedKey, VaultError>> {
+        Box::pin(async { Err(NO_KEY) })
     }
 }
 

@@ -27,6 +27,7 @@ use tokio::time::Instant;
 
 use crate::broker::{AgentCall, ConflictFlag, LinkError, ReservedNames};
 use crate::control::{LeadingUntil, RunState};
+use crate::host::CertificateError;
 use crate::host::{
     AttemptContext, AttemptEnd, AttemptEvent, AttemptProgress, AttemptReport, AttemptSettings, AttemptStart,
     ClaimPort, ClaimedHost, Commitment, Features, HelperAnswer, HelperFailure, HelperPort, HostProvisioner,
@@ -35,6 +36,7 @@ use crate::host::{
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
 use crate::model::{AttemptError, AttemptOutcome, CALLS, Step};
+use crate::vault::VaultError;
 use crate::vault::{IssuedCertificate, SealedKey};
 
 pub(super) const ECDH: &str = "c25fab933b16b2a4589e2c2d297669b818c82881f2f9bfd08cb8fd298924a41b";
@@ -388,7 +390,7 @@ impl VaultPort for Stage {
         Box::pin(async move { claims.map_err(AttemptError::invalid_token) })
     }
 
-    fn sign_token(&self, order: ServerTokenOrder, _: Option<i64>) -> Boxed<Result<SecretString, String>> {
+    fn sign_token(&self, order: ServerTokenOrder, _: Option<i64>) -> Boxed<Result<SecretString, VaultError>> {
         self.ask(format!("issue for {} in {}", order.identity, order.collectives.join("+")));
         self.turn(Step::ServerToken, false);
         Box::pin(async { Ok(SecretString::from("server.jwt.text")) })
@@ -399,11 +401,11 @@ impl VaultPort for Stage {
         _: Identity,
         _: String,
         _: Option<i64>,
-    ) -> Boxed<Result<IssuedCertificate, String>> {
-        Box::pin(async { Err("there is no CA".to_owned()) })
+    ) -> Boxed<Result<IssuedCertificate, CertificateError>> {
+        Box::pin(async { Err(CertificateError::Signing(VaultError::NotConfigured { what: "a CA" })) })
     }
 
-    fn seal(&self, _: SecretString, host_public: String) -> Boxed<Result<SealedKey, String>> {
+    fn seal(&self, _: SecretString, host_public: String) -> Boxed<Result<SealedKey, VaultError>> {
         self.ask(format!("seal for {}", &host_public[..4]));
         Box::pin(async { Ok(SealedKey { pem: "sealed".to_owned(), ecdh_public: "ours".to_owned() }) })
     }

@@ -18,7 +18,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use quartermaster_common::config::Faults;
 use quartermaster_common::file::decode;
 use quartermaster_common::text::chain;
-use quartermaster_vault_client::{HttpClient, HttpLimits, is_confidential, read_credential};
+use quartermaster_vault_client::{HttpClient, HttpLimits, SetupError, is_confidential, read_credential};
 use url::Url;
 use zeroize::Zeroizing;
 
@@ -43,7 +43,9 @@ const SCHEMES: [&str; 3] = ["Bearer", "Token", "Basic"];
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HttpLookupError {
-    /// The token could not be read, or no response arrived.
+    #[error("{}", chain(.0))]
+    Token(SetupError),
+    /// No response arrived.
     #[error("{0}")]
     Request(String),
     #[error(transparent)]
@@ -140,10 +142,10 @@ impl HttpRows {
     }
 
     /// The value of the header `Authorization`.
-    pub(super) fn authorization(&self) -> Result<Option<Zeroizing<String>>, String> {
+    pub(super) fn authorization(&self) -> Result<Option<Zeroizing<String>>, SetupError> {
         let Some(file) = &self.token_file else { return Ok(None) };
         // `is_closed_to_others` decides whether the file's permissions are strict enough for a secret.
-        let text = read_credential(file, is_closed_to_others).map_err(|error| chain(&error))?;
+        let text = read_credential(file, is_closed_to_others)?;
 
         let (scheme, token) = match text.trim().split_once(' ') {
             Some((scheme, token)) if SCHEMES.contains(&scheme) => (scheme, token),
@@ -175,13 +177,13 @@ impl HttpRows {
     /// Whether this error means that the inventory is down or rate-limits us. `None` if it is an answer about the
     /// server.
     pub(super) fn outage(&self, error: &HttpLookupError) -> Option<InventoryOutage> {
-        use HttpLookupError::{Denied, Request, Status};
+        use HttpLookupError::{Denied, Request, Status, Token};
 
         match error {
             Status(429) => Some(InventoryOutage::Limited),
             // The inventory has asked for a pause with `Retry-After`, which has not ended yet.
-            Request(_) if self.client.is_paused() => Some(InventoryOutage::Limited),
-            Request(_) | Denied(_) | Status(408 | 500..) => Some(InventoryOutage::Down),
+            Token(_) | Request(_) if self.client.is_paused() => Some(InventoryOutage::Limited),
+            Token(_) | Request(_) | Denied(_) | Status(408 | 500..) => Some(InventoryOutage::Down),
             _ => None,
         }
     }
@@ -220,7 +222,7 @@ impl HttpRows {
             None | Some(TableFormat::Json | TableFormat::Row) => "application/json",
             Some(_) => "*/*",
         };
-        let authorization = self.authorization().map_err(HttpLookupError::Request)?;
+        let authorization = self.authorization().map_err(HttpLookupError::Token)?;
         let mut headers = vec![("accept", accepted)];
         headers.extend(authorization.as_ref().map(|authorization| ("authorization", authorization.as_str())));
 

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use quartermaster_common::config::Faults;
 use quartermaster_common::section;
+use quartermaster_common::text::chain;
 use quartermaster_kit::provider::{Members, ValidationError, Value};
 use quartermaster_proto::choria::Identity;
 use quartermaster_providers::steps::{Scope, StepReference, StepTemplate};
@@ -26,7 +27,7 @@ use self::http::HttpRows;
 use super::cells::EMPTY_PAGE;
 use super::file::template;
 use super::reply::scalar_text;
-use super::table::{CellAudit, TableFile, TableFormat, TableLayout, normalize_key};
+use super::table::{CellAudit, RowError, TableFile, TableFormat, TableLayout, normalize_key};
 use super::{RulesError, RulesFailure, TrackedFiles};
 
 /// Maximum length of a key, in bytes.
@@ -131,8 +132,8 @@ impl LookupKeys {
                 }
                 let rows = HttpRows::open(&self, layout, directory, faults, seen)?;
                 // Read the token once now, so that a mistake is found before the first lookup.
-                if !skips_secrets && let Err(what) = rows.authorization() {
-                    return faults.reject("lookup.token_file", what, "");
+                if !skips_secrets && let Err(error) = rows.authorization() {
+                    return faults.reject("lookup.token_file", chain(&error), "");
                 }
                 RowSource::Http(Box::new(rows))
             }
@@ -198,7 +199,7 @@ impl RowLookup {
     }
 
     /// Each key of an inventory file once, with its row or the reason why that can't be read.
-    pub(super) fn rows(&self) -> Option<impl Iterator<Item = (String, Result<Value, String>)>> {
+    pub(super) fn rows(&self) -> Option<impl Iterator<Item = (String, Result<Value, RowError>)>> {
         let file = self.file()?;
         let keys: BTreeSet<String> = file.table.keys().map(normalize_key).collect();
 
@@ -248,7 +249,7 @@ impl RowLookup {
 
         match &self.source {
             RowSource::File(file) => {
-                let row = file.row(&keys).map_err(RulesError::Lookup)?;
+                let row = file.row(&keys).map_err(|error| RulesError::Lookup(error.to_string()))?;
                 Ok(row.map_or(FoundRow::None, FoundRow::Row))
             }
             RowSource::Http(rows) => rows.row(&keys).await.map_err(|error| RulesFailure {

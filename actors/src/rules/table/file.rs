@@ -38,6 +38,14 @@ pub(in crate::rules) struct TableFile {
     defect: Option<TableError>,
 }
 
+/// A defective or duplicate row.
+#[derive(Debug, thiserror::Error)]
+#[error("{}:{}: {error}", path.display(), error.line)]
+pub(crate) struct RowError {
+    path: PathBuf,
+    error: TableError,
+}
+
 impl TableFile {
     /// Returns `None` after an error, which is in `faults`. `seen` collects the files that were read, so that
     /// a change of them can be noticed.
@@ -90,15 +98,14 @@ impl TableFile {
         Some(Self { path: path.to_owned(), table, defect })
     }
 
-    /// The row of one server, which may be listed under any of `keys`, such as its full and its short name. The error
-    /// for a defective or duplicate row names the file and line.
-    pub(crate) fn row(&self, keys: &[&str]) -> Result<Option<Value>, String> {
-        self.table.row(keys).map_err(|error| self.located(&error))
+    /// The row of one server, which may be listed under any of `keys`, such as its full and its short name.
+    pub(crate) fn row(&self, keys: &[&str]) -> Result<Option<Value>, RowError> {
+        self.table.row(keys).map_err(|error| self.located(error))
     }
 
     /// Describes the first defective row, for `quartermaster status`.
     pub(crate) fn warning(&self) -> Option<String> {
-        let defect = self.located(self.defect.as_ref()?);
+        let defect = self.located(self.defect.clone()?);
         Some(format!("servers with an invalid inventory row cannot be provisioned or renewed: {defect}"))
     }
 
@@ -111,8 +118,8 @@ impl TableFile {
         }
     }
 
-    fn located(&self, error: &TableError) -> String {
-        format!("{}:{}: {error}", self.path.display(), error.line)
+    fn located(&self, error: TableError) -> RowError {
+        RowError { path: self.path.clone(), error }
     }
 }
 

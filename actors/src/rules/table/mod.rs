@@ -35,7 +35,7 @@ use zeroize::Zeroizing;
 use self::ansible::{AnsibleInventory, HostRows};
 pub(super) use self::audit::CellAudit;
 use self::decoded::RecentCells;
-pub(super) use self::file::TableFile;
+pub(super) use self::file::{RowError, TableFile};
 pub use self::fuzzing::fuzz_inventory;
 pub(super) use self::index::normalize_key;
 use self::index::{Entry, EntryKind, RowDefect, RowIndex, Span};

@@ -10,7 +10,7 @@ mod restore;
 
 use super::*;
 use crate::host::{Material, Resume};
-use crate::model::{AttemptError, CallFailure, RetryRule, Step};
+use crate::model::{AttemptError, CallFailure, Step};
 use crate::scheduler::HostQuery;
 
 pub(super) const MINUTE: Duration = Duration::from_mins(1);
@@ -46,11 +46,7 @@ pub(super) fn configure() -> Resume {
 }
 
 pub(super) fn failed() -> AttemptOutcome {
-    AttemptOutcome::Failed(AttemptError::Helper {
-        reason: "it failed".into(),
-        retry: RetryRule::Backoff,
-        details: None,
-    })
+    AttemptOutcome::Failed(AttemptError::Helper { reason: "it failed".into(), details: None })
 }
 
 impl ClockedRoster {

@@ -15,11 +15,21 @@ use quartermaster_proto::choria::Identity;
 use super::ServerStore;
 use crate::admission::Admissions;
 use crate::broker::Addressee;
+use crate::cluster::mirror::BucketError;
 use crate::model::PendingMachine;
 use crate::servers::failure::RecordFailure;
 use crate::servers::networks::ScanCoverage;
 use crate::servers::record::{RecordEvent, ServerRecord};
 use crate::servers::state::TrackerState;
+
+/// Why a reprovision request was not stored, and so must not be sent.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum RequestNotStored {
+    #[error(transparent)]
+    Bucket(#[from] BucketError),
+    #[error("{0} was removed")]
+    Removed(Identity),
+}
 
 impl ServerStore {
     pub fn admissions(&self) -> Option<&Admissions> {
@@ -168,20 +178,20 @@ impl ServerStore {
         &self,
         host: &Identity,
         running: &Identity,
-    ) -> Result<(), String> {
+    ) -> Result<(), RequestNotStored> {
         let Some(admissions) = self.admissions() else { return Ok(()) };
 
         // A server that was confirmed a moment ago must not get a protection later that lacks this request.
-        self.protect_name(host).await.map_err(|error| error.to_string())?;
+        self.protect_name(host).await?;
 
         // A reserved name only opens if the request goes to that name, whatever the record says.
-        admissions.note_request_sent(running).await.map_err(|error| error.to_string())?;
+        admissions.note_request_sent(running).await?;
 
         let new_name = (running != host).then_some(running);
         for name in std::iter::once(host).chain(new_name) {
-            admissions.note_reprovision_request(name).await.map_err(|error| error.to_string())?;
+            admissions.note_reprovision_request(name).await?;
             if admissions.is_removed(name) {
-                return Err(format!("{name} was removed"));
+                return Err(RequestNotStored::Removed(name.clone()));
             }
         }
         Ok(())

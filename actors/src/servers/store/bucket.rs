@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::ServerStore;
 use super::once::{keep_later_steps, steps_version};
-use crate::broker::{BucketSpec, GovernorSpec, GovernorUsage, LinkHandle};
+use crate::broker::{BucketSpec, GovernorError, GovernorSpec, GovernorUsage, LinkHandle};
 use crate::cluster::mirror::{BucketCopy, BucketError, MirroredBucket, QUIET, in_batches, write_back};
 use crate::cluster::stored::{decode, encode, why_unreadable};
 use crate::servers::orders::OperatorOrders;
@@ -53,6 +53,23 @@ const GATHER: Duration = Duration::from_millis(100);
 /// How often the orders are compared with the bucket, in case the watch is dead without saying so.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SharedStoreError {
+    #[error(transparent)]
+    Bucket(#[from] BucketError),
+    #[error(transparent)]
+    Governor(#[from] GovernorError),
+    #[error("JetStream does not answer")]
+    OrdersTimedOut,
+    #[error("JetStream has not stored all changes yet")]
+    RecordsTimedOut,
+}
+
+/// The message completes "this instance is …".
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("still loading the cluster's server records from JetStream: try again")]
+pub struct RecordsLoading;
+
 /// Where the instances of a cluster keep what they share.
 pub struct SharedStore {
     pub link: LinkHandle,
@@ -67,14 +84,14 @@ impl SharedStore {
 
     /// Checks that the governor and the bucket are usable, and creates them if they are missing. The error names the
     /// command that an administrator has to run.
-    pub async fn check(&self) -> Result<(), String> {
+    pub async fn check(&self) -> Result<(), SharedStoreError> {
         self.usage().await?;
         // This only reads the key, which creates a missing bucket.
         self.update::<OperatorOrders>(ORDERS, None, |_| None).await?;
         Ok(())
     }
 
-    pub(crate) async fn usage(&self) -> Result<GovernorUsage, String> {
+    pub(crate) async fn usage(&self) -> Result<GovernorUsage, GovernorError> {
         self.link.governor_usage(&self.governor, TIMEOUT).await
     }
 
@@ -83,11 +100,15 @@ impl SharedStore {
     ///
     /// A caller that has counted the slots passes the latest one as `previous`. It can thus keep to a lower limit than
     /// the governor's, because the request fails if another instance has taken a slot since.
-    pub(crate) async fn take_slot(&self, holder: &str, previous: Option<u64>) -> Result<Option<u64>, String> {
+    pub(crate) async fn take_slot(
+        &self,
+        holder: &str,
+        previous: Option<u64>,
+    ) -> Result<Option<u64>, GovernorError> {
         self.link.governor_enter(&self.governor, holder, previous, TIMEOUT).await
     }
 
-    pub(crate) async fn free_slots(&self, slots: &[u64]) -> Result<(), String> {
+    pub(crate) async fn free_slots(&self, slots: &[u64]) -> Result<(), GovernorError> {
         in_batches(slots, |slot| self.link.governor_leave(&self.governor, *slot, TIMEOUT)).await
     }
 
@@ -101,13 +122,13 @@ impl SharedStore {
         key: &str,
         expected: Option<u64>,
         mut change: impl FnMut(&[u8]) -> Option<Vec<u8>>,
-    ) -> Result<u64, String> {
+    ) -> Result<u64, BucketError> {
         let bucket = self.mirrored();
         let checked = |stored: &[u8]| match why_unreadable::<T>(stored) {
             Some(error) => Err(bucket.failed(&format_args!("key {key}: {error}"))),
             None => Ok(change(stored)),
         };
-        bucket.update(key, expected, checked).await.map_err(|BucketError(error)| error)
+        bucket.update(key, expected, checked).await
     }
 }
 
@@ -187,7 +208,7 @@ impl ServerStore {
             if written.is_ok() || self.lock().bucket.has_removals() {
                 written = written.and(self.write_records().await);
             }
-            self.note_error(SharedPart::Bucket, written.clone().err());
+            self.note_error(SharedPart::Bucket, written.as_ref().err().map(ToString::to_string));
             written
         });
 
@@ -206,12 +227,11 @@ impl ServerStore {
     }
 
     /// Rereads the records for which the watch may be behind from the stream's leader, which is always current.
-    async fn reread_from_stream_leader(&self, shared: &SharedStore) -> Result<(), String> {
+    async fn reread_from_stream_leader(&self, shared: &SharedStore) -> Result<(), BucketError> {
         let doubted: Vec<_> = self.lock().bucket.doubted().clone().into_iter().collect();
 
         in_batches(&doubted, |(host, delivered)| async move {
-            let read = shared.mirrored().read(&format!("{RECORD}{host}")).await;
-            let (sequence, value) = read.map_err(|BucketError(error)| error)?;
+            let (sequence, value) = shared.mirrored().read(&format!("{RECORD}{host}")).await?;
             self.note_reread(host, *delivered, sequence, &value);
             Ok(())
         })
@@ -283,18 +303,15 @@ impl ServerStore {
         }
     }
 
-    /// Waits a moment for the records of other instances after a start. The error completes "this instance is
-    /// …".
-    pub async fn wait_until_read(&self) -> Result<(), String> {
+    /// Waits a moment for the records of other instances after a start.
+    pub async fn wait_until_read(&self) -> Result<(), RecordsLoading> {
         let read = async {
             while self.is_shared() && !self.lock().bucket.is_read() {
                 sleep(GATHER).await;
             }
         };
         // The watch counts as complete once it has delivered nothing for `QUIET`, which is one second.
-        timeout(3 * QUIET, read)
-            .await
-            .map_err(|_| "still loading the cluster's server records from JetStream: try again".to_owned())
+        timeout(3 * QUIET, read).await.map_err(|_| RecordsLoading)
     }
 
     /// The servers that other instances have forgotten since the last call.
@@ -303,7 +320,7 @@ impl ServerStore {
     }
 
     /// Writes all unwritten records to the bucket.
-    pub(crate) async fn write_records(&self) -> Result<(), String> {
+    pub(crate) async fn write_records(&self) -> Result<(), BucketError> {
         let hosts: Vec<_> = self.lock().records.unwritten().iter().cloned().collect();
         in_batches(&hosts, |host| self.write_record(host)).await
     }
@@ -312,7 +329,7 @@ impl ServerStore {
     /// single instance, whose journal writes the record at its next flush.
     ///
     /// If the bucket is full, stored facts are deleted until the record fits.
-    pub(crate) async fn write_record(&self, host: &Identity) -> Result<(), String> {
+    pub(crate) async fn write_record(&self, host: &Identity) -> Result<(), BucketError> {
         let Some(shared) = &self.settings.shared else { return Ok(()) };
 
         for _ in 0..MAX_EVICTIONS {
@@ -324,7 +341,7 @@ impl ServerStore {
         self.try_write_record(shared, host).await
     }
 
-    async fn try_write_record(&self, shared: &SharedStore, host: &Identity) -> Result<(), String> {
+    async fn try_write_record(&self, shared: &SharedStore, host: &Identity) -> Result<(), BucketError> {
         let _turn = self.write_locks.take(host).await;
 
         let own;
@@ -372,8 +389,7 @@ impl ServerStore {
         let expected_sequence = (known.version < version).then_some(known.sequence);
         // *Discarded*: an operator has forgotten a server whose value we can't decode, so that may be overwritten.
         let sequence = if is_discarded {
-            let written = shared.mirrored().update(&key, None, |stored| Ok(change(stored))).await;
-            written.map_err(|BucketError(error)| error)?
+            shared.mirrored().update(&key, None, |stored| Ok::<_, BucketError>(change(stored))).await?
         } else {
             shared.update::<ServerRecord>(&key, expected_sequence, change).await?
         };
@@ -397,7 +413,7 @@ impl ServerStore {
 
     /// Merges our pause and resume orders with those in the bucket. After `resume`, also clears the automatic pause
     /// that earlier releases stored.
-    pub(crate) async fn write_orders(&self) -> Result<(), String> {
+    pub(crate) async fn write_orders(&self) -> Result<(), BucketError> {
         let Some(shared) = &self.settings.shared else { return Ok(()) };
 
         let mut has_resumed = false;

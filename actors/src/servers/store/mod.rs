@@ -18,7 +18,7 @@
 //! actor* (`settings.fleet`) is the `Scheduler`, which lists the servers in provisioning mode and starts their
 //! attempts.
 
-mod admission;
+pub(crate) mod admission;
 pub(crate) mod bucket;
 mod damage;
 mod guard;

@@ -25,6 +25,7 @@ use crate::servers::orders::OperatorOrders;
 use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::replication::RECORD;
 use crate::servers::state::TrackerState;
+use crate::servers::store::bucket::SharedStoreError;
 use crate::servers::time::UnixMillis;
 
 /// The key prefix under which earlier releases stored reprovision requests. A server's name follows.
@@ -205,7 +206,7 @@ impl ServerStore {
     }
 
     /// Orders all instances to pause, or with `None` to resume.
-    pub async fn pause_all(&self, pause: Option<PausedBy>) -> Result<(), String> {
+    pub async fn pause_all(&self, pause: Option<PausedBy>) -> Result<(), SharedStoreError> {
         let is_ordered = self.order_pause(pause);
         if is_ordered { self.store_orders().await } else { Ok(()) }
     }
@@ -229,11 +230,11 @@ impl ServerStore {
     }
 
     /// Writes the orders to the journal and, in a cluster, to the bucket.
-    pub(crate) async fn store_orders(&self) -> Result<(), String> {
+    pub(crate) async fn store_orders(&self) -> Result<(), SharedStoreError> {
         let orders = self.lock().orders().clone();
         self.settings.journal.put(ORDERS.to_owned(), &orders);
 
         let written = tokio::time::timeout(SHARE_WITHIN, self.write_orders()).await;
-        written.unwrap_or_else(|_| Err("JetStream does not answer".to_owned()))
+        Ok(written.map_err(|_| SharedStoreError::OrdersTimedOut)??)
     }
 }

@@ -34,6 +34,7 @@ use crate::metrics::Recorder;
 use crate::model::network::BrokerSettings;
 use crate::model::{AttemptError, AttemptOutcome, CallFailure, PreflightReason, Step};
 use crate::renewal::diffs::ReplyDiff;
+use crate::servers::ServerRequestError;
 use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::running::{PingResult, ScanReplies, ServerRoute};
 use crate::servers::settings::RenewalSettings;
@@ -311,11 +312,22 @@ impl RunningServers for SimulatedTracker {
         }))
     }
 
-    fn reprovision<'a>(&'a self, host: &'a Identity, _: ServerRoute) -> BoxFuture<'a, Result<bool, String>> {
+    fn reprovision<'a>(
+        &'a self,
+        host: &'a Identity,
+        _: ServerRoute,
+    ) -> BoxFuture<'a, Result<bool, ServerRequestError>> {
         let mut world = self.world();
         world.calls.push((Instant::now(), host.clone()));
         if world.refusing.contains(host) || world.deaf.contains(host) {
-            let reply = if world.deaf.contains(host) { Ok(false) } else { Err("not authorized".to_owned()) };
+            let reply = if world.deaf.contains(host) {
+                Ok(false)
+            } else {
+                Err(ServerRequestError::Refused {
+                    action: "reprovision",
+                    message: "not authorized".to_owned(),
+                })
+            };
             return Box::pin(std::future::ready(reply));
         }
         world.serving.remove(host);
@@ -334,7 +346,7 @@ impl RunningServers for SimulatedTracker {
         }))
     }
 
-    fn shut_down_waiting<'a>(&'a self, _: &'a Identity) -> BoxFuture<'a, Result<(), String>> {
+    fn shut_down_waiting<'a>(&'a self, _: &'a Identity) -> BoxFuture<'a, Result<(), ServerRequestError>> {
         Box::pin(async { Ok(()) })
     }
 

@@ -7,6 +7,7 @@ use super::*;
 use crate::model::PartChange;
 use crate::model::network::{BROKERS, NetworkDirectory, NetworkName, NetworkProblem};
 use crate::renewal::requests::ReprovisionReceipt;
+use crate::servers::ServerRequestError;
 use crate::snapshot::{SentParts, ServerSnapshot};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -64,7 +65,7 @@ impl RunningServers for SimulatedNetwork {
         &'a self,
         host: &'a Identity,
         route: ServerRoute,
-    ) -> BoxFuture<'a, Result<bool, String>> {
+    ) -> BoxFuture<'a, Result<bool, ServerRequestError>> {
         self.site.world().networks.requests.push((self.name, host.clone()));
         self.site.reprovision(host, route)
     }
@@ -73,7 +74,7 @@ impl RunningServers for SimulatedNetwork {
         self.site.ping_waiting(host)
     }
 
-    fn shut_down_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, Result<(), String>> {
+    fn shut_down_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, Result<(), ServerRequestError>> {
         self.site.shut_down_waiting(host)
     }
 
@@ -212,7 +213,7 @@ fn incomplete_scan_only_affects_its_network() {
         assert!(!site.tracker().records.lock().fleet_scan.silent.contains(&host(2)));
         let warnings = site.tracker().warnings().join("\n");
         assert!(warnings.contains("scan of the network `east` is incomplete"), "{warnings}");
-        assert!(site.tracker().count_running().await.is_err());
+        assert!(site.tracker().scan_now().await.is_err());
     });
 }
 

@@ -8,6 +8,7 @@
 //! The rollback then depends on no other stored value, and instances of earlier releases can carry it out.
 
 use std::ops::Bound;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_common::text::chain;
@@ -15,6 +16,8 @@ use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
 
 use super::SnapshotStore;
+use crate::cluster::mirror::BucketError;
+use crate::journal::StoreError;
 use crate::servers::record::ServerRecord;
 use crate::servers::state::TrackerState;
 use crate::servers::store::ServerStore;
@@ -30,8 +33,12 @@ const UNSUPPORTED_RENEWER: &str = "the instance that renews servers runs a relea
 
 /// The store of the facts could not be read, so it is unknown whether it has them.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("stored facts cannot be read: {0}")]
-pub(crate) struct FactsUnreadable(String);
+pub enum FactsUnreadable {
+    #[error("stored facts cannot be read: journal: {}", chain(.0))]
+    Journal(Arc<StoreError>),
+    #[error("stored facts cannot be read: {0}")]
+    Bucket(BucketError),
+}
 
 /// The position of one pass over all records, in name order, that moves facts out of them.
 #[derive(Default)]
@@ -103,13 +110,13 @@ impl SnapshotStore<'_> {
             return Ok(sealed);
         };
 
-        let mut found = self.journal().facts(host).map_err(|error| format!("journal: {}", chain(&error)));
+        let mut found = self.journal().facts(host).map_err(|error| FactsUnreadable::Journal(Arc::new(error)));
         let is_found = matches!(&found, Ok(Some(facts)) if snapshot.owns(facts));
         if !is_found && let Some(shared) = &self.records.settings.shared {
-            found = shared.read_facts(host).await;
+            found = shared.read_facts(host).await.map_err(FactsUnreadable::Bucket);
         }
 
-        Ok(sealed.with_facts(found.map_err(FactsUnreadable)?.filter(|facts| snapshot.owns(facts))))
+        Ok(sealed.with_facts(found?.filter(|facts| snapshot.owns(facts))))
     }
 
     /// The facts that the server had before its current provisioning attempt. `None` unless they are stored

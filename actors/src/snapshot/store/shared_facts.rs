@@ -27,6 +27,7 @@ use super::SnapshotStore;
 use crate::cluster::mirror::{BucketError, ROUND};
 use crate::cluster::stored::decode;
 use crate::digest::short_digest;
+use crate::journal::StoreError;
 use crate::servers::record::ServerRecord;
 use crate::servers::replication::RECORD;
 use crate::servers::state::TrackerState;
@@ -43,6 +44,16 @@ const GATHER: Duration = Duration::from_millis(5);
 const LARGEST_RECORD: u64 = 64 << 10;
 /// Maximum number of keys that are remembered. Servers may be able to write any number of them.
 const MAX_KEYS: usize = 600_000;
+
+#[derive(Debug, thiserror::Error)]
+enum SyncError {
+    #[error("journal: {}", chain(.0))]
+    Journal(StoreError),
+    #[error(transparent)]
+    Bucket(#[from] BucketError),
+    #[error("the bucket is three quarters full, and the rest is reserved for records")]
+    NoRoom,
+}
 
 /// Identifies the facts that the bucket has for one server: their sequence number and digest.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -109,19 +120,18 @@ impl SharedFacts {
     }
 
     /// Deducts a write from the room that facts may use, or fails if it doesn't fit.
-    fn reserve_room(&self, bytes: usize) -> Result<(), String> {
+    fn reserve_room(&self, bytes: usize) -> Result<(), SyncError> {
         if let Some(room) = &mut self.state.lock().room {
             let left = room.checked_sub(bytes as u64);
-            *room = left.ok_or("the bucket is three quarters full, and the rest is reserved for records")?;
+            *room = left.ok_or(SyncError::NoRoom)?;
         }
         Ok(())
     }
 }
 
 impl SharedStore {
-    pub(super) async fn read_facts(&self, host: &Identity) -> Result<Option<SealedFacts>, String> {
-        let read = self.mirrored().read(&format!("{FACTS}{host}")).await;
-        let (_, value) = read.map_err(|BucketError(error)| error)?;
+    pub(super) async fn read_facts(&self, host: &Identity) -> Result<Option<SealedFacts>, BucketError> {
+        let (_, value) = self.mirrored().read(&format!("{FACTS}{host}")).await?;
         Ok((!value.is_empty()).then(|| value.into()))
     }
 }
@@ -283,7 +293,7 @@ impl SnapshotStore<'_> {
                 tracing::warn!(component = "rollout", %host, "could not write facts to JetStream, and will try again: {error}");
             }
             facts.failed.insert(host.clone());
-            facts.error = error;
+            facts.error = error.to_string();
         }
         has_succeeded
     }
@@ -331,11 +341,11 @@ impl SnapshotStore<'_> {
     }
 
     /// Makes the bucket and the journal agree with the server's present snapshot.
-    async fn sync_facts(self, shared: &SharedStore, host: &Identity) -> Result<(), String> {
+    async fn sync_facts(self, shared: &SharedStore, host: &Identity) -> Result<(), SyncError> {
         let journal = self.journal();
         let stamp = self.sync().stamp(host);
         let Some(sealed) = self.sealed(host) else {
-            return self.delete_facts(shared, host, stamp).await;
+            return Ok(self.delete_facts(shared, host, stamp).await?);
         };
         let later = self.exchange_facts(shared, host, stamp, &sealed).await?;
 
@@ -365,9 +375,9 @@ impl SnapshotStore<'_> {
         host: &Identity,
         stamp: FactsStamp,
         sealed: &SealedSnapshot,
-    ) -> Result<Option<SealedFacts>, String> {
+    ) -> Result<Option<SealedFacts>, SyncError> {
         let journal = self.journal();
-        let own = journal.facts(host).map_err(|error| format!("journal: {}", chain(&error)))?;
+        let own = journal.facts(host).map_err(SyncError::Journal)?;
         if own.as_deref().map(short_digest) == stamp.digest {
             return Ok(None);
         }
@@ -392,13 +402,12 @@ impl SnapshotStore<'_> {
         shared: &SharedStore,
         host: &Identity,
         stamp: FactsStamp,
-    ) -> Result<(), String> {
+    ) -> Result<(), BucketError> {
         if stamp.digest.is_none() {
             return Ok(());
         }
 
-        let read = shared.mirrored().read(&format!("{RECORD}{host}")).await;
-        let (_, record) = read.map_err(|BucketError(error)| error)?;
+        let (_, record) = shared.mirrored().read(&format!("{RECORD}{host}")).await?;
         if record.is_empty() || decode::<ServerRecord>(&record).is_ok_and(|record| record.snapshot.is_none())
         {
             self.put_facts(shared, host, stamp, None, &[]).await?;
@@ -415,7 +424,7 @@ impl SnapshotStore<'_> {
         stamp: FactsStamp,
         snapshot: Option<&SealedSnapshot>,
         value: &[u8],
-    ) -> Result<(), String> {
+    ) -> Result<(), BucketError> {
         // `update` first assumes the sequence number of `stamp`, and passes an empty value without reading the key.
         // After a conflict, it calls `change` again with the real value.
         let mut is_first_try = true;
@@ -430,8 +439,8 @@ impl SnapshotStore<'_> {
             Ok::<_, BucketError>((is_wanted && !is_there).then(|| value.to_vec()))
         };
 
-        let written = shared.mirrored().update(&format!("{FACTS}{host}"), Some(stamp.sequence), change).await;
-        let sequence = written.map_err(|BucketError(error)| error)?;
+        let sequence =
+            shared.mirrored().update(&format!("{FACTS}{host}"), Some(stamp.sequence), change).await?;
 
         // The watch may have delivered this write already, and later ones too.
         let facts = &mut *self.sync().state.lock();
