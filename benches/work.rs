@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use quartermaster_actors::model::AttemptOutcome;
-use quartermaster_actors::scheduler::{RetryPolicy, Roster, RosterSettings, Sighting, Standing};
+use quartermaster_actors::scheduler::{Confirmation, RetryPolicy, Roster, RosterSettings, Sighting};
 use quartermaster_common::child::{Launch, Orphans, RunLimits, execute};
 use quartermaster_proto::choria::identity::Identity;
 
@@ -35,7 +35,7 @@ fn settings() -> RosterSettings {
 fn full(identities: &[Identity], now: Instant) -> Roster {
     let mut roster = Roster::new(settings());
     for identity in identities {
-        roster.notice(identity, Sighting::Answered, Standing::default(), now, 0.5);
+        roster.notice(identity, Sighting::Answered, Confirmation::default(), now, 0.5);
     }
     roster
 }
@@ -53,7 +53,7 @@ fn roster(criterion: &mut Criterion) {
             || full(&identities, now),
             |roster| {
                 for identity in &identities {
-                    roster.notice(identity, Sighting::Answered, Standing::default(), now, 0.5);
+                    roster.notice(identity, Sighting::Answered, Confirmation::default(), now, 0.5);
                 }
             },
             BatchSize::LargeInput,

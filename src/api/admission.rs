@@ -165,7 +165,7 @@ pub(crate) fn invitation_file() -> (Zeroizing<String>, InvitationDigest) {
 
 impl ApiContext {
     pub(super) fn admissions(&self) -> Result<&Admissions, ApiError> {
-        self.tracker.records.admissions().ok_or_else(|| ApiError::not_now(UNPROTECTED))
+        self.tracker.store.admissions().ok_or_else(|| ApiError::not_now(UNPROTECTED))
     }
 }
 
@@ -257,7 +257,7 @@ async fn invite(
 
     let admissions = api.admissions()?;
     // An ephemeral name is released when its machine stays offline, which only the fleet connection can detect.
-    if ephemeral && !api.tracker.records.sees_servers() {
+    if ephemeral && !api.tracker.store.sees_servers() {
         let state = "unable to detect when an ephemeral machine is gone: add the `fleet` section to \
             its configuration";
         return Err(ApiError::not_now(state));
@@ -265,7 +265,7 @@ async fn invite(
 
     // If all instances were asked, only the one that reprovisions servers acts. Otherwise each instance would
     // generate a secret of its own.
-    if file.is_some() && reason.is_for_all && !api.tracker.records.is_responsible() {
+    if file.is_some() && reason.is_for_all && !api.tracker.store.is_responsible() {
         return Ok(false.into());
     }
 
@@ -280,7 +280,7 @@ async fn invite(
 
 async fn invitations(api: Arc<ApiContext>, _: NoFields) -> Result<InvitationsReport, ApiError> {
     let mut invitations =
-        api.tracker.records.admissions().map(Admissions::listed_invitations).unwrap_or_default();
+        api.tracker.store.admissions().map(Admissions::listed_invitations).unwrap_or_default();
     let total = invitations.len();
     invitations.truncate(MAX_LISTED);
     Ok(InvitationsReport { instance: api.instance.clone(), invitations, total })
@@ -296,7 +296,7 @@ async fn uninvite(
         UninviteRequest { id: Some(id), all: false } => vec![id],
         UninviteRequest { id: None, all: true } => {
             // Just after a start, this instance may not have read the cluster's shared bucket yet.
-            api.tracker.records.wait_until_read().await.map_err(ApiError::not_now)?;
+            api.tracker.store.wait_until_read().await.map_err(ApiError::not_now)?;
             admissions.invitations().into_iter().map(|invitation| invitation.id).collect()
         }
         _ => return bad("/id", "specify either `id` or `all`"),
@@ -337,9 +337,9 @@ async fn accept(api: Arc<ApiContext>, request: AcceptRequest, _: Reason) -> Resu
     order.key.clone_from(&key);
     order.labels = labels;
     // A server that has got credentials under this name may keep running after it has lost the name.
-    order.is_in_use = api.tracker.records.state(&name).is_some();
+    order.is_in_use = api.tracker.store.state(&name).is_some();
     let has_changed = admissions.accept_machine(&name, order).await?;
-    api.tracker.records.snapshots().discard_reply(&name);
+    api.tracker.store.snapshots().discard_reply(&name);
     let mut effect = saved(admissions, has_changed).await;
     if only_labels {
         return Ok(effect);
@@ -370,16 +370,16 @@ async fn retry_accepted(
     name: Identity,
     accepted_key: Option<&str>,
 ) -> Result<Option<String>, ApiError> {
-    let failure = api.fleet.host(name.clone()).await?.and_then(|host| host.failure);
+    let failure = api.scheduler.host(name.clone()).await?.and_then(|host| host.failure);
     // With these causes, two machines answer under the name. That is a failure, which `retry_pending` leaves
     // alone, and the operator has just decided between them.
     let contests = [FailureReason::Conflict.name(), FailureReason::Duplicate.name()];
     let is_contested = failure.is_some_and(|failure| contests.contains(&failure.cause.as_str()));
     if is_contested {
-        api.fleet.retry(name.clone()).await?;
+        api.scheduler.retry(name.clone()).await?;
     }
 
-    let pending = api.fleet.retry_pending(name).await?;
+    let pending = api.scheduler.retry_pending(name).await?;
     let warning = match pending.map(|machine| machine.pending_key) {
         Some(shown) if accepted_key.is_some() && shown.as_deref() != accepted_key => Some(match shown {
             Some(shown) => {

@@ -242,7 +242,7 @@ impl ApiContext {
     /// Waits for the journal, and returns whether its disk has failed, so that a restart would lose a change of the
     /// servers' records. A cluster has its records in a bucket.
     pub(super) async fn would_lose_records(&self) -> bool {
-        !self.tracker.records.is_shared() && self.is_journal_failing().await
+        !self.tracker.store.is_shared() && self.is_journal_failing().await
     }
 
     /// Waits for the journal, and returns whether its disk has failed or doesn't respond.
@@ -341,7 +341,7 @@ impl ApiContext {
             unsaved,
             changed,
             run_state: run_state_view(&self.control.state()),
-            in_flight: self.fleet.snapshot().counts.provisioning,
+            in_flight: self.scheduler.snapshot().counts.provisioning,
         }
     }
 }

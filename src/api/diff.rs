@@ -172,7 +172,7 @@ impl Selection {
     /// Selects among the servers that have been configured. Without patterns, it selects all of them.
     async fn of_configured(api: &ApiContext, patterns: &[String]) -> Result<Self, ApiError> {
         // Just after a start, the servers that other instances have configured may not have been read yet.
-        api.tracker.records.wait_until_read().await.map_err(ApiError::not_now)?;
+        api.tracker.store.wait_until_read().await.map_err(ApiError::not_now)?;
 
         let known = api.tracker.forecaster.servers();
         if patterns.is_empty() { Ok(known.into()) } else { Self::among(&known, patterns) }
@@ -241,7 +241,7 @@ async fn diff(api: Arc<ApiContext>, request: DiffRequest) -> Result<DiffPage, Ap
 
     Ok(DiffPage {
         instance: api.instance.clone(),
-        is_responsible: tracker.records.is_responsible(),
+        is_responsible: tracker.store.is_responsible(),
         is_partial: tracker.view().is_partial,
         total: selection.hosts.len(),
         next: selection.next(hosts.last()),
@@ -261,7 +261,7 @@ async fn snapshots(api: Arc<ApiContext>, request: SnapshotsRequest) -> Result<Sn
         snapshot,
         binding: api
             .tracker
-            .records
+            .store
             .admissions()
             .map(|admissions| admissions.binding(name))
             .unwrap_or_default(),

@@ -104,7 +104,7 @@ pub(super) async fn forget(
         exact_name: exact_name.filter(|_| match_case).map(identity).transpose()?,
         ..HostQuery::default()
     };
-    let is_unknown = exact_name.is_some() && api.fleet.hosts(named.clone()).await?.total == 0;
+    let is_unknown = exact_name.is_some() && api.scheduler.hosts(named.clone()).await?.total == 0;
 
     // The query also runs for an unknown name. In a cluster, an instance remembers the servers that it leaves to
     // another instance without listing them, and would otherwise take them over later. A running server is only
@@ -123,8 +123,9 @@ pub(super) async fn forget(
 async fn forget_one(api: &ApiContext, host: Identity) -> Result<ChangeEffect, ApiError> {
     let name = host.to_string();
     let protected = protected_names(api, &host);
-    let is_pending = api.fleet.host(host.clone()).await?.is_some_and(|host| host.state == HostState::Pending);
-    let outcome = api.fleet.forget(host.clone()).await?;
+    let is_pending =
+        api.scheduler.host(host.clone()).await?.is_some_and(|host| host.state == HostState::Pending);
+    let outcome = api.scheduler.forget(host.clone()).await?;
     if outcome == ForgetOutcome::Committed {
         return Err(ApiError::Committed { name });
     }
@@ -132,7 +133,7 @@ async fn forget_one(api: &ApiContext, host: Identity) -> Result<ChangeEffect, Ap
     // The first call only drops a machine that is pending under the name, if there is one.
     if !protected.is_empty()
         && is_pending
-        && api.fleet.forget(host.clone()).await? == ForgetOutcome::Committed
+        && api.scheduler.forget(host.clone()).await? == ForgetOutcome::Committed
     {
         return Err(ApiError::Committed { name });
     }
@@ -146,15 +147,15 @@ async fn forget_one(api: &ApiContext, host: Identity) -> Result<ChangeEffect, Ap
 
 /// The names of this server that forgetting it frees.
 fn protected_names(api: &ApiContext, host: &Identity) -> Vec<Identity> {
-    let Some(admissions) = api.tracker.records.admissions() else { return Vec::new() };
+    let Some(admissions) = api.tracker.store.admissions() else { return Vec::new() };
     let names = std::iter::once(host.clone()).chain(api.tracker.alias(host));
     names.filter(|name| admissions.can_free(name)).collect()
 }
 
 /// Frees these names of a server, unless it still has a record. Returns whether any was freed.
 async fn free_names(api: &ApiContext, host: &Identity, names: Vec<Identity>) -> Result<bool, ApiError> {
-    let has_record = api.tracker.records.state(host).is_some() || api.tracker.alias(host).is_some();
-    let Some(admissions) = api.tracker.records.admissions().filter(|_| !has_record) else { return Ok(false) };
+    let has_record = api.tracker.store.state(host).is_some() || api.tracker.alias(host).is_some();
+    let Some(admissions) = api.tracker.store.admissions().filter(|_| !has_record) else { return Ok(false) };
 
     let mut is_freed = false;
     for name in names {
@@ -165,12 +166,12 @@ async fn free_names(api: &ApiContext, host: &Identity, names: Vec<Identity>) -> 
 
 async fn preview_one(api: &ApiContext, host: Identity) -> Result<ChangeEffect, ApiError> {
     let name = host.to_string();
-    if api.fleet.committed().await?.contains(&host) {
+    if api.scheduler.committed().await?.contains(&host) {
         return Err(ApiError::Committed { name });
     }
 
     let has_history = !api.journal.history(&host).is_empty();
-    if !has_history && protected_names(api, &host).is_empty() && api.fleet.host(host).await?.is_none() {
+    if !has_history && protected_names(api, &host).is_empty() && api.scheduler.host(host).await?.is_none() {
         return Err(ApiError::UnknownHost { name });
     }
     Ok(ForgetPreview { hosts: 1, names: [name].into() }.into())
@@ -178,7 +179,7 @@ async fn preview_one(api: &ApiContext, host: Identity) -> Result<ChangeEffect, A
 
 async fn forget_all(api: &ApiContext, query: HostQuery) -> Result<ChangeEffect, ApiError> {
     let protected = protected_among(api, query.clone()).await?;
-    let (forgotten, committed) = api.fleet.forget_all(query).await?;
+    let (forgotten, committed) = api.scheduler.forget_all(query).await?;
     for batch in protected.chunks(FREE_BATCH) {
         try_join_all(batch.iter().map(|(host, names)| free_names(api, host, names.clone()))).await?;
     }
@@ -199,8 +200,8 @@ async fn protected_among(
 ) -> Result<Vec<(Identity, Vec<Identity>)>, ApiError> {
     let mut protected = Vec::new();
     query.most = FLEET_PAGE;
-    while api.tracker.records.admissions().is_some() {
-        let HostPage { hosts, next, .. } = api.fleet.hosts(query.clone()).await?;
+    while api.tracker.store.admissions().is_some() {
+        let HostPage { hosts, next, .. } = api.scheduler.hosts(query.clone()).await?;
         for host in hosts
             .into_iter()
             .filter(|host| host.state != HostState::Pending && host.state != HostState::Retrying)
@@ -216,12 +217,12 @@ async fn protected_among(
 }
 
 async fn preview_all(api: &ApiContext, mut query: HostQuery) -> Result<ChangeEffect, ApiError> {
-    let committed = api.fleet.committed().await?;
+    let committed = api.scheduler.committed().await?;
     let mut effect = ChangeEffect::from(ForgetPreview::default());
 
     query.most = FLEET_PAGE;
     loop {
-        let HostPage { hosts, next, .. } = api.fleet.hosts(query.clone()).await?;
+        let HostPage { hosts, next, .. } = api.scheduler.hosts(query.clone()).await?;
         for host in hosts {
             let is_committed = committed.contains(&host.identity);
             let list = if is_committed { &mut effect.left_out } else { &mut effect.would_forget };

@@ -90,7 +90,7 @@ async fn keys(api: Arc<ApiContext>, _: NoFields) -> Result<KeysReport, ApiError>
 
     Ok(KeysReport {
         instance: api.instance.clone(),
-        is_responsible: tracker.records.is_responsible(),
+        is_responsible: tracker.store.is_responsible(),
         // A server with an old key could be overlooked before the first fleet scan has finished, or if other
         // instances don't share their records.
         knows_all_hosts: tracker.forecaster.summary().has_fleet_scan && !tracker.view().is_partial,
@@ -111,7 +111,7 @@ async fn waiting_without_new_token(api: &ApiContext, own: &InstanceKeys) -> Resu
     let mut after = None;
     loop {
         let query = HostQuery { any_of: Some(IN_PROVISIONING_MODE), after, ..HostQuery::default() };
-        let page = api.fleet.hosts(query).await?;
+        let page = api.scheduler.hosts(query).await?;
         for host in page.hosts {
             if api.tracker.latest_token(&host.identity) != own.keys.token {
                 names.push(host.identity.to_string());
@@ -129,7 +129,7 @@ async fn holders(api: Arc<ApiContext>, request: HoldersRequest) -> Result<Holder
     let after = request.after.as_deref().map(Identity::parse).transpose();
     let mut after = after.or_else(|error| bad("/after", error.to_string()))?;
     // Just after a start, the servers that other instances have configured may not have been read yet.
-    api.tracker.records.wait_until_read().await.map_err(ApiError::not_now)?;
+    api.tracker.store.wait_until_read().await.map_err(ApiError::not_now)?;
 
     if request.fresh {
         let counted = api.tracker.scan_now().await;

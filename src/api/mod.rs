@@ -84,7 +84,7 @@ pub struct ApiContext {
     /// Whether the instance works, is paused, is on standby, or drains.
     pub control: ControlHandle,
     /// The actor that queues servers and provisions them.
-    pub fleet: SchedulerHandle,
+    pub scheduler: SchedulerHandle,
     /// The history of each server's attempts.
     pub journal: JournalHandle,
     /// Limits how many servers are changed at once, and renews their credentials.
@@ -134,12 +134,12 @@ impl ApiContext {
     /// Says why the rules or the helper deferred the first deferred server. [`Self::status`] leaves this out,
     /// because it must not wait for the fleet actor.
     pub(crate) async fn deferral(&self) -> Option<String> {
-        if self.fleet.snapshot().counts.deferred == 0 {
+        if self.scheduler.snapshot().counts.deferred == 0 {
             return None;
         }
 
         let query = HostQuery { state: Some(HostState::Deferred), most: 1, ..HostQuery::default() };
-        let host = self.fleet.hosts(query).await.ok()?.hosts.pop()?;
+        let host = self.scheduler.hosts(query).await.ok()?.hosts.pop()?;
         Some(format!("{} was {}", host.identity, host.note?))
     }
 
@@ -150,7 +150,7 @@ impl ApiContext {
 
     /// The status, taken from published snapshots without waiting for an actor.
     pub fn status(&self) -> StatusReport {
-        let Self { fleet, tracker, link, cluster, supervisor, warnings, started, .. } = self;
+        let Self { scheduler, tracker, link, cluster, supervisor, warnings, started, .. } = self;
         let cluster = cluster();
 
         // The report's `warnings` has every message. Those that are also in `advice` don't mean that something is
@@ -187,7 +187,7 @@ impl ApiContext {
             link: report::link_view(link()),
             election: cluster.election,
             claims: cluster.claims,
-            fleet: fleet_view(&fleet.snapshot()),
+            fleet: fleet_view(&scheduler.snapshot()),
             actors: supervisor.snapshot().children.into_iter().map(report::actor_view).collect(),
         }
     }

@@ -148,7 +148,7 @@ impl ApiContext {
             return Ok(None);
         }
 
-        let known = self.fleet.spellings(names.clone()).await?;
+        let known = self.scheduler.spellings(names.clone()).await?;
         let mut reported = BTreeSet::new();
         for name in &names {
             let others = known.iter().filter(|host| host.as_str().eq_ignore_ascii_case(name));
@@ -166,9 +166,8 @@ impl ApiContext {
         let names = named_servers(operation.name, fields);
         let needs_all = selects_all_spellings(operation.name, fields);
         // A server's page is refreshed all the time, and this saves a search through all servers.
-        let has_record = |name: &String| {
-            Identity::parse(name).is_ok_and(|name| self.tracker.records.state(&name).is_some())
-        };
+        let has_record =
+            |name: &String| Identity::parse(name).is_ok_and(|name| self.tracker.store.state(&name).is_some());
         if !needs_all && names.iter().all(has_record) {
             return Ok(());
         }

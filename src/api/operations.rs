@@ -370,7 +370,7 @@ async fn status(api: Arc<ApiContext>, _: NoFields) -> Result<StatusReply, ApiErr
     // stale.
     let none = std::collections::BTreeSet::new();
     let (overview, deferral, _) = tokio::join!(
-        tokio::time::timeout(OVERVIEW_LIMIT, api.fleet.overview()),
+        tokio::time::timeout(OVERVIEW_LIMIT, api.scheduler.overview()),
         tokio::time::timeout(OVERVIEW_LIMIT, api.deferral()),
         api.tracker.forecaster.catch_up(&none, OVERVIEW_LIMIT),
     );
@@ -388,7 +388,7 @@ async fn status(api: Arc<ApiContext>, _: NoFields) -> Result<StatusReply, ApiErr
 }
 
 async fn overview(api: Arc<ApiContext>, _: NoFields) -> Result<FleetOverview, ApiError> {
-    Ok(api.fleet.overview().await?)
+    Ok(api.scheduler.overview().await?)
 }
 
 async fn config(api: Arc<ApiContext>, _: NoFields) -> Result<ConfigReply, ApiError> {
@@ -407,7 +407,7 @@ async fn hosts(api: Arc<ApiContext>, mut query: HostQuery) -> Result<HostsReport
     }
 
     let spellings = api.spellings(&query.names).await?;
-    let mut page = api.fleet.hosts(with_conditions(&api, query)).await?;
+    let mut page = api.scheduler.hosts(with_conditions(&api, query)).await?;
     for host in &mut page.hosts {
         drop_helper_output(host);
     }
@@ -438,9 +438,9 @@ fn drop_helper_output(host: &mut HostView) {
 
 async fn host(api: Arc<ApiContext>, HostName { name }: HostName) -> Result<HostReport, ApiError> {
     let identity = identity(&name)?;
-    let fleet = &api.fleet;
-    let now = api.fleet.host(identity.clone()).await?;
-    let running = if now.is_some() { fleet.running(identity.clone()).await? } else { None };
+    let scheduler = &api.scheduler;
+    let now = api.scheduler.host(identity.clone()).await?;
+    let running = if now.is_some() { scheduler.running(identity.clone()).await? } else { None };
     let history = api.journal.explained_history(&identity);
     if now.is_none() && history.is_empty() {
         return Err(ApiError::UnknownHost { name });
@@ -496,7 +496,7 @@ async fn retry(api: Arc<ApiContext>, request: RetryRequest, _: Reason) -> Result
         (None, Some(cause)) if !cause.is_empty() => {
             check_cause(Some(&cause), &[])?;
             api.tracker.reload_providers();
-            let retried = api.fleet.retry_cause(&cause).await?;
+            let retried = api.scheduler.retry_cause(&cause).await?;
 
             let is_of_running = retried.hosts == 0 && PreflightReason::from_name(&cause).is_some();
             let warning = is_of_running.then(|| {
@@ -518,15 +518,15 @@ async fn retry(api: Arc<ApiContext>, request: RetryRequest, _: Reason) -> Result
 }
 
 async fn retry_host(api: &ApiContext, name: String) -> Result<ChangeEffect, ApiError> {
-    let fleet = &api.fleet;
+    let scheduler = &api.scheduler;
     let host = identity(&name)?;
     let is_in_service =
-        api.fleet.host(host.clone()).await?.is_some_and(|view| view.state == HostState::Serving);
+        api.scheduler.host(host.clone()).await?.is_some_and(|view| view.state == HostState::Serving);
 
     // A server in service that the fleet actor still tracks is retried anyway, because it may have returned to
     // provisioning mode unnoticed.
     api.tracker.reload_providers();
-    let is_retried = fleet.retry(host).await?;
+    let is_retried = scheduler.retry(host).await?;
     if !is_retried && !is_in_service {
         return Err(ApiError::UnknownHost { name });
     }

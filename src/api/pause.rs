@@ -64,8 +64,8 @@ pub(super) async fn pause(
 
     // A pause of all instances is also stored where they share their state, for those that start later.
     let pause = api.control.state().paused.as_deref().cloned();
-    let mut is_shared = is_for_all && api.tracker.records.is_shared();
-    if is_for_all && let Err(error) = api.tracker.records.pause_all(pause).await {
+    let mut is_shared = is_for_all && api.tracker.store.is_shared();
+    if is_for_all && let Err(error) = api.tracker.store.pause_all(pause).await {
         is_shared = false;
         warning = Some(format!("instances that start later may not learn of the pause: {error}"));
     }
@@ -82,7 +82,7 @@ pub(super) async fn resume(
     request.refuse_if_late(&api, &reason.who)?;
 
     let (changed, stored) = api.tracker.resume(reason.is_for_all, request.sent_ms).await;
-    let is_shared = reason.is_for_all && api.tracker.records.is_shared() && stored.is_ok();
+    let is_shared = reason.is_for_all && api.tracker.store.is_shared() && stored.is_ok();
     let warning = stored.err().map(|error| {
         format!("other instances will only see this change once JetStream is available: {error}")
     });

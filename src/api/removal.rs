@@ -105,7 +105,7 @@ struct TargetOutcome {
 impl ApiContext {
     /// Whether the machine that is pending under this name is one that was removed, or may be.
     pub(super) fn may_be_removed(&self, host: &HostView) -> bool {
-        let Some(admissions) = self.tracker.records.admissions() else { return false };
+        let Some(admissions) = self.tracker.store.admissions() else { return false };
         admissions.may_be_removed(&host.identity, pending_key(host).as_ref())
     }
 
@@ -119,7 +119,7 @@ fn pending_key(host: &HostView) -> Option<MachineKey> {
 }
 
 async fn removed(api: Arc<ApiContext>, request: RemovedRequest) -> Result<RemovedReport, ApiError> {
-    let mut machines = api.tracker.records.admissions().map(Admissions::removed).unwrap_or_default();
+    let mut machines = api.tracker.store.admissions().map(Admissions::removed).unwrap_or_default();
     if let Some(pattern) = &request.name {
         check_pattern(pattern)?;
         machines.retain(|machine| Identity::parse(&machine.name).is_ok_and(|name| name.matches(pattern)));
@@ -272,7 +272,7 @@ async fn matching_servers(api: &ApiContext, pattern: &str) -> Result<Vec<Identit
     let mut query = HostQuery { pattern: Some(pattern.to_owned()), most: FLEET_PAGE, ..HostQuery::default() };
     let mut names = Vec::new();
     loop {
-        let HostPage { hosts, next, .. } = api.fleet.hosts(query.clone()).await?;
+        let HostPage { hosts, next, .. } = api.scheduler.hosts(query.clone()).await?;
         names.extend(hosts.into_iter().map(|host| host.identity));
 
         let Some(next) = next else { break };
@@ -281,13 +281,13 @@ async fn matching_servers(api: &ApiContext, pattern: &str) -> Result<Vec<Identit
 
     // A server that is no longer listed can still be named.
     let is_known = |name: &Identity| {
-        api.tracker.records.state(name).is_some()
+        api.tracker.store.state(name).is_some()
             || api.tracker.alias(name).is_some()
             || !api.journal.history(name).is_empty()
     };
     names.extend(Identity::parse(pattern).ok().filter(is_known));
 
-    names.sort_by_cached_key(|name| (api.tracker.records.state(name).is_none(), name.as_str() != pattern));
+    names.sort_by_cached_key(|name| (api.tracker.store.state(name).is_none(), name.as_str() != pattern));
     Ok(names)
 }
 
@@ -298,19 +298,19 @@ async fn add_target(
     name: Identity,
     mut key: Option<MachineKey>,
 ) -> Result<(), ApiError> {
-    let host = api.fleet.host(name.clone()).await?;
+    let host = api.scheduler.host(name.clone()).await?;
 
     // If no other machine has had the name, the request is about the machine that is pending under it.
     if let Some(host) = &host
         && key.is_none()
-        && api.tracker.records.state(&name).is_none()
+        && api.tracker.store.state(&name).is_none()
         && !api.may_be_removed(host)
     {
         key = pending_key(host);
     }
 
     // A server that is being changed may get other credentials at any moment.
-    let is_changing = api.tracker.records.state(&name) == Some(HostState::Restarting);
+    let is_changing = api.tracker.store.state(&name) == Some(HostState::Restarting);
     let settled = host.filter(|host| !is_changing && host.state != HostState::Provisioning);
     let expires = settled.and_then(|host| host.credential).map(|credential| credential.expires);
 
@@ -355,8 +355,8 @@ async fn remove_one(
     }
 
     // The server is forgotten twice, because the first call may only drop a pending machine with this name.
-    let forgotten = api.fleet.forget(name.clone()).await?;
-    api.fleet.forget(name.clone()).await?;
+    let forgotten = api.scheduler.forget(name.clone()).await?;
+    api.scheduler.forget(name.clone()).await?;
     Ok(TargetOutcome { is_new, forgotten })
 }
 

@@ -9,7 +9,7 @@ use quartermaster_actors::cluster::claim::ClaimSnapshot;
 use quartermaster_actors::cluster::election::{ElectionSnapshot, ElectionState};
 use quartermaster_actors::control::RunState;
 use quartermaster_actors::model::{ClockSkewSummary, Counts, RenewalForecast, TrackerView};
-use quartermaster_actors::scheduler::FleetSnapshot;
+use quartermaster_actors::scheduler::SchedulerSnapshot;
 use quartermaster_common::clock::rfc3339;
 use quartermaster_common::supervise::{ChildSnapshot, ExitCause};
 use quartermaster_common::telemetry::plain_text;
@@ -332,8 +332,8 @@ pub(crate) fn claims_view(claims: ClaimSnapshot) -> ClaimsView {
     ClaimsView { members, held, elsewhere: kept, trouble }
 }
 
-pub(crate) const fn fleet_view(numbers: &FleetSnapshot) -> FleetView {
-    let FleetSnapshot { counts, shared, provisioned, failed, turned_away, sees_restarts } = *numbers;
+pub(crate) const fn fleet_view(numbers: &SchedulerSnapshot) -> FleetView {
+    let SchedulerSnapshot { counts, shared, provisioned, failed, turned_away, sees_restarts } = *numbers;
     FleetView {
         counts,
         shared,

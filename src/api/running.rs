@@ -91,7 +91,7 @@ pub(super) async fn reprovision(
 
     let tracker = &api.tracker;
     if cancel {
-        let changed = if dry_run { false } else { tracker.records.cancel_requests() };
+        let changed = if dry_run { false } else { tracker.store.cancel_requests() };
         let stored = tracker.renewal.store_requests().await;
         let warning = stored.as_ref().err().map(failover_warning);
         return Ok(
@@ -280,9 +280,9 @@ pub(super) async fn progress(
     ProgressRequest { request }: ProgressRequest,
 ) -> Result<ProgressReport, ApiError> {
     let tracker = &api.tracker;
-    tracker.records.wait_until_read().await.map_err(ApiError::not_now)?;
+    tracker.store.wait_until_read().await.map_err(ApiError::not_now)?;
 
-    let progress = tracker.records.is_responsible().then(|| tracker.renewal.progress(request));
+    let progress = tracker.store.is_responsible().then(|| tracker.renewal.progress(request));
     Ok(ProgressReport { instance: api.instance.clone(), progress })
 }
 
@@ -297,7 +297,7 @@ pub(super) async fn reject(
     let rejected = rejected.map_err(|error| ApiError::not_now(error.to_string()))?;
     // If `tracker.reject` has found no duplicate, that is only an error if the fleet actor doesn't know the name
     // either.
-    if !rejected && api.fleet.host(host.clone()).await?.is_none() {
+    if !rejected && api.scheduler.host(host.clone()).await?.is_none() {
         return Err(ApiError::UnknownHost { name });
     }
 
@@ -308,12 +308,12 @@ pub(super) async fn reject(
 /// Retries a server as soon as its duplicate is gone. Only a new attempt clears the failure, and the scheduled one
 /// may be many minutes away.
 async fn clear_duplicate(api: Arc<ApiContext>, host: Identity) {
-    let Ok(Some(view)) = api.fleet.host(host.clone()).await else { return };
+    let Ok(Some(view)) = api.scheduler.host(host.clone()).await else { return };
     let is_duplicate = view.failure.is_some_and(|failure| failure.cause == FailureReason::Duplicate.name());
 
     if is_duplicate && api.tracker.fleet_scan.wait_until_duplicate_is_gone(&host).await {
         // If the fleet's actor doesn't respond, the scheduled attempt still ends the failure.
-        let _ = api.fleet.retry(host).await;
+        let _ = api.scheduler.retry(host).await;
     }
 }
 

@@ -9,7 +9,7 @@ use quartermaster_actors::broker::{LinkSnapshot, LinkState};
 use quartermaster_actors::control::{ControlHandle, RunState};
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::scheduler::{FleetSnapshot, RetriedHosts, SchedulerHandle};
+use quartermaster_actors::scheduler::{RetriedHosts, SchedulerHandle, SchedulerSnapshot};
 use quartermaster_actors::servers::TrackerSettings;
 use quartermaster_common::supervise::{SendRefused, Slot, Supervisor, SupervisorHandle, SupervisorSettings};
 use serde_json::{Value, json};
@@ -31,7 +31,10 @@ pub(crate) fn parts(supervisor: SupervisorHandle) -> ApiContext {
         cluster_mode: "off",
         config: json!({"workers": 2}),
         control,
-        fleet: SchedulerHandle::new(Slot::new("fleet", 1), watch::channel(FleetSnapshot::default()).1),
+        scheduler: SchedulerHandle::new(
+            Slot::new("fleet", 1),
+            watch::channel(SchedulerSnapshot::default()).1,
+        ),
         journal,
         start_discovery: Arc::new(|| Ok(())),
         link: Arc::new(|| {

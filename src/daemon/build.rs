@@ -19,7 +19,7 @@ use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, 
 use quartermaster_actors::model::{LinkEvent, PausedBy};
 use quartermaster_actors::preflight::BindingLookup;
 use quartermaster_actors::rules::Rules;
-use quartermaster_actors::scheduler::{FleetSettings, FleetSnapshot, Scheduler, SchedulerHandle};
+use quartermaster_actors::scheduler::{FleetSettings, Scheduler, SchedulerHandle, SchedulerSnapshot};
 use quartermaster_actors::servers::{FleetConnection, RunningServers, ServerTracker, TrackerSettings};
 use quartermaster_actors::vault::{PkiWatch, VaultEnvironment, VaultHandle, VaultKeeper};
 use quartermaster_common::child::Orphans;
@@ -54,7 +54,7 @@ const MAX_ASKS: usize = 1024;
 pub(super) struct AppParts {
     pub recorder: Recorder,
     pub control: ControlHandle,
-    pub fleet: SchedulerHandle,
+    pub scheduler: SchedulerHandle,
     pub journal: JournalHandle,
     pub tracker: Arc<ServerTracker>,
     pub link: LinkHandle,
@@ -83,7 +83,7 @@ pub struct ActorSlots {
     pub vault: Slot<VaultKeeper>,
     pub link: Slot<BrokerLink>,
     pub helper: Slot<HelperRunner>,
-    pub fleet: Slot<Scheduler>,
+    pub scheduler: Slot<Scheduler>,
     pub discovery: Slot<Discoverer>,
 }
 
@@ -134,9 +134,9 @@ pub(super) fn build(
     let step_providers = step_providers(config, &restored, &mut factory)?;
     let ProviderFactory { orphans, handles: providers, children: provider_runners, .. } = factory;
 
-    let (publish, published) = watch::channel(FleetSnapshot::default());
-    let fleet_slot: Slot<Scheduler> = Slot::new("fleet", MAX_ASKS);
-    let fleet = SchedulerHandle::new(fleet_slot.clone(), published);
+    let (publish, published) = watch::channel(SchedulerSnapshot::default());
+    let scheduler_slot: Slot<Scheduler> = Slot::new("fleet", MAX_ASKS);
+    let scheduler = SchedulerHandle::new(scheduler_slot.clone(), published);
 
     let mut service = ControlService::build(config, network, &link);
     let mut fleet_link_children = Vec::new();
@@ -158,7 +158,7 @@ pub(super) fn build(
     let elect = |until| cluster::election(config, &link, &control, until, recorder.clone());
     let cluster = ClusterActors {
         election: leading_until.map(elect),
-        claims: cluster::claims(config, claims_link, &control, &fleet, recorder.clone()),
+        claims: cluster::claims(config, claims_link, &control, &scheduler, recorder.clone()),
     };
 
     // It watches the PKI of HashiCorp Vault, if that signs the servers' certificates.
@@ -169,7 +169,7 @@ pub(super) fn build(
         identity: config.identity.clone(),
         vault: vault.clone(),
         digest: Arc::clone(&digest),
-        logins: tracker::logins(config),
+        credential_files: tracker::credential_files(config),
         network_credentials: fleet_networks::monitored(config).map(|further| further.credentials()).collect(),
         pki: pki.clone(),
         cluster: cluster.clone(),
@@ -225,7 +225,7 @@ pub(super) fn build(
             .map(|further| (further.name.clone(), running_servers(&further.links)))
             .collect(),
         directory: Arc::new(config.network_directory()),
-        fleet: Arc::new(fleet.clone()),
+        scheduler: Arc::new(scheduler.clone()),
         control: control.clone(),
         journal: journal.clone(),
         recorder: recorder.clone(),
@@ -260,12 +260,13 @@ pub(super) fn build(
         roster: settings::roster(config).restore(restored, &tracker, unix_ms()),
         publish: Arc::new(publish),
     };
-    let scheduler = ChildSpec::new(fleet_slot.clone(), RestartPolicy::standard().at_once(), move |notice| {
-        Scheduler::new(fleet_settings.clone(), notice)
-    });
+    let scheduler =
+        ChildSpec::new(scheduler_slot.clone(), RestartPolicy::standard().at_once(), move |notice| {
+            Scheduler::new(fleet_settings.clone(), notice)
+        });
 
     // Discovered servers go to the fleet or, if instances share the work, through the claims.
-    let seen = cluster.seen_port(&fleet);
+    let seen = cluster.seen_port(&scheduler);
     let discoverer = discoverer(config, discovery_slot.clone(), &link, seen, &control, &recorder, &tracker);
     let further_links = network_links.iter().flat_map(|further| &further.links);
     for link in fleet_links.iter().chain(further_links).chain([&link]) {
@@ -277,7 +278,7 @@ pub(super) fn build(
         vault: vault.slot().clone(),
         link: link.slot().clone(),
         helper: helper_runner.slot().clone(),
-        fleet: fleet_slot,
+        scheduler: scheduler_slot,
         discovery: discovery_slot,
     };
 
@@ -305,7 +306,7 @@ pub(super) fn build(
     Ok(AppParts {
         recorder,
         control,
-        fleet,
+        scheduler,
         journal,
         tracker,
         link,

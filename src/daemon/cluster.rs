@@ -46,7 +46,7 @@ pub(crate) fn claims(
     config: &Config,
     link: &LinkHandle,
     control: &ControlHandle,
-    fleet: &SchedulerHandle,
+    scheduler: &SchedulerHandle,
     recorder: Recorder,
 ) -> Option<ClaimHandle> {
     if config.cluster.mode != ClusterMode::Shared {
@@ -65,7 +65,7 @@ pub(crate) fn claims(
         },
         link: link.clone(),
         run_state: control.subscribe(),
-        fleet: fleet.clone(),
+        scheduler: scheduler.clone(),
         in_flight,
         help: in_flight.div_ceil(TAKEOVER_DIVISOR),
         // How many hosts of other instances are remembered.
@@ -104,10 +104,10 @@ impl ClusterActors {
 
     /// Where discovered hosts are reported: to the fleet or, if work is shared, to the claims, which pass on
     /// those to provision.
-    pub(crate) fn seen_port(&self, fleet: &SchedulerHandle) -> Arc<dyn SeenPort> {
+    pub(crate) fn seen_port(&self, scheduler: &SchedulerHandle) -> Arc<dyn SeenPort> {
         match self.claims.clone() {
             Some(claims) => Arc::new(claims),
-            None => Arc::new(fleet.clone()),
+            None => Arc::new(scheduler.clone()),
         }
     }
 

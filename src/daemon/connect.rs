@@ -83,8 +83,8 @@ pub(crate) fn connect_check(config: &Config) -> Result<(ConnectReport, LoginFind
         let report = log_in(config, &link, control.as_ref(), fleet.first()).await;
 
         tokio::time::sleep(REFUSED_WITHIN).await;
-        let logins = service::logins(config, &link, &fleet, control.as_ref());
-        let findings = logins.problems(quartermaster_common::clock::now().seconds());
+        let connections = service::connections(config, &link, &fleet, control.as_ref());
+        let findings = connections.problems(quartermaster_common::clock::now().seconds());
 
         supervisor.stop(STOP_WITHIN).await;
         let report = report?;
@@ -129,8 +129,8 @@ async fn check_network(network: &NetworkLinks) -> Result<(ConnectReport, LoginFi
 
     tokio::time::sleep(REFUSED_WITHIN).await;
     let links = network.links.iter().map(|link| (network.section, link.clone())).collect();
-    let logins = BrokerConnections { links, announcements: String::new() };
-    Ok((report, logins.problems(quartermaster_common::clock::now().seconds())))
+    let connections = BrokerConnections { links, announcements: String::new() };
+    Ok((report, connections.problems(quartermaster_common::clock::now().seconds())))
 }
 
 /// Asks the external Vault server that signs certificates about its token, role and CA. It needs no broker.

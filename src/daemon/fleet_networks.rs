@@ -10,7 +10,7 @@ use quartermaster_actors::broker::{
 };
 use quartermaster_actors::model::{NetworkName, OwnCredential};
 use quartermaster_actors::vault::{
-    DeclaredNetworks, KnownNetwork, LoginFile, Security, TlsMode, VaultEnvironment, VaultFault,
+    CredentialFile, DeclaredNetworks, KnownNetwork, Security, TlsMode, VaultEnvironment, VaultFault,
     VaultSettings, VaultSeverity, examine_fleet, examine_keys, own_certificate,
 };
 use quartermaster_common::clock;
@@ -172,7 +172,7 @@ impl MonitoredNetwork<'_> {
         NetworkCredentials {
             section: self.name.section(),
             own: self.own.clone(),
-            files: self.vault().login_files(),
+            files: self.vault().credential_files(),
         }
     }
 
@@ -213,12 +213,12 @@ fn last_part(key: &str) -> &str {
 pub(super) struct NetworkCredentials {
     section: String,
     own: NetworkConfig,
-    files: Vec<LoginFile>,
+    files: Vec<CredentialFile>,
 }
 
 impl NetworkCredentials {
     pub(super) fn read(&self) -> impl Iterator<Item = OwnCredential> {
-        self.files.iter().filter_map(LoginFile::read).filter_map(|OwnCredential { key, expires }| {
+        self.files.iter().filter_map(CredentialFile::read).filter_map(|OwnCredential { key, expires }| {
             let name = last_part(&key);
             let is_own = key.starts_with("plugin.security.") && self.own.sets_credential(name);
             is_own.then(|| OwnCredential { key: format!("{}.{name}", self.section), expires })

@@ -191,8 +191,8 @@ impl App {
     }
 
     /// The fleet, for tests.
-    pub const fn fleet(&self) -> &SchedulerHandle {
-        &self.daemon.parts.fleet
+    pub const fn scheduler(&self) -> &SchedulerHandle {
+        &self.daemon.parts.scheduler
     }
 
     /// The supervisor of the actors, for tests.

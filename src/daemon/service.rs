@@ -137,7 +137,7 @@ pub(super) fn log_changes(component: &'static str) -> LinkObserver {
 }
 
 /// All connections of an instance, each once.
-pub(super) fn logins(
+pub(super) fn connections(
     config: &Config,
     provisioning: &LinkHandle,
     fleet: &[LinkHandle],
@@ -166,7 +166,7 @@ pub(super) fn api(config: &Config, parts: &AppParts, supervisor: &SupervisorHand
         cluster_mode: config.cluster.mode.word(),
         config: config.redacted(),
         control: parts.control.clone(),
-        fleet: parts.fleet.clone(),
+        scheduler: parts.scheduler.clone(),
         journal: parts.journal.clone(),
         tracker: Arc::clone(&parts.tracker),
         start_discovery: Arc::new(move || discovery.try_send(StartDiscovery("requested by an operator"))),
@@ -188,19 +188,19 @@ type StatusSource<T> = Arc<dyn Fn() -> T + Send + Sync>;
 
 fn cluster_source(config: &Config, parts: &AppParts) -> StatusSource<ClusterView> {
     let cluster = parts.cluster.clone();
-    let mut logins = logins(config, &parts.link, &parts.fleet_links, Some(&parts.service.link));
+    let mut connections = connections(config, &parts.link, &parts.fleet_links, Some(&parts.service.link));
     for network in &parts.network_links {
-        logins.links.extend(network.links.iter().map(|link| (network.section, link.clone())));
+        connections.links.extend(network.links.iter().map(|link| (network.section, link.clone())));
     }
     let tracker = Arc::clone(&parts.tracker);
     let files = FilesInUse::new(&[&config.yaml_file, &config.choria_file], parts.providers.clone());
     let instance = config.identity.clone();
 
     Arc::new(move || {
-        let of_logins = logins.problems(quartermaster_common::clock::now().seconds());
-        let problems = of_logins.into_iter().map(|(_, problem)| problem).chain(files.problems(&instance));
-        let of_networks =
-            tracker.records.network_health_problems().into_iter().map(HealthProblem::of_network);
+        let of_connections = connections.problems(quartermaster_common::clock::now().seconds());
+        let problems =
+            of_connections.into_iter().map(|(_, problem)| problem).chain(files.problems(&instance));
+        let of_networks = tracker.store.network_health_problems().into_iter().map(HealthProblem::of_network);
         ClusterView { problems: problems.chain(of_networks).collect(), ..cluster.view() }
     })
 }

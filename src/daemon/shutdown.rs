@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use quartermaster_actors::cluster::election::ElectionHandle;
 use quartermaster_actors::model::{HostState, Step};
-use quartermaster_actors::scheduler::{FleetSnapshot, HostQuery, HostView};
+use quartermaster_actors::scheduler::{HostQuery, HostView, SchedulerSnapshot};
 use quartermaster_common::cli::out::{same_file, say};
 use quartermaster_common::exit::Exit;
 use quartermaster_common::notify;
@@ -153,7 +153,7 @@ impl Shutdown<'_> {
     async fn hosts_in_attempt(&self) -> Option<Vec<HostView>> {
         let query =
             HostQuery { state: Some(HostState::Provisioning), most: usize::MAX, ..HostQuery::default() };
-        let page = self.parts.fleet.hosts(query).await.ok()?;
+        let page = self.parts.scheduler.hosts(query).await.ok()?;
         page.next.is_none().then_some(page.hosts)
     }
 
@@ -189,14 +189,14 @@ impl Shutdown<'_> {
     async fn wait_and_log_progress(&self) {
         while tokio::time::timeout(DRAIN_LOG_EVERY, self.wait_until_idle()).await.is_err() {
             let in_flight =
-                self.parts.fleet.snapshot().counts.provisioning + self.parts.tracker.reprovisioned();
+                self.parts.scheduler.snapshot().counts.provisioning + self.parts.tracker.reprovisioned();
             tracing::info!(component = "control", in_flight, "Draining: {in_flight} servers in progress");
         }
     }
 
     /// Waits until no cycle is running, and all servers that were called back have returned.
     async fn wait_until_idle(&self) {
-        let mut snapshots = self.parts.fleet.subscribe();
+        let mut snapshots = self.parts.scheduler.subscribe();
         while snapshots.wait_for(is_idle).await.is_ok() && self.parts.tracker.reprovisioned() > 0 {
             tokio::time::sleep(POLL_EVERY).await;
         }
@@ -227,8 +227,8 @@ impl Shutdown<'_> {
     /// Waits for the cycles in flight: first for all of them, for a limited time, then for those of called
     /// servers, and then only for those between `configure` and `restart`.
     async fn finish(&self) {
-        let AppParts { control, fleet, .. } = self.parts;
-        let mut snapshots = fleet.subscribe();
+        let AppParts { control, scheduler, .. } = self.parts;
+        let mut snapshots = scheduler.subscribe();
         if tokio::time::timeout(FINISH_WITHIN, self.wait_until_idle()).await.is_ok() {
             return;
         }
@@ -236,7 +236,7 @@ impl Shutdown<'_> {
 
         tracing::info!(
             component = "app",
-            in_flight = fleet.snapshot().counts.provisioning,
+            in_flight = scheduler.snapshot().counts.provisioning,
             "stopping provisioning attempts at their next safe point"
         );
         // Before the cycles are told to end, so that no queued host takes the place of a cycle that gives up.
@@ -244,7 +244,7 @@ impl Shutdown<'_> {
 
         loop {
             // Repeated, because the actor that runs the cycles may have been restarted since.
-            if let Err(refused) = fleet.end_attempts() {
+            if let Err(refused) = scheduler.end_attempts() {
                 tracing::debug!(component = "app", "{refused}");
             }
             if tokio::time::timeout(FINISH_WITHIN, snapshots.wait_for(is_idle)).await.is_ok() {
@@ -253,7 +253,7 @@ impl Shutdown<'_> {
 
             tracing::info!(
                 component = "app",
-                in_flight = fleet.snapshot().counts.provisioning,
+                in_flight = scheduler.snapshot().counts.provisioning,
                 "waiting for servers that are configured but not yet restarted; a second signal stops immediately"
             );
         }
@@ -279,6 +279,6 @@ fn may_answer(host: &HostView) -> bool {
     host.in_step_ms.is_some_and(|ms| Duration::from_millis(ms) < ANSWER_WITHIN)
 }
 
-const fn is_idle(fleet: &FleetSnapshot) -> bool {
-    fleet.counts.provisioning == 0
+const fn is_idle(scheduler: &SchedulerSnapshot) -> bool {
+    scheduler.counts.provisioning == 0
 }

@@ -12,7 +12,7 @@ use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::OwnCredential;
 use quartermaster_actors::servers::{AuthorizationChecker, InstancePort, SharedStore};
-use quartermaster_actors::vault::{LoginFile, PkiWatch, VaultEnvironment, VaultError, VaultHandle};
+use quartermaster_actors::vault::{CredentialFile, PkiWatch, VaultEnvironment, VaultError, VaultHandle};
 use quartermaster_common::supervise::{RestartPolicy, SupervisedChild};
 
 use super::cluster::ClusterActors;
@@ -58,7 +58,7 @@ pub(super) struct Instance {
     pub identity: String,
     pub vault: VaultHandle,
     pub digest: Arc<RevisionDigest>,
-    pub logins: Vec<LoginFile>,
+    pub credential_files: Vec<CredentialFile>,
     pub network_credentials: Vec<NetworkCredentials>,
     pub pki: PkiWatch,
     pub cluster: ClusterActors,
@@ -74,11 +74,11 @@ impl InstancePort for Instance {
         Box::pin(self.vault.signer_expires())
     }
 
-    fn logins(&self) -> Vec<OwnCredential> {
+    fn own_credentials(&self) -> Vec<OwnCredential> {
         let of_networks = self.network_credentials.iter().flat_map(NetworkCredentials::read);
-        self.logins
+        self.credential_files
             .iter()
-            .filter_map(LoginFile::read)
+            .filter_map(CredentialFile::read)
             .chain(of_networks)
             .chain(self.pki.credentials())
             .collect()
@@ -112,12 +112,12 @@ impl InstancePort for Instance {
 }
 
 /// The files with the tokens and certificates of all logins.
-pub(super) fn logins(config: &Config) -> Vec<LoginFile> {
-    let mut files = settings::vault(config).login_files();
+pub(super) fn credential_files(config: &Config) -> Vec<CredentialFile> {
+    let mut files = settings::vault(config).credential_files();
     let fleet = config.fleet.as_ref().and_then(|fleet| fleet.token_file.clone());
-    files.extend(fleet.map(|path| LoginFile::token("fleet.token_file", path)));
+    files.extend(fleet.map(|path| CredentialFile::token("fleet.token_file", path)));
     if config.control.has_login() {
-        files.extend(settings::control_vault(config).login_files());
+        files.extend(settings::control_vault(config).credential_files());
     }
     files
 }

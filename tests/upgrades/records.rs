@@ -104,7 +104,7 @@ fn networks_of_servers_are_kept() {
         network: name.to_owned().try_into().unwrap(),
         servers,
     };
-    assert_eq!(tracker.records.network_health_problems(), [removed("customer", 1), removed("east", 2)]);
+    assert_eq!(tracker.store.network_health_problems(), [removed("customer", 1), removed("east", 2)]);
 
     let record = |name| journal.values::<Value>(&format!("credential.{name}")).remove(0).1;
     assert_eq!(record("east2")["change"]["is_suspended"], true);

@@ -47,14 +47,14 @@ impl CanaryRollout {
     /// How many unconfirmed servers each revision with waiting attempts may have. Empty while this instance's copy of
     /// the bucket is not current, because it might miss a pause.
     fn shared_clearances(&self) -> BTreeMap<String, Clearance> {
-        let is_current = self.records.lock().is_current();
+        let is_current = self.store.lock().is_current();
         // Besides returning the clearances, this restarts the waiting attempts whose configuration may be outdated.
         if is_current { self.refresh_outdated_requests() } else { BTreeMap::new() }
     }
 
     /// Grants the slots that are left from earlier blocks.
     fn grant_spare_slots(&self, clearances: &mut BTreeMap<String, Clearance>) {
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
 
         while let Some(slot) = state.governor.next_spare() {
             // `ahead` is the most slots that can have been in use when this one was taken.
@@ -67,17 +67,17 @@ impl CanaryRollout {
     }
 
     async fn free_slots(&self, shared: &SharedStore) -> Result<(), GovernorError> {
-        let slots = self.records.lock().governor.to_free.clone();
+        let slots = self.store.lock().governor.to_free.clone();
         shared.free_slots(&slots).await?;
 
-        self.records.lock_mut().governor.to_free.drain(..slots.len());
+        self.store.lock_mut().governor.to_free.drain(..slots.len());
         Ok(())
     }
 
     /// Whether to read the governor's usage in this round: for a new block, after an error, or to find orphaned
     /// slots.
     fn needs_count(&self, clearances: &BTreeMap<String, Clearance>) -> bool {
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
         let held = state.records.slots().len();
         // This makes a count due once no record holds a slot any more, to find orphans: slots that no record names.
         state.governor.was_busy |= held > 0;
@@ -92,7 +92,7 @@ impl CanaryRollout {
     async fn count_governor(&self, shared: &SharedStore) -> Result<GovernorUsage, GovernorError> {
         let usage = shared.usage().await?;
 
-        let TrackerState { records, bucket, governor, .. } = &mut *self.records.lock_mut();
+        let TrackerState { records, bucket, governor, .. } = &mut *self.store.lock_mut();
         governor.note_count(&usage, records, bucket.is_read());
         Ok(usage)
     }
@@ -101,7 +101,7 @@ impl CanaryRollout {
     async fn grant_block(&self, shared: &SharedStore, usage: GovernorUsage) -> Result<(), GovernorError> {
         // A slot may be free in the governor while a record here still names it. It counts as used until this instance
         // also knows what became of its server.
-        let used = self.records.lock().records.slots().len().max(usage.messages);
+        let used = self.store.lock().records.slots().len().max(usage.messages);
         let mut clearances = self.shared_clearances();
         self.grant_spare_slots(&mut clearances);
 
@@ -112,7 +112,7 @@ impl CanaryRollout {
         };
         let room = limit.saturating_sub(used);
         // One slot for each request, plus spare ones. The spare slots of the previous block are released.
-        let size = self.records.lock_mut().governor.begin_block(requests.len(), room);
+        let size = self.store.lock_mut().governor.begin_block(requests.len(), room);
 
         // The slots are taken concurrently, and would get the numbers after `last_seq` if no other instance took any.
         // Close to the limit, each call names the number that it expects to follow, so that it fails instead of taking
@@ -143,7 +143,7 @@ impl CanaryRollout {
     fn take_cleared(&self, clearances: &mut BTreeMap<String, Clearance>, used: usize) -> Vec<ClearedRequest> {
         let mut requests = Vec::new();
         while requests.len() < BLOCK {
-            let next = self.records.lock_mut().next_request(clearances, used + requests.len());
+            let next = self.store.lock_mut().next_request(clearances, used + requests.len());
             let Some(cleared) = next else { break };
             requests.push(cleared);
         }
@@ -152,7 +152,7 @@ impl CanaryRollout {
 
     /// Gives each request the slot that was taken for it, and keeps the other slots as spare ones.
     fn distribute(&self, requests: Vec<ClearedRequest>, mut slots: impl Iterator<Item = Option<TakenSlot>>) {
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
         let mut refused = Vec::new();
 
         for cleared in requests {

@@ -66,7 +66,7 @@ const MAX_REASON: usize = 1000;
 /// Grants the slots of the canary rollout, and pauses provisioning if too many new machines don't come back.
 pub struct CanaryRollout {
     pub(crate) settings: Arc<TrackerSettings>,
-    pub(crate) records: Arc<ServerStore>,
+    pub(crate) store: Arc<ServerStore>,
 }
 
 impl CanaryRollout {
@@ -78,7 +78,7 @@ impl CanaryRollout {
     pub(crate) async fn take_slot(&self, host: &Identity, planned: PlannedChange) -> bool {
         // `note_arrival` returns whether we have reprovisioned the server. Such a server is out of service, so a pause
         // doesn't end its wait, and only the loss of leadership does.
-        let is_reprovisioned = self.records.note_arrival(host);
+        let is_reprovisioned = self.store.note_arrival(host);
         let began = Instant::now();
         let grant = self.request_slot(host, planned);
 
@@ -92,11 +92,11 @@ impl CanaryRollout {
 
     /// Queues a request, or grants it at once if the server needs no new slot.
     fn request_slot(&self, host: &Identity, planned: PlannedChange) -> oneshot::Receiver<()> {
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
         // `serves_as` is the name that the new configuration gives the server. If the server was reprovisioned under
         // that name, its record is there, and has to move to the name that it has in provisioning mode.
         if let Some(running) = &planned.serves_as {
-            self.records.move_record(state, running, host);
+            self.store.move_record(state, running, host);
         }
         // A rollback resends an old configuration, so it doesn't show that the rules or the helper work.
         if planned.rollback.is_none() {
@@ -137,7 +137,7 @@ impl CanaryRollout {
 
         // The canary limits of other instances depend on this record. If the limit is disabled, one try is enough.
         loop {
-            let is_written = self.records.write_record(host).await.is_ok();
+            let is_written = self.store.write_record(host).await.is_ok();
             if is_written || !self.settings.canary.is_enabled() {
                 break;
             }
@@ -194,7 +194,7 @@ impl CanaryRollout {
         let is_renewal = known.is_some_and(ServerRecord::is_in_renewal);
         // Servers whose return can't be predicted are reprovisioned one at a time, until one has returned.
         let is_unpredictable =
-            known.is_some_and(|known| state.subject(&host, known, self.records.now_ms()).is_unpredictable());
+            known.is_some_and(|known| state.subject(&host, known, self.store.now_ms()).is_unpredictable());
 
         // A rescued server was locked out, and its rescue script has returned it to provisioning mode. Causes other
         // than expiry were reported when they were recorded as failures.
@@ -218,7 +218,7 @@ impl CanaryRollout {
             needs_check: is_renewal && can_be_checked && planned.rollback.is_none() && !planned.is_handover,
             // In a handover, `--force` takes the server out of our reach, so it is not expected back.
             is_foreseen: planned.is_handover,
-            started: reprovision.map_or_else(|| self.records.now_ms(), |reprovision| reprovision.started),
+            started: reprovision.map_or_else(|| self.store.now_ms(), |reprovision| reprovision.started),
             by: self.settings.identity.clone(),
             is_renewal,
             is_probe,
@@ -250,12 +250,12 @@ impl CanaryRollout {
         if is_renewal && is_unpredictable {
             state.set_unpredictable_returned(true);
         }
-        self.records.apply(state, &host, RecordEvent::Configuring(change, Box::new(planned), slot));
+        self.store.apply(state, &host, RecordEvent::Configuring(change, Box::new(planned), slot));
     }
 
     /// Queues a governor slot for release, because no record is going to hold it.
     fn release_unused_slot(&self, state: &mut TrackerState, slot: Option<CanarySlot>) {
-        if self.records.is_shared()
+        if self.store.is_shared()
             && let Some(slot) = slot
         {
             state.governor.to_free.push(slot.number);
@@ -265,10 +265,10 @@ impl CanaryRollout {
     /// Whether a server with this record should be running, and not in provisioning mode. `sees_servers` says that this
     /// instance can ping running servers, so that `Serving` is reliable.
     fn was_in_service(&self, record: &ServerRecord) -> bool {
-        if record.credential.has_expired(self.records.now()) {
+        if record.credential.has_expired(self.store.now()) {
             return false;
         }
-        if self.records.sees_servers() {
+        if self.store.sees_servers() {
             return record.phase() == RecordPhase::Serving;
         }
 
@@ -290,7 +290,7 @@ impl CanaryRollout {
 
         loop {
             // Brings the canary limits and slow start up to date with the results so far.
-            self.records.lock_mut().advance(self.records.now_ms());
+            self.store.lock_mut().advance(self.store.now_ms());
             self.republish_own_pause();
             self.update_automatic_pause();
 
@@ -303,7 +303,7 @@ impl CanaryRollout {
             if error.is_some() {
                 sleep(POLL_IDLE).await;
             }
-            self.records.note_error(SharedPart::Governor, error);
+            self.store.note_error(SharedPart::Governor, error);
 
             self.wait_for_next_round(shared.is_some()).await;
         }
@@ -311,7 +311,7 @@ impl CanaryRollout {
 
     /// Waits for a change or the poll interval, and then a little longer if changes should be batched.
     async fn wait_for_next_round(&self, has_governor: bool) {
-        let is_busy = !self.records.lock().queue.is_empty();
+        let is_busy = !self.store.lock().queue.is_empty();
         let poll = if is_busy {
             POLL_BUSY
         } else if has_governor || self.settings.control.state().paused.is_some() {
@@ -320,7 +320,7 @@ impl CanaryRollout {
         } else {
             POLL_ALONE
         };
-        let _ = timeout(poll, self.records.slots_changed()).await;
+        let _ = timeout(poll, self.store.slots_changed()).await;
 
         // If the limit is disabled, no attempt waits for this loop, so many changes can be evaluated together.
         if !self.settings.canary.is_enabled() {
@@ -328,8 +328,8 @@ impl CanaryRollout {
         }
 
         // Each round visits all unconfirmed servers. If there are many, let changes accumulate first.
-        let used = self.records.lock().records.slots().len();
-        let is_watching = self.records.lock().queue.is_empty();
+        let used = self.store.lock().records.slots().len();
+        let is_watching = self.store.lock().queue.is_empty();
         if used >= MANY_SLOTS || is_watching {
             sleep(ROUND_WITH_MANY).await;
         }
@@ -337,28 +337,28 @@ impl CanaryRollout {
 
     /// Why the provisioning of new machines is paused automatically, if it is.
     fn pause_reason(&self) -> Option<String> {
-        let digest = self.records.digest();
+        let digest = self.store.digest();
         let canary = &self.settings.canary;
         if !canary.is_enabled() {
             return None;
         }
 
-        let state = self.records.lock();
+        let state = self.store.lock();
         // An automatic pause that an earlier release has stored.
         if let Some(reason) = state.inherited_pause() {
             return Some(reason.to_owned());
         }
 
-        let CanaryPause { canary_limit, pause_cause } = state.canary_pause(&digest, self.records.now_ms())?;
+        let CanaryPause { canary_limit, pause_cause } = state.canary_pause(&digest, self.store.now_ms())?;
         Some(format!("{pause_cause}. {}", canary_limit.advice(canary)))
     }
 
     /// Whether [`Self::resume`] would clear anything: an automatic pause, stopped renewal, a failed renewal, or a
     /// configuration that is withheld after locking its server out twice.
     pub fn needs_resume(&self) -> bool {
-        let digest = self.records.digest();
-        let state = self.records.lock();
-        let now = self.records.now_ms();
+        let digest = self.store.digest();
+        let state = self.store.lock();
+        let now = self.store.now_ms();
         // `false`: as if not paused. `holds` are the reasons why renewal is stopped or backing off.
         let pace = state.fleet_state(&digest, false, now).pace;
 
@@ -373,29 +373,29 @@ impl CanaryRollout {
     /// operator's pause of the whole cluster.
     pub(crate) async fn resume(&self, ends_pause: bool) -> Result<(), SharedStoreError> {
         // `order_pause(None)` lifts the cluster's pause in memory. It returns false on a single instance.
-        let is_ordered = if ends_pause { self.records.order_pause(None) } else { false };
+        let is_ordered = if ends_pause { self.store.order_pause(None) } else { false };
 
         let needs_resume = self.needs_resume();
         if needs_resume {
-            self.records.lock_mut().clear_failures(self.records.now_ms());
+            self.store.lock_mut().clear_failures(self.store.now_ms());
             // This is where earlier releases stored the inherited pause.
             self.settings.journal.delete(LEGACY_PAUSE_KEY);
         }
 
         self.update_automatic_pause();
-        if is_ordered || needs_resume { self.records.store_orders().await } else { Ok(()) }
+        if is_ordered || needs_resume { self.store.store_orders().await } else { Ok(()) }
     }
 
     /// Notes that an operator has paused this instance, so that the others can tell what the next `resume` means.
     pub fn note_pause(&self) {
-        self.records.lock_mut().change_orders(|orders| orders.note_pause(self.records.now_ms()));
+        self.store.lock_mut().change_orders(|orders| orders.note_pause(self.store.now_ms()));
     }
 
     /// Records this instance's pause in the shared orders again, if it started paused or another instance's `resume`
     /// has cleared the entry.
     fn republish_own_pause(&self) {
         let is_paused = self.settings.control.state().paused.is_some_and(|pause| !pause.automatic);
-        if is_paused && self.records.is_shared() && !self.records.lock().orders().has_pause() {
+        if is_paused && self.store.is_shared() && !self.store.lock().orders().has_pause() {
             self.note_pause();
         }
     }
@@ -417,8 +417,7 @@ impl CanaryRollout {
         let is_paused = control.state().paused.is_some_and(|pause| !pause.automatic);
         // Some instance was paused by an operator. That stays true if another instance has already ended the pause for
         // this same command, so that one `resume` doesn't also clear failures.
-        let is_any_paused =
-            self.records.is_shared() && self.records.lock().orders().is_pause_ended_by(command);
+        let is_any_paused = self.store.is_shared() && self.store.lock().orders().is_pause_ended_by(command);
 
         if !(is_paused || (is_for_all && is_any_paused)) {
             let has_anything_to_clear = self.needs_resume();
@@ -432,14 +431,12 @@ impl CanaryRollout {
 
         // No await may come between these two changes, so that other instances get them together.
         if is_for_all {
-            self.records.order_pause(None);
+            self.store.order_pause(None);
         }
-        self.records
-            .lock_mut()
-            .change_orders(|orders| orders.note_end_of_pause(command, self.records.now_ms()));
+        self.store.lock_mut().change_orders(|orders| orders.note_end_of_pause(command, self.store.now_ms()));
 
         self.update_automatic_pause();
-        let stored = if is_for_all { self.records.store_orders().await } else { Ok(()) };
+        let stored = if is_for_all { self.store.store_orders().await } else { Ok(()) };
         (is_paused, stored)
     }
 
@@ -451,7 +448,7 @@ impl CanaryRollout {
         match (reason, control.state().paused) {
             (Some(reason), None) => {
                 self.settings.recorder.paused_automatically(&reason);
-                control.pause_automatically(Some(reason), self.records.now().0);
+                control.pause_automatically(Some(reason), self.store.now().0);
             }
             (Some(reason), Some(pause)) if pause.automatic && pause.why != reason => {
                 control.pause_automatically(Some(reason), pause.since);
@@ -466,12 +463,12 @@ impl CanaryRollout {
 
     /// Grants slots on a single instance, where only its own records count against the limit.
     fn grant_own_slots(&self) {
-        let held = self.records.lock().records.slots().len();
+        let held = self.store.lock().records.slots().len();
         let mut clearances = self.refresh_outdated_requests();
 
         // Each grant takes one more slot. The numbers of slots only matter in a governor.
         for (used, number) in (held..).zip(1..) {
-            let state = &mut *self.records.lock_mut();
+            let state = &mut *self.store.lock_mut();
             let Some(cleared) = state.next_request(&mut clearances, used) else { return };
             self.grant_slot(state, cleared, number);
         }
@@ -490,12 +487,12 @@ impl CanaryRollout {
     ///
     /// A request that has waited during a pause is outdated, because its configuration may be the cause.
     fn refresh_outdated_requests(&self) -> BTreeMap<String, Clearance> {
-        if self.records.lock().queue.is_empty() {
+        if self.store.lock().queue.is_empty() {
             return BTreeMap::new();
         }
 
-        let digest = self.records.digest();
+        let digest = self.store.digest();
         let is_draining = self.settings.control.state().draining;
-        self.records.lock_mut().refresh_outdated_requests(&digest, is_draining, self.records.now_ms())
+        self.store.lock_mut().refresh_outdated_requests(&digest, is_draining, self.store.now_ms())
     }
 }

@@ -66,7 +66,7 @@ impl CanaryRollout {
         let snapshots = record.snapshot.as_ref().zip(planned.snapshot.as_ref());
         let is_repetition = !snapshots.is_some_and(|(old, new)| differs(old, new));
 
-        let state = self.records.lock();
+        let state = self.store.lock();
         if is_repetition && self.withholds_reply(&state, &record) {
             return Err(ReplyWithheld);
         }
@@ -85,18 +85,18 @@ impl CanaryRollout {
     /// recorded and reported only once, however many attempts to provision follow.
     fn note_rescue(&self, host: &Identity) -> Option<(RescueCause, ServerRecord)> {
         // Without a fleet connection, we can't know that the server was out of service.
-        if !self.records.sees_servers() {
+        if !self.store.sees_servers() {
             return None;
         }
 
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
         let record = state.records.get(host)?;
-        let cause = record.rescue_cause(state.fleet_scan.silent.contains(host), self.records.now_ms())?;
+        let cause = record.rescue_cause(state.fleet_scan.silent.contains(host), self.store.now_ms())?;
 
         if cause == RescueCause::Configuration && record.failure_kind != Some(RecordFailureKind::Rescued) {
             self.report_rescue(host, cause);
             let failure = RecordFailure { kind: RecordFailureKind::Rescued, text: cause.note().to_owned() };
-            self.records.apply(state, host, RecordEvent::Lost(failure));
+            self.store.apply(state, host, RecordEvent::Lost(failure));
         }
         Some((cause, state.records.get(host)?.clone()))
     }
@@ -116,7 +116,7 @@ impl CanaryRollout {
         // An operator has run `resume` since the configuration was sent.
         let is_resumed = record.change.as_ref().is_some_and(|change| change.started < state.orders().resumed);
         // `record.since` is the start of the record's phase, which after a rescue is `Lost`.
-        let is_recent = self.records.now_ms().since(record.since) < WITHHELD_FOR;
+        let is_recent = self.store.now_ms().since(record.since) < WITHHELD_FOR;
 
         self.settings.canary.is_enabled() && has_failed_twice && is_recent && !is_resumed
     }

@@ -111,10 +111,10 @@ pub(crate) struct ShutdownLimit {
 
 impl ShutdownLimit {
     /// Counts the shutdowns in the journal. Those of names with a record were of retired servers or of duplicates.
-    pub(crate) fn restored(settings: &TrackerSettings, records: &ServerStore) -> Self {
-        let recent = settings.journal.shutdowns_since(records.now_ms().0.saturating_sub(RECENT_MS));
+    pub(crate) fn restored(settings: &TrackerSettings, store: &ServerStore) -> Self {
+        let recent = settings.journal.shutdowns_since(store.now_ms().0.saturating_sub(RECENT_MS));
         let of_new_machines =
-            recent.into_iter().filter(|shutdown| records.lock().records.get(&shutdown.name).is_none());
+            recent.into_iter().filter(|shutdown| store.lock().records.get(&shutdown.name).is_none());
         let at = of_new_machines.map(|shutdown| (shutdown.name, shutdown.at_ms)).collect();
         Self { granted: GrantedShutdowns { at }, ..Self::default() }
     }
@@ -170,11 +170,11 @@ impl ServerTracker {
     ///
     /// Without the fleet connection there is no limit, like there is no canary rollout.
     pub(crate) async fn grant_shutdown(&self, host: &Identity) -> Result<(), ShutdownRefusal> {
-        if !self.records.sees_servers() {
+        if !self.store.sees_servers() {
             return Ok(());
         }
 
-        let (limit, now_ms) = (self.settings.canary.initial_limit, self.records.now_ms().0);
+        let (limit, now_ms) = (self.settings.canary.initial_limit, self.store.now_ms().0);
         let mut in_cluster = None;
         let stored = self
             .update_shared_shutdowns(|shared| {
@@ -225,7 +225,7 @@ impl ServerTracker {
 
     /// Returns whether any shutdown was withheld, and whether the other instances can know that it is allowed.
     pub(crate) async fn allow_withheld_shutdowns(&self) -> (bool, Result<(), BucketError>) {
-        let now_ms = self.records.now_ms().0;
+        let now_ms = self.store.now_ms().0;
         let hosts = self.shutdown_limit.lock().allow_withheld(now_ms);
         if hosts.is_empty() {
             return (false, Ok(()));

@@ -300,12 +300,12 @@ async fn perform(
             }
         }
         HelperKind::Rules(rules) => {
-            // `verdicts` says for each rule that was tried whether it matched, and why.
-            let RulesDecision { verdicts, reply } = match input {
+            // `tried_rules` says for each rule that was tried whether it matched, and why.
+            let RulesDecision { tried_rules, reply } = match input {
                 RunInput::Json(json) => rules.decide(&json).await,
                 RunInput::Plain(input) => rules.decide_on(&input).await,
             };
-            let matched = verdicts.iter().filter(|verdict| verdict.matches).map(ToString::to_string);
+            let matched = tried_rules.iter().filter(|rule| rule.matches).map(ToString::to_string);
             Ok((reply?.reply, matched.collect()))
         }
     }

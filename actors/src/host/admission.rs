@@ -46,16 +46,16 @@ impl Attempt {
 
     /// Whether the machine's host key is of any use. It protects the name, and some rollbacks need it.
     pub(super) fn uses_attestation(&self) -> bool {
-        let records = &self.context.tracker.records;
-        self.needs_attestation() || records.admissions().is_some() || records.is_rollback_enabled()
+        let store = &self.context.tracker.store;
+        self.needs_attestation() || store.admissions().is_some() || store.is_rollback_enabled()
     }
 
     /// Whether it is worth waiting for an attestation although the facts have none yet.
     fn expects_attestation(&self) -> bool {
         let has_attested_before =
-            || self.context.tracker.records.snapshots().verified_key(&self.identity).is_some();
+            || self.context.tracker.store.snapshots().verified_key(&self.identity).is_some();
         self.needs_attestation()
-            || self.context.tracker.records.is_bound(&self.identity)
+            || self.context.tracker.store.is_bound(&self.identity)
             || (self.is_in_renewal() && has_attested_before())
     }
 
@@ -77,7 +77,7 @@ impl Attempt {
         tracker.forecaster.look_for_renamed(&self.identity, &self.server.host_keys);
 
         let mut labels = Labels::new();
-        if let Some(admissions) = tracker.records.admissions() {
+        if let Some(admissions) = tracker.store.admissions() {
             self.update_protection(&applicant, &self.identity).await?;
             self.choose_key(&mut applicant, &self.identity).await?;
             // If the name belongs to an ephemeral machine that has long been silent, the applicant may take it. So that
@@ -108,7 +108,7 @@ impl Attempt {
             let is_bound_key = applicant.key.as_ref().ok() == admissions.binding(&self.identity).key.as_ref();
             if is_bound_key {
                 // `change` takes the write lock of the tracker state.
-                tracker.fleet_scan.ephemeral_seen(&mut tracker.records.lock_mut(), &self.identity);
+                tracker.fleet_scan.ephemeral_seen(&mut tracker.store.lock_mut(), &self.identity);
             }
             // If a machine under this name came back unconfigured after a restart, that only counts now that
             // it has shown its right to the name.
@@ -127,7 +127,7 @@ impl Attempt {
 
     /// Protects this name now if its server has just been confirmed, or was confirmed by an earlier release.
     async fn update_protection(&self, applicant: &Applicant, name: &Identity) -> Result<(), AttemptStop> {
-        let protected = self.unless_stopped(self.context.tracker.records.protect_name(name)).await?;
+        let protected = self.unless_stopped(self.context.tracker.store.protect_name(name)).await?;
         protected.map_err(|error| not_admitted(applicant, error.into()))
     }
 
@@ -139,11 +139,9 @@ impl Attempt {
 
         // A server that has not replied to its reprovision request may never have received it.
         let tracker = &self.context.tracker;
-        let running = tracker.records.lock().records.running_name(&self.identity);
-        let is_unanswered = tracker
-            .records
-            .admissions()
-            .is_some_and(|admissions| admissions.has_unanswered_request(&running));
+        let running = tracker.store.lock().records.running_name(&self.identity);
+        let is_unanswered =
+            tracker.store.admissions().is_some_and(|admissions| admissions.has_unanswered_request(&running));
         if is_unanswered
             && self.unless_stopped(tracker.fleet_scan.original_still_runs(&self.identity)).await?
         {
@@ -154,12 +152,12 @@ impl Attempt {
 
     /// Whether a machine whose facts can't be read may have its name.
     pub(super) async fn is_admitted_without_facts(&self) -> Result<bool, AttemptStop> {
-        let Some(admissions) = self.context.tracker.records.admissions() else { return Ok(true) };
+        let Some(admissions) = self.context.tracker.store.admissions() else { return Ok(true) };
         if !admissions.settings.is_implicit {
             return Ok(false);
         }
 
-        let running = self.context.tracker.records.lock().records.running_name(&self.identity);
+        let running = self.context.tracker.store.lock().records.running_name(&self.identity);
         let key = match admissions.binding(&running).key {
             Some(bound) => self.unless_stopped(self.attests_alone(&bound)).await?.then_some(bound),
             None => None,
@@ -175,9 +173,9 @@ impl Attempt {
 
     /// Whether the server's record says that we have reprovisioned it, so that a machine is expected under its name.
     fn is_expected_back(&self) -> bool {
-        let records = &self.context.tracker.records;
-        records.is_out_after_reprovision(&self.identity)
-            || (!records.has_admission_section() && records.is_in_renewal_as(&self.identity))
+        let store = &self.context.tracker.store;
+        store.is_out_after_reprovision(&self.identity)
+            || (!store.has_admission_section() && store.is_in_renewal_as(&self.identity))
     }
 
     /// Chooses the host key by which admission judges the machine.
@@ -186,7 +184,7 @@ impl Attempt {
     /// bound to `name`, the key of a removed machine, or a key that had the name before. So adding a key neither costs
     /// a machine its name nor hides its removal.
     async fn choose_key(&self, applicant: &mut Applicant, name: &Identity) -> Result<(), AttemptStop> {
-        let Some(admissions) = self.context.tracker.records.admissions() else { return Ok(()) };
+        let Some(admissions) = self.context.tracker.store.admissions() else { return Ok(()) };
 
         let chosen = self.unless_stopped(admissions.deciding_key(name, &self.server.host_keys)).await?;
         if let Some(key) = chosen.map_err(|error| not_admitted(applicant, error.into()))? {
@@ -198,7 +196,7 @@ impl Attempt {
     /// Chooses the host key again for `alias`, the name that the helper gives the server, which may be bound to any
     /// of its keys. Does nothing if the server's original name is bound.
     async fn choose_key_for_alias(&mut self, alias: &Identity) -> Result<(), AttemptStop> {
-        let Some(admissions) = self.context.tracker.records.admissions() else { return Ok(()) };
+        let Some(admissions) = self.context.tracker.store.admissions() else { return Ok(()) };
         let Some(mut applicant) = self.server.applicant.clone() else { return Ok(()) };
         if *alias == self.identity || admissions.binding(&self.identity).key.is_some() {
             return Ok(());
@@ -218,7 +216,7 @@ impl Attempt {
         let fresh = self.fresh_key();
         let is_expected = self.expects_attestation();
 
-        let admissions = self.context.tracker.records.admissions();
+        let admissions = self.context.tracker.store.admissions();
         let timeout =
             admissions.map_or(ATTESTATION_WITHIN, |admissions| admissions.settings.attestation_within);
         let deadline = Instant::now() + timeout;
@@ -278,7 +276,7 @@ impl Attempt {
         }
 
         let (Some(admissions), Some(applicant)) =
-            (self.context.tracker.records.admissions(), &self.server.applicant)
+            (self.context.tracker.store.admissions(), &self.server.applicant)
         else {
             return Ok(());
         };
@@ -303,7 +301,7 @@ impl Attempt {
     /// Ends the attempt if the machine has lost its name since it was admitted, in this attempt or an earlier one.
     /// The name is then *vacant*, and the next attempt starts over.
     pub(super) async fn check_name_is_kept(&self) -> Result<(), AttemptStop> {
-        let Some(admissions) = self.context.tracker.records.admissions() else { return Ok(()) };
+        let Some(admissions) = self.context.tracker.store.admissions() else { return Ok(()) };
 
         // An attempt that resumes an earlier one has skipped admission, so it has no applicant. Another instance may
         // have changed the binding since, so it is read again. If that fails, the attempt ends too.

@@ -150,7 +150,7 @@ impl Attempt {
         // From now on, an earlier attempt that is still running can't write to the ledger.
         steps.give_to(number);
         // If its configuration has renamed the server, it returns under the new name, and its record moves there.
-        context.tracker.records.note_arrival(&identity);
+        context.tracker.store.note_arrival(&identity);
 
         Self {
             steps: StepState::new(steps),
@@ -311,7 +311,7 @@ impl Attempt {
     /// Whether we have reprovisioned the server, which is therefore out of service. A pause then doesn't stop the
     /// attempt.
     pub(super) fn is_in_renewal(&self) -> bool {
-        self.context.tracker.records.renewal_status(&self.identity).is_some()
+        self.context.tracker.store.renewal_status(&self.identity).is_some()
     }
 
     pub(super) fn is_committed(&self) -> bool {

@@ -39,7 +39,7 @@ impl Attempt {
         // If the helper was replaced in the meantime, either version may have responded, so the revision names both.
         // The canary rollout drops a waiting request whose revision doesn't begin with the current digest, and the
         // next attempt then asks the new helper.
-        let current_digest = tracker.records.digest();
+        let current_digest = tracker.store.digest();
         if current_digest != revision && !current_digest.is_empty() {
             revision = format!("{revision}+{current_digest}");
         }
@@ -83,12 +83,12 @@ impl Attempt {
     ///
     /// Slow start ignores such a change, and no authorization check follows it.
     fn is_handover(&self, reply: &HelperReply) -> bool {
-        let records = &self.context.tracker.records;
-        records.renewal_status(&self.identity).is_some_and(|renewal| renewal.is_forced)
+        let store = &self.context.tracker.store;
+        store.renewal_status(&self.identity).is_some_and(|renewal| renewal.is_forced)
             && self
                 .context
                 .settings
-                .require_usable_and_renewable(reply, self.recipient(), records.now().0)
+                .require_usable_and_renewable(reply, self.recipient(), store.now().0)
                 .is_err()
     }
 

@@ -43,7 +43,7 @@ impl Attempt {
     /// The server's renewal. If `reply` renames the server, it may also have been reprovisioned under that name.
     pub(super) fn renewals(&self, reply: &HelperReply) -> Vec<RenewalStatus> {
         let serves_as = reply.serves_as();
-        self.context.tracker.records.renewal_statuses(std::iter::once(&self.identity).chain(&serves_as))
+        self.context.tracker.store.renewal_statuses(std::iter::once(&self.identity).chain(&serves_as))
     }
 
     /// How the configuration would take a server that we have reprovisioned out of our reach, without `--force`.
@@ -58,7 +58,7 @@ impl Attempt {
         let network = self.context.settings.replies.network.placement_of(reply).network?;
 
         let is_blocked = HelperWish::of(reply) == Ok(HelperWish::Configure)
-            && self.context.tracker.records.network_problem(&network).is_some()
+            && self.context.tracker.store.network_problem(&network).is_some()
             && self.unforced_departure(reply).is_none();
         is_blocked.then_some(network)
     }
@@ -88,11 +88,11 @@ impl Attempt {
 
     /// Keeps the server in provisioning mode while we can't reach the network to which the configuration sends it.
     pub(super) async fn defer_if_unreachable(&self, reply: &HelperReply) -> Result<(), AttemptStop> {
-        let records = &self.context.tracker.records;
+        let store = &self.context.tracker.store;
         // `placement_of` finds the network by the configuration's brokers. `refusal_of` says why it is unreachable.
-        if records.has_several_networks()
+        if store.has_several_networks()
             && let Some(network) = self.context.settings.replies.network.placement_of(reply).network
-            && let Some(message) = records.refusal_of(&network).await
+            && let Some(message) = store.refusal_of(&network).await
         {
             return Err(AttemptOutcome::Deferred { message }.into());
         }
@@ -121,12 +121,12 @@ impl Attempt {
     /// the request.
     fn waits_after_emergency_renewal(&self, renewal: &RenewalStatus) -> bool {
         let tracker = &self.context.tracker;
-        let network = tracker.records.network_of(&self.identity);
+        let network = tracker.store.network_of(&self.identity);
         // Our client identity in the server's network, which its policy has to allow.
-        let caller = self.context.settings.replies.network.named(network.as_ref()).login();
+        let caller = self.context.settings.replies.network.named(network.as_ref()).client_identity();
         let was_refusal_expected = || {
             tracker
-                .records
+                .store
                 .snapshots()
                 .last_policy(&self.identity)
                 .is_some_and(|policy| policy.allows(&caller) == Some(false))

@@ -39,7 +39,7 @@ impl Attempt {
     /// Waits until the server may get this change, and fails if renewal refuses it.
     ///
     /// Renewal only refuses in an emergency renewal that no operator has forced. `revision` identifies the rules or
-    /// helper and our settings. A refusal is reported as an unusable configuration (`UnfitReply`).
+    /// helper and our settings. A refusal is reported as an unusable configuration.
     pub(super) async fn admit_change(&self, diff: &ReplyDiff, revision: &str) -> Result<(), AttemptStop> {
         let renewal = &self.context.tracker.renewal;
         let deadline = Instant::now() + FIRST_RESULT_WITHIN;
@@ -49,7 +49,7 @@ impl Attempt {
                 Err(ChangeRefusal::SlowStart(_)) if Instant::now() < deadline => {
                     self.unless_stopped(sleep(POLL_INTERVAL)).await?;
                 }
-                Err(refusal) => return Err(AttemptError::UnfitReply(refusal.to_string()).into()),
+                Err(refusal) => return Err(AttemptError::UnusableConfiguration(refusal.to_string()).into()),
             }
         }
     }

@@ -36,7 +36,7 @@ impl Attempt {
         // Even if the attempt stores no snapshot, the helper's input is then kept for `quartermaster helper test`.
         self.server.has_unrecorded_input = true;
 
-        let digest = self.context.tracker.records.digest();
+        let digest = self.context.tracker.store.digest();
         Ok((self.run_helper().await?, digest))
     }
 
@@ -46,7 +46,7 @@ impl Attempt {
     /// shut down.
     pub(super) async fn shutdown_for_helper(&mut self, reason: &str) -> Result<AttemptOutcome, AttemptStop> {
         let tracker = &self.context.tracker;
-        let permission = match tracker.records.renewal_status(&self.identity) {
+        let permission = match tracker.store.renewal_status(&self.identity) {
             None => tracker.grant_shutdown(&self.identity).await,
             Some(renewal) if renewal.may_shut_down => Ok(()),
             Some(_) => Err(ShutdownRefusal::NotRequested),
@@ -56,7 +56,7 @@ impl Attempt {
             return Err(AttemptOutcome::Deferred { message: escape_bounded(&message, MAX_MESSAGE) }.into());
         }
 
-        self.context.tracker.records.forbid_rollback(&self.identity);
+        self.context.tracker.store.forbid_rollback(&self.identity);
         self.shutdown(reason).await
     }
 

@@ -40,19 +40,19 @@ impl Attempt {
         let is_wanted = self.server.machine.is_none() && self.uses_attestation();
         // The rules or helper have not accepted a machine that was rolled back, so its host key must not be stored as
         // the server's.
-        if !can_attest || !is_wanted || tracker.records.is_rolled_back(&self.identity) {
+        if !can_attest || !is_wanted || tracker.store.is_rolled_back(&self.identity) {
             return;
         }
 
         let Some(fresh) = self.fresh_key() else { return };
-        let Some(snapshot) = tracker.records.snapshots().sealed(&self.identity) else { return };
+        let Some(snapshot) = tracker.store.snapshots().sealed(&self.identity) else { return };
         let link = Arc::clone(&self.context.link);
         let host = self.identity.clone();
 
         actix::spawn(async move {
             if let Some(key) = late_key(link.as_ref(), &host, &fresh, told_to_restart).await {
                 // This does nothing if the record has another snapshot by now.
-                tracker.records.snapshots().add_verified_key(&host, &snapshot, key);
+                tracker.store.snapshots().add_verified_key(&host, &snapshot, key);
             }
         });
     }

@@ -28,7 +28,7 @@ pub(super) const OTHERS_WITHIN: Duration = Duration::from_millis(500);
 impl Attempt {
     /// Returns true if the attempt has stopped because of another machine, and can start again without it.
     pub(super) async fn resolve_name_conflict(&mut self, stop: &AttemptStop) -> bool {
-        let Some(admissions) = self.context.tracker.records.admissions() else { return false };
+        let Some(admissions) = self.context.tracker.store.admissions() else { return false };
         // Only a name's history gives a reason to prefer one machine. Either the name is bound to a host key, or it
         // is vacant: an operator has taken it from a machine, which may now compete with its replacement.
         let is_claimed =

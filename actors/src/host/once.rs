@@ -44,17 +44,17 @@ impl AttemptContext {
     /// The record lacks them if it is from an earlier release, or has lost its encrypted part. A ledger is ignored if
     /// its server had already been in service, or if its steps are being undone.
     pub(crate) fn note_ledger(&self, host: &Identity, ledger: &Ledger) {
-        let records = &self.tracker.records;
+        let store = &self.tracker.store;
         // `has_once_steps`: any configured step has `once`. The ledger's `scope` has the roots saved at its start.
-        if !records.has_once_steps() || !is_new(ledger.scope()) || ledger.undo_reason().is_some() {
+        if !store.has_once_steps() || !is_new(ledger.scope()) || ledger.undo_reason().is_some() {
             return;
         }
 
         // Of a finished step's outputs, the record keeps those that other steps refer to (`referenced`).
-        let is_unknown = records.once_steps(host).is_none();
+        let is_unknown = store.once_steps(host).is_none();
         let referenced = self.settings.steps.referenced_outputs();
-        records.change_once_steps(host, |once| {
-            for entry in ledger.entries().iter().filter(|entry| records.runs_once(&entry.step)) {
+        store.change_once_steps(host, |once| {
+            for entry in ledger.entries().iter().filter(|entry| store.runs_once(&entry.step)) {
                 if let EntryState::Done(outputs, _) = &entry.state {
                     once.finish(&entry.step, outputs.as_ref(), &referenced);
                 }
@@ -67,25 +67,25 @@ impl AttemptContext {
     }
 
     fn mark_outstanding(&self, once: &mut OnceSteps, specs: &[StepSpec]) {
-        for spec in specs.iter().filter(|spec| self.tracker.records.runs_once(&spec.name)) {
+        for spec in specs.iter().filter(|spec| self.tracker.store.runs_once(&spec.name)) {
             once.mark_outstanding(&spec.name);
         }
     }
 
     /// Tells the other instances of a step that is done, or is about to be undone.
     pub(super) async fn share_step(&self, host: &Identity, record: &LedgerRecord, stops: &StopCheck) {
-        let records = &self.tracker.records;
+        let store = &self.tracker.store;
         match record {
-            LedgerRecord::Ok { step, outputs, .. } if records.runs_once(step) => {
+            LedgerRecord::Ok { step, outputs, .. } if store.runs_once(step) => {
                 let referenced = self.settings.steps.referenced_outputs();
-                records.change_once_steps(host, |once| once.finish(step, outputs.as_ref(), &referenced));
+                store.change_once_steps(host, |once| once.finish(step, outputs.as_ref(), &referenced));
                 // If this write fails, the record is written in the background.
-                let _ = records.write_record(host).await;
+                let _ = store.write_record(host).await;
             }
-            LedgerRecord::UndoSent { step, .. } if records.runs_once(step) => {
-                records.change_once_steps(host, |once| once.undo(step));
+            LedgerRecord::UndoSent { step, .. } if store.runs_once(step) => {
+                store.change_once_steps(host, |once| once.undo(step));
                 // Store this before the undo, or another instance could skip a step that is no longer in effect.
-                while records.write_record(host).await.is_err() && !stops() {
+                while store.write_record(host).await.is_err() && !stops() {
                     sleep(WRITE_AGAIN_AFTER).await;
                 }
             }
@@ -98,13 +98,13 @@ impl Attempt {
     /// Before an earlier attempt is continued or undone: waits for the shared records, and adds what our ledger
     /// knows.
     pub(super) async fn resume_once_steps(&self, resume: &Resume) {
-        let records = &self.context.tracker.records;
-        if !records.has_once_steps() || *resume == (Resume::Restart { sent: true }) {
+        let store = &self.context.tracker.store;
+        if !store.has_once_steps() || *resume == (Resume::Restart { sent: true }) {
             return;
         }
 
         // A record that has not been read yet is not missing. Each try waits for some seconds.
-        while records.wait_until_read().await.is_err() && !self.stop.is_cancelled() {}
+        while store.wait_until_read().await.is_err() && !self.stop.is_cancelled() {}
         if *resume != Resume::Undo {
             self.context.note_ledger(&self.identity, &self.steps.log().ledger());
         }
@@ -113,22 +113,22 @@ impl Attempt {
     /// Marks the steps of a new server as outstanding, except for those that the journal has as done.
     pub(super) fn plan_once_steps(&self, roots: &Members) {
         let context = &self.context;
-        let records = &context.tracker.records;
-        if !records.has_once_steps() {
+        let store = &context.tracker.store;
+        if !store.has_once_steps() {
             return;
         }
 
         let mut history = context.journal.history(&self.identity);
         // Only the attempts count that ended after the steps last became outstanding. Earlier ones were for a machine
         // that has been forgotten, or ran steps that were undone.
-        let since = records.once_steps_since(&self.identity);
+        let since = store.once_steps_since(&self.identity);
         history.retain(|attempt| {
             since.is_some_and(|since| attempt.began_ms.saturating_add_unsigned(attempt.took_ms) >= since.0)
         });
 
-        records.change_once_steps(&self.identity, |once| {
+        store.change_once_steps(&self.identity, |once| {
             // The journal's attempts have no outputs of steps, so none are stored.
-            for step in records.once_names().filter(|step| has_done(&history, step)) {
+            for step in store.once_names().filter(|step| has_done(&history, step)) {
                 once.finish(step, None, &BTreeSet::new());
             }
             if is_new(Some(roots)) {
@@ -148,18 +148,18 @@ impl Attempt {
         specs: &[StepSpec],
         roots: Members,
     ) -> Option<StepsOutcome> {
-        let records = &self.context.tracker.records;
-        if !records.has_once_steps() {
+        let store = &self.context.tracker.store;
+        if !store.has_once_steps() {
             return continue_run(context, specs, roots, &EarlierRun::default(), UNDO_TRIES).await;
         }
 
-        let once = records.once_steps(&self.identity).unwrap_or_default();
+        let once = store.once_steps(&self.identity).unwrap_or_default();
         let is_new = is_new(Some(&roots));
         // Set after an outstanding step has failed. The later steps with `once` are then skipped.
         let mut is_postponing = false;
 
         for spec in specs {
-            let runs_once = records.runs_once(&spec.name);
+            let runs_once = store.runs_once(&spec.name);
             // A step is due if it is outstanding, or if the server is new and the step is not done.
             if runs_once && (is_postponing || !once.is_due(&spec.name, is_new)) {
                 continue;
@@ -168,7 +168,7 @@ impl Attempt {
             // `earlier` gives this step the stored outputs of `once` steps from earlier attempts. Only steps of the
             // first provisioning see them: all steps of a new server, and outstanding ones. For others, they are null.
             let visible = if is_new || runs_once { &once } else { &OnceSteps::default() };
-            let mut earlier = visible.earlier_run(records.once_names());
+            let mut earlier = visible.earlier_run(store.once_names());
             // `incomplete` lists the steps whose outputs the record has not kept in full, and reading a missing output
             // is an error. That doesn't apply to steps that are in the ledger, which has all of their outputs.
             earlier.incomplete.retain(|step, _| self.steps.log().look(|ledger| ledger.entry(step).is_none()));
@@ -178,7 +178,7 @@ impl Attempt {
                 StepsOutcome::AllDone => {
                     // A step that was skipped by its condition, or whose failure is ignored, is not outstanding any
                     // more. `share_step` has already recorded one that succeeded.
-                    records.change_once_steps(&self.identity, |once| once.waive(&spec.name));
+                    store.change_once_steps(&self.identity, |once| once.waive(&spec.name));
                 }
                 StepsOutcome::Failed { step, error, .. }
                     if runs_once && (!is_new || self.is_in_renewal()) =>
@@ -196,7 +196,7 @@ impl Attempt {
     /// After an undo the server starts over, also with the steps that have no undo of their own.
     pub(super) fn note_undone(&self) {
         let ledger = self.steps.log().ledger();
-        self.context.tracker.records.change_once_steps(&self.identity, |once| {
+        self.context.tracker.store.change_once_steps(&self.identity, |once| {
             for entry in ledger.entries() {
                 once.undo(&entry.step);
             }

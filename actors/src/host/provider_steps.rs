@@ -172,7 +172,7 @@ impl Attempt {
         }
 
         // A machine has been in service under this name, and may rely on what the steps have set up.
-        if self.context.tracker.records.has_served(&self.identity) {
+        if self.context.tracker.store.has_served(&self.identity) {
             return self.keep_steps().await.then_some(outcome);
         }
 
@@ -345,7 +345,7 @@ impl Attempt {
         }
 
         roots.insert("helper".to_owned(), self.reply.as_deref().map_or_else(Value::empty, helper_root));
-        roots.insert(IS_NEW.to_owned(), (!self.context.tracker.records.has_served(&self.identity)).into());
+        roots.insert(IS_NEW.to_owned(), (!self.context.tracker.store.has_served(&self.identity)).into());
         roots.extend(self.server.row.clone());
         if let Some(machine) = &self.server.machine {
             roots.insert("machine".to_owned(), machine.value());

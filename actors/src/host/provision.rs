@@ -72,14 +72,13 @@ impl Attempt {
     /// Finishes a server that has its configuration. A resumed attempt and a rollback also end here.
     pub(super) async fn run_steps_and_restart(&mut self) -> Result<AttemptOutcome, AttemptStop> {
         // No provider steps run during a rollback.
-        if !self.context.tracker.records.is_rolled_back(&self.identity) {
+        if !self.context.tracker.store.is_rolled_back(&self.identity) {
             self.run_steps(Step::After).await?;
 
             // The server may have restarted by itself while one of the steps kept failing, and then needs no restart.
             // `may_need_undo` is true once providers have been called, and `served_for` is set if the server's record
             // says that it has come into service.
-            if self.steps.may_need_undo() && self.context.tracker.records.served_for(&self.identity).is_some()
-            {
+            if self.steps.may_need_undo() && self.context.tracker.store.served_for(&self.identity).is_some() {
                 return Ok(AttemptOutcome::AlreadyServing);
             }
         }

@@ -135,7 +135,8 @@ impl AttemptSettings {
         now: i64,
     ) -> Result<(), AttemptError> {
         self.require_usable(reply, server, now)?;
-        self.renewal_obstacle(reply).map_or(Ok(()), |problem| Err(AttemptError::UnfitReply(problem)))
+        self.renewal_obstacle(reply)
+            .map_or(Ok(()), |problem| Err(AttemptError::UnusableConfiguration(problem)))
     }
 
     /// Fails if the server would certainly not come into service with this configuration.
@@ -151,7 +152,7 @@ impl AttemptSettings {
         if let Usability::Unusable(problem) | Usability::Incomplete(problem) =
             self.usability(reply, server, now)?
         {
-            return Err(AttemptError::UnfitReply(problem));
+            return Err(AttemptError::UnusableConfiguration(problem));
         }
         key_problem(reply, *self.features).map_or(Ok(()), |problem| Err(AttemptError::SealKey(problem)))
     }
@@ -166,7 +167,7 @@ impl AttemptSettings {
     pub(super) fn require_confirmable(&self, reply: &HelperReply) -> Result<(), AttemptError> {
         let ReplyCheck { network, is_strict, has_canary, .. } = &*self.replies;
         let problem = (*is_strict && *has_canary).then(|| network.outside_collectives(reply)).flatten();
-        problem.map_or(Ok(()), |problem| Err(AttemptError::UnfitReply(problem)))
+        problem.map_or(Ok(()), |problem| Err(AttemptError::UnusableConfiguration(problem)))
     }
 
     /// Fails if the configuration is unusable, or with `strict` if it is incomplete. Other problems are warnings, and so
@@ -191,9 +192,11 @@ impl AttemptSettings {
             Usability::Usable | Usability::Doubtful(_) => {
                 unusable.remove(server.identity);
             }
-            Usability::Unusable(problem) if !is_forced => return Err(AttemptError::UnfitReply(problem)),
+            Usability::Unusable(problem) if !is_forced => {
+                return Err(AttemptError::UnusableConfiguration(problem));
+            }
             Usability::Incomplete(problem) if !is_forced && self.replies.is_strict => {
-                return Err(AttemptError::UnfitReply(problem));
+                return Err(AttemptError::UnusableConfiguration(problem));
             }
             Usability::Unusable(problem) | Usability::Incomplete(problem) => {
                 tracing::warn!(host = %server.identity, "the server will probably not come into service with this \

@@ -46,7 +46,8 @@ impl Attempt {
         };
 
         let examined = tracker.canary.check_for_rescue(&self.identity, change, differs);
-        change.rescue = examined.map_err(|withheld| AttemptError::UnfitReply(withheld.to_string()))?;
+        change.rescue =
+            examined.map_err(|withheld| AttemptError::UnusableConfiguration(withheld.to_string()))?;
         Ok(())
     }
 }

@@ -97,7 +97,7 @@ impl Attempt {
     pub(super) fn has_unfinished_steps(&self) -> bool {
         self.resume.awaits_restart()
             && !self.context.settings.steps.after.is_empty()
-            && !self.context.tracker.records.is_rolled_back(&self.identity)
+            && !self.context.tracker.store.is_rolled_back(&self.identity)
     }
 
     /// Returns the point to resume from, or `None` to start over.

@@ -119,7 +119,7 @@ impl Attempt {
         let settings = &self.context.settings;
         // `is_certified`: we have signed the certificate, and not the helper. With `ed25519`, we sign a token.
         let is_signed_here = self.server.is_certified || settings.features.ed25519;
-        if !is_signed_here || !self.context.tracker.records.stores_rollback_configuration(&self.identity) {
+        if !is_signed_here || !self.context.tracker.store.stores_rollback_configuration(&self.identity) {
             return None;
         }
 
@@ -147,7 +147,7 @@ impl Attempt {
         let tracker = &self.context.tracker;
         let settings = &self.context.settings;
         // The rollback target: the encrypted snapshot, and the name to decrypt it with. Its facts may be stored apart.
-        let target = tracker.records.rollback_target(&self.identity)?;
+        let target = tracker.store.rollback_target(&self.identity)?;
         let sealed = target.snapshot.with_facts(self.server.earlier_facts.clone());
         // The preflight checker has the keys that decrypt snapshots.
         let last = tracker.forecaster.preflight_for_snapshots()?.keys().open(&target.name, &sealed)?;
@@ -157,10 +157,10 @@ impl Attempt {
             reprovisioned_as: &target.name,
             host_keys: &self.server.host_keys,
             machine: self.server.machine.as_ref(),
-            has_admission: tracker.records.has_admission_section(),
+            has_admission: tracker.store.has_admission_section(),
             attestation_need: self.attestation_need(trigger, &last),
             restored: target.restored,
-            now: tracker.records.now(),
+            now: tracker.store.now(),
         };
         if let Some(refusal) = returned.refusal(&last, &settings.replies.network) {
             return Some(Err(refusal));
@@ -169,7 +169,7 @@ impl Attempt {
         let reply = last.reply.as_ref()?.reply();
         // A deployment can have several broker networks. This is the one to which the configuration leads.
         let network = settings.replies.network.placement_of(&reply).network;
-        if network.is_some_and(|network| tracker.records.network_problem(&network).is_some()) {
+        if network.is_some_and(|network| tracker.store.network_problem(&network).is_some()) {
             return Some(Err(RollbackRefusal::NetworkUnreachable));
         }
 
@@ -191,7 +191,7 @@ impl Attempt {
         // `original_still_runs` pings the reprovisioned server. If that answers, this is another machine. Read the
         // stored configuration after the ping, because an operator may discard it in those seconds.
         let tracker = &self.context.tracker;
-        let is_duplicate = tracker.records.rollback_target(&self.identity).is_some()
+        let is_duplicate = tracker.store.rollback_target(&self.identity).is_some()
             && self.unless_stopped(tracker.fleet_scan.original_still_runs(&self.identity)).await?;
         let last = if is_duplicate {
             Some(Err(RollbackRefusal::Duplicate))
@@ -224,7 +224,7 @@ impl Attempt {
         tracing::warn!(host = %self.identity, "rolling the server back to its previous configuration, because {cause}");
         // The record's entry about this rollback, with its cause and the number of rollbacks in a row.
         let destination = self.unreachable_destination().filter(|_| is_deferred);
-        let rollback = self.context.tracker.records.next_rollback(&self.identity, cause, destination);
+        let rollback = self.context.tracker.store.next_rollback(&self.identity, cause, destination);
         self.record_rollback_change(last, &reply, token.as_ref(), rollback).await?;
         self.progress.note_rollback_cause(failure);
 
@@ -246,7 +246,7 @@ impl Attempt {
         let token = self.issue_token(&reply, Some(kept.expires)).await?;
 
         // Only the certificate shows whether the stored CA bundle still trusts the CA that signs now.
-        let now = self.context.tracker.records.now();
+        let now = self.context.tracker.store.now();
         self.context.settings.require_usable(&reply, self.recipient(), now.0)?;
         Ok((reply, token))
     }

@@ -127,7 +127,7 @@ impl Attempt {
         failure: impl Fn(Overdue) -> AttemptStop,
     ) -> Result<T, AttemptStop> {
         // Without a snapshot to roll back to, there is no deadline.
-        if self.context.tracker.records.rollback_target(&self.identity).is_none() {
+        if self.context.tracker.store.rollback_target(&self.identity).is_none() {
             return Ok(work.await);
         }
 
@@ -184,7 +184,7 @@ impl Attempt {
     fn since_return(&self) -> Duration {
         let now_ms = (self.context.wall_ms)();
         let time_since_reprovision =
-            self.context.tracker.records.time_since_reprovision(&self.identity).unwrap_or_default();
+            self.context.tracker.store.time_since_reprovision(&self.identity).unwrap_or_default();
 
         let history = self.context.journal.history(&self.identity);
         let ages =

@@ -58,7 +58,7 @@ impl Attempt {
     /// failure is returned, and ends the attempt.
     pub(super) fn postpone_for_rollback(&mut self, stop: AttemptStop) -> Result<(), AttemptStop> {
         let may_roll_back = recoverable_failure(&stop, self.is_committed()).is_some()
-            && self.context.tracker.records.rollback_target(&self.identity).is_some();
+            && self.context.tracker.store.rollback_target(&self.identity).is_some();
         if !may_roll_back {
             return Err(stop);
         }
@@ -71,9 +71,8 @@ impl Attempt {
     /// opens the gate. Fails if a failure was postponed.
     pub(super) async fn allow_rollback(&mut self) -> Result<(), AttemptStop> {
         // `unless_stopped` gives up waiting if the attempt is stopped or loses its claim.
-        self.server.earlier_facts = self
-            .unless_stopped(self.context.tracker.records.snapshots().earlier_facts(&self.identity))
-            .await?;
+        self.server.earlier_facts =
+            self.unless_stopped(self.context.tracker.store.snapshots().earlier_facts(&self.identity)).await?;
         self.rollback_gate.open()
     }
 
@@ -82,7 +81,7 @@ impl Attempt {
     /// Undoing such a step may need an operator, so the server is rolled back instead. `None` also if the server has
     /// no snapshot to roll back to.
     pub(super) fn interrupted_step(&self) -> Option<AttemptError> {
-        self.context.tracker.records.rollback_target(&self.identity)?;
+        self.context.tracker.store.rollback_target(&self.identity)?;
 
         let step = self.steps.step_without_result()?;
         Some(AttemptError::ProviderStepUnknown {
@@ -120,7 +119,7 @@ pub(super) fn recoverable_failure(stop: &AttemptStop, is_committed: bool) -> Opt
         | AttemptError::InvalidReply { step: Step::Inventory, .. }
         | AttemptError::Helper { .. }
         | AttemptError::EmptyConfiguration
-        | AttemptError::UnfitReply(_)
+        | AttemptError::UnusableConfiguration(_)
         | AttemptError::SealKey(_)
         | AttemptError::Update { .. } => !is_committed,
         _ => false,
@@ -139,7 +138,7 @@ mod tests {
 
         for (error, before_configure, afterwards) in [
             (call(Step::Inventory, CallFailure::NoReply), true, false),
-            (AttemptError::UnfitReply(text()), true, false),
+            (AttemptError::UnusableConfiguration(text()), true, false),
             (AttemptError::ProviderStep { step: text(), error: text() }, true, true),
             (call(Step::Configure, CallFailure::TooLarge), true, true),
             (call(Step::Configure, CallFailure::NoReply), false, false),

@@ -58,7 +58,7 @@ impl Attempt {
         // Note whether the server's provisioning.jwt leads to our brokers. That only matters if we can reach running
         // servers, and so can reprovision this one.
         if let Some(claims) = &self.server.claims
-            && self.context.tracker.records.sees_servers()
+            && self.context.tracker.store.sees_servers()
         {
             snapshot.route = checker.route(claims).await;
         }
@@ -72,8 +72,7 @@ impl Attempt {
         }
 
         // True if the journal can read the facts from this snapshot, and so needs no copy of its own.
-        let is_for_journal =
-            self.context.tracker.records.snapshots().prepare_journal(&self.identity, &sealed);
+        let is_for_journal = self.context.tracker.store.snapshots().prepare_journal(&self.identity, &sealed);
         self.server.has_facts_in_snapshot = is_for_journal && has_facts && !snapshot.has_oversized_facts;
         Some(sealed)
     }
@@ -89,7 +88,7 @@ impl Attempt {
     /// `helper test` also finds the input of a server that was not configured.
     pub(super) fn keep_input(&self) {
         if self.server.has_unrecorded_input {
-            self.context.tracker.records.snapshots().keep_recent(&self.identity, self.reported());
+            self.context.tracker.store.snapshots().keep_recent(&self.identity, self.reported());
         }
     }
 

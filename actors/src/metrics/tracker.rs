@@ -100,13 +100,13 @@ impl TrackerMetrics {
         }
 
         // `logins` are Quartermaster's own tokens and certificates, each named by its configuration key.
-        if credentials.logins.iter().all(|login| login.key != VAULT_TOKEN) {
+        if credentials.logins.iter().all(|own| own.key != VAULT_TOKEN) {
             // Our token for HashiCorp Vault is only listed if we can't keep extending it. When such a token has
             // been replaced, its series must be removed. The error only means that there is no such series.
             let _ = self.issuer_expires.remove_label_values(&[VAULT_TOKEN]);
         }
-        for login in &credentials.logins {
-            self.set_issuer_expiry(login.key.as_str(), Some(login.expires), now);
+        for own in &credentials.logins {
+            self.set_issuer_expiry(own.key.as_str(), Some(own.expires), now);
         }
         self.set_issuer_expiry("signer", credentials.signer_expires, now);
         self.set_issuer_expiry("ca", credentials.ca_expires, now);

@@ -51,7 +51,7 @@ impl Failure {
             AttemptError::Token { message: what, .. }
             | AttemptError::KeyProof(what)
             | AttemptError::Csr(what)
-            | AttemptError::UnfitReply(what) => (None, what, None),
+            | AttemptError::UnusableConfiguration(what) => (None, what, None),
             other => (None, &other.to_string(), None),
         };
 

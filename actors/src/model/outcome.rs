@@ -235,7 +235,7 @@ pub enum AttemptError {
     /// The server would not come into service with the helper's configuration, or that configuration has locked the
     /// server out twice.
     #[error("the server would not come into service with this configuration: {0}")]
-    UnfitReply(String),
+    UnusableConfiguration(String),
     #[error("could not encrypt the server's private key: {0}")]
     SealKey(String),
     #[error("could not upgrade Choria to version {version}: {reason}")]
@@ -354,7 +354,7 @@ impl AttemptError {
             Self::EmptyConfiguration => ("empty_configuration", Reason::UnfitReply, Backoff),
             Self::ServerToken(_) => (Step::ServerToken.name(), Reason::Signing, Backoff),
             Self::Certificate(_) => (Step::Certificate.name(), Reason::Signing, Backoff),
-            Self::UnfitReply(_) => ("unfit_reply", Reason::UnfitReply, Backoff),
+            Self::UnusableConfiguration(_) => ("unfit_reply", Reason::UnfitReply, Backoff),
             Self::SealKey(_) => (Step::SealKey.name(), Reason::Signing, Backoff),
             Self::Update { .. } => (Step::Update.name(), Reason::Update, Backoff),
             Self::ProviderStep { .. } => ("step", Reason::Step, Backoff),
@@ -397,7 +397,7 @@ impl AttemptError {
                 | Self::EmptyConfiguration
                 | Self::ServerToken(_)
                 | Self::Certificate(_)
-                | Self::UnfitReply(_)
+                | Self::UnusableConfiguration(_)
                 | Self::SealKey(_)
         )
     }

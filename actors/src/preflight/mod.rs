@@ -160,7 +160,7 @@ impl PreflightPort for PreflightChecker {
             let networks = self.site.network.monitored();
             // For each network: our client identity there, and the CA or issuer that it trusts.
             let identities: Vec<_> =
-                networks.map(|network| (network.login(), network.current().trust)).collect();
+                networks.map(|network| (network.client_identity(), network.current().trust)).collect();
             format!("{reload_count} {identities:?}")
         })
     }

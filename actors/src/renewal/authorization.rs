@@ -52,20 +52,20 @@ impl Renewal {
         let Some(authorization_checker) = &self.settings.authorization_checker else { return };
         let mut open = FuturesUnordered::new();
         let mut last = Instant::now();
-        self.records.lock_mut().records.authorization_checks.open.clear();
+        self.store.lock_mut().records.authorization_checks.open.clear();
 
         loop {
             // A digest of our client identity. Answers to another identity don't count, so if it has changed,
             // `check_as` reschedules all checks.
             let login = authorization_checker.client_identity_digest();
-            self.records.lock_mut().records.check_as(login);
+            self.store.lock_mut().records.check_as(login);
 
             let next = self.next_authorization_check().filter(|_| open.len() < MAX_OPEN);
             let wait = next.as_ref().map_or(POLL, |(_, gap)| gap.saturating_sub(last.elapsed()));
             if wait.is_zero()
                 && let Some((host, _)) = next
             {
-                self.records.lock_mut().records.authorization_checks.open.insert(host.clone());
+                self.store.lock_mut().records.authorization_checks.open.insert(host.clone());
                 open.push(self.ask(login, host));
                 last = Instant::now();
                 continue;
@@ -74,7 +74,7 @@ impl Renewal {
             tokio::select! {
                 biased;
                 Some(()) = open.next() => {}
-                () = self.records.authorization_check_due() => {}
+                () = self.store.authorization_check_due() => {}
                 () = sleep(wait) => {}
             }
         }
@@ -83,11 +83,8 @@ impl Renewal {
     /// Whether checks are enabled, this instance may reprovision servers now, and it has a fleet connection
     /// (`sees_servers`) on which at least one network is reachable (no `fleet_problem`).
     fn can_send_checks(&self) -> bool {
-        let is_on = self.records.lock().records.authorization_checks.checks_as().is_some();
-        is_on
-            && self.may_reprovision()
-            && self.records.sees_servers()
-            && self.records.fleet_problem().is_none()
+        let is_on = self.store.lock().records.authorization_checks.checks_as().is_some();
+        is_on && self.may_reprovision() && self.store.sees_servers() && self.store.fleet_problem().is_none()
     }
 
     /// Whether checks that no renewal waits for may be sent. Any pause stops those, even an automatic one.
@@ -98,13 +95,13 @@ impl Renewal {
     /// Whether this server may be checked now. Renewal may continue during an automatic pause, and so do the checks
     /// that it waits for.
     fn may_check_server(&self, host: &Identity) -> bool {
-        let is_renewing = self.records.lock().records.get(host).is_some_and(ServerRecord::awaits_check);
+        let is_renewing = self.store.lock().records.get(host).is_some_and(ServerRecord::awaits_check);
         if is_renewing { self.can_send_checks() } else { self.may_send_routine_checks() }
     }
 
     /// The next server to check, and the minimum time since the previous check.
     fn next_authorization_check(&self) -> Option<(Identity, Duration)> {
-        let (host, is_urgent) = self.records.lock().records.authorization_checks.next(self.records.now())?;
+        let (host, is_urgent) = self.store.lock().records.authorization_checks.next(self.store.now())?;
         if !self.may_check_server(&host) {
             return None;
         }
@@ -112,19 +109,19 @@ impl Renewal {
             return Some((host, URGENT_GAP));
         }
 
-        let state = self.records.lock();
+        let state = self.store.lock();
         let is_busy = state.records.awaited_records().any(|(_, record)| record.phase().is_under_way());
         Some((host, if is_busy { BUSY_GAP } else { GAP }))
     }
 
     /// Checks one server, and stores its answer or schedules a retry. `login` is a digest of our client identity.
     async fn ask(&self, login: u64, host: Identity) {
-        let record = self.records.lock().records.get(&host).cloned().unwrap_or_default();
+        let record = self.store.lock().records.get(&host).cloned().unwrap_or_default();
         let says = self.send_authorization_check(&host, &record).await;
 
-        let now = self.records.now();
+        let now = self.store.now();
         let can_send_checks = self.can_send_checks();
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
         state.records.authorization_checks.open.remove(&host);
         // If the server has changed meanwhile, it already has a new check scheduled. But `Obeyed`, which means that
         // it took the check for a real reprovision request, is always recorded.
@@ -140,7 +137,7 @@ impl Renewal {
             Err(delay) => {
                 if record.awaits_check() {
                     // The renewal stops waiting for the check, and doesn't count as failed.
-                    self.records.apply(state, &host, RecordEvent::CheckTimedOut);
+                    self.store.apply(state, &host, RecordEvent::CheckTimedOut);
                 }
                 return state.records.authorization_checks.move_to(&host, now + delay);
             }
@@ -150,7 +147,7 @@ impl Renewal {
             return state.records.authorization_checks.note(&host, Some(&record));
         }
 
-        self.records.apply(
+        self.store.apply(
             state,
             &host,
             RecordEvent::AuthorizationChecked(AuthorizationResult { says, at: now, login }),
@@ -170,7 +167,7 @@ impl Renewal {
     ) -> Result<AuthorizationAnswer, Duration> {
         // The version comes from the encrypted snapshot, because the rest of the record could be forged.
         let authorization_check = || {
-            let snapshot = self.records.snapshots().open(host, record.snapshot.as_ref()?)?;
+            let snapshot = self.store.snapshots().open(host, record.snapshot.as_ref()?)?;
             AuthorizationCheck::for_version(&snapshot.version)
         };
         let authorization_check = authorization_check().ok_or(DAY)?;
@@ -184,17 +181,17 @@ impl Renewal {
         // The snapshot's version only applies to the machine that we configured. A clone, or a machine with another
         // token, may run a version that would take the check for a real request.
         let is_known = {
-            let state = self.records.lock();
+            let state = self.store.lock();
             is_still_in_service(&state, host, record)
                 && state.runs_recorded_configuration(host, record, token.as_deref())
         };
         if !is_known || !self.may_check_server(host) {
-            return Err(self.records.scan_interval());
+            return Err(self.store.scan_interval());
         }
         let answer =
             AuthorizationChecker::ask(running, route, authorization_check).await.ok_or(RETRY_AFTER)?;
         if answer == AuthorizationAnswer::Obeyed {
-            self.records.note_check_obeyed(running).await;
+            self.store.note_check_obeyed(running).await;
         }
         Ok(answer)
     }
@@ -207,9 +204,9 @@ impl Renewal {
         }
 
         let are_few = hosts.len() <= MAX_OPEN;
-        let now = self.records.now();
+        let now = self.store.now();
         for host in hosts {
-            let state = &mut *self.records.lock_mut();
+            let state = &mut *self.store.lock_mut();
             let answer =
                 state.records.get(host).and_then(|record| state.records.authorization_checks.answer(record));
             let has_accepted = answer.is_some_and(|answer| {
@@ -222,7 +219,7 @@ impl Renewal {
         }
 
         let end = Instant::now() + timeout;
-        let is_awaited = |host| self.records.lock().records.authorization_checks.is_awaited(host);
+        let is_awaited = |host| self.store.lock().records.authorization_checks.is_awaited(host);
         while are_few && Instant::now() < end && hosts.iter().any(is_awaited) {
             sleep(URGENT_GAP).await;
         }

@@ -43,8 +43,8 @@ impl Renewal {
     /// That happens if our own signing token or CA is about to expire, and so limits the new credentials. The attempt
     /// then defers the server, unless an operator has requested the renewal with `--force`.
     pub(crate) fn should_keep_waiting(&self, host: &Identity, new: &ServerCredential) -> bool {
-        let now = self.records.now();
-        let state = self.records.lock();
+        let now = self.store.now();
+        let state = self.store.lock();
         let is_protected =
             state.renewal_status(host, now).is_some_and(|renewal| renewal.is_unforced_emergency());
         let old_end = state.records.get(host).and_then(|record| record.credential.expires);
@@ -57,13 +57,13 @@ impl Renewal {
     pub(super) fn fleet_state<'a>(&self, state: &'a TrackerState, digest: &str) -> FleetState<'a> {
         // `admits` is false while this instance is paused or draining.
         let is_paused = !self.settings.control.state().admits();
-        state.fleet_state(digest, is_paused, self.records.now_ms())
+        state.fleet_state(digest, is_paused, self.store.now_ms())
     }
 
     /// Returns those of these candidates that are still in line.
     pub(super) fn in_line(&self, hosts: impl IntoIterator<Item = Identity>) -> Vec<Identity> {
-        let digest = self.records.digest();
-        self.keep_in_line(&mut self.records.lock_mut(), &digest, hosts)
+        let digest = self.store.digest();
+        self.keep_in_line(&mut self.store.lock_mut(), &digest, hosts)
     }
 
     /// Returns the servers that are in line. Those that a hold blocks go back into the schedule, which offers them
@@ -74,18 +74,18 @@ impl Renewal {
         digest: &str,
         hosts: impl IntoIterator<Item = Identity>,
     ) -> Vec<Identity> {
-        let now = self.records.now_ms();
+        let now = self.store.now_ms();
         let fleet = self.fleet_state(state, digest);
-        let (mut in_line, mut held) = (Vec::new(), Vec::new());
+        let (mut in_line, mut fleet_waiters) = (Vec::new(), Vec::new());
         for host in hosts {
             match state.decision(&host, &fleet, now) {
                 Some(decision) if decision.is_in_line() => in_line.push(host),
-                Some(decision) if decision.is_held() => held.push(host),
+                Some(decision) if decision.waits_for_fleet() => fleet_waiters.push(host),
                 _ => {}
             }
         }
 
-        for host in &held {
+        for host in &fleet_waiters {
             state.plan_again(host);
         }
         in_line
@@ -93,7 +93,7 @@ impl Renewal {
 
     /// The servers that an operator has requested, and that are in line.
     fn requested_in_line(&self, state: &TrackerState, digest: &str) -> Vec<Identity> {
-        let now = self.records.now_ms();
+        let now = self.store.now_ms();
         let fleet = self.fleet_state(state, digest);
         let is_in_line =
             |host: &&Identity| state.decision(host, &fleet, now).is_some_and(|found| found.is_in_line());
@@ -103,9 +103,9 @@ impl Renewal {
     /// Refills the list with servers that are due or requested, and sorts it by expiry.
     pub(super) fn choose_candidates(&self, candidates: &mut VecDeque<Identity>) {
         let size = (self.settings.renewal.rate.div_ceil(LISTS_PER_MINUTE) as usize).max(MIN_CANDIDATES);
-        let digest = self.records.digest();
-        let now = self.records.now_ms();
-        let state = &mut *self.records.lock_mut();
+        let digest = self.store.digest();
+        let now = self.store.now_ms();
+        let state = &mut *self.store.lock_mut();
         // Brings slow start and the canary limits up to date with the results so far.
         state.advance(now);
 
@@ -136,9 +136,9 @@ impl Renewal {
     /// Drops the candidates that are no longer in line, and returns the position of the one to reprovision now.
     /// `None` if too many servers are in progress.
     pub(super) fn next_permitted(&self, candidates: &mut VecDeque<Identity>) -> Option<usize> {
-        let digest = self.records.digest();
-        let now = self.records.now_ms();
-        let state = &mut *self.records.lock_mut();
+        let digest = self.store.digest();
+        let now = self.store.now_ms();
+        let state = &mut *self.store.lock_mut();
         state.advance(now);
         if !self.fleet_state(state, &digest).pace.wait_reasons.is_empty() {
             *candidates = self.keep_in_line(state, &digest, candidates.drain(..)).into();

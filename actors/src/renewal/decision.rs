@@ -70,7 +70,7 @@ pub(crate) enum WaitReason {
     UnpredictableInProgress,
     /// Renewal is stopped or backing off for the whole fleet.
     #[error(transparent)]
-    Hold(FleetWaitReason),
+    Fleet(FleetWaitReason),
     /// Too many other renewals are in progress.
     #[error("the server is queued for reprovisioning")]
     Turn,
@@ -87,10 +87,10 @@ impl RenewalDecision<'_> {
     }
 
     /// Whether the decision changes when a fleet-wide [`FleetWaitReason`] ends.
-    pub(crate) const fn is_held(&self) -> bool {
+    pub(crate) const fn waits_for_fleet(&self) -> bool {
         matches!(
             self,
-            Self::Wait { because: WaitReason::Hold(_), .. }
+            Self::Wait { because: WaitReason::Fleet(_), .. }
                 | Self::Blocked { because: Obstacle::ChangeIsKnownBad }
         )
     }
@@ -223,17 +223,17 @@ pub(crate) fn decide<'a>(
         Err(because) => return RenewalDecision::Blocked { because },
     };
 
-    // `hold_for` says why renewal is stopped or backing off for the whole fleet. An operator's request can override
+    // `wait_reason_for` says why renewal is stopped or backing off for the whole fleet. An operator's request can override
     // some of those reasons.
     if !urgency.is_emergency()
-        && let Some(wait_reason) = fleet.pace.hold_for(server.request, now)
+        && let Some(wait_reason) = fleet.pace.wait_reason_for(server.request, now)
     {
         // If this server would get the change with which others have failed, name that as its obstacle.
         let is_stopped = matches!(wait_reason, FleetWaitReason::Stopped(_));
         return if is_stopped && server.has_known_bad_change(&fleet.pace.tally) {
             RenewalDecision::Blocked { because: Obstacle::ChangeIsKnownBad }
         } else {
-            RenewalDecision::Wait { until: None, because: WaitReason::Hold(wait_reason) }
+            RenewalDecision::Wait { until: None, because: WaitReason::Fleet(wait_reason) }
         };
     }
 

@@ -88,7 +88,7 @@ const MAX_DUPLICATE_LAG: Duration = Duration::from_millis(100);
 /// Sends reprovision requests and authorization checks to running servers.
 pub struct Renewal {
     pub(crate) settings: Arc<TrackerSettings>,
-    pub(crate) records: Arc<ServerStore>,
+    pub(crate) store: Arc<ServerStore>,
     pub(crate) fleet_scan: Arc<FleetScanner>,
     pub(crate) forecaster: Arc<Forecaster>,
     /// When silent candidates last triggered a fleet scan.
@@ -126,9 +126,9 @@ impl Renewal {
             // that is about to expire is better off waiting in provisioning mode.
             let signer = self.refresh_signer_expiry().await;
             let lacks_signer = signer.is_err() && self.settings.preflight_checker.is_none();
-            if !self.may_reprovision() || self.records.fleet_problem().is_some() || lacks_signer {
+            if !self.may_reprovision() || self.store.fleet_problem().is_some() || lacks_signer {
                 // After the interruption, begin with a single server again.
-                self.records.lock_mut().restart_slow_start(self.records.now_ms());
+                self.store.lock_mut().restart_slow_start(self.store.now_ms());
                 checked_at = None;
                 sleep(POLL).await;
                 continue;
@@ -148,13 +148,13 @@ impl Renewal {
             if candidates.is_empty() {
                 // Every change of a record wakes this loop.
                 next_request_at = Instant::now() + MIN_IDLE;
-                let _ = timeout(self.idle_time(), self.records.schedule_changed()).await;
+                let _ = timeout(self.idle_time(), self.store.schedule_changed()).await;
                 continue;
             }
             // The position of the first candidate that the pace allows, or of an emergency renewal, which may overtake
             // the others. There is none while too many servers are out of service or have failed.
             let Some(position) = self.next_permitted(&mut candidates) else {
-                let _ = timeout(POLL, self.records.schedule_changed()).await;
+                let _ = timeout(POLL, self.store.schedule_changed()).await;
                 continue;
             };
 
@@ -178,8 +178,8 @@ impl Renewal {
     fn may_reprovision(&self) -> bool {
         // In a cluster, this needs the current records, and a fleet scan that this instance has run itself, because
         // another instance's report could be forged.
-        if self.records.is_shared() {
-            let state = self.records.lock();
+        if self.store.is_shared() {
+            let state = self.store.lock();
             // `is_reported`: the latest scan is another instance's.
             if !state.is_current() || state.fleet_scan.is_reported() {
                 return false;
@@ -187,45 +187,45 @@ impl Renewal {
         }
 
         // Only a fleet scan shows the names to which several machines answer.
-        if self.records.lock().fleet_scan.is_first_pending {
+        if self.store.lock().fleet_scan.is_first_pending {
             return false;
         }
 
         // This instance must be neither paused nor stopping, and must be the one that renews for the cluster.
         self.settings.control.state().admits()
-            && self.records.is_responsible()
+            && self.store.is_responsible()
             && self.settings.instance.can_provision()
     }
 
     /// Updates the state with the expiry of `jwt_signing_token`, or with the reason why no token can be issued.
     pub(crate) async fn refresh_signer_expiry(&self) -> Result<(), VaultError> {
         let expires = self.settings.instance.signer_expires().await;
-        self.records.lock_mut().note_signer(expires.as_ref().map(|expires| expires.map(UnixSeconds)));
+        self.store.lock_mut().note_signer(expires.as_ref().map(|expires| expires.map(UnixSeconds)));
         expires.map(drop)
     }
 
     /// Updates the state with whether the journal is unwritable, and returns that.
     pub(crate) fn refresh_journal_state(&self) -> bool {
         let is_unwritable = self.settings.journal.is_unwritable();
-        self.records.lock_mut().note_journal(is_unwritable);
+        self.store.lock_mut().note_journal(is_unwritable);
         is_unwritable
     }
 
     /// Updates the state with the expiry of this instance's own credentials, and of the CA with which it signs.
     pub(crate) fn refresh_own_credentials(&self) {
         // `logins` are the tokens and certificates of this instance. No new certificate can outlast `own_ca`.
-        let logins = self.settings.instance.logins();
-        let own_ca = latest_issuable_expiry(&logins).map(UnixSeconds);
-        self.records.lock_mut().note_own_credentials(logins, own_ca, self.records.now());
+        let own_credentials = self.settings.instance.own_credentials();
+        let own_ca = latest_issuable_expiry(&own_credentials).map(UnixSeconds);
+        self.store.lock_mut().note_own_credentials(own_credentials, own_ca, self.store.now());
     }
 
     /// How long to wait while there are no candidates.
     fn idle_time(&self) -> Duration {
-        let records = &self.records.lock().records;
-        let until_due = records.schedule().next_due().map_or(MAX_IDLE, |at| at.since(self.records.now()));
-        // No notification marks the end of a backoff, so poll while any server is waiting. `has_held`: due servers were
+        let records = &self.store.lock().records;
+        let until_due = records.schedule().next_due().map_or(MAX_IDLE, |at| at.since(self.store.now()));
+        // No notification marks the end of a backoff, so poll while any server is waiting. `has_fleet_waiters`: due servers were
         // set aside while renewal is stopped or backing off.
-        let is_anybody_waiting = !records.requested().is_empty() || records.schedule().has_held();
+        let is_anybody_waiting = !records.requested().is_empty() || records.schedule().has_fleet_waiters();
         let longest = if is_anybody_waiting { POLL } else { MAX_IDLE };
         until_due.clamp(POLL, longest)
     }
@@ -237,7 +237,7 @@ impl Renewal {
         servers: &Arc<dyn RunningServers>,
         hosts: Vec<Identity>,
     ) -> VecDeque<Identity> {
-        let count_silent = || self.records.lock().fleet_scan.silent.all().len();
+        let count_silent = || self.store.lock().fleet_scan.silent.all().len();
         let silent_before = count_silent();
         let checks = join_all(hosts.iter().map(|host| self.check_candidate(servers, host.clone())));
         // The checks wait for duplicates to answer anyway, so fetching facts meanwhile takes no extra time.
@@ -249,7 +249,7 @@ impl Renewal {
         // for each.
         if may_scan && count_silent() >= silent_before + MANY_SILENT {
             let counted = self.fleet_scan.scan_and_update_records(ScanScope::AllNetworks).await;
-            self.records.lock_mut().fleet_scan.error = counted.err().map(|error| error.to_string());
+            self.store.lock_mut().fleet_scan.error = counted.err().map(|error| error.to_string());
             *last_scan_at() = Some(Instant::now());
         }
 
@@ -264,24 +264,19 @@ impl Renewal {
         servers: &Arc<dyn RunningServers>,
         host: Identity,
     ) -> Option<Identity> {
-        let running = self.records.lock().records.running_name(&host);
+        let running = self.store.lock().records.running_name(&host);
         // The server isn't reprovisioned if a machine that an operator has removed could return in its place.
         // `reprovision_failed` reports that, and postpones the server by one fleet scan interval.
-        if let Some(why) = self.records.removal_obstacle(&running) {
-            self.records.reprovision_failed(
-                &mut self.records.lock_mut(),
-                &host,
-                RenewalResult::Refused,
-                &why,
-            );
+        if let Some(why) = self.store.removal_obstacle(&running) {
+            self.store.reprovision_failed(&mut self.store.lock_mut(), &host, RenewalResult::Refused, &why);
             return None;
         }
 
-        let original = self.records.ping(&running);
+        let original = self.store.ping(&running);
         let duplicate = self.fleet_scan.ping_duplicate(servers.as_ref(), &host);
         match tokio::join!(original, duplicate) {
             (PingResult::Answered { .. }, PingResult::Silent) => {
-                let state = &mut *self.records.lock_mut();
+                let state = &mut *self.store.lock_mut();
                 state.fleet_scan.silent.remove(&host);
                 state.end_backoff(&host);
                 return Some(host);
@@ -292,7 +287,7 @@ impl Renewal {
             }
             (PingResult::Silent, _) => self.found_silent(&host),
             // One of the pings has no clear result, so the server goes back into the schedule.
-            _ => self.records.lock_mut().plan_again(&host),
+            _ => self.store.lock_mut().plan_again(&host),
         }
         None
     }
@@ -301,11 +296,11 @@ impl Renewal {
     async fn retry_without_duplicate(self: Arc<Self>, host: Identity) {
         let removed = self.fleet_scan.remove_duplicate(&host).await;
 
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
         match removed {
             Ok(()) => state.plan_again(&host),
             Err(error) => {
-                self.records.reprovision_failed(state, &host, RenewalResult::Refused, &error.to_string());
+                self.store.reprovision_failed(state, &host, RenewalResult::Refused, &error.to_string());
             }
         }
     }
@@ -313,12 +308,12 @@ impl Renewal {
     /// Postpones the renewal of a server that doesn't respond, so that it isn't counted as lost. The longer it has
     /// been silent, the longer the backoff.
     fn found_silent(&self, host: &Identity) {
-        let now = self.records.now_ms();
-        let state = &mut *self.records.lock_mut();
+        let now = self.store.now_ms();
+        let state = &mut *self.store.lock_mut();
         if state.records.get(host).is_none() {
             return;
         }
-        self.records.reprovision_failed(
+        self.store.reprovision_failed(
             state,
             host,
             RenewalResult::Unreachable,
@@ -337,15 +332,15 @@ impl Renewal {
     ) -> ReprovisionAttempt {
         // The check is repeated, because the inventory may have changed while the server was on the list.
         let checked = self.forecaster.preflight_before_reprovision(&host).await;
-        let for_rollback = if self.records.is_rollback_enabled() {
-            self.records.snapshots().load(&host).await
+        let for_rollback = if self.store.is_rollback_enabled() {
+            self.store.snapshots().load(&host).await
         } else {
             Ok(None)
         };
         // `has_met_quota`: the check ran into the inventory's rate limit.
         let (Some(has_met_quota), Ok(for_rollback)) = (checked, for_rollback) else {
             // The stored facts can't be read, so the preflight check or a rollback would lack them.
-            self.records.lock_mut().plan_again(&host);
+            self.store.lock_mut().plan_again(&host);
             return ReprovisionAttempt::Made(Instant::now());
         };
         if self.in_line([host.clone()]).is_empty() {
@@ -357,7 +352,7 @@ impl Renewal {
             };
         }
 
-        let running = self.records.lock().records.running_name(&host);
+        let running = self.store.lock().records.running_name(&host);
         // `route` addresses the server where it has answered, and `token` is the token with which it signed its reply.
         let (route, token) = match ping_original(&self.fleet_scan, servers.as_ref(), &host, &running).await {
             PingResult::Answered { route, token } => (route, token),
@@ -366,13 +361,13 @@ impl Renewal {
                 return ReprovisionAttempt::Silent;
             }
             PingResult::Unknown => {
-                self.records.lock_mut().plan_again(&host);
+                self.store.lock_mut().plan_again(&host);
                 return ReprovisionAttempt::Skipped;
             }
         };
 
         // The answer has shown the server's network, if that was not known before.
-        let Some(network) = self.records.connection_to(&host) else { return ReprovisionAttempt::Skipped };
+        let Some(network) = self.store.connection_to(&host) else { return ReprovisionAttempt::Skipped };
         let Some(urgency) = self.record_reprovision(&host, token.as_deref(), for_rollback.as_ref()) else {
             return ReprovisionAttempt::Skipped;
         };
@@ -381,8 +376,8 @@ impl Renewal {
         // The request is stored before it is sent, so that the server is still expected after a crash or a failover.
         // Admission stores it too, so that the server is admitted under its name when it returns.
         self.settings.journal.flushed().await;
-        let noted = self.records.note_reprovision_request(&host, &running).await;
-        let written = self.records.write_record(&host).await;
+        let noted = self.store.note_reprovision_request(&host, &running).await;
+        let written = self.store.write_record(&host).await;
         let stored = noted.and(written.map_err(RequestNotStored::Bucket));
         if let Err(error) = &stored {
             self.settings.recorder.reprovision_skipped(host.as_str(), &error.to_string());
@@ -390,7 +385,7 @@ impl Renewal {
         // The journal may have failed, or a pause may have started, during the writes. `Unchanged` reverts the record.
         let lacks_journal = self.refresh_journal_state() && !urgency.is_emergency();
         if stored.is_err() || lacks_journal || !self.settings.control.state().admits() {
-            self.records.apply(&mut self.records.lock_mut(), &host, RecordEvent::Unchanged);
+            self.store.apply(&mut self.store.lock_mut(), &host, RecordEvent::Unchanged);
             return ReprovisionAttempt::Made(Instant::now());
         }
 
@@ -398,20 +393,20 @@ impl Renewal {
         // From now on, not even a pause keeps the server from being provisioned.
         self.settings.control.set_reprovision_in_progress(true);
 
-        let records = Arc::clone(&self.records);
+        let store = Arc::clone(&self.store);
         spawn(async move {
             match network.reprovision(&running, route).await {
                 // This tells the fleet actor that the server was sent a reprovision request.
                 Ok(is_accepted) => {
-                    records.tell_fleet(SeenHost::ReprovisionSent(host));
+                    store.tell_scheduler(SeenHost::ReprovisionSent(host));
                     if is_accepted {
-                        records.note_request_accepted(&running).await;
+                        store.note_request_accepted(&running).await;
                     }
                 }
                 Err(why) => {
                     // This reverts the record, and stores the refusal.
-                    records.reprovision_refused(
-                        &mut records.lock_mut(),
+                    store.reprovision_refused(
+                        &mut store.lock_mut(),
                         &host,
                         RenewalResult::Refused,
                         &why.to_string(),
@@ -432,9 +427,9 @@ impl Renewal {
         token: Option<&str>,
         for_rollback: Option<&SealedSnapshot>,
     ) -> Option<Urgency> {
-        let digest = self.records.digest();
-        let now = self.records.now_ms();
-        let state = &mut *self.records.lock_mut();
+        let digest = self.store.digest();
+        let now = self.store.now_ms();
+        let state = &mut *self.store.lock_mut();
         let record = state.records.get(host)?;
 
         // The inputs of the decision: those about this server, and those about the whole fleet.
@@ -471,10 +466,10 @@ impl Renewal {
             rollback_identity: can_roll_back.then(|| host.clone()),
             ..ServerChange::default()
         };
-        self.records.apply(state, host, RecordEvent::Reprovisioning(change));
+        self.store.apply(state, host, RecordEvent::Reprovisioning(change));
         // Facts are normally stored apart from the record, but a rollback needs them with the snapshot.
         if let Some(loaded) = for_rollback.filter(|_| can_roll_back) {
-            self.records.snapshots().move_facts_into_record(state, host, loaded);
+            self.store.snapshots().move_facts_into_record(state, host, loaded);
         }
         Some(urgency)
     }
@@ -491,7 +486,7 @@ async fn ping_original(
     // duplicate, instead of waiting for that ping's timeout. The future `duplicate` only ends if one answers.
     let original = async {
         let began = Instant::now();
-        let answer = fleet_scan.records.ping(running).await;
+        let answer = fleet_scan.store.ping(running).await;
         sleep(began.elapsed().min(MAX_DUPLICATE_LAG)).await;
         answer
     };

@@ -127,7 +127,7 @@ impl Pace {
     }
 
     /// The hold that applies to a server with this request, outside of an emergency.
-    pub(crate) fn hold_for(
+    pub(crate) fn wait_reason_for(
         &self,
         request: Option<ReprovisionRequest>,
         now: UnixSeconds,
@@ -290,7 +290,7 @@ impl RenewalPace {
 
     /// Backs off after a failure of the helper or our keys. The cause may be specific to one server, so another is
     /// tried after `confirm_within`.
-    fn hold_while_failing(&self, now: UnixMillis, settings: &CanarySettings) -> Option<FleetWaitReason> {
+    fn backoff_after_failures(&self, now: UnixMillis, settings: &CanarySettings) -> Option<FleetWaitReason> {
         let (at, why) = self.failure.as_ref()?;
         (now.since(*at) < settings.confirm_within).then(|| FleetWaitReason::Failing(why.clone()))
     }
@@ -307,7 +307,7 @@ impl RenewalPace {
 
     /// Backs off for `confirm_within` after a rollback. From `canary` rollbacks in a row on, that time doubles.
     /// Servers that were reprovisioned together count as one.
-    fn hold_after_rollback(
+    fn backoff_after_rollback(
         &self,
         revision: &str,
         now: UnixMillis,
@@ -357,9 +357,9 @@ impl TrackerState {
         let wait_reasons = [
             tally.stop_at(self.max_failures()).map(FleetWaitReason::Stopped),
             self.renewal.is_journal_unwritable.then_some(FleetWaitReason::JournalUnwritable),
-            history.hold_while_failing(now, &self.canary),
+            history.backoff_after_failures(now, &self.canary),
             is_revision_paused.then_some(FleetWaitReason::RevisionPaused),
-            history.hold_after_rollback(revision, now, &self.canary),
+            history.backoff_after_rollback(revision, now, &self.canary),
         ];
         Pace {
             wait_reasons: wait_reasons.into_iter().flatten().collect(),

@@ -67,7 +67,7 @@ impl ServerStore {
         self.replace(state, from, None);
         self.replace(state, to, Some(record));
         // This takes the old name out of the list of servers in provisioning mode.
-        self.tell_fleet(SeenHost::Elsewhere(from.clone()));
+        self.tell_scheduler(SeenHost::Elsewhere(from.clone()));
     }
 
     /// Reports that a server could not be reprovisioned and is unchanged. The next try waits for one fleet scan

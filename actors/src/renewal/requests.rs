@@ -183,11 +183,11 @@ impl Renewal {
         if !self.settings.canary.enabled {
             return Err(ReprovisionUnavailable::NoCanaryRollout);
         }
-        if !self.records.is_responsible() {
+        if !self.store.is_responsible() {
             return Ok(false);
         }
 
-        self.records.wait_until_read().await?;
+        self.store.wait_until_read().await?;
         // Renewal decisions depend on when our signing token, our own credentials and our CA expire.
         self.refresh_signer_expiry().await.map_err(ReprovisionUnavailable::Signing)?;
         self.refresh_own_credentials();
@@ -224,12 +224,12 @@ impl Renewal {
         };
         PreflightGroup::keep_most_important(&mut response.preflight, MAX_GROUPS);
 
-        let digest = self.records.digest();
-        let now = self.records.now_ms();
+        let digest = self.store.digest();
+        let now = self.store.now_ms();
         let request =
             ReprovisionRequest { at: now, is_forced, max_failures, ..ReprovisionRequest::default() };
         let mut left_out = LeftOutGroups::default();
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
 
         // A server whose provisioning.jwt or facts are unknown may be unable to return. Such servers are
         // reprovisioned one at a time until one has returned, and each new request starts that test again.
@@ -254,7 +254,7 @@ impl Renewal {
                     response.plan.unknown += usize::from(state.has_unknown_jwt_expiry(host));
                 }
                 // The server is blocked for now, but its request is stored and waits.
-                RequestOutcome::Held(why) => {
+                RequestOutcome::Blocked(why) => {
                     response.held += 1;
                     left_out.add(host, &why);
                 }
@@ -279,7 +279,7 @@ impl Renewal {
 
         if !dry_run {
             for (host, request) in accepted {
-                self.records.request(state, host, request);
+                self.store.request(state, host, request);
             }
         }
 
@@ -291,7 +291,7 @@ impl Renewal {
     /// Waits a moment until requests and cancellations would survive a failover.
     pub async fn store_requests(&self) -> Result<(), SharedStoreError> {
         self.settings.journal.flushed().await;
-        let written = timeout(SLOW_STEP_TIMEOUT, self.records.write_records()).await;
+        let written = timeout(SLOW_STEP_TIMEOUT, self.store.write_records()).await;
         Ok(written.map_err(|_| SharedStoreError::RecordsTimedOut)??)
     }
 
@@ -299,12 +299,12 @@ impl Renewal {
     /// are pinged first.
     pub async fn recorded_names(&self, names: &[Identity]) -> Vec<Option<Identity>> {
         let recorded = |name: &Identity| {
-            let records = &self.records.lock().records;
+            let records = &self.store.lock().records;
             let host = records.recorded_name(name);
             records.get(host).map(|_| host.clone())
         };
 
-        let asked = self.records.now_ms();
+        let asked = self.store.now_ms();
         let unknown = names.iter().filter(|name| recorded(name).is_none()).take(MAX_PINGED);
         let pings: Vec<_> =
             unknown.map(|name| timeout(SLOW_STEP_TIMEOUT, self.ping_unrecorded(name, asked))).collect();
@@ -316,27 +316,27 @@ impl Renewal {
     /// Pings a name, and creates a record if it answers. A server that somebody else has provisioned would otherwise
     /// have none until the next fleet scan.
     async fn ping_unrecorded(&self, name: &Identity, asked: UnixMillis) {
-        let result = self.records.ping(name).await;
+        let result = self.store.ping(name).await;
         if matches!(result, PingResult::Answered { .. }) {
-            self.fleet_scan.found_running(&mut self.records.lock_mut(), name, None, asked);
+            self.fleet_scan.found_running(&mut self.store.lock_mut(), name, None, asked);
         }
     }
 
     /// Counts the servers of the request with this ID by their progress. A record has the ID in `request` until its
     /// server is configured, and in `change` afterwards.
     pub fn progress(&self, request: i64) -> ReprovisionProgress {
-        let digest = self.records.digest();
+        let digest = self.store.digest();
         let request = UnixMillis(request);
-        let now = self.records.now_ms();
+        let now = self.store.now_ms();
         // A fleet connection is configured, and at least one broker network is reachable.
-        let is_connected = self.records.sees_servers() && self.records.fleet_problem().is_none();
+        let is_connected = self.store.sees_servers() && self.store.fleet_problem().is_none();
         let mut progress = ReprovisionProgress {
             is_blocked: !is_connected || !self.may_reprovision(),
             ..ReprovisionProgress::default()
         };
 
         let may_send_routine_checks = self.may_send_routine_checks();
-        let state = self.records.lock();
+        let state = self.store.lock();
         let fleet = self.fleet_state(&state, &digest);
         let mut stuck = LeftOutGroups::default();
         let mut stopped = 0;
@@ -380,7 +380,7 @@ impl Renewal {
                 let decision = state.decision(host, &fleet, now);
                 stopped += usize::from(matches!(
                     decision,
-                    Some(RenewalDecision::Wait { because: WaitReason::Hold(wait_reason), .. }) if wait_reason.needs_operator()
+                    Some(RenewalDecision::Wait { because: WaitReason::Fleet(wait_reason), .. }) if wait_reason.needs_operator()
                 ));
             }
         }

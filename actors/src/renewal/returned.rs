@@ -34,12 +34,12 @@ impl Renewal {
         // From the record as it was before this attempt: its encrypted snapshot, the diff of its change, and whether
         // the server has not been configured since its reprovision request.
         let (sealed, earlier, is_reprovisioning) = {
-            let records = &self.records.lock().records;
+            let records = &self.store.lock().records;
             let record = records.get(host).filter(|record| record.is_in_renewal())?.before_attempt();
             (record.snapshot.clone(), record.change.as_ref()?.diff.clone(), record.is_reprovisioning())
         };
 
-        let old = sealed.and_then(|sealed| self.records.snapshots().open(host, &sealed));
+        let old = sealed.and_then(|sealed| self.store.snapshots().open(host, &sealed));
         // Without a snapshot, everything may be new.
         let diff = ReplyDiff::of(&old.unwrap_or_default().sent.changes_to(&new()));
 
@@ -60,8 +60,8 @@ impl Renewal {
         change: &ReplyDiff,
         revision: &str,
     ) -> Result<(), ChangeRefusal> {
-        let now = self.records.now();
-        let state = &mut *self.records.lock_mut();
+        let now = self.store.now();
+        let state = &mut *self.store.lock_mut();
         let is_protected =
             state.renewal_status(host, now).is_some_and(|renewal| renewal.is_unforced_emergency());
         if !is_protected || change.is_empty() {
@@ -75,7 +75,7 @@ impl Renewal {
             None => ChangeRefusal::SlowStart(change.clone()),
         };
         if !state.records.get(host).is_some_and(ServerRecord::is_withheld) {
-            self.records.apply(state, host, RecordEvent::Withheld(change.clone()));
+            self.store.apply(state, host, RecordEvent::Withheld(change.clone()));
         }
         Err(refusal)
     }

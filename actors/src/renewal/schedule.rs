@@ -57,7 +57,7 @@ pub(crate) struct NextEvaluation {
     /// A time at which the decision changes.
     pub until: Option<UnixSeconds>,
     /// The decision also changes when the present fleet-wide stop or backoff ends.
-    pub is_held: bool,
+    pub waits_for_fleet: bool,
 }
 
 #[derive(Debug, Default)]
@@ -67,7 +67,7 @@ pub(crate) struct RenewalSchedule {
     planned: BTreeSet<(UnixSeconds, Identity)>,
     /// Like `planned`, for due servers that wait while renewal is stopped or backing off. They become due at once
     /// when that ends.
-    held: BTreeSet<(UnixSeconds, Identity)>,
+    fleet_waiters: BTreeSet<(UnixSeconds, Identity)>,
     /// The due servers, ordered by expiry.
     due: BTreeSet<(UnixSeconds, Identity)>,
     /// The time of the last [`Self::pop_due`], by which a clock that was set back is noticed.
@@ -304,7 +304,7 @@ impl RenewalSchedule {
     /// When [`Self::pop_due`] may have another server.
     pub(crate) fn next_due(&self) -> Option<UnixSeconds> {
         if self.due.is_empty() {
-            self.planned.first().into_iter().chain(self.held.first()).map(|(at, _)| *at).min()
+            self.planned.first().into_iter().chain(self.fleet_waiters.first()).map(|(at, _)| *at).min()
         } else {
             // The start of the epoch, which means at once.
             Some(UnixSeconds::default())
@@ -323,13 +323,13 @@ impl RenewalSchedule {
         if was_clock_set_back {
             // Postponed servers may now be planned far too late.
             self.planned.clear();
-            self.held.clear();
+            self.fleet_waiters.clear();
             for (host, record) in servers {
                 self.add(host, record);
             }
         }
 
-        for waiting in [&mut self.planned, &mut self.held] {
+        for waiting in [&mut self.planned, &mut self.fleet_waiters] {
             while waiting.first().is_some_and(|(at, _)| *at <= now) {
                 let (_, host) = waiting.pop_first()?;
                 let expires = servers.get(&host).and_then(|record| record.credential.expires);
@@ -365,21 +365,21 @@ impl RenewalSchedule {
         host: &Identity,
         expires: UnixSeconds,
         now: UnixSeconds,
-        NextEvaluation { longest, until, is_held }: NextEvaluation,
+        NextEvaluation { longest, until, waits_for_fleet }: NextEvaluation,
     ) {
         let until = until.filter(|until| *until > now).unwrap_or(UnixSeconds::END);
         let at = (now + retry_delay(expires, now, longest)).min(until);
-        if is_held { &mut self.held } else { &mut self.planned }.insert((at, host.clone()));
+        if waits_for_fleet { &mut self.fleet_waiters } else { &mut self.planned }.insert((at, host.clone()));
     }
 
-    pub(crate) fn has_held(&self) -> bool {
-        !self.held.is_empty()
+    pub(crate) fn has_fleet_waiters(&self) -> bool {
+        !self.fleet_waiters.is_empty()
     }
 
     /// Makes the servers due again that have waited while renewal was stopped or backing off.
-    pub(crate) fn release_held(&mut self) {
-        let held = std::mem::take(&mut self.held);
-        self.planned.extend(held.into_iter().map(|(_, host)| (UnixSeconds::default(), host)));
+    pub(crate) fn release_fleet_waiters(&mut self) {
+        let fleet_waiters = std::mem::take(&mut self.fleet_waiters);
+        self.planned.extend(fleet_waiters.into_iter().map(|(_, host)| (UnixSeconds::default(), host)));
     }
 }
 

@@ -38,7 +38,7 @@ pub(crate) struct RenewalState {
     pub is_journal_unwritable: bool,
     signer_error: Option<String>,
     /// The expiry of each of this instance's own tokens and certificates.
-    logins: Vec<OwnCredential>,
+    own_credentials: Vec<OwnCredential>,
 }
 
 impl ServerRecord {
@@ -62,9 +62,9 @@ const fn next_evaluation(
     decision: &RenewalDecision<'_>,
     emergency_from: Option<UnixSeconds>,
 ) -> NextEvaluation {
-    // `is_held`: the server waits for a fleet-wide stop or backoff, and is evaluated again as soon as that ends.
-    let (longest, until, is_held) = match decision {
-        _ if decision.is_held() => (MAX_OBSTACLE_DELAY, emergency_from, true),
+    // `waits_for_fleet`: the server waits for a fleet-wide stop or backoff, and is evaluated again as soon as that ends.
+    let (longest, until, waits_for_fleet) = match decision {
+        _ if decision.waits_for_fleet() => (MAX_OBSTACLE_DELAY, emergency_from, true),
         RenewalDecision::Blocked { .. } => (MAX_OBSTACLE_DELAY, emergency_from, false),
         RenewalDecision::Wait { because: WaitReason::Rollback | WaitReason::Window, until } => {
             (MAX_OBSTACLE_DELAY, *until, false)
@@ -72,7 +72,7 @@ const fn next_evaluation(
         // A server that is not responding is scheduled again when it answers.
         RenewalDecision::Wait { .. } | RenewalDecision::Reprovision { .. } => (DAY, None, false),
     };
-    NextEvaluation { longest, until, is_held }
+    NextEvaluation { longest, until, waits_for_fleet }
 }
 
 impl TrackerState {
@@ -171,7 +171,7 @@ impl TrackerState {
         // Only the pace is needed, which doesn't depend on a pause (`false`).
         let pace = self.fleet_state(digest, false, now).pace;
         if pace.wait_reasons.is_empty() {
-            self.records.schedule.release_held();
+            self.records.schedule.release_fleet_waiters();
         }
 
         let revision = self.records.canary_limits.latest(digest);
@@ -262,13 +262,13 @@ impl TrackerState {
         at: UnixMillis,
     ) -> Option<PreflightResult> {
         // The parts of a result on which a renewal decision depends: its failure, and what the renewal would change.
-        let standing = |found: &PreflightResult| (found.reason, found.changes.clone());
-        let new = standing(&found);
+        let outcome_of = |found: &PreflightResult| (found.reason, found.changes.clone());
+        let new = outcome_of(&found);
         let old = self.records.preflight_results.insert(host, found, at);
 
         // The renewal loop may have skipped the server because the old result was a failure, or predicted a change of
         // its configuration (`is_outdated`) that is known bad.
-        if old.as_ref().is_some_and(|old| (old.would_fail() || old.is_outdated()) && standing(old) != new) {
+        if old.as_ref().is_some_and(|old| (old.would_fail() || old.is_outdated()) && outcome_of(old) != new) {
             self.plan_again(host);
         }
         old
@@ -294,20 +294,20 @@ impl TrackerState {
     }
 
     /// The tokens and certificates of this instance.
-    pub(crate) fn logins(&self) -> &[OwnCredential] {
-        &self.renewal.logins
+    pub(crate) fn own_credentials(&self) -> &[OwnCredential] {
+        &self.renewal.own_credentials
     }
 
     /// Stores this instance's own credentials. `own_ca` is the expiry of the CA with which this instance signs.
     pub(crate) fn note_own_credentials(
         &mut self,
-        logins: Vec<OwnCredential>,
+        own_credentials: Vec<OwnCredential>,
         own_ca: Option<UnixSeconds>,
         now: UnixSeconds,
     ) {
         if let Some(expires) = own_ca {
             self.records.schedule.note_own_ca(expires, now);
         }
-        self.renewal.logins = logins;
+        self.renewal.own_credentials = own_credentials;
     }
 }

@@ -29,7 +29,7 @@ use crate::vault::KnownNetwork;
 /// The response for one server, and how the rules arrived at it.
 pub struct RulesDecision {
     /// The result of each rule that was tried, up to the one that matched.
-    pub verdicts: Vec<RuleVerdict>,
+    pub tried_rules: Vec<RuleMatch>,
     pub reply: Result<RulesReply, RulesError>,
 }
 
@@ -41,29 +41,29 @@ pub struct RulesReply {
 
 /// Whether one rule matched a server, and why.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct RuleVerdict {
+pub struct RuleMatch {
     /// The rule's number and line.
     pub rule: String,
     pub matches: bool,
     pub why: &'static str,
 }
 
-impl fmt::Display for RuleVerdict {
+impl fmt::Display for RuleMatch {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{}: {}", self.rule, self.why)
     }
 }
 
 impl RuleSet {
-    /// Evaluates the first matching rule, and adds an entry to `verdicts` for each rule tried. A server that no rule
+    /// Evaluates the first matching rule, and adds an entry to `tried_rules` for each rule tried. A server that no rule
     /// matches is deferred.
     pub(super) async fn first_match(
         &self,
         input: &HelperInput,
         site: &RulesSite,
-        verdicts: &mut Vec<RuleVerdict>,
+        tried_rules: &mut Vec<RuleMatch>,
     ) -> Result<RulesReply, RulesFailure> {
-        self.first_match_among(&self.rules, input, site, verdicts).await
+        self.first_match_among(&self.rules, input, site, tried_rules).await
     }
 
     /// Like `first_match`, but only tries these `rules`.
@@ -72,7 +72,7 @@ impl RuleSet {
         rules: &[Rule],
         input: &HelperInput,
         site: &RulesSite,
-        verdicts: &mut Vec<RuleVerdict>,
+        tried_rules: &mut Vec<RuleMatch>,
     ) -> Result<RulesReply, RulesFailure> {
         let name = Identity::parse(&input.identity).ok();
         let mut scope = self.scope(input)?;
@@ -80,7 +80,7 @@ impl RuleSet {
 
         for rule in rules {
             let mut note =
-                |matches, why| verdicts.push(RuleVerdict { rule: rule.title.clone(), matches, why });
+                |matches, why| tried_rules.push(RuleMatch { rule: rule.title.clone(), matches, why });
             if !rule.allows_name(name.as_ref()) {
                 note(false, "the name matches none of `names`");
                 continue;

@@ -9,7 +9,7 @@
 //!
 //! In names, a `reply` is a helper's response, `site` is what the default response needs to know about the deployment,
 //! and `Faults` is a list of errors and warnings with their places in the files. A `RuleSet` is one parsed version of
-//! the rules with its inventory, and `verdicts` say for each rule that was tried whether it matched.
+//! the rules with its inventory, and `tried_rules` say for each rule that was tried whether it matched.
 
 mod cells;
 mod check;
@@ -43,7 +43,7 @@ use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 pub(crate) use self::cells::{EMPTY_PAGE, interpret_step};
-pub use self::evaluate::{RuleVerdict, RulesDecision};
+pub use self::evaluate::{RuleMatch, RulesDecision};
 use self::file::RuleSet;
 pub use self::fleet::AdminList;
 pub(crate) use self::inputs::{comes_with_facts, needs_inventory_rpc};
@@ -190,7 +190,7 @@ impl Rules {
     pub async fn decide(&self, input: &[u8]) -> RulesDecision {
         match serde_json::from_slice(input) {
             Ok(input) => self.decide_on(&input).await,
-            Err(error) => RulesDecision { verdicts: Vec::new(), reply: Err(RulesError::Input(error)) },
+            Err(error) => RulesDecision { tried_rules: Vec::new(), reply: Err(RulesError::Input(error)) },
         }
     }
 
@@ -198,9 +198,9 @@ impl Rules {
     pub(crate) async fn decide_on(&self, input: &HelperInput) -> RulesDecision {
         self.refresh().await;
 
-        let mut verdicts = Vec::new();
-        let reply = self.in_use().first_match(input, &self.site, &mut verdicts).await;
-        RulesDecision { verdicts, reply: reply.map_err(|failure| failure.error) }
+        let mut tried_rules = Vec::new();
+        let reply = self.in_use().first_match(input, &self.site, &mut tried_rules).await;
+        RulesDecision { tried_rules, reply: reply.map_err(|failure| failure.error) }
     }
 
     /// Evaluates the current rules for one server.

@@ -23,7 +23,7 @@
 //! server that isn't seen in time becomes `Unverified` instead of `Lost`.
 //!
 //! `records.lock_mut()` takes the write lock on the tracker's state, and has nothing to do with a server's change.
-//! `records.apply` moves a record on by one event and stores it. `tell_fleet` notifies the fleet actor.
+//! `records.apply` moves a record on by one event and stores it. `tell_scheduler` notifies the fleet actor.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -89,7 +89,7 @@ impl FleetScanner {
     /// Starts pinging a server that may come up at any moment, even if its provisioning attempt is still waiting for
     /// a lost RPC reply.
     pub(crate) fn expect_restart(&self, host: &Identity) {
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
         let awaits_restart = |record: &ServerRecord| {
             // An earlier attempt ended in `configure_unanswered`, and this one finishes it. `insight` is what the
             // record notes about why the server may not come back.
@@ -100,8 +100,8 @@ impl FleetScanner {
 
         // `is_in_attempt` means that an attempt of this process is configuring the server. `Configured` moves the
         // record to `Restarting`.
-        if self.records.sees_servers() && state.records.get(host).is_some_and(awaits_restart) {
-            self.records.apply(state, host, RecordEvent::Configured);
+        if self.store.sees_servers() && state.records.get(host).is_some_and(awaits_restart) {
+            self.store.apply(state, host, RecordEvent::Configured);
         }
     }
 
@@ -111,15 +111,15 @@ impl FleetScanner {
     /// The time already spent counts toward the deadline, so that dead machines don't hold their canary slots for
     /// twice as long. Their loss is not blamed on the configuration.
     pub(crate) fn configure_unanswered(&self, host: &Identity) {
-        let state = &mut *self.records.lock_mut();
-        if !self.records.sees_servers() || !state.records.get(host).is_some_and(ServerRecord::is_in_attempt) {
+        let state = &mut *self.store.lock_mut();
+        if !self.store.sees_servers() || !state.records.get(host).is_some_and(ServerRecord::is_in_attempt) {
             return;
         }
 
         // The event moves the record to `Restarting`, which would start the deadline anew. `await_from` sets the start
         // of the deadline.
         let began = state.records.awaited_since(host);
-        self.records.apply(state, host, RecordEvent::ConfigureUnanswered);
+        self.store.apply(state, host, RecordEvent::ConfigureUnanswered);
 
         if let Some(began) = began {
             state.records.await_from(host, began);
@@ -129,10 +129,10 @@ impl FleetScanner {
     /// Updates a server's record when its provisioning attempt ends. `may_be_configured` means that `configure` may
     /// have been sent, so the next attempt would only finish this one.
     pub(crate) fn attempt_ended(&self, host: &Identity, outcome: &AttemptOutcome, may_be_configured: bool) {
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
         // Admission has not accepted the machine. The record only changes if we have reprovisioned this server.
         if let AttemptOutcome::Pending(machine) = outcome {
-            self.records.machine_pending(state, host, machine);
+            self.store.machine_pending(state, host, machine);
             return;
         }
 
@@ -190,7 +190,7 @@ impl FleetScanner {
             // The server was not configured, so the record goes back to what it was before the attempt.
             _ => RecordEvent::Unchanged,
         };
-        self.records.apply(state, host, event);
+        self.store.apply(state, host, event);
     }
 
     /// Makes renewal back off after a failed attempt, if the next reprovisioned server may fail in the same way.
@@ -205,7 +205,7 @@ impl FleetScanner {
 
         // `is_ours`: the cause is the deployment's helper or our own keys.
         if !is_foreseen && (error.is_ours() || has_returned_with_bad_token) {
-            state.note_failed_attempt(host, error.message(), self.records.now_ms());
+            state.note_failed_attempt(host, error.message(), self.store.now_ms());
         }
     }
 
@@ -232,17 +232,17 @@ impl FleetScanner {
             {
                 // The rules or the helper have decommissioned the server. Its record stays, as `Absent`.
                 self.settings.recorder.host_retired(host.as_str());
-                self.records.apply(state, host, RecordEvent::Retired);
+                self.store.apply(state, host, RecordEvent::Retired);
             }
             // The server is only deferred until its network is reachable again, which is not a failure.
             RecordPhase::Expected
                 if is_deferred
                     && record.placement.network.is_some()
-                    && self.records.is_network_unreachable(record) => {}
+                    && self.store.is_network_unreachable(record) => {}
             // `Returned` is the phase of a server that has arrived in provisioning mode, and stays there.
             RecordPhase::Expected | RecordPhase::Lost if is_deferred || is_refused => {
                 let why = outcome.message().unwrap_or_else(|| "the server is deferred".to_owned());
-                self.records.apply(state, host, RecordEvent::Returned(RecordFailure::other(why)));
+                self.store.apply(state, host, RecordEvent::Returned(RecordFailure::other(why)));
             }
             _ => {}
         }
@@ -250,8 +250,8 @@ impl FleetScanner {
 
     /// Handles a server that is still in provisioning mode after its restart, which is a failure.
     pub(crate) fn still_in_provisioning_mode(&self, host: &Identity) {
-        let state = &mut *self.records.lock_mut();
-        if self.records.is_bound(host) {
+        let state = &mut *self.store.lock_mut();
+        if self.store.is_bound(host) {
             // The name is bound to one host key, but any machine can answer under it. So this only counts once the
             // machine has attested that key, in `machine_admitted`.
             state.fleet_scan.doubted.insert(host.clone());
@@ -263,7 +263,7 @@ impl FleetScanner {
     /// Handles a machine in provisioning mode that has passed admission. Completes what
     /// [`Self::still_in_provisioning_mode`] postponed.
     pub(crate) fn machine_admitted(&self, host: &Identity) {
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
         let was_doubted = state.fleet_scan.doubted.remove(host);
         if was_doubted {
             self.mark_lost_if_unapplied(state, host);
@@ -279,11 +279,11 @@ impl FleetScanner {
 
     /// Handles a server in provisioning mode that has entered the queue.
     pub(crate) fn queued(&self, host: &Identity) {
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
         // Without pings, this is the only sign that the server is back from its Choria upgrade.
-        if !self.records.sees_servers() && state.records.phase(host) == Some(RecordPhase::Expected) {
+        if !self.store.sees_servers() && state.records.phase(host) == Some(RecordPhase::Expected) {
             // `Unseen` moves the record to `Unverified`, which ends the wait.
-            self.records.apply(state, host, RecordEvent::Unseen);
+            self.store.apply(state, host, RecordEvent::Unseen);
         }
     }
 
@@ -292,7 +292,7 @@ impl FleetScanner {
     /// Events can be forged, so an event is only believed if no ping can verify it, and if the server was expected to
     /// start. Either its record says so, or a running or failed attempt may have configured it (`may_have_left`).
     pub(crate) fn announced(&self, host: &Identity, may_have_left: bool) {
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
 
         // `silent` lists the servers that missed the last fleet scan, by the names in their records. The event may be
         // forged, so the server stays on that list. But if it was in a renewal backoff (`was_resting`), that ends, and
@@ -312,7 +312,7 @@ impl FleetScanner {
 
         let phase = state.records.phase(host);
         let is_expected = match phase {
-            Some(RecordPhase::Restarting | RecordPhase::Unverified) if !self.records.sees_servers() => true,
+            Some(RecordPhase::Restarting | RecordPhase::Unverified) if !self.store.sees_servers() => true,
             // Lost servers pause provisioning, and a forged event must not end that pause.
             Some(RecordPhase::Lost) => false,
             _ => may_have_left,
@@ -322,7 +322,7 @@ impl FleetScanner {
             self.assume_in_service(state, host);
             // No change of this server is in progress, so nothing else would notify the fleet actor.
             if matches!(phase, None | Some(RecordPhase::Serving)) {
-                self.records.tell_fleet(SeenHost::Confirmed(host.clone()));
+                self.store.tell_scheduler(SeenHost::Confirmed(host.clone()));
             }
         }
     }
@@ -333,27 +333,27 @@ impl FleetScanner {
             Some(RecordPhase::Serving) => {}
             // A vacant name was taken from its machine by an operator. That machine may still run, but must not get a
             // record.
-            None if state.records.is_full() || self.records.is_vacant(host) => {}
+            None if state.records.is_full() || self.store.is_vacant(host) => {}
             // `adopt` keeps this record, which only says that the server runs, in memory without storing it. The next
             // fleet scan verifies it.
-            None if self.records.sees_servers() => {
-                self.records.adopt(state, host, Some(ServerRecord::sighted(self.records.now_ms())));
+            None if self.store.sees_servers() => {
+                self.store.adopt(state, host, Some(ServerRecord::sighted(self.store.now_ms())));
             }
-            _ => self.records.apply(state, host, RecordEvent::Answered),
+            _ => self.store.apply(state, host, RecordEvent::Answered),
         }
     }
 
     /// Schedules a ping if the server is awaited and we have a fleet connection. Returns whether some instance will
     /// ping it.
     fn schedule_ping(&self, state: &mut TrackerState, running: &Identity) -> bool {
-        if !self.records.sees_servers() {
+        if !self.store.sees_servers() {
             return false;
         }
 
         let host = state.records.recorded_name(running).clone();
         let Some(record) = state.records.get(&host) else { return false };
         // Whether this instance started the server's latest change.
-        let is_own = self.records.is_own(record);
+        let is_own = self.store.is_own(record);
         let phase = record.phase();
         // An absent server went silent without a change of ours, so it is not awaited yet.
         if phase == RecordPhase::Absent {
@@ -377,10 +377,10 @@ impl FleetScanner {
             self.settings.recorder.renewal_ended(host.as_str(), RenewalResult::Lost, &why.text);
         }
 
-        self.records.apply(state, host, RecordEvent::Lost(why));
+        self.store.apply(state, host, RecordEvent::Lost(why));
         // If we reprovisioned the server without knowing its provisioning.jwt, that token may have been invalid. So
         // the requests for other such servers are canceled.
-        self.records.cancel_if_unknown(state, host);
+        self.store.cancel_if_unknown(state, host);
     }
 
     /// Pings each awaited server whenever its check is due. Never returns.
@@ -399,7 +399,7 @@ impl FleetScanner {
             let has_ended = Notify::new();
             let changed = async {
                 tokio::select! {
-                    () = self.records.awaited_changed() => {}
+                    () = self.store.awaited_changed() => {}
                     () = has_ended.notified() => {}
                     () = sleep_until(next) => {}
                 }
@@ -427,7 +427,7 @@ impl FleetScanner {
 
         // The closure gets each awaited server whose ping is due or has no time yet. `planned` is the earliest ping
         // among the others.
-        let planned = self.records.lock_mut().records.plan_checks(now, |host, record, awaited| {
+        let planned = self.store.lock_mut().records.plan_checks(now, |host, record, awaited| {
             let open = (host.clone(), record.version);
             if pinged.contains(&open) {
                 return;
@@ -457,8 +457,8 @@ impl FleetScanner {
             // An attempt of this process is running, and reports its own end.
             RecordPhase::Configuring if record.is_in_attempt() => MAX_ATTEMPT,
             // Another instance is configuring the server, and its provider steps, such as for DNS, may be slow.
-            RecordPhase::Configuring if !self.records.is_own(record) => 2 * confirm_within,
-            _ if self.records.is_own(record) => confirm_within,
+            RecordPhase::Configuring if !self.store.is_own(record) => 2 * confirm_within,
+            _ if self.store.is_own(record) => confirm_within,
             // The instance that made the change gets to record the loss first.
             _ => confirm_within + PING_EVERY,
         };
@@ -470,12 +470,12 @@ impl FleetScanner {
     fn next_check(&self, record: &ServerRecord, since: Instant) -> Instant {
         let every = match record.phase() {
             // Without the fleet connection there is nothing to ping, and only the check at the deadline matters.
-            _ if !self.records.sees_servers() => MAX_ATTEMPT,
-            RecordPhase::Expected if self.records.is_own(record) => PING_EXPECTED_EVERY,
+            _ if !self.store.sees_servers() => MAX_ATTEMPT,
+            RecordPhase::Expected if self.store.is_own(record) => PING_EXPECTED_EVERY,
             // The longer a server is stuck or lost, the less often it is pinged.
             RecordPhase::Returned => (since.elapsed() / 8).clamp(PING_EXPECTED_EVERY, MAX_RETURNED_INTERVAL),
             RecordPhase::Lost => (since.elapsed() / 4).clamp(PING_EVERY, MAX_LOST_INTERVAL),
-            RecordPhase::Configuring | RecordPhase::Restarting if !self.records.is_own(record) => {
+            RecordPhase::Configuring | RecordPhase::Restarting if !self.store.is_own(record) => {
                 let head_start = (self.settings.canary.confirm_within / 8).min(HEAD_START);
                 head_start.saturating_sub(since.elapsed()).max(PING_EVERY)
             }
@@ -487,7 +487,7 @@ impl FleetScanner {
         // checked at once, because its next regular check would be an hour away.
         let now = Instant::now();
         let deadline = self.deadline(record, since);
-        let is_concluded = deadline <= now && (self.records.sees_servers() || !record.phase().is_under_way());
+        let is_concluded = deadline <= now && (self.store.sees_servers() || !record.phase().is_under_way());
         if is_concluded { now + every } else { deadline.min(now + every) }
     }
 
@@ -500,7 +500,7 @@ impl FleetScanner {
             _ if !self.settings.control.state().is_responsible() => {
                 ServerLocation::Running(PingResult::Unknown)
             }
-            Some(servers) => locate(&self.records, servers.as_ref(), &ping).await,
+            Some(servers) => locate(&self.store, servers.as_ref(), &ping).await,
         };
 
         self.apply_ping_result(&ping, sent, found);
@@ -513,7 +513,7 @@ impl FleetScanner {
         let host = &ping.host;
         let phase = ping.phase;
 
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
         let Some(record) = state.records.get(host) else { return };
         let Some(since) = state.records.awaited_since(host) else { return };
         if record.version != ping.version {
@@ -521,7 +521,7 @@ impl FleetScanner {
         }
 
         // A deployment can have several broker networks. While we can't reach the server's, no deadline passes.
-        let is_network_unreachable = self.records.is_network_unreachable(record);
+        let is_network_unreachable = self.store.is_network_unreachable(record);
         let is_late = sent >= self.deadline(record, since) && !is_network_unreachable;
         // An answer with another token doesn't show that this change has worked.
         let is_serving = match &found {
@@ -535,10 +535,10 @@ impl FleetScanner {
             (ServerLocation::Waiting(name), _) => {
                 if is_late && phase == RecordPhase::Expected && record.is_reprovisioning() {
                     let failure = RecordFailure::other("it waits in provisioning mode");
-                    self.records.apply(state, host, RecordEvent::Returned(failure));
+                    self.store.apply(state, host, RecordEvent::Returned(failure));
                 }
                 // The fleet actor queues the server for an attempt.
-                self.records.tell_fleet(SeenHost::Returned(name));
+                self.store.tell_scheduler(SeenHost::Returned(name));
             }
             // The ping itself failed, so the deadline restarts. After an outage, the server needs time to reconnect
             // too.
@@ -552,7 +552,7 @@ impl FleetScanner {
             (_, RecordPhase::Configuring) if !is_late && record.is_in_attempt() => {}
             (_, RecordPhase::Expected) if is_serving && record.is_reprovisioning() => {
                 // The server still runs at the deadline. This reverts its record, and postpones its renewal.
-                self.records.reprovision_refused(
+                self.store.reprovision_refused(
                     state,
                     host,
                     RenewalResult::Unreachable,
@@ -584,13 +584,11 @@ impl FleetScanner {
 
         // Leave the record to the instance that made the change, which may still reach the network. If that instance
         // were running, it would have recorded a result by this time.
-        let is_abandoned =
-            self.records.now_ms().since(record.since) > 2 * self.settings.canary.confirm_within;
-        let may_change = (self.records.is_own(record) || is_abandoned)
-            && record.change.is_some()
-            && !record.is_in_attempt();
+        let is_abandoned = self.store.now_ms().since(record.since) > 2 * self.settings.canary.confirm_within;
+        let may_change =
+            (self.store.is_own(record) || is_abandoned) && record.change.is_some() && !record.is_in_attempt();
         if may_change && record.is_suspended() != is_network_unreachable {
-            self.records.apply(state, host, RecordEvent::Suspended(is_network_unreachable));
+            self.store.apply(state, host, RecordEvent::Suspended(is_network_unreachable));
         }
         // Restart the deadline, so that the server has its full time once the network is reachable again.
         if is_network_unreachable {
@@ -601,13 +599,13 @@ impl FleetScanner {
     /// Handles a server that was not seen in time.
     fn time_out(&self, state: &mut TrackerState, host: &Identity, why: RecordFailure) {
         // Without pings, silence only suggests a fault if startup events are known to reach us.
-        let sees_restarts = self.records.sees_servers() || state.fleet_scan.has_seen_restart;
+        let sees_restarts = self.store.sees_servers() || state.fleet_scan.has_seen_restart;
         self.settings.recorder.host_unconfirmed(host.as_str(), sees_restarts);
 
-        if self.records.sees_servers() {
+        if self.store.sees_servers() {
             self.mark_lost(state, host, why);
         } else {
-            self.records.apply(state, host, RecordEvent::Unseen);
+            self.store.apply(state, host, RecordEvent::Unseen);
         }
     }
 
@@ -619,13 +617,13 @@ impl FleetScanner {
         if state.records.get(host).is_some_and(is_renewed) {
             self.settings.recorder.renewal_ended(host.as_str(), RenewalResult::Renewed, "");
         }
-        self.records.apply(state, host, RecordEvent::Answered);
+        self.store.apply(state, host, RecordEvent::Answered);
     }
 }
 
 /// Pings a server. If it is expected in provisioning mode, it is pinged there first (`ping_waiting`), because discovery
 /// doesn't run during a pause. A renamed server may be there under either name.
-async fn locate(records: &ServerStore, servers: &dyn RunningServers, ping: &DuePing) -> ServerLocation {
+async fn locate(store: &ServerStore, servers: &dyn RunningServers, ping: &DuePing) -> ServerLocation {
     let DuePing { host, running, version, phase } = ping;
 
     if matches!(phase, RecordPhase::Expected | RecordPhase::Returned) {
@@ -640,9 +638,9 @@ async fn locate(records: &ServerStore, servers: &dyn RunningServers, ping: &DueP
     }
 
     // Usually the server was provisioned while the first ping waited for its timeout.
-    let has_changed = records.lock().records.get(host).is_none_or(|record| record.version != *version);
+    let has_changed = store.lock().records.get(host).is_none_or(|record| record.version != *version);
     if has_changed {
         return ServerLocation::Running(PingResult::Unknown);
     }
-    ServerLocation::Running(records.ping(running).await)
+    ServerLocation::Running(store.ping(running).await)
 }

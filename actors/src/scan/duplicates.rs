@@ -69,7 +69,7 @@ impl DuplicateCheck {
 
         let fleet_scan = &self.fleet_scan;
         let host = &self.host;
-        if fleet_scan.records.is_vacant(host) {
+        if fleet_scan.store.is_vacant(host) {
             return DuplicateAction::Provision;
         }
 
@@ -78,10 +78,10 @@ impl DuplicateCheck {
         if self.is_early
             && let Some(ping) = &self.ping
         {
-            while !ping.is_finished() && !fleet_scan.records.lock().fleet_scan.was_taken() {
+            while !ping.is_finished() && !fleet_scan.store.lock().fleet_scan.was_taken() {
                 sleep(FIRST_SCAN_POLL).await;
             }
-            let state = fleet_scan.records.lock();
+            let state = fleet_scan.store.lock();
             self.is_known |= !state.fleet_scan.was_taken() || state.records.get(host).is_some();
         }
 
@@ -138,7 +138,7 @@ impl FleetScanner {
     /// to tolerate counts as silent.
     pub(crate) async fn ping_duplicate(&self, servers: &dyn RunningServers, host: &Identity) -> PingResult {
         // `contested` has the names of tolerated duplicates, until the original has left the phase `expected`.
-        let is_tolerated = self.records.lock().fleet_scan.contested.contains(host);
+        let is_tolerated = self.store.lock().fleet_scan.contested.contains(host);
         if is_tolerated { PingResult::Silent } else { servers.ping_waiting(host).await }
     }
 
@@ -146,9 +146,9 @@ impl FleetScanner {
     pub(crate) fn check_duplicate(self: &Arc<Self>, host: &Identity) -> DuplicateCheck {
         let policy = self.settings.duplicates;
         // `was_taken`: this instance has completed a fleet scan of its own.
-        let is_early = !self.records.lock().fleet_scan.was_taken();
+        let is_early = !self.store.lock().fleet_scan.was_taken();
 
-        let state = self.records.lock();
+        let state = self.store.lock();
         let record = state.records.get(state.records.recorded_name(host));
         let version = record.map(|record| record.version);
         let is_changing =
@@ -175,9 +175,9 @@ impl FleetScanner {
     ///
     /// [`Self::check_duplicate`] skips reprovisioned servers, because they keep running for a few seconds.
     pub(crate) async fn original_still_runs(&self, host: &Identity) -> bool {
-        let running = self.records.lock().records.running_name(host);
+        let running = self.store.lock().records.running_name(host);
 
-        self.records.sees_servers() && matches!(self.ping_owner(&running).await, PingResult::Answered { .. })
+        self.store.sees_servers() && matches!(self.ping_owner(&running).await, PingResult::Answered { .. })
     }
 
     /// Pings the name as a running server, and on an answer starts `found_original` in the background.
@@ -189,7 +189,7 @@ impl FleetScanner {
         host: Identity,
         version: Option<i64>,
     ) -> PingResult {
-        let running = self.records.lock().records.running_name(&host);
+        let running = self.store.lock().records.running_name(&host);
         let mut original = self.ping_owner(&running).await;
         if version.is_some() && matches!(original, PingResult::Silent) {
             original = self.ping_owner(&running).await;
@@ -204,11 +204,11 @@ impl FleetScanner {
     /// Pings the current owner of a name. A reply that may come from a former owner counts as silence, or the
     /// rightful machine would be mistaken for a duplicate.
     pub(crate) async fn ping_owner(&self, running: &Identity) -> PingResult {
-        if self.records.is_vacant(running) {
+        if self.store.is_vacant(running) {
             return PingResult::Silent;
         }
 
-        match self.records.ping(running).await {
+        match self.store.ping(running).await {
             // The ping has reached all machines with this name. Only the age of the token that signs a reply can then
             // show that it is from the current owner, and this reply has no token.
             PingResult::Answered { token: None, .. } if self.former_owners_may_answer(running) => {
@@ -223,7 +223,7 @@ impl FleetScanner {
     /// A name has an `addressee` if it has passed from one machine to another. A ping can only exclude former owners by
     /// the server's *mark*: a part of its host key attestation on which a request can filter.
     fn former_owners_may_answer(&self, running: &Identity) -> bool {
-        self.records.addressee(running).is_some_and(|addressee| addressee.mark.is_none())
+        self.store.addressee(running).is_some_and(|addressee| addressee.mark.is_none())
     }
 
     /// Reports a duplicate if a name that has answered as a running server also answers in provisioning mode.
@@ -238,7 +238,7 @@ impl FleetScanner {
     ) {
         let waiting = servers.ping_waiting(&host).await;
 
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
         match waiting {
             PingResult::Answered { .. } => {
                 let is_allowed = self.settings.duplicates == DuplicatePolicy::Allow;
@@ -246,13 +246,13 @@ impl FleetScanner {
                 if is_allowed {
                     // The duplicate will be provisioned, so add its name to those to which several machines answer.
                     let clones = state.fleet_scan.cloned.iter().cloned().chain([host]).collect();
-                    self.records.note_clones(state, clones);
+                    self.store.note_clones(state, clones);
                 }
             }
             // No machine with this name is in provisioning mode after all. `Elsewhere` tells the `Scheduler` that the
             // server is provisioned already, which takes it out of the queue.
             PingResult::Silent if state.records.get(&host).map(|record| record.version) == version => {
-                self.records.tell_fleet(SeenHost::Elsewhere(host));
+                self.store.tell_scheduler(SeenHost::Elsewhere(host));
             }
             PingResult::Silent | PingResult::Unknown => {}
         }
@@ -261,18 +261,18 @@ impl FleetScanner {
     /// Shuts down the duplicate of this name. Returns false if there is none.
     pub async fn reject(&self, host: &Identity) -> Result<bool, RejectError> {
         let servers = self.settings.servers.as_deref().ok_or(RejectError::NoLogin)?;
-        let running = self.records.lock().records.running_name(host);
-        let (original, duplicate) = tokio::join!(self.records.ping(&running), servers.ping_waiting(host));
+        let running = self.store.lock().records.running_name(host);
+        let (original, duplicate) = tokio::join!(self.store.ping(&running), servers.ping_waiting(host));
 
         // A reprovisioned original is itself in provisioning mode, where the shutdown would reach it too.
-        let is_in_renewal = self.records.lock().records.get(host).is_some_and(ServerRecord::is_in_renewal);
+        let is_in_renewal = self.store.lock().records.get(host).is_some_and(ServerRecord::is_in_renewal);
         if is_in_renewal {
             return Err(RejectError::ReprovisionSent);
         }
 
         match (original, duplicate) {
             (_, PingResult::Silent) => Ok(false),
-            (PingResult::Answered { .. }, _) if !self.records.is_vacant(host) => {
+            (PingResult::Answered { .. }, _) if !self.store.is_vacant(host) => {
                 self.settings.recorder.duplicate_rejected(host.as_str());
                 servers.shut_down_waiting(host).await.map_err(RejectError::Refused)?;
                 Ok(true)
@@ -299,18 +299,18 @@ impl FleetScanner {
     pub(crate) async fn remove_duplicate(&self, host: &Identity) -> Result<(), DuplicateRemains> {
         // The running machine may be a former owner of the name, and the one in provisioning mode the rightful owner.
         // `is_bound`: admission has bound the name to a host key.
-        let is_ambiguous = self.records.is_bound(host) && self.former_owners_may_answer(host);
+        let is_ambiguous = self.store.is_bound(host) && self.former_owners_may_answer(host);
         if !is_ambiguous {
             let result = self.shut_down_duplicate(host).await;
             // If the duplicate could not be shut down, renewal can only go on if the name is bound to the running
             // server's host key. Under a vacant name, the running machine is not the owner.
-            if result.is_ok() || !self.records.is_bound(host) || self.records.is_vacant(host) {
+            if result.is_ok() || !self.store.is_bound(host) || self.store.is_vacant(host) {
                 return result;
             }
         }
 
         // Tolerate the duplicate: the provisioning attempt picks the machine with the bound host key.
-        self.records.lock_mut().fleet_scan.contested.insert(host.clone());
+        self.store.lock_mut().fleet_scan.contested.insert(host.clone());
         Ok(())
     }
 

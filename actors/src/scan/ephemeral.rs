@@ -35,7 +35,7 @@ impl FleetScanner {
     /// Pings all ephemeral machines, round after round. Returns at once without admission or without a fleet
     /// connection.
     pub(crate) async fn monitor_ephemeral_machines(&self) {
-        let Some(admissions) = self.records.admissions().filter(|_| self.records.sees_servers()) else {
+        let Some(admissions) = self.store.admissions().filter(|_| self.store.sees_servers()) else {
             return;
         };
 
@@ -54,7 +54,7 @@ impl FleetScanner {
                 self.check_ephemeral(admissions, &name, &key).await;
             };
             futures::stream::iter(machines).map(check).buffer_unordered(MAX_PINGS).collect::<()>().await;
-            sleep(self.records.scan_interval() / PINGS_PER_INTERVAL).await;
+            sleep(self.store.scan_interval() / PINGS_PER_INTERVAL).await;
         }
     }
 
@@ -65,14 +65,9 @@ impl FleetScanner {
             return;
         }
 
-        let interval = self.records.scan_interval();
-        let offline_since = *self
-            .records
-            .lock_mut()
-            .fleet_scan
-            .offline_since
-            .entry(name.clone())
-            .or_insert_with(Instant::now);
+        let interval = self.store.scan_interval();
+        let offline_since =
+            *self.store.lock_mut().fleet_scan.offline_since.entry(name.clone()).or_insert_with(Instant::now);
         let silence = offline_since.elapsed();
         if silence < interval {
             return;
@@ -81,14 +76,14 @@ impl FleetScanner {
         // Lets other ephemeral machines take the name. False if they could already.
         let is_newly_reclaimable = admissions.mark_reclaimable(name, key);
         if is_newly_reclaimable {
-            let state = &mut *self.records.lock_mut();
+            let state = &mut *self.store.lock_mut();
             if state.records.phase(name) == Some(RecordPhase::Serving) {
                 // This moves the record to `Absent`.
-                self.records.apply(state, name, RecordEvent::Silent);
+                self.store.apply(state, name, RecordEvent::Silent);
             }
             // Drop any machine that was refused this name from the queue, so that the next discovery finds it and
             // admission checks it again.
-            self.records.tell_fleet(SeenHost::Elsewhere(name.clone()));
+            self.store.tell_scheduler(SeenHost::Elsewhere(name.clone()));
         }
 
         if silence < interval * FORGET_AFTER {
@@ -101,7 +96,7 @@ impl FleetScanner {
         if released == Ok(true) {
             self.settings.recorder.ephemeral_forgotten(name.as_str());
             // Deletes the record and the server's history, like the command `forget`.
-            self.records.erase(name);
+            self.store.erase(name);
         }
     }
 
@@ -109,10 +104,10 @@ impl FleetScanner {
     async fn stays_silent(&self, name: &Identity) -> bool {
         // A configuration can rename its server. The server answers under its `running_name`, and its record is kept
         // under its `recorded_name`.
-        let running = self.records.lock().records.running_name(name);
-        let result = self.records.ping(&running).await;
+        let running = self.store.lock().records.running_name(name);
+        let result = self.store.ping(&running).await;
 
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
         let phase = state.records.phase(state.records.recorded_name(name));
         // A server that we are provisioning, or have sent back to provisioning mode, can't answer.
         let is_being_changed =
@@ -130,8 +125,8 @@ impl FleetScanner {
     /// Pings a silent machine one last time, because another machine is about to take its name.
     pub(crate) async fn look_for_ephemeral(&self, name: &Identity) {
         // The name as its owner spells it, if other machines may take it. The case may differ from `name`.
-        let owner = self.records.admissions().and_then(|admissions| admissions.reclaimable_name(name));
-        if let Some(owner) = owner.filter(|_| self.records.sees_servers()) {
+        let owner = self.store.admissions().and_then(|admissions| admissions.reclaimable_name(name));
+        if let Some(owner) = owner.filter(|_| self.store.sees_servers()) {
             self.stays_silent(&owner).await;
         }
     }
@@ -139,18 +134,18 @@ impl FleetScanner {
     /// Resets a machine's period of silence, so that it keeps its name.
     pub(crate) fn ephemeral_seen(&self, state: &mut TrackerState, name: &Identity) {
         let was_silent = state.fleet_scan.offline_since.remove(name).is_some();
-        if was_silent && let Some(admissions) = self.records.admissions() {
+        if was_silent && let Some(admissions) = self.store.admissions() {
             admissions.clear_reclaimable(name);
         }
     }
 
     /// Handles a name that no longer has the same ephemeral machine. Another instance may have forgotten it.
     fn ephemeral_ended(&self, admissions: &Admissions, name: &Identity) {
-        self.ephemeral_seen(&mut self.records.lock_mut(), name);
+        self.ephemeral_seen(&mut self.store.lock_mut(), name);
         // Only erase the record if the host key binding has expired. A vacant name was taken from its machine by an
         // operator instead.
         if admissions.binding(name).key.is_none() && !admissions.is_vacant(name) {
-            self.records.erase(name);
+            self.store.erase(name);
         }
     }
 }

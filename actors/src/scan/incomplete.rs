@@ -24,7 +24,7 @@ impl FleetScanner {
     /// Why the latest scan of any reachable network is incomplete. Of several reasons, the alphabetically first one is
     /// returned.
     pub(crate) fn scan_loss(&self) -> Option<String> {
-        let reachable = self.records.connections().filter(|(_, servers)| servers.problem().is_none());
+        let reachable = self.store.connections().filter(|(_, servers)| servers.problem().is_none());
         reachable.filter_map(|(_, servers)| servers.scan_loss()).min()
     }
 
@@ -33,7 +33,7 @@ impl FleetScanner {
     /// The caller then doesn't mark the server as absent. If the server's network is unknown or not monitored, a loss
     /// in any reachable network counts.
     pub(super) fn may_have_lost_reply(&self, host: &Identity) -> bool {
-        match self.records.connection_to(host) {
+        match self.store.connection_to(host) {
             Some(servers) => servers.scan_loss().is_some(),
             None => self.scan_loss().is_some(),
         }
@@ -42,10 +42,10 @@ impl FleetScanner {
     /// One warning for each network whose latest scan is incomplete. Broken connections are reported elsewhere.
     pub(crate) fn incomplete_scan_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        for (network, servers) in self.records.connections() {
+        for (network, servers) in self.store.connections() {
             let Some(loss) = servers.scan_loss().filter(|_| servers.problem().is_none()) else { continue };
 
-            warnings.push(if self.records.has_several_networks() {
+            warnings.push(if self.store.has_several_networks() {
                 format!(
                     "the last fleet scan of the network `{network}` is incomplete, so no server in it is marked as \
                      absent: {loss}"

@@ -107,7 +107,7 @@ pub(crate) struct ScanSummary {
 /// Finds out which servers are running, by fleet scans and by pings of single servers.
 pub struct FleetScanner {
     pub(crate) settings: Arc<TrackerSettings>,
-    pub(crate) records: Arc<ServerStore>,
+    pub(crate) store: Arc<ServerStore>,
 }
 
 impl FleetScanner {
@@ -135,31 +135,31 @@ impl FleetScanner {
     /// - The last scan turns out to have lost replies.
     /// - Another instance's report arrives. After a failed scan, reports are ignored.
     pub(crate) async fn scan_periodically(&self) {
-        if !self.records.sees_servers() {
+        if !self.store.sees_servers() {
             return;
         }
         {
-            let fleet_scan = &mut self.records.lock_mut().fleet_scan;
+            let fleet_scan = &mut self.store.lock_mut().fleet_scan;
             // Renewal waits for the first scan. `was_taken` is already true if only this task has restarted.
             fleet_scan.is_first_pending = !fleet_scan.was_taken();
         }
 
         // Not being connected yet is no reason for a warning.
         let connected = async {
-            while self.records.connections().any(|(_, servers)| servers.problem().is_some()) {
+            while self.store.connections().any(|(_, servers)| servers.problem().is_some()) {
                 sleep(CONNECTION_POLL).await;
             }
         };
         let _ = timeout(RETRY_EVERY, connected).await;
 
         let mut is_new_connection = true;
-        let mut connected_at = self.records.now_ms();
+        let mut connected_at = self.store.now_ms();
         // The result of another instance's scan, which replaces our own in the next round.
         let mut report = None;
         let mut reconnected = self.reconnected();
         loop {
             // In a cluster, wait for the shared records, or the servers that they describe would seem unknown.
-            while self.settings.shared.is_some() && !self.records.lock().bucket.is_read() {
+            while self.settings.shared.is_some() && !self.store.lock().bucket.is_read() {
                 sleep(BUCKET_POLL).await;
             }
 
@@ -171,13 +171,13 @@ impl FleetScanner {
             }
 
             let is_incomplete = self.scan_loss().is_some();
-            let has_failed = is_incomplete || self.records.lock().fleet_scan.error.is_some();
+            let has_failed = is_incomplete || self.store.lock().fleet_scan.error.is_some();
             let wait = if is_incomplete {
                 incomplete::RESCAN_AFTER
             } else if has_failed {
                 RETRY_EVERY
             } else if is_new_connection {
-                connected_at = self.records.now_ms();
+                connected_at = self.store.now_ms();
                 RECONNECT_TIME
             } else {
                 self.time_until_next_scan(connected_at)
@@ -186,7 +186,7 @@ impl FleetScanner {
             is_new_connection = false;
             let due = async {
                 is_new_connection =
-                    timeout(wait.min(self.records.scan_interval()), &mut reconnected).await.is_ok();
+                    timeout(wait.min(self.store.scan_interval()), &mut reconnected).await.is_ok();
                 // After a failure or a reconnect, only our own scan shows that we can hear the servers again.
                 if !has_failed && !is_new_connection {
                     self.wait_report_grace_period().await;
@@ -206,8 +206,8 @@ impl FleetScanner {
     /// If servers were already silent before we connected at `connected_at`, the scan is due as soon as the first of
     /// them has been silent for an interval.
     fn time_until_next_scan(&self, connected_at: UnixMillis) -> Duration {
-        let interval = self.records.scan_interval();
-        let fleet_scan = &self.records.lock().fleet_scan;
+        let interval = self.store.scan_interval();
+        let fleet_scan = &self.store.lock().fleet_scan;
 
         let earlier = fleet_scan.silent.all().values().filter(|since| **since < connected_at);
         let ends = earlier.map(|since| *since + interval);
@@ -219,10 +219,10 @@ impl FleetScanner {
 
     /// Runs one regular scan, records its error, and publishes a complete result to the other instances.
     async fn run_regular_scan(&self) {
-        let began = self.records.now_ms();
+        let began = self.store.now_ms();
         let counted = self.scan_and_mark_absent(ScanScope::AllNetworks, began).await;
         {
-            let fleet_scan = &mut self.records.lock_mut().fleet_scan;
+            let fleet_scan = &mut self.store.lock_mut().fleet_scan;
             fleet_scan.began = began;
             fleet_scan.is_first_pending = false;
             fleet_scan.error = counted.as_ref().err().map(ToString::to_string);
@@ -253,13 +253,13 @@ impl FleetScanner {
         let ScanSummary { missing, coverage, mut quiet } = self.scan_and_update_records(scope).await?;
 
         let ping = async |server: MissingServer| {
-            let result = self.records.ping(&server.running).await;
+            let result = self.store.ping(&server.running).await;
             (server.host, result)
         };
         let mut pings = futures::stream::iter(missing).map(ping).buffer_unordered(MAX_PINGS);
         while let Some((host, result)) = pings.next().await {
             let may_have_answered = self.may_have_lost_reply(&host);
-            let state = &mut *self.records.lock_mut();
+            let state = &mut *self.store.lock_mut();
             match result {
                 PingResult::Answered { .. } => self.found_running(state, &host, None, began),
                 // During the ping, another reply may have ended the silence, or the scan may have turned out to be
@@ -276,14 +276,14 @@ impl FleetScanner {
         quiet.retain(|network| self.expects_answers(network, began));
         let is_all_quiet = quiet.len() == coverage.networks.len();
         let errors = quiet.into_iter().map(|network| (network, ScanError::NoAnswer.to_string()));
-        self.records.lock_mut().networks.scan_errors.extend(errors);
+        self.store.lock_mut().networks.scan_errors.extend(errors);
 
         if is_all_quiet { Err(ScanError::NoAnswer) } else { Ok(coverage) }
     }
 
     /// Broadcasts a ping, updates the records of the servers that reply, and notes the others as silent.
     pub(crate) async fn scan_and_update_records(&self, scope: ScanScope) -> Result<ScanSummary, ScanError> {
-        let began = self.records.now_ms();
+        let began = self.store.now_ms();
         // `incomplete` has the networks whose scan has lost replies: their replies count, but a missing one says
         // nothing. `newly_located` has the network in which each server answered whose network was unknown.
         let JoinedScan { found, coverage, incomplete, quiet, newly_located } =
@@ -295,21 +295,21 @@ impl FleetScanner {
             self.settings.recorder.names_shared(example.as_str(), found.twice.len());
         }
         // `twice` has the names to which several machines have answered.
-        self.records.note_scanned_clones(&mut self.records.lock_mut(), found.twice, &coverage);
+        self.store.note_scanned_clones(&mut self.store.lock_mut(), found.twice, &coverage);
 
         let mut running = HashSet::new();
         for (name, credential) in found.running {
-            let state = &mut *self.records.lock_mut();
+            let state = &mut *self.store.lock_mut();
             let host = state.records.recorded_name(&name).clone();
             self.found_running(state, &host, credential, began);
             if let Some(network) = newly_located.get(&name) {
-                self.records.assign_network(state, &host, network);
+                self.store.assign_network(state, &host, network);
             }
             running.insert(host);
         }
 
         let missing = self.note_silence(&running, began, &coverage);
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
         state.networks.scanned.extend(coverage.networks.iter().cloned().chain(incomplete));
         match (scope, &found.loss) {
             // `false`: this is our own scan, and not another instance's report.
@@ -334,11 +334,10 @@ impl FleetScanner {
             RecordPhase::Lost => record.change.is_none(),
             _ => false,
         };
-        let may_be_gone = |host: &Identity| {
-            self.records.admissions().is_some_and(|admissions| admissions.is_ephemeral(host))
-        };
+        let may_be_gone =
+            |host: &Identity| self.store.admissions().is_some_and(|admissions| admissions.is_ephemeral(host));
 
-        let state = self.records.lock();
+        let state = self.store.lock();
         let is_there =
             |record: &ServerRecord| state.networks.of(record).unwrap_or(NetworkName::of_default()) == network;
         state
@@ -372,7 +371,7 @@ impl FleetScanner {
         // The reply may predate a change that is in progress, or that started after the ping.
         let may_be_stale = known.is_some_and(|known| known.phase().is_under_way() || known.since > asked);
         let lacks_room = known.is_none() && state.records.is_full();
-        if may_be_stale || lacks_room || self.records.is_removed(host) {
+        if may_be_stale || lacks_room || self.store.is_removed(host) {
             return;
         }
 
@@ -380,7 +379,7 @@ impl FleetScanner {
         // The token of the reply, if the record doesn't describe it. `Discovered` then starts the record afresh.
         let other = credential
             .filter(|shown| known.is_none_or(|known| has_other_token(known, shown, is_cloned, asked)))
-            .map(|shown| self.records.with_lost_details(known, shown));
+            .map(|shown| self.store.with_lost_details(known, shown));
         // A record from a backup is in doubt until its server shows the recorded token. `Verified` ends the doubt.
         let verifies_restored_record = known.zip(credential).is_some_and(|(known, shown)| {
             state.may_be_outdated(known) && known.credential.is_same_as(&shown)
@@ -388,13 +387,13 @@ impl FleetScanner {
         let phase = known.map(ServerRecord::phase);
 
         if verifies_restored_record && other.is_none() {
-            self.records.apply(state, host, RecordEvent::Verified);
+            self.store.apply(state, host, RecordEvent::Verified);
         }
         match (other, phase) {
-            (Some(credential), _) => self.records.apply(state, host, RecordEvent::Discovered(credential)),
+            (Some(credential), _) => self.store.apply(state, host, RecordEvent::Discovered(credential)),
             // A *sighted* record only says that the server is running. It is kept in memory and never stored.
             (None, None) => {
-                self.records.adopt(state, host, Some(ServerRecord::sighted(self.records.now_ms())));
+                self.store.adopt(state, host, Some(ServerRecord::sighted(self.store.now_ms())));
             }
             // `confirm` moves the record to `Serving`. It is `Unverified` if the instance that configured the server
             // had no fleet connection to confirm it.
@@ -402,7 +401,7 @@ impl FleetScanner {
             // The server has been out of service since we changed it. Only a direct ping shows whether it has the
             // token that we issued in that change.
             (None, Some(RecordPhase::Lost | RecordPhase::Returned)) => state.ping_soon(host),
-            (None, Some(_)) => state.records.note_answer(host, self.records.now_ms()),
+            (None, Some(_)) => state.records.note_answer(host, self.store.now_ms()),
         }
     }
 
@@ -414,8 +413,8 @@ impl FleetScanner {
         began: UnixMillis,
         coverage: &ScanCoverage,
     ) -> Vec<MissingServer> {
-        let state = &mut *self.records.lock_mut();
-        let now = self.records.now();
+        let state = &mut *self.store.lock_mut();
+        let now = self.store.now();
         let mut missing = Vec::new();
         let mut gone = Vec::new();
 
@@ -436,7 +435,7 @@ impl FleetScanner {
                 RecordPhase::Serving | RecordPhase::Unverified => {
                     // `note` returns when the silence began, which may be an earlier scan.
                     let since = state.fleet_scan.silent.note(host, began);
-                    if began.since(since) >= self.records.scan_interval() {
+                    if began.since(since) >= self.store.scan_interval() {
                         missing.push(MissingServer {
                             host: host.clone(),
                             running: state.records.running_name(host),
@@ -444,9 +443,7 @@ impl FleetScanner {
                     }
                 }
                 // A protected name still belongs to its machine, so its record is kept.
-                RecordPhase::Absent
-                    if kept_until(record) < now && !self.records.is_protected(host, record) =>
-                {
+                RecordPhase::Absent if kept_until(record) < now && !self.store.is_protected(host, record) => {
                     gone.push(host.clone());
                 }
                 _ => {}
@@ -455,9 +452,9 @@ impl FleetScanner {
 
         for host in gone {
             self.settings.recorder.absent_dropped(host.as_str());
-            self.records.replace(state, &host, None);
+            self.store.replace(state, &host, None);
             // This makes the fleet actor drop the name from its roster too.
-            self.records.tell_fleet(SeenHost::Elsewhere(host));
+            self.store.tell_scheduler(SeenHost::Elsewhere(host));
         }
         missing
     }
@@ -474,14 +471,14 @@ impl FleetScanner {
         // A server that fell silent after its expiry was most likely refused by the broker, so it counts as
         // lost instead of switched off.
         if has_expired_first {
-            self.records.apply(state, host, RecordEvent::Expired);
+            self.store.apply(state, host, RecordEvent::Expired);
         } else if record.is_some_and(ServerRecord::is_stored) {
             self.settings.recorder.host_absent(host.as_str());
             // This moves the record to `Absent`.
-            self.records.apply(state, host, RecordEvent::Silent);
+            self.store.apply(state, host, RecordEvent::Silent);
         } else {
             // The record only said that the server was running, so it is dropped.
-            self.records.adopt(state, host, None);
+            self.store.adopt(state, host, None);
         }
     }
 }

@@ -56,13 +56,13 @@ impl FleetScanner {
         began: UnixMillis,
     ) -> Result<JoinedScan, ScanError> {
         let is_in_scope = |network: &NetworkName| {
-            scope == ScanScope::AllNetworks || self.records.lock().networks.scan_errors.contains_key(network)
+            scope == ScanScope::AllNetworks || self.store.lock().networks.scan_errors.contains_key(network)
         };
 
         let mut scans = Vec::new();
-        for (network, servers) in self.records.connections().filter(|(network, _)| is_in_scope(network)) {
+        for (network, servers) in self.store.connections().filter(|(network, _)| is_in_scope(network)) {
             scans.push(async move {
-                let found = match self.records.network_problem(network) {
+                let found = match self.store.network_problem(network) {
                     Some(problem) => Err(ScanError::Unreachable(problem)),
                     None => servers.fleet_scan().await.map_err(ScanError::Broadcast),
                 };
@@ -73,7 +73,7 @@ impl FleetScanner {
         let mut scanned = Vec::new();
         let mut first_error = None;
         for (network, found) in join_all(scans).await {
-            let networks = &mut self.records.lock_mut().networks;
+            let networks = &mut self.store.lock_mut().networks;
             match found {
                 Ok(found) => {
                     networks.scan_errors.remove(network);
@@ -103,7 +103,7 @@ impl FleetScanner {
         let complete = scans.iter().filter(|(_, found)| found.loss.is_none());
         let mut joined = JoinedScan {
             found: ScanReplies::default(),
-            coverage: self.records.coverage(complete.map(|(network, _)| (*network).clone()).collect()),
+            coverage: self.store.coverage(complete.map(|(network, _)| (*network).clone()).collect()),
             incomplete: Vec::new(),
             quiet: Vec::new(),
             newly_located: HashMap::new(),
@@ -140,12 +140,12 @@ impl FleetScanner {
         // `twice` has the names to which several machines have answered.
         let ScanReplies { running, twice, .. } = found;
         running.retain(|(name, _)| {
-            let state = self.records.lock();
+            let state = self.store.lock();
             // A server that its configuration has renamed answers under another name than that of its record.
             let record = state.records.get(state.records.recorded_name(name));
             let expected = match record.and_then(|record| record.placement.network.as_ref()) {
                 Some(recorded) => recorded,
-                None if !self.records.has_several_networks() => network,
+                None if !self.store.has_several_networks() => network,
                 None => newly_located.entry(name.clone()).or_insert_with(|| network.clone()),
             };
             if expected == network {
@@ -163,7 +163,7 @@ impl FleetScanner {
             false
         });
 
-        self.records.lock_mut().networks.foreign_names.insert(network.clone(), foreign);
+        self.store.lock_mut().networks.foreign_names.insert(network.clone(), foreign);
     }
 
     /// Keeps repeating the failed scans of networks that are reachable, without scanning the networks that work.
@@ -171,24 +171,24 @@ impl FleetScanner {
     ///
     /// If the last scan has failed as a whole (`fleet_scan.error`), the loop of the regular scan repeats it instead.
     pub(super) async fn retry_failed_networks(&self) {
-        while self.records.has_several_networks() {
+        while self.store.has_several_networks() {
             sleep(RETRY_EVERY).await;
 
             let has_work = {
-                let state = self.records.lock();
+                let state = self.store.lock();
                 let mut failed = state.networks.scan_errors.keys();
                 state.fleet_scan.error.is_none()
-                    && failed.any(|network| self.records.network_problem(network).is_none())
+                    && failed.any(|network| self.store.network_problem(network).is_none())
             };
             if has_work {
                 // The result is not needed, because each network's error is stored in `scan_errors`.
-                drop(self.scan_and_mark_absent(ScanScope::FailedNetworks, self.records.now_ms()).await);
+                drop(self.scan_and_mark_absent(ScanScope::FailedNetworks, self.store.now_ms()).await);
             }
         }
     }
 
     /// Completes when a connection to any network is made again after this call. Needs the section `fleet`.
     pub(super) fn reconnected(&self) -> impl Future + Unpin {
-        select_all(self.records.connections().map(|(_, servers)| servers.reconnected()))
+        select_all(self.store.connections().map(|(_, servers)| servers.reconnected()))
     }
 }

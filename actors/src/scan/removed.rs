@@ -28,12 +28,12 @@ impl FleetScanner {
     /// Such records are left by a crash during `remove`, by another instance, or by a provisioning attempt that had
     /// to finish. A running attempt keeps its record until it ends.
     pub(super) async fn erase_removed_records(&self) {
-        let Some(admissions) = self.records.admissions() else { return };
+        let Some(admissions) = self.store.admissions() else { return };
 
         loop {
             for name in admissions.removed_names() {
                 let is_recorded =
-                    self.records.lock().records.get(&name).is_some_and(|record| !record.is_in_attempt());
+                    self.store.lock().records.get(&name).is_some_and(|record| !record.is_in_attempt());
                 if !is_recorded {
                     continue;
                 }
@@ -41,7 +41,7 @@ impl FleetScanner {
                 // Read the name's entry again, because another instance may just have admitted the next machine.
                 let is_refreshed = admissions.refresh(&name).await.is_ok();
                 if is_refreshed && admissions.is_removed(&name) {
-                    self.records.erase(&name);
+                    self.store.erase(&name);
                 }
             }
             sleep(CHECK_EVERY).await;
@@ -53,7 +53,7 @@ impl FleetScanner {
     ///
     /// The loop watches the admission entries, so it also notices a removal through another instance.
     pub(super) async fn ping_removed_machines(&self) {
-        let Some(admissions) = self.records.admissions() else { return };
+        let Some(admissions) = self.store.admissions() else { return };
 
         // The first fleet scan covers the removals from before this start.
         let mut pinged: HashSet<_> = admissions.removed_names().into_iter().collect();
@@ -61,11 +61,11 @@ impl FleetScanner {
             sleep(CHECK_EVERY).await;
             let removed: HashSet<_> = admissions.removed_names().into_iter().collect();
 
-            let ping = async |name: Identity| self.records.any_machine_answers(&name).await.then_some(name);
+            let ping = async |name: Identity| self.store.any_machine_answers(&name).await.then_some(name);
             let new_names: Vec<_> = removed.difference(&pinged).cloned().collect();
             let mut pings = futures::stream::iter(new_names).map(ping).buffer_unordered(MAX_PINGS);
             while let Some(running) = pings.next().await {
-                self.records.lock_mut().fleet_scan.ousted.extend(running);
+                self.store.lock_mut().fleet_scan.ousted.extend(running);
             }
             pinged = removed;
         }
@@ -86,7 +86,7 @@ impl FleetScanner {
             }
             // An addressee distinguishes a name's owner from former owners. A name only has one if it has passed from
             // one machine to another.
-            let Some(addressee) = self.records.addressee(&name) else {
+            let Some(addressee) = self.store.addressee(&name) else {
                 found.running.push((name, credential));
                 continue;
             };
@@ -111,7 +111,7 @@ impl FleetScanner {
 
         // A scan only keeps the first reply for each name, so the new owner may be running too. These pings ignore
         // replies from former owners.
-        let ping = async |name: Identity| (self.records.ping(&name).await, name);
+        let ping = async |name: Identity| (self.store.ping(&name).await, name);
         let mut pings = futures::stream::iter(doubtful).map(ping).buffer_unordered(MAX_PINGS);
         while let Some((result, name)) = pings.next().await {
             match result {
@@ -125,7 +125,7 @@ impl FleetScanner {
         }
 
         found.twice.retain(|name| !ousted.contains(name));
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
         // Keep the names in broker networks that this scan has not covered.
         ousted.extend(state.uncovered(&state.fleet_scan.ousted, coverage));
         state.fleet_scan.ousted = ousted;
@@ -138,12 +138,12 @@ impl FleetScanner {
     /// There is one exception. If an operator has given the name to another machine without removing the old one, the
     /// old server keeps its record until its successor is admitted, and its replies still count for that record.
     fn is_ousted(&self, name: &Identity) -> bool {
-        if !self.records.is_vacant(name) {
+        if !self.store.is_vacant(name) {
             return false;
         }
 
-        let records = &self.records.lock().records;
-        self.records.is_removed(name) || records.get(records.recorded_name(name)).is_none()
+        let records = &self.store.lock().records;
+        self.store.is_removed(name) || records.get(records.recorded_name(name)).is_none()
     }
 
     /// Shuts down a removed machine that is in provisioning mode under the name of its running replacement, unless
@@ -153,7 +153,7 @@ impl FleetScanner {
     pub(crate) fn shut_down_removed_machine(self: &Arc<Self>, host: &Identity) {
         // `is_bound`: the name is bound to a host key. The removal has dropped the old binding, so this is that of a
         // replacement.
-        if self.settings.duplicates == DuplicatePolicy::Allow || !self.records.is_bound(host) {
+        if self.settings.duplicates == DuplicatePolicy::Allow || !self.store.is_bound(host) {
             return;
         }
 
@@ -168,7 +168,7 @@ impl FleetScanner {
             let is_gone = fleet_scan.wait_until_duplicate_is_gone(&host).await;
             if is_gone {
                 // This takes the name off the list of servers that wait to be provisioned.
-                fleet_scan.records.tell_fleet(SeenHost::Elsewhere(host));
+                fleet_scan.store.tell_scheduler(SeenHost::Elsewhere(host));
             }
         });
     }

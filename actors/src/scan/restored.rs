@@ -18,31 +18,31 @@ use crate::servers::state::TrackerState;
 impl FleetScanner {
     /// Assigns servers to the network of this scan if they may have moved there, and are silent in their recorded one.
     pub(super) async fn relocate_restored_servers(&self, network: &NetworkName, found: &ScanReplies) {
-        if !self.records.has_several_networks() {
+        if !self.store.has_several_networks() {
             return;
         }
 
         let candidates: Vec<_> = found
             .running
             .iter()
-            .filter(|(name, shown)| may_have_moved(&self.records.lock(), name, network, shown.as_ref()))
+            .filter(|(name, shown)| may_have_moved(&self.store.lock(), name, network, shown.as_ref()))
             .cloned()
             .collect();
 
         // `records.ping` uses the network in the server's record, which is the old one.
         let ping = async |(name, shown): (Identity, Option<ServerCredential>)| {
-            (self.records.ping(&name).await, name, shown)
+            (self.store.ping(&name).await, name, shown)
         };
         let mut pings = futures::stream::iter(candidates).map(ping).buffer_unordered(MAX_PINGS);
         while let Some((result, name, shown)) = pings.next().await {
-            let state = &mut *self.records.lock_mut();
+            let state = &mut *self.store.lock_mut();
             // The record may have changed during the ping.
             if matches!(result, PingResult::Silent) && may_have_moved(state, &name, network, shown.as_ref()) {
                 // `name` differs from the name in the record if the server's configuration has renamed it.
                 let host = state.records.recorded_name(&name).clone();
                 // `Located` stores the network of this scan in the record.
                 let placement = self.settings.directory.placement_in(network);
-                self.records.apply(state, &host, RecordEvent::Located(placement));
+                self.store.apply(state, &host, RecordEvent::Located(placement));
             }
         }
     }

@@ -57,7 +57,7 @@ pub(super) enum PublishError {
 impl FleetScanner {
     /// Whether another instance is expected to scan the fleet for this one.
     fn expects_reports(&self) -> bool {
-        self.records.is_shared() && !self.records.is_responsible()
+        self.store.is_shared() && !self.store.is_responsible()
     }
 
     /// Publishes the report of the scan that has just ended. Does nothing unless this is a cluster's responsible
@@ -78,14 +78,14 @@ impl FleetScanner {
         }
 
         // The report only makes sense together with the records that this scan has changed.
-        self.records.write_records().await?;
+        self.store.write_records().await?;
         // Overwrites the previous report, whatever it contains.
         shared.update::<serde::de::IgnoredAny>(SCAN_REPORT_KEY, None, |_| Some(report.clone())).await?;
         Ok(())
     }
 
     fn report(&self, began: UnixMillis, coverage: &ScanCoverage) -> FleetScanReport {
-        let state = self.records.lock();
+        let state = self.store.lock();
         let silent: BTreeSet<_> = state.fleet_scan.silent.all().keys().cloned().collect();
         let unrecorded: BTreeSet<_> = state
             .records
@@ -110,12 +110,12 @@ impl FleetScanner {
                 foreign: state.networks.foreign_names.get(name).cloned().unwrap_or_default(),
             }
         };
-        let networks = coverage.networks.iter().filter(|_| self.records.has_several_networks());
+        let networks = coverage.networks.iter().filter(|_| self.store.has_several_networks());
 
         FleetScanReport {
             networks: networks.map(network_report).collect(),
             began,
-            ended: self.records.now_ms(),
+            ended: self.store.now_ms(),
             silent,
             unrecorded,
             // Names to which several machines answer, and names under which a removed or replaced machine answers.
@@ -127,7 +127,7 @@ impl FleetScanner {
 
     /// Gives the responsible instance time to run and report a scan that is due.
     pub(super) async fn wait_report_grace_period(&self) {
-        let end = Instant::now() + (self.records.scan_interval() / 2).clamp(MIN_GRACE, MAX_GRACE);
+        let end = Instant::now() + (self.store.scan_interval() / 2).clamp(MIN_GRACE, MAX_GRACE);
 
         while self.expects_reports() && Instant::now() < end {
             sleep(CHECK_EVERY).await;
@@ -139,21 +139,21 @@ impl FleetScanner {
     /// Returns `None` if this instance has become responsible while it relies on a report. It then has to scan the
     /// fleet itself, because running servers may be able to forge a report in the bucket.
     pub(super) async fn next_report(&self) -> Option<FleetScanReport> {
-        if !self.records.is_shared() {
+        if !self.store.is_shared() {
             return std::future::pending().await;
         }
 
         loop {
             sleep(CHECK_EVERY).await;
             let expects_reports = self.expects_reports();
-            let fleet_scan = &mut self.records.lock_mut().fleet_scan;
+            let fleet_scan = &mut self.store.lock_mut().fleet_scan;
             // `is_reported`: the latest scan that we have applied is another instance's.
             if fleet_scan.is_reported() && !expects_reports {
                 return None;
             }
 
             let Some(report) = fleet_scan.report.take() else { continue };
-            let now = self.records.now_ms();
+            let now = self.store.now_ms();
             let is_fresh = (now - MAX_REPORT_AGE..now + MAX_REPORT_AGE).contains(&report.ended);
             let is_later = fleet_scan.began < report.began && report.began <= report.ended;
             if expects_reports && is_fresh && is_later {
@@ -173,18 +173,18 @@ impl FleetScanner {
         // A report without networks is about `default` alone.
         let is_about_default = networks.is_empty();
         // The other instance may already be configured with networks that this one doesn't know.
-        networks.retain(|network| self.records.connections().any(|(name, _)| *name == network.name));
+        networks.retain(|network| self.store.connections().any(|(name, _)| *name == network.name));
         let scanned = networks
             .iter()
             .map(|network| &network.name)
             .chain(is_about_default.then(NetworkName::of_default));
-        let coverage = self.records.coverage(scanned.cloned().collect());
+        let coverage = self.store.coverage(scanned.cloned().collect());
 
         // The other instance may not have had the record that maps a renamed server to its recorded name.
-        let recorded = |name| self.records.lock().records.recorded_name(&name).clone();
+        let recorded = |name| self.store.lock().records.recorded_name(&name).clone();
         let mut running: HashSet<_> = unrecorded.iter().cloned().map(recorded).collect();
         {
-            let state = self.records.lock();
+            let state = self.store.lock();
             for (host, record) in state.records.all() {
                 let is_serving = record.is_stored() && record.phase() == RecordPhase::Serving;
                 if is_serving && !silent.contains(host) && state.is_covered(record, &coverage) {
@@ -196,7 +196,7 @@ impl FleetScanner {
         // A reply would change a record in any other phase, such as `Absent`. Stored records are only changed by the
         // instance that has heard the servers itself.
         for host in &running {
-            let state = &mut *self.records.lock_mut();
+            let state = &mut *self.store.lock_mut();
             if matches!(state.records.phase(host), None | Some(RecordPhase::Serving)) {
                 // `None`: a report doesn't have the tokens that signed the replies.
                 self.found_running(state, host, None, began);
@@ -206,17 +206,17 @@ impl FleetScanner {
         // These have been silent for long enough to count as absent.
         let missing = self.note_silence(&running, began, &coverage);
 
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
         // A record that only exists in memory is never removed through the bucket, so drop it when the report no
         // longer mentions its server.
         for MissingServer { host, .. } in missing {
             let is_unstored = state.records.get(&host).is_some_and(ServerRecord::is_only_sighted);
             if is_unstored && !silent.contains(&host) {
-                self.records.adopt(state, &host, None);
+                self.store.adopt(state, &host, None);
             }
         }
 
-        self.records.note_scanned_clones(state, cloned, &coverage);
+        self.store.note_scanned_clones(state, cloned, &coverage);
         // Keep the names in networks that the report doesn't cover.
         ousted.extend(state.uncovered(&state.fleet_scan.ousted, &coverage));
         state.fleet_scan.ousted = ousted;
@@ -228,16 +228,16 @@ impl FleetScanner {
     /// Adopts from a report the networks of servers without a stored record, and the names that replied in the wrong
     /// network.
     fn adopt_networks(&self, networks: Vec<NetworkReport>, unrecorded: &BTreeSet<Identity>) {
-        if !self.records.has_several_networks() {
+        if !self.store.has_several_networks() {
             return;
         }
 
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
         for host in unrecorded {
             let report = networks.iter().find(|network| network.unrecorded.contains(host));
             if state.records.get(host).is_some_and(ServerRecord::is_only_sighted) {
                 let network = report.map_or(NetworkName::of_default(), |network| &network.name);
-                self.records.assign_network(state, host, network);
+                self.store.assign_network(state, host, network);
             }
         }
         state

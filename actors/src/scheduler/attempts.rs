@@ -270,7 +270,7 @@ impl Scheduler {
         }
     }
 
-    /// Adds the end of an attempt to the published counters (`FleetSnapshot`, which is not a server's snapshot).
+    /// Adds the end of an attempt to the published counters (`SchedulerSnapshot`, which is not a server's snapshot).
     fn count_outcome(&self, outcome: &AttemptOutcome) {
         if *outcome == AttemptOutcome::Provisioned {
             self.settings.publish.send_modify(|snapshot| snapshot.provisioned += 1);

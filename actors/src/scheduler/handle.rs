@@ -13,7 +13,7 @@ use quartermaster_common::supervise::{AskError, SendRefused, Slot};
 use quartermaster_proto::choria::identity::Identity;
 use tokio::sync::watch;
 
-use super::{BindingView, FleetSnapshot, ForgetOutcome, RetriedHosts, RosterEntry, Scheduler, now};
+use super::{BindingView, ForgetOutcome, RetriedHosts, RosterEntry, Scheduler, SchedulerSnapshot, now};
 use crate::discovery::{SeenHost, SeenPort};
 use crate::journal::AttemptRecord;
 use crate::model::HostState;
@@ -30,11 +30,11 @@ pub struct SchedulerHandle {
     /// Holds the address of the current keeper. Unrelated to the slots of a canary rollout.
     slot: Slot<Scheduler>,
     /// The counters that the keeper publishes. Unrelated to the encrypted snapshots of servers.
-    snapshot: watch::Receiver<FleetSnapshot>,
+    snapshot: watch::Receiver<SchedulerSnapshot>,
 }
 
 impl SchedulerHandle {
-    pub const fn new(slot: Slot<Scheduler>, snapshot: watch::Receiver<FleetSnapshot>) -> Self {
+    pub const fn new(slot: Slot<Scheduler>, snapshot: watch::Receiver<SchedulerSnapshot>) -> Self {
         Self { slot, snapshot }
     }
 
@@ -44,12 +44,12 @@ impl SchedulerHandle {
     }
 
     /// The fleet's current counters. Does not wait for the keeper.
-    pub fn snapshot(&self) -> FleetSnapshot {
+    pub fn snapshot(&self) -> SchedulerSnapshot {
         *self.snapshot.borrow()
     }
 
     /// Returns a receiver for changes of the counters.
-    pub fn subscribe(&self) -> watch::Receiver<FleetSnapshot> {
+    pub fn subscribe(&self) -> watch::Receiver<SchedulerSnapshot> {
         self.snapshot.clone()
     }
 

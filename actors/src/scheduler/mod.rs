@@ -30,7 +30,7 @@ pub use self::roster::{RetryPolicy, RosterSettings};
 pub use self::view::{FailureGroup, FleetOverview, HostPage, HostView};
 pub use handle::SchedulerHandle;
 pub(crate) use roster::{AfterAttempt, AttemptTurn, Departure, RosterEntry, RosterEvent, SightingOutcome};
-pub use roster::{Roster, ServerState, Sighting, Standing};
+pub use roster::{Confirmation, Roster, ServerState, Sighting};
 pub use view::{
     Advice, BindingView, CANNOT_CONFIRM, FailureView, ForgetOutcome, OldestWaiting, Problem, RetriedHosts,
     SlowestStep,
@@ -78,12 +78,12 @@ pub struct FleetSettings {
     /// The roster, stored outside the actor so that it survives a panic.
     pub roster: SharedRoster,
     /// Where the counters are published.
-    pub publish: Arc<watch::Sender<FleetSnapshot>>,
+    pub publish: Arc<watch::Sender<SchedulerSnapshot>>,
 }
 
 /// The fleet's counters, as last published.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct FleetSnapshot {
+pub struct SchedulerSnapshot {
     /// Number of servers per state.
     pub counts: Counts,
     /// Number of servers per state according to the records alone, if other instances share the records. Unlike
@@ -114,7 +114,7 @@ impl roster::RosterSettings {
 
         for host in found.hosts {
             // Earlier releases stored in this row, and not in the record, whether the server is in service.
-            tracker.records.complete(&host.host, host.server.state);
+            tracker.store.complete(&host.host, host.server.state);
             roster.restore(host, clocks);
         }
         // Provider steps change other systems, such as DNS. They have to be undone even if nothing else is
@@ -274,7 +274,7 @@ impl Scheduler {
         // `release` only has an effect without a fleet connection or shared records. We then learn nothing more about
         // these servers, so it deletes their records, except those whose credentials have an expiry date.
         for host in removed {
-            self.tracker().records.release(&host);
+            self.tracker().store.release(&host);
         }
     }
 
@@ -370,9 +370,9 @@ impl Scheduler {
 
     /// Becomes the roster's keeper, and records the attempts of an earlier keeper as interrupted.
     fn take_over_roster(&mut self) {
-        let records = Arc::clone(&self.tracker().records);
+        let store = Arc::clone(&self.tracker().store);
         // Lets the roster ask the records which servers were sent a reprovision request and are not back in service.
-        self.roster().reprovisions = OpenReprovisions::new(move |host| records.time_since_reprovision(host));
+        self.roster().reprovisions = OpenReprovisions::new(move |host| store.time_since_reprovision(host));
 
         let lost = {
             let mut roster = self.settings.roster.lock();

@@ -30,7 +30,7 @@ impl Scheduler {
     /// Several instances of a cluster may count the same server. When their overviews are merged (`listing.rs`), these
     /// lists reveal the duplicates, and only the row with the lowest `rank`, from the best-informed instance, counts.
     pub(super) fn listing(&self, roster: &Roster) -> HostListing {
-        let is_shared = self.tracker().records.is_shared();
+        let is_shared = self.tracker().store.is_shared();
         let mut needing_attention = Vec::new();
         let mut others = Vec::new();
 
@@ -97,7 +97,7 @@ impl Scheduler {
     /// The fix for a pending machine. `None` if the machine may have been removed, because the command would let it back
     /// in.
     fn accept_fix(&self, host: &Identity, entry: &RosterEntry) -> Option<String> {
-        let admissions = self.tracker().records.admissions()?;
+        let admissions = self.tracker().store.admissions()?;
         let key = entry.shown_key.as_ref();
         if admissions.may_be_removed(host, key) {
             return None;
@@ -109,8 +109,8 @@ impl Scheduler {
 
     /// Adds the servers in service that have an outstanding step, unless the roster has a failure for them.
     fn add_outstanding_steps(&self, problems: &mut Vec<Problem>) {
-        let records = &self.tracker().records;
-        let mut hosts = records.with_outstanding_steps();
+        let store = &self.tracker().store;
+        let mut hosts = store.with_outstanding_steps();
         hosts.retain(|host| self.roster().get(host).and_then(RosterEntry::problem).is_none());
         let Some(example) = hosts.first().and_then(|host| self.host(host)) else { return };
 

@@ -44,7 +44,7 @@ impl Scheduler {
         };
         let step = running.and_then(|running| running.progress.current());
 
-        let record = self.tracker().records.record(identity);
+        let record = self.tracker().store.record(identity);
         let wall_ms = (self.settings.attempts.wall_ms)();
         let state = shown_state(entry, record.as_ref().map(|record| record.state));
 
@@ -80,7 +80,7 @@ impl Scheduler {
             result: entry.state.result(),
             // Extends the note if this machine has the host key of a reprovisioned server that did not come back
             // under its own name.
-            note: self.tracker().records.with_missing_server(identity, note),
+            note: self.tracker().store.with_missing_server(identity, note),
             in_state_ms,
             attempt: entry.attempt(),
             failures: entry.history.failures,
@@ -101,7 +101,7 @@ impl Scheduler {
             last_seen_ms,
             credential: record.and_then(|record| record.credential),
             machine: self.binding_view(identity, entry),
-            network: self.tracker().records.network_of(identity).map(String::from),
+            network: self.tracker().store.network_of(identity).map(String::from),
             failure: failure.or_else(outstanding_step_failure),
         }
     }
@@ -110,7 +110,7 @@ impl Scheduler {
     fn outstanding_step_failure(&self, host: &Identity, step: &str, ago_ms: u64) -> FailureView {
         let error = format!("step {step} is still outstanding");
         // `sees_servers`: there is a fleet connection, without which no server can be reprovisioned.
-        let fix = if self.tracker().records.sees_servers() {
+        let fix = if self.tracker().store.sees_servers() {
             format!("fix the step, then run: quartermaster reprovision {host} --reason outstanding")
         } else {
             format!("perform the step manually, then run: quartermaster forget {host} --reason done")
@@ -123,7 +123,7 @@ impl Scheduler {
     /// The host key to which the name is bound, and that of a pending machine. `None` if admission is not
     /// configured.
     fn binding_view(&self, identity: &Identity, entry: &RosterEntry) -> Option<BindingView> {
-        let NameBinding { key, labels, .. } = self.tracker().records.admissions()?.binding(identity);
+        let NameBinding { key, labels, .. } = self.tracker().store.admissions()?.binding(identity);
         // `refusal` is why admission last refused the machine, and `shown_key` the host key that it presented then.
         let pending_key = if entry.refusal().is_some() { entry.shown_key.as_ref() } else { None };
 
@@ -223,7 +223,7 @@ impl Scheduler {
         }
 
         // The roster doesn't list the server, so an empty entry stands in for it.
-        let record = self.tracker().records.record(identity)?;
+        let record = self.tracker().store.record(identity)?;
 
         let unwatched = "Quartermaster only tracks when this server's credentials expire, and does not monitor \
             whether it is running";
@@ -243,7 +243,7 @@ impl Scheduler {
 
         let mut found: BTreeSet<_> =
             self.roster().entries().map(|(host, _)| host).filter(|host| is_named(host)).cloned().collect();
-        found.extend(self.tracker().records.names(is_named));
+        found.extend(self.tracker().store.names(is_named));
         found.extend(self.settings.attempts.journal.hosts_with_history(is_named));
         found
     }
@@ -259,7 +259,7 @@ impl Scheduler {
             shutdowns,
             is_approximate: false,
             // If other instances provision the same fleet, the merge needs names in order to count each server once.
-            listing: self.tracker().records.has_peers().then(|| self.listing(&roster)),
+            listing: self.tracker().store.has_peers().then(|| self.listing(&roster)),
             has_rules: self.settings.attempts.helper.is_rules(),
             // `recount` is the last count of the whole fleet, which is brought up to date with the roster's counts.
             counts: self.recount.adjusted_by_roster(roster.counts()),
@@ -376,9 +376,9 @@ impl Scheduler {
     /// failing machine has the name of a running server, the record of that server stays.
     pub(super) fn forget(&mut self, identity: &Identity, ctx: &mut Context<Self>) -> ForgetOutcome {
         let has_problem = self.roster().get(identity).is_some_and(|entry| entry.problem().is_some());
-        let records = &self.tracker().records;
+        let store = &self.tracker().store;
         let name_is_serving =
-            has_problem && records.record(identity).is_some_and(|record| record.state == HostState::Serving);
+            has_problem && store.record(identity).is_some_and(|record| record.state == HostState::Serving);
 
         self.forget_machine(identity, name_is_serving, ctx)
     }
@@ -386,7 +386,7 @@ impl Scheduler {
     /// Like [`Self::forget`], for a machine that was shut down. That machine may have used the name of a running
     /// server, so the record is only deleted if its state is `absent`.
     pub(super) fn forget_shut_down(&mut self, identity: &Identity, ctx: &mut Context<Self>) -> ForgetOutcome {
-        let record = self.tracker().records.record(identity);
+        let record = self.tracker().store.record(identity);
         let may_be_running = record.is_some_and(|record| record.state != HostState::Absent);
         self.forget_machine(identity, may_be_running, ctx)
     }
@@ -409,7 +409,7 @@ impl Scheduler {
         if outcome != ForgetOutcome::Committed {
             let context = &self.settings.attempts;
             // True if the server had a stored record.
-            let had_credential = if keeps_record { false } else { context.tracker.records.forget(identity) };
+            let had_credential = if keeps_record { false } else { context.tracker.store.forget(identity) };
             let had_history = context.journal.forget(identity);
             if had_history || had_credential {
                 outcome = ForgetOutcome::Forgotten;

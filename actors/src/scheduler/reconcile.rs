@@ -24,8 +24,8 @@ impl Scheduler {
     /// Copies which `once` steps are done or outstanding into the records that lack this, such as those of an earlier
     /// release. Only this instance's journal knows it otherwise.
     fn record_outstanding_steps(&self) {
-        let records = &self.tracker().records;
-        if !records.has_once_steps() {
+        let store = &self.tracker().store;
+        if !store.has_once_steps() {
             return;
         }
 
@@ -34,8 +34,8 @@ impl Scheduler {
             // The record has no `once` steps yet, and its latest change is not from another instance. The *ledger* is
             // this instance's list of the steps that have run.
             if let Some(log) = &entry.steps
-                && records.once_steps(host).is_none()
-                && records.is_changed_here(host)
+                && store.once_steps(host).is_none()
+                && store.is_changed_here(host)
             {
                 self.settings.attempts.note_ledger(host, &log.ledger());
             }
@@ -47,15 +47,14 @@ impl Scheduler {
     /// Such a server was confirmed before its attempt was interrupted. Its record doesn't change again, so no further
     /// confirmation would arrive to take it out of the queue.
     fn finish_confirmed_restarts(&self) {
-        let records = &self.tracker().records;
+        let store = &self.tracker().store;
         // Without the fleet connection, servers are confirmed by startup events, which can be forged.
-        if !records.sees_servers() {
+        if !store.sees_servers() {
             return;
         }
 
         // `served_for` is `Some` if the server was seen to come up, and was not changed or lost after that.
-        let has_come_up =
-            |host: &Identity| records.served_for(host).is_some() && records.is_changed_here(host);
+        let has_come_up = |host: &Identity| store.served_for(host).is_some() && store.is_changed_here(host);
         let confirmed: Vec<_> = self
             .roster()
             .entries()
@@ -74,7 +73,7 @@ impl Scheduler {
     /// Removes the servers that wait here, but that another instance has configured since they were last seen. Also
     /// removes those that were forgotten while this instance was offline.
     fn drop_superseded(&mut self) {
-        if !self.tracker().records.is_shared() {
+        if !self.tracker().store.is_shared() {
             return;
         }
 
@@ -93,11 +92,11 @@ impl Scheduler {
 
     /// Whether the shared records have newer information that makes this entry of the roster obsolete.
     fn is_superseded(&self, host: &Identity, entry: &RosterEntry, clocks: Clocks) -> bool {
-        let records = &self.tracker().records;
+        let store = &self.tracker().store;
         // The server was told to restart, and this instance has no work left for it. Such a server was configured
         // or was in service, so it had a record. If that record is gone, an operator has forgotten the server.
         if entry.is_only_history() {
-            return records.is_forgotten(host);
+            return store.is_forgotten(host);
         }
 
         // The server is between attempts, or has not answered its running attempt yet.
@@ -108,7 +107,7 @@ impl Scheduler {
 
         // When the server was last seen according to its record, if another instance has configured it. If this
         // instance has seen the server in provisioning mode after that, the server has returned and the entry stays.
-        let Some(configured_ms) = records.configured_elsewhere(host) else { return false };
+        let Some(configured_ms) = store.configured_elsewhere(host) else { return false };
         let unseen_for = clocks.now.saturating_duration_since(entry.history.last_seen);
         let Ok(unseen_ms) = i64::try_from(unseen_for.as_millis()) else { return true };
 
@@ -119,7 +118,7 @@ impl Scheduler {
     /// Applies a `forget` command that only reached other instances. Discovery finds the server again if it is
     /// still in provisioning mode.
     fn drop_forgotten(&mut self) {
-        let forgotten = self.tracker().records.take_forgotten();
+        let forgotten = self.tracker().store.take_forgotten();
         if forgotten.is_empty() {
             return;
         }

@@ -57,7 +57,7 @@ impl Scheduler {
     pub(super) fn follow_records(&mut self, ctx: &mut Context<Self>) {
         let began = tokio::time::Instant::now();
         // Subscribe first, so that a change during the count causes another count.
-        let mut record_changes = self.tracker().records.changes();
+        let mut record_changes = self.tracker().store.changes();
 
         self.reconcile();
         self.recount = self.count();
@@ -91,7 +91,7 @@ impl Scheduler {
             roster.counts()
         };
 
-        let sees_restarts = self.tracker().records.sees_restarts();
+        let sees_restarts = self.tracker().store.sees_restarts();
         Recount { all, roster: roster_counts, shared, sees_restarts }
     }
 }

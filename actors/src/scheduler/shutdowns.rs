@@ -29,7 +29,7 @@ impl Scheduler {
 
         shutdowns.retain(|shutdown| {
             // When the server was last seen, if another instance has configured it.
-            let seen_ms = self.tracker().records.configured_elsewhere(&shutdown.name);
+            let seen_ms = self.tracker().store.configured_elsewhere(&shutdown.name);
             seen_ms.is_none_or(|seen_ms| seen_ms <= shutdown.at_ms)
         });
         shutdowns

@@ -17,7 +17,7 @@ use actix::Context;
 use quartermaster_proto::choria::Identity;
 use rand::RngExt as _;
 
-use super::{RosterEntry, Scheduler, ServerState, Sighting, SightingOutcome, Standing, now};
+use super::{Confirmation, RosterEntry, Scheduler, ServerState, Sighting, SightingOutcome, now};
 use crate::discovery::SeenHost;
 use crate::host::StopAttempt;
 use crate::model::{AttemptError, AttemptOutcome, HostState};
@@ -73,7 +73,7 @@ impl Scheduler {
     fn note_arrival_if_responsible(&self, host: &Identity) -> bool {
         // `is_responsible`: no other instance is the leader.
         let is_responsible = self.settings.attempts.run_state.borrow().is_responsible();
-        is_responsible && self.tracker().records.note_arrival(host)
+        is_responsible && self.tracker().store.note_arrival(host)
     }
 
     /// Handles a server in provisioning mode. Returns whether the roster has changed.
@@ -97,10 +97,10 @@ impl Scheduler {
 
         // The roster needs to know whether the server has been in service, and whether this instance sees restarts
         // at all. Only then does a missing confirmation mean something.
-        let records = &self.tracker().records;
-        let standing =
-            Standing { served_for: records.served_for(host), sees_restarts: records.sees_restarts() };
-        let outcome = self.roster().notice(host, sighting, standing, now, rand::rng().random());
+        let store = &self.tracker().store;
+        let confirmation =
+            Confirmation { served_for: store.served_for(host), sees_restarts: store.sees_restarts() };
+        let outcome = self.roster().notice(host, sighting, confirmation, now, rand::rng().random());
         // If `servers` can't ping servers, this is its only sign that a server is back from a Choria upgrade.
         if outcome == SightingOutcome::Queued {
             self.tracker().fleet_scan.queued(host);
@@ -144,7 +144,7 @@ impl Scheduler {
 
         let has_left = matches!(before, Some((ServerState::Left { .. }, _)));
         // Another instance made the server's latest change, so that instance reports the success.
-        if has_left && !self.tracker().records.is_changed_here(host) {
+        if has_left && !self.tracker().store.is_changed_here(host) {
             return false;
         }
 
@@ -178,7 +178,7 @@ impl Scheduler {
         let tracker = self.tracker();
         // Unless we can ping running servers, the record may be out of date and the server really waiting.
         let is_serving =
-            tracker.records.sees_servers() && tracker.records.state(host) == Some(HostState::Serving);
+            tracker.store.sees_servers() && tracker.store.state(host) == Some(HostState::Serving);
         if !is_serving {
             return false;
         }

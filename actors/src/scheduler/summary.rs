@@ -166,17 +166,17 @@ impl Fleet<'_> {
 impl Scheduler {
     /// The lock on the records is held while `read` runs, so it must not use the `ServerStore`.
     pub(super) fn read_fleet<T>(&self, roster: &Roster, read: impl FnOnce(&Fleet<'_>) -> T) -> T {
-        let records = &self.tracker().records;
-        let with_outstanding_steps = records.with_outstanding_steps();
-        let state = records.lock();
+        let store = &self.tracker().store;
+        let with_outstanding_steps = store.with_outstanding_steps();
+        let state = store.lock();
 
         read(&Fleet {
             roster,
             state: &state,
-            now: records.now(),
+            now: store.now(),
             with_outstanding_steps,
-            are_records_current: records.knows_fleet(),
-            are_records_shared: records.is_shared(),
+            are_records_current: store.knows_fleet(),
+            are_records_shared: store.is_shared(),
         })
     }
 }

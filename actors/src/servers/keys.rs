@@ -34,13 +34,13 @@ impl ServerTracker {
     /// rotation can reach.
     pub fn next_host_keys(&self, after: Option<&Identity>) -> Option<(Identity, HostKeys)> {
         // The digest of helper and configuration identifies the revision. It must be read before the lock is taken.
-        let digest = self.records.digest();
-        let state = self.records.lock();
+        let digest = self.store.digest();
+        let state = self.store.lock();
         let start = after.cloned().map_or(Bound::Unbounded, Bound::Excluded);
         let mut later = state.records.all().range((start, Bound::Unbounded));
         let (host, record) = later.find(|(_, record)| !record.is_retired() && !record.is_unmonitored())?;
 
-        let now = self.records.now_ms();
+        let now = self.store.now_ms();
         // The fleet-wide inputs of a renewal decision. `false`: as if not paused.
         let fleet = state.fleet_state(&digest, false, now);
         // A rotation reaches a server by reprovisioning it, so `rotate` shows what prevents that.
@@ -59,7 +59,7 @@ impl ServerTracker {
         if let Some(preflight_checker) = &self.settings.preflight_checker
             && has_known_keys
             && let Some(sealed) = &record.snapshot
-            && let Some(snapshot) = self.records.snapshots().open(&host, sealed)
+            && let Some(snapshot) = self.store.snapshots().open(&host, sealed)
         {
             keys = preflight_checker.keys_in(&snapshot);
             provisioned = Some(snapshot.taken);
@@ -84,8 +84,8 @@ impl ServerTracker {
     /// failed.
     pub fn latest_token(&self, host: &Identity) -> Option<String> {
         let preflight_checker = self.settings.preflight_checker.as_ref()?;
-        let store = self.records.snapshots();
-        let snapshot = store.open(host, &store.recent(host).or_else(|| store.sealed(host))?)?;
+        let snapshots = self.store.snapshots();
+        let snapshot = snapshots.open(host, &snapshots.recent(host).or_else(|| snapshots.sealed(host))?)?;
         preflight_checker.keys_in(&snapshot).token
     }
 }

@@ -96,7 +96,7 @@ pub trait InstancePort: Send + Sync {
     /// The expiry of `jwt_signing_token` in Unix seconds, or why no token can be issued.
     fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, VaultError>>;
     /// The tokens and certificates with which this instance authenticates to the broker.
-    fn logins(&self) -> Vec<OwnCredential>;
+    fn own_credentials(&self) -> Vec<OwnCredential>;
     /// Why Vault can't sign certificates now.
     fn pki_problem(&self) -> Option<String> {
         None
@@ -116,7 +116,7 @@ pub trait InstancePort: Send + Sync {
 /// The handle to the canary rollout, the fleet scan and renewal of one instance.
 pub struct ServerTracker {
     pub(crate) settings: Arc<wiring::TrackerSettings>,
-    pub records: Arc<ServerStore>,
+    pub store: Arc<ServerStore>,
     pub canary: Arc<CanaryRollout>,
     pub fleet_scan: Arc<FleetScanner>,
     /// Runs the preflight checks, and sums them up in the renewal forecast.
@@ -136,24 +136,23 @@ impl wiring::TrackerSettings {
     /// Creates the tracker from the records in the journal. The caller has to supervise [`ServerTracker::child`].
     pub fn open(self) -> Arc<ServerTracker> {
         let settings = Arc::new(self);
-        let records = Arc::new(ServerStore::open(Arc::clone(&settings)));
-        let canary =
-            Arc::new(CanaryRollout { settings: Arc::clone(&settings), records: Arc::clone(&records) });
+        let store = Arc::new(ServerStore::open(Arc::clone(&settings)));
+        let canary = Arc::new(CanaryRollout { settings: Arc::clone(&settings), store: Arc::clone(&store) });
         let fleet_scan =
-            Arc::new(FleetScanner { settings: Arc::clone(&settings), records: Arc::clone(&records) });
-        let forecaster = Arc::new(Forecaster::new(Arc::clone(&settings), Arc::clone(&records)));
+            Arc::new(FleetScanner { settings: Arc::clone(&settings), store: Arc::clone(&store) });
+        let forecaster = Arc::new(Forecaster::new(Arc::clone(&settings), Arc::clone(&store)));
         let renewal = Arc::new(Renewal {
             settings: Arc::clone(&settings),
-            records: Arc::clone(&records),
+            store: Arc::clone(&store),
             fleet_scan: Arc::clone(&fleet_scan),
             forecaster: Arc::clone(&forecaster),
             last_scan_at: Mutex::default(),
         });
 
         Arc::new(ServerTracker {
-            shutdown_limit: Mutex::new(ShutdownLimit::restored(&settings, &records)),
+            shutdown_limit: Mutex::new(ShutdownLimit::restored(&settings, &store)),
             settings,
-            records,
+            store,
             canary,
             fleet_scan,
             forecaster,
@@ -180,8 +179,8 @@ impl ServerTracker {
                     tracker.forecaster.run().boxed_local(),
                     tracker.renewal.renew_servers().boxed_local(),
                     tracker.renewal.run_authorization_checks().boxed_local(),
-                    tracker.records.run().boxed_local(),
-                    tracker.records.watch_networks().boxed_local(),
+                    tracker.store.run().boxed_local(),
+                    tracker.store.watch_networks().boxed_local(),
                     tracker.report().boxed_local(),
                 ];
 
@@ -195,7 +194,7 @@ impl ServerTracker {
     /// The other name of a server that the helper has renamed. Such a server is recorded under the name that
     /// it had in provisioning mode, and runs under the new one. Either may be given.
     pub fn alias(&self, name: &Identity) -> Option<Identity> {
-        let records = &self.records.lock().records;
+        let records = &self.store.lock().records;
         let recorded = records.recorded_name(name);
         if recorded != name {
             return Some(recorded.clone());
@@ -207,8 +206,8 @@ impl ServerTracker {
 
     /// Writes all records that have changed, and their facts.
     pub async fn write_records(&self) -> Result<(), BucketError> {
-        self.records.write_records().await?;
-        self.records.snapshots().write_facts().await;
+        self.store.write_records().await?;
+        self.store.snapshots().write_facts().await;
         Ok(())
     }
 
@@ -247,7 +246,7 @@ impl ServerTracker {
 
     /// Runs a fleet scan now. Fails if the scan is incomplete.
     pub async fn scan_now(&self) -> Result<(), ScanError> {
-        if !self.records.sees_servers() {
+        if !self.store.sees_servers() {
             return Ok(());
         }
 

@@ -37,20 +37,20 @@ impl ServerTracker {
 
     /// Whether this server got a reprovision request, and its record allows a rollback.
     pub fn has_rollback_target(&self, host: &Identity) -> bool {
-        self.records.rollback_target(host).is_some()
+        self.store.rollback_target(host).is_some()
     }
 
     /// The server's stored snapshot with its facts, encrypted again for the operator's command that has asked for it.
     pub async fn snapshot(&self, host: &Identity) -> Result<Option<SealedSnapshot>, FactsUnreadable> {
-        let store = self.records.snapshots();
-        let loaded = store.load(host).await?;
-        Ok(store.for_command(host, loaded))
+        let snapshots = self.store.snapshots();
+        let loaded = snapshots.load(host).await?;
+        Ok(snapshots.for_command(host, loaded))
     }
 
     /// Like [`Self::snapshot`], but for the server's latest attempt, even if that has failed.
     pub async fn latest_snapshot(&self, host: &Identity) -> Result<Option<SealedSnapshot>, FactsUnreadable> {
-        let store = self.records.snapshots();
-        match store.for_command(host, store.recent(host)) {
+        let snapshots = self.store.snapshots();
+        match snapshots.for_command(host, snapshots.recent(host)) {
             Some(recent) => Ok(Some(recent)),
             None => self.snapshot(host).await,
         }
@@ -69,7 +69,7 @@ impl ServerTracker {
     ) -> (bool, Result<(), SharedStoreError>) {
         let is_paused = self.settings.control.state().paused.is_some_and(|pause| !pause.automatic);
         let is_other_paused =
-            is_for_all && self.records.is_shared() && self.records.lock().orders().is_pause_ended_by(sent_ms);
+            is_for_all && self.store.is_shared() && self.store.lock().orders().is_pause_ended_by(sent_ms);
 
         let (has_changed, stored) = self.canary.handle_resume(is_for_all, sent_ms).await;
         if is_paused || is_other_paused {
@@ -81,7 +81,7 @@ impl ServerTracker {
 
     /// The names of these servers' records, which differ for a server that its configuration has renamed.
     pub fn with_recorded_names(&self, names: &[Identity]) -> BTreeSet<Identity> {
-        let records = &self.records.lock().records;
+        let records = &self.store.lock().records;
         names.iter().map(|name| records.recorded_name(name).clone()).collect()
     }
 
@@ -120,7 +120,7 @@ impl ServerTracker {
 
     /// The verified host key of a server, and a sentence for operators that says in which cases it can be rolled back.
     pub fn protection_of(&self, host: &Identity) -> (Option<String>, Option<String>) {
-        let key = self.records.snapshots().verified_key(host).map(|key| key.to_string());
+        let key = self.store.snapshots().verified_key(host).map(|key| key.to_string());
         (key, self.forecaster.protection(host))
     }
 }

@@ -88,10 +88,10 @@ fn span(seconds: i64) -> String {
 impl ServerTracker {
     /// The current figures of the canary rollout and of renewal.
     pub fn view(&self) -> TrackerView {
-        let digest = self.records.digest();
+        let digest = self.store.digest();
         let canary = &self.settings.canary;
-        let now = self.records.now_ms();
-        let state = &*self.records.lock();
+        let now = self.store.now_ms();
+        let state = &*self.store.lock();
         let revision = state.records.canary_limits().latest(&digest);
         let (credentials, _) = self.cached_summary(state);
 
@@ -123,7 +123,7 @@ impl ServerTracker {
             requested: state.records.requested().len(),
             renewal_held: self.fleet_wait_reason(state, &digest, &credentials),
             is_partial: self.settings.is_partial,
-            has_admission: self.records.has_admission_section(),
+            has_admission: self.store.has_admission_section(),
             // Reprovisioned servers that wait in provisioning mode, because admission has not accepted their machines.
             pending_after_call: state
                 .records
@@ -158,7 +158,7 @@ impl ServerTracker {
 
         // A *hold* is a reason for which only emergency renewals start. `false` asks for the state as if the
         // instance were not paused.
-        let wait_reasons = state.fleet_state(digest, false, self.records.now_ms()).pace.wait_reasons;
+        let wait_reasons = state.fleet_state(digest, false, self.store.now_ms()).pace.wait_reasons;
         wait_reasons.first().map(ToString::to_string)
     }
 
@@ -190,21 +190,21 @@ impl ServerTracker {
     /// `expiry_unknown` is about a server's token or certificate, whereas `token_unknown` is about its
     /// provisioning.jwt.
     fn summarize(&self, state: &TrackerState) -> CredentialsView {
-        let now = self.records.now();
+        let now = self.store.now();
         let schedule = state.records.schedule();
         let mut view = CredentialsView {
             expiring: vec![0; EXPIRY_DAYS.len()],
             by_week: vec![0; WEEKS],
             signer_expires: schedule.signer_expires.map(|expires| expires.0),
             ca_expires: schedule.ca.map(|ca| ca.expires.0),
-            logins: state.logins().to_vec(),
+            logins: state.own_credentials().to_vec(),
             ..CredentialsView::default()
         };
 
         for (host, record) in state.records.all().iter().filter(|(_, record)| !record.is_unmonitored()) {
             let credential = &record.credential;
             // The server is in service with credentials whose dates we have never seen, or that it may have replaced.
-            if self.records.has_unknown_expiry(state, record) {
+            if self.store.has_unknown_expiry(state, record) {
                 view.expiry_unknown += 1;
             }
             if credential.expires.is_some() {
@@ -240,7 +240,7 @@ impl ServerTracker {
 
     /// The servers that [need renewal](RolloutState::needs_renewal_within) within this time.
     pub fn expiring(&self, within: Duration) -> BTreeSet<Identity> {
-        let now = self.records.now();
+        let now = self.store.now();
         self.select(|state, record| state.needs_renewal_within(record, within, now))
     }
 
@@ -254,11 +254,11 @@ impl ServerTracker {
                 && record.credential.provisioning_expires.is_none()
                 && record.phase() == RecordPhase::Serving
         };
-        self.select(|state, record| self.records.has_unknown_expiry(state, record) || has_unknown_jwt(record))
+        self.select(|state, record| self.store.has_unknown_expiry(state, record) || has_unknown_jwt(record))
     }
 
     fn select(&self, matches: impl Fn(&TrackerState, &ServerRecord) -> bool) -> BTreeSet<Identity> {
-        let state = self.records.lock();
+        let state = self.store.lock();
         let selected = state.records.all().iter().filter(|(_, record)| matches(&state, record));
         selected.map(|(host, _)| host.clone()).collect()
     }
@@ -266,19 +266,17 @@ impl ServerTracker {
     /// Number of servers that this instance has sent a reprovision request, and that have not entered provisioning
     /// mode yet.
     pub fn reprovisioned(&self) -> usize {
-        let state = self.records.lock();
+        let state = self.store.lock();
         let is_reprovisioning = |record: &ServerRecord| {
-            record.phase() == RecordPhase::Expected
-                && record.is_reprovisioning()
-                && self.records.is_own(record)
+            record.phase() == RecordPhase::Expected && record.is_reprovisioning() && self.store.is_own(record)
         };
         state.records.awaited_records().filter(|(_, record)| is_reprovisioning(record)).count()
     }
 
     /// Why nothing can be provisioned.
     pub fn obstacles(&self) -> Vec<String> {
-        let login_problem = self.records.fleet_problem();
-        let state = self.records.lock();
+        let login_problem = self.store.fleet_problem();
+        let state = self.store.lock();
         let mut obstacles = Vec::new();
 
         // Unless the canary rollout is enforced, provisioning waits neither for JetStream nor for confirmations,
@@ -311,12 +309,15 @@ impl ServerTracker {
 
     /// Whether the signing token or the CA that signs the credentials of servers has expired.
     fn has_expired_signer(&self) -> bool {
-        let now = self.records.now();
-        let state = self.records.lock();
+        let now = self.store.now();
+        let state = self.store.lock();
         // `token_validity` is `None` if this instance issues no tokens.
         let token = self.settings.token_validity.and(state.records.schedule().signer_expires);
-        let ca =
-            state.logins().iter().find(|login| login.key == CA_CERTIFICATE).map(|ca| UnixSeconds(ca.expires));
+        let ca = state
+            .own_credentials()
+            .iter()
+            .find(|own| own.key == CA_CERTIFICATE)
+            .map(|ca| UnixSeconds(ca.expires));
 
         token.into_iter().chain(ca).any(|expires| expires <= now)
     }
@@ -324,15 +325,15 @@ impl ServerTracker {
     /// Problems that an operator should fix.
     pub fn warnings(&self) -> Vec<String> {
         let view = self.view();
-        let digest = self.records.digest();
+        let digest = self.store.digest();
         let mut warnings = self.obstacles();
 
-        let state = self.records.lock();
+        let state = self.store.lock();
         warnings.extend(self.settings.instance.pki_problem());
         warnings.extend(view.renewal_held);
         // Problems with storing or reading the facts of servers.
-        warnings.extend(self.records.facts_warnings());
-        if view.has_admission && !self.records.is_shared() && !self.settings.journal.is_durable() {
+        warnings.extend(self.store.facts_warnings());
+        if view.has_admission && !self.store.is_shared() && !self.settings.journal.is_durable() {
             warnings.push(
                 "host key bindings are only in memory, so after a restart any machine could claim any name: check \
                  `state_dir`"
@@ -342,7 +343,7 @@ impl ServerTracker {
 
         let only_warns = self.settings.canary.enabled && !self.settings.canary.is_enabled();
         if only_warns
-            && let Some(CanaryPause { pause_cause, .. }) = state.canary_pause(&digest, self.records.now_ms())
+            && let Some(CanaryPause { pause_cause, .. }) = state.canary_pause(&digest, self.store.now_ms())
         {
             warnings.push(format!(
                 "{pause_cause}. If the configuration had a `staging` section, this would pause \
@@ -354,7 +355,7 @@ impl ServerTracker {
         // A failed fleet scan may merely be a consequence of the problems above. With several networks, each is
         // reported separately.
         if warnings.is_empty()
-            && !self.records.has_several_networks()
+            && !self.store.has_several_networks()
             && let Some(error) = &state.fleet_scan.error
         {
             warnings.push(format!("the fleet scan failed: {error}"));
@@ -375,7 +376,7 @@ impl ServerTracker {
             ));
         }
         // An outstanding step only matters while the configuration has steps with `once`.
-        warnings.extend(unreadable_steps_warning(&state).filter(|_| self.records.has_once_steps()));
+        warnings.extend(unreadable_steps_warning(&state).filter(|_| self.store.has_once_steps()));
         warnings.extend(self.credential_warnings(&state, &view.credentials));
         let (_, needed_renewals) = self.cached_summary(&state);
         warnings.extend(state.capacity_warning(needed_renewals));
@@ -420,7 +421,7 @@ impl ServerTracker {
             );
         }
 
-        if state.records.schedule().signer_expires.is_some_and(|expires| expires <= self.records.now()) {
+        if state.records.schedule().signer_expires.is_some_and(|expires| expires <= self.store.now()) {
             warnings.push(format!(
                 "`jwt_signing_token` has expired, and so have all tokens that it signed: {RENEW_CREDENTIALS_FIX}"
             ));
@@ -435,8 +436,8 @@ impl ServerTracker {
 
     /// What an operator should know or do soon, although nothing is wrong now.
     pub fn advice(&self) -> Vec<String> {
-        let ousted = self.records.ousted_names();
-        let state = self.records.lock();
+        let ousted = self.store.ousted_names();
+        let state = self.store.lock();
         let mut advice = Vec::new();
 
         // Other instances provision servers too, and don't share their records with this one.
@@ -459,7 +460,7 @@ impl ServerTracker {
         if let Some(expires) = schedule.signer_expires
             && let Some(validity) = schedule.token_validity
         {
-            let left = seconds(expires.since(self.records.now()));
+            let left = seconds(expires.since(self.store.now()));
             if (1..seconds(validity)).contains(&left) {
                 advice.push(format!(
                     "`jwt_signing_token` expires in {}, and all new server tokens expire with it: {RENEW_CREDENTIALS_FIX}, or shorten \
@@ -479,10 +480,10 @@ impl ServerTracker {
 
     /// The remaining lifetimes of this instance's own credentials, and of the CA that the helper returns.
     fn lifetimes(&self, state: &TrackerState) -> Vec<CredentialLifetime> {
-        let UnixSeconds(now) = self.records.now();
+        let UnixSeconds(now) = self.store.now();
         let mut lifetimes = Vec::new();
 
-        for OwnCredential { key, expires } in state.logins() {
+        for OwnCredential { key, expires } in state.own_credentials() {
             let what = if key == VAULT_CA { "the CA in Vault".to_owned() } else { format!("`{key}`") };
             lifetimes.push(CredentialLifetime {
                 what,
@@ -517,7 +518,7 @@ impl ServerTracker {
             {
                 // The lock prevents a reprovision request from being recorded between this check and
                 // `set_reprovision_in_progress`. `before_attempt` includes servers that are being configured by now.
-                let state = self.records.lock();
+                let state = self.store.lock();
                 let mut awaited = state.records.awaited_records();
                 control.set_reprovision_in_progress(
                     awaited.any(|(_, record)| record.before_attempt().is_reprovisioning()),
@@ -533,10 +534,10 @@ impl ServerTracker {
                 &self.view(),
                 control.state().paused.as_deref(),
                 is_blocked,
-                self.records.now().0,
+                self.store.now().0,
             );
             self.settings.recorder.forecast_counted(&self.forecaster.summary());
-            self.settings.recorder.unmonitored_counted(self.records.count_unmonitored());
+            self.settings.recorder.unmonitored_counted(self.store.count_unmonitored());
 
             let _ = tokio::time::timeout(REPORT_EVERY, run_state.changed()).await;
         }

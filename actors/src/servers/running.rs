@@ -248,9 +248,9 @@ impl AuthorizationChecker {
     /// A digest of everything in our client identity on which a server bases its answer.
     pub(crate) fn client_identity_digest(&self) -> u64 {
         // For each monitored network: our caller ID, and the agents that our token may call.
-        let logins = self.network.monitored().map(KnownNetwork::login);
-        let mut words: Vec<Vec<_>> = logins
-            .map(|login| login.id.into_iter().chain(login.agents.unwrap_or_default()).collect())
+        let callers = self.network.monitored().map(KnownNetwork::client_identity);
+        let mut words: Vec<Vec<_>> = callers
+            .map(|caller| caller.id.into_iter().chain(caller.agents.unwrap_or_default()).collect())
             .collect();
         // A further network with the same client identity as the one before it doesn't change the digest.
         words.dedup();

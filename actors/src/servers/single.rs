@@ -29,7 +29,7 @@ impl InstancePort for SingleInstance {
         Box::pin(async { Ok(None) })
     }
 
-    fn logins(&self) -> Vec<OwnCredential> {
+    fn own_credentials(&self) -> Vec<OwnCredential> {
         Vec::new()
     }
 
@@ -69,7 +69,7 @@ impl TrackerSettings {
             directory: Arc::default(),
             shared: None,
             admissions: None,
-            fleet: Arc::new(SingleInstance("4f2a".to_owned())),
+            scheduler: Arc::new(SingleInstance("4f2a".to_owned())),
             control,
             journal,
             recorder,

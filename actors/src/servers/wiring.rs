@@ -54,7 +54,7 @@ pub struct TrackerSettings {
     pub admissions: Option<Arc<Admissions>>,
     /// Tells the actor that schedules provisioning attempts about confirmed and reprovisioned servers. Despite its
     /// name, this is not the fleet connection.
-    pub fleet: Arc<dyn SeenPort>,
+    pub scheduler: Arc<dyn SeenPort>,
     /// This instance's run state: whether it is paused, stopping or the leader.
     pub control: ControlHandle,
     pub journal: JournalHandle,

@@ -27,7 +27,7 @@ enum CredentialKind {
 
 /// A file with one of this instance's own credentials or CAs.
 #[derive(Debug, Clone)]
-pub struct LoginFile {
+pub struct CredentialFile {
     /// The setting that names the file.
     key: &'static str,
     path: PathBuf,
@@ -36,24 +36,24 @@ pub struct LoginFile {
 
 impl VaultSettings {
     /// The files in these settings that have an expiry date.
-    pub fn login_files(&self) -> Vec<LoginFile> {
+    pub fn credential_files(&self) -> Vec<CredentialFile> {
         let ClientTls { certificate, ca, .. } = self.client_tls();
         let [certificate_key, _, ca_key] = tls_keys(self);
 
         let mut all = Vec::new();
         if let Security::Choria { token_file, .. } = &self.security {
-            all.push(LoginFile::token("plugin.security.choria.token_file", token_file.clone()));
+            all.push(CredentialFile::token("plugin.security.choria.token_file", token_file.clone()));
         }
         if let Some(path) = certificate {
-            all.push(LoginFile { key: certificate_key, path, kind: CredentialKind::Chain });
+            all.push(CredentialFile { key: certificate_key, path, kind: CredentialKind::Chain });
         }
         if let Some(path) = ca {
-            all.push(LoginFile { key: ca_key, path, kind: CredentialKind::Authorities });
+            all.push(CredentialFile { key: ca_key, path, kind: CredentialKind::Authorities });
         }
         if let Some(certificates) = &self.certificates
             && let Some(signer) = &certificates.ca
         {
-            all.push(LoginFile {
+            all.push(CredentialFile {
                 key: CA_CERTIFICATE,
                 path: signer.certificate.clone(),
                 kind: CredentialKind::Chain,
@@ -63,7 +63,7 @@ impl VaultSettings {
     }
 }
 
-impl LoginFile {
+impl CredentialFile {
     pub const fn token(key: &'static str, path: PathBuf) -> Self {
         Self { key, path, kind: CredentialKind::Token }
     }
@@ -129,7 +129,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, [certificate(2040), certificate(2030)].concat()).unwrap();
         let expires =
-            |kind| LoginFile { key: "file", path: file.path().to_owned(), kind }.read().unwrap().expires;
+            |kind| CredentialFile { key: "file", path: file.path().to_owned(), kind }.read().unwrap().expires;
         assert_eq!(
             [CredentialKind::Chain, CredentialKind::Authorities].map(expires),
             [1_893_456_000, 2_208_988_800]

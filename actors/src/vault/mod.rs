@@ -37,7 +37,7 @@ pub use self::certificates::{
     CertificateSettings, IssuedCertificate, LocalCa, PkiReview, PkiWatch, VaultPki,
 };
 pub use self::examine::{examine_keys, examine_name};
-pub use self::expiry::LoginFile;
+pub use self::expiry::CredentialFile;
 pub(crate) use self::expiry::latest_issuable_expiry;
 pub(crate) use self::files::{Stamp, is_closed_to_others};
 pub use self::network::KnownNetwork;

@@ -116,7 +116,7 @@ impl KnownNetwork {
     /// The client identities of all instances' fleet connections, our own first.
     pub fn fleet_callers(&self) -> Vec<PolicyCaller> {
         let others = self.listed_callers.iter().map(|id| PolicyCaller::named(id));
-        std::iter::once(self.login()).chain(others).collect()
+        std::iter::once(self.client_identity()).chain(others).collect()
     }
 
     /// A digest of the addresses and the SRV domain of our own brokers. It is stored with a configuration, so that a
@@ -199,19 +199,19 @@ impl KnownNetwork {
     /// The caller ID with which this instance sends reprovision requests, from `fleet.token_file`. Without a readable
     /// token, the usual ID for this kind of network is assumed.
     pub fn caller(&self) -> String {
-        self.login().id.unwrap_or_default()
+        self.client_identity().id.unwrap_or_default()
     }
 
     /// The client identity of our fleet connection, as the policies of a server see it.
-    pub(crate) fn login(&self) -> PolicyCaller {
+    pub(crate) fn client_identity(&self) -> PolicyCaller {
         let parse = |text: &str, path: &Path| {
             let claims = files::parse_token("")(text, path)?.claims;
             Ok(PolicyCaller { id: Some(claims.callerid), agents: (!has_rego(text)).then_some(claims.agents) })
         };
         if let Some(file) = &self.fleet_token
-            && let Ok(login) = file.get(clock::now(), parse)
+            && let Ok(caller) = file.get(clock::now(), parse)
         {
-            return PolicyCaller::clone(&login);
+            return PolicyCaller::clone(&caller);
         }
 
         match self.source {

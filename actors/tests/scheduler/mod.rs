@@ -13,8 +13,8 @@ use quartermaster_actors::host::HelperFailure;
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::{AttemptError, AttemptResult, Counts, HostState};
 use quartermaster_actors::scheduler::{
-    CANNOT_CONFIRM, FleetSettings, FleetSnapshot, ForceHosts, ForgetOutcome, HostQuery, RetriedHosts,
-    RetryPolicy, Roster, RosterSettings, Scheduler, SchedulerHandle, SharedRoster,
+    CANNOT_CONFIRM, FleetSettings, ForceHosts, ForgetOutcome, HostQuery, RetriedHosts, RetryPolicy, Roster,
+    RosterSettings, Scheduler, SchedulerHandle, SchedulerSnapshot, SharedRoster,
 };
 use quartermaster_actors::testing::{FakeFleet, FakeHelper, FakeHost, run_local};
 use quartermaster_common::supervise::{ChildExited, ChildId, Ending, ExitNotice, Force, Slot, Stop};
@@ -42,7 +42,7 @@ struct SimulatedFleet {
     helper: FakeHelper,
     run_state: watch::Sender<RunState>,
     slot: Slot<Scheduler>,
-    fleet: SchedulerHandle,
+    scheduler: SchedulerHandle,
     settings: FleetSettings,
     recorder: Recorder,
     owner: actix::Addr<Owner>,
@@ -67,7 +67,7 @@ impl SimulatedFleet {
         let hosts = FakeFleet::default();
         let recorder = Recorder::new("test").unwrap();
         let (run_state, receiver) = watch::channel(RunState::working());
-        let (publish, published) = watch::channel(FleetSnapshot::default());
+        let (publish, published) = watch::channel(SchedulerSnapshot::default());
         let slot = Slot::new("fleet", 100);
         let settings = FleetSettings {
             attempts: hosts.context(&helper, receiver, recorder.clone()),
@@ -77,13 +77,13 @@ impl SimulatedFleet {
             publish: Arc::new(publish),
         };
         tokio::task::spawn_local(Arc::clone(&settings.attempts.tracker).follow_servers());
-        let fleet = SchedulerHandle::new(slot.clone(), published);
+        let scheduler = SchedulerHandle::new(slot.clone(), published);
         let mut site = Self {
             hosts,
             helper,
             run_state,
             slot,
-            fleet,
+            scheduler,
             settings,
             recorder,
             owner: Owner.start(),
@@ -107,8 +107,8 @@ impl SimulatedFleet {
     }
 
     fn discover_every(&mut self, interval: Duration) {
-        let fleet = self.fleet.clone();
-        let seen = Arc::new(fleet);
+        let scheduler = self.scheduler.clone();
+        let seen = Arc::new(scheduler);
         let settings = DiscoverySettings {
             interval,
             component: "provision_mode_server".into(),
@@ -122,7 +122,7 @@ impl SimulatedFleet {
     }
 
     fn announce(&self, name: &str) {
-        self.fleet.noticed(SeenHost::Answered(Identity::parse(name).unwrap())).unwrap();
+        self.scheduler.noticed(SeenHost::Answered(Identity::parse(name).unwrap())).unwrap();
     }
 
     fn add(&self, names: impl IntoIterator<Item = String>, host: FakeHost) {
@@ -135,7 +135,7 @@ impl SimulatedFleet {
     async fn until(&self, limit: Duration, done: impl Fn(&Self) -> bool) -> Duration {
         let start = Instant::now();
         while !done(self) {
-            assert!(start.elapsed() < limit, "not within {limit:?}: {:?}", self.fleet.snapshot());
+            assert!(start.elapsed() < limit, "not within {limit:?}: {:?}", self.scheduler.snapshot());
             sleep(Duration::from_millis(100)).await;
         }
         start.elapsed()
@@ -164,7 +164,7 @@ async fn a_queue_of_ten_and_two_hundred_hosts_all_get_done_and_none_twice() {
         // Repeated old events change nothing.
         for name in names("web", 200) {
             for _ in 0..50 {
-                site.fleet.noticed(SeenHost::Started(Identity::parse(&name).unwrap(), 1, -1000)).unwrap();
+                site.scheduler.noticed(SeenHost::Started(Identity::parse(&name).unwrap(), 1, -1000)).unwrap();
             }
         }
         sleep(10 * MINUTE).await;
@@ -194,7 +194,7 @@ async fn machines_that_vanish_do_not_hold_up_those_that_are_there() {
         let most_calls = names("dead", 1000).iter().map(|name| site.hosts.host(name).calls).max();
         // The restarted hosts were never seen in normal mode.
         let over = Counts { unconfirmed: 50, ..Counts::default() };
-        site.until(10 * MINUTE, |site| site.fleet.snapshot().counts == over).await;
+        site.until(10 * MINUTE, |site| site.scheduler.snapshot().counts == over).await;
         assert!(most_calls <= Some(5), "calls to one dead host: {most_calls:?}");
     })
     .await;
@@ -216,7 +216,7 @@ async fn a_host_that_always_fails_is_tried_ever_more_rarely_and_others_are_not_h
         let attempts = site.helper.runs() - 20;
         // Retry delays of 1, 2, 4, 8, 15, 15 and 15 minutes, each varied by a quarter.
         assert!((6..=10).contains(&attempts), "{attempts} attempts in an hour");
-        let failures = site.fleet.overview().await.unwrap().failures;
+        let failures = site.scheduler.overview().await.unwrap().failures;
         assert_eq!((failures.len(), failures[0].cause.as_str(), failures[0].hosts), (1, "helper", 1));
         assert!(failures[0].example.retry_in_ms.is_some());
         let hour = 60 * 60 * 1000;
@@ -265,7 +265,7 @@ async fn draining_finishes_what_is_in_flight_and_admits_nothing() {
         }
         site.until(MINUTE, |site| site.helper.runs() == 3).await;
         site.run_state.send_modify(|state| state.draining = true);
-        site.until(MINUTE, |site| site.fleet.snapshot().counts.provisioning == 0).await;
+        site.until(MINUTE, |site| site.scheduler.snapshot().counts.provisioning == 0).await;
         assert_eq!(site.hosts.restarted(), 3);
         sleep(MINUTE).await;
         assert_eq!(site.helper.runs(), 3);
@@ -284,10 +284,10 @@ async fn asked_to_end_attempts_stop_before_configure_and_the_hosts_stay_as_they_
         }
         site.until(MINUTE, |site| site.helper.runs() == 3).await;
         site.run_state.send_modify(|state| state.draining = true);
-        site.fleet.end_attempts().unwrap();
-        site.until(MINUTE, |site| site.fleet.snapshot().counts.provisioning == 0).await;
+        site.scheduler.end_attempts().unwrap();
+        site.until(MINUTE, |site| site.scheduler.snapshot().counts.provisioning == 0).await;
         assert_eq!(site.hosts.restarted(), 0);
-        assert_eq!(site.fleet.snapshot().failed, 0);
+        assert_eq!(site.scheduler.snapshot().failed, 0);
     })
     .await;
 }
@@ -299,15 +299,15 @@ async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
         let site = SimulatedFleet::start(roster(), helper).await;
         site.add(["bad.example.net".to_owned()], FakeHost::default());
         site.announce("bad.example.net");
-        site.until(MINUTE, |site| site.fleet.snapshot().failed == 1).await;
+        site.until(MINUTE, |site| site.scheduler.snapshot().failed == 1).await;
         let bad = Identity::parse("bad.example.net").unwrap();
-        let view = site.fleet.host(bad.clone()).await.unwrap().unwrap();
+        let view = site.scheduler.host(bad.clone()).await.unwrap().unwrap();
         assert_eq!((view.state, view.failures, view.attempt), (HostState::Retrying, 1, 2));
         let failure = view.failure.unwrap();
         assert_eq!((failure.cause.as_str(), failure.helper.unwrap().exit), ("helper", Some(1)));
         // A retry by an operator ends the wait.
-        assert!(site.fleet.retry(bad.clone()).await.unwrap());
-        site.until(MINUTE, |site| site.fleet.snapshot().failed == 2).await;
+        assert!(site.scheduler.retry(bad.clone()).await.unwrap());
+        site.until(MINUTE, |site| site.scheduler.snapshot().failed == 2).await;
         let history = site.settings.attempts.journal.history(&bad);
         assert_eq!(history.len(), 2);
         let steps: Vec<_> = history[0].steps.iter().map(|step| step.step.as_str()).collect();
@@ -315,8 +315,8 @@ async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
         assert_eq!(history[0].ending, AttemptResult::Failed);
         assert_eq!(history[0].helper.as_ref().unwrap().stderr, ["a made-up line"]);
         assert!(history[0].steps[1].error.as_ref().unwrap().contains("exit 1"));
-        assert_eq!(site.fleet.forget(bad.clone()).await.unwrap(), ForgetOutcome::Forgotten);
-        assert_eq!(site.fleet.forget(bad.clone()).await.unwrap(), ForgetOutcome::Unknown);
+        assert_eq!(site.scheduler.forget(bad.clone()).await.unwrap(), ForgetOutcome::Forgotten);
+        assert_eq!(site.scheduler.forget(bad.clone()).await.unwrap(), ForgetOutcome::Unknown);
         assert!(site.settings.attempts.journal.history(&bad).is_empty());
     })
     .await;
@@ -331,11 +331,11 @@ async fn all_hosts_that_fail_for_one_cause_are_tried_again_at_once() {
         for name in names("bad", 1200) {
             site.announce(&name);
         }
-        site.until(MINUTE, |site| site.fleet.snapshot().counts.retrying == 1200).await;
+        site.until(MINUTE, |site| site.scheduler.snapshot().counts.retrying == 1200).await;
         let runs = site.helper.runs();
-        assert_eq!(site.fleet.retry_cause("jwt").await.unwrap(), RetriedHosts::default());
+        assert_eq!(site.scheduler.retry_cause("jwt").await.unwrap(), RetriedHosts::default());
         assert_eq!(
-            site.fleet.retry_cause("helper").await.unwrap(),
+            site.scheduler.retry_cause("helper").await.unwrap(),
             RetriedHosts { hosts: 1200, ..RetriedHosts::default() }
         );
         site.until(MINUTE / 4, |site| site.helper.runs() == runs + 1200).await;
@@ -352,18 +352,18 @@ async fn a_deferred_host_has_not_failed_and_tells_what_the_helper_said() {
                 .await;
         site.add(["web.example.net".to_owned()], FakeHost::default());
         site.announce("web.example.net");
-        site.until(MINUTE, |site| site.fleet.snapshot().counts.deferred == 1).await;
+        site.until(MINUTE, |site| site.scheduler.snapshot().counts.deferred == 1).await;
         let web = Identity::parse("web.example.net").unwrap();
-        let view = site.fleet.host(web.clone()).await.unwrap().unwrap();
+        let view = site.scheduler.host(web.clone()).await.unwrap().unwrap();
         assert_eq!((view.state, view.failure), (HostState::Deferred, None));
         assert_eq!(view.note.as_deref(), Some("deferred by the helper: not before the move"));
-        assert_eq!(site.fleet.overview().await.unwrap().failures, []);
+        assert_eq!(site.scheduler.overview().await.unwrap().failures, []);
         let history = site.settings.attempts.journal.history(&web);
         assert!(history[0].steps.iter().all(|step| step.error.is_none()), "{history:?}");
         for (cause, expected) in [("helper", 0), ("internal", 0), ("deferred", 1)] {
             let query = HostQuery { cause: Some(cause.to_owned()), ..HostQuery::default() };
-            assert_eq!(site.fleet.hosts(query).await.unwrap().total, expected, "{cause}");
-            assert_eq!(site.fleet.retry_cause(cause).await.unwrap().hosts, expected, "{cause}");
+            assert_eq!(site.scheduler.hosts(query).await.unwrap().total, expected, "{cause}");
+            assert_eq!(site.scheduler.retry_cause(cause).await.unwrap().hosts, expected, "{cause}");
         }
     })
     .await;
@@ -378,16 +378,16 @@ async fn a_server_serves_once_it_was_seen_and_is_unconfirmed_until_then() {
         for name in names("web", 3) {
             site.announce(&name);
         }
-        site.until(MINUTE, |site| site.fleet.snapshot().counts.restarting == 3).await;
-        site.until(3 * MINUTE, |site| site.fleet.snapshot().counts.unconfirmed == 3).await;
-        let note = async |id: &Identity| site.fleet.host(id.clone()).await.unwrap().unwrap().note;
+        site.until(MINUTE, |site| site.scheduler.snapshot().counts.restarting == 3).await;
+        site.until(3 * MINUTE, |site| site.scheduler.snapshot().counts.unconfirmed == 3).await;
+        let note = async |id: &Identity| site.scheduler.host(id.clone()).await.unwrap().unwrap().note;
         assert_eq!(note(&ids[0]).await.as_deref(), Some(CANNOT_CONFIRM), "nobody was ever seen here");
         for id in &ids[1..] {
-            site.fleet.noticed(SeenHost::Serves(id.clone())).unwrap();
+            site.scheduler.noticed(SeenHost::Serves(id.clone())).unwrap();
         }
-        site.until(MINUTE, |site| site.fleet.snapshot().counts.serving == 2).await;
+        site.until(MINUTE, |site| site.scheduler.snapshot().counts.serving == 2).await;
         assert!(note(&ids[0]).await.unwrap().contains("can reach its broker"));
-        assert_eq!(site.fleet.snapshot().failed, 0);
+        assert_eq!(site.scheduler.snapshot().failed, 0);
     })
     .await;
 }
@@ -403,21 +403,21 @@ async fn hosts_are_shown_page_by_page_and_what_deserves_a_look() {
         }
         sleep(Duration::from_secs(20)).await;
         let waiting = HostQuery { state: Some(HostState::Waiting), most: 20, ..HostQuery::default() };
-        let first = site.fleet.hosts(waiting.clone()).await.unwrap();
+        let first = site.scheduler.hosts(waiting.clone()).await.unwrap();
         assert_eq!((first.hosts.len(), first.total), (20, 28));
         let rest = site
-            .fleet
+            .scheduler
             .hosts(HostQuery { after: first.next.map(|name| name.to_string()), ..waiting })
             .await
             .unwrap();
         assert_eq!((rest.hosts.len(), rest.next), (8, None));
-        let overview = site.fleet.overview().await.unwrap();
+        let overview = site.scheduler.overview().await.unwrap();
         assert_eq!(overview.slowest_step.unwrap().step, "helper");
         assert!(overview.oldest_waiting.unwrap().waited_ms >= 20_000);
         let busy = HostQuery { state: Some(HostState::Provisioning), most: 9, ..HostQuery::default() };
-        let busy = site.fleet.hosts(busy).await.unwrap();
+        let busy = site.scheduler.hosts(busy).await.unwrap();
         assert_eq!(busy.hosts[0].step.as_deref(), Some("helper"));
-        let running = site.fleet.running(busy.hosts[0].identity.clone()).await.unwrap().unwrap();
+        let running = site.scheduler.running(busy.hosts[0].identity.clone()).await.unwrap().unwrap();
         assert_eq!((running.ending, running.steps.len()), (AttemptResult::Running, 2));
     })
     .await;

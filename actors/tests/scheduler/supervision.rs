@@ -32,7 +32,7 @@ async fn no_host_counts_as_stuck_after_the_whole_process_was_frozen() {
         site.until(MINUTE, |site| site.helper.runs() == 8).await;
         tokio::time::advance(MINUTE).await;
         site.until(5 * MINUTE, |site| site.hosts.restarted() == 8).await;
-        assert_eq!((site.fleet.snapshot().failed, site.helper.runs()), (0, 8));
+        assert_eq!((site.scheduler.snapshot().failed, site.helper.runs()), (0, 8));
     })
     .await;
 }
@@ -48,11 +48,11 @@ async fn a_hung_host_fails_alone_and_is_tried_again() {
         let keeper = site.slot.addr().unwrap();
         assert_eq!(keeper.send(ForceHosts { ending: Ending::Hang, most: 1 }).await.unwrap(), 1);
         site.until(MINUTE, |site| site.hosts.restarted() == 7).await;
-        site.until(MINUTE, |site| site.fleet.snapshot().failed == 1).await;
-        assert_eq!(site.fleet.overview().await.unwrap().failures[0].cause, "stuck");
+        site.until(MINUTE, |site| site.scheduler.snapshot().failed == 1).await;
+        assert_eq!(site.scheduler.overview().await.unwrap().failures[0].cause, "stuck");
         site.until(5 * MINUTE, |site| site.hosts.restarted() == 8).await;
         assert_eq!(site.hosts.configured_twice(), Vec::<String>::new());
-        assert_eq!(site.fleet.snapshot().failed, 1);
+        assert_eq!(site.scheduler.snapshot().failed, 1);
     })
     .await;
 }

@@ -365,9 +365,9 @@ fn apply_rules(
 ) -> Result<Result<HelperReply, String>, TestError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let started = Instant::now();
-    let RulesDecision { verdicts, reply } = runtime.block_on(rules.decide(input));
+    let RulesDecision { tried_rules, reply } = runtime.block_on(rules.decide(input));
     report.took = started.elapsed();
-    report.rules = Some(verdicts);
+    report.rules = Some(tried_rules);
 
     let json = reply.as_ref().ok().map(|found| Zeroizing::new(found.value.to_json()));
     report.answered(json.as_deref().map(String::as_str));

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quartermaster_actors::helper::{Execution, HelperSettings, RunEnding};
-use quartermaster_actors::rules::RuleVerdict;
+use quartermaster_actors::rules::RuleMatch;
 use quartermaster_common::cli::screen::Terminal;
 use quartermaster_common::exit::Exit;
 use quartermaster_common::fold::fold_for_stdout;
@@ -84,7 +84,7 @@ pub(super) struct HelperReport {
     pub stderr: Vec<String>,
     /// Each rule up to the one that matched; `None` for a helper.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub rules: Option<Vec<RuleVerdict>>,
+    pub rules: Option<Vec<RuleMatch>>,
     #[serde(flatten)]
     pub outcome: HelperOutcome,
 }
@@ -243,9 +243,9 @@ impl HelperReport {
         if !self.stderr.is_empty() {
             lines.push(format!("\nstandard error\n  {}", self.stderr.join("\n  ")));
         }
-        if let Some(verdicts) = &self.rules {
+        if let Some(tried_rules) = &self.rules {
             lines.push("\nrules".to_owned());
-            lines.extend(verdicts.iter().map(|verdict| format!("  {verdict}")));
+            lines.extend(tried_rules.iter().map(|rule| format!("  {rule}")));
         }
         lines
     }
@@ -281,7 +281,7 @@ impl HelperReport {
         }
         lines.extend(self.outcome.warnings.iter().map(|warning| format!("warning: {}", printable(warning))));
         lines.extend(self.outcome.errors.iter().map(|error| format!("error: {}", printable(error))));
-        lines.push(self.verdict().to_owned());
+        lines.push(self.rule().to_owned());
         lines
     }
 
@@ -297,7 +297,7 @@ impl HelperReport {
         }
     }
 
-    const fn verdict(&self) -> &'static str {
+    const fn rule(&self) -> &'static str {
         match self.outcome.decision {
             HelperDecision::Configure if self.outcome.is_unconfirmable => {
                 "not good: the server would be configured, but Quartermaster could never confirm that it is in \

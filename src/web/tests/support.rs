@@ -12,7 +12,7 @@ use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::metrics::{MetricsHandle, MetricsKeeper, Recorder};
 use quartermaster_actors::model::{Counts, PausedBy};
 use quartermaster_actors::scheduler::{
-    FleetOverview, FleetSnapshot, HostPage, HostQuery, HostView, RetriedHosts, SchedulerHandle,
+    FleetOverview, HostPage, HostQuery, HostView, RetriedHosts, SchedulerHandle, SchedulerSnapshot,
 };
 use quartermaster_actors::service::EndpointKind;
 use quartermaster_common::supervise::{AskError, Slot, Supervisor, SupervisorHandle, SupervisorSettings};
@@ -270,10 +270,10 @@ impl TestServer {
         let control = ControlHandle::new(Arc::clone(&run_state), recorder, JournalHandle::in_memory());
         let counts =
             Counts { waiting: 3, provisioning: 2, serving: 9, retrying: 1, failed: 1, ..Counts::default() };
-        let (_, fleet) = watch::channel(FleetSnapshot { counts, ..FleetSnapshot::default() });
+        let (_, fleet) = watch::channel(SchedulerSnapshot { counts, ..SchedulerSnapshot::default() });
         let api = Arc::new(ApiContext {
             control,
-            fleet: SchedulerHandle::new(Slot::new("fleet", 1), fleet),
+            scheduler: SchedulerHandle::new(Slot::new("fleet", 1), fleet),
             link: Arc::new(move || operate::link(link_read.lock().unwrap().clone())),
             warnings: Arc::new(|| vec![WARNING.to_owned()]),
             ..operate::parts(supervisor.clone())

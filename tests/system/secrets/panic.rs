@@ -41,18 +41,18 @@ fn process_whose_actors_panic() {
     (config.roster.retry.first, config.roster.retry.cap) = (Duration::from_secs(1), Duration::from_secs(2));
     let exit = actix_rt::System::new().block_on(async move {
         let app = App::start(&config, &RunOptions::default(), None).unwrap();
-        let (at, mut numbers) = (app.slots().clone(), app.fleet().subscribe());
+        let (at, mut numbers) = (app.slots().clone(), app.scheduler().subscribe());
         let mut actors = app.supervisor().subscribe();
         actix_rt::spawn(async move {
             for (generation, ending) in [(1, Ending::Panic), (2, Ending::PanicInFuture)] {
                 numbers.wait_for(|now| now.counts.provisioning >= 2).await.unwrap();
-                at.fleet.try_send(ForceHosts { ending, most: 2 }).unwrap();
+                at.scheduler.try_send(ForceHosts { ending, most: 2 }).unwrap();
                 at.vault.try_send(Force(ending)).unwrap();
                 at.helper.try_send(Force(ending)).unwrap();
                 at.link.try_send(Force(ending)).unwrap();
                 at.metrics.try_send(Force(ending)).unwrap();
                 at.discovery.try_send(Force(ending)).unwrap();
-                at.fleet.try_send(Force(ending)).unwrap();
+                at.scheduler.try_send(Force(ending)).unwrap();
 
                 actors.wait_for(|now| have_restarted(now, generation)).await.unwrap();
                 // The last numbers may be those of the fleet that has panicked.

@@ -336,7 +336,7 @@ impl Inside {
             actix_rt::System::new().block_on(async move {
                 let options = RunOptions { heartbeats, ..RunOptions::default() };
                 let app = App::start(&config, &options, None).expect("it starts");
-                let parts = (app.slots().clone(), app.supervisor().clone(), app.fleet().clone());
+                let parts = (app.slots().clone(), app.supervisor().clone(), app.scheduler().clone());
                 assert!(tell.send(parts).is_ok());
                 while let Some(Ask::ReleaseThreads { done }) = asked.recv().await {
                     release_blocked_threads();

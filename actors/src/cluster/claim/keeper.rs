@@ -180,19 +180,19 @@ impl ClaimWorker {
 
     /// Handles a new value of a host's key, and tells the fleet if another instance has dealt with the host.
     fn host_changed(&self, host: Identity, record: &ClaimRecord, revision: u64) {
-        let ClaimSettings { identity, fleet, .. } = &self.shared.settings;
+        let ClaimSettings { identity, scheduler, .. } = &self.shared.settings;
         let now = Instant::now();
         // True if another instance has finished the host, so that this one should drop it.
         let is_done_elsewhere = self.shared.assignments().update(&host, record, revision, now);
 
         // Ignore a full mailbox: the fleet finds out when it tries to claim the host.
         if is_done_elsewhere {
-            let _ = fleet.noticed(SeenHost::Elsewhere(host));
+            let _ = scheduler.noticed(SeenHost::Elsewhere(host));
         } else if matches!(record.state, RecordState::Working | RecordState::Resting)
             && record.by != *identity
         {
             // The other instance lists the host now, so it must not be counted here too.
-            let _ = fleet.noticed(SeenHost::RetriedElsewhere(host));
+            let _ = scheduler.noticed(SeenHost::RetriedElsewhere(host));
         }
     }
 
@@ -306,15 +306,15 @@ impl ClaimWorker {
     /// Of the hosts that are still assigned to another instance, each call takes at most `max_foreign`, so that an
     /// instance that is slow for a moment doesn't lose all its work.
     fn fill_free_capacity(&self) {
-        let ClaimSettings { in_flight, help: max_foreign, fleet, .. } = &self.shared.settings;
-        let counts = fleet.snapshot().counts;
+        let ClaimSettings { in_flight, help: max_foreign, scheduler, .. } = &self.shared.settings;
+        let counts = scheduler.snapshot().counts;
         // Attempts whose host doesn't answer (`silent`) don't count against the limit `in_flight`.
         let busy = counts.waiting + counts.provisioning - counts.silent;
         let capacity = in_flight.saturating_sub(busy);
 
         let hosts = self.shared.assignments().take_over(capacity, *max_foreign, Instant::now());
         for host in hosts {
-            let sent = fleet.noticed(SeenHost::Answered(host.clone()));
+            let sent = scheduler.noticed(SeenHost::Answered(host.clone()));
             if sent.is_err() {
                 self.shared.assignments().remember(&host, Instant::now());
             }
@@ -330,7 +330,7 @@ impl ClaimWorker {
 
         if forgotten > 0 {
             // If the mailbox is full, each server is shown again with its next attempt.
-            let _ = self.shared.settings.fleet.noticed(SeenHost::InstanceGone);
+            let _ = self.shared.settings.scheduler.noticed(SeenHost::InstanceGone);
         }
     }
 

@@ -58,7 +58,7 @@ pub struct ClaimSettings {
     /// Whether the instance may work on hosts.
     pub run_state: RunStateReceiver,
     /// Receives the hosts that this instance should provision.
-    pub fleet: SchedulerHandle,
+    pub scheduler: SchedulerHandle,
     /// How many hosts the fleet provisions at once.
     pub in_flight: usize,
     /// How many hosts per second to take from instances that haven't started with them.
@@ -207,7 +207,7 @@ impl SeenPort for ClaimHandle {
         };
 
         match assignment {
-            ClaimAssignment::Ours => return self.shared.settings.fleet.noticed(seen),
+            ClaimAssignment::Ours => return self.shared.settings.scheduler.noticed(seen),
             // There is no room to remember the host. The next discovery finds it again.
             ClaimAssignment::Full => self.shared.settings.recorder.sighting_dropped("queue"),
             ClaimAssignment::Theirs | ClaimAssignment::Done => {}

@@ -107,11 +107,11 @@ fn check_waits(directory: &Path, row: &str) {
         for event in 0..3 {
             now += 60 * MINUTE;
             roster.handle_timeouts(now, 10);
-            roster.notice(&web1(), Sighting::Answered, crate::scheduler::Standing::default(), now, 0.5);
+            roster.notice(&web1(), Sighting::Answered, crate::scheduler::Confirmation::default(), now, 0.5);
             roster.notice(
                 &web1(),
                 Sighting::Started { event, stamp: 1, now: 1 },
-                crate::scheduler::Standing::default(),
+                crate::scheduler::Confirmation::default(),
                 now,
                 0.5,
             );

@@ -304,7 +304,7 @@ impl<'a> PreflightBatch<'a> {
         // `authority` is how the server authorizes requests, and `caller` is our client identity in its network. If
         // only the server can tell the result, there is neither `is_allowed` nor a refusal.
         let authority = snapshot.authority();
-        let caller = self.site.network.of_brokers(snapshot.sent.setting(BROKERS)).login();
+        let caller = self.site.network.of_brokers(snapshot.sent.setting(BROKERS)).client_identity();
         server.checks.supports_authorization_check =
             AuthorizationCheck::for_version(&snapshot.version).is_some();
         server.checks.is_allowed = authority.allows(&caller) == Some(true);

@@ -41,7 +41,7 @@ impl Forecaster {
             return;
         }
 
-        let state = self.records.lock();
+        let state = self.store.lock();
         let confirmed = confirmed_brokers(&state);
         for (PreflightInput { host, .. }, found) in cases.iter().zip(results) {
             let Some(departure) = found.checks.departure.take() else { continue };
@@ -58,9 +58,7 @@ impl Forecaster {
         let record = self.record_before_renewal(host);
         let snapshot = record.as_ref().and_then(|record| {
             // A renamed server's snapshot is encrypted for the name in `way_back`.
-            self.records
-                .snapshots()
-                .open(record.rollback_identity().unwrap_or(host), record.snapshot.as_ref()?)
+            self.store.snapshots().open(record.rollback_identity().unwrap_or(host), record.snapshot.as_ref()?)
         });
         let mut present =
             snapshot.as_ref().map(|snapshot| snapshot.sent.broker_settings()).unwrap_or_default();
@@ -68,13 +66,13 @@ impl Forecaster {
             present.brokers.or_else(|| record.as_ref()?.placement.undeclared_brokers.as_deref());
 
         let departure = self.settings.directory.departure(settings, present)?;
-        let state = self.records.lock();
+        let state = self.store.lock();
         (!is_confirmed(&departure, &state, &confirmed_brokers(&state))).then_some(departure)
     }
 
     /// The record with which the server was running when it was reprovisioned. `None` if it may be outdated.
     fn record_before_renewal(&self, host: &Identity) -> Option<ServerRecord> {
-        let state = self.records.lock();
+        let state = self.store.lock();
         let record = state.records.get(host)?.before_attempt();
         (record.is_reprovisioning() && !state.may_be_outdated(record)).then(|| record.clone())
     }

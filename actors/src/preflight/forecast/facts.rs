@@ -199,7 +199,7 @@ impl Forecaster {
         let hosts: Vec<_> = cases.iter().map(|case| case.host.clone()).collect();
         let is_wanted = |host: &Identity, entry: Option<&FactEntry>| {
             let was_blocked =
-                self.records.lock().records.preflight_results.get(host).is_some_and(is_blocked_by_facts);
+                self.store.lock().records.preflight_results.get(host).is_some_and(is_blocked_by_facts);
             let is_needed = was_blocked
                 || trigger == CheckTrigger::BeforeReprovision
                 || entry.is_some_and(|entry| entry.is_evicted);
@@ -307,7 +307,7 @@ impl Forecaster {
 
     /// Whether the server was last asked for its facts at least `age` ago.
     fn is_older(&self, entry: &FactEntry, age: Duration) -> bool {
-        let now = self.records.now_ms();
+        let now = self.store.now_ms();
         // The clock may have been set back.
         now < entry.asked_at || now.since(entry.asked_at) >= age
     }
@@ -326,7 +326,7 @@ impl Forecaster {
             LastFetch::Unavailable | LastFetch::OtherFiles => self.is_older(entry, REFUSAL_LASTS),
         });
         // A *silent* server did not answer the last ping or fleet scan.
-        is_due && !self.records.lock().is_silent(host)
+        is_due && !self.store.lock().is_silent(host)
     }
 
     /// Fetches the facts of the selected servers, if they are in service and their check reads facts. Returns the
@@ -340,7 +340,7 @@ impl Forecaster {
 
         let is_asked = |host: &&Identity| {
             let entry = self.facts.lock().get(host).cloned();
-            let is_serving = self.records.lock().records.phase(host) == Some(RecordPhase::Serving);
+            let is_serving = self.store.lock().records.phase(host) == Some(RecordPhase::Serving);
             is_serving && selects(host, entry.as_ref()) && (reader.are_facts_read)(host)
         };
         let asked: Vec<_> = hosts.iter().filter(is_asked).cloned().collect();
@@ -358,11 +358,11 @@ impl Forecaster {
         else {
             return;
         };
-        let Ok(Some(sealed)) = self.records.snapshots().load(host).await else { return };
+        let Ok(Some(sealed)) = self.store.snapshots().load(host).await else { return };
         let Some(stored) = keys.open(host, &sealed) else { return };
 
         if stored.may_read_other_fact_files() {
-            let now = self.records.now_ms();
+            let now = self.store.now_ms();
             return self.facts.lock().record(host, stored.taken, FetchResult::OtherFiles, now);
         }
 
@@ -377,7 +377,7 @@ impl Forecaster {
             InventoryAnswer::None
         };
 
-        let now = self.records.now_ms();
+        let now = self.store.now_ms();
         let current_facts = |inventory| {
             let changed = changed_facts(&stored.input.inventory, inventory)?;
             if changed.is_empty() {
@@ -407,8 +407,8 @@ impl Forecaster {
 
     async fn ask_for_inventory(&self, host: &Identity) -> InventoryAnswer {
         // The configuration may have renamed the server. The ping finds the connection (`route`) on which it answers.
-        let running = self.records.lock().records.running_name(host);
-        match self.records.ping(&running).await {
+        let running = self.store.lock().records.running_name(host);
+        match self.store.ping(&running).await {
             PingResult::Answered { route, .. } => FactReader::inventory(&running, route).await,
             PingResult::Silent | PingResult::Unknown => InventoryAnswer::None,
         }
@@ -417,7 +417,7 @@ impl Forecaster {
     /// Drops the facts of servers that have no record any more.
     pub(super) fn prune_facts(&self) {
         let mut hosts = self.facts.lock().hosts();
-        hosts.retain(|host| self.records.lock().records.get(host).is_none());
+        hosts.retain(|host| self.store.lock().records.get(host).is_none());
 
         for host in hosts {
             self.facts.lock().remove(&host);
@@ -438,7 +438,7 @@ impl Forecaster {
                 }
             };
 
-            let state = self.records.lock();
+            let state = self.store.lock();
             let checks = &state.records.preflight_results.get(host)?.checks;
             let stored_at = checks.stored_at.filter(|_| checks.uses_stored_facts())?;
             let date = UnixSeconds(stored_at).date();

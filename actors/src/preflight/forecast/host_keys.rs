@@ -10,13 +10,13 @@ impl Forecaster {
     /// Warns if a machine with a new name has attested the host key of a reprovisioned server that is missing. This
     /// only informs operators.
     pub(crate) fn look_for_renamed(&self, name: &Identity, host_keys: &[MachineKey]) {
-        if host_keys.is_empty() || self.records.has_served(name) {
+        if host_keys.is_empty() || self.store.has_served(name) {
             return;
         }
 
-        let reprovisioning = self.records.lock().records.reprovisioning().clone();
+        let reprovisioning = self.store.lock().records.reprovisioning().clone();
         let has_its_key = |host: &&Identity| {
-            self.records.snapshots().verified_key(host).is_some_and(|key| host_keys.contains(&key))
+            self.store.snapshots().verified_key(host).is_some_and(|key| host_keys.contains(&key))
         };
         let Some(missing) = reprovisioning.iter().filter(|host| *host != name).find(has_its_key) else {
             return;
@@ -24,7 +24,7 @@ impl Forecaster {
 
         // `note_renaming` lets `quartermaster host` show that the two names belong to one machine. It returns false if
         // that was known already.
-        let is_new = self.records.lock_mut().note_renaming(missing, name);
+        let is_new = self.store.lock_mut().note_renaming(missing, name);
         if is_new {
             tracing::warn!(component = "rollout", host = %name, "this machine has the SSH host key of {missing}, which did not come back \
                 after a reprovision request; it may have been renamed");
@@ -34,11 +34,11 @@ impl Forecaster {
     /// A sentence for operators that says in which cases this server can be rolled back. `None` without
     /// `renewal.put_back`, or if the server has no snapshot.
     pub(crate) fn protection(&self, host: &Identity) -> Option<String> {
-        if !self.records.is_rollback_enabled() {
+        if !self.store.is_rollback_enabled() {
             return None;
         }
 
-        let snapshot = self.records.snapshots().last_provisioned(host)?;
+        let snapshot = self.store.snapshots().last_provisioned(host)?;
         let key = snapshot.input.machine.as_ref().and_then(|machine| machine.key.as_ref());
         Some(match key {
             // `reply` is the stored configuration, which a rollback would send again.

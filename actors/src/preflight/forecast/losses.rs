@@ -28,28 +28,28 @@ fn is_lost_new_server(record: &ServerRecord) -> bool {
 impl Forecaster {
     /// Marks the lost machines whose configuration, apart from name and credentials, works on another server.
     pub(super) fn mark_blameless_losses(&self) {
-        if !self.records.is_responsible() {
+        if !self.store.is_responsible() {
             return;
         }
-        let (lost, serving) = snapshots_to_compare(&self.records.lock());
+        let (lost, serving) = snapshots_to_compare(&self.store.lock());
 
         // The snapshots are decrypted without holding the lock.
         // A *shape* is the summary of what a server was sent, with its own name masked.
         let shape = |host: &Identity, sealed: &SealedSnapshot| {
-            Some(self.records.snapshots().open(host, sealed)?.sent.shape(host))
+            Some(self.store.snapshots().open(host, sealed)?.sent.shape(host))
         };
         let working: Vec<_> = serving.iter().filter_map(|(host, sealed)| shape(host, sealed)).collect();
 
         for (host, sealed) in lost {
             let is_blameless = shape(&host, &sealed).is_some_and(|shape| working.contains(&shape));
-            let state = &mut *self.records.lock_mut();
+            let state = &mut *self.store.lock_mut();
             // The lock was released, so the server may have come back or been configured again meanwhile.
             let is_unchanged = |record: &ServerRecord| {
                 is_lost_new_server(record) && record.snapshot.as_ref() == Some(&sealed)
             };
 
             if is_blameless && state.records.get(&host).is_some_and(is_unchanged) {
-                self.records.apply(state, &host, RecordEvent::LossExplained(LossInsight::ReplyWorks));
+                self.store.apply(state, &host, RecordEvent::LossExplained(LossInsight::ReplyWorks));
             }
         }
     }

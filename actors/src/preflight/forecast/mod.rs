@@ -77,15 +77,15 @@ fn is_blocked(found: &PreflightResult) -> bool {
 /// The renewal forecast: what would happen to each server if it were reprovisioned now.
 pub struct Forecaster {
     pub(crate) settings: Arc<TrackerSettings>,
-    pub(crate) records: Arc<ServerStore>,
+    pub(crate) store: Arc<ServerStore>,
     summary: Mutex<Option<CachedForecast>>,
     /// The current facts that running servers have reported, as opposed to those stored with their snapshots.
     facts: Mutex<FactStore>,
 }
 
 impl Forecaster {
-    pub(crate) fn new(settings: Arc<TrackerSettings>, records: Arc<ServerStore>) -> Self {
-        Self { settings, records, summary: Mutex::new(None), facts: Mutex::default() }
+    pub(crate) fn new(settings: Arc<TrackerSettings>, store: Arc<ServerStore>) -> Self {
+        Self { settings, store, summary: Mutex::new(None), facts: Mutex::default() }
     }
 
     /// Runs preflight checks in the background: for stale results, for all servers daily, and in between for a sample
@@ -99,7 +99,7 @@ impl Forecaster {
         // The last blocked and the last other server that were sampled. The next sample continues after them.
         let mut last_failing = None;
         let mut last_good = None;
-        let mut generation = self.records.lock().records.generation();
+        let mut generation = self.store.lock().records.generation();
         let mut pace = SweepPace::new(sample_every, Instant::now());
         // The name at which the next batch of stale servers starts. Batches go round-robin in the order of names.
         let mut position = None;
@@ -120,16 +120,16 @@ impl Forecaster {
             let tally = self.run_preflight_batch(CheckTrigger::Background, &stale).await;
             pace.note_batch(tally, Instant::now());
             position = self.position_after(&stale).or(position);
-            self.records.snapshots().rekey(&stale);
+            self.store.snapshots().rekey(&stale);
             // An earlier release or a renewal may have left facts inside a record, where they take up memory.
-            self.records.snapshots().move_facts_out_of_records(&stale, &mut conversion);
+            self.store.snapshots().move_facts_out_of_records(&stale, &mut conversion);
 
             // A sample that is due stays pending until `pace` allows checks again.
             let is_time_to_sample = sampled_at.elapsed() >= sample_every;
             is_sample_pending |= is_time_to_sample;
             if is_sample_pending && allowed > 0 {
                 let sample = {
-                    let preflight_results = &self.records.lock().records.preflight_results;
+                    let preflight_results = &self.store.lock().records.preflight_results;
                     let failing =
                         preflight_results.select_round_robin(&mut last_failing, allowed, is_blocked);
                     let good =
@@ -146,7 +146,7 @@ impl Forecaster {
                 // because samples would take long to reach the few servers of an older image that names other
                 // brokers.
                 if preflight_checker.have_routes_changed().await {
-                    self.records.lock_mut().records.preflight_results.mark_all_stale();
+                    self.store.lock_mut().records.preflight_results.mark_all_stale();
                 }
                 // A new server that did not come up allows probes if its configuration works on another server.
                 self.mark_blameless_losses();
@@ -156,12 +156,12 @@ impl Forecaster {
             }
 
             if all_invalidated_at.elapsed() >= ALL_EVERY {
-                self.records.lock_mut().records.preflight_results.mark_all_stale();
+                self.store.lock_mut().records.preflight_results.mark_all_stale();
                 all_invalidated_at = Instant::now();
             }
 
             // Each new machine holds a canary slot until it is confirmed in service.
-            let is_provisioning = self.records.lock().records.slots().len() > 0;
+            let is_provisioning = self.store.lock().records.slots().len() > 0;
             let may_hurry = !stale.is_empty() && !is_provisioning && !self.uses_helper_or_http();
             sleep(if may_hurry { PAUSE } else { LONG_PAUSE }).await;
         }
@@ -177,9 +177,9 @@ impl Forecaster {
     ) -> Vec<Identity> {
         // An instance that doesn't renew needs its results less urgently, so it yields to provisioning sooner.
         let busy_threshold =
-            if self.records.is_responsible() { BUSY_RECORD_CHANGES } else { BUSY_RECORD_CHANGES / 10 };
+            if self.store.is_responsible() { BUSY_RECORD_CHANGES } else { BUSY_RECORD_CHANGES / 10 };
 
-        let records = &self.records.lock().records;
+        let records = &self.store.lock().records;
         let is_busy = records.generation() - *generation > busy_threshold;
         *generation = records.generation();
 
@@ -189,7 +189,7 @@ impl Forecaster {
 
     /// Where the next batch starts: at the first server of this batch that is still stale, or else at its end.
     fn position_after(&self, batch: &[Identity]) -> Option<Identity> {
-        let preflight_results = &self.records.lock().records.preflight_results;
+        let preflight_results = &self.store.lock().records.preflight_results;
         batch.iter().find(|host| preflight_results.stale().contains(*host)).or_else(|| batch.last()).cloned()
     }
 
@@ -217,10 +217,10 @@ impl Forecaster {
     async fn invalidate_if_inputs_changed(&self) {
         let Some(preflight_checker) = &self.settings.preflight_checker else { return };
         // `digest` identifies the current helper and configuration.
-        let files = preflight_checker.edition().await + self.records.digest().as_str();
-        let is_responsible = self.records.is_responsible();
+        let files = preflight_checker.edition().await + self.store.digest().as_str();
+        let is_responsible = self.store.is_responsible();
 
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
         // `signer_expires` and `signer_error` describe our signing key. `restored` is when an instance last started
         // with records that may be outdated, such as those of a backup.
         let edition = format!(
@@ -229,15 +229,15 @@ impl Forecaster {
             state.signer_error().is_some(),
             state.orders().restored
         );
-        state.records.preflight_results.set_edition(edition, self.records.now_ms());
+        state.records.preflight_results.set_edition(edition, self.store.now_ms());
     }
 
     /// Marks a server's result as stale if its name was bound to another machine, here or on another instance.
     fn invalidate_rebound_names(&self) {
-        let Some(admissions) = self.records.admissions() else { return };
+        let Some(admissions) = self.store.admissions() else { return };
         let names = admissions.take_rebound();
 
-        let records = &mut self.records.lock_mut().records;
+        let records = &mut self.store.lock_mut().records;
         for name in names {
             // A server that its configuration has renamed keeps its record under the original name.
             let host = records.recorded_name(&name).clone();
@@ -265,7 +265,7 @@ impl Forecaster {
     pub(crate) async fn preflight_candidates(&self, mut hosts: Vec<Identity>) {
         let is_costly = self.uses_helper_or_http();
         hosts.retain(|host| {
-            let preflight_results = &self.records.lock().records.preflight_results;
+            let preflight_results = &self.store.lock().records.preflight_results;
             // `found_at` is the time of any result, and `current_at` only of one that is not stale.
             let checked_at =
                 if is_costly { preflight_results.found_at(host) } else { preflight_results.current_at(host) };
@@ -281,12 +281,12 @@ impl Forecaster {
             return BatchTally::default();
         };
 
-        let edition = self.records.lock().records.preflight_results.edition().to_owned();
-        let began = self.records.now_ms();
+        let edition = self.store.lock().records.preflight_results.edition().to_owned();
+        let began = self.store.now_ms();
         let cases: Vec<_> = hosts.iter().filter_map(|host| self.case(host)).collect();
         // Each digest changes when the cluster's bucket receives other stored facts of that server.
         let digests: Vec<_> =
-            hosts.iter().map(|host| self.records.snapshots().shared_facts_digest(host)).collect();
+            hosts.iter().map(|host| self.store.snapshots().shared_facts_digest(host)).collect();
         let (cases, unreadable) = if preflight_checker.needs_facts().await {
             self.load_facts(cases).await
         } else {
@@ -300,8 +300,8 @@ impl Forecaster {
 
         // Facts reach the bucket after their record, and so may have arrived during the check.
         for (host, digest) in hosts.iter().zip(digests) {
-            if self.records.snapshots().shared_facts_digest(host) != digest {
-                self.records.lock_mut().records.preflight_results.mark_stale(host);
+            if self.store.snapshots().shared_facts_digest(host) != digest {
+                self.store.lock_mut().records.preflight_results.mark_stale(host);
             }
         }
         tally
@@ -312,11 +312,13 @@ impl Forecaster {
         &self,
         cases: Vec<PreflightInput>,
     ) -> (Vec<PreflightInput>, Vec<(PreflightInput, FactsUnreadable)>) {
-        let store = self.records.snapshots();
+        let snapshots = self.store.snapshots();
         let loads: Vec<_> = cases
             .iter()
             .map(|case| {
-                OptionFuture::from(case.snapshot.clone().map(|sealed| store.with_facts(&case.host, sealed)))
+                OptionFuture::from(
+                    case.snapshot.clone().map(|sealed| snapshots.with_facts(&case.host, sealed)),
+                )
             })
             .collect();
         let snapshots = join_all(loads).await;
@@ -335,7 +337,7 @@ impl Forecaster {
     /// The input for a server's check. `None` if it has no record, or its network is not monitored.
     fn case(&self, host: &Identity) -> Option<PreflightInput> {
         let snapshot =
-            self.records.lock().records.get(host).filter(|record| !record.is_unmonitored())?.snapshot.clone();
+            self.store.lock().records.get(host).filter(|record| !record.is_unmonitored())?.snapshot.clone();
         Some(PreflightInput { host: host.clone(), snapshot })
     }
 
@@ -395,7 +397,7 @@ impl Forecaster {
     /// lasts, all others. Returns how many servers are left with an outdated result.
     pub async fn catch_up(self: &Arc<Self>, hosts: &BTreeSet<Identity>, time: Duration) -> usize {
         let began = Instant::now();
-        let now = self.records.now_ms();
+        let now = self.store.now_ms();
         // No result is older than time zero, so this only checks the servers without a current one.
         let left = self.refresh_older(hosts, UnixMillis::default(), time).await;
         if left > 0 {
@@ -405,7 +407,7 @@ impl Forecaster {
         // The second pass rechecks the results that count as current. If one of them turns out different, such as after
         // an edit in an HTTP inventory, all others become stale, so they are counted afterwards.
         self.refresh_older(hosts, now, time.saturating_sub(began.elapsed())).await;
-        let preflight_results = &self.records.lock().records.preflight_results;
+        let preflight_results = &self.store.lock().records.preflight_results;
         let is_behind = |host: &&Identity| {
             preflight_results.current_at(host).is_none() && preflight_results.get(host).is_some()
         };
@@ -426,7 +428,7 @@ impl Forecaster {
         }
 
         let mut older = {
-            let preflight_results = &self.records.lock().records.preflight_results;
+            let preflight_results = &self.store.lock().records.preflight_results;
             let older = hosts.iter().filter(|host| !preflight_results.is_checked_since(host, since));
             older.map(|host| (preflight_results.current_at(host), host.clone())).collect::<Vec<_>>()
         };
@@ -445,7 +447,7 @@ impl Forecaster {
     pub(crate) fn preflight_for_snapshots(&self) -> Option<&dyn PreflightPort> {
         let preflight_checker = self.settings.preflight_checker.as_deref()?;
         // `sees_servers` means that there is a fleet connection. `Decider::Helper` is a helper without dry runs.
-        (self.records.sees_servers() || preflight_checker.decider() != Decider::Helper)
+        (self.store.sees_servers() || preflight_checker.decider() != Decider::Helper)
             .then_some(preflight_checker)
     }
 }

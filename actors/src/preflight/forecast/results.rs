@@ -105,8 +105,8 @@ const fn outage_tolerance(outage: InventoryOutage) -> Duration {
 impl Forecaster {
     /// Stores the results of a batch, and returns how its inventory lookups went.
     pub(super) fn store_batch_results(&self, batch: FinishedBatch) -> BatchTally {
-        let now = self.records.now_ms();
-        let state = &mut *self.records.lock_mut();
+        let now = self.store.now_ms();
+        let state = &mut *self.store.lock_mut();
         let was_complete = state.records.preflight_results.stale().is_empty();
         let mut tally = BatchTally::default();
         let mut impact = FleetImpact::None;
@@ -208,7 +208,7 @@ impl Forecaster {
         let has_other_reason = old.as_ref().is_none_or(|old| old.reason != found.reason);
 
         // Without a fleet connection, no server is reprovisioned, so there is no failure to warn of.
-        if has_other_reason && found.would_fail() && self.records.sees_servers() {
+        if has_other_reason && found.would_fail() && self.store.sees_servers() {
             self.settings.recorder.preflight_failed(host.as_str(), &found.detail);
         }
         old.map_or(FleetImpact::None, |old| FleetImpact::of(&old, &found))

@@ -47,7 +47,7 @@ impl CachedForecast {
 impl Forecaster {
     /// The servers that have the configuration that we last sent them, as far as we know. They may be switched off.
     pub fn servers(&self) -> BTreeSet<Identity> {
-        let state = self.records.lock();
+        let state = self.store.lock();
         let configured = state.records.all().iter().filter(|(_, record)| record.is_configured());
         configured.map(|(host, _)| host.clone()).collect()
     }
@@ -55,7 +55,7 @@ impl Forecaster {
     /// Those of [`Self::servers`] that would get a different configuration now (configuration drift).
     pub fn outdated(&self) -> BTreeSet<Identity> {
         let mut hosts = self.servers();
-        let state = self.records.lock();
+        let state = self.store.lock();
         hosts.retain(|host| {
             state.records.preflight_results.get(host).is_some_and(PreflightResult::is_outdated)
         });
@@ -71,7 +71,7 @@ impl Forecaster {
             matches!(found.reason, Some(FactsChanged | NotAdmitted | RulesFail | WouldDefer))
         };
 
-        let records = &self.records.lock().records;
+        let records = &self.store.lock().records;
         let failing = records.preflight_results.iter().filter(|(_, found)| has_no_reply(found));
         let hosts = failing.map(|(host, _)| host);
         hosts.filter(|host| records.phase(host) == Some(RecordPhase::Serving)).cloned().collect()
@@ -79,7 +79,7 @@ impl Forecaster {
 
     /// The servers whose preflight result has this reason.
     pub fn with_reason(&self, reason: PreflightReason) -> Vec<Identity> {
-        let records = &self.records.lock().records;
+        let records = &self.store.lock().records;
         let matching = records.preflight_results.iter().filter(|(_, found)| found.reason == Some(reason));
         let hosts = matching.map(|(host, _)| host);
         hosts.filter(|host| records.get(host).is_some_and(ServerRecord::is_configured)).cloned().collect()
@@ -87,9 +87,9 @@ impl Forecaster {
 
     /// Passes the assessment of a server to `show`. `None` unless it is one of [`Self::servers`].
     fn view<T>(&self, host: &Identity, show: impl FnOnce(&Assessment<'_>) -> T) -> Option<T> {
-        let state = self.records.lock();
+        let state = self.store.lock();
         let record = state.records.get(host).filter(|record| record.is_configured())?;
-        Some(show(&state.assess(host, record, self.records.now_ms())))
+        Some(show(&state.assess(host, record, self.store.now_ms())))
     }
 
     /// The servers for which `quartermaster host` shows this reason.
@@ -121,12 +121,12 @@ impl Forecaster {
     /// connection.
     pub fn conditions(&self, host: &Identity) -> Vec<RenewalCondition> {
         let conditions = self.view(host, |assessment| assessment.condition_views(host));
-        conditions.filter(|_| self.records.sees_servers()).unwrap_or_default()
+        conditions.filter(|_| self.store.sees_servers()).unwrap_or_default()
     }
 
     /// The warnings of these servers' preflight checks about the action policies that they would get.
     pub fn policy_warnings<'a>(&self, hosts: impl IntoIterator<Item = &'a Identity>) -> Vec<String> {
-        let preflight_results = &self.records.lock().records.preflight_results;
+        let preflight_results = &self.store.lock().records.preflight_results;
         policy_warnings(
             hosts.into_iter().filter_map(|host| Some((host.as_str(), preflight_results.get(host)?))),
         )
@@ -144,7 +144,7 @@ impl Forecaster {
 
     /// The counts for the whole fleet.
     pub fn summary(&self) -> RenewalForecast {
-        let state = self.records.lock();
+        let state = self.store.lock();
         let generation = [state.records.generation(), state.records.preflight_results.generation()];
         let mut last = self.summary.lock();
         if let Some(cached) = &*last
@@ -173,8 +173,8 @@ impl Forecaster {
     }
 
     fn summarize(&self, state: &TrackerState) -> RenewalForecast {
-        let now = self.records.now_ms();
-        let has_admission = self.records.has_admission_section();
+        let now = self.store.now_ms();
+        let has_admission = self.store.has_admission_section();
         let mut counts = ForecastCounts::default();
         let mut unbound = 0;
 
@@ -182,14 +182,14 @@ impl Forecaster {
             counts.add(state, host, record, now);
             let is_serving = record.phase() == RecordPhase::Serving;
             // With admission, counts the servers in service whose name is bound to no SSH host key.
-            unbound += usize::from(has_admission && is_serving && !self.records.is_bound(host));
+            unbound += usize::from(has_admission && is_serving && !self.store.is_bound(host));
         }
 
         let decider =
             self.settings.preflight_checker.as_ref().map(|preflight_checker| preflight_checker.decider());
         RenewalForecast {
             unbound,
-            sees_servers: self.records.sees_servers(),
+            sees_servers: self.store.sees_servers(),
             renews: self.settings.renewal.enabled,
             has_rules: matches!(decider, Some(Decider::Rules | Decider::RulesOverHttp)),
             ..counts.finish()

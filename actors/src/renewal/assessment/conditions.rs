@@ -80,7 +80,7 @@ pub(crate) struct Observations<'a> {
     /// A digest of our client identity, unless authorization checks are off.
     pub checks_as: Option<u64>,
     /// This instance's own tokens and certificates.
-    pub logins: &'a [OwnCredential],
+    pub own_credentials: &'a [OwnCredential],
     pub schedule: &'a RenewalSchedule,
 }
 
@@ -96,7 +96,7 @@ pub(crate) fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Con
     let is_needed =
         |key: &str| key != VAULT_TOKEN && NetworkName::in_key(key).is_none_or(|name| Some(name) == network);
     let ending_credential =
-        known.logins.iter().find(|login| is_needed(&login.key) && Some(UnixSeconds(login.expires)) <= due);
+        known.own_credentials.iter().find(|own| is_needed(&own.key) && Some(UnixSeconds(own.expires)) <= due);
     let ending_jwt = due
         .filter(|due| !can_return(record, schedule, *due))
         .map(|_| Obstacle::ProvisioningJwtEnds { is_now: !can_return(record, schedule, now) });
@@ -120,7 +120,7 @@ pub(crate) fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Con
         known
             .preflight(Kind::Signed)
             .blocked_by(no_gain, now)
-            .blocked_by(ending_credential.map(|login| Obstacle::OwnCredentialEnds(&login.key)), now),
+            .blocked_by(ending_credential.map(|own| Obstacle::OwnCredentialEnds(&own.key)), now),
         known.preflight(Kind::Steps),
         last_attempt(record),
     ]

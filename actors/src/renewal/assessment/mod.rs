@@ -71,7 +71,7 @@ impl TrackerState {
             // A digest of the client identity with which we send authorization checks; `None` if they are off.
             checks_as: self.records.authorization_checks.checks_as(),
             // The expiry dates of this instance's own tokens and certificates.
-            logins: self.logins(),
+            own_credentials: self.own_credentials(),
             schedule,
         };
         Assessment {

@@ -34,7 +34,7 @@ pub(crate) enum RequestOutcome {
     /// The server is being provisioned already.
     InProgress,
     /// The request is stored, and waits until this cause is gone.
-    Held(String),
+    Blocked(String),
     /// The request is not stored, for this reason.
     Refused(String),
 }
@@ -133,8 +133,10 @@ impl<'a> Assessment<'a> {
         let would_fail = self.server.preflight.is_some_and(PreflightResult::would_fail) && !request.is_forced;
         // What the renewal loop would decide if the request were stored.
         let decision = self.if_requested(request, fleet, now);
-        let is_stopped =
-            matches!(fleet.pace.hold_for(Some(request), now.seconds()), Some(FleetWaitReason::Stopped(_)));
+        let is_stopped = matches!(
+            fleet.pace.wait_reason_for(Some(request), now.seconds()),
+            Some(FleetWaitReason::Stopped(_))
+        );
 
         match decision {
             RenewalDecision::Wait { because: WaitReason::InProgress, .. }
@@ -145,21 +147,21 @@ impl<'a> Assessment<'a> {
             RenewalDecision::Wait { because: WaitReason::InProgress, .. }
                 if self.server.is_ambiguous && !request.is_forced =>
             {
-                RequestOutcome::Held(Obstacle::Cloned.to_string())
+                RequestOutcome::Blocked(Obstacle::Cloned.to_string())
             }
             RenewalDecision::Blocked {
                 because: because @ (Obstacle::NetworkUnreachable(_) | Obstacle::DestinationUnreachable(_)),
-            } => RequestOutcome::Held(because.to_string()),
-            _ if would_fail => RequestOutcome::Held(PREFLIGHT_FAILS.to_owned()),
+            } => RequestOutcome::Blocked(because.to_string()),
+            _ if would_fail => RequestOutcome::Blocked(PREFLIGHT_FAILS.to_owned()),
             RenewalDecision::Blocked {
                 because: because @ (Obstacle::ChangeIsKnownBad | Obstacle::Cloned),
-            } => RequestOutcome::Held(because.to_string()),
+            } => RequestOutcome::Blocked(because.to_string()),
             // A new request resets the retries after a rollback, so that obstacle ends.
             RenewalDecision::Blocked { because: Obstacle::RolledBack(_) }
-            | RenewalDecision::Wait { because: WaitReason::Hold(_), .. }
+            | RenewalDecision::Wait { because: WaitReason::Fleet(_), .. }
                 if is_stopped =>
             {
-                RequestOutcome::Held(RENEWAL_STOPPED.to_owned())
+                RequestOutcome::Blocked(RENEWAL_STOPPED.to_owned())
             }
             RenewalDecision::Blocked { because: Obstacle::RolledBack(_) }
             | RenewalDecision::Wait { .. }

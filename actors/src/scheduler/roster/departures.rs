@@ -37,7 +37,7 @@ pub(super) const MAX_DEPARTED: usize = 50_000;
 
 /// What the stored records say about whether a server has come into service.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Standing {
+pub struct Confirmation {
     /// The time since the server was confirmed to be in service. `None` if it was not.
     pub served_for: Option<Duration>,
     /// Whether any server was seen after its restart. Only then does a missing confirmation mean something.
@@ -232,13 +232,13 @@ impl Roster {
     pub(super) fn reappeared(
         &mut self,
         identity: &Identity,
-        standing: Standing,
+        confirmation: Confirmation,
         unseen_for: Duration,
         now: Instant,
         random: f64,
     ) -> Option<SightingOutcome> {
         let entry = self.hosts.get_mut(identity)?;
-        let reappearance = entry.reappearance(standing, unseen_for, self.settings.confirm_within, now);
+        let reappearance = entry.reappearance(confirmation, unseen_for, self.settings.confirm_within, now);
         entry.announced_return = None;
 
         let priority = match reappearance {
@@ -291,7 +291,7 @@ impl RosterEntry {
     /// less than `UNFINISHED_GRACE` (15 min), its interrupted attempt continues, and it is not configured afresh.
     fn reappearance(
         &self,
-        standing: Standing,
+        confirmation: Confirmation,
         unseen_for: Duration,
         confirm_within: Duration,
         now: Instant,
@@ -308,7 +308,7 @@ impl RosterEntry {
         // created.
         let may_need_steps = self.may_rely_on_steps() && started_after.is_none();
 
-        match (how, standing.served_for, started_after) {
+        match (how, confirmation.served_for, started_after) {
             (Departure::Told(LastCommand::ShutDown), ..) => Leaving,
             (Departure::Told(LastCommand::Update), ..) if left_for < UPDATE_GRACE => Leaving,
             (Departure::Told(LastCommand::Update | LastCommand::Reprovision), ..) => Continues,
@@ -328,7 +328,7 @@ impl RosterEntry {
             // and this instance can't see running servers, assume that the server was in service in between.
             (_, None, Some(after))
                 if after >= RESTART_GRACE.min(confirm_within)
-                    && !standing.sees_restarts
+                    && !confirmation.sees_restarts
                     && !self.must_continue() =>
             {
                 New

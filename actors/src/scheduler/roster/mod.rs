@@ -38,7 +38,7 @@ use std::time::{Duration, Instant};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::HelperReply;
 
-pub use self::departures::Standing;
+pub use self::departures::Confirmation;
 pub use self::entry::ServerState;
 pub(crate) use self::entry::{ContactPhase, Departure, RosterEntry};
 pub(crate) use self::outcomes::AfterAttempt;

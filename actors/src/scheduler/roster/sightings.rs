@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use quartermaster_proto::choria::identity::Identity;
 
 use super::queue::Priority;
-use super::{Departure, Roster, RosterEntry, ServerState, Standing};
+use super::{Confirmation, Departure, Roster, RosterEntry, ServerState};
 use crate::journal::LastCommand;
 
 /// How a server was seen.
@@ -54,13 +54,13 @@ pub enum SightingOutcome {
 }
 
 impl Roster {
-    /// Handles a sighting of a server in provisioning mode. `standing` says whether it has been in service since it
+    /// Handles a sighting of a server in provisioning mode. `confirmation` says whether it has been in service since it
     /// last left that mode, and `random` is the jitter for a retry.
     pub fn notice(
         &mut self,
         identity: &Identity,
         sighting: Sighting,
-        standing: Standing,
+        confirmation: Confirmation,
         now: Instant,
         random: f64,
     ) -> SightingOutcome {
@@ -98,7 +98,7 @@ impl Roster {
             _ if !answered => self.notice_start(identity, now),
             // The server was thought to have left provisioning mode. `reappeared` decides whether this is a failed
             // restart.
-            ServerState::Left { .. } => self.reappeared(identity, standing, unseen_for, now, random),
+            ServerState::Left { .. } => self.reappeared(identity, confirmation, unseen_for, now, random),
             // The server was only known from an event, which may be forged. Its answer raises its priority.
             ServerState::Waiting { since, position } if position.priority() == Priority::Announced => {
                 self.enqueue(identity, since, Priority::Answered);

@@ -61,8 +61,8 @@ impl ClockedRoster {
     fn answered(&mut self, host: &str, seconds: u64) -> SightingOutcome {
         let now = self.at(seconds);
         let served_for = self.confirmed.get(host).map(|since| Duration::from_secs(seconds - since));
-        let standing = Standing { served_for, sees_restarts: !self.confirmed.is_empty() };
-        self.roster.notice(&id(host), Sighting::Answered, standing, now, 0.5)
+        let confirmation = Confirmation { served_for, sees_restarts: !self.confirmed.is_empty() };
+        self.roster.notice(&id(host), Sighting::Answered, confirmation, now, 0.5)
     }
 
     fn confirm(&mut self, host: &str, seconds: u64) -> bool {
@@ -74,7 +74,7 @@ impl ClockedRoster {
     fn started(&mut self, host: &str, event: u64, stamp: i64, seconds: u64) -> SightingOutcome {
         let now = self.at(seconds);
         let sighting = Sighting::Started { event, stamp, now: i64::try_from(seconds).unwrap() };
-        self.roster.notice(&id(host), sighting, Standing::default(), now, 0.5)
+        self.roster.notice(&id(host), sighting, Confirmation::default(), now, 0.5)
     }
 
     fn admit(&mut self, seconds: u64) -> Option<(String, u64)> {

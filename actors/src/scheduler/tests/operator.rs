@@ -8,7 +8,7 @@ use super::{MINUTE, configure, failed, id, settings};
 use crate::model::{AttemptError, AttemptOutcome, CallFailure, HostState, Step};
 use crate::scheduler::summary::ServerSummary;
 use crate::scheduler::{
-    AfterAttempt, ForgetOutcome, HostQuery, RetryPolicy, Roster, RosterSettings, Sighting, Standing,
+    AfterAttempt, Confirmation, ForgetOutcome, HostQuery, RetryPolicy, Roster, RosterSettings, Sighting,
 };
 
 /// A roster in which these servers wait, and its start time.
@@ -17,7 +17,7 @@ fn waiting(hosts: &[&str]) -> (Roster, Instant) {
     let mut roster = Roster::new(RosterSettings { in_flight: 1, retry, ..settings() });
     let start = Instant::now();
     for host in hosts {
-        roster.notice(&id(host), Sighting::Answered, Standing::default(), start, 0.5);
+        roster.notice(&id(host), Sighting::Answered, Confirmation::default(), start, 0.5);
     }
     (roster, start)
 }
@@ -200,8 +200,8 @@ fn server_reprovisioned_by_others_within_a_minute_has_not_failed() {
         let attempt_id = roster.admit(start).unwrap().attempt_id;
         roster.finish(attempt_id, AttemptOutcome::Provisioned, start, 0.5);
         let event = Sighting::Started { event: 1, stamp: 0, now: 0 };
-        roster.notice(&id("web1"), event, Standing::default(), start + Duration::from_secs(after), 0.5);
-        roster.notice(&id("web1"), Sighting::Answered, Standing::default(), start + MINUTE, 0.5);
+        roster.notice(&id("web1"), event, Confirmation::default(), start + Duration::from_secs(after), 0.5);
+        roster.notice(&id("web1"), Sighting::Answered, Confirmation::default(), start + MINUTE, 0.5);
         assert_eq!(roster.get(&id("web1")).unwrap().state.name(), Some(state), "after {after} s");
     }
 }
@@ -214,7 +214,7 @@ fn reprovisioned_server_goes_before_new_ones() {
     roster.notice(
         &id("web1"),
         Sighting::Started { event: 1, stamp: 0, now: 0 },
-        Standing::default(),
+        Confirmation::default(),
         now,
         0.5,
     );

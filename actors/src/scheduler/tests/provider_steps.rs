@@ -17,7 +17,7 @@ use crate::journal::{
 };
 use crate::model::{AttemptError, AttemptOutcome, AttemptResult, CallFailure, HostState, Step};
 use crate::scheduler::{
-    AfterAttempt, ForgetOutcome, RetryPolicy, Roster, RosterSettings, Sighting, SightingOutcome, Standing,
+    AfterAttempt, Confirmation, ForgetOutcome, RetryPolicy, Roster, RosterSettings, Sighting, SightingOutcome,
 };
 
 const RESTART_MS: i64 = 1_000_000;
@@ -148,7 +148,7 @@ fn in_attempt() -> (Roster, Instant, u64) {
 
 fn in_attempt_of(mut roster: Roster) -> (Roster, Instant, u64) {
     let now = Instant::now() + Duration::from_secs(5_000);
-    roster.notice(&id(), Sighting::Answered, Standing::default(), now, 0.5);
+    roster.notice(&id(), Sighting::Answered, Confirmation::default(), now, 0.5);
     let attempt_id = roster.admit(now).unwrap().attempt_id;
     let log = roster.step_log(&id());
     log.give_to(attempt_id);
@@ -181,7 +181,7 @@ fn whatever_ends_an_attempt_before_its_host_is_provisioned_is_taken_back_first()
         roster.finish(attempt_id, outcome.clone(), now, 0.5);
         assert!(roster.take_finished_steps().is_empty(), "{outcome:?}");
         let later = now + 2 * MINUTE;
-        roster.notice(&id(), Sighting::Answered, Standing::default(), later, 0.5);
+        roster.notice(&id(), Sighting::Answered, Confirmation::default(), later, 0.5);
         roster.handle_timeouts(later, 10);
         let admission = roster.admit(later).unwrap();
         assert_eq!(admission.commitment.resume(), Some(Resume::Undo), "{outcome:?}");
@@ -220,14 +220,14 @@ fn a_provisioned_host_keeps_its_steps_until_it_is_seen_as_a_server_or_comes_back
     roster.notice(
         &id(),
         Sighting::Started { event: 8, stamp: 0, now: 0 },
-        Standing::default(),
+        Confirmation::default(),
         now + MINUTE / 20,
         0.5,
     );
-    let back = roster.notice(&id(), Sighting::Answered, Standing::default(), now + MINUTE / 2, 0.5);
+    let back = roster.notice(&id(), Sighting::Answered, Confirmation::default(), now + MINUTE / 2, 0.5);
     assert!(matches!(back, SightingOutcome::CameBack { .. }));
     let later = now + 3 * MINUTE;
-    roster.notice(&id(), Sighting::Answered, Standing::default(), later, 0.5);
+    roster.notice(&id(), Sighting::Answered, Confirmation::default(), later, 0.5);
     roster.handle_timeouts(later, 10);
     assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Undo));
 }
@@ -247,8 +247,11 @@ fn after_a_failed_attempt_an_event_alone_does_not_end_what_is_to_be_taken_back()
     for lost in [false, true] {
         let (mut roster, now) = failed_while_it_seemed_to_serve(lost);
         let later = now + MINUTE;
-        let standing = Standing { served_for: Some(MINUTE), sees_restarts: true };
-        assert_eq!(roster.notice(&id(), Sighting::Answered, standing, later, 0.5), SightingOutcome::Queued);
+        let confirmation = Confirmation { served_for: Some(MINUTE), sees_restarts: true };
+        assert_eq!(
+            roster.notice(&id(), Sighting::Answered, confirmation, later, 0.5),
+            SightingOutcome::Queued
+        );
         assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Undo), "it does not serve");
 
         let (mut roster, now) = failed_while_it_seemed_to_serve(lost);

@@ -14,7 +14,9 @@ use crate::journal::{
 };
 use crate::model::reason::FailureReason;
 use crate::model::{AttemptError, AttemptOutcome, CallFailure, Step};
-use crate::scheduler::{AfterAttempt, AttemptTurn, Roster, RosterEvent, Sighting, SightingOutcome, Standing};
+use crate::scheduler::{
+    AfterAttempt, AttemptTurn, Confirmation, Roster, RosterEvent, Sighting, SightingOutcome,
+};
 
 const NAME: &str = "web1";
 const RESTART: i64 = 1000;
@@ -67,7 +69,7 @@ impl ClockedRoster {
     }
 
     fn seen(&mut self, seconds: u64) -> SightingOutcome {
-        self.roster.notice(&id(), Sighting::Answered, Standing::default(), self.at(seconds), 0.5)
+        self.roster.notice(&id(), Sighting::Answered, Confirmation::default(), self.at(seconds), 0.5)
     }
 
     fn handle_timeouts(&mut self, seconds: u64) {
@@ -249,7 +251,7 @@ fn startup_event_discards_unfinished_attempt() {
     b.roster.note_end(attempt_id, true, None);
     b.roster.finish(attempt_id, failed(Step::Configure), b.at(1), 0.5);
     let started = Sighting::Started { event: 8, stamp: 100, now: 100 };
-    b.roster.notice(&id(), started, Standing::default(), b.at(200), 0.5);
+    b.roster.notice(&id(), started, Confirmation::default(), b.at(200), 0.5);
     assert_eq!(b.admission(201).unwrap().commitment.resume(), None);
 }
 

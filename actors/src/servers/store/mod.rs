@@ -88,7 +88,7 @@ impl ServerStore {
 
         let shared = SharedState::new(state);
         let earlier = EarlierRevisions::new(&settings.journal);
-        let records = Self {
+        let store = Self {
             settings,
             shared,
             write_locks: RecordWriteLocks::default(),
@@ -97,8 +97,8 @@ impl ServerStore {
             protection_queue: ProtectionQueue::default(),
             snapshot_state: SnapshotState::default(),
         };
-        records.read_journal();
-        records
+        store.read_journal();
+        store
     }
 
     /// Keeps the records, and the bindings of names to host keys, in sync with other instances.
@@ -200,7 +200,7 @@ impl ServerStore {
             state.governor.to_free.push(freed.number);
         }
 
-        self.store(state, host, old.as_ref());
+        self.persist(state, host, old.as_ref());
         if let Some(facts) = facts {
             self.snapshots().store_facts(state, host, facts);
         }
@@ -228,15 +228,15 @@ impl ServerStore {
             && let Some(new) = state.records.get(host)
             && new.confirms(old)
         {
-            self.tell_fleet(SeenHost::Confirmed(host.clone()));
+            self.tell_scheduler(SeenHost::Confirmed(host.clone()));
         }
         old
     }
 
     /// Notifies the actor that lists the servers in provisioning mode. The notice is dropped if it can't be
     /// queued.
-    pub(crate) fn tell_fleet(&self, seen: SeenHost) {
-        if self.settings.fleet.noticed(seen).is_err() {
+    pub(crate) fn tell_scheduler(&self, seen: SeenHost) {
+        if self.settings.scheduler.noticed(seen).is_err() {
             self.settings.recorder.sighting_dropped("events");
         }
     }

@@ -147,7 +147,7 @@ impl ServerStore {
 
         let record = state.records.get(host).unwrap_or(&ServerRecord::default()).after(event, UnixMillis(at));
         let old = state.set_record(host, record);
-        self.store(state, host, old.as_ref());
+        self.persist(state, host, old.as_ref());
     }
 
     /// The journal's values whose keys consist of this prefix and a server's name.
@@ -171,7 +171,7 @@ impl ServerStore {
     }
 
     /// Queues the write of a server's record, or of its removal. `old` is the previous record.
-    pub(crate) fn store(&self, state: &mut TrackerState, host: &Identity, old: Option<&ServerRecord>) {
+    pub(crate) fn persist(&self, state: &mut TrackerState, host: &Identity, old: Option<&ServerRecord>) {
         // If we only know that a server is running, its record stays in memory.
         let record = state.records.get(host).filter(|record| record.is_stored());
         let was_stored = old.is_some_and(ServerRecord::is_stored);

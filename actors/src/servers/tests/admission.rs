@@ -14,7 +14,7 @@ async fn site_with_bound(number: usize) -> SimulatedTracker {
         settings.admissions = Some(Arc::new(admissions));
     });
     site.tracker()
-        .records
+        .store
         .admissions()
         .unwrap()
         .accept(&host(number), Some(MachineKey::unknown()))
@@ -34,7 +34,7 @@ fn a_bound_server_is_never_dropped_as_absent() {
         site.world().clock_jump = 2 * YEAR;
         sleep(60 * MINUTE).await;
         assert_eq!(
-            [1, 2].map(|number| site.tracker().records.state(&host(number))),
+            [1, 2].map(|number| site.tracker().store.state(&host(number))),
             [Some(HostState::Absent), None]
         );
     });
@@ -51,10 +51,10 @@ fn only_the_machine_itself_can_say_that_its_restart_failed() {
             AttemptOutcome::Pending(PendingMachine { reason: String::new(), key: None, is_known: true });
         tracker.fleet_scan.still_in_provisioning_mode(&name);
         tracker.fleet_scan.attempt_ended(&name, &impostor, false);
-        assert_eq!(tracker.records.state(&name), Some(HostState::Restarting));
+        assert_eq!(tracker.store.state(&name), Some(HostState::Restarting));
         tracker.fleet_scan.still_in_provisioning_mode(&name);
         tracker.fleet_scan.machine_admitted(&name);
-        assert_eq!(tracker.records.state(&name), Some(HostState::Unconfirmed));
+        assert_eq!(tracker.store.state(&name), Some(HostState::Unconfirmed));
     });
 }
 
@@ -117,19 +117,19 @@ fn a_server_counts_as_reprovisioned_until_it_is_in_service() {
     simulate(async {
         let site = SimulatedTracker::renewing(1);
         let (tracker, name) = (site.tracker(), host(0));
-        assert!(!tracker.records.is_out_after_reprovision(&name));
+        assert!(!tracker.store.is_out_after_reprovision(&name));
         site.world().broken = Some("web");
         site.world().clock_jump = 364 * DAY;
         sleep(10 * MINUTE).await;
         assert_eq!(
-            (site.world().configured.len(), tracker.records.state(&name)),
+            (site.world().configured.len(), tracker.store.state(&name)),
             (1, Some(HostState::Unconfirmed))
         );
-        assert!(tracker.records.is_out_after_reprovision(&name));
+        assert!(tracker.store.is_out_after_reprovision(&name));
         site.world().broken = None;
         site.provision(0..1, MINUTE).await;
         assert_eq!(
-            (tracker.records.state(&name), tracker.records.is_out_after_reprovision(&name)),
+            (tracker.store.state(&name), tracker.store.is_out_after_reprovision(&name)),
             (Some(HostState::Serving), false)
         );
     });
@@ -140,7 +140,7 @@ fn ephemeral_server_outlasts_an_outage() {
     use crate::admission::{Applicant, Labels, NameInvitation, new_invitation};
     simulate(async {
         let site = site_with_bound(9).await;
-        let admissions = site.tracker().records.admissions().unwrap();
+        let admissions = site.tracker().store.admissions().unwrap();
         let (_, digest) = new_invitation();
         let terms = NameInvitation {
             pattern: "*".to_owned(),
@@ -171,7 +171,7 @@ fn ephemeral_server_outlasts_an_outage() {
             (4, None),
         ] {
             sleep(minutes * MINUTE).await;
-            assert_eq!(site.tracker().records.state(&host(1)), expected);
+            assert_eq!(site.tracker().store.state(&host(1)), expected);
         }
         assert_eq!(admissions.binding(&host(1)).key, None);
     });

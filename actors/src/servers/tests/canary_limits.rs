@@ -41,8 +41,8 @@ fn limit_falls_back_when_the_confirmations_are_old() {
         // A server that returns from an absence was not confirmed again.
         sleep(5 * MINUTE).await;
         for event in [RecordEvent::Silent, RecordEvent::Answered] {
-            let records = &site.tracker().records;
-            (0..50).for_each(|number| records.apply(&mut records.lock_mut(), &host(number), event.clone()));
+            let store = &site.tracker().store;
+            (0..50).for_each(|number| store.apply(&mut store.lock_mut(), &host(number), event.clone()));
         }
         site.world().bad = (600..700).collect();
         assert_eq!(site.provision(600..700, MINUTE).await, 5);
@@ -237,7 +237,7 @@ fn a_jump_of_the_clock_causes_no_storm_and_lost_servers_are_listed() {
         assert_eq!(site.most_reprovisions_in_a_minute(), 60);
         assert_eq!(site.world().calls[0].1, host(77), "it expired first");
         assert_eq!(site.tracker().expiring(Duration::ZERO), stranded);
-        let view = site.tracker().records.record(&host(0)).unwrap().credential.unwrap();
+        let view = site.tracker().store.record(&host(0)).unwrap().credential.unwrap();
         assert_eq!(
             (view.expires, view.stranded, view.problem.as_deref()),
             (START + YEAR, true, Some("the server is not responding"))
@@ -258,7 +258,7 @@ fn renewal_stops_long_before_the_limit_if_servers_do_not_return() {
         let calls = site.world().calls.len();
         assert_eq!((calls, site.is_paused()), (5, false), "only renewal stops, after `canary` servers");
         assert!(site.tracker().view().renewal_held.unwrap().contains("5 servers failed"));
-        assert!(site.tracker().records.cancel_requests());
+        assert!(site.tracker().store.cancel_requests());
         assert_eq!(site.tracker().view().requested, 0);
     });
 }
@@ -364,7 +364,7 @@ fn earlier_revision_continues_unless_ours_has_losses() {
         let site = SimulatedTracker::start(|_| ());
         site.world().bad = (0..2).collect();
         site.provision(0..2, 5 * MINUTE).await;
-        let lost = site.tracker().records.lock().records.get(&host(0)).unwrap().clone();
+        let lost = site.tracker().store.lock().records.get(&host(0)).unwrap().clone();
         let mut older = lost.clone();
         older.change.as_mut().unwrap().revision = "01d0".to_owned();
 

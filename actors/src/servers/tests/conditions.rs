@@ -26,7 +26,7 @@ struct Case {
     changes: Vec<PartChange>,
     is_superseded: bool,
     checks_as: Option<u64>,
-    logins: Vec<OwnCredential>,
+    own_credentials: Vec<OwnCredential>,
 }
 
 impl Case {
@@ -47,7 +47,7 @@ impl Case {
             changes: Vec::new(),
             is_superseded: false,
             checks_as: Some(OUR_LOGIN),
-            logins: Vec::new(),
+            own_credentials: Vec::new(),
         };
         case.answer(AuthorizationAnswer::Allows, 1, OUR_LOGIN);
         case
@@ -83,7 +83,7 @@ impl Case {
             is_superseded: self.is_superseded,
             is_change_stopped: false,
             checks_as: self.checks_as,
-            logins: &self.logins,
+            own_credentials: &self.own_credentials,
             schedule: &self.schedule,
         };
 
@@ -147,7 +147,7 @@ fn obstacle_counts_however_far_away() {
     check(|case| case.schedule.signer_expires = Some(at(START + YEAR)), Kind::Signed, "gains_no_time");
     check(|case| case.record.credential.not_extended = true, Kind::Signed, "gains_no_time");
     check(
-        |case| case.logins.push(OwnCredential { key: "fleet".to_owned(), expires: DUE - 1 }),
+        |case| case.own_credentials.push(OwnCredential { key: "fleet".to_owned(), expires: DUE - 1 }),
         Kind::Signed,
         "login_ends",
     );

@@ -38,7 +38,7 @@ fn no_reply() -> AttemptOutcome {
 fn refused_call_is_no_confirmation() {
     simulate(async {
         let confirmations = Arc::new(Confirmations::default());
-        let site = SimulatedTracker::start(|settings| settings.fleet = confirmations.clone());
+        let site = SimulatedTracker::start(|settings| settings.scheduler = confirmations.clone());
         site.provision(0..1, MINUTE).await;
         site.world().refusing = [host(0)].into();
         site.tracker().reprovision([host(0)].into(), false).await.unwrap();
@@ -53,7 +53,7 @@ fn event_before_lost_reply_keeps_the_expiry() {
         let site = configuring().await;
         site.tracker().fleet_scan.announced(&host(1), true);
         site.tracker().fleet_scan.attempt_ended(&host(1), &no_reply(), false);
-        let record = site.tracker().records.record(&host(1)).unwrap();
+        let record = site.tracker().store.record(&host(1)).unwrap();
         assert_eq!((record.state, record.credential.unwrap().expires), (HostState::Serving, START + YEAR));
     });
 }
@@ -64,9 +64,9 @@ fn late_restart_is_awaited_again() {
         let site = configuring().await;
         site.tracker().fleet_scan.attempt_ended(&host(1), &no_reply(), true);
         sleep(3 * MINUTE).await;
-        assert_eq!(site.tracker().records.state(&host(1)), Some(HostState::Unconfirmed));
+        assert_eq!(site.tracker().store.state(&host(1)), Some(HostState::Unconfirmed));
         site.tracker().fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Provisioned, false);
-        assert_eq!(site.tracker().records.state(&host(1)), Some(HostState::Restarting));
+        assert_eq!(site.tracker().store.state(&host(1)), Some(HostState::Restarting));
     });
 }
 
@@ -76,13 +76,13 @@ fn events_confirm_neither_update_nor_loss() {
         let site = configuring().await;
         site.tracker().fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Updating, false);
         site.tracker().fleet_scan.announced(&host(1), false);
-        assert_eq!(site.tracker().records.state(&host(1)), Some(HostState::Restarting));
+        assert_eq!(site.tracker().store.state(&host(1)), Some(HostState::Restarting));
 
         let site = configuring().await;
         site.tracker().fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Provisioned, false);
         site.tracker().fleet_scan.still_in_provisioning_mode(&host(1));
         site.tracker().fleet_scan.announced(&host(1), true);
-        assert_eq!(site.tracker().records.state(&host(1)), Some(HostState::Unconfirmed));
+        assert_eq!(site.tracker().store.state(&host(1)), Some(HostState::Unconfirmed));
     });
 }
 
@@ -122,11 +122,11 @@ fn released_server_keeps_only_its_expiry() {
         for host in [host(1), host(2)] {
             site.tracker().fleet_scan.attempt_ended(&host, &AttemptOutcome::Provisioned, false);
             site.tracker().fleet_scan.announced(&host, false);
-            assert_eq!(site.tracker().records.state(&host), Some(HostState::Serving));
-            site.tracker().records.release(&host);
+            assert_eq!(site.tracker().store.state(&host), Some(HostState::Serving));
+            site.tracker().store.release(&host);
         }
         assert_eq!(
-            [1, 2].map(|number| site.tracker().records.state(&host(number))),
+            [1, 2].map(|number| site.tracker().store.state(&host(number))),
             [Some(HostState::Unconfirmed), None]
         );
     });
@@ -139,13 +139,13 @@ fn only_its_own_token_shows_that_a_server_has_its_reply() {
         site.provision(0..1, MINUTE).await;
         let own = site.world().serving[&host(0)].clone();
         let holds_reply = |token| {
-            let state = site.tracker().records.lock();
+            let state = site.tracker().store.lock();
             state.runs_recorded_configuration(&host(0), state.records.get(&host(0)).unwrap(), token)
         };
 
         assert_eq!([Some(own.as_str()), Some("another"), None].map(holds_reply), [true, false, false]);
 
-        site.tracker().records.lock_mut().fleet_scan.cloned.insert(host(0));
+        site.tracker().store.lock_mut().fleet_scan.cloned.insert(host(0));
         assert!(!holds_reply(Some(&own)));
     });
 }

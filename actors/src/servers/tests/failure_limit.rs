@@ -76,7 +76,7 @@ fn each_cleared_failure_makes_room_for_one_server() {
         let site = SimulatedTracker::stopped(30).await;
         let failed: Vec<_> = site.reprovisioned().into_iter().collect();
 
-        site.tracker().records.forget(&failed[0]);
+        site.tracker().store.forget(&failed[0]);
         sleep(MINUTE).await;
         assert_eq!(site.reprovisioned().len(), 6);
 
@@ -278,7 +278,7 @@ fn long_stop_does_not_hide_a_server_that_expires_sooner() {
         site.world().changes.clear();
         site.world().broken = None;
 
-        let now = site.tracker().records.now();
+        let now = site.tracker().store.now();
         let short_lived = ServerCredential { expires: Some(now + 10 * HOUR), ..credential(now.0) };
         site.knows(&host(999), short_lived);
         site.world().serving.insert(host(999), String::new());

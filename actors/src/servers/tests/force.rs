@@ -12,8 +12,8 @@ fn force_counts_as_of_the_start_of_the_renewal() {
         simulate(async move {
             let site = SimulatedTracker::renewing(0);
             let (tracker, host) = (site.tracker(), host(0));
-            let apply = |event| tracker.records.apply(&mut tracker.records.lock_mut(), &host, event);
-            let status = || tracker.records.renewal_status(&host);
+            let apply = |event| tracker.store.apply(&mut tracker.store.lock_mut(), &host, event);
+            let status = || tracker.store.renewal_status(&host);
             let case = format!("requested {requested} s and started {started} s ago");
 
             let expiring = credential(START - YEAR + 60);

@@ -163,8 +163,8 @@ impl SimulatedTracker {
     }
 
     fn knows(&self, host: &Identity, credential: ServerCredential) {
-        self.tracker().records.apply(
-            &mut self.tracker().records.lock_mut(),
+        self.tracker().store.apply(
+            &mut self.tracker().store.lock_mut(),
             host,
             RecordEvent::Discovered(credential),
         );
@@ -178,9 +178,9 @@ impl SimulatedTracker {
     /// Another process, which knows only the stored records.
     fn restarted(&self) -> Self {
         let site = Self::start(|settings| settings.renewal.enabled = true);
-        for (host, record) in self.tracker().records.lock().records.all() {
+        for (host, record) in self.tracker().store.lock().records.all() {
             let stored = serde_json::from_str(&serde_json::to_string(record).unwrap()).unwrap();
-            site.tracker().records.adopt(&mut site.tracker().records.lock_mut(), host, stored);
+            site.tracker().store.adopt(&mut site.tracker().store.lock_mut(), host, stored);
         }
         site
     }
@@ -218,8 +218,8 @@ impl SimulatedTracker {
         if let Some(outcome) = outcome {
             return tracker.fleet_scan.attempt_ended(&host, &outcome, false);
         }
-        let token = format!("{host} {}", tracker.records.now().0);
-        let (credential, ca_expires) = (credential(tracker.records.now().0), self.world().ca_expires);
+        let token = format!("{host} {}", tracker.store.now().0);
+        let (credential, ca_expires) = (credential(tracker.store.now().0), self.world().ca_expires);
         let expires = credential.expires.into_iter().chain(ca_expires).chain(self.world().latest_end).min();
         let mut change = PlannedChange::new(
             revision,
@@ -234,7 +234,8 @@ impl SimulatedTracker {
             match tracker.canary.check_for_rescue(&host, &change, |_, _| false) {
                 Ok(rescue) => change.rescue = rescue,
                 Err(withheld) => {
-                    let outcome = AttemptOutcome::Failed(AttemptError::UnfitReply(withheld.to_string()));
+                    let outcome =
+                        AttemptOutcome::Failed(AttemptError::UnusableConfiguration(withheld.to_string()));
                     return tracker.fleet_scan.attempt_ended(&host, &outcome, false);
                 }
             }
@@ -247,10 +248,11 @@ impl SimulatedTracker {
                 false,
             );
         }
-        if tracker.records.renewal_status(&host).is_some() {
+        if tracker.store.renewal_status(&host).is_some() {
             let diff = ReplyDiff::of(&self.world().changes);
             if let Err(refusal) = tracker.renewal.admit_change(&host, &diff, &change.revision) {
-                let outcome = AttemptOutcome::Failed(AttemptError::UnfitReply(refusal.to_string()));
+                let outcome =
+                    AttemptOutcome::Failed(AttemptError::UnusableConfiguration(refusal.to_string()));
                 tracker.fleet_scan.attempt_ended(&host, &outcome, false);
                 sleep(Duration::from_secs(30)).await;
                 return self.retry(host);
@@ -276,7 +278,7 @@ impl SimulatedTracker {
             self.world().serving.insert(host.clone(), token);
         }
         // Where a ping can tell, the event is forged for servers that don't come into service.
-        if tracker.records.sees_servers() || self.world().serving.contains_key(&host) {
+        if tracker.store.sees_servers() || self.world().serving.contains_key(&host) {
             tracker.fleet_scan.announced(&host, false);
         }
     }

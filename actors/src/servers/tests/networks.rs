@@ -117,7 +117,7 @@ fn deployment() -> SimulatedTracker {
     });
     let tracker = Arc::clone(site.tracker.get().unwrap());
     tokio::task::spawn_local(async move {
-        tokio::join!(tracker.fleet_scan.scan_periodically(), tracker.records.watch_networks());
+        tokio::join!(tracker.fleet_scan.scan_periodically(), tracker.store.watch_networks());
     });
     site
 }
@@ -139,9 +139,9 @@ impl SimulatedTracker {
     }
 
     fn place_of(&self, number: usize) -> (RecordPhase, String) {
-        let records = &self.tracker().records;
-        let network = records.network_of(&host(number)).map(String::from).unwrap_or_default();
-        (records.lock().records.phase(&host(number)).unwrap(), network)
+        let store = &self.tracker().store;
+        let network = store.network_of(&host(number)).map(String::from).unwrap_or_default();
+        (store.lock().records.phase(&host(number)).unwrap(), network)
     }
 
     async fn request(&self, hosts: std::ops::Range<usize>) -> ReprovisionReceipt {
@@ -152,7 +152,7 @@ impl SimulatedTracker {
     }
 
     fn findings(&self) -> Vec<NetworkProblem> {
-        self.tracker().records.network_health_problems()
+        self.tracker().store.network_health_problems()
     }
 }
 
@@ -210,7 +210,7 @@ fn incomplete_scan_only_affects_its_network() {
         sleep(40 * MINUTE).await;
 
         assert_eq!([site.place_of(0).0, site.place_of(2).0], [RecordPhase::Absent, RecordPhase::Serving]);
-        assert!(!site.tracker().records.lock().fleet_scan.silent.contains(&host(2)));
+        assert!(!site.tracker().store.lock().fleet_scan.silent.contains(&host(2)));
         let warnings = site.tracker().warnings().join("\n");
         assert!(warnings.contains("scan of the network `east` is incomplete"), "{warnings}");
         assert!(site.tracker().scan_now().await.is_err());
@@ -231,7 +231,7 @@ fn first_scan_assigns_the_network() {
         sleep(20 * MINUTE).await;
 
         assert_eq!([site.place_of(0), site.place_of(1)], [serving("east"), serving("east")]);
-        let state = site.tracker().records.lock();
+        let state = site.tracker().store.lock();
         assert_eq!(serde_json::to_value(state.records.get(&host(0))).unwrap()["network"], "east");
     });
 }
@@ -332,9 +332,9 @@ fn expiring_credentials_of_a_network_only_block_its_servers() {
         site.send(0..1, "east", MINUTE).await;
         site.send(1..2, "default", MINUTE).await;
 
-        let records = &site.tracker().records;
+        let store = &site.tracker().store;
         let token = OwnCredential { key: "fleet.networks.east.token_file".to_owned(), expires: START + DAY };
-        records.lock_mut().note_own_credentials(vec![token], None, records.now());
+        store.lock_mut().note_own_credentials(vec![token], None, store.now());
 
         assert_eq!(site.tracker().forecaster.with_condition("login_ends"), [host(0)].into());
     });
@@ -381,8 +381,8 @@ fn declaring_a_network_reassigns_its_lost_servers() {
         let stored =
             r#"{"version": 7, "phase": "lost", "lost": true, "undeclared_brokers": "customer:4222"}"#;
         let site = deployment();
-        let records = &site.tracker().records;
-        records.adopt(&mut records.lock_mut(), &host(0), serde_json::from_str(stored).unwrap());
+        let store = &site.tracker().store;
+        store.adopt(&mut store.lock_mut(), &host(0), serde_json::from_str(stored).unwrap());
 
         assert_eq!(site.place_of(0), (RecordPhase::Unverified, "customer".to_owned()));
     });
@@ -393,8 +393,8 @@ fn servers_of_a_removed_network_are_reported_and_left_alone() {
     simulate(async {
         let stored = r#"{"version": 7, "phase": "serving", "network": "asia"}"#;
         let site = deployment();
-        let records = &site.tracker().records;
-        records.adopt(&mut records.lock_mut(), &host(0), serde_json::from_str(stored).unwrap());
+        let store = &site.tracker().store;
+        store.adopt(&mut store.lock_mut(), &host(0), serde_json::from_str(stored).unwrap());
         sleep(40 * MINUTE).await;
 
         assert_eq!(site.place_of(0), serving("asia"));
@@ -413,8 +413,8 @@ fn snapshot_restores_a_network_that_an_earlier_release_dropped() {
         let mut record: ServerRecord = serde_json::from_str(r#"{"version": 7, "phase": "serving"}"#).unwrap();
         record.snapshot =
             site.tracker().forecaster.preflight_checker().unwrap().keys().seal(&host(0), &mut snapshot);
-        let records = &site.tracker().records;
-        records.adopt(&mut records.lock_mut(), &host(0), Some(record));
+        let store = &site.tracker().store;
+        store.adopt(&mut store.lock_mut(), &host(0), Some(record));
 
         assert_eq!(site.place_of(0), serving("east"));
     });

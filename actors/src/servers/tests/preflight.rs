@@ -239,7 +239,7 @@ fn shut_down_servers_are_retired() {
         sleep(10 * MINUTE).await;
         let view = site.tracker().view();
         assert_eq!((view.credentials.stranded, view.renewal_held), (0, None));
-        assert_eq!(site.tracker().records.state(&host(0)), Some(HostState::Absent));
+        assert_eq!(site.tracker().store.state(&host(0)), Some(HostState::Absent));
 
         site.tracker().reprovision((1..100).map(host).collect(), false).await.unwrap();
         sleep(60 * MINUTE).await;
@@ -319,9 +319,9 @@ fn unannounced_shutdowns_stop_renewal_until_resume() {
 fn absent_server_that_answers_holds_its_reply() {
     simulate(async {
         let site = SimulatedTracker::renewing(1);
-        let records = &site.tracker().records;
-        let state = &mut *records.lock_mut();
-        records.apply(state, &host(0), RecordEvent::Silent);
+        let store = &site.tracker().store;
+        let state = &mut *store.lock_mut();
+        store.apply(state, &host(0), RecordEvent::Silent);
 
         assert!(state.runs_recorded_configuration(&host(0), state.records.get(&host(0)).unwrap(), None));
     });
@@ -335,7 +335,7 @@ fn cancel_ends_an_ignored_reprovision_request() {
         site.tracker().reprovision([host(0)].into(), false).await.unwrap();
         sleep(MINUTE).await;
 
-        site.tracker().records.cancel_requests();
+        site.tracker().store.cancel_requests();
         sleep(60 * MINUTE).await;
         assert_eq!(site.world().calls.len(), 1);
     });
@@ -400,7 +400,7 @@ fn request_outlasts_a_restart() {
         let site = SimulatedTracker::with_preflight_checks(0);
         site.finds(PreflightReason::HelperDecides, 0..1);
         site.provision(0..1, Duration::from_millis(1500)).await;
-        assert_eq!(site.tracker().records.state(&host(0)), Some(HostState::Restarting));
+        assert_eq!(site.tracker().store.state(&host(0)), Some(HostState::Restarting));
 
         site.tracker().reprovision([host(0)].into(), false).await.unwrap();
         sleep(10 * MINUTE).await;

@@ -59,7 +59,7 @@ fn pause_ends_when_servers_turn_up() {
         assert_eq!(site.provision(0..50, 5 * MINUTE).await, 5);
         assert!(site.is_paused());
         let late: Vec<_> =
-            (0..50).map(host).filter(|host| site.tracker().records.state(host).is_some()).collect();
+            (0..50).map(host).filter(|host| site.tracker().store.state(host).is_some()).collect();
         site.world().serving.extend(late.into_iter().map(|host| (host.clone(), format!("{host} {START}"))));
         assert_eq!(site.provision(0..0, 5 * MINUTE).await, 45);
         assert!(!site.is_paused());
@@ -118,7 +118,7 @@ fn fleet_scan_finds_unknown_and_absent_servers() {
         sleep(60 * MINUTE).await;
         assert_eq!(site.tracker().with_unknown_expiry(), [host(77)].into());
         assert!(site.tracker().warnings().iter().any(|warning| warning.contains("expiry is unknown for 1 ")));
-        assert_eq!(site.tracker().records.record(&host(3)).unwrap().state, crate::model::HostState::Absent);
+        assert_eq!(site.tracker().store.record(&host(3)).unwrap().state, crate::model::HostState::Absent);
         assert_eq!(site.tracker().view().credentials.stranded, 0);
     });
 }
@@ -132,7 +132,7 @@ fn incomplete_scan_marks_no_server_as_absent() {
             site.world().serving.remove(&host(3));
             site.world().scan_loss = Some("the queue was full".to_owned());
             site.world().is_loss_late = is_loss_late;
-            let state = || site.tracker().records.record(&host(3)).unwrap().state;
+            let state = || site.tracker().store.record(&host(3)).unwrap().state;
             let warnings = || site.tracker().warnings().join("\n");
 
             site.count_servers();
@@ -142,7 +142,7 @@ fn incomplete_scan_marks_no_server_as_absent() {
             assert!(
                 warnings().contains("scan is incomplete, so no server is marked as absent: the queue was")
             );
-            assert_eq!(site.tracker().records.lock().fleet_scan.silent.contains(&host(3)), is_loss_late);
+            assert_eq!(site.tracker().store.lock().fleet_scan.silent.contains(&host(3)), is_loss_late);
 
             site.world().scan_loss = None;
             sleep(60 * MINUTE).await;
@@ -156,7 +156,7 @@ fn incomplete_scan_marks_no_server_as_absent() {
 fn incomplete_scan_is_repeated_soon_and_keeps_known_clones() {
     simulate(async {
         let site = SimulatedTracker::renewing(3);
-        let cloned = || site.tracker().records.lock().fleet_scan.cloned.clone();
+        let cloned = || site.tracker().store.lock().fleet_scan.cloned.clone();
         site.world().answering_twice.insert(host(1));
         site.count_servers();
         sleep(MINUTE).await;
@@ -229,15 +229,11 @@ fn attempt_of_an_earlier_process_confirms_nothing() {
                 .take_slot(&host(1), PlannedChange::new("4f2a".to_owned(), credential(START), None))
                 .await
         );
-        let stored = serde_json::to_string(&tracker.records.lock().records.get(&host(1))).unwrap();
-        tracker.records.adopt(
-            &mut tracker.records.lock_mut(),
-            &host(1),
-            serde_json::from_str(&stored).unwrap(),
-        );
+        let stored = serde_json::to_string(&tracker.store.lock().records.get(&host(1))).unwrap();
+        tracker.store.adopt(&mut tracker.store.lock_mut(), &host(1), serde_json::from_str(&stored).unwrap());
         tracker.fleet_scan.attempt_ended(&host(1), &AttemptOutcome::Elsewhere, false);
         sleep(5 * MINUTE).await;
-        assert_eq!(tracker.records.lock().records.phase(&host(1)), Some(RecordPhase::Lost));
+        assert_eq!(tracker.store.lock().records.phase(&host(1)), Some(RecordPhase::Lost));
     });
 }
 
@@ -315,7 +311,7 @@ fn silent_servers_are_not_serving() {
         site.count_servers();
         sleep(60 * MINUTE).await;
         assert_eq!(
-            site.tracker().records.record(&host(0)).unwrap().state,
+            site.tracker().store.record(&host(0)).unwrap().state,
             crate::model::HostState::Unconfirmed
         );
         site.world().serving.clear();
@@ -337,9 +333,6 @@ fn overtaken_attempt_gets_no_slot() {
             tokio::join!(biased; site.tracker().canary.take_slot(&name, change), elsewhere);
 
         assert!(!is_granted);
-        assert_eq!(
-            site.tracker().records.lock().records.get(&name).unwrap().credential,
-            credential(START + 1)
-        );
+        assert_eq!(site.tracker().store.lock().records.get(&name).unwrap().credential, credential(START + 1));
     });
 }

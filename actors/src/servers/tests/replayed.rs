@@ -12,11 +12,11 @@ fn record() -> Vec<u8> {
 }
 
 fn deliver(site: &SimulatedTracker, number: usize, sequence: u64, value: &[u8]) {
-    site.tracker().records.delivered(&format!("{RECORD}{}", host(number)), sequence, value);
+    site.tracker().store.delivered(&format!("{RECORD}{}", host(number)), sequence, value);
 }
 
 fn is_listed(site: &SimulatedTracker, number: usize) -> bool {
-    site.tracker().records.lock().records.get(&host(number)).is_some()
+    site.tracker().store.lock().records.get(&host(number)).is_some()
 }
 
 /// Server 1 was forgotten, and server 2 has come back after that.
@@ -26,7 +26,7 @@ fn reconnected() -> SimulatedTracker {
     deliver(&site, 1, 6, b"");
     deliver(&site, 2, 7, b"");
     deliver(&site, 2, 8, &record());
-    site.tracker().records.watch_restarted();
+    site.tracker().store.watch_restarted();
     site
 }
 
@@ -37,7 +37,7 @@ async fn forgotten_server_stays_forgotten() {
     deliver(&site, 1, 5, &record());
     assert!(!is_listed(&site, 1));
 
-    site.tracker().records.note_reread(&host(1), 5, 0, b"");
+    site.tracker().store.note_reread(&host(1), 5, 0, b"");
     assert!(!is_listed(&site, 1));
 }
 
@@ -48,7 +48,7 @@ async fn old_removal_is_ignored() {
     deliver(&site, 2, 7, b"");
     assert!(is_listed(&site, 2));
 
-    site.tracker().records.note_reread(&host(2), 7, 8, &record());
+    site.tracker().store.note_reread(&host(2), 7, 8, &record());
     assert!(is_listed(&site, 2));
 }
 
@@ -57,7 +57,7 @@ async fn new_bucket_is_followed() {
     let site = reconnected();
 
     deliver(&site, 3, 1, &record());
-    site.tracker().records.note_reread(&host(3), 1, 1, &record());
+    site.tracker().store.note_reread(&host(3), 1, 1, &record());
     assert!(is_listed(&site, 3));
 
     deliver(&site, 4, 2, &record());
@@ -67,39 +67,39 @@ async fn new_bucket_is_followed() {
 #[actix::test]
 async fn write_back_respects_removal() {
     let site = reconnected();
-    let records = &site.tracker().records;
+    let store = &site.tracker().store;
 
-    records.compare(&[].into());
-    records.note_reread(&host(2), 0, 9, b"");
+    store.compare(&[].into());
+    store.note_reread(&host(2), 0, 9, b"");
 
     assert!(!is_listed(&site, 2));
-    assert!(records.lock().records.unwritten().is_empty());
+    assert!(store.lock().records.unwritten().is_empty());
 }
 
 #[actix::test]
 async fn lost_record_is_written_back() {
     let site = reconnected();
-    let records = &site.tracker().records;
+    let store = &site.tracker().store;
 
-    records.compare(&[].into());
-    records.note_reread(&host(2), 0, 0, b"");
+    store.compare(&[].into());
+    store.note_reread(&host(2), 0, 0, b"");
 
-    assert!(records.lock().records.unwritten().contains(&host(2)));
+    assert!(store.lock().records.unwritten().contains(&host(2)));
 }
 
 #[actix::test]
 async fn record_that_overtakes_our_removal_is_read_again() {
     let site = SimulatedTracker::start(|_| {});
-    let records = &site.tracker().records;
+    let store = &site.tracker().store;
 
-    records.lock_mut().mark_unwritten(&host(1));
+    store.lock_mut().mark_unwritten(&host(1));
     deliver(&site, 1, 7, &record());
     assert!(!is_listed(&site, 1));
 
-    records.lock_mut().note_own_write(&host(1), RecordStamp { sequence: 6, version: 0 });
-    records.lock_mut().mark_written(&host(1));
-    assert_eq!(records.lock().bucket.doubted().get(&host(1)), Some(&7));
+    store.lock_mut().note_own_write(&host(1), RecordStamp { sequence: 6, version: 0 });
+    store.lock_mut().mark_written(&host(1));
+    assert_eq!(store.lock().bucket.doubted().get(&host(1)), Some(&7));
 
-    records.note_reread(&host(1), 7, 7, &record());
+    store.note_reread(&host(1), 7, 7, &record());
     assert!(is_listed(&site, 1));
 }

@@ -53,7 +53,7 @@ fn new_revision_ends_withholding() {
             site.world().revision = "+2".to_owned();
             assert_eq!(site.rescue(0, 1).await, 1);
 
-            let record = site.tracker().records.record(&host(0)).unwrap();
+            let record = site.tracker().store.record(&host(0)).unwrap();
             assert_eq!(record.state, HostState::Serving);
             assert!(record.note.unwrap().contains("the rescue script recovered"));
         });

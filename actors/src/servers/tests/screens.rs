@@ -29,7 +29,7 @@ struct Screens {
 
 impl SimulatedTracker {
     fn happens(&self, name: &Identity, event: RecordEvent) {
-        self.tracker().records.apply(&mut self.tracker().records.lock_mut(), name, event);
+        self.tracker().store.apply(&mut self.tracker().store.lock_mut(), name, event);
     }
 
     async fn screens(&self, name: &Identity) -> Screens {
@@ -37,7 +37,7 @@ impl SimulatedTracker {
         let hosts = BTreeSet::from([name.clone()]);
         tracker.forecaster.run_preflight(std::slice::from_ref(name)).await;
 
-        let problem = tracker.records.record(name).unwrap().credential.unwrap().problem;
+        let problem = tracker.store.record(name).unwrap().credential.unwrap().problem;
         let conditions = tracker.forecaster.conditions(name);
         let condition = conditions.iter().find(|condition| condition.status == ConditionStatus::False);
         if let Some(condition) = condition {
@@ -118,8 +118,8 @@ fn obstacles_of_the_preflight_check() {
         site.world().changes = vec![PartChange::shutdown()];
     });
     check(&blocked("cloned", Some(Cloned), "held", true), |site, name| {
-        let records = &site.tracker().records;
-        records.note_clones(&mut records.lock_mut(), [name.clone()].into());
+        let store = &site.tracker().store;
+        store.note_clones(&mut store.lock_mut(), [name.clone()].into());
     });
 }
 
@@ -137,8 +137,8 @@ fn obstacles_of_dates() {
     );
     check(&blocked("gains_no_time", None, "planned", false), with_credential(|old| old.not_extended = true));
     check(&blocked("login_ends", None, "planned", false), |site, _| {
-        let login = OwnCredential { key: "fleet".to_owned(), expires: START + DAY };
-        site.tracker().records.lock_mut().note_own_credentials(vec![login], None, at(START));
+        let own = OwnCredential { key: "fleet".to_owned(), expires: START + DAY };
+        site.tracker().store.lock_mut().note_own_credentials(vec![own], None, at(START));
     });
 
     simulate(async {
@@ -147,7 +147,7 @@ fn obstacles_of_dates() {
             settings.token_validity = Some(Duration::from_hours(365 * 24));
         });
         site.knows(&host(0), credential(START));
-        site.tracker().records.lock_mut().note_signer(Ok(Some(at(START + YEAR))));
+        site.tracker().store.lock_mut().note_signer(Ok(Some(at(START + YEAR))));
         assert_eq!(site.screens(&host(0)).await, blocked("gains_no_time", None, "refused", true));
     });
 }
@@ -159,13 +159,13 @@ fn obstacles_of_the_last_attempt() {
         || ServerChange { is_renewal: true, revision: "4f2a".to_owned(), ..ServerChange::default() };
 
     check(&blocked("would_refuse", Some(WouldRefuse), "planned", false), |site, name| {
-        site.tracker().records.lock_mut().records.check_as(1);
+        site.tracker().store.lock_mut().records.check_as(1);
         site.happens(
             name,
             RecordEvent::AuthorizationChecked(AuthorizationResult {
                 says: AuthorizationAnswer::Refuses,
                 at: at(START),
-                login: 1,
+                own: 1,
             }),
         );
     });
@@ -174,7 +174,7 @@ fn obstacles_of_the_last_attempt() {
     });
     check(&blocked("failed", None, "planned", false), |site, name| {
         site.tracker()
-            .records
+            .store
             .lock_mut()
             .records
             .note_failed_reprovision(name, "a removed machine has its name");

@@ -71,11 +71,11 @@ impl SnapshotStore<'_> {
 
         // A cluster's records are in the bucket. The journal gets a copy of the snapshot, because it could not decrypt
         // the facts without one.
-        if let Some(keys) = self.keys().filter(|_| self.records.is_shared()) {
+        if let Some(keys) = self.keys().filter(|_| self.store.is_shared()) {
             journal.put_shared_snapshot(host, snapshot, keys);
         }
         journal.put_facts(host, facts);
-        if self.records.is_shared() {
+        if self.store.is_shared() {
             self.sync().enqueue(host);
         }
     }
@@ -112,7 +112,7 @@ impl SnapshotStore<'_> {
 
         let mut found = self.journal().facts(host).map_err(|error| FactsUnreadable::Journal(Arc::new(error)));
         let is_found = matches!(&found, Ok(Some(facts)) if snapshot.owns(facts));
-        if !is_found && let Some(shared) = &self.records.settings.shared {
+        if !is_found && let Some(shared) = &self.store.settings.shared {
             found = shared.read_facts(host).await.map_err(FactsUnreadable::Bucket);
         }
 
@@ -123,7 +123,7 @@ impl SnapshotStore<'_> {
     /// separately and can be read.
     pub(crate) async fn earlier_facts(self, host: &Identity) -> Option<SealedFacts> {
         let sealed =
-            self.records.lock().records.get(host).map(ServerRecord::before_attempt)?.snapshot.clone()?;
+            self.store.lock().records.get(host).map(ServerRecord::before_attempt)?.snapshot.clone()?;
         self.attach_facts(host, sealed).await.ok()?.take_facts()
     }
 
@@ -145,18 +145,18 @@ impl SnapshotStore<'_> {
     /// In a cluster, only the instance that renews does this, because it has to be able to find the facts afterwards.
     pub(crate) fn move_facts_out_of_records(self, changed: &[Identity], pass: &mut ConversionPass) {
         let Some(keys) = self.keys() else { return };
-        let may_convert = self.records.is_responsible() || !self.records.is_shared();
+        let may_convert = self.store.is_responsible() || !self.store.is_shared();
         if !may_convert || !self.accepts_more_facts() {
             *pass = ConversionPass::default();
             return;
         }
 
-        let next = pass.next_batch(&self.records.lock());
+        let next = pass.next_batch(&self.store.lock());
         for host in changed.iter().chain(&next) {
             let Some(whole) = self.sealed(host) else { continue };
             let Some(split) = keys.split(host, &whole) else { continue };
 
-            let state = &mut *self.records.lock_mut();
+            let state = &mut *self.store.lock_mut();
             // A server that is being changed may still be rolled back, so its facts stay in the record.
             let is_changing = |record: &ServerRecord| record.phase().is_under_way() || record.is_in_renewal();
             if !state.records.get(host).is_some_and(is_changing) {

@@ -39,26 +39,26 @@ pub(crate) struct SnapshotState {
 /// record, under the same lock.
 #[derive(Clone, Copy)]
 pub struct SnapshotStore<'a> {
-    records: &'a ServerStore,
+    store: &'a ServerStore,
 }
 
 impl ServerStore {
     pub const fn snapshots(&self) -> SnapshotStore<'_> {
-        SnapshotStore { records: self }
+        SnapshotStore { store: self }
     }
 }
 
 impl<'a> SnapshotStore<'a> {
     fn keys(self) -> Option<&'a SnapshotKeys> {
-        self.records.keys()
+        self.store.keys()
     }
 
     fn journal(self) -> &'a JournalHandle {
-        &self.records.settings.journal
+        &self.store.settings.journal
     }
 
     const fn state(self) -> &'a SnapshotState {
-        &self.records.snapshot_state
+        &self.store.snapshot_state
     }
 
     const fn sync(self) -> &'a SharedFacts {
@@ -67,7 +67,7 @@ impl<'a> SnapshotStore<'a> {
 
     /// The snapshot in the server's record, still encrypted.
     pub(crate) fn sealed(self, host: &Identity) -> Option<SealedSnapshot> {
-        self.records.lock().records.get(host)?.snapshot.clone()
+        self.store.lock().records.get(host)?.snapshot.clone()
     }
 
     /// Decrypts a snapshot, which only works under the name for which it was encrypted.
@@ -78,7 +78,7 @@ impl<'a> SnapshotStore<'a> {
     /// The snapshot of the server's last provisioning. An attempt that is still in progress is ignored.
     pub(crate) fn last_provisioned(self, host: &Identity) -> Option<ServerSnapshot> {
         let (sealed, reprovisioned_as) = {
-            let state = self.records.lock();
+            let state = self.store.lock();
             let record = state.records.get(host)?.before_attempt();
             (record.snapshot.clone()?, record.rollback_identity().cloned())
         };
@@ -96,20 +96,20 @@ impl<'a> SnapshotStore<'a> {
 
     /// Who may reprovision a server, according to the configuration that it was last sent.
     pub(crate) fn last_policy(self, host: &Identity) -> Option<ReprovisionAuthority> {
-        let sealed = self.records.lock().records.get(host)?.before_attempt().snapshot.clone()?;
+        let sealed = self.store.lock().records.get(host)?.before_attempt().snapshot.clone()?;
         Some(self.open(host, &sealed)?.authority())
     }
 
     /// Keeps the snapshot of an attempt that has configured nothing in memory, until the server gets another one.
     pub(crate) fn keep_recent(self, host: &Identity, mut snapshot: ServerSnapshot) {
         if let Some(sealed) = self.keys().and_then(|keys| keys.seal(host, &mut snapshot)) {
-            self.records.lock_mut().records.preflight_results.recent.insert(host, sealed);
+            self.store.lock_mut().records.preflight_results.recent.insert(host, sealed);
         }
     }
 
     /// The snapshot that [`Self::keep_recent`] has kept.
     pub(crate) fn recent(self, host: &Identity) -> Option<SealedSnapshot> {
-        self.records.lock().records.preflight_results.recent.get(host).cloned()
+        self.store.lock().records.preflight_results.recent.get(host).cloned()
     }
 
     /// Encrypts a snapshot again for a command, which has the deployment's configuration but not our own key.
@@ -124,7 +124,7 @@ impl<'a> SnapshotStore<'a> {
     /// Puts `new` into the server's record, unless that has got another snapshot since `old` was read.
     fn replace(self, state: &mut TrackerState, host: &Identity, old: &SealedSnapshot, new: SealedSnapshot) {
         if state.records.get(host).is_some_and(|record| record.snapshot.as_ref() == Some(old)) {
-            self.records.apply(state, host, RecordEvent::Resealed(new));
+            self.store.apply(state, host, RecordEvent::Resealed(new));
         }
     }
 
@@ -135,32 +135,32 @@ impl<'a> SnapshotStore<'a> {
         // This is only called for an attempt that had no verified machine, so no admission labels are lost.
         snapshot.input.machine = Some(VerifiedMachine::new(Some(key), [].into()));
         if let Some(with_key) = self.keys().and_then(|keys| keys.seal(host, &mut snapshot)) {
-            self.replace(&mut self.records.lock_mut(), host, sealed, with_key);
+            self.replace(&mut self.store.lock_mut(), host, sealed, with_key);
         }
     }
 
     /// Deletes the stored configuration from a server's snapshot, so that the server can't be rolled back to it.
     pub fn discard_reply(self, name: &Identity) {
         // A renewal that is under way has its own rollback target, which this rules out.
-        self.records.forbid_rollback(name);
+        self.store.forbid_rollback(name);
 
         let Some(keys) = self.keys() else { return };
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
         let host = state.records.recorded_name(name).clone();
 
         let sealed = state.records.get(&host).and_then(|record| record.snapshot.as_ref());
         if let Some(without_reply) = sealed.and_then(|sealed| keys.without_reply(&host, sealed)) {
-            self.records.apply(state, &host, RecordEvent::Resealed(without_reply));
+            self.store.apply(state, &host, RecordEvent::Resealed(without_reply));
         }
     }
 
     /// Re-encrypts snapshots that use an earlier key, such as that of an instance before it joined a cluster.
     pub(crate) fn rekey(self, hosts: &[Identity]) {
         let Some(keys) = self.keys() else { return };
-        let is_responsible = self.records.is_responsible();
+        let is_responsible = self.store.is_responsible();
 
         for host in hosts {
-            let state = &mut *self.records.lock_mut();
+            let state = &mut *self.store.lock_mut();
             let Some(record) = state.records.get(host) else { continue };
             let Some(old) = &record.snapshot else { continue };
 
@@ -170,7 +170,7 @@ impl<'a> SnapshotStore<'a> {
                 && let Some(rekeyed) = keys.rekeyed(host, old)
                 && !record.phase().is_under_way()
             {
-                self.records.apply(state, host, RecordEvent::Resealed(rekeyed));
+                self.store.apply(state, host, RecordEvent::Resealed(rekeyed));
             }
         }
     }

@@ -161,7 +161,7 @@ impl SnapshotStore<'_> {
     /// the watch must be current, and no write may have failed.
     pub(super) fn accepts_more_facts(self) -> bool {
         let facts = self.sync().state.lock();
-        !self.records.is_shared() || (facts.is_current && facts.failed.is_empty())
+        !self.store.is_shared() || (facts.is_current && facts.failed.is_empty())
     }
 
     /// Handles facts from the watch. If they have changed, marks the server's preflight result as stale, and queues
@@ -242,7 +242,7 @@ impl SnapshotStore<'_> {
 
     /// Writes all queued changes whose records are written.
     pub(crate) async fn write_facts(self) {
-        let Some(shared) = &self.records.settings.shared else { return };
+        let Some(shared) = &self.store.settings.shared else { return };
 
         loop {
             let batch = self.next_queued();
@@ -257,7 +257,7 @@ impl SnapshotStore<'_> {
 
     /// Takes a batch of queued servers whose records are written. Empty while the watch is catching up.
     fn next_queued(self) -> Vec<Identity> {
-        let state = self.records.lock();
+        let state = self.store.lock();
         let facts = &mut *self.sync().state.lock();
         if !facts.is_current {
             return Vec::new();
@@ -350,7 +350,7 @@ impl SnapshotStore<'_> {
         let later = self.exchange_facts(shared, host, stamp, &sealed).await?;
 
         // The lock keeps a provisioning attempt from storing newer facts in between.
-        let state = self.records.lock();
+        let state = self.store.lock();
         if state.records.get(host).is_none_or(|record| record.snapshot.as_ref() != Some(&sealed)) {
             return Ok(());
         }
@@ -458,13 +458,12 @@ impl SnapshotStore<'_> {
                 let deleted = stored.iter().filter(|(_, stamp)| stamp.digest.is_none());
                 deleted.map(|(host, stamp)| (host.clone(), *stamp)).collect()
             };
-            sleep(self.records.scan_interval()).await;
+            sleep(self.store.scan_interval()).await;
 
             for (host, stamp) in deleted {
                 let key = format!("{FACTS}{host}");
                 // The instance that renews servers purges for all.
-                if self.records.is_responsible()
-                    && shared.mirrored().purge(&key, stamp.sequence).await.is_err()
+                if self.store.is_responsible() && shared.mirrored().purge(&key, stamp.sequence).await.is_err()
                 {
                     break;
                 }
