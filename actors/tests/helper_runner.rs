@@ -184,7 +184,7 @@ async fn a_paused_instance_starts_no_helper() {
     // Like in the Choria Provisioner, the timer starts before the pause is checked.
     assert_eq!(bench.failures(), 2);
     assert_eq!(bench.logged().len(), 2);
-    // An instance that drains finishes its cycles.
+    // An instance that drains finishes its attempts.
     bench.state.send_replace(RunState { draining: true, ..RunState::working() });
     bench.run("a1").await.unwrap();
     bench.stop().await;

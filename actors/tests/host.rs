@@ -1,5 +1,5 @@
-//! Tests the cycle of one host with a simulated host and paused time: how it ends, what remains, and that it
-//! never configures a host it no longer owns.
+//! Tests the attempt of one host with a simulated host and paused time: how it ends, what remains, and that it never
+//! configures a host it no longer owns.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -84,7 +84,7 @@ struct SimulatedAttempt {
     ears: Ears,
     addr: Addr<HostProvisioner>,
     commitment: Commitment,
-    /// Each request, and where the next cycle would have continued at that moment.
+    /// Each request, and where the next attempt would have continued at that moment.
     requests: Requests,
 }
 

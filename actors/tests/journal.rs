@@ -17,7 +17,7 @@ use tempfile::TempDir;
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// A journal in a temporary folder, whose keeper an overseer restarts.
+/// A journal in a temporary directory, whose keeper a supervisor restarts.
 struct SupervisedJournal {
     journal: JournalHandle,
     supervisor: SupervisorHandle,
@@ -29,7 +29,7 @@ fn id(name: &str) -> Identity {
     Identity::parse(name).unwrap()
 }
 
-/// A cycle of a server of which nothing else is known.
+/// An attempt of a server of which nothing else is known.
 fn started(attempt_id: u64) -> AttemptStarted {
     let server = SavedServer { state: SavedState::Waiting, history: ServerHistory::new(1), unfinished: None };
     AttemptStarted { attempt_id, attempt: 1, at_ms: 5, server }
@@ -50,14 +50,14 @@ impl SupervisedJournal {
         Self { journal, supervisor, recorder, home }
     }
 
-    /// Records that a cycle is about to configure this host.
+    /// Records that an attempt is about to configure this host.
     async fn commit(&self, host: &str, attempt_id: u64) {
         self.journal.change(|journal| journal.start_attempt(id(host), started(attempt_id)));
         let intent = Intent { step: "configure".into(), at_ms: 6, steps: vec![], helper: None };
         self.journal.intend(&id(host), attempt_id, intent, Some("the decision")).await;
     }
 
-    /// The hosts in the journal on disk at this moment, with what their next cycle must continue.
+    /// The hosts in the journal on disk at this moment, with what their next attempt must continue.
     fn on_disk(&self) -> Vec<String> {
         let copy = tempfile::tempdir().unwrap();
         for file in ["journal.redb", "journal.key"] {

@@ -2,9 +2,8 @@
 //! they would get now. `snapshots` returns the encrypted inputs of those checks, for commands that run them locally
 //! (`diff --rules`, `helper test`).
 //!
-//! `tracker.outlook` runs the checks and keeps their results. `hosts --outdated` and `reprovision` also use the
-//! selection of servers in this file. Responses come in pages, so that each fits into a NATS message and arrives
-//! before its timeout.
+//! `hosts --outdated` and `reprovision` also use the selection of servers in this file. Responses come in pages, so
+//! that each fits into a NATS message and arrives before its timeout.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -23,7 +23,7 @@ use super::{ApiContext, ApiError};
 
 /// Maximum number of names in a preview; few enough for the default message size limit of brokers.
 const MAX_NAMED: usize = 2000;
-/// Number of servers that are requested from the fleet at a time.
+/// Number of servers that are requested from the scheduler at a time.
 pub(super) const FLEET_PAGE: usize = 1000;
 /// Number of names that are freed concurrently.
 const FREE_BATCH: usize = 64;

@@ -131,8 +131,8 @@ impl ApiContext {
         view
     }
 
-    /// Says why the rules or the helper deferred the first deferred server. [`Self::status`] leaves this out,
-    /// because it must not wait for the fleet actor.
+    /// Says why the rules or the helper deferred the first deferred server. [`Self::status`] leaves this out, because
+    /// it must not wait for the scheduler.
     pub(crate) async fn deferral(&self) -> Option<String> {
         if self.scheduler.snapshot().counts.deferred == 0 {
             return None;

@@ -172,7 +172,7 @@ impl ApiContext {
             return Ok(());
         }
 
-        // If the fleet actor doesn't respond, the operation itself reports that.
+        // If the scheduler doesn't respond, the operation itself reports that.
         let Ok(Some(own)) = self.spellings(&names).await else { return Ok(()) };
         let mut spellings = Spellings { known: own.into_iter().collect(), is_incomplete: false };
 

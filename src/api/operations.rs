@@ -3,9 +3,6 @@
 //!
 //! To add an operation, write a row and a function. The NATS endpoint, the command, the HTTP routes, their
 //! documentation and the button in the web UI are generated from the row, so they always agree.
-//!
-//! The functions reach the instance through `ApiContext`. Its `fleet` has the servers in provisioning mode, and its
-//! `tracker` has those that were provisioned.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
@@ -32,9 +29,9 @@ use super::report::run_state_view;
 use super::running::{progress, reject, reprovision};
 use super::{ApiContext, ApiError, HealthSummary, StatusReport};
 
-/// How long `status` waits for the fleet actor, which may be busy.
+/// How long `status` waits for the scheduler, which may be busy.
 const OVERVIEW_LIMIT: Duration = Duration::from_millis(500);
-/// The fleet actor compares each name or pattern with every server, and does nothing else meanwhile.
+/// The scheduler compares each name or pattern with every server, and does nothing else meanwhile.
 // limit: a request for `hosts`: {} names and patterns
 pub(super) const MAX_NAMES: usize = 100;
 
@@ -523,7 +520,7 @@ async fn retry_host(api: &ApiContext, name: String) -> Result<ChangeEffect, ApiE
     let is_in_service =
         api.scheduler.host(host.clone()).await?.is_some_and(|view| view.state == HostState::Serving);
 
-    // A server in service that the fleet actor still tracks is retried anyway, because it may have returned to
+    // A server in service that the scheduler still tracks is retried anyway, because it may have returned to
     // provisioning mode unnoticed.
     api.tracker.reload_providers();
     let is_retried = scheduler.retry(host).await?;

@@ -1,10 +1,9 @@
 //! The operations on running servers: `reprovision`, `progress` and `reject`. They need the fleet connection (the
 //! section `fleet`), and the table in `operations.rs` offers them to operators.
 //!
-//! `reprovision` never restarts a server itself. It selects the servers and stores the request, and the renewal
-//! loop in `servers` reprovisions them later. Preflight checks run first, to find the servers that would fail and
-//! those that are outdated; `tracker.outlook` keeps their results. In a cluster, only one instance accepts the
-//! request.
+//! `reprovision` never restarts a server itself. It selects the servers and stores the request, and the renewal loop
+//! reprovisions them later. Preflight checks run first, to find the servers that would fail and those that are
+//! outdated. In a cluster, only one instance accepts the request.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -295,8 +294,7 @@ pub(super) async fn reject(
     let host = identity(&name)?;
     let rejected = api.tracker.fleet_scan.reject(&host).await;
     let rejected = rejected.map_err(|error| ApiError::not_now(error.to_string()))?;
-    // If `tracker.reject` has found no duplicate, that is only an error if the fleet actor doesn't know the name
-    // either.
+    // If `tracker.reject` has found no duplicate, that is only an error if the scheduler doesn't know the name either.
     if !rejected && api.scheduler.host(host.clone()).await?.is_none() {
         return Err(ApiError::UnknownHost { name });
     }
@@ -312,7 +310,7 @@ async fn clear_duplicate(api: Arc<ApiContext>, host: Identity) {
     let is_duplicate = view.failure.is_some_and(|failure| failure.cause == FailureReason::Duplicate.name());
 
     if is_duplicate && api.tracker.fleet_scan.wait_until_duplicate_is_gone(&host).await {
-        // If the fleet's actor doesn't respond, the scheduled attempt still ends the failure.
+        // If the scheduler doesn't respond, the scheduled attempt still ends the failure.
         let _ = api.scheduler.retry(host).await;
     }
 }

@@ -1,11 +1,8 @@
 //! Creates the handles and child specs of all actors of an instance, and connects them.
 //!
-//! Nothing runs yet. A handle reaches its actor through a slot, which has the current address, so handles can
-//! be passed around before the start. The journal is opened before anything starts, so that no cycle is
-//! started twice. The actors are started in the order of `children`, and stopped in the reverse one.
-//!
-//! `fleet` is the actor that runs the cycles, whereas the `fleet_links` use the login of the same name, which
-//! reaches running servers.
+//! Nothing runs yet. A handle reaches its actor through a slot, which has the current address, so handles can be passed
+//! around before the start. The journal is opened before anything starts, so that no attempt is started twice. The
+//! actors are started in the order of `children`, and stopped in the reverse one.
 
 use std::sync::Arc;
 
@@ -265,7 +262,7 @@ pub(super) fn build(
             Scheduler::new(fleet_settings.clone(), notice)
         });
 
-    // Discovered servers go to the fleet or, if instances share the work, through the claims.
+    // Discovered servers go to the scheduler or, if instances share the work, through the claims.
     let seen = cluster.seen_port(&scheduler);
     let discoverer = discoverer(config, discovery_slot.clone(), &link, seen, &control, &recorder, &tracker);
     let further_links = network_links.iter().flat_map(|further| &further.links);
@@ -328,7 +325,7 @@ fn recorder(config: &Config, elected: bool) -> Result<Recorder, MetricsError> {
     if elected { Recorder::in_election(&config.site, &config.identity) } else { Recorder::new(&config.site) }
 }
 
-/// Opens the journal in `state_dir`, before anything else starts, so that no cycle is started twice. Without
+/// Opens the journal in `state_dir`, before anything else starts, so that no attempt is started twice. Without
 /// `state_dir`, logs a warning and keeps everything in memory.
 fn open_journal(config: &Config) -> Result<(JournalHandle, RestoredState), StateDirError> {
     let Some(path) = &config.state_dir else {
@@ -390,7 +387,7 @@ fn discoverer(
         recorder: recorder.clone(),
     };
 
-    // `below` makes it start after the fleet, and end with it.
+    // `below` makes it start after the scheduler, and end with it.
     ChildSpec::new(slot, RestartPolicy::standard().at_once(), move |notice| {
         Discoverer::new(settings.clone(), notice).with_clock_check(Arc::clone(&skews), ttl)
     })

@@ -40,7 +40,7 @@ pub(crate) fn election(
     ElectionHandle::new(settings)
 }
 
-/// With `cluster.mode: shared`, claims hosts in a key-value bucket and passes the claimed ones to `fleet`,
+/// With `cluster.mode: shared`, claims hosts in a key-value bucket and passes the claimed ones to `scheduler`,
 /// the actor that queues and provisions them.
 pub(crate) fn claims(
     config: &Config,
@@ -102,7 +102,7 @@ impl ClusterActors {
         Some(Arc::new(claims))
     }
 
-    /// Where discovered hosts are reported: to the fleet or, if work is shared, to the claims, which pass on
+    /// Where discovered hosts are reported: to the scheduler or, if work is shared, to the claims, which pass on
     /// those to provision.
     pub(crate) fn seen_port(&self, scheduler: &SchedulerHandle) -> Arc<dyn SeenPort> {
         match self.claims.clone() {

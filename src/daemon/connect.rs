@@ -1,4 +1,4 @@
-//! Broker connections of commands: the test login of `check --connect`, and the client that talks to running
+//! Broker connections of commands: the connection test of `check --connect`, and the client that talks to running
 //! instances.
 //!
 //! An instance has up to three links: for servers in provisioning mode, for running servers (`fleet`), and
@@ -37,10 +37,10 @@ const REFUSED_WITHIN: Duration = Duration::from_millis(300);
 /// Time between two checks of the connection state.
 const POLL_EVERY: Duration = Duration::from_millis(20);
 
-/// What is wrong with connections that are up, each with the name of its login.
+/// What is wrong with connections that are up, each with its name.
 type LoginFindings = Vec<(&'static str, HealthProblem)>;
 
-/// Result of a successful login.
+/// Result of a successful connection test.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub(crate) struct ConnectReport {
     /// The broker that answered, as `host:port`.
@@ -48,11 +48,11 @@ pub(crate) struct ConnectReport {
     pub name: String,
     /// The largest message it accepts, in bytes.
     pub max_payload: u64,
-    /// True if clients without a login can send commands to this instance.
+    /// True if clients without credentials can send commands to this instance.
     pub control_open_to_all: bool,
 }
 
-/// Why a test login failed, and what to do about it.
+/// Why a connection test failed, and what to do about it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ConnectError {
     /// The configuration key that most likely needs a change.
@@ -186,7 +186,7 @@ async fn log_in(
             .await
             .map_err(|error| ConnectError { what: format!("control connection: {}", error.what), ..error })?;
 
-        // This publishes without a login to a random subject below that of `drain`, so it stops no instance.
+        // This publishes without credentials to a random subject below that of `drain`, so it stops no instance.
         let drain_subject = format!("{}.drain.{}", config.control.subject_prefix, config.identity);
         report.control_open_to_all = control.is_open_to_all(drain_subject).await;
     }
@@ -242,7 +242,7 @@ async fn connected(link: &LinkHandle, hints: ConnectHints) -> Result<ConnectRepo
 /// How a command reaches the control service of running instances.
 #[derive(Debug, Clone)]
 pub(crate) enum Route {
-    /// With this login and these brokers.
+    /// With these credentials and brokers.
     Server(Box<ControlConfig>),
     /// With the configuration of an instance.
     Instance(Arc<Config>),

@@ -1,7 +1,7 @@
 //! The daemon behind `quartermaster run`: creates, connects, starts and stops all actors of an instance.
 //!
-//! `build` connects the actors, `daemon` runs them under the top-level supervisor (`Supervisor`), and `shutdown`
-//! decides when the instance stops. A watchdog thread ends the process if that supervisor hangs.
+//! `build` connects the actors, the top-level `Supervisor` runs them, and `shutdown` decides when the instance stops. A
+//! watchdog thread ends the process if that supervisor hangs.
 //!
 //! The web listener is bound before any actor starts, so that a wrong address fails the start before anything
 //! has happened. The service manager is only told that the instance is ready after the actors and the
@@ -190,7 +190,7 @@ impl App {
         self.daemon.supervisor.stop(STOP_WITHIN).await;
     }
 
-    /// The fleet, for tests.
+    /// The scheduler, for tests.
     pub const fn scheduler(&self) -> &SchedulerHandle {
         &self.daemon.parts.scheduler
     }

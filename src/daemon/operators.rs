@@ -1,10 +1,10 @@
 //! Commands of admins and readers, who log in to the broker as ordinary Choria clients.
 //!
-//! A Choria broker can't revoke a login, and with certificates it lets every client and server use every
-//! subject. So the instance decides: each operator shares a key with it, which encrypts and authenticates
-//! requests and replies. A message only opens with the same key and the same *context*, a text that binds a
-//! request to its verb and addressee, and a reply to its request. Readers may only send queries; admins may
-//! also send commands, which change something.
+//! A Choria broker can't revoke credentials, and with certificates it lets every client and server use every subject.
+//! So the instance decides: each operator shares a key with it, which encrypts and authenticates requests and replies.
+//! A message only opens with the same key and the same *context*, a text that binds a request to its verb and
+//! addressee, and a reply to its request. Readers may only send queries; admins may also send commands, which change
+//! something.
 //!
 //! The file of operators is read for each request, so a removed operator is refused at once. `seen` keeps the
 //! ID of a request for longer than its time is accepted, which stops replays. It is lost at a restart, so

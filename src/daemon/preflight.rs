@@ -24,7 +24,7 @@ pub(crate) fn snapshot_keys(config: &Config, state_dir: Option<&Path>) -> Snapsh
     SnapshotKeys::new(config.facts_secrets.clone(), state_dir, config.canary.shared)
 }
 
-/// What a rehearsal asks about each server.
+/// What a preflight check asks about each server.
 pub(crate) struct SiteDecider {
     pub rules: Option<Arc<Rules>>,
     pub programs: ExternalPrograms,
@@ -47,15 +47,14 @@ pub(super) fn site_programs(
         .with_all_providers(providers.to_vec())
 }
 
-/// How a rehearsal sees where a server's brokers lead.
+/// How a preflight check sees where a server's brokers lead.
 pub(super) struct BrokerAccess<'a> {
     pub network: &'a NetworkAccess,
     /// The link to servers in provisioning mode.
     pub link: Option<LinkHandle>,
 }
 
-/// `cycle` has the settings of a real provisioning attempt. `bindings` looks up which machine owns a name, on
-/// sites that check this (`admission`).
+/// `bindings` looks up which machine owns a name, on sites that check this (`admission`).
 pub(super) fn preflight_checker(
     config: &Config,
     BrokerAccess { network, link }: BrokerAccess<'_>,
@@ -72,13 +71,14 @@ pub(super) fn preflight_checker(
         network: settings::network(config),
         vault,
         keys: snapshot_keys(config, state_dir),
-        // Only the login `fleet` can send a running server back to provisioning mode.
+        // Only the fleet connection can send a running server back to provisioning mode.
         reprovisions: config.fleet.is_some(),
     };
     PreflightChecker::new(site, programs, config.broker.servers.clone(), Arc::clone(&network.resolver), link)
 }
 
-/// The rehearser of a command, for rules or a helper that need not be in use yet. Requires a running actix system.
+/// The preflight checker of a command, for rules or a helper that need not be in use yet. Requires a running actix
+/// system.
 pub(crate) fn candidate_checker(
     config: &Config,
     decider: SiteDecider,

@@ -1,8 +1,7 @@
 //! Creates the [`ApiContext`], which carries out operators' requests, and the control service, which receives
 //! them over NATS.
 //!
-//! The service uses the daemon's connection, or its own if `control` has a login for another account or
-//! broker.
+//! The service uses the daemon's connection, or its own if `control` has credentials for another account or broker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,7 +66,7 @@ impl ControlService {
         let Some(file) = &config.operators else { return };
         let Some(link) = fleet else { return };
 
-        // A relative path starts at the folder of the configuration file.
+        // A relative path starts at the directory of the configuration file.
         let file = config.yaml_file.with_file_name("").join(file);
 
         // An unlisted service doesn't answer NATS service discovery, and doesn't rely on the broker's
@@ -82,7 +81,7 @@ impl ControlService {
     }
 }
 
-/// The connection for control: the daemon's, or one with its own login, whose child specs are added to
+/// The connection for control: the daemon's, or one with its own credentials, whose child specs are added to
 /// `children`.
 pub(super) fn link(
     config: &Config,
@@ -222,8 +221,8 @@ fn warning_source(config: &Config, parts: &AppParts) -> StatusSource<Vec<String>
     })
 }
 
-/// Advice is about what should be improved although nothing fails: here, that clients without a login can
-/// send commands.
+/// Advice is about what should be improved although nothing fails: here, that clients without credentials can send
+/// commands.
 fn advice_source(service: Option<ServiceHandle>) -> StatusSource<Vec<String>> {
     Arc::new(move || {
         let is_open = service.as_ref().is_some_and(|service| service.snapshot().open_to_all);

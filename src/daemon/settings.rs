@@ -1,11 +1,10 @@
 //! Creates the settings of each actor from the configuration.
 //!
-//! An instance has up to three logins: for servers in provisioning mode, for running servers (`fleet`) and
-//! for operators (`control`). Each has a link, a vault, and *hints*, which say what to change when it can't
-//! connect.
+//! An instance has up to three connections: for servers in provisioning mode, for running servers (`fleet`) and for
+//! operators (`control`). Each has a link, a vault, and *hints*, which say what to change when it can't connect.
 //!
-//! A `position` is an actor's name in the supervision tree. With `Security::File`, logins are certificates,
-//! and with `Security::Choria` they are tokens. `Generation` is the version of Choria's protocol.
+//! A `position` is an actor's name in the supervision tree. With `Security::File`, credentials are certificates, and
+//! with `Security::Choria` they are tokens. `Generation` is the version of Choria's protocol.
 
 use std::num::NonZeroUsize;
 use std::path::Path;
@@ -48,7 +47,7 @@ pub(crate) fn roster(config: &Config) -> RosterSettings {
     RosterSettings { confirm_within: config.canary.confirm_within, ..config.roster }
 }
 
-/// The settings shared by all cycles.
+/// The settings shared by all attempts.
 pub(crate) fn attempt(config: &Config, steps: SiteSteps, reserved_names: ReservedNames) -> AttemptSettings {
     let deny = config.cert_deny_list.iter().map(|pattern| pattern.0.clone()).collect();
     AttemptSettings {
@@ -154,8 +153,8 @@ fn broker_options(config: &Config) -> Vec<(&'static str, String)> {
     }
 }
 
-/// The largest possible number of cycles at the same time. Urgent servers may use `in_flight` a second time,
-/// and cycles whose server has not answered yet have a limit of their own, `silent`.
+/// The largest possible number of attempts at the same time. Urgent servers may use `in_flight` a second time, and
+/// attempts whose server has not answered yet have a limit of their own, `silent`.
 pub(crate) const fn max_attempts(config: &Config) -> usize {
     config.roster.in_flight.saturating_mul(2).saturating_add(config.roster.silent)
 }
@@ -164,8 +163,7 @@ fn workers(config: &Config) -> NonZeroUsize {
     NonZeroUsize::new(config.workers).unwrap_or(NonZeroUsize::MIN)
 }
 
-/// The helper and its limits. The queue has room for every possible cycle, so the runner never refuses a
-/// request.
+/// The helper and its limits. The queue has room for every possible attempt, so the runner never refuses a request.
 pub(crate) fn helper(config: &Config) -> HelperSettings {
     let program = match &config.rules {
         Some(file) => file.display().to_string(),
@@ -244,7 +242,7 @@ pub(crate) fn link(config: &Config) -> LinkSettings {
         LinkSettings::new(broker.servers.clone(), config.identity.as_str(), config.generation());
     settings.require_tls = !matches!(config.security, Security::Insecure);
     settings.hints = provisioning_hints(config);
-    // Instances may share a login, and would then get each other's replies.
+    // Instances may share a client identity, and would then get each other's replies.
     if config.cluster.mode != ClusterMode::Off && config.cluster.own_replies {
         settings.inbox = Inbox::OwnCalls;
     }
@@ -278,7 +276,7 @@ pub(crate) fn link(config: &Config) -> LinkSettings {
     settings
 }
 
-/// Whether the identity only tells the members of a cluster apart, and is not in their login. It is then
+/// Whether the identity only tells the instances of a cluster apart, and is not in their credentials. It is then
 /// usually the host name, which the Choria server on the same machine needs for its certificate.
 fn identity_only_names_member(config: &Config) -> bool {
     let Security::File { certificate, .. } = &config.security else { return false };
@@ -303,7 +301,7 @@ pub(crate) fn fleet_link(config: &Config, fleet: &FleetConfig, collective: &str)
     settings
 }
 
-/// The login for running servers. The broker's user `provisioner` never reaches them.
+/// The credentials of the fleet connection. The broker's user `provisioner` never reaches them.
 pub(crate) fn fleet_vault(config: &Config, fleet: &FleetConfig) -> VaultSettings {
     let mut settings = vault(config);
     settings.position = "fleet_vault";
@@ -350,7 +348,7 @@ pub(crate) fn plain_link(control: &ControlConfig, name: &str) -> LinkSettings {
     settings
 }
 
-/// The login of the separate control connection. If it uses the provisioning brokers and has no TLS files, it
+/// The credentials of the separate control connection. If it uses the provisioning brokers and has no TLS files, it
 /// uses the daemon's.
 pub(crate) fn control_vault(config: &Config) -> VaultSettings {
     let control = &config.control;
@@ -364,8 +362,8 @@ pub(crate) fn control_vault(config: &Config) -> VaultSettings {
     settings
 }
 
-/// A plain NATS login. Without TLS files, the broker's certificate is verified with the CA certificates of
-/// the system.
+/// Plain NATS credentials. Without TLS files, the broker's certificate is verified with the CA certificates of the
+/// system.
 pub(crate) fn plain_vault(control: &ControlConfig, name: &str) -> VaultSettings {
     let mut settings = VaultSettings::new(name);
     settings.position = "control_vault";
@@ -400,7 +398,7 @@ pub(crate) fn vault(config: &Config) -> VaultSettings {
     settings.issued_tokens = config.state_dir.as_ref().map(|state| state.join(ISSUED_TOKENS));
 
     settings.threads = signing_threads(&config.security);
-    // All cycles may need signatures at the same time, and none may be refused.
+    // All attempts may need signatures at the same time, and none may be refused.
     settings.queue = NonZeroUsize::new(max_attempts(config).saturating_mul(2)).unwrap_or(settings.queue);
     settings
 }
@@ -490,7 +488,7 @@ pub(super) fn fleet_hints(config: &Config, fleet: &FleetConfig) -> ConnectHints 
     hints
 }
 
-/// For a control connection with its own login.
+/// For a control connection with its own credentials.
 pub(super) const fn control_hints(control: &ControlConfig) -> ConnectHints {
     ConnectHints {
         address: hint(
@@ -510,7 +508,7 @@ pub(super) const fn control_hints(control: &ControlConfig) -> ConnectHints {
     }
 }
 
-/// For a login given on the command line.
+/// For credentials given on the command line.
 pub(super) const fn command_line_hints() -> ConnectHints {
     ConnectHints {
         address: hint("--server", "check --server, the network and the firewall"),

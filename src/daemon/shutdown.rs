@@ -1,15 +1,13 @@
 //! How a running instance ends: after a signal, after an operator's drain, or because of a fatal error.
 //!
-//! A drain waits for all running cycles, a signal gives them a few seconds, and a second signal stops at
-//! once. A drain and the first signal also wait for the servers that this instance has called back, because
-//! it has taken them out of service. Those whose cycle is too slow for a signal, or for a leader's successor, are
-//! put back: they stay locked for two minutes, so no other instance could help. The caller stops the actors
-//! afterwards.
+//! A drain waits for all running attempts, a signal gives them a few seconds, and a second signal stops at once. A
+//! drain and the first signal also wait for the servers that this instance has reprovisioned, because it has taken them
+//! out of service. Those whose attempt is too slow for a signal, or for a leader's successor, are rolled back: they
+//! stay locked for two minutes, so no other instance could help. The caller stops the actors afterwards.
 //!
-//! A cycle can end at a safe point, but not between the requests `configure` and `restart`, which would leave
-//! a server with a configuration that it doesn't run. Only a leader's successor may take over there. The run
-//! state changes before the cycles are told to end, so that no queued server takes the place of one that
-//! gives up.
+//! An attempt can end at a safe point, but not between the requests `configure` and `restart`, which would leave a
+//! server with a configuration that it doesn't run. Only a leader's successor may take over there. The run state
+//! changes before the attempts are told to end, so that no queued server takes the place of one that gives up.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -28,10 +26,10 @@ use super::STOP_WITHIN;
 use super::build::AppParts;
 use crate::api::ApiContext;
 
-/// Running cycles have this long to finish before a signal ends them at their next safe point, and before a
-/// leader leaves them to its successor.
+/// Running attempts have this long to finish before a signal ends them at their next safe point, and before a leader
+/// leaves them to its successor.
 const FINISH_WITHIN: Duration = Duration::from_secs(10);
-/// After that, called servers have this long to get as far as the `configure` that puts them back.
+/// After that, reprovisioned servers have this long to get as far as the `configure` that rolls them back.
 const ROLLBACK_WITHIN: Duration = Duration::from_secs(15);
 /// A leader waits this long for the reply to `configure` or `restart` before it hands over.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
@@ -71,13 +69,13 @@ impl SignalSource for Signals {
 
 /// How to stop the actors.
 pub(super) enum ShutdownMode {
-    /// In order, after the cycles in flight have finished, or after a fatal error.
+    /// In order, after the attempts in flight have finished, or after a fatal error.
     Orderly(Exit),
     /// Immediately, after a second signal.
     Immediate,
 }
 
-/// Waits until something ends the instance, then for the cycles in flight.
+/// Waits until something ends the instance, then for the attempts in flight.
 pub(super) struct Shutdown<'a> {
     pub parts: &'a AppParts,
     pub supervisor: &'a SupervisorHandle,
@@ -111,8 +109,8 @@ impl Shutdown<'_> {
         drop(tokio::time::timeout(SHARE_WITHIN, self.parts.tracker.write_records()).await);
     }
 
-    /// A leader that takes no new servers holds up its whole cluster, so it doesn't wait long for its last
-    /// cycles if another instance can repeat them.
+    /// A leader that takes no new servers holds up its whole cluster, so it doesn't wait long for its last attempts if
+    /// another instance can repeat them.
     async fn pass_on_leadership(&self) -> Infallible {
         let AppParts { cluster, control, .. } = self.parts;
         if let Some(election) = &cluster.election {
@@ -134,7 +132,7 @@ impl Shutdown<'_> {
         }
     }
 
-    /// Gives the running cycles of called servers the time to finish, or else to put them back.
+    /// Gives the running attempts of reprovisioned servers the time to finish, or else to roll them back.
     async fn roll_back_reprovisioned(&self) {
         let tracker = &self.parts.tracker;
         tracker.stop_waiting_for_helper();
@@ -173,7 +171,7 @@ impl Shutdown<'_> {
         ShutdownMode::Orderly(Exit::Failure)
     }
 
-    /// An operator's drain: finishes all cycles in flight without a time limit. A signal shortens it.
+    /// An operator's drain: finishes all attempts in flight without a time limit. A signal shortens it.
     async fn drain(&self, signals: &mut impl SignalSource) -> ShutdownMode {
         tracing::info!(
             component = "control",
@@ -194,7 +192,7 @@ impl Shutdown<'_> {
         }
     }
 
-    /// Waits until no cycle is running, and all servers that were called back have returned.
+    /// Waits until no attempt is running, and all servers that were reprovisioned have returned.
     async fn wait_until_idle(&self) {
         let mut snapshots = self.parts.scheduler.subscribe();
         while snapshots.wait_for(is_idle).await.is_ok() && self.parts.tracker.reprovisioned() > 0 {
@@ -224,7 +222,7 @@ impl Shutdown<'_> {
         }
     }
 
-    /// Waits for the cycles in flight: first for all of them, for a limited time, then for those of called
+    /// Waits for the attempts in flight: first for all of them, for a limited time, then for those of reprovisioned
     /// servers, and then only for those between `configure` and `restart`.
     async fn finish(&self) {
         let AppParts { control, scheduler, .. } = self.parts;
@@ -239,11 +237,11 @@ impl Shutdown<'_> {
             in_flight = scheduler.snapshot().counts.provisioning,
             "stopping provisioning attempts at their next safe point"
         );
-        // Before the cycles are told to end, so that no queued host takes the place of a cycle that gives up.
+        // Before the attempts are told to end, so that no queued host takes the place of an attempt that gives up.
         control.end();
 
         loop {
-            // Repeated, because the actor that runs the cycles may have been restarted since.
+            // Repeated, because the actor that runs the attempts may have been restarted since.
             if let Err(refused) = scheduler.end_attempts() {
                 tracing::debug!(component = "app", "{refused}");
             }

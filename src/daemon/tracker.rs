@@ -1,6 +1,6 @@
 //! Creates what the tracker needs from the rest of the instance.
 //!
-//! That is the login `fleet`, the store that the instances of a cluster share, and answers about this instance.
+//! That is the fleet connection, the store that the instances of a cluster share, and answers about this instance.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,7 +111,7 @@ impl InstancePort for Instance {
     }
 }
 
-/// The files with the tokens and certificates of all logins.
+/// The files with the tokens and certificates of all connections.
 pub(super) fn credential_files(config: &Config) -> Vec<CredentialFile> {
     let mut files = settings::vault(config).credential_files();
     let fleet = config.fleet.as_ref().and_then(|fleet| fleet.token_file.clone());
@@ -162,7 +162,7 @@ pub(super) fn admissions(
     Some(Arc::new(settings.open(bucket, journal.clone(), recorder.clone(), clock)))
 }
 
-/// `None` unless servers are asked whether they would obey a call.
+/// `None` unless servers are asked whether they would accept a reprovision request.
 pub(super) fn authorization_checker(config: &Config) -> Option<AuthorizationChecker> {
     let asks = config.renewal.enabled && config.renewal.ask_servers;
     asks.then(|| AuthorizationChecker { network: settings::network(config) })

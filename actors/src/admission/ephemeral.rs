@@ -4,9 +4,6 @@
 //! The fleet scan (`scan/ephemeral.rs`) marks a name as *reclaimable* when its ephemeral owner has
 //! not responded for long enough. Another ephemeral machine may then take the name. That mark is only kept in
 //! memory, while `release` frees a name permanently in the store.
-//!
-//! The *store* has one `NameEntry` for each name, under its `name_key`. `binding.key` is the host key of the name's
-//! owner. `ephemeral` is only set if that owner is ephemeral, and has the name as the owner spells it.
 
 use std::collections::HashMap;
 
@@ -87,7 +84,6 @@ impl Admissions {
                 return Ok(None);
             }
 
-            // `earlier_removal` is the removal of a machine that had the name before this owner.
             let mut entry = NameEntry::default();
             match old.earlier_removal() {
                 // An operator has removed an earlier machine, which may still run under the name. So the

@@ -3,9 +3,6 @@
 //!
 //! A machine attests all of its host keys, but a binding or a removal names only one. The keys are therefore ranked
 //! by what the store knows about them, so that adding a key neither costs a machine its name nor hides its removal.
-//!
-//! The *store* has an entry for each name (`name_key`), and entries for host keys (`fingerprint_key`). A host key's
-//! entry says whether an operator has *removed* its machine, or has also *revoked* it, which is final.
 
 use std::cmp::Reverse;
 

@@ -16,9 +16,7 @@
 //! gives it (`serves_as`). Both are bound to its key. The *applicant* is the machine that asks to be admitted. Its
 //! `key` is its verified host key, or the error of its attestation.
 //!
-//! The store has one *entry* for each name, each invitation and each removed host key. `get` reads this instance's
-//! copy of an entry, and `refresh` updates that copy from a cluster's bucket. `change` runs a closure on the latest
-//! value, and again if another instance has written in between; `None` from the closure leaves the value as it is.
+//! The store has one *entry* for each name, each invitation and each removed host key.
 
 mod decision;
 mod entry;

@@ -17,9 +17,8 @@
 //! `successor` then tells the new owner from former ones that may still run. An `Applicant` is a machine that asks for
 //! a name, with the host key that it has attested, if any.
 //!
-//! `store.change` edits an entry atomically, and returns whether it has changed. In a cluster, `refresh` first reads
-//! the entry from the bucket. `refresh_or_replace` does too, but overwrites an entry that can't be read with the given
-//! value, because a removal must not wait for an upgrade of this instance.
+//! An entry that can't be read is overwritten (`refresh_or_replace`), because a removal must not wait for an upgrade of
+//! this instance.
 
 use std::collections::BTreeMap;
 

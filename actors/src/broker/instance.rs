@@ -7,10 +7,8 @@
 //!
 //! Requests run as futures on the link's own thread. A panic in one of them fails only that request.
 //!
-//! In this file, an *instance* is one life of that actor, and not an instance of the daemon. A *session* is one
-//! connection to a broker. A call's `conflict` is the flag that it shares with its provisioning attempt (`cycle`): the
-//! link sets it if two different replies arrive, and reads the attempt's tracing span and the addressed machine from
-//! it.
+//! An *instance* here is one life of that actor, and a *session* is one connection to a broker. If two different
+//! replies arrive, the link sets the call's `conflict` flag, which it shares with the provisioning attempt.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;

@@ -12,7 +12,7 @@
 //! A *request* is an attempt that waits in `state.queue` for a slot. A revision's *clearance* says how many slots it
 //! may use, or that it is paused or may send one probe. A request is *cleared* if its revision's clearance allows one
 //! more slot. To *count* is to read the governor's usage: the number of slots in use (`messages`), and the sequence
-//! number of the latest one (`last_seq`). `records.lock_mut()` takes the write lock on the tracker's state.
+//! number of the latest one (`last_seq`).
 
 use std::collections::BTreeMap;
 

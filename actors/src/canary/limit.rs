@@ -20,9 +20,6 @@
 //! ones. The first probe starts `confirm_within` after the latest loss. That wait doubles with each failed probe, up
 //! to an hour.
 //!
-//! `canary`, `pause_at`, `confirm_within` and `max_unconfirmed` are keys of the section `staging`. `confirm_within`
-//! is the time that a server has to come into service, and `max_unconfirmed` is the highest limit.
-//!
 //! For example, five confirmations raise the limit to 20, and 20 more raise it to 100. With `pause_at` of 10%,
 //! two lost servers among the first ten results pause provisioning.
 //!

@@ -4,8 +4,6 @@
 //! The script runs on the server, and acts if Choria can't connect with its configuration or its credentials. A
 //! server doesn't say why it is in provisioning mode, so the cause is inferred from its record, and a manual reset
 //! looks like a rescue. A server that we have reprovisioned or shut down ourselves never counts as rescued.
-//!
-//! In a record, `seen` is the time of the server's last answer, and `since` the start of its phase.
 
 use std::time::Duration;
 

@@ -14,10 +14,7 @@
 //! In a cluster, slots come from a shared Choria governor (`governor.rs`). Other instances derive their limits from
 //! the records, so an attempt only continues once its record is in the shared bucket, unless the limit is disabled.
 //!
-//! `staging` holds the settings of the canary rollout, `is_enabled` says that the limit is enforced, and a `canary_limit` is
-//! the limit of one revision. A revision begins with the `digest` of helper and configuration, to which the helper may
-//! add. *Orders* are the operators' pause and last `resume`, which all instances share. `records.lock_mut()` takes the
-//! write lock on the tracker's state.
+//! *Orders* are the operators' pause and last `resume`, which all instances share.
 
 mod governor;
 pub(crate) mod governor_state;
@@ -145,7 +142,7 @@ impl CanaryRollout {
         }
 
         // A machine that was switched off while it waited would hold its slot for minutes, and then count as lost. So
-        // after a long wait, ping it in provisioning mode first. `servers` is `None` without the fleet connection.
+        // after a long wait, ping it in provisioning mode first.
         let has_waited_long = began.elapsed() > self.settings.canary.confirm_within / 4;
         match &self.settings.servers {
             Some(servers) if has_waited_long => {
@@ -359,7 +356,7 @@ impl CanaryRollout {
         let digest = self.store.digest();
         let state = self.store.lock();
         let now = self.store.now_ms();
-        // `false`: as if not paused. `holds` are the reasons why renewal is stopped or backing off.
+        // `false`: as if not paused.
         let pace = state.fleet_state(&digest, false, now).pace;
 
         state.inherited_pause().is_some()

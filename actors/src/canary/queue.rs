@@ -165,8 +165,6 @@ impl TrackerState {
     ) -> BTreeMap<String, Clearance> {
         let Self { records, queue, inherited_pause, canary, .. } = self;
         let SlotQueue { waiting, last_refresh, refreshing } = queue;
-        // `inherited_pause` is an automatic pause that an earlier release has stored, and `canary_limit` is a revision's
-        // canary limit. `staging.canary` is the limit with which a revision begins.
         let clearance_of = |revision: &str| match records.canary_limits.get(revision) {
             _ if inherited_pause.is_some() => Clearance::Paused,
             Some(canary_limit) => canary_limit.clearance(now, canary),

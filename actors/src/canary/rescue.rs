@@ -115,7 +115,6 @@ impl CanaryRollout {
 
         // An operator has run `resume` since the configuration was sent.
         let is_resumed = record.change.as_ref().is_some_and(|change| change.started < state.orders().resumed);
-        // `record.since` is the start of the record's phase, which after a rescue is `Lost`.
         let is_recent = self.store.now_ms().since(record.since) < WITHHELD_FOR;
 
         self.settings.canary.is_enabled() && has_failed_twice && is_recent && !is_resumed

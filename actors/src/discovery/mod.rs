@@ -6,8 +6,6 @@
 //! again.
 //!
 //! `plan.rs` decides when to send a discovery, and `clock_check.rs` detects clock skew.
-//!
-//! In this file, *the fleet* is the actor `Scheduler`, which queues servers and starts their provisioning attempts.
 
 pub(crate) mod clock_check;
 mod plan;
@@ -48,7 +46,7 @@ pub enum SeenHost {
     /// The host answered a discovery broadcast.
     Answered(Identity),
     /// The host started in provisioning mode. Contains a digest of the event's id and its timestamp, by which
-    /// the fleet recognizes a repeated or outdated event.
+    /// the scheduler recognizes a repeated or outdated event.
     Started(Identity, u64, i64),
     /// An event says that the host has started as an ordinary server.
     Serves(Identity),
@@ -66,10 +64,10 @@ pub enum SeenHost {
     Returned(Identity),
 }
 
-/// Receives observations about servers. The receiver is the fleet, or in a cluster that shares the work, the actor
+/// Receives observations about servers. The receiver is the scheduler, or in a cluster that shares the work, the actor
 /// that decides which instance takes a server.
 pub trait SeenPort: Send + Sync {
-    /// Fails if the fleet's mailbox is full.
+    /// Fails if the scheduler's mailbox is full.
     fn noticed(&self, seen: SeenHost) -> Result<(), SendRefused>;
 }
 
@@ -282,7 +280,7 @@ enum EventRefused {
     Identity(#[from] IdentityError),
 }
 
-/// Reads a lifecycle event; `None` if it doesn't concern the fleet. `component` is that of hosts in
+/// Reads a lifecycle event; `None` if it doesn't concern the scheduler. `component` is that of hosts in
 /// provisioning mode.
 fn read_event(bytes: &[u8], component: &str) -> Result<Option<(SeenHost, Event)>, EventRefused> {
     let event = event::decode(bytes)?;

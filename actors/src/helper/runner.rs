@@ -300,7 +300,6 @@ async fn perform(
             }
         }
         HelperKind::Rules(rules) => {
-            // `tried_rules` says for each rule that was tried whether it matched, and why.
             let RulesDecision { tried_rules, reply } = match input {
                 RunInput::Json(json) => rules.decide(&json).await,
                 RunInput::Plain(input) => rules.decide_on(&input).await,

@@ -10,12 +10,12 @@
 //! runs, and takes no canary slot. With admission, the name is bound to the host key after the helper has returned a
 //! configuration, and before `configure`.
 //!
-//! `admissions` is `None` if any machine may have any name. `evidence` is the attestation, and `evidence_within` the time
-//! to wait for it. Three kinds of key occur: the *fresh* key that Choria has just created, the machine's SSH host keys,
-//! which sign it, and `applicant.key`, the one host key by which admission judges the machine.
+//! `admissions` is `None` if any machine may have any name. Three kinds of key occur: the *fresh* key that Choria has
+//! just created, the machine's SSH host keys, which sign it, and `applicant.key`, the one host key by which admission
+//! judges the machine.
 //!
-//! `unless_stopped` ends a wait if the attempt is stopped or its claim expires. `report` tells the `Scheduler` about
-//! the attempt: after `Silent`, the attempt doesn't count against `in_flight` until it reports `Answered`.
+//! `report` tells the `Scheduler` about the attempt: after `Silent`, the attempt doesn't count against `in_flight`
+//! until it reports `Answered`.
 
 use std::time::Duration;
 
@@ -107,7 +107,6 @@ impl Attempt {
             // Only the machine that owns the name can end the absence that is recorded for the name.
             let is_bound_key = applicant.key.as_ref().ok() == admissions.binding(&self.identity).key.as_ref();
             if is_bound_key {
-                // `change` takes the write lock of the tracker state.
                 tracker.fleet_scan.ephemeral_seen(&mut tracker.store.lock_mut(), &self.identity);
             }
             // If a machine under this name came back unconfigured after a restart, that only counts now that

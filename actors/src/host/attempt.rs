@@ -64,7 +64,7 @@ pub(super) struct Attempt {
     pub(super) number: u64,
     pub(super) context: AttemptContext,
     pub(super) progress: AttemptProgress,
-    /// The fleet actor, which has started this attempt.
+    /// The scheduler, which has started this attempt.
     owner: Recipient<AttemptReport>,
     /// Canceled to end the attempt at its next safe point.
     pub(super) stop: CancellationToken,

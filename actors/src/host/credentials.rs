@@ -4,9 +4,6 @@
 //! key from the helper, which is encrypted for the server. `Attempt::provision` issues them with their usual lifetime,
 //! and a rollback with the expiry time of the previous ones. The vault does all signing, so an attempt never holds a
 //! signing key.
-//!
-//! `decision` and `reply` both mean the response of the rules or the helper. `enter` begins a step, and fails if the
-//! attempt may not continue. `unless_stopped` ends a wait if the attempt is stopped or its claim expires.
 
 use std::sync::Arc;
 

@@ -36,7 +36,6 @@ impl Attempt {
         let tracker = Arc::clone(&self.context.tracker);
         // `chf` in provisioning.jwt lists the files from which the server reads its facts.
         let can_attest = self.server.claims.as_ref().is_some_and(|claims| has_attestation_file(&claims.chf));
-        // `machine` is set if the attempt has already verified the machine.
         let is_wanted = self.server.machine.is_none() && self.uses_attestation();
         // The rules or helper have not accepted a machine that was rolled back, so its host key must not be stored as
         // the server's.

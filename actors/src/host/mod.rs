@@ -1,7 +1,7 @@
 //! The host provisioner: an actor that runs one provisioning attempt (an `Attempt`) for one server.
 //!
-//! The fleet actor starts one for each server in provisioning mode, receives its reports, and can stop or replace it.
-//! An attempt writes its intent to the journal before it changes a server. Once `configure` may have been sent, this
+//! The scheduler starts one for each server in provisioning mode, receives its reports, and can stop or replace it. An
+//! attempt writes its intent to the journal before it changes a server. Once `configure` may have been sent, this
 //! attempt or the next one restarts the server.
 //!
 //! Start with `provision.rs`, which has the sequence of steps. `attempt.rs` has what all steps share. `resume.rs`

@@ -14,7 +14,7 @@
 //!
 //! Steps are stored in two more places, which only this instance has. The *ledger* has the provider calls and outputs
 //! of the provisioning that is under way, and the journal's *history* has the names of the steps that earlier attempts
-//! ran. `roots` are the values that steps can refer to, such as `server`.
+//! ran.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

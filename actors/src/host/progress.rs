@@ -1,7 +1,7 @@
 //! The progress of a provisioning attempt: its own steps and its provider steps, with their times and errors.
 //!
-//! The attempt writes it. The fleet actor reads it for operators and for the journal, even after the attempt's actor
-//! has ended. The lock is never held for longer than it takes to copy the data, so a query never waits for a step.
+//! The attempt writes it. The scheduler reads it for operators and for the journal, even after the attempt's actor has
+//! ended. The lock is never held for longer than it takes to copy the data, so a query never waits for a step.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -221,8 +221,7 @@ impl AttemptProgress {
 
     /// The record of the attempt, which has been running for `took`.
     ///
-    /// `attempt` starts at 1 after each success, and increases with each failure. `cycle` is the number that
-    /// identifies this attempt within the instance.
+    /// `attempt` starts at 1 after each success, and increases with each failure.
     pub fn attempt(&self, attempt: u32, attempt_id: u64, took: Duration, clocks: Clocks) -> AttemptRecord {
         let Clocks { now, wall_ms } = clocks;
         let took_ms = whole_ms(took);

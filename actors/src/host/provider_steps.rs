@@ -295,7 +295,6 @@ impl Attempt {
             let state = run_state.borrow();
             let claim = claim.as_deref();
 
-            // `has_lapsed`: this instance's leadership has expired.
             let lost_authority =
                 state.has_lapsed() || claim.is_some_and(super::ports::ClaimedHost::has_expired);
             let paused = may_pause

@@ -39,7 +39,6 @@ impl Attempt {
             tracker.forecaster.preflight_for_snapshots()?.keys().open(&self.identity, sealed)
         };
         let differs = |old: &SealedSnapshot, new: &SealedSnapshot| match (open(old), open(new)) {
-            // `sent` is the summary of the configuration in a snapshot.
             (Some(old), Some(new)) => old.sent != new.sent,
             // A configuration only counts as corrected if both snapshots can be read.
             _ => false,

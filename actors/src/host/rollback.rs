@@ -89,7 +89,6 @@ impl ReturnedMachine<'_> {
         let is_attested = earlier_key.is_some_and(|key| self.host_keys.contains(key));
         // Only two attestations with different keys show that this is another machine.
         let may_be_same_machine = is_attested || earlier_key.is_none() || self.host_keys.is_empty();
-        // `serves_as` is the name that the stored configuration gives the server.
         let has_its_name =
             self.name == self.reprovisioned_as || reply.serves_as().as_ref() == Some(self.name);
         // `own_brokers` is a digest of our own list of brokers when the configuration was sent. If that list is

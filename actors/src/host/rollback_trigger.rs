@@ -7,9 +7,6 @@
 //!
 //! The machine can't have caused a failure if all values that the failing part reads are the same as in the server's
 //! snapshot. What a helper reads is unknown, so with a helper, all facts and provisioning.jwt must be the same.
-//! A `StepReference` is the path of one such value in a rule or a provider step, such as `server.facts.rack`.
-//! `needs_inventory_rpc` says that the value comes from Choria's action `inventory`, which returns the facts.
-//! `comes_with_facts` also covers the root `machine`, because the attestation is one of the facts.
 
 use quartermaster_kit::provider::{Members, Segment};
 use quartermaster_proto::choria::agents::{CsrReply, Gen25519Reply};

@@ -3,9 +3,6 @@
 //! `Attempt::provision` does this instead of `configure`. The server restarts in provisioning mode with the new
 //! version, and a later attempt configures it. The checks of the configuration are skipped for such a server, so they
 //! are made here if an optional upgrade fails and the configuration is sent after all.
-//!
-//! "Upgrade" and "update" mean the same here: Choria's action is named `release_update` (`UPDATE`). `decision` is the
-//! helper's response, whose field `upgrade` names the version.
 
 use quartermaster_proto::choria::agents::MessageReply;
 use quartermaster_proto::helper::HelperReply;

@@ -1,9 +1,9 @@
 //! The history of finished provisioning attempts, which the journal (the instance's local database) stores and
 //! operators read. The history always stays within [`HistoryLimits`] on number, size and age.
 //!
-//! The key of an attempt is `cycle`, a number that is unique across all hosts. An attempt counts as *lost* if the
-//! process or its actor ended during the attempt. Methods that remove attempts return their numbers, so that the
-//! caller can delete them on disk too.
+//! The key of an attempt is a number that is unique across all hosts. An attempt counts as *lost* if the process or its
+//! actor ended during the attempt. Methods that remove attempts return their numbers, so that the caller can delete
+//! them on disk too.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -19,7 +19,7 @@ use crate::model::shutdowns::HostShutdown;
 pub struct AttemptRecord {
     /// Number of the attempt, starting at 1 after each success. Only failed and lost attempts increase it.
     pub attempt: u32,
-    /// Number of the provisioning cycle, unique within the instance.
+    /// Number of the provisioning attempt, unique within the instance.
     #[serde(rename = "cycle")]
     pub attempt_id: u64,
     /// Start time, as Unix time in milliseconds.
@@ -142,7 +142,7 @@ impl Default for HistoryLimits {
 #[derive(Debug, Default)]
 pub(crate) struct AttemptHistory {
     limits: HistoryLimits,
-    /// By attempt number (`cycle`), so the oldest comes first.
+    /// By attempt number, so the oldest comes first.
     attempts: BTreeMap<u64, StoredAttempt>,
     /// The numbers of each host's attempts, in ascending order.
     of_host: HashMap<Identity, Vec<u64>>,

@@ -14,8 +14,7 @@ use super::attempts::{HelperRecord, StepRecord};
 use crate::model::failure::Failure;
 use crate::model::reason::FailureReason;
 
-/// The start of a provisioning attempt. `cycle` is its unique number, and `attempt` counts the tries for this
-/// server.
+/// The start of a provisioning attempt. `attempt` counts the tries for this server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptStarted {
     #[serde(rename = "cycle")]

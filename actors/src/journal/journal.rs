@@ -2,9 +2,9 @@
 //! `JournalHandle::change`. Each change also queues [`RowChange`]s for `keeper.rs` to write, and replaying these
 //! rows restores the same state.
 //!
-//! A provisioning attempt (`cycle` in names) records its *intent* before each request that changes its host, so
-//! that the next process knows what may have happened. *Material* is the encrypted input of the `configure`
-//! request, which is kept for as long as the request may have to be sent again.
+//! A provisioning attempt records its *intent* before each request that changes its host, so that the next process
+//! knows what may have happened. *Material* is the encrypted input of the `configure` request, which is kept for as
+//! long as the request may have to be sent again.
 //!
 //! *Step* has two meanings. In an `Intent`, it is one of the attempt's own requests, such as `configure` or `restart`.
 //! A *provider step* (`RowChange::Step`, `Journal::steps`) changes another system, such as DNS, and is recorded so
@@ -185,7 +185,7 @@ impl Journal {
         std::mem::take(&mut self.writes)
     }
 
-    /// The first unused `cycle` number.
+    /// The first unused attempt ID.
     pub const fn next_attempt_id(&self) -> u64 {
         self.last_attempt_id.saturating_add(1)
     }

@@ -12,8 +12,6 @@
 //! batches to the file in `store.rs`, and `state_dir.rs` manages the state directory. At startup, `migrate.rs`
 //! converts the file of an earlier release, and `unreadable.rs` handles rows that can't be read.
 //!
-//! In names, `cycle` is a provisioning attempt or its unique number, and `seal` is the key that encrypts secrets.
-//!
 //! A disk error doesn't stop provisioning. The file is *set aside* (renamed), and the journal continues in memory
 //! until all of it can be written to a new file. Meanwhile, the methods that wait for the disk return although their
 //! entry is not saved.
@@ -105,7 +103,7 @@ pub struct RestoredState {
     pub paused: Option<PausedBy>,
     /// Hosts of which only provider steps are known.
     pub only_steps: Vec<(Identity, Ledger)>,
-    /// The first unused `cycle` number; at least 1.
+    /// The first unused attempt ID; at least 1.
     pub next_attempt_id: u64,
 }
 

@@ -5,9 +5,9 @@
 //! If the file has to be replaced, details and attempts are loaded into memory again, because their total size is
 //! limited. Facts are copied from file to file (`facts.rs`).
 //!
-//! `Journal` is the state in memory. Its `history` has the finished attempts by their number (`cycle`), and its
-//! `values` include the *details*: what each server has reported and was sent. To *release* such a row is to drop its
-//! text and keep only a note that the file has it, which for a value is `StoredValue::OnDisk`.
+//! `Journal` is the state in memory. Its `history` has the finished attempts by their number, and its `values` include
+//! the *details*: what each server has reported and was sent. To *release* such a row is to drop its text and keep only
+//! a note that the file has it, which for a value is `StoredValue::OnDisk`.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -4,9 +4,6 @@
 //! [`RowChange`]s, and `reader.rs` reads the rows that don't stay in memory. Each batch is one transaction, so a
 //! crash never leaves a part of a batch. A row that can't be parsed is copied and logged, and the other rows are
 //! still used.
-//!
-//! The variants of `RowChange` write the table of the same name, except that `Server` writes `ROSTER`. A `cycle` is the
-//! number of a provisioning attempt, and `sealed` data is encrypted. A value of `None` deletes the row.
 
 use std::io;
 use std::panic::AssertUnwindSafe;

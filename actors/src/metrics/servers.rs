@@ -2,7 +2,7 @@
 //! they come into service afterwards. The modules `scheduler`, `host` and `servers` report them.
 //!
 //! Metrics named `choria_provisioner_*` exist in the Choria Provisioner too. They keep its names and meanings, so that
-//! its dashboards keep working. In names, a *cycle* is a provisioning attempt.
+//! its dashboards keep working.
 //!
 //! `log_event!` has up to three parts, separated by `;`. The first has the level, the component (a literal, or the
 //! server's name) and the variables to escape. The second is the message, and the third has further fields.

@@ -99,7 +99,6 @@ impl TrackerMetrics {
             set(&self.expiring.with_label_values(&[format!("{days}d")]), count);
         }
 
-        // `logins` are Quartermaster's own tokens and certificates, each named by its configuration key.
         if credentials.logins.iter().all(|own| own.key != VAULT_TOKEN) {
             // Our token for HashiCorp Vault is only listed if we can't keep extending it. When such a token has
             // been replaced, its series must be removed. The error only means that there is no such series.

@@ -1,9 +1,8 @@
 //! The API types that report the state of the canary rollout and the expiry of credentials. `servers/report.rs`
 //! fills them, and `status`, the web UI and the metrics read them.
 //!
-//! Instances of different releases exchange these types, so field names never change, and new fields need a default. In
-//! those names, a `call` is a reprovision request, `stranded` means expired or not back in service, and `logins` are
-//! Quartermaster's own credentials.
+//! Instances of different releases exchange these types, so serialized names never change, and new fields need a
+//! default.
 //!
 //! `CredentialsView` counts all servers, `CredentialView` describes one server, and `OwnCredential` is one of
 //! Quartermaster's credentials. The file also has the fixes that are suggested when one of the latter expires.

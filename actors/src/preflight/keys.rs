@@ -3,10 +3,6 @@
 //!
 //! Our signing key is identified by signing a trial token or certificate, which also shows that it works. A server's
 //! keys come from its snapshot, the stored copy of what it was sent. No secret leaves this file.
-//!
-//! `PreflightSettings` has the settings and keys that preflight checks share with real provisioning attempts. A `KeySet`
-//! has three fingerprints: `signer` for the key or CA that signs a server's credentials, `roots` for the trusted CAs,
-//! and `token` for the provisioning token, the shared secret that a server expects in our requests.
 
 use quartermaster_common::text::chain;
 use quartermaster_proto::choria::token::parse_provisioning;
@@ -21,7 +17,6 @@ impl PreflightSettings {
     /// The keys that provisioning would use now. A key that can't be read is listed in `problems`.
     pub(super) async fn own_keys(&self) -> InstanceKeys {
         let mut own = InstanceKeys::default();
-        // `cycle` has the settings of provisioning attempts. `previous` is the setting `previous_token`.
         own.keys.token = Some(token_fingerprint(self.attempt.token.expose_secret()));
         own.previous_token = self.attempt.previous().map(token_fingerprint);
 
@@ -50,7 +45,6 @@ impl PreflightSettings {
             Ok(Signer::of_token(token.expose_secret()))
         } else if self.attempt.certified_names.is_some() {
             let trial = self.vault.trial_certificate().await?;
-            // `certified_names` is only set if Quartermaster issues certificates.
             Ok(Signer::of_certificate(&trial.certificate))
         } else {
             Ok(None)

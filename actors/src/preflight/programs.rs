@@ -4,8 +4,7 @@
 //! `batch` calls these checks, and `src/daemon` supplies the handles. No provider step is run. The helper only gets
 //! throwaway keys, so nobody can use what it signs in a dry run.
 //!
-//! A failed check returns a `Problem`: a reason code, and a message for operators. `PreflightSettings` has the settings,
-//! rules and keys that preflight checks share with real attempts; its field `cycle` is the settings of attempts.
+//! A failed check returns a `Problem`: a reason code, and a message for operators.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;

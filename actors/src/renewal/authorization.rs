@@ -12,9 +12,7 @@
 //! the data, so the error shows whether the request is allowed (`AuthorizationAnswer`). Early releases of Choria decode nothing
 //! and would really enter provisioning mode, so a check is only sent if the server's version is known to be safe.
 //!
-//! `authorization_checks` is the schedule of the checks: `open` has those in flight, `move_to` sets the time of a
-//! server's next check, and `note` derives that time from the record. A record `awaits_check` from the confirmation
-//! of its renewal until the first check has a result. `records.lock_mut()` takes the write lock on the tracker's state.
+//! A record `awaits_check` from the confirmation of its renewal until the first check has a result.
 
 use std::time::Duration;
 

@@ -8,8 +8,7 @@
 //! The *pace* limits how many renewals are in progress at once. The *schedule* is the queue of servers by the time at
 //! which each has to be considered next.
 //!
-//! `digest` identifies the current helper and configuration. `records.lock_mut()` takes the write lock on the tracker's
-//! state. A *silent* server is one that has missed its last ping or fleet scan.
+//! A *silent* server is one that has missed its last ping or fleet scan.
 
 use std::collections::VecDeque;
 

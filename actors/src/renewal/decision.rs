@@ -6,9 +6,7 @@
 //! authorization check, which could be forged. An *emergency renewal*, of credentials that are about to expire,
 //! overrides most obstacles and delays.
 //!
-//! `rehearsal` is the result of a server's preflight check, and `put_back` its last rollback. provisioning.jwt is the
-//! file on a server without which it can't be provisioned again. The *signer* is `jwt_signing_token`, whose expiry
-//! limits that of every token that we issue.
+//! The expiry of `jwt_signing_token` limits that of every token that we issue.
 //!
 //! A renewal that goes ahead has an `Urgency`, which selects the limits that apply to it:
 //!
@@ -16,9 +14,6 @@
 //!   failure limit as if it would fail.
 //! - `Emergency` ignores the failure limit. With `is_expected_to_wait`, it also skips slow start, because the server
 //!   will probably get no configuration and just wait in provisioning mode.
-//!
-//! In a record's `credential`, `expires` belongs to the server's token or certificate, `provisioning_expires` to its
-//! provisioning.jwt, and `ca_expires` to its CA. `None` means that the date is unknown or doesn't apply.
 
 use super::assessment::Obstacle;
 use super::diffs::ReplyDiff;

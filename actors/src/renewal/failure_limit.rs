@@ -141,8 +141,8 @@ impl ServerRecord {
     /// The change that the server is known to have received in its latest renewal. `None` if nothing changed.
     fn received_change(&self) -> Option<&ReplyDiff> {
         let renewal = self.change.as_ref().filter(|change| change.is_renewal)?;
-        // The server doesn't run with the new configuration if it still waits for it, was shut down or rolled back
-        // (`put_back`), or was never told to restart.
+        // The server doesn't run with the new configuration if it still waits for it, was shut down or rolled back, or
+        // was never told to restart.
         let was_applied = !self.is_reprovisioning()
             && !self.is_retired()
             && self.rollback.is_none()

@@ -16,9 +16,7 @@
 //! renewals. An instance without preflight checks then reprovisions no server at all.
 //!
 //! A server's configuration can rename it: `host` is the name in its record, and `running` the one under which it
-//! answers. `servers` only exists with a fleet connection, and also pings duplicates in provisioning mode. `forecaster`
-//! runs the preflight checks, through the port `preflight_checker`. `records.lock_mut()` takes the write lock on the tracker's
-//! state. Choosing a candidate takes it out of the schedule, and `plan_again` returns it there, so that the loop
+//! answers. Choosing a candidate takes it out of the schedule, and `plan_again` returns it there, so that the loop
 //! reconsiders it.
 
 pub(crate) mod assessment;
@@ -213,7 +211,7 @@ impl Renewal {
 
     /// Updates the state with the expiry of this instance's own credentials, and of the CA with which it signs.
     pub(crate) fn refresh_own_credentials(&self) {
-        // `logins` are the tokens and certificates of this instance. No new certificate can outlast `own_ca`.
+        // No new certificate can outlast `own_ca`.
         let own_credentials = self.settings.instance.own_credentials();
         let own_ca = latest_issuable_expiry(&own_credentials).map(UnixSeconds);
         self.store.lock_mut().note_own_credentials(own_credentials, own_ca, self.store.now());
@@ -396,7 +394,6 @@ impl Renewal {
         let store = Arc::clone(&self.store);
         spawn(async move {
             match network.reprovision(&running, route).await {
-                // This tells the fleet actor that the server was sent a reprovision request.
                 Ok(is_accepted) => {
                     store.tell_scheduler(SeenHost::ReprovisionSent(host));
                     if is_accepted {

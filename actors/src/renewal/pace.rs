@@ -7,9 +7,6 @@
 //! A [`FleetWaitReason`] stops or delays renewal for the whole fleet. It never delays an emergency renewal, which is that
 //! of a server whose credentials are about to expire.
 //!
-//! `confirm_within` and `canary` are keys of the section `staging`: the time that a server has to come back, and the
-//! number of servers with which a canary rollout begins.
-//!
 //! `Pace` is computed for one decision, whereas `RenewalPace` is the history that is kept between decisions.
 
 use std::collections::HashSet;
@@ -348,9 +345,9 @@ impl TrackerState {
     pub(crate) fn pace(&self, digest: &str, revision: &str, now: UnixMillis) -> Pace {
         let history = &self.records.pace;
         let tally = self.renewal_tally();
-        // `pause.brake` is the canary limit that has paused new servers. `may_probe` is true if the revision has worked
-        // before, or if its configuration is to blame for none of the losses. The machines are then the likely cause,
-        // which says nothing about renewals, so only other pauses stop renewal.
+        // `may_probe` is true if the revision has worked before, or if its configuration is to blame for none of the
+        // losses. The machines are then the likely cause, which says nothing about renewals, so only other pauses stop
+        // renewal.
         let is_revision_paused =
             self.canary_pause(digest, now).is_some_and(|pause| !pause.canary_limit.may_probe());
 

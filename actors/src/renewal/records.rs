@@ -13,8 +13,7 @@
 //! `is_reprovisioning` until the server is configured, and `is_in_renewal` until the server is in service again.
 //!
 //! If its configuration renames a server, the record keeps the original name (`recorded_name`), and `serves_as` has the
-//! new one. `self.read()` and `self.change()` take the lock on the tracker's state, whereas `record.change` describes
-//! the server's latest provisioning or renewal. `apply` passes an event to a record's state machine.
+//! new one.
 
 use quartermaster_proto::choria::Identity;
 

@@ -5,13 +5,6 @@
 //! renewal loop in `mod.rs` acts on it later, within its usual limits. The operator immediately gets a [`ReprovisionReceipt`],
 //! which is based on each server's latest preflight check, and can then poll the [`ReprovisionProgress`]. In these released
 //! type names, "call" means a reprovision request.
-//!
-//! `records.lock_mut()` takes the write lock on the tracker's state. `forecaster` has the results of the preflight checks,
-//! which the field `rehearsal` of the plan shows in groups.
-//!
-//! Each server's `assessment` says whether that server can be renewed. `fleet` has the inputs of that decision which
-//! are the same for all servers, such as a pause and the limits of renewal. They depend on `digest`, which identifies
-//! the present rules or helper and our settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -385,8 +378,8 @@ impl Renewal {
             }
         }
 
-        // A hold is a reason why renewal is stopped or backing off. `stopped` counts the servers that wait for a hold
-        // that only an operator can end. Emergency renewals and forced requests continue despite such a hold, so the
+        // `stopped` counts the servers that wait for an
+        // operator to resume renewal. Emergency renewals and forced requests continue despite such a stop, so the
         // request only counts as stopped if the hold affects all of its waiting servers.
         let needs_operator =
             stopped > 0 || fleet.pace.wait_reasons.iter().any(FleetWaitReason::needs_operator);

@@ -6,9 +6,6 @@
 //! configuration may contain secrets, so it is only offered for a server that we have reprovisioned ourselves, and
 //! is not stored for a name that several machines share.
 //!
-//! If its configuration renames a server, the record keeps the original name (`recorded_name`), and the server answers
-//! to the new one (`running_name`). `read()` and `change()` take the lock on the tracker's state.
-//!
 //! An attempt replaces the server's record when it gets a slot. `before_attempt()` returns the record from before
 //! that, which still describes the previous configuration, or the record itself if there is no such attempt.
 
@@ -45,7 +42,6 @@ impl TrackerState {
         let is_settled =
             matches!(record.phase(), RecordPhase::Serving | RecordPhase::Absent) && !record.is_retired();
 
-        // `may_be_outdated`: the record was restored from a backup, and the server may have changed since.
         is_settled && has_its_token && !self.is_cloned(host) && !self.may_be_outdated(record)
     }
 
@@ -122,8 +118,7 @@ impl ServerStore {
         // `digest` identifies the helper and our settings. A revision begins with it, and the helper may add to that.
         let revision = state.records.canary_limits().latest(&digest);
 
-        // `put_back` is the server's previous rollback. `failures` returns its `times`, or 0 if the revision has
-        // changed or an operator has run `resume` since.
+        // `failures` returns its `times`, or 0 if the revision has changed or an operator has run `resume` since.
         let earlier = state.records.get(host).and_then(|record| record.before_attempt().rollback.as_ref());
         let times = earlier.map_or(0, |earlier| earlier.failures(state.retry_triggers(&revision))) + 1;
         Rollback { cause, at: self.now_ms(), revision, times, unreachable_network }

@@ -8,8 +8,8 @@
 //! Shortly before the expiry, *emergency renewal* begins. If many servers expire together, it begins earlier, by the
 //! *lead time* that is needed to reprovision all of them at `renewal.rate`.
 //!
-//! `renewal.between` is a range of percentages, and `credential.at(percent)` is the time at which that share of the
-//! lifetime is over. `renewal.rate` is in servers per minute.
+//! `renewal.between` is a range of percentages of the credentials' lifetime, and `renewal.rate` is in servers per
+//! minute.
 //!
 //! Two more limits affect the time. `renewal.window` is a recurring maintenance window, for which due servers wait. And
 //! a server can only return to provisioning mode until its provisioning.jwt expires, at

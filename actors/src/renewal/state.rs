@@ -62,7 +62,6 @@ const fn next_evaluation(
     decision: &RenewalDecision<'_>,
     emergency_from: Option<UnixSeconds>,
 ) -> NextEvaluation {
-    // `waits_for_fleet`: the server waits for a fleet-wide stop or backoff, and is evaluated again as soon as that ends.
     let (longest, until, waits_for_fleet) = match decision {
         _ if decision.waits_for_fleet() => (MAX_OBSTACLE_DELAY, emergency_from, true),
         RenewalDecision::Blocked { .. } => (MAX_OBSTACLE_DELAY, emergency_from, false),

@@ -7,8 +7,6 @@
 //! The first rule whose `names` and `when` match applies. Its *endings*, `defer` and `shutdown`, may defer the server
 //! or shut it down. Otherwise the rule produces a configuration from its `own` keys and the `shared` ones of `all`.
 //!
-//! A `StepTemplate` is a value with `${…}` expressions. It is evaluated in a `Scope`, whose *roots* are the top-level
-//! variables, to a `PartialValue`, of which parts may be unknown. A `reply` is the response that a rule produces.
 //! The root `fleet` has names that differ between deployments and broker networks, such as `fleet.collective`.
 
 use quartermaster_common::config::Faults;

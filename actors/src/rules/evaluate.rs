@@ -9,9 +9,6 @@
 //! `row` (its entry in the inventory) and `fleet` (the collective and the caller IDs of its broker network). A `Scope`
 //! holds their values. The expression language is that of provider steps, where a value may not be known yet
 //! (`PartialValue`, or `None` from `condition`). Here, all values are known.
-//!
-//! In a `Rule`, `shared` is the part of `all` that the rule doesn't replace, and `own` has the rule's own keys.
-//! `RulesSite` has the deployment's defaults and broker networks.
 
 use std::fmt;
 

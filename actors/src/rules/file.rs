@@ -5,10 +5,6 @@
 //!
 //! Anything that isn't understood is an error with its line, and rejects the whole file, because a rule that is half
 //! understood may match too much.
-//!
-//! `Faults` collects errors and warnings, and its `may_start` is true while there is no error. `Map` reads a YAML
-//! mapping key by key, and `close` reports the keys that were not read. A `StepTemplate` is a value with `${…}`
-//! expressions.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -183,7 +179,6 @@ impl RuleSet {
             );
         }
 
-        // `table` is the file from `--table`, which replaces `lookup.file`.
         if let Some(table) = table {
             let Some(file) = lookup.as_mut().and_then(|keys| keys.file.as_mut()) else {
                 return faults.reject(

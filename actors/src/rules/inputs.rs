@@ -4,10 +4,6 @@
 //! preflight checks to tell which stored data they need. The answers come from the references in expressions, and may
 //! include rules that a server would not reach.
 //!
-//! A *reference* is a path that an expression reads, such as `server.identity`. `reference.below("server")` is the rest
-//! of that path, or `None` if the path starts with another variable. `in_use()` returns the rules that are currently
-//! loaded.
-//!
 //! In this file, `inventory` is Choria's RPC action that returns facts and version. It is unrelated to the operator's
 //! inventory, in which the rules' `lookup` finds a server's `row` by the *lookup key*, an expression.
 

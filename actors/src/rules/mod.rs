@@ -6,10 +6,6 @@
 //!
 //! `file` parses the rules and `check` looks for mistakes in them. `lookup` finds a server's row in a `table` or over
 //! HTTP. `evaluate` finds the matching rule, `inserted` checks the values that it inserts, and `reply` adds defaults.
-//!
-//! In names, a `reply` is a helper's response, `site` is what the default response needs to know about the deployment,
-//! and `Faults` is a list of errors and warnings with their places in the files. A `RuleSet` is one parsed version of
-//! the rules with its inventory, and `tried_rules` say for each rule that was tried whether it matched.
 
 mod cells;
 mod check;

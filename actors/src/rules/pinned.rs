@@ -3,10 +3,6 @@
 //! A preflight check predicts from stored data which configuration a server would get. A whole batch of servers is
 //! checked against the same version, even if the files change meanwhile. The check also needs to know which inputs
 //! the rules read, because some of them may not be stored.
-//!
-//! Each expression in the rules is a `StepTemplate`, and its *references* are the paths that it reads. For the
-//! reference `server.identity`, `below("server")` returns the rest of the path, `[identity]`. That rest is empty if the
-//! expression reads `server` as a whole.
 
 use std::sync::Arc;
 

@@ -5,8 +5,6 @@
 //! failure is therefore only an error if it can't depend on those, and a warning otherwise.
 //!
 //! A rule has `own` keys, `shared` ones from the section `all`, and *endings*: the conditions `defer` and `shutdown`.
-//! Expressions are evaluated in a `Scope`, whose `roots` are the top-level variables, to a `PartialValue`, of which
-//! parts may be unknown. `known_parts` turns those parts into nulls, which `normalize_reply` then removes.
 //!
 //! A row's *key* is the value by which it is looked up. A rule's `key` is its place in the rules file, at which its
 //! problems are reported.

@@ -21,9 +21,6 @@
 //!
 //! Pings need the optional fleet connection (`sees_servers`). Without it, a startup event counts as the reply, and a
 //! server that isn't seen in time becomes `Unverified` instead of `Lost`.
-//!
-//! `records.lock_mut()` takes the write lock on the tracker's state, and has nothing to do with a server's change.
-//! `records.apply` moves a record on by one event and stores it. `tell_scheduler` notifies the fleet actor.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -198,7 +195,6 @@ impl FleetScanner {
     /// A *foreseen* failure, which was expected when the server was reprovisioned, says nothing about other servers.
     /// Nor does a configuration that an emergency renewal has withheld.
     fn slow_down_renewal(&self, state: &mut TrackerState, host: &Identity, error: &AttemptError) {
-        // `is_reprovisioning`: the server was sent a reprovision request, and has not been configured since.
         let requested = state.records.get(host).filter(|record| record.is_reprovisioning());
         let is_foreseen = requested.is_some_and(|record| record.is_foreseen() || record.is_withheld());
         let has_returned_with_bad_token = requested.is_some() && matches!(error, AttemptError::Token { .. });
@@ -320,7 +316,7 @@ impl FleetScanner {
         if is_expected {
             state.fleet_scan.has_seen_restart = true;
             self.assume_in_service(state, host);
-            // No change of this server is in progress, so nothing else would notify the fleet actor.
+            // No change of this server is in progress, so nothing else would notify the scheduler.
             if matches!(phase, None | Some(RecordPhase::Serving)) {
                 self.store.tell_scheduler(SeenHost::Confirmed(host.clone()));
             }
@@ -537,7 +533,7 @@ impl FleetScanner {
                     let failure = RecordFailure::other("it waits in provisioning mode");
                     self.store.apply(state, host, RecordEvent::Returned(failure));
                 }
-                // The fleet actor queues the server for an attempt.
+                // The scheduler queues the server for an attempt.
                 self.store.tell_scheduler(SeenHost::Returned(name));
             }
             // The ping itself failed, so the deadline restarts. After an outage, the server needs time to reconnect

@@ -7,9 +7,6 @@
 //!
 //! A name is *vacant* from when an operator takes it from a machine until the next machine is admitted. Whatever runs
 //! under a vacant name is its former owner, and does not count as an original.
-//!
-//! A server's configuration can rename it, so `running_name` and `recorded_name` translate between its two names.
-//! `ping_waiting` pings machines in provisioning mode, and all other pings go to running servers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -298,7 +295,6 @@ impl FleetScanner {
     /// provisioning mode. Tolerates it if admission can tell them apart.
     pub(crate) async fn remove_duplicate(&self, host: &Identity) -> Result<(), DuplicateRemains> {
         // The running machine may be a former owner of the name, and the one in provisioning mode the rightful owner.
-        // `is_bound`: admission has bound the name to a host key.
         let is_ambiguous = self.store.is_bound(host) && self.former_owners_may_answer(host);
         if !is_ambiguous {
             let result = self.shut_down_duplicate(host).await;

@@ -9,7 +9,7 @@
 //!
 //! A silent machine loses its name in two stages. After one fleet scan interval the name is *reclaimable*: another
 //! ephemeral machine may take it, but an answer from the owner still ends that. After `FORGET_AFTER` intervals the
-//! binding is released, and the record is deleted. `records.lock_mut()` locks the tracker's state for an update.
+//! binding is released, and the record is deleted.
 
 use std::collections::HashMap;
 

@@ -5,9 +5,8 @@
 //! server as silent or absent: `networks.rs` leaves its network out of the scan's coverage. Nor is it shared with
 //! other instances.
 //!
-//! Each network's connection (`servers`) has a `scan_loss`, which says why its latest scan lost replies, and a
-//! `problem`, which says why it is down. A loss may only become known after the scan has ended, for example when a
-//! late reply arrives, or when the connection turns out to have been dead.
+//! A loss may only become known after the scan has ended, for example when a late reply arrives, or when the connection
+//! turns out to have been dead.
 
 use std::time::Duration;
 

@@ -20,9 +20,6 @@
 //! - `shared` lets one instance of a cluster scan for all.
 //! - `networks` merges the scans of several broker networks, and `restored` corrects a network after a restore.
 //! - `incomplete` handles a scan that has lost replies.
-//!
-//! `records.lock_mut()` takes the write lock on the tracker's state. `records.apply` moves a record on by one event and
-//! stores it, `replace` stores a record or with `None` deletes it, and `adopt` does the same in memory only.
 
 mod confirm;
 pub(crate) mod duplicates;
@@ -294,7 +291,6 @@ impl FleetScanner {
         if let Some(example) = found.twice.first() {
             self.settings.recorder.names_shared(example.as_str(), found.twice.len());
         }
-        // `twice` has the names to which several machines have answered.
         self.store.note_scanned_clones(&mut self.store.lock_mut(), found.twice, &coverage);
 
         let mut running = HashSet::new();
@@ -453,7 +449,7 @@ impl FleetScanner {
         for host in gone {
             self.settings.recorder.absent_dropped(host.as_str());
             self.store.replace(state, &host, None);
-            // This makes the fleet actor drop the name from its roster too.
+            // This makes the scheduler drop the name from its roster too.
             self.store.tell_scheduler(SeenHost::Elsewhere(host));
         }
         missing

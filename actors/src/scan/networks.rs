@@ -110,7 +110,6 @@ impl FleetScanner {
         };
 
         for (network, mut found) in scans {
-            // `loss` says why replies may have been lost.
             if let Some(loss) = found.loss.take() {
                 tracing::warn!(component = "rollout", %network, "the fleet scan is incomplete: {loss}");
                 joined.incomplete.push(network.clone());
@@ -137,7 +136,6 @@ impl FleetScanner {
     ) {
         let mut foreign = BTreeSet::new();
 
-        // `twice` has the names to which several machines have answered.
         let ScanReplies { running, twice, .. } = found;
         running.retain(|(name, _)| {
             let state = self.store.lock();

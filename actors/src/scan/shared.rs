@@ -16,8 +16,7 @@
 //!   by a minute.
 //!
 //! A server is *only sighted* if it has answered a scan and has no stored record: each instance then keeps a record in
-//! memory alone. A scan's *coverage* is the set of broker networks that it has scanned completely. `records.lock_mut()`
-//! takes the write lock on the tracker's state.
+//! memory alone. A scan's *coverage* is the set of broker networks that it has scanned completely.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
@@ -147,7 +146,6 @@ impl FleetScanner {
             sleep(CHECK_EVERY).await;
             let expects_reports = self.expects_reports();
             let fleet_scan = &mut self.store.lock_mut().fleet_scan;
-            // `is_reported`: the latest scan that we have applied is another instance's.
             if fleet_scan.is_reported() && !expects_reports {
                 return None;
             }

@@ -1,10 +1,10 @@
-//! The part of the `Scheduler` that starts provisioning attempts (`cycle` in names), supervises them, and records
-//! their results in the roster, the journal and the metrics.
+//! The part of the `Scheduler` that starts provisioning attempts, supervises them, and records their results in the
+//! roster, the journal and the metrics.
 //!
-//! Each attempt runs in a [`HostProvisioner`] actor, and these actors share a few threads. The keeper pings both
+//! Each attempt runs in a [`HostProvisioner`] actor, and these actors share a few threads. The scheduler pings both
 //! actors and threads, and retries a server if its actor or thread stops answering.
 //!
-//! An attempt has two numbers: `cycle` identifies it among the attempts of all servers, and `attempt` counts the
+//! An attempt has two numbers: `attempt_id` identifies it among the attempts of all servers, and `attempt` counts the
 //! attempts of one server from 1.
 //!
 //! The end of an attempt is written to the journal before its provider steps are deleted there. Otherwise a crash
@@ -38,7 +38,7 @@ impl Scheduler {
     /// Starts the attempt that the roster has chosen.
     pub(super) fn start_attempt(&mut self, turn: AttemptTurn, ctx: &mut Context<Self>) {
         // Earlier attempts pass on `decision`, a response of the helper that can be reused, and `commitment`, which
-        // says where to continue if the server may be configured already. `waited` is the time in the queue.
+        // says where to continue if the server may be configured already.
         let AttemptTurn { identity, attempt_id, attempt, reply, commitment, waited } = turn;
         let context = self.settings.attempts.clone();
         let clocks = self.clocks();
@@ -68,7 +68,7 @@ impl Scheduler {
 
         let progress = AttemptProgress::default();
         let address = ctx.address();
-        // Sends `ChildExited` to the keeper when the actor ends, even by a panic. `generation` identifies the
+        // Sends `ChildExited` to the scheduler when the actor ends, even by a panic. `generation` identifies the
         // attempt.
         let notice =
             ExitNotice::new(ChildId { name: "host", generation: attempt_id }, address.clone().recipient());
@@ -89,7 +89,7 @@ impl Scheduler {
     }
 
     /// Starts an attempt's actor on the next thread in turn. Also returns the number of that thread, which is 0 for
-    /// the keeper's own.
+    /// the scheduler's own.
     fn spawn_provisioner(&mut self, start: AttemptStart, notice: ExitNotice) -> (Addr<HostProvisioner>, u64) {
         let index = self.next_thread.checked_rem(self.threads.len()).unwrap_or_default();
         self.next_thread = self.next_thread.wrapping_add(1);
@@ -115,7 +115,7 @@ impl Scheduler {
             span.in_scope(|| self.record_end(attempt_id, &progress, outcome));
         }
 
-        // `was_leading`: this instance was the leader when the keeper last looked. Always true without an election.
+        // `was_leading`: this instance was the leader when the scheduler last looked. Always true without an election.
         if !self.was_leading {
             // Another instance is the leader now, so this one must not continue the server later.
             self.forget_idle();
@@ -197,14 +197,13 @@ impl Scheduler {
         let Some(entry) = roster.get(&identity) else { return };
         let attempt = entry.attempt();
         let took = now.duration_since(entry.state.since());
-        // Moves the server to its next state. `random` is the jitter of a retry delay.
+        // Moves the server to its next state.
         let after = roster.finish_with(attempt_id, outcome.clone(), progress.helper(), now, random);
         drop(roster);
 
         self.report_to_tracker(&identity, &outcome);
 
         // A server that was rolled back has left provisioning mode, but history and metrics must show the failure.
-        // `put_back` is the outcome that caused the rollback.
         let rollback_cause = progress.rollback().filter(|_| outcome == AttemptOutcome::Provisioned);
         let is_rolled_back = rollback_cause.is_some();
         let outcome = rollback_cause.unwrap_or(outcome);
@@ -380,7 +379,7 @@ impl HostThread {
     /// Stops the thread when all these attempts have ended. Checks them once per `every`, and does not wait for
     /// attempts that stopped responding.
     ///
-    /// The keeper calls this when it stops, because an attempt that has configured its server must still restart it.
+    /// The scheduler calls this when it stops, because an attempt that has configured its server must still restart it.
     /// The method returns at once, and the waiting runs on the thread itself.
     pub(super) fn stop_after(&self, attempts: Vec<Addr<HostProvisioner>>, every: Duration) {
         let thread = self.handle.clone();

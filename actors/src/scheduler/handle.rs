@@ -19,17 +19,17 @@ use crate::journal::AttemptRecord;
 use crate::model::HostState;
 use crate::scheduler::{FleetOverview, HostPage, HostQuery, HostView};
 
-/// Timeout for a query to the keeper.
+/// Timeout for a query to the scheduler.
 const ASK_DEADLINE: Duration = Duration::from_secs(2);
-/// Number of servers to retry per message, so that the keeper can handle other messages in between.
+/// Number of servers to retry per message, so that the scheduler can handle other messages in between.
 const RETRY_BATCH: usize = 1000;
 
-/// A handle of the keeper. Stays valid when the keeper restarts.
+/// A handle of the scheduler, which stays valid across restarts.
 #[derive(Debug, Clone)]
 pub struct SchedulerHandle {
     /// Holds the address of the current keeper. Unrelated to the slots of a canary rollout.
     slot: Slot<Scheduler>,
-    /// The counters that the keeper publishes. Unrelated to the encrypted snapshots of servers.
+    /// The counters that the scheduler publishes. Unrelated to the encrypted snapshots of servers.
     snapshot: watch::Receiver<SchedulerSnapshot>,
 }
 
@@ -43,7 +43,7 @@ impl SchedulerHandle {
         self.send(|keeper, _| keeper.end_attempts())
     }
 
-    /// The fleet's current counters. Does not wait for the keeper.
+    /// The scheduler's current counters, without waiting for it.
     pub fn snapshot(&self) -> SchedulerSnapshot {
         *self.snapshot.borrow()
     }
@@ -53,7 +53,7 @@ impl SchedulerHandle {
         self.snapshot.clone()
     }
 
-    /// Queues `call` for the keeper without waiting. Fails if the keeper can't take the message.
+    /// Queues `call` for the scheduler without waiting. Fails if it can't take the message.
     fn send(
         &self,
         call: impl FnOnce(&mut Scheduler, &mut Context<Scheduler>) + Send + 'static,
@@ -61,7 +61,7 @@ impl SchedulerHandle {
         self.slot.try_send(CallScheduler(Box::new(call)))
     }
 
-    /// Runs `call` in the keeper, and waits up to `ASK_DEADLINE` for its result.
+    /// Runs `call` in the scheduler, and waits up to `ASK_DEADLINE` for its result.
     async fn call<R: Send + 'static>(
         &self,
         call: impl FnOnce(&mut Scheduler, &mut Context<Scheduler>) -> R + Send + 'static,
@@ -194,7 +194,7 @@ impl SeenPort for SchedulerHandle {
     }
 }
 
-/// Retries servers until a batch isn't full. If the keeper stops responding after the first batch, returns
+/// Retries servers until a batch isn't full. If the scheduler stops responding after the first batch, returns
 /// what it has already done.
 async fn in_batches<F>(ask: impl Fn() -> F + Send) -> Result<RetriedHosts, AskError>
 where
@@ -226,7 +226,7 @@ where
 
 type Call<R> = dyn FnOnce(&mut Scheduler, &mut Context<Scheduler>) -> R + Send;
 
-/// Calls a method of the keeper: all queries, operator commands and notifications.
+/// Calls a method of the scheduler: all queries, operator commands and notifications.
 struct CallScheduler<R>(Box<Call<R>>);
 
 impl<R: 'static> Message for CallScheduler<R> {

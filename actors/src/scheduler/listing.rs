@@ -13,9 +13,8 @@
 //! right if at most one instance counts a server differently from its shared record.
 //!
 //! An overview counts a server in up to three places: by its state in `counts`, by the `cause` of its last failed
-//! attempt in `failures`, and by the `reason` for which it needs attention in `problems`. Each problem names one server
-//! as its `example`. A row's `rank` is lowest on the instance that is provisioning the server, or has tried to, and
-//! highest on those that only have its record.
+//! attempt in `failures`, and by the `reason` for which it needs attention in `problems`. A row's `rank` is lowest on
+//! the instance that is provisioning the server, or has tried to, and highest on those that only have its record.
 
 use std::collections::HashMap;
 

@@ -68,9 +68,9 @@ const STANDBY_MEMORY: Duration = Duration::from_secs(90);
 /// Parameters of a [`Scheduler`].
 #[derive(Clone)]
 pub struct FleetSettings {
-    /// What all attempts use. The keeper uses the same journal, recorder, run state and clock.
+    /// What all attempts use. The scheduler uses the same journal, recorder, run state and clock.
     pub attempts: AttemptContext,
-    /// Number of threads for the attempts' actors. With 0, they run on the keeper's own thread, as tests with
+    /// Number of threads for the attempts' actors. With 0, they run on the scheduler's own thread, as tests with
     /// paused time require.
     pub threads: usize,
     /// Interval for checking that the attempts' actors respond.
@@ -81,7 +81,7 @@ pub struct FleetSettings {
     pub publish: Arc<watch::Sender<SchedulerSnapshot>>,
 }
 
-/// The fleet's counters, as last published.
+/// The scheduler's counters, as last published.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SchedulerSnapshot {
     /// Number of servers per state.
@@ -142,7 +142,7 @@ impl SharedRoster {
 
 struct RunningAttempt {
     addr: Addr<HostProvisioner>,
-    /// The number of the attempt's [`HostThread`], or 0 if the attempt runs on the keeper's thread.
+    /// The number of the attempt's [`HostThread`], or 0 if the attempt runs on the scheduler's thread.
     thread: u64,
     /// The number of pings since the actor's last answer.
     unanswered: u32,
@@ -165,7 +165,7 @@ pub struct Scheduler {
     threads_started: u64,
     /// The timer for the roster's earliest timeout, and when it fires.
     timer: Option<(Instant, SpawnHandle)>,
-    /// Whether this instance was the leader when the keeper last looked. Always true without an election.
+    /// Whether this instance was the leader when the scheduler last looked. Always true without an election.
     was_leading: bool,
     /// Whether the journal has room for the entries of new attempts.
     room: watch::Receiver<bool>,
@@ -173,7 +173,7 @@ pub struct Scheduler {
     recount: Recount,
     /// Signals that the roster has changed since the last count.
     needs_recount: Arc<Notify>,
-    /// Tells the supervisor that the keeper has ended, when it is dropped.
+    /// Tells the supervisor that the scheduler has ended, when it is dropped.
     _notice: ExitNotice,
 }
 
@@ -430,7 +430,7 @@ impl Drop for Scheduler {
     fn drop(&mut self) {
         self.end_attempts();
 
-        // An attempt that has configured its server must still restart it, so its thread outlives the keeper.
+        // An attempt that has configured its server must still restart it, so its thread outlives the scheduler.
         let every = self.settings.host_ping_every;
         for thread in self.threads.drain(..) {
             let attempts = self.running.values().filter(|running| running.thread == thread.number);

@@ -8,9 +8,8 @@
 //! A failure has a *cause*, which says where the attempt failed (such as `helper`), and a *reason*, which says what
 //! happened (such as `no_reply`). Filters accept either.
 //!
-//! `records.record()` returns the operators' view of a record, whose `state` is already a `HostState`. An entry in
-//! the state `Left` is that of a server that has left provisioning mode, so its record supplies the displayed state.
-//! `settings.cycles` is what all attempts share, such as the journal and the tracker.
+//! An entry in the state `Left` is that of a server that has left provisioning mode, so its record supplies the
+//! displayed state.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -109,7 +108,6 @@ impl Scheduler {
     /// The failure to show for a server that is in service while this step is still outstanding.
     fn outstanding_step_failure(&self, host: &Identity, step: &str, ago_ms: u64) -> FailureView {
         let error = format!("step {step} is still outstanding");
-        // `sees_servers`: there is a fleet connection, without which no server can be reprovisioned.
         let fix = if self.tracker().store.sees_servers() {
             format!("fix the step, then run: quartermaster reprovision {host} --reason outstanding")
         } else {

@@ -8,8 +8,7 @@
 //! passed to `servers`, which pings the server, and reports `Confirmed` when it has confirmed the server.
 //!
 //! A server's roster entry is `Waiting` in the queue, `Provisioning` during an attempt, and `Left` once the server has
-//! left provisioning mode. Its *record* is separate, and belongs to `servers`. `save_server` writes the roster entry to
-//! the journal. `settings.cycles` has what all attempts share, such as the run state and the clock.
+//! left provisioning mode. Its *record* is separate, and belongs to `servers`.
 
 use std::time::{Duration, Instant};
 
@@ -71,7 +70,6 @@ impl Scheduler {
     /// Notes the server's arrival in the records. Returns whether the server was sent a reprovision request, and this
     /// instance has to provision it.
     fn note_arrival_if_responsible(&self, host: &Identity) -> bool {
-        // `is_responsible`: no other instance is the leader.
         let is_responsible = self.settings.attempts.run_state.borrow().is_responsible();
         is_responsible && self.tracker().store.note_arrival(host)
     }

@@ -1,9 +1,8 @@
 //! Reports which signing keys, CAs and provisioning tokens this instance and its servers use. With that,
 //! `quartermaster rotate` can tell who has not received a new key yet.
 //!
-//! A server's keys are read from its *snapshot*, the encrypted copy of its last provisioning attempt. Only
-//! `settings.rehearser`, the port that runs preflight checks, can do that: `keys().open` decrypts a snapshot, and
-//! `keys_in` returns the fingerprints of the keys in it. Without that port, no keys are known.
+//! A server's keys are read from its snapshot, which only the preflight checker can decrypt. Without one, no keys are
+//! known.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -172,7 +172,7 @@ impl ServerTracker {
             let tracker = Arc::clone(&tracker);
             async move {
                 // `fleet_scan.run` has five of the loops in the table above, from confirmation to ephemeral machines.
-                // `records.run` is the sharing.
+                // `store.run` is the sharing.
                 let parts = [
                     tracker.canary.manage_slots().boxed_local(),
                     tracker.fleet_scan.run().boxed_local(),

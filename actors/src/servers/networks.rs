@@ -42,7 +42,7 @@ impl NetworkState {
     }
 
     /// The obstacle to renewal, if the server's network is unmonitored or unreachable, or the renewal would move the
-    /// server to an unreachable one. `rehearsal` is the result of the server's preflight check.
+    /// server to an unreachable one.
     pub(crate) fn obstacle<'a>(
         &'a self,
         record: &'a ServerRecord,

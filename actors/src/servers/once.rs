@@ -7,7 +7,6 @@
 //!
 //! Outputs are kept because an outstanding step may read them in a later attempt. For example, `register` returns an
 //! ID, and `announce` fails. When `announce` is retried, `register` is not repeated, and `earlier_run` supplies its ID.
-//! In names, `owed` means outstanding.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

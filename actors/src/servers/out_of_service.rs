@@ -8,7 +8,7 @@
 //!
 //! 1. `ReprovisionSent`: `before` is the record of the server in service, for the case that it refuses the request.
 //! 2. `InAttempt`: `before` is the record of step 1, for the case that the attempt sends no configuration. With
-//!    `stores_before`, other processes read this value as `Reconfigured`, with that record in `call`.
+//!    `stores_before`, other processes read this value as `Reconfigured`, with that record in `reprovision`.
 //! 3. `Reconfigured`, while the server restarts, and `No` once it is in service.
 
 use serde::{Deserialize, Serialize};
@@ -29,7 +29,7 @@ pub(crate) enum OutOfService {
     /// A provisioning attempt of this process is configuring the server. With `stores_before`, the record from
     /// `before` the attempt is stored, so that another process can still roll the server back.
     InAttempt { before: Box<ServerRecord>, stores_before: bool },
-    /// The server may have been configured since its reprovision request, and is not in service yet. `call` is the
+    /// The server may have been configured since its reprovision request, and is not in service yet. `reprovision` is the
     /// record as of that request, which is kept until the server is told to restart.
     Reconfigured { reprovision: Option<Box<ServerRecord>> },
 }

@@ -6,8 +6,9 @@
 //! place of those texts, for instances that can't decrypt them. The encryption is authenticated, so the private part
 //! also has the failure limit of an operator's request, which must not be forged.
 //!
-//! While a reprovisioned server is being configured, the record's field `away` (why the server is out of service) can
-//! hold a nested record, `call`. That is the record as of the reprovision request, and its texts are private too.
+//! While a reprovisioned server is being configured, the record's field `out_of_service` (why the server is out of
+//! service) can hold a nested record, `reprovision`. That is the record as of the reprovision request, and its texts are
+//! private too.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,10 +22,10 @@ use crate::servers::time::UnixMillis;
 #[serde(default)]
 pub(crate) struct PrivatePart {
     texts: ForeignTexts,
-    /// The texts of the nested record `call`, which is kept for a rollback.
+    /// The texts of the nested record `reprovision`, which is kept for a rollback.
     #[serde(rename = "texts_of_call")]
     texts_of_request: ForeignTexts,
-    /// Which provider steps with `once` are done, and which are outstanding (`owed`).
+    /// Which provider steps with `once` are done, and which are outstanding.
     once: Option<Box<OnceSteps>>,
     /// `--max-failures` of an operator's request, and the time that identifies the request.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -60,8 +61,8 @@ impl ServerRecord {
 
     /// Removes and returns the private part, and leaves what anybody may read. `None` if nothing is private.
     pub(crate) fn take_private(&mut self) -> Option<PrivatePart> {
-        // In memory, several variants of `away` have a nested record. `as_stored` gives the value that a reader of the
-        // stored record would get, in which only `Reconfigured` has one.
+        // In memory, several variants of `out_of_service` have a nested record. `as_stored` gives the value that a
+        // reader of the stored record would get, in which only `Reconfigured` has one.
         self.out_of_service = self.out_of_service.as_stored();
         let mut part =
             PrivatePart { texts: self.take_texts(), once: self.once.take(), ..PrivatePart::default() };
@@ -94,7 +95,7 @@ impl ServerRecord {
         }
     }
 
-    /// The operator's request in this record, and in the nested record `call`.
+    /// The operator's request in this record, and in the nested record `reprovision`.
     fn requests(&mut self) -> impl Iterator<Item = &mut ReprovisionRequest> {
         let nested = match &mut self.out_of_service {
             OutOfService::Reconfigured { reprovision: Some(reprovision) } => reprovision.request.as_mut(),

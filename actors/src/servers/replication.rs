@@ -237,7 +237,6 @@ impl TrackerState {
             return None;
         }
 
-        // `is_stored` is false for a record that is only kept in memory.
         let has_record = self.records.get(&host).is_some_and(ServerRecord::is_stored);
         let is_record = !value.is_empty();
         (has_record != is_record).then_some(host)

@@ -525,7 +525,6 @@ impl ServerTracker {
                 );
             }
 
-            // `can_provision` is false while a broker connection is down, or a cluster's claims can't be used.
             let is_blocked = !self.obstacles().is_empty()
                 || self.has_expired_signer()
                 || self.settings.instance.pki_problem().is_some()

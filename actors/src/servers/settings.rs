@@ -38,7 +38,7 @@ section! {
         shared: bool = false;
     }
     and {
-        /// Without the login `fleet` and without a key of this section, staging neither pauses nor delays.
+        /// Without the fleet connection and without a key of this section, the canary rollout neither pauses nor delays.
         only_warns: bool = false;
     }
 }

@@ -1,7 +1,4 @@
 //! A ready-made [`ServerTracker`] for the tests of other modules: a single instance that can't reach running servers.
-//!
-//! The setting `servers`, which stands for the fleet connection, is `None` here. The setting `fleet` is unrelated to
-//! that connection: it receives news of servers that were seen, and here it ignores them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,8 +19,8 @@ use crate::vault::VaultError;
 /// An instance that is always able to provision. It holds the digest of its helper and configuration.
 pub(crate) struct SingleInstance(pub String);
 
-// The instance has no signing token that expires, and no credentials of its own for the broker (`logins`). It is always
-// the one that renews servers.
+// The instance has no signing token that expires, and no credentials of its own for the broker. It is always the one
+// that renews servers.
 impl InstancePort for SingleInstance {
     fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, VaultError>> {
         Box::pin(async { Ok(None) })

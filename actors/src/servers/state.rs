@@ -41,7 +41,7 @@ pub(crate) enum Waiter {
     Authorization,
     /// Writes records and operators' orders to the bucket that a cluster shares.
     Sharing,
-    /// All subscribers of `ServerStore::lock_muts`, such as the code that lists the fleet.
+    /// All subscribers of `ServerStore::changes`, such as the code that lists the fleet.
     Readers,
 }
 
@@ -226,7 +226,6 @@ impl TrackerState {
 
         std::iter::once(latest.as_str()).chain(self.queue.revisions(digest)).find_map(|revision| {
             let canary_limit = self.records.canary_limits.get(revision)?;
-            // `canary_limit` is the canary limit of the paused revision.
             Some(CanaryPause { canary_limit, pause_cause: canary_limit.pause_cause(now, &self.canary)? })
         })
     }

@@ -7,9 +7,6 @@
 //!
 //! A record is kept under the name with which its server was provisioned. If the configuration gives the server another
 //! `identity`, that *running name* is the record's `serves_as`.
-//!
-//! Two similar predicates of a record begin with the reprovision request: `is_reprovisioning` holds until the server is
-//! configured, and `is_in_renewal` until it is back in service.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};

@@ -245,7 +245,6 @@ impl SnapshotKeys {
     /// Seals the snapshot again without its rollback configuration. `None` if it has none, or can't be decrypted.
     pub(crate) fn without_reply(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<SealedSnapshot> {
         let mut snapshot = self.open(host, sealed)?;
-        // `reply` is the configuration for a rollback.
         snapshot.reply.take()?;
         self.seal(host, &mut snapshot)
     }

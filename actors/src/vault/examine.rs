@@ -9,8 +9,6 @@
 //! protocol 2. Brokers only accept tokens that derive from one key, the *issuer*. The key that signs servers' tokens
 //! (`jwt_signing_key`) is either the issuer's key, or a *chain issuer*: another key, which the issuer has authorized
 //! with a token (`jwt_signing_token`).
-//!
-//! In this file, `key` is the name of a setting where it is a `&'static str`, and a private key otherwise.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};

@@ -7,9 +7,9 @@
 //!
 //! A file that can't be read leaves its part unknown, and is never an error here.
 //!
-//! A `reply` is the configuration that the rules or the helper have produced for a server. A *caller ID* is the name
-//! by which a server's policies know a client. A *login* (`PolicyCaller`) is a caller ID together with the agents
-//! that the client's token allows, if those are known.
+//! A `reply` is the configuration that the rules or the helper have produced for a server. A *caller ID* is the name by
+//! which a server's policies know a client. A *client identity* (`PolicyCaller`) is a caller ID together with the
+//! agents that the client's token allows, if those are known.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

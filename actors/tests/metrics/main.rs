@@ -145,7 +145,7 @@ fn check_contract(scrape: &Scrape) {
 
 type Event = Box<dyn Fn(&Recorder)>;
 
-/// The events of one cycle, in order.
+/// The events of one attempt, in order.
 fn whole_attempt() -> Vec<Event> {
     const HOST: &str = "web1.example.net";
     let counted =
@@ -297,7 +297,7 @@ async fn a_failed_discovery_counts_as_an_attempt_and_an_error() {
     check_counts(|recorder| recorder.discovery_failed("no answer"), &expected).await;
 }
 
-/// Checks the metrics of a cycle with this outcome.
+/// Checks the metrics of an attempt with this outcome.
 async fn check_ended(outcome: &AttemptOutcome, cause: &str, is_error: bool) {
     let ends = format!("quartermaster_cycle_ends_total{{cause=\"{cause}\"}}");
     let expected = ["choria_provisioner_provision_errors", ends.as_str()];

@@ -1,4 +1,4 @@
-//! Tests the fleet with simulated hosts and paused time: no host is lost or provisioned twice, and none waits
+//! Tests the scheduler with simulated hosts and paused time: no host is lost or provisioned twice, and none waits
 //! for dead ones.
 
 mod supervision;

@@ -1,4 +1,4 @@
-//! The keeper or a host ends, hangs or is frozen.
+//! The scheduler or a host ends, hangs or is frozen.
 
 use super::*;
 

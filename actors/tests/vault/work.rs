@@ -70,7 +70,7 @@ async fn callers_are_named_by_certname_or_by_their_token() {
     assert_eq!(vault(site.issuer()).caller().await.unwrap(), "member=2");
 }
 
-// Logins.
+// Credentials for the broker.
 
 #[actix::test]
 async fn a_login_without_issuer_is_user_and_password() {

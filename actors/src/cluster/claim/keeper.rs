@@ -6,9 +6,6 @@
 //! instances that this one takes part. Provisioning attempts only claim hosts once `shared.ttl` is set, which is
 //! delayed so that the watch can read the existing keys first.
 //!
-//! `shared` is the state that the actor shares with the attempts. Its `assignments` say which instance should
-//! provision each server, and its `leases` are our own claims. `fleet` is the handle of this instance's `Scheduler`.
-//!
 //! A key's value (`ClaimRecord`) has the instance that wrote it (`by`) and a state. A server's key is `Working` during
 //! an attempt, `Committed` if the server may be configured already, `Resting` if the same instance will retry soon,
 //! and finally `Done` or `Free`. A member key is `Member`, or `Free` while its instance takes no servers.
@@ -286,7 +283,7 @@ impl ClaimWorker {
         }
     }
 
-    /// Passes *remembered* hosts to the fleet actor if the instance they were assigned to doesn't take them. A host is
+    /// Passes *remembered* hosts to the scheduler if the instance they were assigned to doesn't take them. A host is
     /// remembered if this instance has discovered it, but left it to another one.
     async fn take_over_hosts(&self) {
         loop {

@@ -9,9 +9,9 @@
 //! here before it expires in the bucket. A renewal only replaces a value that this process wrote. Deleting a key
 //! therefore frees its host: the attempt renews its claim before it sends `configure`, and notices the loss then.
 //!
-//! A `ClaimRecord` names its writer by instance (`by`) and process (`life`). A key's *revision* (`seq`) is its sequence
-//! number in the bucket, on which compare-and-set depends. A host's `Commitment` is *made* once `configure` may have
-//! been sent. The claim then says `Committed`, so that a restarted instance doesn't configure the host a second time.
+//! A key's *revision* (`seq`) is its sequence number in the bucket, on which compare-and-set depends. A host's
+//! `Commitment` is *made* once `configure` may have been sent. The claim then says `Committed`, so that a restarted
+//! instance doesn't configure the host a second time.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -89,7 +89,6 @@ impl ClaimShared {
         overwrite: Overwrite,
         seq: &mut u64,
     ) -> ClaimWritten {
-        // `limit` is the timeout of one request to the broker.
         let ClaimSettings { link, bucket, identity, limit, .. } = &self.settings;
         // No prefix, because the bucket is in our own NATS account.
         let key = CasKey { prefix: String::new(), bucket: bucket.name.clone(), key };

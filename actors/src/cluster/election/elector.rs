@@ -7,10 +7,6 @@
 //! writes succeeds. An instance leads after two successes in a row, because the connection may be lost right after
 //! the first. All delays between attempts are multiplied by `scale`, which is 1 outside of tests. An *attempt* here
 //! is one write of the key, and a *revision* is the key's sequence number in NATS.
-//!
-//! Of the `ElectorSettings`, `value` is this instance's name, which it writes to the key, and `limit` is the timeout
-//! of one request. The result of the election goes to two places: `control` tells the rest of the instance whether
-//! it leads, and `until` has the deadline after which it must stop acting as the leader.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -11,10 +11,6 @@
 //!
 //! `features` are the optional parts of provisioning: `jwt` verifies the server's provisioning.jwt, `pki` issues a
 //! certificate, and `ed25519` a token. A *trial* token or certificate only shows whether we could sign one.
-//!
-//! In names, "rehearsal" means a preflight check, `site` has the deployment's settings, and `site.cycle` those of
-//! provisioning attempts. `site.calls_back` says that this instance can reprovision servers. `site.vault` is our own
-//! actor for keys. With *admission*, each name is *bound* to the SSH host key of one machine.
 
 pub(super) mod steps;
 

@@ -6,9 +6,7 @@
 //! only reported if it is certain whatever the unknown values are. Steps with `once` are skipped, as in a renewal.
 //!
 //! A preflight check reports one *condition* for each topic, here `ConditionKind::Steps`. The condition fails with a
-//! `Problem`, is verified by adding it to `checks.observed`, or else stays unverified. `server.reply` is the predicted
-//! configuration, if there is one. In this file, `inventory` is Choria's action that returns the facts, whereas `row`
-//! comes from the operator's inventory.
+//! `Problem`, is verified by adding it to `checks.observed`, or else stays unverified.
 
 use std::collections::BTreeMap;
 

@@ -11,9 +11,6 @@
 //!
 //! In this file, an `inventory` value is the reply to Choria's `rpcutil#inventory`, which contains the facts. The
 //! *inventory service* and `InventoryOutage` are unrelated, and mean the service in which the rules look servers up.
-//!
-//! A `PreflightResult` is the result of a preflight check, and the `preflight_checker` runs the checks. A *case* is the input of one:
-//! a server's name and its encrypted snapshot. `records.read()` takes the lock on the tracker's state.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -41,7 +41,6 @@ impl Forecaster {
         let snapshot = self.store.snapshots().last_provisioned(host)?;
         let key = snapshot.input.machine.as_ref().and_then(|machine| machine.key.as_ref());
         Some(match key {
-            // `reply` is the stored configuration, which a rollback would send again.
             _ if snapshot.reply.is_none() => "rollback is not possible, because no previous configuration is \
                 stored for this server".to_owned(),
             Some(key) => format!("this server has the verified SSH host key {key}, so it is rolled back even if it \

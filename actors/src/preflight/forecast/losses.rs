@@ -5,8 +5,7 @@
 //! in `mod.rs` stores that as `ReplyWorks` in the machine's record, where all instances see it. The loss still counts,
 //! but if all losses are blameless, single probe servers may test whether the pause can end.
 //!
-//! `records.lock_mut()` takes the lock on the tracker's state. A record's `change` is the server's latest provisioning or
-//! renewal, and its `insight` is the explanation. Only the *responsible* instance, which renews servers, adds one.
+//! Only the responsible instance, which renews servers, adds an explanation to a record.
 
 use quartermaster_proto::choria::Identity;
 
@@ -75,7 +74,6 @@ fn snapshots_to_compare(state: &TrackerState) -> (Snapshots, Snapshots) {
     lost.truncate(MAX_OPENED);
     let Some((first, _)) = lost.first() else { return (lost, Vec::new()) };
 
-    // `is_silent`: it missed the last ping or fleet scan. `may_be_outdated`: its record is from a restored backup.
     let serves = |(host, record): &(&Identity, &ServerRecord)| {
         record.phase() == RecordPhase::Serving && !state.is_silent(host) && !state.may_be_outdated(record)
     };

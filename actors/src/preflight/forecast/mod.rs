@@ -8,9 +8,6 @@
 //! results become stale when the *edition* changes: a string that covers the rules, their lookup table, the helper,
 //! our configuration and keys, the last restore from a backup, and whether this instance renews servers.
 //!
-//! A `PreflightResult` is the result of a check, and the `preflight_checker` runs the checks. `records.read()` and `records.lock_mut()`
-//! take the lock on the tracker's state. The *responsible* instance is the one that renews servers.
-//!
 //! A check needs the server's Choria facts. *Stored* facts are those of its last provisioning, and are kept apart from
 //! the snapshot (`snapshot/store`). *Current* facts are fetched from the running server (`facts.rs`). The *inventory*
 //! is the lookup table of the rules, which is a file or an HTTP service.
@@ -92,7 +89,6 @@ impl Forecaster {
     /// of the blocked servers and one other.
     pub(crate) async fn run(&self) {
         let Some(preflight_checker) = &self.settings.preflight_checker else { return };
-        // `confirm_within` is how long a configured server has to come into service.
         let sample_every = SAMPLE_EVERY.min(self.settings.canary.confirm_within / 4);
         let mut sampled_at = Instant::now();
         let mut all_invalidated_at = Instant::now();

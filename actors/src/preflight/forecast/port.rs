@@ -1,9 +1,8 @@
 //! The interface through which the tracker runs preflight checks, which predict what reprovisioning a server would
 //! do.
 //!
-//! The module `preflight` implements it, and tests use fakes. Preflight checks reuse the code of provisioning
-//! attempts, which itself depends on the tracker, so this trait avoids a circular dependency. These are released
-//! names, in which "rehearsal" means a preflight check, and "call" a reprovision request.
+//! The module `preflight` implements it, and tests use fakes. Preflight checks reuse the code of provisioning attempts,
+//! which itself depends on the tracker, so this trait avoids a circular dependency.
 
 use futures::future::BoxFuture;
 use quartermaster_proto::choria::Identity;

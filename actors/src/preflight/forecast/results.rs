@@ -6,8 +6,8 @@
 //! result and retries, unless the outage lasts. An operator, or a renewal that is about to start, needs the present
 //! state, and gets the failure at once.
 //!
-//! A `PreflightResult` is the result of a check. A *stale* result stays readable, and the background loop checks its server
-//! again. `records.lock_mut()` takes the lock on the tracker's state.
+//! A `PreflightResult` is the result of a check. A *stale* result stays readable, and the background loop checks its
+//! server again.
 //!
 //! A result has the `reason` of a predicted failure, and the `changes`: how the new configuration would differ from the
 //! one in the snapshot. Its `checks` say how it came about. They have any `outage` of the inventory, and the

@@ -1,12 +1,10 @@
 //! Presents the latest preflight results to operators: for one server, in groups, and as counts for the whole fleet.
 //!
-//! Commands such as `status`, `host` and `diff` read them here. Nothing in this file runs a check or changes a record.
-//! Whether a server will be renewed always comes from `renewal/assessment`, so that all screens agree.
+//! Commands such as `status`, `host` and `diff` read them here. Whether a server will be renewed always comes from
+//! `renewal/assessment`, so that all screens agree.
 //!
-//! A `PreflightResult` is the result of a preflight check, and its `reason` names its most serious problem. An `Assessment`
-//! combines that result with the server's record. Three methods select servers by a reason: `with_reason` by the cached
-//! result, `listed_under` by the result as the assessment presents it, and `with_condition` by the reason of any
-//! renewal condition.
+//! Three methods select servers by a reason: `with_reason` by the cached result, `listed_under` by the result as the
+//! assessment presents it, and `with_condition` by the reason of any renewal condition.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

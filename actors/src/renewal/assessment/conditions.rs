@@ -4,9 +4,9 @@
 //! Kubernetes, a condition is true, false or unknown. It is only true if an observation supports it. An obstacle
 //! makes it false, even if the obstacle will only arise on the day of the renewal.
 //!
-//! The conditions are `Obeys` (accepts reprovision requests), `Returns` (can reach the provisioning broker),
-//! `Decided` (gets a usable configuration), `Signed` (can get credentials with a later expiry), `Steps` (its provider
-//! steps are valid) and `LastAttempt` (its last provisioning succeeded). `rehearsal` is the preflight result.
+//! The conditions are `Obeys` (accepts reprovision requests), `Returns` (can reach the provisioning broker), `Decided`
+//! (gets a usable configuration), `Signed` (can get credentials with a later expiry), `Steps` (its provider steps are
+//! valid) and `LastAttempt` (its last provisioning succeeded).
 
 use std::time::Duration;
 
@@ -210,9 +210,9 @@ impl<'a> Observations<'a> {
 
 /// Whether the server's last provisioning succeeded.
 ///
-/// `refusal` is the server's refusal of its last reprovision request, `put_back` its last rollback, and `failure` the
-/// reason why it is out of service or the request failed. An `Absent` server was confirmed, and only went silent later.
-/// The time is the start of the record's phase or the server's last answer, whichever is later.
+/// `refusal` is the server's refusal of its last reprovision request, and `failure` the reason why it is out of service
+/// or the request failed. An `Absent` server was confirmed, and only went silent later. The time is the start of the
+/// record's phase or the server's last answer, whichever is later.
 fn last_attempt(record: &ServerRecord) -> Condition<'_> {
     let state = if let Some(refusal) = &record.refusal {
         ConditionState::Blocked(Obstacle::Refused(refusal))

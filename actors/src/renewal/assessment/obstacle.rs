@@ -4,10 +4,6 @@
 //! from here, so an obstacle reads the same everywhere. The names are part of the JSON interface, and must not
 //! change.
 //!
-//! `PreflightReason` is the reason why a preflight check fails or has no result. An obstacle that has such a reason
-//! (`as_preflight_reason`) takes its name and its fix from there, so the matches in `name` and `remedy` only see the
-//! other obstacles.
-//!
 //! A server's provisioning.jwt is the token with which it connects in provisioning mode. Renewal doesn't replace it.
 
 use std::fmt;

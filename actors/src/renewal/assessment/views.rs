@@ -5,9 +5,9 @@
 //! All functions here are pure. The wording of true and unknown conditions is here, and that of obstacles in
 //! `obstacle.rs`.
 //!
-//! `PreflightResult` is the result of a preflight check, and `put_back` is a server's last rollback. The conditions are
-//! `Obeys` (accepts reprovision requests), `Returns` (can reach the provisioning broker), `Decided` (gets a usable
-//! configuration), `Signed` (can get new credentials), `Steps` (its provider steps are valid) and `LastAttempt`.
+//! The conditions are `Obeys` (accepts reprovision requests), `Returns` (can reach the provisioning broker), `Decided`
+//! (gets a usable configuration), `Signed` (can get new credentials), `Steps` (its provider steps are valid) and
+//! `LastAttempt`.
 
 use std::borrow::Cow;
 

@@ -2,16 +2,11 @@
 //! `inserted/mod.rs` calls this for each value in `action_policies`, Choria's files that say who may run which RPC
 //! action.
 //!
-//! A line of a policy has fields between tabs: `allow` or `deny`, callers, actions, facts and classes. A
-//! field is `*`, or has words between spaces. There is no quoting, so unsafe values are refused. An
-//! [`Insertion`] is the value with the text around it, and `between` narrows that text to the value's line,
-//! field or word.
+//! A line of a policy has fields between tabs: `allow` or `deny`, callers, actions, facts and classes. A field is `*`,
+//! or has words between spaces. There is no quoting, so unsafe values are refused.
 //!
 //! A value that operators control, such as an inventory cell, is *trusted*: if it fills a whole word or line, it is
 //! meant as syntax. A value that a server reports never is.
-//!
-//! `is_meant_as_syntax` is true for a trusted value that has only white space around it. `refuse` fails if the value
-//! has a character that the closure selects, and names its first argument in the error.
 
 use quartermaster_providers::steps::{Insertion, InsertionProblem, InsertionResult};
 

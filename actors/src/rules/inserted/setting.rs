@@ -7,10 +7,6 @@
 //!
 //! A value that operators control, such as an inventory cell, is *trusted*, and is meant as syntax if it is a whole
 //! item. A value that a server reports never is.
-//!
-//! An `Insertion` is one value with the text around it, and is *whole* if that text is blank. `refuse` fails if the
-//! value has a character that the closure selects, and `check_word` if it has white space, a control character or one
-//! of the given characters. Their first argument names the syntax in the error.
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_providers::steps::{

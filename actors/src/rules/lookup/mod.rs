@@ -4,10 +4,6 @@
 //! step reads `row`, the lookup evaluates a *key*, by default the server's name, and returns the entry with that key.
 //!
 //! `row` is only null if the inventory doesn't list the server. An ambiguous or unreadable entry is an error.
-//!
-//! A `StepTemplate` is an expression such as `${server.identity}`, and a `Scope` has the values that it may read.
-//! `normalize_key` gives a key the form in which keys are compared: lower case, without surrounding blanks or a final
-//! dot. `TableLayout` tells the parsers where the rows are, and which columns the rules read (`wanted`).
 
 mod http;
 mod search;

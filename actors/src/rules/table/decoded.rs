@@ -50,7 +50,6 @@ impl DecodedCell {
 
     /// Notes that the cell is audited under this name. Returns false if it has been before.
     pub(crate) fn begin_audit(&self, name: &str, layout: &TableLayout) -> bool {
-        // `wanted` has the columns that the rules refer to, in lower case.
         let is_lower_case = layout.wanted.contains(name);
         let mark = if is_lower_case { &self.is_audited_in_lower_case } else { &self.is_audited_as_written };
         !mark.swap(true, Ordering::Relaxed)

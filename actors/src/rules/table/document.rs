@@ -2,12 +2,11 @@
 //! these inside a *page*, the object in which an API wraps its results.
 //!
 //! Rows are added to the table's index as slices of the text, and [`row`] decodes one when its server needs it.
-//! `layout` has what the rules say about the inventory, such as the columns that they read.
 //!
 //! A row with a defect is indexed too, so that its server gets an error and doesn't count as unknown.
 //!
 //! `note_unread` and `unread.add_pattern` mark text that may name a server without giving it a row. If such a server
-//! has no other row, its lookup fails too. A `Member` is the name and the JSON text of a field.
+//! has no other row, its lookup fails too.
 //!
 //! YAML is converted to JSON before it gets here, so this file also handles the typical mistakes in YAML. A *key* is
 //! the value by which a row is found, usually a server's name. It is in the column `layout.column`, or else in the

@@ -21,7 +21,6 @@ const DECODED_ROWS: usize = 20;
 pub fn fuzz_inventory(bytes: &[u8]) {
     let Some((choice, bytes)) = bytes.split_first() else { return };
     let Some(format) = FORMATS.get(usize::from(choice / 2) % FORMATS.len()) else { return };
-    // `requested` is the lookup key of an HTTP response, and `None` for a file.
     let requested = choice.is_multiple_of(2).then_some(SERVER);
     let Ok(text) = std::str::from_utf8(bytes) else { return };
 

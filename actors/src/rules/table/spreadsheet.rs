@@ -4,13 +4,11 @@
 //! The reader finds the header and the column with the lookup keys, and adds each row to the table's index. A row
 //! with a *defect* fails only its own server, which must not count as unknown. A *remark* is just a warning.
 //!
-//! `TableReader` collects the results. Its `note_unread` and `unread.add_pattern` mark text that may name a server
-//! without giving it a row. If such a server has no other row, its lookup fails instead of finding it unknown.
+//! Text that may name a server without giving it a row is noted as *unread*. If such a server has no other row, its
+//! lookup fails instead of finding it unknown.
 //!
-//! The *key* is the value by which a server's row is found, usually its name. `layout` has what the rules say about the
-//! inventory: `wanted` has the wanted columns, and `column` is the setting `lookup.column`, which names the column of
-//! keys. Without that setting, the column is guessed from the usual titles in `KEY_COLUMNS`. A `Record` is one row as
-//! `records.rs` has split it, and its `width` is the number of its cells.
+//! The *key* is the value by which a server's row is found, usually its name. Without `lookup.column`, its column is
+//! guessed from the usual titles in `KEY_COLUMNS`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -69,7 +67,6 @@ impl Spreadsheet {
             reader.note_unread(title.text);
         }
 
-        // `rest` is all text after the header.
         reader.index.reserve_lines(header.rest);
         sheet.add_rows(header.rest, reader)?;
         Ok(sheet)

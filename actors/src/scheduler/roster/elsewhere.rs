@@ -5,10 +5,6 @@
 //! the instance that tried the server last lists and counts it, so that operators see it once. On the other
 //! instances, the server's entry is *hidden*.
 //!
-//! An entry's `commitment.resume()` is what an interrupted attempt has left to do: send `configure` again, send the
-//! restart, or undo provider steps. `steps` is the entry's log of those steps. An attempt is `Talking` once its server
-//! has answered, and `Departure::Vanished` is a server that disappeared after it may have been configured.
-//!
 //! `scheduler/reconcile.rs` uses the predicates of `RosterEntry` to find the entries that the shared records have made
 //! obsolete.
 

@@ -14,8 +14,8 @@
 //! A server has *answered* if it has replied to a discovery or an RPC call. Otherwise it is only *announced*: we know
 //! it from a startup event, which anyone could have sent.
 //!
-//! Entries that are *hidden* are left out of `counts`, because another instance has tried the server more recently
-//! and reports it. An entry's `commitment` says what an interrupted attempt has left to finish or undo.
+//! Entries that are *hidden* are left out of `counts`, because another instance has tried the server more recently and
+//! reports it.
 
 mod departures;
 mod elsewhere;
@@ -117,14 +117,14 @@ pub struct Roster {
     first_contacts: usize,
     /// The servers that have left provisioning mode, and when, oldest first.
     departed: VecDeque<(Instant, Identity)>,
-    /// The servers that were removed for any reason since [`Self::take_removed`] was called. The keeper then lets the
+    /// The servers that were removed for any reason since [`Self::take_removed`] was called. The scheduler then lets the
     /// rollout drop the records that it no longer needs.
     removed: Vec<Identity>,
-    /// This list and the next two collect changes until the keeper takes them, because the roster does no I/O.
+    /// This list and the next two collect changes until the scheduler takes them, because the roster does no I/O.
     events: Vec<RosterEvent>,
     /// The servers whose provider steps are final or undone, so that the journal can drop them.
     finished_steps: Vec<Identity>,
-    /// Provider steps that will not be undone, which the keeper logs.
+    /// Provider steps that will not be undone, which the scheduler logs.
     abandoned_steps: Vec<AbandonedSteps>,
 }
 

@@ -5,8 +5,7 @@
 //! bulk retry skips servers whose provider steps an operator must first check by hand.
 //!
 //! A failure has a `cause`, the kind of error as it appears in metrics, and a `reason`, the problem by which operators
-//! see servers grouped. A bulk retry selects servers by either. An entry's `failing` and `problem` both return its last
-//! failure, but `problem` also covers a machine that admission has refused.
+//! see servers grouped. A bulk retry selects servers by either.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

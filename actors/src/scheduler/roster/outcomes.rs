@@ -9,9 +9,6 @@
 //! A server that leaves provisioning mode stays in the roster for a while. `depart` notes how it left: we have sent it
 //! a command (`Told`), or it has replied that it is no longer in provisioning mode (`Reported`). `serve` does the same
 //! for a server that is known to be in service, and also discards its commitment and provider steps.
-//!
-//! `began` is always the start of the attempt, and `settings.interval` is the discovery interval. The last argument of
-//! `set` and `schedule` is the time at which the roster looks at the server again.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -236,7 +233,7 @@ impl Roster {
             .is_some_and(|entry| (is_crowded || !entry.answered) && entry.has_no_unfinished_work())
     }
 
-    /// Requeues all servers with a running attempt, and returns those attempts and servers. The keeper calls this
+    /// Requeues all servers with a running attempt, and returns those attempts and servers. The scheduler calls this
     /// when it has restarted and lost track of them.
     ///
     /// A server that may already be configured first gets time to restart. If the attempt's actor is still running,
@@ -281,7 +278,6 @@ impl Roster {
             entry.fail(AttemptFailure { helper, ..AttemptFailure::of(&AttemptError::RestartLost, now) });
         }
 
-        // `RESTART_GRACE` is how long a restarting server usually still answers discovery.
         let wait = 2 * RESTART_GRACE;
         self.set_retrying(identity, began, wait, now);
         wait

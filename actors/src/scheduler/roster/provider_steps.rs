@@ -7,9 +7,8 @@
 //! that may have arrived, or only to undo. Steps that will not be undone are handed to the `Scheduler`, which
 //! logs them.
 //!
-//! The commitment's values are `Resume::Configure` (send the same `configure` again), `Resume::Restart` (the server
-//! is configured; `sent` says whether `restart` may have been sent) and `Resume::Undo`. A `StepLog` is the shared
-//! handle of a ledger, which `look` reads under its lock.
+//! The commitment's values are `Resume::Configure` (send the same `configure` again), `Resume::Restart` (the server is
+//! configured; `sent` says whether `restart` may have been sent) and `Resume::Undo`.
 
 use std::time::Instant;
 

@@ -4,10 +4,8 @@
 //! `section!` defines a struct together with its configuration keys, and the comments on its fields become the
 //! reference. Fields after `and` are not keys. `(+)` marks a key that Choria Provisioner doesn't have.
 //!
-//! The roster runs up to `in_flight` provisioning attempts (*cycles*) at once. An attempt whose server doesn't answer
-//! soon is *silent*. It keeps waiting, but another attempt may start in its place, and the field `silent` limits the
-//! number of these extra attempts. `max_pending` limits how many machines with new names are listed as `pending`, which
-//! means that admission has not accepted them.
+//! The roster runs up to `in_flight` provisioning attempts at once. An attempt whose server doesn't answer soon is
+//! *silent*: it keeps waiting, but another attempt may start in its place.
 
 use std::time::Duration;
 

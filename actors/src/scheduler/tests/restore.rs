@@ -309,7 +309,7 @@ fn lost_attempts_count_until_success() {
     let mut b = ClockedRoster::restored(cut, Some(interrupted(None)));
     let admission = b.admission(1).unwrap();
     assert_eq!(admission.attempt, 4);
-    // The keeper and its attempts end.
+    // The scheduler and its attempts end.
     assert_eq!(b.roster.recover(b.at(2)), [(admission.attempt_id, id())]);
     let again = b.admission(3).unwrap();
     assert_eq!((again.attempt, b.roster.get(&id()).unwrap().history.failures), (5, 1));

@@ -13,8 +13,8 @@
 //!
 //! # Fields of the record
 //!
-//! - `change` is the latest provisioning or renewal. Its `way_back` is set while the server may be rolled back, and
-//!   `put_back` is set after a rollback.
+//! - `change` is the latest provisioning or renewal. Its `rollback_identity` is set while the server may be rolled
+//!   back, and `rollback` is set after a rollback.
 //! - `request` is an operator's open request to reprovision the server, and `refusal` the server's refusal of our last
 //!   reprovision request. `answer` is its answer to the latest authorization check.
 //! - `token` is the digest of the token with which the server must answer to confirm the change, and `serves_as` is the
@@ -27,16 +27,16 @@
 //!
 //! # Out of service
 //!
-//! The field `away` says why we have taken the server out of service. A renewal passes these values:
+//! The field `out_of_service` says why we have taken the server out of service. A renewal passes these values:
 //!
 //! 1. `ReprovisionSent`, with the record from `before` the request.
 //! 2. `InAttempt` while an attempt configures the server, with the record from `before` that attempt. `in_attempt` builds
 //!    this value, and `before_attempt` returns that record, or else the present one.
-//! 3. `Reconfigured`, until the server is in service. Its `call` is the record as of the request.
+//! 3. `Reconfigured`, until the server is in service. Its `reprovision` is the record as of the request.
 //! 4. `No`.
 //!
 //! `Unchanged` restores `before`. That record is normally only in this process's memory, but is stored, and read back
-//! as `call`, if another process may need it for a rollback. `as_stored` reduces `away` to what is stored.
+//! as `reprovision`, if another process may need it for a rollback. `as_stored` reduces `out_of_service` to what is stored.
 //! `in_next_phase` only keeps `ReprovisionSent`, without its `before`. `with_derived_out_of_service` then derives
 //! `Reconfigured` or `Updating` (an upgrade of Choria) from the new phase and the change.
 
@@ -472,7 +472,6 @@ impl ServerRecord {
     /// `Configuring` has already recorded the planned credentials and snapshot. A server that upgrades Choria is not
     /// sent these, so those from before this attempt are restored.
     fn updating(&self, next: Self) -> Self {
-        // `call` is the change of an open reprovision request, if any, and `way_back` is its rollback target.
         let Self {
             credential,
             out_of_service,

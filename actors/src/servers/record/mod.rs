@@ -11,7 +11,7 @@
 //! A server is *unmonitored* if its configuration sends it to a broker network that this instance is set not to
 //! watch. A step with `once` is a provider step that belongs only to a server's first provisioning.
 //!
-//! While we have a server out of service, the field `away` says how far the change has come:
+//! While we have a server out of service, the field `out_of_service` says how far the change has come:
 //!
 //! - `ReprovisionSent`: the server was sent a reprovision request, and has not been configured since.
 //! - `InAttempt`: an attempt of this process is configuring the server.
@@ -19,7 +19,7 @@
 //! - `Updating`: the server was told to upgrade Choria, outside of a renewal.
 //!
 //! The first two can contain the preceding record (`before`), which is restored if the step has no effect.
-//! `Reconfigured` can contain the record as of the reprovision request (`call`), whose snapshot a rollback needs.
+//! `Reconfigured` can contain the record as of the reprovision request, whose snapshot a rollback needs.
 
 mod events;
 
@@ -48,7 +48,7 @@ const FORCED_FOR: Duration = DAY;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum RecordPhase {
-    /// Expected to enter provisioning mode. The record's field `away` says why.
+    /// Expected to enter provisioning mode.
     #[serde(rename = "called")]
     Expected,
     /// In provisioning mode after a reprovision request, but its attempts fail or the helper defers it.
@@ -437,7 +437,8 @@ impl ServerRecord {
         self.change.as_ref()?.rollback_identity.as_ref()
     }
 
-    /// Builds the field `away` for the record that replaces this one when an attempt begins to configure the server.
+    /// Builds the field `out_of_service` for the record that replaces this one when an attempt begins to configure the
+    /// server.
     ///
     /// The result contains this record, with its separately stored `facts`, so that it can be restored. `snapshot` is
     /// the attempt's new snapshot. This record is also written to storage, so that another process can roll the
@@ -531,7 +532,7 @@ impl ServerRecord {
         self.change.as_ref().is_some_and(|change| change.is_renewal)
     }
 
-    /// Derives the variants of `away` that have no stored field of their own from the phase and the change.
+    /// Derives the variants of `out_of_service` that have no stored field of their own from the phase and the change.
     ///
     /// `ReprovisionSent` is stored, so an unfinished renewal without it must have configured the server. Any other
     /// server that is expected in provisioning mode, or has not appeared there in time (`NoReturn`), must have been

@@ -5,8 +5,7 @@
 //! (`protection.rs`). Any machine can claim a name, so one that is not admitted never changes the record of a server
 //! in service.
 //!
-//! `read()` and `change()` take the lock on the tracker's state. A *clone* is one of several machines that answer to
-//! the same name.
+//! A *clone* is one of several machines that answer to the same name.
 
 use std::collections::BTreeSet;
 

@@ -18,11 +18,6 @@
 //! removes a record. Until then, the record is *doubted*. An instance that has just started knows no sequence numbers
 //! yet. If it reads from such a broker, it can list a forgotten server again, and the operator has to repeat
 //! `forget`.
-//!
-//! `read()` and `change()` take the lock on the tracker's state. In that state, `bucket.stored` has the sequence number
-//! and version of each record in the bucket, and `bucket.highest_seen` the highest sequence number of any key so far.
-//! `adopt` puts a record into memory without writing it back. `upgraded` decrypts the private part of a record from
-//! the bucket, and completes a record of an earlier release.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -357,7 +352,7 @@ impl ServerStore {
             is_discarded = state.bucket.discarded.contains(host);
         }
 
-        // `sealed` encrypts the record's private part. `own` is `None` if the unwritten change is a removal.
+        // `own` is `None` if the unwritten change is a removal.
         let own = own.map(|record| self.sealed(host, record));
 
         // After a conflict, this runs again with the value that the bucket has then. The bucket's record wins if

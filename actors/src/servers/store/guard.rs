@@ -1,7 +1,7 @@
 //! The lock around the tracker's state, and the notifications that wake its loops.
 //!
-//! All code reaches the state through [`ServerStore::lock`] or [`ServerStore::lock_mut`]. While the state is changed, it notes
-//! which loops are affected, and the guard that `change` returns wakes them when it is dropped. So no caller can
+//! All code reaches the state through [`ServerStore::lock`] or [`ServerStore::lock_mut`]. While the state is changed,
+//! it notes which loops are affected, and the guard of `lock_mut` wakes them when it is dropped. So no caller can
 //! forget to notify a loop. Both guards hold the same mutex, which is not reentrant and must not be held across an
 //! `await`.
 

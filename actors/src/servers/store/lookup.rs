@@ -1,19 +1,15 @@
 //! Read-only queries on the records, the state that we store for each server. Nothing in this file changes one.
 //!
-//! The main user is the fleet actor, which itself only knows servers in provisioning mode. From here it gets what
+//! The main user is the scheduler, which itself only knows servers in provisioning mode. From here it gets what
 //! operators see of each server: its state, a note that explains the state, and the dates of its credentials.
 //! Provisioning attempts also ask about a server's history here.
 //!
 //! A server is `Lost` if it wasn't seen in time after a change. It is `Returned` if a reprovision request has brought
 //! it into provisioning mode, but its provisioning fails or is deferred.
 //!
-//! `read()` takes the lock on the tracker's state. `settings.servers` is the fleet connection, and `settings.shared` is
-//! a cluster's bucket.
-//!
 //! A record's `change` is the server's latest provisioning or renewal, and `is_own` says that this instance started it.
 //! `is_reprovisioning` holds from a reprovision request until the server is configured, and `is_in_renewal` until it is
-//! back in service. If its configuration renames a server, the record keeps the original name, and `serves_as` has the
-//! new one. `may_be_outdated` means that the record was restored from a backup, and the server may have changed since.
+//! back in service.
 
 use std::time::Duration;
 
@@ -263,8 +259,8 @@ impl ServerStore {
                 Some("upgrading Choria; the server will return with the new version")
             }
             (RecordPhase::Restarting, _) => Some("configured and restarting"),
-            // `NoAnswer`: not seen after its configuration. `NoReturn`: it never arrived in provisioning mode. `away`
-            // says why it was expected there, and `Updating` is a Choria upgrade.
+            // `NoAnswer`: not seen after its configuration. `NoReturn`: it never arrived in provisioning mode.
+            // `out_of_service` says why it was expected there, and `Updating` is a Choria upgrade.
             (RecordPhase::Lost, Some(RecordFailureKind::NoAnswer)) => Some(NOT_SEEN),
             (RecordPhase::Lost, Some(RecordFailureKind::NoReturn))
                 if record.out_of_service != OutOfService::Updating =>

@@ -1,8 +1,8 @@
 //! Owns the tracker's state behind one lock, and persists its records.
 //!
 //! A *record* is what we store about one server from its `configure` on: its phase, its credentials and its latest
-//! change. A single instance keeps records in its journal (its database on disk), and a cluster in a JetStream
-//! bucket. All loops of `servers`, the provisioning attempts and the fleet actor share one [`ServerStore`], to which each
+//! change. A single instance keeps records in its journal (its database on disk), and a cluster in a JetStream bucket.
+//! All loops of `servers`, the provisioning attempts and the scheduler share one [`ServerStore`], to which each
 //! submodule adds the methods for one topic.
 //!
 //! An update of a record passes three layers, so that it is stored and its slot is freed in one place:
@@ -10,13 +10,6 @@
 //! 1. [`ServerStore::apply`] computes the next record from an event.
 //! 2. [`ServerStore::replace`] persists that record, and releases what the old one held.
 //! 3. [`ServerStore::adopt`] puts it into memory. A record from another instance only passes this layer.
-//!
-//! `read()` and `change()` take the lock. `is_shared()` means that the records are in a cluster's bucket, and
-//! `sees_servers()` that there is a fleet connection. An *unmonitored* network is one to which we have no connection.
-//!
-//! Here, *fleet* has two meanings. The *fleet connection* (`settings.servers`) reaches running servers. The *fleet
-//! actor* (`settings.fleet`) is the `Scheduler`, which lists the servers in provisioning mode and starts their
-//! attempts.
 
 pub(crate) mod admission;
 pub(crate) mod bucket;
@@ -206,7 +199,7 @@ impl ServerStore {
         }
     }
 
-    /// Puts a record into memory without storing it, and tells the fleet actor if it confirms the server. Returns the
+    /// Puts a record into memory without storing it, and tells the scheduler if it confirms the server. Returns the
     /// previous record.
     pub(crate) fn adopt(
         &self,
@@ -241,8 +234,7 @@ impl ServerStore {
         }
     }
 
-    /// Handles a server that the fleet actor has dropped from its list of servers in or just out of provisioning
-    /// mode.
+    /// Handles a server that the scheduler has dropped from its list of servers in or just out of provisioning mode.
     ///
     /// Without a fleet connection or shared records, we will hear no more of that server. Its record is then only
     /// kept if its credentials have an expiry, and no longer says that it is in service.

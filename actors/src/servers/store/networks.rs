@@ -7,8 +7,7 @@
 //! are sent, but to which we have no connection.
 //!
 //! `settings.servers` is the connection to the network `default`, `settings.networks` has those to the others, and
-//! `settings.directory` maps broker addresses to the declared networks. A record's `placement` names its network.
-//! `read()` and `change()` take the lock on the state.
+//! `settings.directory` maps broker addresses to the declared networks.
 //!
 //! A ping is `Silent` if no valid reply arrives in time, and `Unknown` if it fails for a reason that says nothing about
 //! the server, such as a connection that is down. A removed server, or one in an unmonitored network, is `Silent`

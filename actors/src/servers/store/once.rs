@@ -3,8 +3,6 @@
 //! Such a step must succeed once for each server, and is skipped at renewal. Because the record has this state, any
 //! instance can skip, finish or report the step. `host/once.rs` reads and changes it. The state has its own version,
 //! so that `bucket.rs` can keep the newer one when two instances write the same record.
-//!
-//! In names, "owed" means outstanding. `read()` and `change()` take the lock on the tracker's state.
 
 use quartermaster_proto::choria::Identity;
 

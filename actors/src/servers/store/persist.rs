@@ -5,10 +5,6 @@
 //! unwritten here, and `bucket.rs` writes them to JetStream. The journal then only keeps the snapshots of the servers
 //! that this instance has configured, which it needs to decrypt their facts. Data from earlier releases is converted
 //! when it is read.
-//!
-//! `change()` takes the lock on the tracker's state, and `is_shared()` means that the records are in a cluster's
-//! bucket. A *snapshot* is the encrypted copy of a server's last provisioning. `sealed` encrypts the private part of a
-//! record, and `opened` decrypts it.
 
 use std::time::Duration;
 

@@ -5,8 +5,8 @@
 //! servers, and the state of `once` steps, only reach the bucket encrypted (`private.rs`). The ciphertext is
 //! tied to one server and one provisioning, so it can't be copied into another record.
 //!
-//! `take_private` moves the private fields out of a record, and `restore_private` puts them back. The field `sealed`
-//! has the ciphertext. In memory, that field is only set if this instance could not decrypt the ciphertext.
+//! The field `sealed` has the ciphertext. In memory, that field is only set if this instance could not decrypt the
+//! ciphertext.
 
 use quartermaster_proto::choria::Identity;
 

@@ -1,5 +1,4 @@
-//! Tests how startup events and the outcomes of provisioning attempts change a record, and what the fleet actor is
-//! told.
+//! Tests how startup events and the outcomes of provisioning attempts change a record, and what the scheduler is told.
 
 use super::*;
 use crate::discovery::{SeenHost, SeenPort};

@@ -104,7 +104,6 @@ impl SnapshotStore<'_> {
         host: &Identity,
         sealed: SealedSnapshot,
     ) -> Result<SealedSnapshot, FactsUnreadable> {
-        // `has_separate_facts` is false if the facts are inside the snapshot.
         let opened = self.open(host, &sealed);
         let Some(snapshot) = opened.filter(ServerSnapshot::has_separate_facts) else {
             return Ok(sealed);

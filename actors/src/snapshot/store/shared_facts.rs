@@ -263,7 +263,6 @@ impl SnapshotStore<'_> {
             return Vec::new();
         }
 
-        // `unwritten` has the servers whose changed record has not reached the bucket yet.
         let is_ready = |host: &Identity| !state.records.unwritten().contains(host);
         facts.queued.extract_if(.., is_ready).take(BATCH).collect()
     }

@@ -5,9 +5,8 @@
 //!
 //! `Table::parse` calls this reader. A mistake in a host's line fails only that host, and any other rejects the file.
 //!
-//! The `TableReader` has the file's text, and collects the results. Its `remark` adds a warning. Its `note_unread`
-//! marks malformed text that may contain a host's name: a lookup of such a host fails with an error, instead of
-//! reporting that the inventory doesn't list it. Groups are identified by the numbers that `intern_group` assigns.
+//! Malformed text that may contain a host's name is noted as *unread*: a lookup of such a host fails with an error,
+//! instead of reporting that the inventory doesn't list it.
 
 use std::collections::BTreeSet;
 

@@ -14,9 +14,7 @@
 //! An `Entry` of the table's index is one such place: it has the host's name as its key, the group that lists the host,
 //! and the position of the variables in the text (`row`).
 //!
-//! `layout.wants` is true for the variables that a rule names, and `layout.keeps` is also true for all others if a rule
-//! uses the row as a whole. `Variables` holds these two kinds as `wanted` and `others`. The audit, which warns about
-//! values that the rules may misread, only needs the first kind.
+//! Only the variables that a rule names are audited. The others are kept if a rule uses the row as a whole.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

@@ -4,11 +4,8 @@
 //! YAML is converted to JSON first. Both are a map of groups, each with `hosts`, `children` and `vars`.
 //! Values are passed around as slices of the JSON text, whose positions give the lines for messages.
 //!
-//! `remark` adds a warning. `note_unread`, `note_nested_hosts` and `unread.add_pattern` mark text that may name a
-//! host without listing it, so that its lookup fails instead of finding it unknown.
-//!
-//! `layout.wants` says that a rule refers to a column by name. `layout.keeps` says that the column must be decoded,
-//! which is also true of every column if the rules use the row as a whole.
+//! `note_unread`, `note_nested_hosts` and `unread.add_pattern` mark text that may name a host without listing it, so
+//! that its lookup fails instead of finding it unknown.
 
 use std::collections::HashMap;
 

@@ -3,9 +3,6 @@
 //! They have a file or a directory of variables for each group or host, under its name. An error in a host's files
 //! fails only that host, whereas an error in a group's files rejects the inventory. Every path that is read is added to
 //! `seen`, so that the rules are reloaded when it changes.
-//!
-//! `faults` collects errors and warnings for operators. `layout.keeps` says whether the rules need a variable, and
-//! `DecodedCells` maps the names of variables to their values.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -62,7 +59,6 @@ impl AnsibleInventory {
             // host.
             let mut host_faults = Faults::default();
             let variables = Variables::of(read(path, 0, layout, &mut host_faults, seen), layout);
-            // `may_start` is true if there are no errors, whatever the warnings.
             let is_valid = host_faults.may_start();
             self.from_vars_files.insert(host.to_owned(), is_valid.then_some(variables));
 
