@@ -75,9 +75,9 @@ async fn five_hundred_runs_leave_no_process_no_defunct_entry_and_no_descriptor_s
     bench.run(0..10).await;
     eventually("the first ten left nothing", || alive_in(bench.script.dir.path()).is_empty()).await;
     // An unregistered child process.
-    let mut stranger = Command::new("true").spawn().unwrap();
+    let mut unrelated = Command::new("true").spawn().unwrap();
     bench.run(10..11).await;
-    assert!(stranger.wait().unwrap().success(), "who waits for a child within seconds gets its status");
+    assert!(unrelated.wait().unwrap().success(), "who waits for a child within seconds gets its status");
     let files = open_files();
 
     let results = bench.run(20..520).await;

@@ -257,7 +257,7 @@ async fn invite(
 
     let admissions = api.admissions()?;
     // An ephemeral name is released when its machine stays offline, which only the fleet connection can detect.
-    if ephemeral && !api.tracker.store.sees_servers() {
+    if ephemeral && !api.tracker.store.has_fleet_connection() {
         let state = "unable to detect when an ephemeral machine is gone: add the `fleet` section to \
             its configuration";
         return Err(ApiError::not_now(state));

@@ -1,8 +1,8 @@
 //! The operations `pause`, `resume` and `flip`, which the table in `operations.rs` offers to operators.
 //!
-//! A pause changes the instance's run state through `ControlHandle`, which stores it in the journal (the instance's
-//! file on disk). A pause of all instances is also stored in the cluster's shared state. A `pause` or `resume` is
-//! rejected if a newer one from the same sender has already arrived.
+//! A pause changes the instance's run state through `ControlHandle`, which stores it in the journal. A pause of all
+//! instances is also stored in the cluster's shared state. A `pause` or `resume` is rejected if a newer one from the
+//! same sender has already arrived.
 
 use std::sync::Arc;
 

@@ -16,7 +16,7 @@ use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, 
 use quartermaster_actors::model::{LinkEvent, PausedBy};
 use quartermaster_actors::preflight::BindingLookup;
 use quartermaster_actors::rules::Rules;
-use quartermaster_actors::scheduler::{FleetSettings, Scheduler, SchedulerHandle, SchedulerSnapshot};
+use quartermaster_actors::scheduler::{Scheduler, SchedulerHandle, SchedulerSettings, SchedulerSnapshot};
 use quartermaster_actors::servers::{FleetConnection, RunningServers, ServerTracker, TrackerSettings};
 use quartermaster_actors::vault::{PkiWatch, VaultEnvironment, VaultHandle, VaultKeeper};
 use quartermaster_common::child::Orphans;
@@ -250,7 +250,7 @@ pub(super) fn build(
     };
     let replies = Arc::clone(&attempts.settings.replies);
 
-    let fleet_settings = FleetSettings {
+    let fleet_settings = SchedulerSettings {
         attempts,
         threads: HOST_THREADS,
         host_ping_every: options.heartbeats.hosts_every,

@@ -1,4 +1,4 @@
-//! Reads the steps of a site and creates their providers.
+//! Reads the steps of a deployment and creates their providers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! The replicated key-value store behind `Admissions`: name bindings, invitations, and the host keys of removed
-//! machines. Each instance keeps all entries in memory and in its journal (its database on disk). The instances of
-//! a cluster also share them in a NATS bucket.
+//! machines. Each instance keeps all entries in memory and in its journal. The instances of a cluster also share them
+//! in a NATS bucket.
 //!
 //! Running servers may be able to write to that bucket. A value there therefore only counts if its HMAC is valid
 //! and its version is not lower than ours. Our copy is written back over any other value, and in place of a missing

@@ -1,5 +1,5 @@
-//! Keeps the link (the actor that owns a broker connection) connected, and dispatches incoming messages. The actor
-//! runs [`LinkInstance::stay_connected`] for its whole life.
+//! Keeps the link connected, and dispatches incoming messages. The actor runs [`LinkInstance::stay_connected`] for its
+//! whole life.
 //!
 //! Each *round* tries all brokers once, with freshly resolved addresses and freshly loaded credentials, and a
 //! backoff separates the rounds. The link also gives up a working connection in two cases: the broker denies the

@@ -62,7 +62,12 @@ impl LinkInstance {
         // The run is gone if this instance of the link has ended.
         let Some(run) = self.discoveries.borrow_mut().remove(&id) else { return Err(LinkError::Down) };
         let took = run.window.started.elapsed();
-        Ok(Discovered { found: run.window.found(), dropped: run.dropped, twice: run.window.twice, took })
+        Ok(Discovered {
+            found: run.window.found(),
+            dropped: run.dropped,
+            duplicate_names: run.window.duplicate_names,
+            took,
+        })
     }
 
     /// Waits until the window of this discovery has closed, or the discovery is gone.
@@ -158,7 +163,7 @@ struct Window {
     replies: usize,
     found: HashSet<Identity>,
     /// The names that have replied more than once.
-    twice: BTreeSet<Identity>,
+    duplicate_names: BTreeSet<Identity>,
 }
 
 impl Window {
@@ -171,7 +176,7 @@ impl Window {
             last_reply: None,
             replies: 0,
             found: HashSet::new(),
-            twice: BTreeSet::new(),
+            duplicate_names: BTreeSet::new(),
         }
     }
 
@@ -187,7 +192,7 @@ impl Window {
 
         let is_first = self.found.insert(identity.clone());
         if !is_first {
-            self.twice.insert(identity.clone());
+            self.duplicate_names.insert(identity.clone());
         }
         is_first
     }

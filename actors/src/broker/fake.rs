@@ -1,5 +1,5 @@
-//! An in-memory broker, credentials and DNS resolver. Tests use them to run the link (the actor that owns a broker
-//! connection) without sockets and with paused time.
+//! An in-memory broker, credentials and DNS resolver. Tests use them to run the link without sockets and with paused
+//! time.
 //!
 //! A published message goes to the subscribers of its subject. If there are none, the message is recorded and
 //! passed to the test's [`Responder`], which acts as the Choria servers.

@@ -1,6 +1,6 @@
-//! [`LinkInstance`] is the state of the link (the actor that owns a broker connection) from one restart to the
-//! next. This file sends the calls and messages that arrive through `LinkHandle`, and handles the replies.
-//! `connecting.rs`, `discovery.rs` and `scan.rs` have further methods.
+//! [`LinkInstance`] is the state of the link from one restart to the next. This file sends the calls and messages that
+//! arrive through `LinkHandle`, and handles the replies. `connecting.rs`, `discovery.rs` and `scan.rs` have further
+//! methods.
 //!
 //! A call is signed, entered into the table of `pending.rs`, and published. The caller then gets exactly one
 //! result: from `handle_reply`, from `expire` at the deadline, or from `end` if the actor stops.

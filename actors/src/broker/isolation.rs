@@ -1,6 +1,6 @@
-//! Detects a broker that is cut off from the rest of its cluster, so that the link (the actor that owns a broker
-//! connection) can move to another broker. An isolated broker still accepts connections and answers some JetStream
-//! requests from its own replicas, while other requests keep failing.
+//! Detects a broker that is cut off from the rest of its cluster, so that the link can move to another broker. An
+//! isolated broker still accepts connections and answers some JetStream requests from its own replicas, while other
+//! requests keep failing.
 //!
 //! `bucket.rs` reports the result of each JetStream request, which updates a [`JetStreamHealth`]. When requests
 //! have failed for `LEAVE_AFTER`, the health becomes `Lost`, and `connecting.rs` disconnects. The link's

@@ -1,5 +1,4 @@
-//! The types that callers exchange with the link (the actor that owns a broker connection): calls, replies, errors,
-//! state and counters.
+//! The types that callers exchange with the link: calls, replies, errors, state and counters.
 //!
 //! The main callers are provisioning attempts, each of which makes a series of [`AgentCall`]s. In Choria, an agent
 //! is a service on a server, and an action is one of its remote procedures. Requests and replies can contain
@@ -235,7 +234,7 @@ pub struct Discovered {
     /// Number of these that the sink rejected because it was full.
     pub dropped: usize,
     /// The names that replied more than once.
-    pub twice: std::collections::BTreeSet<Identity>,
+    pub duplicate_names: std::collections::BTreeSet<Identity>,
     pub took: Duration,
 }
 

@@ -1,5 +1,5 @@
-//! The production implementation of the [`Broker`] and [`Session`] traits, based on async-nats. The link (the actor
-//! that owns a broker connection) calls [`NatsBroker`] for each connection attempt.
+//! The production implementation of the [`Broker`] and [`Session`] traits, based on async-nats. The link calls
+//! [`NatsBroker`] for each connection attempt.
 //!
 //! A client must end with its first connection, because async-nats would reconnect with the TLS configuration and
 //! the server pool of the first connect. async-nats has no option for that, so the reconnect callback does it: the

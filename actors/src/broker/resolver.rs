@@ -1,5 +1,5 @@
-//! The DNS resolver for SRV records, which name the brokers, and for PTR records, which give the name of an
-//! address. The link (the actor that owns a broker connection) uses [`SystemResolver`] to find its brokers.
+//! The DNS resolver for SRV records, which name the brokers, and for PTR records, which give the name of an address.
+//! The link uses [`SystemResolver`] to find its brokers.
 //!
 //! Lookups follow the same order as in Go programs such as Choria: each name of the search list, at one name server
 //! after the other. Nothing is cached. Host names are resolved to addresses by the C library instead.

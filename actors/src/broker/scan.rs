@@ -1,5 +1,5 @@
-//! The broadcast of a fleet scan, which finds all running servers of a collective. The module `servers` starts
-//! scans through [`LinkHandle::scan`].
+//! The broadcast of a fleet scan, which finds all running servers of a collective. The module `scan` starts scans
+//! through [`LinkHandle::scan`].
 //!
 //! A server that a discovery misses is found by the next one, but a scan is used to conclude that a server is
 //! absent. A scan therefore continues for as long as replies arrive, and the link keeps track of every way in which
@@ -58,7 +58,7 @@ type ScanSink = Box<dyn FnMut(Identity, Option<String>) + Send>;
 #[derive(Debug)]
 pub(crate) struct Scanned {
     /// The names that replied more than once.
-    pub twice: BTreeSet<Identity>,
+    pub duplicate_names: BTreeSet<Identity>,
     pub loss: Option<ScanLoss>,
 }
 
@@ -73,7 +73,7 @@ pub(super) struct Scans {
 struct RunningScan {
     sink: ScanSink,
     found: HashSet<Identity>,
-    twice: BTreeSet<Identity>,
+    duplicate_names: BTreeSet<Identity>,
     replies: usize,
     /// A reply has arrived in the current [`STEP`].
     has_new_reply: bool,
@@ -110,7 +110,7 @@ impl RunningScan {
         Self {
             sink,
             found: HashSet::new(),
-            twice: BTreeSet::new(),
+            duplicate_names: BTreeSet::new(),
             replies: 0,
             has_new_reply: false,
             quiet: Duration::ZERO,
@@ -134,7 +134,7 @@ impl RunningScan {
         if self.found.insert(identity.clone()) {
             (self.sink)(identity, token);
         } else {
-            self.twice.insert(identity);
+            self.duplicate_names.insert(identity);
         }
     }
 
@@ -192,7 +192,8 @@ impl LinkInstance {
             return Err(fault.into());
         }
 
-        let RunningScan { twice, quiet, longest_pause, loss, .. } = self.collect_replies(&id).await?;
+        let RunningScan { duplicate_names, quiet, longest_pause, loss, .. } =
+            self.collect_replies(&id).await?;
         let has_dropped = connected.session.dropped_messages() != dropped_before;
         let loss = loss.or(has_dropped.then_some(ScanLoss::Overloaded));
 
@@ -200,7 +201,7 @@ impl LinkInstance {
         let last_reply = ended.checked_sub(quiet).unwrap_or(ended);
         self.scans.borrow_mut().latest = Some(EndedScan { id, ended, last_reply, longest_pause });
         self.shared.scan_loss.lock().clone_from(&loss);
-        Ok(Scanned { twice, loss })
+        Ok(Scanned { duplicate_names, loss })
     }
 
     /// Waits until the replies stop. Fails if this instance of the link ends first.

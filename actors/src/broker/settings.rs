@@ -1,6 +1,5 @@
-//! The settings of a link (the actor that owns one broker connection): where it connects, what it subscribes to,
-//! and its timeouts. The daemon and the commands build a [`LinkSettings`] for each connection and pass it to
-//! `LinkHandle::new`.
+//! The settings of a link: where it connects, what it subscribes to, and its timeouts. The daemon and the commands
+//! build a [`LinkSettings`] for each connection and pass it to `LinkHandle::new`.
 //!
 //! The settings don't change while the link runs, and they contain no secrets. Credentials are loaded separately
 //! for each connect.

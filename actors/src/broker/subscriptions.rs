@@ -1,10 +1,9 @@
 //! Subscriptions and bucket watches that survive reconnects. Leader election, claims and the replication of server
 //! records (`cluster/mirror.rs`) are built on them.
 //!
-//! The link (the actor that owns a broker connection) creates a new client for each connection, and subscriptions
-//! end with their client. The streams here subscribe again and so never end: [`listen`] for plain subjects, and
-//! [`watch_rebuilding`] for the keys of a bucket. Plain messages that are sent during a disconnect are lost,
-//! whereas a new watch delivers the latest values again.
+//! The link creates a new client for each connection, and subscriptions end with their client. The streams here
+//! subscribe again and so never end: [`listen`] for plain subjects, and [`watch_rebuilding`] for the keys of a bucket.
+//! Plain messages that are sent during a disconnect are lost, whereas a new watch delivers the latest values again.
 
 use std::future::{pending, ready};
 use std::sync::Arc;

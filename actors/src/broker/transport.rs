@@ -1,6 +1,5 @@
-//! The traits through which the link (the actor that owns a broker connection) reaches a broker and loads its
-//! credentials. `nats.rs` implements the broker, the vault (the actor that holds our keys) provides the
-//! credentials, and `fake.rs` replaces both in tests.
+//! The traits through which the link reaches a broker and loads its credentials. `nats.rs` implements the broker, the
+//! vault provides the credentials, and `fake.rs` replaces both in tests.
 //!
 //! A [`Session`] is one connection. A session never reconnects by itself, because each connect must resolve the
 //! addresses and load the credentials again. As a result, a renewed certificate, token or password takes effect

@@ -265,7 +265,7 @@ impl CanaryRollout {
         if record.credential.has_expired(self.store.now()) {
             return false;
         }
-        if self.store.sees_servers() {
+        if self.store.has_fleet_connection() {
             return record.phase() == RecordPhase::Serving;
         }
 

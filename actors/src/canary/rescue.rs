@@ -85,7 +85,7 @@ impl CanaryRollout {
     /// recorded and reported only once, however many attempts to provision follow.
     fn note_rescue(&self, host: &Identity) -> Option<(RescueCause, ServerRecord)> {
         // Without a fleet connection, we can't know that the server was out of service.
-        if !self.store.sees_servers() {
+        if !self.store.has_fleet_connection() {
             return None;
         }
 

@@ -170,7 +170,7 @@ impl ServerTracker {
     ///
     /// Without the fleet connection there is no limit, like there is no canary rollout.
     pub(crate) async fn grant_shutdown(&self, host: &Identity) -> Result<(), ShutdownRefusal> {
-        if !self.store.sees_servers() {
+        if !self.store.has_fleet_connection() {
             return Ok(());
         }
 

@@ -58,7 +58,7 @@ impl Attempt {
         // Note whether the server's provisioning.jwt leads to our brokers. That only matters if we can reach running
         // servers, and so can reprovision this one.
         if let Some(claims) = &self.server.claims
-            && self.context.tracker.store.sees_servers()
+            && self.context.tracker.store.has_fleet_connection()
         {
             snapshot.route = checker.route(claims).await;
         }

@@ -1,5 +1,5 @@
-//! The history of finished provisioning attempts, which the journal (the instance's local database) stores and
-//! operators read. The history always stays within [`HistoryLimits`] on number, size and age.
+//! The history of finished provisioning attempts, which the journal stores and operators read. The history always stays
+//! within [`HistoryLimits`] on number, size and age.
 //!
 //! The key of an attempt is a number that is unique across all hosts. An attempt counts as *lost* if the process or its
 //! actor ended during the attempt. Methods that remove attempts return their numbers, so that the caller can delete

@@ -2,9 +2,9 @@
 //! redacted. Provisioning attempts save the details, and they are only displayed to operators; no decision depends
 //! on them.
 //!
-//! The journal (the instance's local database) keeps one value for each server, and limits both its size and the
-//! total. Facts that the journal also has in the server's encrypted snapshot are left out here, and
-//! `snapshot/in_journal.rs` adds them when the details are read.
+//! The journal keeps one value for each server, and limits both its size and the total. Facts that the journal also has
+//! in the server's encrypted snapshot are left out here, and `snapshot/in_journal.rs` adds them when the details are
+//! read.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,6 +1,5 @@
-//! The in-memory state of the journal (the instance's local database), without I/O. Callers change it through
-//! `JournalHandle::change`. Each change also queues [`RowChange`]s for `keeper.rs` to write, and replaying these
-//! rows restores the same state.
+//! The in-memory state of the journal, without I/O. Callers change it through `JournalHandle::change`. Each change also
+//! queues [`RowChange`]s for `keeper.rs` to write, and replaying these rows restores the same state.
 //!
 //! A provisioning attempt records its *intent* before each request that changes its host, so that the next process
 //! knows what may have happened. *Material* is the encrypted input of the `configure` request, which is kept for as

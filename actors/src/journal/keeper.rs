@@ -1,6 +1,6 @@
-//! [`JournalKeeper`] is the actor that writes the journal (the instance's local database) to disk. Callers of
-//! [`JournalHandle`] change the state in memory and queue their entries, and the actor commits them in batches on
-//! its own thread. A waiting caller is told that its entry is durable only after the commit.
+//! [`JournalKeeper`] is the actor that writes the journal to disk. Callers of [`JournalHandle`] change the state in
+//! memory and queue their entries, and the actor commits them in batches on its own thread. A waiting caller is told
+//! that its entry is durable only after the commit.
 //!
 //! After a disk error, the journal continues in memory until the actor can write all of it to a new file. A
 //! supervisor replaces an actor that blocks, so each instance of the actor has a *generation*, and only the latest

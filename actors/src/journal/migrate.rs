@@ -1,5 +1,5 @@
-//! Converts the journal (the instance's local database) from the formats of earlier releases, when it is opened at
-//! startup. A crash leaves either the old journal or the complete new one.
+//! Converts the journal from the formats of earlier releases, when it is opened at startup. A crash leaves either the
+//! old journal or the complete new one.
 //!
 //! The table `ROSTER` has each server's state, `ATTEMPT_ENTRIES` the running provisioning attempts, `ATTEMPTS` the finished
 //! ones, and `STEPS` their provider steps. `VALUES` has each server's record: its credentials, and whether it is

@@ -1,5 +1,5 @@
-//! Detects at startup that the journal (the instance's local database) was restored from a backup, copied or damaged.
-//! Servers may have changed since such a journal was written, so the instance then starts paused.
+//! Detects at startup that the journal was restored from a backup, copied or damaged. Servers may have changed since
+//! such a journal was written, so the instance then starts paused.
 //!
 //! The journal stores a *stamp* of its own file (birth time or inode), which a copy doesn't keep. A snapshot of a
 //! whole volume does keep it, so an operator can also declare a restore by creating the marker file `restored`. The

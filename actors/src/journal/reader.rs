@@ -1,6 +1,6 @@
-//! Reads the rows that the journal (the instance's local database) doesn't keep in memory once they are written:
-//! facts, the details of servers, and finished attempts. These rows are most of its size, and [`JournalHandle`]
-//! only needs them for one server at a time. A row leaves memory only when its latest version is on disk.
+//! Reads the rows that the journal doesn't keep in memory once they are written: facts, the details of servers, and
+//! finished attempts. These rows are most of its size, and [`JournalHandle`] only needs them for one server at a time.
+//! A row leaves memory only when its latest version is on disk.
 //!
 //! If the file has to be replaced, details and attempts are loaded into memory again, because their total size is
 //! limited. Facts are copied from file to file (`facts.rs`).

@@ -1,5 +1,5 @@
-//! Encrypts the secrets in the journal (the instance's local database). [`Seal`] is the key type, which the module
-//! `snapshot` uses too. Each secret is bound to one host's name, and can't be decrypted under another name.
+//! Encrypts the secrets in the journal. [`Seal`] is the key type, which the module `snapshot` uses too. Each secret is
+//! bound to one host's name, and can't be decrypted under another name.
 //!
 //! There are two kinds of secrets here. One is the input of the `configure` request, which must stay on disk as
 //! long as its reply may be lost. The other is in the records of provider steps. Each record notes one event, such

@@ -1,4 +1,4 @@
-//! The file of the journal (the instance's local database): its redb tables, and how rows are read and written.
+//! The file of the journal: its redb tables, and how rows are read and written.
 //!
 //! The file is read once at startup, into a [`Journal`] in memory. After that, `keeper.rs` writes batches of
 //! [`RowChange`]s, and `reader.rs` reads the rows that don't stay in memory. Each batch is one transaction, so a

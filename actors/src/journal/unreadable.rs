@@ -1,5 +1,5 @@
-//! Handles rows of the journal (the instance's local database) that can't be read. `JournalHandle::open` runs this
-//! at startup, so that nothing acts on data that could not be read.
+//! Handles rows of the journal that can't be read. `JournalHandle::open` runs this at startup, so that nothing acts on
+//! data that could not be read.
 //!
 //! A copy of each unreadable row is kept permanently. If the row's server has provider steps, it is *in doubt*: the
 //! row may say that the server uses their results, such as a DNS record. Unless the server is saved as in service, it

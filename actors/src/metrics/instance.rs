@@ -1,5 +1,5 @@
 //! The metrics and log lines about this instance itself: discovery (the broadcast that finds servers in provisioning
-//! mode), the broker connection, the journal (its state on disk), pauses, and actors that exit.
+//! mode), the broker connection, the journal, pauses, and actors that exit.
 //!
 //! Each of those parts calls its `Recorder` methods here. Labels only take values from fixed lists, so the number of
 //! series is bounded.

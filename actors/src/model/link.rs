@@ -1,5 +1,5 @@
-//! The events that the link (the actor that owns a broker connection) reports about its connection and about
-//! rejected messages. `metrics` turns them into log lines and counters.
+//! The events that the link reports about its connection and about rejected messages. `metrics` turns them into log
+//! lines and counters.
 //!
 //! The type is defined here so that `broker` and `metrics` can share it without importing each other's internals.
 

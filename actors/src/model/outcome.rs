@@ -1,5 +1,5 @@
 //! The ways in which a provisioning attempt (`Attempt`) can end, the name of each outcome, and whether the server is
-//! retried. `host` produces an `AttemptOutcome`, and `fleet`, `servers`, the journal and the metrics consume it.
+//! retried. `host` produces an `AttemptOutcome`, and `scheduler`, `servers`, the journal and the metrics consume it.
 //!
 //! A failure has two classifications. Its *cause* mostly names the failed step, and is a metric label. Its *reason*
 //! says what went wrong, and selects the advice for operators. Both come from fixed sets, and never from the

@@ -78,11 +78,14 @@ impl Renewal {
         }
     }
 
-    /// Whether checks are enabled, this instance may reprovision servers now, and it has a fleet connection
-    /// (`sees_servers`) on which at least one network is reachable (no `fleet_problem`).
+    /// Whether checks are enabled, this instance may reprovision servers now, and it has a fleet connection on which at
+    /// least one network is reachable (no `fleet_problem`).
     fn can_send_checks(&self) -> bool {
         let is_on = self.store.lock().records.authorization_checks.checks_as().is_some();
-        is_on && self.may_reprovision() && self.store.sees_servers() && self.store.fleet_problem().is_none()
+        is_on
+            && self.may_reprovision()
+            && self.store.has_fleet_connection()
+            && self.store.fleet_problem().is_none()
     }
 
     /// Whether checks that no renewal waits for may be sent. Any pause stops those, even an automatic one.
@@ -123,8 +126,8 @@ impl Renewal {
         state.records.authorization_checks.open.remove(&host);
         // If the server has changed meanwhile, it already has a new check scheduled. But `Obeyed`, which means that
         // it took the check for a real reprovision request, is always recorded.
-        let has_obeyed = says == Ok(AuthorizationAnswer::Obeyed);
-        if !has_obeyed && !is_still_in_service(state, &host, &record) {
+        let has_reprovisioned = says == Ok(AuthorizationAnswer::Obeyed);
+        if !has_reprovisioned && !is_still_in_service(state, &host, &record) {
             return;
         }
 
@@ -189,7 +192,7 @@ impl Renewal {
         let answer =
             AuthorizationChecker::ask(running, route, authorization_check).await.ok_or(RETRY_AFTER)?;
         if answer == AuthorizationAnswer::Obeyed {
-            self.store.note_check_obeyed(running).await;
+            self.store.note_reprovisioned_by_check(running).await;
         }
         Ok(answer)
     }

@@ -218,8 +218,8 @@ pub(crate) fn decide<'a>(
         Err(because) => return RenewalDecision::Blocked { because },
     };
 
-    // `wait_reason_for` says why renewal is stopped or backing off for the whole fleet. An operator's request can override
-    // some of those reasons.
+    // `wait_reason_for` says why renewal is stopped or backing off for the whole fleet. An operator's request can
+    // override some of those reasons.
     if !urgency.is_emergency()
         && let Some(wait_reason) = fleet.pace.wait_reason_for(server.request, now)
     {

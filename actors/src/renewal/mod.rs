@@ -221,8 +221,8 @@ impl Renewal {
     fn idle_time(&self) -> Duration {
         let records = &self.store.lock().records;
         let until_due = records.schedule().next_due().map_or(MAX_IDLE, |at| at.since(self.store.now()));
-        // No notification marks the end of a backoff, so poll while any server is waiting. `has_fleet_waiters`: due servers were
-        // set aside while renewal is stopped or backing off.
+        // No notification marks the end of a backoff, so poll while any server is waiting. `has_fleet_waiters`: due
+        // servers were set aside while renewal is stopped or backing off.
         let is_anybody_waiting = !records.requested().is_empty() || records.schedule().has_fleet_waiters();
         let longest = if is_anybody_waiting { POLL } else { MAX_IDLE };
         until_due.clamp(POLL, longest)

@@ -322,7 +322,7 @@ impl Renewal {
         let request = UnixMillis(request);
         let now = self.store.now_ms();
         // A fleet connection is configured, and at least one broker network is reachable.
-        let is_connected = self.store.sees_servers() && self.store.fleet_problem().is_none();
+        let is_connected = self.store.has_fleet_connection() && self.store.fleet_problem().is_none();
         let mut progress = ReprovisionProgress {
             is_blocked: !is_connected || !self.may_reprovision(),
             ..ReprovisionProgress::default()

@@ -19,8 +19,8 @@
 //! At first, only the instance that configured a server pings it, so that the instances don't all write its record.
 //! This head start is an eighth of `confirm_within`, limited to 5 to 15 s. After that, any instance may confirm it.
 //!
-//! Pings need the optional fleet connection (`sees_servers`). Without it, a startup event counts as the reply, and a
-//! server that isn't seen in time becomes `Unverified` instead of `Lost`.
+//! Pings need the optional fleet connection. Without it, a startup event counts as the reply, and a server that isn't
+//! seen in time becomes `Unverified` instead of `Lost`.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -97,7 +97,7 @@ impl FleetScanner {
 
         // `is_in_attempt` means that an attempt of this process is configuring the server. `Configured` moves the
         // record to `Restarting`.
-        if self.store.sees_servers() && state.records.get(host).is_some_and(awaits_restart) {
+        if self.store.has_fleet_connection() && state.records.get(host).is_some_and(awaits_restart) {
             self.store.apply(state, host, RecordEvent::Configured);
         }
     }
@@ -109,7 +109,9 @@ impl FleetScanner {
     /// twice as long. Their loss is not blamed on the configuration.
     pub(crate) fn configure_unanswered(&self, host: &Identity) {
         let state = &mut *self.store.lock_mut();
-        if !self.store.sees_servers() || !state.records.get(host).is_some_and(ServerRecord::is_in_attempt) {
+        if !self.store.has_fleet_connection()
+            || !state.records.get(host).is_some_and(ServerRecord::is_in_attempt)
+        {
             return;
         }
 
@@ -277,7 +279,7 @@ impl FleetScanner {
     pub(crate) fn queued(&self, host: &Identity) {
         let state = &mut *self.store.lock_mut();
         // Without pings, this is the only sign that the server is back from its Choria upgrade.
-        if !self.store.sees_servers() && state.records.phase(host) == Some(RecordPhase::Expected) {
+        if !self.store.has_fleet_connection() && state.records.phase(host) == Some(RecordPhase::Expected) {
             // `Unseen` moves the record to `Unverified`, which ends the wait.
             self.store.apply(state, host, RecordEvent::Unseen);
         }
@@ -308,7 +310,9 @@ impl FleetScanner {
 
         let phase = state.records.phase(host);
         let is_expected = match phase {
-            Some(RecordPhase::Restarting | RecordPhase::Unverified) if !self.store.sees_servers() => true,
+            Some(RecordPhase::Restarting | RecordPhase::Unverified) if !self.store.has_fleet_connection() => {
+                true
+            }
             // Lost servers pause provisioning, and a forged event must not end that pause.
             Some(RecordPhase::Lost) => false,
             _ => may_have_left,
@@ -332,7 +336,7 @@ impl FleetScanner {
             None if state.records.is_full() || self.store.is_vacant(host) => {}
             // `adopt` keeps this record, which only says that the server runs, in memory without storing it. The next
             // fleet scan verifies it.
-            None if self.store.sees_servers() => {
+            None if self.store.has_fleet_connection() => {
                 self.store.adopt(state, host, Some(ServerRecord::sighted(self.store.now_ms())));
             }
             _ => self.store.apply(state, host, RecordEvent::Answered),
@@ -342,7 +346,7 @@ impl FleetScanner {
     /// Schedules a ping if the server is awaited and we have a fleet connection. Returns whether some instance will
     /// ping it.
     fn schedule_ping(&self, state: &mut TrackerState, running: &Identity) -> bool {
-        if !self.store.sees_servers() {
+        if !self.store.has_fleet_connection() {
             return false;
         }
 
@@ -466,7 +470,7 @@ impl FleetScanner {
     fn next_check(&self, record: &ServerRecord, since: Instant) -> Instant {
         let every = match record.phase() {
             // Without the fleet connection there is nothing to ping, and only the check at the deadline matters.
-            _ if !self.store.sees_servers() => MAX_ATTEMPT,
+            _ if !self.store.has_fleet_connection() => MAX_ATTEMPT,
             RecordPhase::Expected if self.store.is_own(record) => PING_EXPECTED_EVERY,
             // The longer a server is stuck or lost, the less often it is pinged.
             RecordPhase::Returned => (since.elapsed() / 8).clamp(PING_EXPECTED_EVERY, MAX_RETURNED_INTERVAL),
@@ -483,7 +487,8 @@ impl FleetScanner {
         // checked at once, because its next regular check would be an hour away.
         let now = Instant::now();
         let deadline = self.deadline(record, since);
-        let is_concluded = deadline <= now && (self.store.sees_servers() || !record.phase().is_under_way());
+        let is_concluded =
+            deadline <= now && (self.store.has_fleet_connection() || !record.phase().is_under_way());
         if is_concluded { now + every } else { deadline.min(now + every) }
     }
 
@@ -595,10 +600,10 @@ impl FleetScanner {
     /// Handles a server that was not seen in time.
     fn time_out(&self, state: &mut TrackerState, host: &Identity, why: RecordFailure) {
         // Without pings, silence only suggests a fault if startup events are known to reach us.
-        let sees_restarts = self.store.sees_servers() || state.fleet_scan.has_seen_restart;
+        let sees_restarts = self.store.has_fleet_connection() || state.fleet_scan.has_seen_restart;
         self.settings.recorder.host_unconfirmed(host.as_str(), sees_restarts);
 
-        if self.store.sees_servers() {
+        if self.store.has_fleet_connection() {
             self.mark_lost(state, host, why);
         } else {
             self.store.apply(state, host, RecordEvent::Unseen);

@@ -174,7 +174,8 @@ impl FleetScanner {
     pub(crate) async fn original_still_runs(&self, host: &Identity) -> bool {
         let running = self.store.lock().records.running_name(host);
 
-        self.store.sees_servers() && matches!(self.ping_owner(&running).await, PingResult::Answered { .. })
+        self.store.has_fleet_connection()
+            && matches!(self.ping_owner(&running).await, PingResult::Answered { .. })
     }
 
     /// Pings the name as a running server, and on an answer starts `found_original` in the background.

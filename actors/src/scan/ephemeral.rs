@@ -35,7 +35,7 @@ impl FleetScanner {
     /// Pings all ephemeral machines, round after round. Returns at once without admission or without a fleet
     /// connection.
     pub(crate) async fn monitor_ephemeral_machines(&self) {
-        let Some(admissions) = self.store.admissions().filter(|_| self.store.sees_servers()) else {
+        let Some(admissions) = self.store.admissions().filter(|_| self.store.has_fleet_connection()) else {
             return;
         };
 
@@ -126,7 +126,7 @@ impl FleetScanner {
     pub(crate) async fn look_for_ephemeral(&self, name: &Identity) {
         // The name as its owner spells it, if other machines may take it. The case may differ from `name`.
         let owner = self.store.admissions().and_then(|admissions| admissions.reclaimable_name(name));
-        if let Some(owner) = owner.filter(|_| self.store.sees_servers()) {
+        if let Some(owner) = owner.filter(|_| self.store.has_fleet_connection()) {
             self.stays_silent(&owner).await;
         }
     }

@@ -1,5 +1,4 @@
-//! Runs the fleet scan: a broadcast ping to all running servers, whose replies are compared with the records (the
-//! state that we store for each server).
+//! Runs the fleet scan: a broadcast ping to all running servers, whose replies are compared with the records.
 //!
 //! The scan finds servers that somebody else has provisioned, and servers that have stopped responding.
 //! `ServerTracker::child` runs the loops of this module. Renewal and operators can also start a scan.
@@ -132,7 +131,7 @@ impl FleetScanner {
     /// - The last scan turns out to have lost replies.
     /// - Another instance's report arrives. After a failed scan, reports are ignored.
     pub(crate) async fn scan_periodically(&self) {
-        if !self.store.sees_servers() {
+        if !self.store.has_fleet_connection() {
             return;
         }
         {
@@ -288,10 +287,10 @@ impl FleetScanner {
         // A removed or replaced machine may still answer, and must not count for the name's record.
         let found = self.without_ousted(found, &coverage).await;
 
-        if let Some(example) = found.twice.first() {
-            self.settings.recorder.names_shared(example.as_str(), found.twice.len());
+        if let Some(example) = found.duplicate_names.first() {
+            self.settings.recorder.names_shared(example.as_str(), found.duplicate_names.len());
         }
-        self.store.note_scanned_clones(&mut self.store.lock_mut(), found.twice, &coverage);
+        self.store.note_scanned_clones(&mut self.store.lock_mut(), found.duplicate_names, &coverage);
 
         let mut running = HashSet::new();
         for (name, credential) in found.running {

@@ -120,7 +120,7 @@ impl FleetScanner {
             self.drop_foreign_answers(network, &mut found, &mut joined.newly_located, began);
 
             joined.found.running.append(&mut found.running);
-            joined.found.twice.append(&mut found.twice);
+            joined.found.duplicate_names.append(&mut found.duplicate_names);
         }
         joined
     }
@@ -136,7 +136,7 @@ impl FleetScanner {
     ) {
         let mut foreign = BTreeSet::new();
 
-        let ScanReplies { running, twice, .. } = found;
+        let ScanReplies { running, duplicate_names, .. } = found;
         running.retain(|(name, _)| {
             let state = self.store.lock();
             // A server that its configuration has renamed answers under another name than that of its record.
@@ -157,7 +157,7 @@ impl FleetScanner {
             if !is_moving && foreign.len() < MAX_FOREIGN_NAMES {
                 foreign.insert(name.clone());
             }
-            twice.remove(name);
+            duplicate_names.remove(name);
             false
         });
 

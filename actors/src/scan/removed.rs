@@ -91,9 +91,9 @@ impl FleetScanner {
                 continue;
             };
 
-            // `twice` has the names to which several machines have answered. The second reply is attributed to the
-            // former owner, so the name isn't reported as a duplicate.
-            if found.twice.contains(&name) {
+            // `duplicate_names` has the names to which several machines have answered. The second reply is attributed
+            // to the former owner, so the name isn't reported as a duplicate.
+            if found.duplicate_names.contains(&name) {
                 ousted.insert(name.clone());
             }
 
@@ -124,7 +124,7 @@ impl FleetScanner {
             }
         }
 
-        found.twice.retain(|name| !ousted.contains(name));
+        found.duplicate_names.retain(|name| !ousted.contains(name));
         let state = &mut *self.store.lock_mut();
         // Keep the names in broker networks that this scan has not covered.
         ousted.extend(state.uncovered(&state.fleet_scan.ousted, coverage));

@@ -27,7 +27,7 @@ const RETRY_BATCH: usize = 1000;
 /// A handle of the scheduler, which stays valid across restarts.
 #[derive(Debug, Clone)]
 pub struct SchedulerHandle {
-    /// Holds the address of the current keeper. Unrelated to the slots of a canary rollout.
+    /// Holds the address of the current scheduler. Unrelated to the slots of a canary rollout.
     slot: Slot<Scheduler>,
     /// The counters that the scheduler publishes. Unrelated to the encrypted snapshots of servers.
     snapshot: watch::Receiver<SchedulerSnapshot>,
@@ -40,7 +40,7 @@ impl SchedulerHandle {
 
     /// Ends all attempts at their next safe point.
     pub fn end_attempts(&self) -> Result<(), SendRefused> {
-        self.send(|keeper, _| keeper.end_attempts())
+        self.send(|scheduler, _| scheduler.end_attempts())
     }
 
     /// The scheduler's current counters, without waiting for it.
@@ -71,18 +71,18 @@ impl SchedulerHandle {
 
     /// Returns the running attempt of a server. Finished attempts are in the journal.
     pub async fn running(&self, identity: Identity) -> Result<Option<AttemptRecord>, AskError> {
-        self.call(move |keeper, _| keeper.running_attempt(&identity)).await
+        self.call(move |scheduler, _| scheduler.running_attempt(&identity)).await
     }
 
     /// Retries a server now, whatever it is waiting for. Returns false if the server is unknown.
     pub async fn retry(&self, identity: Identity) -> Result<bool, AskError> {
-        self.call(move |keeper, ctx| keeper.retry(&identity, ctx)).await
+        self.call(move |scheduler, ctx| scheduler.retry(&identity, ctx)).await
     }
 
     /// Repeats the admission check for this name if its machine is pending. Returns the host key that the machine
     /// presented.
     pub async fn retry_pending(&self, identity: Identity) -> Result<Option<BindingView>, AskError> {
-        self.call(move |keeper, ctx| keeper.retry_pending(&identity, ctx)).await
+        self.call(move |scheduler, ctx| scheduler.retry_pending(&identity, ctx)).await
     }
 
     /// Retries all servers that fail with this cause, except those that need an operator's decision.
@@ -92,7 +92,7 @@ impl SchedulerHandle {
         let before = now();
         in_batches(|| {
             let cause = cause.to_owned();
-            self.call(move |keeper, ctx| keeper.retry_cause(&cause, before, RETRY_BATCH, ctx))
+            self.call(move |scheduler, ctx| scheduler.retry_cause(&cause, before, RETRY_BATCH, ctx))
         })
         .await
     }
@@ -100,11 +100,11 @@ impl SchedulerHandle {
     /// Removes a server and its history, unless its attempt is between `configure` and the restart. The server
     /// would be left configured but never restarted if it were removed then.
     pub async fn forget(&self, identity: Identity) -> Result<ForgetOutcome, AskError> {
-        self.call(move |keeper, ctx| {
+        self.call(move |scheduler, ctx| {
             // In a cluster, this instance may only remember the server, to take it over from the instance that lists
             // it. `forget_hidden` drops that memory, which would otherwise bring the server back.
-            let outcome = keeper.forget(&identity, ctx);
-            keeper.forget_hidden(&|host| *host == identity, ctx);
+            let outcome = scheduler.forget(&identity, ctx);
+            scheduler.forget_hidden(&|host| *host == identity, ctx);
             outcome
         })
         .await
@@ -112,9 +112,9 @@ impl SchedulerHandle {
 
     /// The servers that can't be forgotten now, because their attempt is between `configure` and the restart.
     pub async fn committed(&self) -> Result<BTreeSet<Identity>, AskError> {
-        self.call(|keeper, _| {
-            let roster = keeper.roster();
-            let in_attempt = keeper.running.keys().filter_map(|attempt_id| roster.host_of(*attempt_id));
+        self.call(|scheduler, _| {
+            let roster = scheduler.roster();
+            let in_attempt = scheduler.running.keys().filter_map(|attempt_id| roster.host_of(*attempt_id));
             // `must_continue`: the server may be configured already.
             in_attempt
                 .filter(|host| roster.get(host).is_some_and(RosterEntry::must_continue))
@@ -126,23 +126,23 @@ impl SchedulerHandle {
 
     /// Returns one page of servers, ordered by name.
     pub async fn hosts(&self, query: HostQuery) -> Result<HostPage, AskError> {
-        self.call(move |keeper, _| keeper.hosts(&query)).await
+        self.call(move |scheduler, _| scheduler.hosts(&query)).await
     }
 
     /// Returns one server, or `None` if it is unknown.
     pub async fn host(&self, identity: Identity) -> Result<Option<HostView>, AskError> {
-        self.call(move |keeper, _| keeper.host(&identity)).await
+        self.call(move |scheduler, _| scheduler.host(&identity)).await
     }
 
     /// Returns the known names that equal one of these if case is ignored, also those of servers that have left.
     pub async fn spellings(&self, names: Vec<String>) -> Result<BTreeSet<Identity>, AskError> {
-        self.call(move |keeper, _| keeper.spellings(&names)).await
+        self.call(move |scheduler, _| scheduler.spellings(&names)).await
     }
 
     /// Returns what may need attention: the server that has waited longest, the slowest step, and the
     /// failures by cause.
     pub async fn overview(&self) -> Result<FleetOverview, AskError> {
-        self.call(|keeper, _| keeper.overview()).await
+        self.call(|scheduler, _| scheduler.overview()).await
     }
 
     /// Forgets the servers that match, except those between `configure` and the restart. Returns the number of
@@ -154,7 +154,7 @@ impl SchedulerHandle {
         if !matches!(query.state, Some(HostState::Serving | HostState::Absent)) {
             let named = query.clone();
             let select = move |host: &Identity| named.matches_name(host);
-            self.call(move |keeper, ctx| keeper.forget_hidden(&select, ctx)).await?;
+            self.call(move |scheduler, ctx| scheduler.forget_hidden(&select, ctx)).await?;
         }
 
         let mut forgotten = 0;
@@ -162,14 +162,14 @@ impl SchedulerHandle {
         query.most = RETRY_BATCH;
         loop {
             let asked = query.clone();
-            let forget = move |keeper: &mut Scheduler, ctx: &mut Context<Scheduler>| {
-                let HostPage { hosts, next, .. } = keeper.hosts(&asked);
+            let forget = move |scheduler: &mut Scheduler, ctx: &mut Context<Scheduler>| {
+                let HostPage { hosts, next, .. } = scheduler.hosts(&asked);
                 // A machine that was shut down may have used the name of a running server, so `forget_shut_down` only
                 // deletes the record if that is `absent`.
                 let forget_one =
                     if asked.selects_shutdowns() { Scheduler::forget_shut_down } else { Scheduler::forget };
                 let outcomes =
-                    hosts.into_iter().map(|host| (forget_one(keeper, &host.identity, ctx), host.identity));
+                    hosts.into_iter().map(|host| (forget_one(scheduler, &host.identity, ctx), host.identity));
                 (outcomes.collect::<Vec<_>>(), next)
             };
 
@@ -190,7 +190,7 @@ impl SchedulerHandle {
 
 impl SeenPort for SchedulerHandle {
     fn noticed(&self, seen: SeenHost) -> Result<(), SendRefused> {
-        self.send(move |keeper, ctx| keeper.notice(seen, ctx))
+        self.send(move |scheduler, ctx| scheduler.notice(seen, ctx))
     }
 }
 

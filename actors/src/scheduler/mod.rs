@@ -1,10 +1,10 @@
-//! The `Scheduler` actor (the *keeper*), which schedules provisioning attempts. It receives servers from
-//! `discovery`, starts one [`HostProvisioner`] per attempt, and answers operators' queries through a `SchedulerHandle`.
+//! The `Scheduler` actor, which schedules provisioning attempts. It receives servers from `discovery`, starts one
+//! [`HostProvisioner`] per attempt, and answers operators' queries through a `SchedulerHandle`.
 //!
 //! The [`Roster`] lists the servers in provisioning mode and makes the scheduling decisions, without I/O. The
-//! [`Scheduler`] carries them out, and saves the roster in the journal. If instances elect a leader, only the
-//! leader starts attempts. The roster lives outside the actor, so that it survives a panic. A keeper that was stuck
-//! may still run after it has been replaced, so only the latest keeper may start attempts.
+//! [`Scheduler`] carries them out, and saves the roster in the journal. If instances elect a leader, only the leader
+//! starts attempts. The roster lives outside the actor, so that it survives a panic. A scheduler that was stuck may
+//! still run after it has been replaced, so only the latest scheduler may start attempts.
 //!
 //! From its `configure` on, a server's state is in its stored record (`crate::servers`). `summary.rs` joins the
 //! roster and the records for operators.
@@ -67,7 +67,7 @@ const STANDBY_MEMORY: Duration = Duration::from_secs(90);
 
 /// Parameters of a [`Scheduler`].
 #[derive(Clone)]
-pub struct FleetSettings {
+pub struct SchedulerSettings {
     /// What all attempts use. The scheduler uses the same journal, recorder, run state and clock.
     pub attempts: AttemptContext,
     /// Number of threads for the attempts' actors. With 0, they run on the scheduler's own thread, as tests with
@@ -100,7 +100,7 @@ pub struct SchedulerSnapshot {
     pub sees_restarts: bool,
 }
 
-/// The roster, stored outside the actor. Only the current keeper locks it, and only briefly.
+/// The roster, stored outside the actor. Only the current scheduler locks it, and only briefly.
 #[derive(Debug, Clone)]
 pub struct SharedRoster(Arc<Mutex<Roster>>);
 
@@ -128,7 +128,7 @@ impl roster::RosterSettings {
 }
 
 impl SharedRoster {
-    /// Wraps a roster, so that successive keepers can use it.
+    /// Wraps a roster, so that successive schedulers can use it.
     pub fn new(roster: Roster) -> Self {
         Self(Arc::new(Mutex::new(roster)))
     }
@@ -153,8 +153,8 @@ struct RunningAttempt {
 
 /// The actor that starts attempts as the roster decides, records their results and answers queries.
 pub struct Scheduler {
-    settings: FleetSettings,
-    /// Which of the roster's successive keepers this is. Only the latest may start attempts.
+    settings: SchedulerSettings,
+    /// Which of the roster's successive schedulers this is. Only the latest may start attempts.
     number: u64,
     /// The running attempts, by their unique number (`AttemptTurn::attempt_id`).
     running: HashMap<u64, RunningAttempt>,
@@ -178,7 +178,7 @@ pub struct Scheduler {
 }
 
 impl Scheduler {
-    pub fn new(settings: FleetSettings, notice: ExitNotice) -> Self {
+    pub fn new(settings: SchedulerSettings, notice: ExitNotice) -> Self {
         let was_leading = settings.attempts.run_state.borrow().leading;
         let room = settings.attempts.journal.room();
         Self {
@@ -210,8 +210,8 @@ impl Scheduler {
         let state = self.settings.attempts.run_state.borrow();
         let mut roster = self.roster();
 
-        // A keeper that was stuck may still handle a message after it has been replaced.
-        if roster.keeper() != self.number {
+        // A scheduler that was stuck may still handle a message after it has been replaced.
+        if roster.scheduler_generation() != self.number {
             return None;
         }
         // This instance is the leader, if there is an election, and is neither paused by an operator nor stopping.
@@ -368,7 +368,7 @@ impl Scheduler {
         }
     }
 
-    /// Becomes the roster's keeper, and records the attempts of an earlier keeper as interrupted.
+    /// Takes over the roster, and records the attempts of an earlier scheduler as interrupted.
     fn take_over_roster(&mut self) {
         let store = Arc::clone(&self.tracker().store);
         // Lets the roster ask the records which servers were sent a reprovision request and are not back in service.
@@ -376,10 +376,10 @@ impl Scheduler {
 
         let lost = {
             let mut roster = self.settings.roster.lock();
-            // `recover` requeues the servers whose attempts were running, and increases the keeper number, so that an
-            // earlier keeper can start no more attempts.
+            // `recover` requeues the servers whose attempts were running, and increases the scheduler generation, so
+            // that an earlier scheduler can start no more attempts.
             let lost = roster.recover(now());
-            self.number = roster.keeper();
+            self.number = roster.scheduler_generation();
             lost
         };
         if !lost.is_empty() {

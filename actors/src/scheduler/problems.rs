@@ -1,8 +1,8 @@
 //! Groups the servers that need attention by reason, for the overview that `status` and the web UI show.
 //!
-//! Failing and pending servers come from the roster, the instance's list of servers in provisioning mode.
-//! Unconfirmed servers, and servers in service with an outstanding provider step, come from the stored records.
-//! Each group has one example server and a suggested fix. The example stays the same from one attempt to the next.
+//! Failing and pending servers come from the roster. Unconfirmed servers, and servers in service with an outstanding
+//! provider step, come from the stored records. Each group has one example server and a suggested fix. The example
+//! stays the same from one attempt to the next.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

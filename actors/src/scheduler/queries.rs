@@ -108,7 +108,7 @@ impl Scheduler {
     /// The failure to show for a server that is in service while this step is still outstanding.
     fn outstanding_step_failure(&self, host: &Identity, step: &str, ago_ms: u64) -> FailureView {
         let error = format!("step {step} is still outstanding");
-        let fix = if self.tracker().store.sees_servers() {
+        let fix = if self.tracker().store.has_fleet_connection() {
             format!("fix the step, then run: quartermaster reprovision {host} --reason outstanding")
         } else {
             format!("perform the step manually, then run: quartermaster forget {host} --reason done")

@@ -1,6 +1,5 @@
-//! Reconciles the roster (this instance's list of servers in provisioning mode) with the stored server records,
-//! which fleet scans and other instances also change. The `Scheduler` does this before each recount
-//! (`recount.rs`).
+//! Reconciles the roster with the stored server records, which fleet scans and other instances also change. The
+//! `Scheduler` does this before each recount (`recount.rs`).
 //!
 //! Servers that another instance has configured or forgotten leave the roster, and servers whose restart is
 //! confirmed leave the queue. In the other direction, records learn about outstanding `once` steps. Each pass
@@ -49,7 +48,7 @@ impl Scheduler {
     fn finish_confirmed_restarts(&self) {
         let store = &self.tracker().store;
         // Without the fleet connection, servers are confirmed by startup events, which can be forged.
-        if !store.sees_servers() {
+        if !store.has_fleet_connection() {
             return;
         }
 

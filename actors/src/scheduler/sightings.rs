@@ -1,5 +1,5 @@
-//! The part of the `Scheduler` that handles observations about servers (`SeenHost`) from discovery, from
-//! `servers` and from other instances. It updates the roster, the instance's list of servers in provisioning mode.
+//! The part of the `Scheduler` that handles observations about servers (`SeenHost`) from discovery, from `servers` and
+//! from other instances. It updates the roster.
 //!
 //! `Started`, `Answered` and `Returned` show that a server is in provisioning mode. `ReprovisionSent` only says that a
 //! reprovision request was sent. `Elsewhere` means that another instance has provisioned the server.
@@ -137,7 +137,7 @@ impl Scheduler {
         // What the journal has to follow: the entry's state, and whether the next attempt would only finish an
         // interrupted one.
         let saved_state =
-            |keeper: &Self| keeper.roster().get(host).map(|entry| (entry.state, entry.must_continue()));
+            |scheduler: &Self| scheduler.roster().get(host).map(|entry| (entry.state, entry.must_continue()));
         let before = saved_state(self);
 
         let has_left = matches!(before, Some((ServerState::Left { .. }, _)));
@@ -176,7 +176,7 @@ impl Scheduler {
         let tracker = self.tracker();
         // Unless we can ping running servers, the record may be out of date and the server really waiting.
         let is_serving =
-            tracker.store.sees_servers() && tracker.store.state(host) == Some(HostState::Serving);
+            tracker.store.has_fleet_connection() && tracker.store.state(host) == Some(HostState::Serving);
         if !is_serving {
             return false;
         }

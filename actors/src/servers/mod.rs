@@ -246,7 +246,7 @@ impl ServerTracker {
 
     /// Runs a fleet scan now. Fails if the scan is incomplete.
     pub async fn scan_now(&self) -> Result<(), ScanError> {
-        if !self.store.sees_servers() {
+        if !self.store.has_fleet_connection() {
             return Ok(());
         }
 

@@ -29,8 +29,8 @@ pub(crate) enum OutOfService {
     /// A provisioning attempt of this process is configuring the server. With `stores_before`, the record from
     /// `before` the attempt is stored, so that another process can still roll the server back.
     InAttempt { before: Box<ServerRecord>, stores_before: bool },
-    /// The server may have been configured since its reprovision request, and is not in service yet. `reprovision` is the
-    /// record as of that request, which is kept until the server is told to restart.
+    /// The server may have been configured since its reprovision request, and is not in service yet. `reprovision` is
+    /// the record as of that request, which is kept until the server is told to restart.
     Reconfigured { reprovision: Option<Box<ServerRecord>> },
 }
 

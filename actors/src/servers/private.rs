@@ -6,9 +6,8 @@
 //! place of those texts, for instances that can't decrypt them. The encryption is authenticated, so the private part
 //! also has the failure limit of an operator's request, which must not be forged.
 //!
-//! While a reprovisioned server is being configured, the record's field `out_of_service` (why the server is out of
-//! service) can hold a nested record, `reprovision`. That is the record as of the reprovision request, and its texts are
-//! private too.
+//! While a reprovisioned server is being configured, the record's field `out_of_service` can hold a nested record,
+//! `reprovision`. That is the record as of the reprovision request, and its texts are private too.
 
 use serde::{Deserialize, Serialize};
 

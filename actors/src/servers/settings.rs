@@ -38,7 +38,8 @@ section! {
         shared: bool = false;
     }
     and {
-        /// Without the fleet connection and without a key of this section, the canary rollout neither pauses nor delays.
+        /// Without the fleet connection and without a key of this section, the canary rollout neither pauses nor
+        /// delays.
         only_warns: bool = false;
     }
 }

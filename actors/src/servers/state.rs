@@ -1,6 +1,6 @@
-//! The data behind the rollout's one lock, and the decisions that follow from it. The tracker's loops reach
-//! [`TrackerState`] through `ServerStore::lock`, or `ServerStore::lock_mut` to modify it; both take the lock. Nothing here
-//! waits or reads the wall clock, so callers pass in `now`.
+//! The data behind the tracker's one lock, and the decisions that follow from it. The tracker's loops reach
+//! [`TrackerState`] through `ServerStore::lock`, or `ServerStore::lock_mut` to modify it. Nothing here waits or reads
+//! the wall clock, so callers pass in `now`.
 //!
 //! The authoritative data is one *record* per server (`record/`). `table.rs` holds the records, and derives its
 //! indexes, the canary limits (`canary/limit.rs`) and the renewal schedule (`renewal/schedule.rs`) from them. `renewal/decision.rs`

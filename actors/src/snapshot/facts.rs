@@ -1,6 +1,5 @@
-//! Separates a server's facts from its snapshot (the encrypted copy of what it reported and was sent), so that
-//! instances need not keep the facts of a whole fleet in memory. `SnapshotKeys` calls this module when it encrypts
-//! and decrypts a snapshot.
+//! Separates a server's facts from its snapshot, so that instances need not keep the facts of a whole fleet in memory.
+//! `SnapshotKeys` calls this module when it encrypts and decrypts a snapshot.
 //!
 //! The facts are encrypted with a random key that only their snapshot contains. They can therefore be decrypted
 //! with that snapshot and no other, and need no new encryption when the key of the snapshots changes.

@@ -1,6 +1,5 @@
-//! Stores snapshots (encrypted copies of what servers reported and were sent) in the journal, the instance's local
-//! database. The module `servers` stores all snapshots there on a single instance, and in a cluster those of the
-//! servers that this instance has configured.
+//! Stores snapshots in the journal, the instance's local database. The module `servers` stores all snapshots there on a
+//! single instance, and in a cluster those of the servers that this instance has configured.
 //!
 //! A server's facts are stored only once. While the journal has a snapshot and its facts, the server's *details*
 //! (the redacted view for operators) have no facts, and are completed when they are read. The facts are copied into

@@ -1,6 +1,5 @@
-//! An in-memory cache of the snapshots (encrypted copies of what servers reported) that are stored nowhere else,
-//! for example because provisioning has failed. The module `servers` fills it, so that `quartermaster helper test`
-//! can try a helper with a server's real facts.
+//! An in-memory cache of the snapshots that are stored nowhere else, for example because provisioning has failed. The
+//! module `servers` fills it, so that `quartermaster helper test` can try a helper with a server's real facts.
 //!
 //! Two generations of `MAX_BYTES` each bound the memory: when the newer one is full, it replaces the older one.
 

@@ -13,8 +13,8 @@ use quartermaster_actors::host::HelperFailure;
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::{AttemptError, AttemptResult, Counts, HostState};
 use quartermaster_actors::scheduler::{
-    CANNOT_CONFIRM, FleetSettings, ForceHosts, ForgetOutcome, HostQuery, RetriedHosts, RetryPolicy, Roster,
-    RosterSettings, Scheduler, SchedulerHandle, SchedulerSnapshot, SharedRoster,
+    CANNOT_CONFIRM, ForceHosts, ForgetOutcome, HostQuery, RetriedHosts, RetryPolicy, Roster, RosterSettings,
+    Scheduler, SchedulerHandle, SchedulerSettings, SchedulerSnapshot, SharedRoster,
 };
 use quartermaster_actors::testing::{FakeFleet, FakeHelper, FakeHost, run_local};
 use quartermaster_common::supervise::{ChildExited, ChildId, Ending, ExitNotice, Force, Slot, Stop};
@@ -43,7 +43,7 @@ struct SimulatedFleet {
     run_state: watch::Sender<RunState>,
     slot: Slot<Scheduler>,
     scheduler: SchedulerHandle,
-    settings: FleetSettings,
+    settings: SchedulerSettings,
     recorder: Recorder,
     owner: actix::Addr<Owner>,
     lives: u64,
@@ -69,7 +69,7 @@ impl SimulatedFleet {
         let (run_state, receiver) = watch::channel(RunState::working());
         let (publish, published) = watch::channel(SchedulerSnapshot::default());
         let slot = Slot::new("fleet", 100);
-        let settings = FleetSettings {
+        let settings = SchedulerSettings {
             attempts: hosts.context(&helper, receiver, recorder.clone()),
             threads: 0,
             host_ping_every: Duration::from_secs(10),
@@ -100,7 +100,7 @@ impl SimulatedFleet {
         ExitNotice::new(ChildId { name, generation: self.lives }, self.owner.clone().recipient())
     }
 
-    /// Puts a new keeper into the slot, like the overseer after the old one has ended.
+    /// Puts a new scheduler into the slot, like the overseer after the old one has ended.
     fn start_keeper(&mut self) {
         let notice = self.notice("fleet");
         self.slot.set(Scheduler::new(self.settings.clone(), notice).start());

@@ -67,7 +67,7 @@ async fn a_keeper_that_hangs_and_is_replaced_lets_no_host_be_configured_twice() 
             site.announce(&name);
         }
         site.until(MINUTE, |site| site.helper.runs() == 12).await;
-        // The old keeper and its hosts still exist, but can no longer report to it.
+        // The old scheduler and its hosts still exist, but can no longer report to it.
         let old = site.slot.addr().unwrap();
         old.do_send(Force(Ending::Hang));
         sleep(Duration::from_secs(1)).await;
@@ -80,7 +80,7 @@ async fn a_keeper_that_hangs_and_is_replaced_lets_no_host_be_configured_twice() 
     .await;
 }
 
-/// A keeper that was stuck can handle a message after another one has taken over.
+/// A scheduler that was stuck can handle a message after another one has taken over.
 #[tokio::test(start_paused = true)]
 async fn a_replaced_keeper_starts_no_attempts() {
     run_local(async {

@@ -108,8 +108,8 @@ async fn an_x509_network_shows_its_certificate_and_verifies_the_brokers() {
     let config = config(KeyFolder::new().x509()).await;
     assert_eq!(handshake(Arc::clone(&config), Broker { wants_certificate: true, ..broker() }), Ok(1));
     assert_eq!(handshake(Arc::clone(&config), broker()), Ok(0));
-    let stranger = handshake(Arc::clone(&config), Broker { of_our_ca: false, ..broker() }).unwrap_err();
-    assert!(stranger.starts_with("client: invalid peer certificate"), "{stranger}");
+    let of_other_ca = handshake(Arc::clone(&config), Broker { of_our_ca: false, ..broker() }).unwrap_err();
+    assert!(of_other_ca.starts_with("client: invalid peer certificate"), "{of_other_ca}");
     let misnamed = handshake(config, Broker { name: "other.example.net", ..broker() }).unwrap_err();
     assert!(misnamed.contains("OtherName"), "{misnamed}");
 }

@@ -442,8 +442,8 @@ impl Forecaster {
     /// and the helper allows no dry runs.
     pub(crate) fn preflight_for_snapshots(&self) -> Option<&dyn PreflightPort> {
         let preflight_checker = self.settings.preflight_checker.as_deref()?;
-        // `sees_servers` means that there is a fleet connection. `Decider::Helper` is a helper without dry runs.
-        (self.store.sees_servers() || preflight_checker.decider() != Decider::Helper)
+        // `Decider::Helper` is a helper without dry runs.
+        (self.store.has_fleet_connection() || preflight_checker.decider() != Decider::Helper)
             .then_some(preflight_checker)
     }
 }

@@ -208,7 +208,7 @@ impl Forecaster {
         let has_other_reason = old.as_ref().is_none_or(|old| old.reason != found.reason);
 
         // Without a fleet connection, no server is reprovisioned, so there is no failure to warn of.
-        if has_other_reason && found.would_fail() && self.store.sees_servers() {
+        if has_other_reason && found.would_fail() && self.store.has_fleet_connection() {
             self.settings.recorder.preflight_failed(host.as_str(), &found.detail);
         }
         old.map_or(FleetImpact::None, |old| FleetImpact::of(&old, &found))

@@ -119,7 +119,7 @@ impl Forecaster {
     /// connection.
     pub fn conditions(&self, host: &Identity) -> Vec<RenewalCondition> {
         let conditions = self.view(host, |assessment| assessment.condition_views(host));
-        conditions.filter(|_| self.store.sees_servers()).unwrap_or_default()
+        conditions.filter(|_| self.store.has_fleet_connection()).unwrap_or_default()
     }
 
     /// The warnings of these servers' preflight checks about the action policies that they would get.
@@ -187,7 +187,7 @@ impl Forecaster {
             self.settings.preflight_checker.as_ref().map(|preflight_checker| preflight_checker.decider());
         RenewalForecast {
             unbound,
-            sees_servers: self.store.sees_servers(),
+            sees_servers: self.store.has_fleet_connection(),
             renews: self.settings.renewal.enabled,
             has_rules: matches!(decider, Some(Decider::Rules | Decider::RulesOverHttp)),
             ..counts.finish()

@@ -36,7 +36,7 @@ pub struct ScanReplies {
     /// Each server's name, with its token's dates and ID if the token was verified.
     pub running: Vec<(Identity, Option<ServerCredential>)>,
     /// The names that several machines answer to.
-    pub twice: BTreeSet<Identity>,
+    pub duplicate_names: BTreeSet<Identity>,
     /// Why the scan is incomplete. A server that is not in `running` may then have answered too.
     pub loss: Option<String>,
 }
@@ -115,7 +115,7 @@ pub(crate) async fn scan_collective(
 
     let (scanned, unverified) = tokio::join!(scanning, verify_replies(&queue, vault, found));
     let scanned = scanned?;
-    found.twice.extend(scanned.twice);
+    found.duplicate_names.extend(scanned.duplicate_names);
 
     let overflow = queue.backlog.lock().has_overflowed.then_some(ScanLoss::Overloaded);
     if let Some(loss) = scanned.loss.or(unverified).or(overflow) {

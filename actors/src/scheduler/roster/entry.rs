@@ -1,5 +1,5 @@
-//! The entry for one server in the roster, the instance's list of servers in provisioning mode. The roster changes
-//! entries, and the `Scheduler` reads them to answer queries.
+//! The entry for one server in the roster. The roster changes entries, and the `Scheduler` reads them to answer
+//! queries.
 //!
 //! A server waits in the queue, gets a provisioning attempt, and then either leaves provisioning mode or waits for
 //! another attempt. It is in exactly one `ServerState` at a time. The entry also holds what must outlive an

@@ -1,6 +1,6 @@
-//! The roster: an instance's list of the servers in provisioning mode, which decides whose provisioning attempt
-//! starts next. It performs no I/O, and takes the time and random numbers as parameters. The `Scheduler` actor
-//! (the *keeper*) carries out its decisions.
+//! The roster: an instance's list of the servers in provisioning mode, which decides whose provisioning attempt starts
+//! next. It performs no I/O, and takes the time and random numbers as parameters. The `Scheduler` actor carries out its
+//! decisions.
 //!
 //! A server is added before its first RPC call, and stays until its provider steps are final or undone. It has one
 //! entry and one state, so it cannot be queued twice. Every state change goes through `set`, which keeps the
@@ -104,9 +104,9 @@ pub struct Roster {
     /// The server of each running attempt, by `AttemptTurn::attempt_id`.
     attempts: HashMap<u64, Identity>,
     next_attempt_id: u64,
-    /// How many keepers have taken over this roster. The roster outlives a restart of the actor, and `recover` adds one
-    /// for each new keeper.
-    keeper_generation: u64,
+    /// How many schedulers have taken over this roster. The roster outlives a restart of the actor, and `recover` adds
+    /// one for each new scheduler.
+    scheduler_generation: u64,
     counts: Counts,
     /// The part of `counts` that another instance reports.
     hidden: Counts,
@@ -117,8 +117,8 @@ pub struct Roster {
     first_contacts: usize,
     /// The servers that have left provisioning mode, and when, oldest first.
     departed: VecDeque<(Instant, Identity)>,
-    /// The servers that were removed for any reason since [`Self::take_removed`] was called. The scheduler then lets the
-    /// rollout drop the records that it no longer needs.
+    /// The servers that were removed for any reason since [`Self::take_removed`] was called. The scheduler then lets
+    /// the rollout drop the records that it no longer needs.
     removed: Vec<Identity>,
     /// This list and the next two collect changes until the scheduler takes them, because the roster does no I/O.
     events: Vec<RosterEvent>,
@@ -138,7 +138,7 @@ impl Roster {
             due: BTreeSet::new(),
             attempts: HashMap::new(),
             next_attempt_id: 1,
-            keeper_generation: 0,
+            scheduler_generation: 0,
             counts: Counts::default(),
             hidden: Counts::default(),
             rechecking: Counts::default(),
@@ -151,10 +151,10 @@ impl Roster {
         }
     }
 
-    /// The number of the current keeper. Earlier ones must not start attempts, because nobody would learn how those
+    /// The number of the current scheduler. Earlier ones must not start attempts, because nobody would learn how those
     /// end.
-    pub const fn keeper(&self) -> u64 {
-        self.keeper_generation
+    pub const fn scheduler_generation(&self) -> u64 {
+        self.scheduler_generation
     }
 
     /// Number of servers per state. All that have left provisioning mode count as `restarting`.

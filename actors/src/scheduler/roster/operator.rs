@@ -1,5 +1,5 @@
-//! The roster operations behind the operator commands `status`, `retry` and `forget`. The `Scheduler` calls them
-//! from `scheduler/queries.rs`. The roster is the instance's list of servers in provisioning mode.
+//! The roster operations behind the operator commands `status`, `retry` and `forget`. The `Scheduler` calls them from
+//! `scheduler/queries.rs`.
 //!
 //! Two safeguards apply. A server is not forgotten while its attempt is between `configure` and the restart. And a
 //! bulk retry skips servers whose provider steps an operator must first check by hand.

@@ -239,8 +239,8 @@ impl Roster {
     /// A server that may already be configured first gets time to restart. If the attempt's actor is still running,
     /// that actor completes the restart.
     pub fn recover(&mut self, now: Instant) -> Vec<(u64, Identity)> {
-        // Identifies the new keeper. An earlier one that still runs can then start no more attempts.
-        self.keeper_generation += 1;
+        // Identifies the new scheduler. An earlier one that still runs can then start no more attempts.
+        self.scheduler_generation += 1;
         let lost: Vec<_> = self.attempts.drain().collect();
 
         for (_, identity) in &lost {

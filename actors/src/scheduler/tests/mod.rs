@@ -296,7 +296,7 @@ fn an_interrupted_attempt_costs_no_attempt() {
 }
 
 #[test]
-fn a_restarted_keeper_finds_its_hosts_in_flight_waiting() {
+fn a_restarted_scheduler_finds_its_hosts_in_flight_waiting() {
     let mut b = bench();
     b.answered("a", 0);
     let (_, attempt_id) = b.admit(0).unwrap();
@@ -309,7 +309,7 @@ fn a_restarted_keeper_finds_its_hosts_in_flight_waiting() {
 }
 
 #[test]
-fn a_restarted_keeper_leaves_a_configured_host_time_to_restart() {
+fn a_restarted_scheduler_leaves_a_configured_host_time_to_restart() {
     let mut b = bench();
     b.answered("a", 0);
     let (_, attempt_id) = b.admit(0).unwrap();

@@ -36,9 +36,9 @@
 //! 4. `No`.
 //!
 //! `Unchanged` restores `before`. That record is normally only in this process's memory, but is stored, and read back
-//! as `reprovision`, if another process may need it for a rollback. `as_stored` reduces `out_of_service` to what is stored.
-//! `in_next_phase` only keeps `ReprovisionSent`, without its `before`. `with_derived_out_of_service` then derives
-//! `Reconfigured` or `Updating` (an upgrade of Choria) from the new phase and the change.
+//! as `reprovision`, if another process may need it for a rollback. `as_stored` reduces `out_of_service` to what is
+//! stored. `in_next_phase` only keeps `ReprovisionSent`, without its `before`. `with_derived_out_of_service` then
+//! derives `Reconfigured` or `Updating` (an upgrade of Choria) from the new phase and the change.
 
 use quartermaster_proto::choria::authorization_check::AuthorizationAnswer;
 

@@ -1,4 +1,4 @@
-//! Read-only queries on the records, the state that we store for each server. Nothing in this file changes one.
+//! Read-only queries on the records. Nothing in this file changes one.
 //!
 //! The main user is the scheduler, which itself only knows servers in provisioning mode. From here it gets what
 //! operators see of each server: its state, a note that explains the state, and the dates of its credentials.
@@ -45,7 +45,7 @@ impl ServerStore {
     }
 
     /// Whether this instance has a fleet connection, with which it reaches running servers.
-    pub fn sees_servers(&self) -> bool {
+    pub fn has_fleet_connection(&self) -> bool {
         self.settings.servers.is_some()
     }
 
@@ -85,7 +85,7 @@ impl ServerStore {
     /// Whether servers can be seen after their restart: through the fleet connection, or because a startup event has
     /// confirmed one before.
     pub(crate) fn sees_restarts(&self) -> bool {
-        self.sees_servers() || self.lock().fleet_scan.has_seen_restart
+        self.has_fleet_connection() || self.lock().fleet_scan.has_seen_restart
     }
 
     /// Whether this instance has made the server's latest change, or none is known.
@@ -140,7 +140,7 @@ impl ServerStore {
     /// Whether the server is running with credentials whose dates we have never seen, or that it may have replaced.
     pub(crate) fn has_unknown_expiry(&self, state: &TrackerState, record: &ServerRecord) -> bool {
         self.settings.issues_credentials
-            && self.sees_servers()
+            && self.has_fleet_connection()
             && (record.credential.issued.is_unset() || state.may_be_outdated(record))
             && record.phase() == RecordPhase::Serving
     }

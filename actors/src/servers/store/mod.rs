@@ -1,9 +1,9 @@
 //! Owns the tracker's state behind one lock, and persists its records.
 //!
 //! A *record* is what we store about one server from its `configure` on: its phase, its credentials and its latest
-//! change. A single instance keeps records in its journal (its database on disk), and a cluster in a JetStream bucket.
-//! All loops of `servers`, the provisioning attempts and the scheduler share one [`ServerStore`], to which each
-//! submodule adds the methods for one topic.
+//! change. A single instance keeps records in its journal, and a cluster in a JetStream bucket. All loops of `servers`,
+//! the provisioning attempts and the scheduler share one [`ServerStore`], to which each submodule adds the methods for
+//! one topic.
 //!
 //! An update of a record passes three layers, so that it is stored and its slot is freed in one place:
 //!
@@ -135,7 +135,7 @@ impl ServerStore {
 
         // Without a fleet connection, a server may never be confirmed. So it only holds its canary slot while it is
         // being configured.
-        if !self.sees_servers()
+        if !self.has_fleet_connection()
             && let Some(record) = &mut record
             && record.phase() != RecordPhase::Configuring
         {

@@ -97,7 +97,7 @@ impl ServerStore {
         let journal = &self.settings.journal;
         // In a cluster, records are in the bucket, so the writes that a full disk has lost don't affect them.
         let outdated = journal.outdated_at().filter(|_| !self.is_shared());
-        let latest = journal.restored_at().max(outdated).filter(|_| self.sees_servers());
+        let latest = journal.restored_at().max(outdated).filter(|_| self.has_fleet_connection());
         UnixMillis(latest.unwrap_or_default())
     }
 

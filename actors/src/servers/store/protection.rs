@@ -169,7 +169,7 @@ impl ServerStore {
     }
 
     /// Lets a server back in that has taken an authorization check for a reprovision request.
-    pub(crate) async fn note_check_obeyed(&self, running: &Identity) {
+    pub(crate) async fn note_reprovisioned_by_check(&self, running: &Identity) {
         let Some(admissions) = self.protecting_admissions() else { return };
         match admissions.note_request_sent(running).await {
             Ok(()) => self.note_request_accepted(running).await,

@@ -278,7 +278,7 @@ impl SimulatedTracker {
             self.world().serving.insert(host.clone(), token);
         }
         // Where a ping can tell, the event is forged for servers that don't come into service.
-        if tracker.store.sees_servers() || self.world().serving.contains_key(&host) {
+        if tracker.store.has_fleet_connection() || self.world().serving.contains_key(&host) {
             tracker.fleet_scan.announced(&host, false);
         }
     }
@@ -357,7 +357,7 @@ impl RunningServers for SimulatedTracker {
             let world = self.world();
             let running = world.serving.keys().map(|host| (host.clone(), None)).collect();
             let loss = world.scan_loss.clone().filter(|_| !world.is_loss_late);
-            Ok(ScanReplies { running, twice: world.answering_twice.clone(), loss })
+            Ok(ScanReplies { running, duplicate_names: world.answering_twice.clone(), loss })
         })
     }
 
