@@ -250,16 +250,16 @@ pub(super) fn build(
     };
     let replies = Arc::clone(&attempts.settings.replies);
 
-    let fleet_settings = SchedulerSettings {
+    let scheduler_settings = SchedulerSettings {
         attempts,
         threads: HOST_THREADS,
         host_ping_every: options.heartbeats.hosts_every,
         roster: settings::roster(config).restore(restored, &tracker, unix_ms()),
         publish: Arc::new(publish),
     };
-    let scheduler =
+    let scheduler_child =
         ChildSpec::new(scheduler_slot.clone(), RestartPolicy::standard().at_once(), move |notice| {
-            Scheduler::new(fleet_settings.clone(), notice)
+            Scheduler::new(scheduler_settings.clone(), notice)
         });
 
     // Discovered servers go to the scheduler or, if instances share the work, through the claims.
@@ -285,7 +285,7 @@ pub(super) fn build(
         Box::new(metrics_keeper),
         Box::new(vault_keeper),
         Box::new(link.child(RestartPolicy::standard())),
-        Box::new(scheduler),
+        Box::new(scheduler_child),
         Box::new(discoverer),
         Box::new(helper_runner),
         Box::new(tracker.child()),

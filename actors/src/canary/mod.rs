@@ -259,8 +259,8 @@ impl CanaryRollout {
         }
     }
 
-    /// Whether a server with this record should be running, and not in provisioning mode. `sees_servers` says that this
-    /// instance can ping running servers, so that `Serving` is reliable.
+    /// Whether a server with this record should be running, and not in provisioning mode. `Serving` is only
+    /// reliable with a fleet connection.
     fn was_in_service(&self, record: &ServerRecord) -> bool {
         if record.credential.has_expired(self.store.now()) {
             return false;

@@ -310,7 +310,7 @@ async fn with_room_for_ten_two_hundred_servers_get_done_once_however_often_their
     while recorded.len() < 200 {
         recorded.push(starts.next().await.unwrap().payload);
     }
-    let mut numbers = inside.fleet.subscribe();
+    let mut numbers = inside.scheduler.subscribe();
     let turned_away = numbers.wait_for(|now| now.turned_away > 0);
     tokio::time::timeout(PATIENCE, turned_away).await.expect("some are turned away").unwrap();
     fleet.wait_until_all_provisioned(2 * PATIENCE).await.unwrap();
@@ -327,7 +327,7 @@ async fn with_room_for_ten_two_hundred_servers_get_done_once_however_often_their
     assert_eq!((report.totals.configures, report.totals.restarts), (200, 200));
     assert_eq!(report.duplicate_configures, 0);
     assert_eq!(std::fs::read_to_string(&runs).unwrap().lines().count(), 201);
-    assert_eq!(inside.fleet.snapshot().failed, 0);
+    assert_eq!(inside.scheduler.snapshot().failed, 0);
 }
 
 #[tokio::test]
@@ -360,11 +360,11 @@ async fn a_server_whose_helper_always_fails_is_tried_ever_more_rarely_and_alone_
         assert!(*wait >= least.as_nanos(), "waits do not grow: {waits:?}");
     }
     let bad1 = Identity::parse("bad1.example.net").unwrap();
-    let view = inside.fleet.host(bad1).await.unwrap().expect("it is listed");
+    let view = inside.scheduler.host(bad1).await.unwrap().expect("it is listed");
     let failure = view.failure.expect("with its last failure");
     assert_eq!(failure.cause, "helper");
     assert!(failure.error.contains("exit"), "{}", failure.error);
-    let counts = inside.fleet.snapshot().counts;
+    let counts = inside.scheduler.snapshot().counts;
     assert!(counts.retrying + counts.failed <= 1, "{counts:?}");
     assert_eq!((good.stats().repeated_configures, bad.stats().configures), (0, 0));
 }
@@ -383,5 +383,5 @@ async fn steps_that_fail_twice_are_tried_again_however_old_the_process() {
         .await;
     fleet.wait_until_all_provisioned(PATIENCE).await.unwrap();
     assert_eq!((fleet.stats().configures, fleet.stats().repeated_configures), (3, 0));
-    assert_eq!(inside.fleet.snapshot().failed, 0);
+    assert_eq!(inside.scheduler.snapshot().failed, 0);
 }

@@ -28,7 +28,7 @@ const fn cause(ending: Ending) -> ExitCause {
 }
 
 async fn in_flight(inside: &Inside) {
-    let mut numbers = inside.fleet.subscribe();
+    let mut numbers = inside.scheduler.subscribe();
     let busy = numbers.wait_for(|now| now.counts.provisioning >= 2);
     tokio::time::timeout(PATIENCE, busy).await.expect("servers are taken").unwrap();
 }
@@ -93,7 +93,7 @@ async fn every_server_is_provisioned_however_any_actor_ends() {
         every_ending("vault", |at| at.vault.clone(), true),
         every_ending("link", |at| at.link.clone(), true),
         every_ending("helper", |at| at.helper.clone(), false),
-        every_ending("fleet", |at| at.fleet.clone(), false),
+        every_ending("fleet", |at| at.scheduler.clone(), false),
         every_ending("discovery", |at| at.discovery.clone(), false),
     );
 }
@@ -110,23 +110,23 @@ async fn a_host_whose_actor_ends_in_any_way_fails_visibly_and_is_provisioned_lat
         std::fs::write(&hold, "").unwrap();
         let fleet = site.servers(&format!("host-{ending:?}-").to_lowercase(), servers(), |_| ()).await;
         in_flight(&inside).await;
-        let failed = inside.fleet.snapshot().failed;
-        let keeper = inside.positions.fleet.addr().unwrap();
-        assert_eq!(keeper.send(ForceHosts { ending, most: 1 }).await.unwrap(), 1);
+        let failed = inside.scheduler.snapshot().failed;
+        let scheduler = inside.positions.scheduler.addr().unwrap();
+        assert_eq!(scheduler.send(ForceHosts { ending, most: 1 }).await.unwrap(), 1);
         std::fs::remove_file(&hold).unwrap();
         fleet
             .wait_until_all_provisioned(PATIENCE)
             .await
             .unwrap_or_else(|error| panic!("{ending:?}: {error}"));
         inside.release_threads().await;
-        let now = inside.fleet.snapshot().failed;
+        let now = inside.scheduler.snapshot().failed;
         // All actors on a blocked thread fail with it; a hanging actor fails alone.
         let most = if ending == Ending::BlockThread { servers() as u64 } else { 1 };
         assert!((failed + 1..=failed + most).contains(&now), "{ending:?}: {failed} failures became {now}");
         let report = fleet.report();
         assert_eq!(report.duplicate_configures, 0, "{ending:?}: {report:?}");
         crate::support::eventually("all cycles have ended", || {
-            inside.fleet.snapshot().counts.provisioning == 0
+            inside.scheduler.snapshot().counts.provisioning == 0
         })
         .await;
         fleet.stop().await;
@@ -161,14 +161,14 @@ async fn every_server_is_provisioned_while_actors_end_all_over_the_place() {
             tokio::time::sleep(Duration::from_millis(80)).await;
             match position {
                 0 => strike(&at.link, ending),
-                1 => strike(&at.fleet, ending),
+                1 => strike(&at.scheduler, ending),
                 2 => strike(&at.helper, ending),
                 3 => strike(&at.vault, ending),
                 4 => strike(&at.discovery, ending),
                 5 => strike(&at.metrics, ending),
                 _ => {
-                    if let Some(keeper) = at.fleet.addr() {
-                        keeper.do_send(ForceHosts { ending, most: 5 });
+                    if let Some(scheduler) = at.scheduler.addr() {
+                        scheduler.do_send(ForceHosts { ending, most: 5 });
                     }
                 }
             }

@@ -71,14 +71,14 @@ fn obey(at: &ActorSlots) {
         let Some(ending) = ENDINGS.into_iter().find(|known| format!("{known:?}") == ending) else { continue };
         match part {
             "link" => strike(&at.link, ending),
-            "fleet" => strike(&at.fleet, ending),
+            "fleet" => strike(&at.scheduler, ending),
             "helper" => strike(&at.helper, ending),
             "vault" => strike(&at.vault, ending),
             "discovery" => strike(&at.discovery, ending),
             "metrics" => strike(&at.metrics, ending),
             _ => {
-                if let Some(keeper) = at.fleet.addr() {
-                    keeper.do_send(ForceHosts { ending, most: 3 });
+                if let Some(scheduler) = at.scheduler.addr() {
+                    scheduler.do_send(ForceHosts { ending, most: 3 });
                 }
             }
         }

@@ -323,7 +323,7 @@ enum Ask {
 pub struct Inside {
     pub positions: ActorSlots,
     pub supervisor: SupervisorHandle,
-    pub fleet: scheduler::SchedulerHandle,
+    pub scheduler: scheduler::SchedulerHandle,
     asks: mpsc::UnboundedSender<Ask>,
     thread: Option<JoinHandle<()>>,
 }
@@ -346,8 +346,8 @@ impl Inside {
                 app.stop().await;
             });
         });
-        let (positions, supervisor, fleet) = told.await.expect("it starts");
-        Self { positions, supervisor, fleet, asks, thread: Some(thread) }
+        let (positions, supervisor, scheduler) = told.await.expect("it starts");
+        Self { positions, supervisor, scheduler, asks, thread: Some(thread) }
     }
 
     /// Releases threads that were blocked by a forced ending. It waits for that, because a late release would

@@ -374,7 +374,7 @@ fn earlier_revision_continues_unless_ours_has_losses() {
             let TrackerSettings { control, recorder, .. } = &*site.tracker().settings;
             let settings = TrackerSettings::for_tests(control.clone(), journal.clone(), recorder.clone());
             let earlier = Box::new(move || vec![earlier.to_owned()]);
-            Arc::clone(&TrackerSettings { earlier_digests: earlier, ..settings }.open().records)
+            Arc::clone(&TrackerSettings { earlier_digests: earlier, ..settings }.open().store)
         };
 
         let upgraded = start("01d0");

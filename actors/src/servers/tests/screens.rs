@@ -165,7 +165,7 @@ fn obstacles_of_the_last_attempt() {
             RecordEvent::AuthorizationChecked(AuthorizationResult {
                 says: AuthorizationAnswer::Refuses,
                 at: at(START),
-                own: 1,
+                login: 1,
             }),
         );
     });
