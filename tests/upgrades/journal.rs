@@ -66,7 +66,7 @@ impl Sample {
 
     fn restored(&self) -> (Roster, Arc<ServerTracker>, Instant) {
         let (journal, found) = self.open();
-        let records = ServerTracker::for_tests(&journal, &Recorder::new("test").unwrap());
+        let tracker = ServerTracker::for_tests(&journal, &Recorder::new("test").unwrap());
         assert!(found.only_steps.is_empty(), "{}: {:?}", self.release, found.only_steps);
         let mut roster = Roster::new(RosterSettings {
             max_pending: 1000,
@@ -80,10 +80,10 @@ impl Sample {
         });
         let clocks = Clocks { now: Instant::now() + 60 * MINUTE, wall_ms: self.now_ms() };
         for host in found.hosts {
-            records.records.complete(&host.host, host.server.state);
+            tracker.store.complete(&host.host, host.server.state);
             roster.restore(host, clocks);
         }
-        (roster, records, clocks.now)
+        (roster, tracker, clocks.now)
     }
 
     fn files(&self) -> Vec<String> {
@@ -105,7 +105,7 @@ fn renamed(value: &Value) -> Value {
 
 fn check_servers(sample: &Sample) {
     use HostState::{Deferred, Failed, Retrying, Serving, Waiting};
-    let (roster, records, now) = sample.restored();
+    let (roster, tracker, now) = sample.restored();
     // The table in the sample's description. Interrupted cycles wait for their next attempt.
     let states = [Serving, Retrying, Deferred, Failed, Retrying, Waiting, Waiting, Serving];
     for (number, state) in (1..).zip(states) {
@@ -114,7 +114,7 @@ fn check_servers(sample: &Sample) {
             (roster.get(&node(number)).expect(&what), sample.seen("hosts")["hosts"][number - 1].clone());
         assert_eq!(
             (
-                entry.state.name().or_else(|| records.records.state(&node(number))),
+                entry.state.name().or_else(|| tracker.store.state(&node(number))),
                 json!(entry.history.failures)
             ),
             (Some(state), seen["failures"].clone()),

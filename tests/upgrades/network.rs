@@ -51,7 +51,7 @@ fn check_journal(site: &CommandFolder, seen_at: i64) {
     let (journal, _) = JournalHandle::open(&state, HistoryLimits::STANDARD, seen_at * 1000).unwrap();
 
     let recorder = Recorder::new("test").unwrap();
-    let records = ServerTracker::for_tests(&journal, &recorder);
+    let tracker = ServerTracker::for_tests(&journal, &recorder);
     let clock = Arc::new(move || WallClock::from_seconds(seen_at));
     let admissions = AdmissionSettings::default().open(None, journal.clone(), recorder, clock);
 
@@ -63,13 +63,13 @@ fn check_journal(site: &CommandFolder, seen_at: i64) {
     for member in ["known", "next_expiry"] {
         let expected = &seen(site, "status")["rollout"]["credentials"][member];
         assert!(expected.is_number(), "{member}");
-        assert_kept(member, expected, &json!(records.view())["credentials"][member]);
+        assert_kept(member, expected, &json!(tracker.view())["credentials"][member]);
     }
 
     for name in ["web1", "web2", "db1", "db2"] {
         let host = Identity::parse(&format!("{name}.example.net")).unwrap();
         let shown = seen(site, &format!("host-{name}"));
-        let is_serving = records.records.state(&host) == Some(HostState::Serving);
+        let is_serving = tracker.store.state(&host) == Some(HostState::Serving);
         assert_eq!(is_serving, shown["now"]["state"] == "serving", "{name}");
 
         let binding = admissions.binding(&host);
