@@ -2,9 +2,8 @@
 //! they would get now. `snapshots` returns the encrypted inputs of those checks, for commands that run them locally
 //! (`diff --rules`, `helper test`).
 //!
-//! `tracker.outlook` runs the checks and keeps their results. `hosts --outdated` and `reprovision` also use the
-//! selection of servers in this file. Responses come in pages, so that each fits into a NATS message and arrives
-//! before its timeout.
+//! `hosts --outdated` and `reprovision` also use the selection of servers in this file. Responses come in pages, so
+//! that each fits into a NATS message and arrives before its timeout.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -172,7 +171,7 @@ impl Selection {
     /// Selects among the servers that have been configured. Without patterns, it selects all of them.
     async fn of_configured(api: &ApiContext, patterns: &[String]) -> Result<Self, ApiError> {
         // Just after a start, the servers that other instances have configured may not have been read yet.
-        api.tracker.records.wait_until_read().await.map_err(ApiError::not_now)?;
+        api.tracker.store.wait_until_read().await.map_err(ApiError::not_now)?;
 
         let known = api.tracker.forecaster.servers();
         if patterns.is_empty() { Ok(known.into()) } else { Self::among(&known, patterns) }
@@ -241,7 +240,7 @@ async fn diff(api: Arc<ApiContext>, request: DiffRequest) -> Result<DiffPage, Ap
 
     Ok(DiffPage {
         instance: api.instance.clone(),
-        is_responsible: tracker.records.is_responsible(),
+        is_responsible: tracker.store.is_responsible(),
         is_partial: tracker.view().is_partial,
         total: selection.hosts.len(),
         next: selection.next(hosts.last()),
@@ -255,14 +254,13 @@ async fn diff(api: Arc<ApiContext>, request: DiffRequest) -> Result<DiffPage, Ap
 
 async fn snapshots(api: Arc<ApiContext>, request: SnapshotsRequest) -> Result<SnapshotsPage, ApiError> {
     let began = tokio::time::Instant::now();
-    let unreadable =
-        |error: String| ApiError::not_now(format!("unable to return the stored server facts: {error}"));
+    let unreadable = |error| ApiError::not_now(format!("unable to return the stored server facts: {error}"));
     let entry = |name: &Identity, snapshot| HostSnapshot {
         name: name.clone(),
         snapshot,
         binding: api
             .tracker
-            .records
+            .store
             .admissions()
             .map(|admissions| admissions.binding(name))
             .unwrap_or_default(),

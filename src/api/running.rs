@@ -1,16 +1,16 @@
 //! The operations on running servers: `reprovision`, `progress` and `reject`. They need the fleet connection (the
 //! section `fleet`), and the table in `operations.rs` offers them to operators.
 //!
-//! `reprovision` never restarts a server itself. It selects the servers and stores the request, and the renewal
-//! loop in `servers` reprovisions them later. Preflight checks run first, to find the servers that would fail and
-//! those that are outdated; `tracker.outlook` keeps their results. In a cluster, only one instance accepts the
-//! request.
+//! `reprovision` never restarts a server itself. It selects the servers and stores the request, and the renewal loop
+//! reprovisions them later. Preflight checks run first, to find the servers that would fail and those that are
+//! outdated. In a cluster, only one instance accepts the request.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quartermaster_actors::model::FailureReason;
 use quartermaster_actors::renewal::{LeftOut, ReprovisionOptions, ReprovisionProgress, ReprovisionReceipt};
+use quartermaster_actors::servers::SharedStoreError;
 use quartermaster_common::threads::spawn;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
@@ -90,9 +90,9 @@ pub(super) async fn reprovision(
 
     let tracker = &api.tracker;
     if cancel {
-        let changed = if dry_run { false } else { tracker.records.cancel_requests() };
+        let changed = if dry_run { false } else { tracker.store.cancel_requests() };
         let stored = tracker.renewal.store_requests().await;
-        let warning = stored.err().as_deref().map(failover_warning);
+        let warning = stored.as_ref().err().map(failover_warning);
         return Ok(
             ChangeEffect { warning, ..changed.into() }.unsaved_if(changed && api.would_lose_records().await)
         );
@@ -224,7 +224,7 @@ fn count_unknown(api: &ApiContext, selected: usize) -> Result<usize, ApiError> {
     Ok(summary.unknown)
 }
 
-fn failover_warning(why: &str) -> String {
+fn failover_warning(why: &SharedStoreError) -> String {
     format!("this request may be lost in a failover: {why}")
 }
 
@@ -279,9 +279,9 @@ pub(super) async fn progress(
     ProgressRequest { request }: ProgressRequest,
 ) -> Result<ProgressReport, ApiError> {
     let tracker = &api.tracker;
-    tracker.records.wait_until_read().await.map_err(ApiError::not_now)?;
+    tracker.store.wait_until_read().await.map_err(ApiError::not_now)?;
 
-    let progress = tracker.records.is_responsible().then(|| tracker.renewal.progress(request));
+    let progress = tracker.store.is_responsible().then(|| tracker.renewal.progress(request));
     Ok(ProgressReport { instance: api.instance.clone(), progress })
 }
 
@@ -294,9 +294,8 @@ pub(super) async fn reject(
     let host = identity(&name)?;
     let rejected = api.tracker.fleet_scan.reject(&host).await;
     let rejected = rejected.map_err(|error| ApiError::not_now(error.to_string()))?;
-    // If `tracker.reject` has found no duplicate, that is only an error if the fleet actor doesn't know the name
-    // either.
-    if !rejected && api.fleet.host(host.clone()).await?.is_none() {
+    // If `tracker.reject` has found no duplicate, that is only an error if the scheduler doesn't know the name either.
+    if !rejected && api.scheduler.host(host.clone()).await?.is_none() {
         return Err(ApiError::UnknownHost { name });
     }
 
@@ -307,12 +306,12 @@ pub(super) async fn reject(
 /// Retries a server as soon as its duplicate is gone. Only a new attempt clears the failure, and the scheduled one
 /// may be many minutes away.
 async fn clear_duplicate(api: Arc<ApiContext>, host: Identity) {
-    let Ok(Some(view)) = api.fleet.host(host.clone()).await else { return };
+    let Ok(Some(view)) = api.scheduler.host(host.clone()).await else { return };
     let is_duplicate = view.failure.is_some_and(|failure| failure.cause == FailureReason::Duplicate.name());
 
     if is_duplicate && api.tracker.fleet_scan.wait_until_duplicate_is_gone(&host).await {
-        // If the fleet's actor doesn't respond, the scheduled attempt still ends the failure.
-        let _ = api.fleet.retry(host).await;
+        // If the scheduler doesn't respond, the scheduled attempt still ends the failure.
+        let _ = api.scheduler.retry(host).await;
     }
 }
 

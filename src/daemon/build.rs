@@ -1,11 +1,8 @@
 //! Creates the handles and child specs of all actors of an instance, and connects them.
 //!
-//! Nothing runs yet. A handle reaches its actor through a slot, which has the current address, so handles can
-//! be passed around before the start. The journal is opened before anything starts, so that no cycle is
-//! started twice. The actors are started in the order of `children`, and stopped in the reverse one.
-//!
-//! `fleet` is the actor that runs the cycles, whereas the `fleet_links` use the login of the same name, which
-//! reaches running servers.
+//! Nothing runs yet. A handle reaches its actor through a slot, which has the current address, so handles can be passed
+//! around before the start. The journal is opened before anything starts, so that no attempt is started twice. The
+//! actors are started in the order of `children`, and stopped in the reverse one.
 
 use std::sync::Arc;
 
@@ -19,7 +16,7 @@ use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, 
 use quartermaster_actors::model::{LinkEvent, PausedBy};
 use quartermaster_actors::preflight::BindingLookup;
 use quartermaster_actors::rules::Rules;
-use quartermaster_actors::scheduler::{FleetSettings, FleetSnapshot, Scheduler, SchedulerHandle};
+use quartermaster_actors::scheduler::{Scheduler, SchedulerHandle, SchedulerSettings, SchedulerSnapshot};
 use quartermaster_actors::servers::{FleetConnection, RunningServers, ServerTracker, TrackerSettings};
 use quartermaster_actors::vault::{PkiWatch, VaultEnvironment, VaultHandle, VaultKeeper};
 use quartermaster_common::child::Orphans;
@@ -54,7 +51,7 @@ const MAX_ASKS: usize = 1024;
 pub(super) struct AppParts {
     pub recorder: Recorder,
     pub control: ControlHandle,
-    pub fleet: SchedulerHandle,
+    pub scheduler: SchedulerHandle,
     pub journal: JournalHandle,
     pub tracker: Arc<ServerTracker>,
     pub link: LinkHandle,
@@ -83,7 +80,7 @@ pub struct ActorSlots {
     pub vault: Slot<VaultKeeper>,
     pub link: Slot<BrokerLink>,
     pub helper: Slot<HelperRunner>,
-    pub fleet: Slot<Scheduler>,
+    pub scheduler: Slot<Scheduler>,
     pub discovery: Slot<Discoverer>,
 }
 
@@ -134,9 +131,9 @@ pub(super) fn build(
     let step_providers = step_providers(config, &restored, &mut factory)?;
     let ProviderFactory { orphans, handles: providers, children: provider_runners, .. } = factory;
 
-    let (publish, published) = watch::channel(FleetSnapshot::default());
-    let fleet_slot: Slot<Scheduler> = Slot::new("fleet", MAX_ASKS);
-    let fleet = SchedulerHandle::new(fleet_slot.clone(), published);
+    let (publish, published) = watch::channel(SchedulerSnapshot::default());
+    let scheduler_slot: Slot<Scheduler> = Slot::new("fleet", MAX_ASKS);
+    let scheduler = SchedulerHandle::new(scheduler_slot.clone(), published);
 
     let mut service = ControlService::build(config, network, &link);
     let mut fleet_link_children = Vec::new();
@@ -158,7 +155,7 @@ pub(super) fn build(
     let elect = |until| cluster::election(config, &link, &control, until, recorder.clone());
     let cluster = ClusterActors {
         election: leading_until.map(elect),
-        claims: cluster::claims(config, claims_link, &control, &fleet, recorder.clone()),
+        claims: cluster::claims(config, claims_link, &control, &scheduler, recorder.clone()),
     };
 
     // It watches the PKI of HashiCorp Vault, if that signs the servers' certificates.
@@ -169,7 +166,7 @@ pub(super) fn build(
         identity: config.identity.clone(),
         vault: vault.clone(),
         digest: Arc::clone(&digest),
-        logins: tracker::logins(config),
+        credential_files: tracker::credential_files(config),
         network_credentials: fleet_networks::monitored(config).map(|further| further.credentials()).collect(),
         pki: pki.clone(),
         cluster: cluster.clone(),
@@ -225,7 +222,7 @@ pub(super) fn build(
             .map(|further| (further.name.clone(), running_servers(&further.links)))
             .collect(),
         directory: Arc::new(config.network_directory()),
-        fleet: Arc::new(fleet.clone()),
+        scheduler: Arc::new(scheduler.clone()),
         control: control.clone(),
         journal: journal.clone(),
         recorder: recorder.clone(),
@@ -253,19 +250,20 @@ pub(super) fn build(
     };
     let replies = Arc::clone(&attempts.settings.replies);
 
-    let fleet_settings = FleetSettings {
+    let scheduler_settings = SchedulerSettings {
         attempts,
         threads: HOST_THREADS,
         host_ping_every: options.heartbeats.hosts_every,
         roster: settings::roster(config).restore(restored, &tracker, unix_ms()),
         publish: Arc::new(publish),
     };
-    let scheduler = ChildSpec::new(fleet_slot.clone(), RestartPolicy::standard().at_once(), move |notice| {
-        Scheduler::new(fleet_settings.clone(), notice)
-    });
+    let scheduler_child =
+        ChildSpec::new(scheduler_slot.clone(), RestartPolicy::standard().at_once(), move |notice| {
+            Scheduler::new(scheduler_settings.clone(), notice)
+        });
 
-    // Discovered servers go to the fleet or, if instances share the work, through the claims.
-    let seen = cluster.seen_port(&fleet);
+    // Discovered servers go to the scheduler or, if instances share the work, through the claims.
+    let seen = cluster.seen_port(&scheduler);
     let discoverer = discoverer(config, discovery_slot.clone(), &link, seen, &control, &recorder, &tracker);
     let further_links = network_links.iter().flat_map(|further| &further.links);
     for link in fleet_links.iter().chain(further_links).chain([&link]) {
@@ -277,7 +275,7 @@ pub(super) fn build(
         vault: vault.slot().clone(),
         link: link.slot().clone(),
         helper: helper_runner.slot().clone(),
-        fleet: fleet_slot,
+        scheduler: scheduler_slot,
         discovery: discovery_slot,
     };
 
@@ -287,7 +285,7 @@ pub(super) fn build(
         Box::new(metrics_keeper),
         Box::new(vault_keeper),
         Box::new(link.child(RestartPolicy::standard())),
-        Box::new(scheduler),
+        Box::new(scheduler_child),
         Box::new(discoverer),
         Box::new(helper_runner),
         Box::new(tracker.child()),
@@ -305,7 +303,7 @@ pub(super) fn build(
     Ok(AppParts {
         recorder,
         control,
-        fleet,
+        scheduler,
         journal,
         tracker,
         link,
@@ -327,7 +325,7 @@ fn recorder(config: &Config, elected: bool) -> Result<Recorder, MetricsError> {
     if elected { Recorder::in_election(&config.site, &config.identity) } else { Recorder::new(&config.site) }
 }
 
-/// Opens the journal in `state_dir`, before anything else starts, so that no cycle is started twice. Without
+/// Opens the journal in `state_dir`, before anything else starts, so that no attempt is started twice. Without
 /// `state_dir`, logs a warning and keeps everything in memory.
 fn open_journal(config: &Config) -> Result<(JournalHandle, RestoredState), StateDirError> {
     let Some(path) = &config.state_dir else {
@@ -389,7 +387,7 @@ fn discoverer(
         recorder: recorder.clone(),
     };
 
-    // `below` makes it start after the fleet, and end with it.
+    // `below` makes it start after the scheduler, and end with it.
     ChildSpec::new(slot, RestartPolicy::standard().at_once(), move |notice| {
         Discoverer::new(settings.clone(), notice).with_clock_check(Arc::clone(&skews), ttl)
     })

@@ -1,8 +1,7 @@
 //! Creates the [`ApiContext`], which carries out operators' requests, and the control service, which receives
 //! them over NATS.
 //!
-//! The service uses the daemon's connection, or its own if `control` has a login for another account or
-//! broker.
+//! The service uses the daemon's connection, or its own if `control` has credentials for another account or broker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,7 +66,7 @@ impl ControlService {
         let Some(file) = &config.operators else { return };
         let Some(link) = fleet else { return };
 
-        // A relative path starts at the folder of the configuration file.
+        // A relative path starts at the directory of the configuration file.
         let file = config.yaml_file.with_file_name("").join(file);
 
         // An unlisted service doesn't answer NATS service discovery, and doesn't rely on the broker's
@@ -82,7 +81,7 @@ impl ControlService {
     }
 }
 
-/// The connection for control: the daemon's, or one with its own login, whose child specs are added to
+/// The connection for control: the daemon's, or one with its own credentials, whose child specs are added to
 /// `children`.
 pub(super) fn link(
     config: &Config,
@@ -137,7 +136,7 @@ pub(super) fn log_changes(component: &'static str) -> LinkObserver {
 }
 
 /// All connections of an instance, each once.
-pub(super) fn logins(
+pub(super) fn connections(
     config: &Config,
     provisioning: &LinkHandle,
     fleet: &[LinkHandle],
@@ -166,7 +165,7 @@ pub(super) fn api(config: &Config, parts: &AppParts, supervisor: &SupervisorHand
         cluster_mode: config.cluster.mode.word(),
         config: config.redacted(),
         control: parts.control.clone(),
-        fleet: parts.fleet.clone(),
+        scheduler: parts.scheduler.clone(),
         journal: parts.journal.clone(),
         tracker: Arc::clone(&parts.tracker),
         start_discovery: Arc::new(move || discovery.try_send(StartDiscovery("requested by an operator"))),
@@ -188,19 +187,19 @@ type StatusSource<T> = Arc<dyn Fn() -> T + Send + Sync>;
 
 fn cluster_source(config: &Config, parts: &AppParts) -> StatusSource<ClusterView> {
     let cluster = parts.cluster.clone();
-    let mut logins = logins(config, &parts.link, &parts.fleet_links, Some(&parts.service.link));
+    let mut connections = connections(config, &parts.link, &parts.fleet_links, Some(&parts.service.link));
     for network in &parts.network_links {
-        logins.links.extend(network.links.iter().map(|link| (network.section, link.clone())));
+        connections.links.extend(network.links.iter().map(|link| (network.section, link.clone())));
     }
     let tracker = Arc::clone(&parts.tracker);
     let files = FilesInUse::new(&[&config.yaml_file, &config.choria_file], parts.providers.clone());
     let instance = config.identity.clone();
 
     Arc::new(move || {
-        let of_logins = logins.problems(quartermaster_common::clock::now().seconds());
-        let problems = of_logins.into_iter().map(|(_, problem)| problem).chain(files.problems(&instance));
-        let of_networks =
-            tracker.records.network_health_problems().into_iter().map(HealthProblem::of_network);
+        let of_connections = connections.problems(quartermaster_common::clock::now().seconds());
+        let problems =
+            of_connections.into_iter().map(|(_, problem)| problem).chain(files.problems(&instance));
+        let of_networks = tracker.store.network_health_problems().into_iter().map(HealthProblem::of_network);
         ClusterView { problems: problems.chain(of_networks).collect(), ..cluster.view() }
     })
 }
@@ -222,8 +221,8 @@ fn warning_source(config: &Config, parts: &AppParts) -> StatusSource<Vec<String>
     })
 }
 
-/// Advice is about what should be improved although nothing fails: here, that clients without a login can
-/// send commands.
+/// Advice is about what should be improved although nothing fails: here, that clients without credentials can send
+/// commands.
 fn advice_source(service: Option<ServiceHandle>) -> StatusSource<Vec<String>> {
     Arc::new(move || {
         let is_open = service.as_ref().is_some_and(|service| service.snapshot().open_to_all);

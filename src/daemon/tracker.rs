@@ -1,6 +1,6 @@
 //! Creates what the tracker needs from the rest of the instance.
 //!
-//! That is the login `fleet`, the store that the instances of a cluster share, and answers about this instance.
+//! That is the fleet connection, the store that the instances of a cluster share, and answers about this instance.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +12,8 @@ use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::OwnCredential;
 use quartermaster_actors::servers::{AuthorizationChecker, InstancePort, SharedStore};
-use quartermaster_actors::vault::{LoginFile, PkiWatch, VaultEnvironment, VaultHandle};
+use quartermaster_actors::vault::{CredentialFile, PkiWatch, VaultEnvironment, VaultError, VaultHandle};
 use quartermaster_common::supervise::{RestartPolicy, SupervisedChild};
-use quartermaster_common::text::chain;
 
 use super::cluster::ClusterActors;
 use super::fleet_networks::NetworkCredentials;
@@ -59,7 +58,7 @@ pub(super) struct Instance {
     pub identity: String,
     pub vault: VaultHandle,
     pub digest: Arc<RevisionDigest>,
-    pub logins: Vec<LoginFile>,
+    pub credential_files: Vec<CredentialFile>,
     pub network_credentials: Vec<NetworkCredentials>,
     pub pki: PkiWatch,
     pub cluster: ClusterActors,
@@ -71,15 +70,15 @@ pub(super) struct Instance {
 }
 
 impl InstancePort for Instance {
-    fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, String>> {
-        Box::pin(async { self.vault.signer_expires().await.map_err(|error| chain(&error)) })
+    fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, VaultError>> {
+        Box::pin(self.vault.signer_expires())
     }
 
-    fn logins(&self) -> Vec<OwnCredential> {
+    fn own_credentials(&self) -> Vec<OwnCredential> {
         let of_networks = self.network_credentials.iter().flat_map(NetworkCredentials::read);
-        self.logins
+        self.credential_files
             .iter()
-            .filter_map(LoginFile::read)
+            .filter_map(CredentialFile::read)
             .chain(of_networks)
             .chain(self.pki.credentials())
             .collect()
@@ -112,13 +111,13 @@ impl InstancePort for Instance {
     }
 }
 
-/// The files with the tokens and certificates of all logins.
-pub(super) fn logins(config: &Config) -> Vec<LoginFile> {
-    let mut files = settings::vault(config).login_files();
+/// The files with the tokens and certificates of all connections.
+pub(super) fn credential_files(config: &Config) -> Vec<CredentialFile> {
+    let mut files = settings::vault(config).credential_files();
     let fleet = config.fleet.as_ref().and_then(|fleet| fleet.token_file.clone());
-    files.extend(fleet.map(|path| LoginFile::token("fleet.token_file", path)));
+    files.extend(fleet.map(|path| CredentialFile::token("fleet.token_file", path)));
     if config.control.has_login() {
-        files.extend(settings::control_vault(config).login_files());
+        files.extend(settings::control_vault(config).credential_files());
     }
     files
 }
@@ -163,7 +162,7 @@ pub(super) fn admissions(
     Some(Arc::new(settings.open(bucket, journal.clone(), recorder.clone(), clock)))
 }
 
-/// `None` unless servers are asked whether they would obey a call.
+/// `None` unless servers are asked whether they would accept a reprovision request.
 pub(super) fn authorization_checker(config: &Config) -> Option<AuthorizationChecker> {
     let asks = config.renewal.enabled && config.renewal.ask_servers;
     asks.then(|| AuthorizationChecker { network: settings::network(config) })

@@ -1,16 +1,14 @@
-//! [`LinkInstance`] is the state of the link (the actor that owns a broker connection) from one restart to the
-//! next. This file sends the calls and messages that arrive through `LinkHandle`, and handles the replies.
-//! `connecting.rs`, `discovery.rs` and `scan.rs` have further methods.
+//! [`LinkInstance`] is the state of the link from one restart to the next. This file sends the calls and messages that
+//! arrive through `LinkHandle`, and handles the replies. `connecting.rs`, `discovery.rs` and `scan.rs` have further
+//! methods.
 //!
 //! A call is signed, entered into the table of `pending.rs`, and published. The caller then gets exactly one
 //! result: from `handle_reply`, from `expire` at the deadline, or from `end` if the actor stops.
 //!
 //! Requests run as futures on the link's own thread. A panic in one of them fails only that request.
 //!
-//! In this file, an *instance* is one life of that actor, and not an instance of the daemon. A *session* is one
-//! connection to a broker. A call's `conflict` is the flag that it shares with its provisioning attempt (`cycle`): the
-//! link sets it if two different replies arrive, and reads the attempt's tracing span and the addressed machine from
-//! it.
+//! An *instance* here is one life of that actor, and a *session* is one connection to a broker. If two different
+//! replies arrive, the link sets the call's `conflict` flag, which it shares with the provisioning attempt.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;

@@ -1,11 +1,8 @@
-//! The DNS resolver for SRV records, which name the brokers, and for PTR records, which give the name of an
-//! address. The link (the actor that owns a broker connection) uses [`SystemResolver`] to find its brokers.
+//! The DNS resolver for SRV records, which name the brokers, and for PTR records, which give the name of an address.
+//! The link uses [`SystemResolver`] to find its brokers.
 //!
 //! Lookups follow the same order as in Go programs such as Choria: each name of the search list, at one name server
 //! after the other. Nothing is cached. Host names are resolved to addresses by the C library instead.
-//!
-//! `ResolvConf` is the parsed `/etc/resolv.conf`. Its `names` returns the full names to try: a name with each domain of
-//! the `search` list appended, and the name itself.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::mirror::BucketError;
 use crate::cluster::stored::{decode, encode};
 use crate::digest::short_digest;
 use crate::model::shutdowns::RECENT_MS;
@@ -110,10 +111,10 @@ pub(crate) struct ShutdownLimit {
 
 impl ShutdownLimit {
     /// Counts the shutdowns in the journal. Those of names with a record were of retired servers or of duplicates.
-    pub(crate) fn restored(settings: &TrackerSettings, records: &ServerStore) -> Self {
-        let recent = settings.journal.shutdowns_since(records.now_ms().0.saturating_sub(RECENT_MS));
+    pub(crate) fn restored(settings: &TrackerSettings, store: &ServerStore) -> Self {
+        let recent = settings.journal.shutdowns_since(store.now_ms().0.saturating_sub(RECENT_MS));
         let of_new_machines =
-            recent.into_iter().filter(|shutdown| records.lock().records.get(&shutdown.name).is_none());
+            recent.into_iter().filter(|shutdown| store.lock().records.get(&shutdown.name).is_none());
         let at = of_new_machines.map(|shutdown| (shutdown.name, shutdown.at_ms)).collect();
         Self { granted: GrantedShutdowns { at }, ..Self::default() }
     }
@@ -153,16 +154,27 @@ impl ShutdownLimit {
     }
 }
 
+/// Why a machine is deferred although the rules or the helper want to shut it down.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ShutdownRefusal {
+    #[error("not shut down, because the limit of {0} in 24 hours (`staging.canary`) is reached")]
+    LimitReached(usize),
+    #[error("not shut down, because the cluster's shutdowns can't be counted ({0})")]
+    NotCounted(BucketError),
+    #[error("not shut down, because that needs a reprovision request with the server's exact name")]
+    NotRequested,
+}
+
 impl ServerTracker {
-    /// Counts the shutdown of a new machine. The error says why the machine has to be deferred instead.
+    /// Counts the shutdown of a new machine.
     ///
     /// Without the fleet connection there is no limit, like there is no canary rollout.
-    pub(crate) async fn grant_shutdown(&self, host: &Identity) -> Result<(), String> {
-        if !self.records.sees_servers() {
+    pub(crate) async fn grant_shutdown(&self, host: &Identity) -> Result<(), ShutdownRefusal> {
+        if !self.store.has_fleet_connection() {
             return Ok(());
         }
 
-        let (limit, now_ms) = (self.settings.canary.initial_limit, self.records.now_ms().0);
+        let (limit, now_ms) = (self.settings.canary.initial_limit, self.store.now_ms().0);
         let mut in_cluster = None;
         let stored = self
             .update_shared_shutdowns(|shared| {
@@ -180,12 +192,8 @@ impl ServerTracker {
 
         match stored {
             _ if is_granted => Ok(()),
-            Ok(()) => Err(format!(
-                "not shut down, because the limit of {limit} in 24 hours (`staging.canary`) is reached"
-            )),
-            Err(error) => {
-                Err(format!("not shut down, because the cluster's shutdowns can't be counted ({error})"))
-            }
+            Ok(()) => Err(ShutdownRefusal::LimitReached(limit)),
+            Err(error) => Err(ShutdownRefusal::NotCounted(error)),
         }
     }
 
@@ -193,7 +201,7 @@ impl ServerTracker {
     async fn update_shared_shutdowns(
         &self,
         mut change: impl FnMut(&mut SharedShutdowns) -> bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), BucketError> {
         let Some(shared) = &self.settings.shared else { return Ok(()) };
 
         let changed = |stored: &[u8]| {
@@ -216,8 +224,8 @@ impl ServerTracker {
     }
 
     /// Returns whether any shutdown was withheld, and whether the other instances can know that it is allowed.
-    pub(crate) async fn allow_withheld_shutdowns(&self) -> (bool, Result<(), String>) {
-        let now_ms = self.records.now_ms().0;
+    pub(crate) async fn allow_withheld_shutdowns(&self) -> (bool, Result<(), BucketError>) {
+        let now_ms = self.store.now_ms().0;
         let hosts = self.shutdown_limit.lock().allow_withheld(now_ms);
         if hosts.is_empty() {
             return (false, Ok(()));

@@ -6,8 +6,6 @@
 //! again.
 //!
 //! `plan.rs` decides when to send a discovery, and `clock_check.rs` detects clock skew.
-//!
-//! In this file, *the fleet* is the actor `Scheduler`, which queues servers and starts their provisioning attempts.
 
 pub(crate) mod clock_check;
 mod plan;
@@ -29,6 +27,7 @@ use quartermaster_providers::steps::Boxed;
 use tokio::time::Instant;
 
 use self::plan::{DiscoveryInput, DiscoveryPlan, Effect};
+use crate::broker::LinkError;
 use crate::broker::LinkHandle;
 use crate::control::RunStateReceiver;
 use crate::metrics::Recorder;
@@ -47,7 +46,7 @@ pub enum SeenHost {
     /// The host answered a discovery broadcast.
     Answered(Identity),
     /// The host started in provisioning mode. Contains a digest of the event's id and its timestamp, by which
-    /// the fleet recognizes a repeated or outdated event.
+    /// the scheduler recognizes a repeated or outdated event.
     Started(Identity, u64, i64),
     /// An event says that the host has started as an ordinary server.
     Serves(Identity),
@@ -65,10 +64,10 @@ pub enum SeenHost {
     Returned(Identity),
 }
 
-/// Receives observations about servers. The receiver is the fleet, or in a cluster that shares the work, the actor
+/// Receives observations about servers. The receiver is the scheduler, or in a cluster that shares the work, the actor
 /// that decides which instance takes a server.
 pub trait SeenPort: Send + Sync {
-    /// Fails if the fleet's mailbox is full.
+    /// Fails if the scheduler's mailbox is full.
     fn noticed(&self, seen: SeenHost) -> Result<(), SendRefused>;
 }
 
@@ -76,20 +75,20 @@ pub trait SeenPort: Send + Sync {
 pub trait DiscoveryPort: Send + Sync {
     /// Sends one broadcast and calls `each` for every host as soon as it answers. Returns the number of
     /// hosts.
-    fn broadcast(&self, each: Arc<dyn Fn(Identity) + Send + Sync>) -> Boxed<Result<usize, String>>;
+    fn broadcast(&self, each: Arc<dyn Fn(Identity) + Send + Sync>) -> Boxed<Result<usize, LinkError>>;
     /// Completes when a connection to the broker is established.
     fn connected(&self) -> Boxed<()>;
 }
 
 impl DiscoveryPort for LinkHandle {
-    fn broadcast(&self, each: Arc<dyn Fn(Identity) + Send + Sync>) -> Boxed<Result<usize, String>> {
+    fn broadcast(&self, each: Arc<dyn Fn(Identity) + Send + Sync>) -> Boxed<Result<usize, LinkError>> {
         let handle = self.clone();
         Box::pin(async move {
             let discovered = handle.discover(move |identity| {
                 each(identity);
                 Ok(())
             });
-            discovered.await.map(|discovered| discovered.found).map_err(|error| chain(&error))
+            discovered.await.map(|discovered| discovered.found)
         })
     }
 
@@ -175,7 +174,7 @@ impl Discoverer {
             let ok = result.is_ok();
             match result {
                 Ok(found) => me.settings.recorder.discovery_ended(found, began.elapsed()),
-                Err(error) => me.settings.recorder.discovery_failed(&error),
+                Err(error) => me.settings.recorder.discovery_failed(&chain(&error)),
             }
             me.apply_input(DiscoveryInput::Ended { ok }, ctx);
         }));
@@ -281,7 +280,7 @@ enum EventRefused {
     Identity(#[from] IdentityError),
 }
 
-/// Reads a lifecycle event; `None` if it doesn't concern the fleet. `component` is that of hosts in
+/// Reads a lifecycle event; `None` if it doesn't concern the scheduler. `component` is that of hosts in
 /// provisioning mode.
 fn read_event(bytes: &[u8], component: &str) -> Result<Option<(SeenHost, Event)>, EventRefused> {
     let event = event::decode(bytes)?;

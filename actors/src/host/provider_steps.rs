@@ -26,6 +26,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use quartermaster_common::text::chain;
 use quartermaster_kit::provider::{Mask, Members, Value};
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_providers::steps::{
@@ -81,7 +82,7 @@ impl Attempt {
         let inventory = self.server.inventory.as_ref().map(|inventory| inventory.raw.get().to_owned());
         let lookup = self.context.helper.look_up(self.server_input(inventory.unwrap_or_default())?);
         let found = self.wait_for_decision(lookup).await?;
-        self.server.row = found.map_err(|reason| self.helper_failed(&reason))?;
+        self.server.row = found.map_err(|error| self.helper_failed(&chain(&error)))?;
         Ok(())
     }
 
@@ -171,7 +172,7 @@ impl Attempt {
         }
 
         // A machine has been in service under this name, and may rely on what the steps have set up.
-        if self.context.tracker.records.has_served(&self.identity) {
+        if self.context.tracker.store.has_served(&self.identity) {
             return self.keep_steps().await.then_some(outcome);
         }
 
@@ -294,7 +295,6 @@ impl Attempt {
             let state = run_state.borrow();
             let claim = claim.as_deref();
 
-            // `has_lapsed`: this instance's leadership has expired.
             let lost_authority =
                 state.has_lapsed() || claim.is_some_and(super::ports::ClaimedHost::has_expired);
             let paused = may_pause
@@ -344,7 +344,7 @@ impl Attempt {
         }
 
         roots.insert("helper".to_owned(), self.reply.as_deref().map_or_else(Value::empty, helper_root));
-        roots.insert(IS_NEW.to_owned(), (!self.context.tracker.records.has_served(&self.identity)).into());
+        roots.insert(IS_NEW.to_owned(), (!self.context.tracker.store.has_served(&self.identity)).into());
         roots.extend(self.server.row.clone());
         if let Some(machine) = &self.server.machine {
             roots.insert("machine".to_owned(), machine.value());

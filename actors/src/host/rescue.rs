@@ -39,14 +39,14 @@ impl Attempt {
             tracker.forecaster.preflight_for_snapshots()?.keys().open(&self.identity, sealed)
         };
         let differs = |old: &SealedSnapshot, new: &SealedSnapshot| match (open(old), open(new)) {
-            // `sent` is the summary of the configuration in a snapshot.
             (Some(old), Some(new)) => old.sent != new.sent,
             // A configuration only counts as corrected if both snapshots can be read.
             _ => false,
         };
 
         let examined = tracker.canary.check_for_rescue(&self.identity, change, differs);
-        change.rescue = examined.map_err(|withheld| AttemptError::UnfitReply(withheld.to_string()))?;
+        change.rescue =
+            examined.map_err(|withheld| AttemptError::UnusableConfiguration(withheld.to_string()))?;
         Ok(())
     }
 }

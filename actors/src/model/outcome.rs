@@ -1,5 +1,5 @@
 //! The ways in which a provisioning attempt (`Attempt`) can end, the name of each outcome, and whether the server is
-//! retried. `host` produces an `AttemptOutcome`, and `fleet`, `servers`, the journal and the metrics consume it.
+//! retried. `host` produces an `AttemptOutcome`, and `scheduler`, `servers`, the journal and the metrics consume it.
 //!
 //! A failure has two classifications. Its *cause* mostly names the failed step, and is a metric label. Its *reason*
 //! says what went wrong, and selects the advice for operators. Both come from fixed sets, and never from the
@@ -225,7 +225,7 @@ pub enum AttemptError {
     Csr(String),
     /// `reason` begins with who has failed: the helper or the rules.
     #[error("{reason}")]
-    Helper { reason: String, retry: RetryRule, details: Option<HelperDetails> },
+    Helper { reason: String, details: Option<HelperDetails> },
     #[error("the rules or the helper produced an empty configuration")]
     EmptyConfiguration,
     #[error("could not issue the server's token: {0}")]
@@ -235,7 +235,7 @@ pub enum AttemptError {
     /// The server would not come into service with the helper's configuration, or that configuration has locked the
     /// server out twice.
     #[error("the server would not come into service with this configuration: {0}")]
-    UnfitReply(String),
+    UnusableConfiguration(String),
     #[error("could not encrypt the server's private key: {0}")]
     SealKey(String),
     #[error("could not upgrade Choria to version {version}: {reason}")]
@@ -314,7 +314,7 @@ impl AttemptError {
 
     pub(crate) fn helper_with(has_rules: bool, why: &str, details: HelperDetails) -> Self {
         let reason = format!("{} failed: {why}", decider(has_rules));
-        Self::Helper { reason, retry: RetryRule::Backoff, details: Some(details) }
+        Self::Helper { reason, details: Some(details) }
     }
 
     /// The server's provisioning.jwt is missing or malformed.
@@ -350,11 +350,11 @@ impl AttemptError {
             Self::Token { reason, .. } => ("token", *reason, Backoff),
             Self::KeyProof(_) | Self::KeyReplaced => ("key_proof", Reason::KeyProof, Backoff),
             Self::Csr(_) => ("csr", Reason::Csr, Backoff),
-            Self::Helper { retry, .. } => (Step::Helper.name(), Reason::Helper, *retry),
+            Self::Helper { .. } => (Step::Helper.name(), Reason::Helper, Backoff),
             Self::EmptyConfiguration => ("empty_configuration", Reason::UnfitReply, Backoff),
             Self::ServerToken(_) => (Step::ServerToken.name(), Reason::Signing, Backoff),
             Self::Certificate(_) => (Step::Certificate.name(), Reason::Signing, Backoff),
-            Self::UnfitReply(_) => ("unfit_reply", Reason::UnfitReply, Backoff),
+            Self::UnusableConfiguration(_) => ("unfit_reply", Reason::UnfitReply, Backoff),
             Self::SealKey(_) => (Step::SealKey.name(), Reason::Signing, Backoff),
             Self::Update { .. } => (Step::Update.name(), Reason::Update, Backoff),
             Self::ProviderStep { .. } => ("step", Reason::Step, Backoff),
@@ -397,7 +397,7 @@ impl AttemptError {
                 | Self::EmptyConfiguration
                 | Self::ServerToken(_)
                 | Self::Certificate(_)
-                | Self::UnfitReply(_)
+                | Self::UnusableConfiguration(_)
                 | Self::SealKey(_)
         )
     }

@@ -6,9 +6,7 @@
 //! authorization check, which could be forged. An *emergency renewal*, of credentials that are about to expire,
 //! overrides most obstacles and delays.
 //!
-//! `rehearsal` is the result of a server's preflight check, and `put_back` its last rollback. provisioning.jwt is the
-//! file on a server without which it can't be provisioned again. The *signer* is `jwt_signing_token`, whose expiry
-//! limits that of every token that we issue.
+//! The expiry of `jwt_signing_token` limits that of every token that we issue.
 //!
 //! A renewal that goes ahead has an `Urgency`, which selects the limits that apply to it:
 //!
@@ -16,9 +14,6 @@
 //!   failure limit as if it would fail.
 //! - `Emergency` ignores the failure limit. With `is_expected_to_wait`, it also skips slow start, because the server
 //!   will probably get no configuration and just wait in provisioning mode.
-//!
-//! In a record's `credential`, `expires` belongs to the server's token or certificate, `provisioning_expires` to its
-//! provisioning.jwt, and `ca_expires` to its CA. `None` means that the date is unknown or doesn't apply.
 
 use super::assessment::Obstacle;
 use super::diffs::ReplyDiff;
@@ -70,7 +65,7 @@ pub(crate) enum WaitReason {
     UnpredictableInProgress,
     /// Renewal is stopped or backing off for the whole fleet.
     #[error(transparent)]
-    Hold(FleetWaitReason),
+    Fleet(FleetWaitReason),
     /// Too many other renewals are in progress.
     #[error("the server is queued for reprovisioning")]
     Turn,
@@ -87,10 +82,10 @@ impl RenewalDecision<'_> {
     }
 
     /// Whether the decision changes when a fleet-wide [`FleetWaitReason`] ends.
-    pub(crate) const fn is_held(&self) -> bool {
+    pub(crate) const fn waits_for_fleet(&self) -> bool {
         matches!(
             self,
-            Self::Wait { because: WaitReason::Hold(_), .. }
+            Self::Wait { because: WaitReason::Fleet(_), .. }
                 | Self::Blocked { because: Obstacle::ChangeIsKnownBad }
         )
     }
@@ -223,17 +218,17 @@ pub(crate) fn decide<'a>(
         Err(because) => return RenewalDecision::Blocked { because },
     };
 
-    // `hold_for` says why renewal is stopped or backing off for the whole fleet. An operator's request can override
-    // some of those reasons.
+    // `wait_reason_for` says why renewal is stopped or backing off for the whole fleet. An operator's request can
+    // override some of those reasons.
     if !urgency.is_emergency()
-        && let Some(wait_reason) = fleet.pace.hold_for(server.request, now)
+        && let Some(wait_reason) = fleet.pace.wait_reason_for(server.request, now)
     {
         // If this server would get the change with which others have failed, name that as its obstacle.
         let is_stopped = matches!(wait_reason, FleetWaitReason::Stopped(_));
         return if is_stopped && server.has_known_bad_change(&fleet.pace.tally) {
             RenewalDecision::Blocked { because: Obstacle::ChangeIsKnownBad }
         } else {
-            RenewalDecision::Wait { until: None, because: WaitReason::Hold(wait_reason) }
+            RenewalDecision::Wait { until: None, because: WaitReason::Fleet(wait_reason) }
         };
     }
 

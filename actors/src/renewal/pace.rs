@@ -7,9 +7,6 @@
 //! A [`FleetWaitReason`] stops or delays renewal for the whole fleet. It never delays an emergency renewal, which is that
 //! of a server whose credentials are about to expire.
 //!
-//! `confirm_within` and `canary` are keys of the section `staging`: the time that a server has to come back, and the
-//! number of servers with which a canary rollout begins.
-//!
 //! `Pace` is computed for one decision, whereas `RenewalPace` is the history that is kept between decisions.
 
 use std::collections::HashSet;
@@ -127,7 +124,7 @@ impl Pace {
     }
 
     /// The hold that applies to a server with this request, outside of an emergency.
-    pub(crate) fn hold_for(
+    pub(crate) fn wait_reason_for(
         &self,
         request: Option<ReprovisionRequest>,
         now: UnixSeconds,
@@ -290,7 +287,7 @@ impl RenewalPace {
 
     /// Backs off after a failure of the helper or our keys. The cause may be specific to one server, so another is
     /// tried after `confirm_within`.
-    fn hold_while_failing(&self, now: UnixMillis, settings: &CanarySettings) -> Option<FleetWaitReason> {
+    fn backoff_after_failures(&self, now: UnixMillis, settings: &CanarySettings) -> Option<FleetWaitReason> {
         let (at, why) = self.failure.as_ref()?;
         (now.since(*at) < settings.confirm_within).then(|| FleetWaitReason::Failing(why.clone()))
     }
@@ -307,7 +304,7 @@ impl RenewalPace {
 
     /// Backs off for `confirm_within` after a rollback. From `canary` rollbacks in a row on, that time doubles.
     /// Servers that were reprovisioned together count as one.
-    fn hold_after_rollback(
+    fn backoff_after_rollback(
         &self,
         revision: &str,
         now: UnixMillis,
@@ -348,18 +345,18 @@ impl TrackerState {
     pub(crate) fn pace(&self, digest: &str, revision: &str, now: UnixMillis) -> Pace {
         let history = &self.records.pace;
         let tally = self.renewal_tally();
-        // `pause.brake` is the canary limit that has paused new servers. `may_probe` is true if the revision has worked
-        // before, or if its configuration is to blame for none of the losses. The machines are then the likely cause,
-        // which says nothing about renewals, so only other pauses stop renewal.
+        // `may_probe` is true if the revision has worked before, or if its configuration is to blame for none of the
+        // losses. The machines are then the likely cause, which says nothing about renewals, so only other pauses stop
+        // renewal.
         let is_revision_paused =
             self.canary_pause(digest, now).is_some_and(|pause| !pause.canary_limit.may_probe());
 
         let wait_reasons = [
             tally.stop_at(self.max_failures()).map(FleetWaitReason::Stopped),
             self.renewal.is_journal_unwritable.then_some(FleetWaitReason::JournalUnwritable),
-            history.hold_while_failing(now, &self.canary),
+            history.backoff_after_failures(now, &self.canary),
             is_revision_paused.then_some(FleetWaitReason::RevisionPaused),
-            history.hold_after_rollback(revision, now, &self.canary),
+            history.backoff_after_rollback(revision, now, &self.canary),
         ];
         Pace {
             wait_reasons: wait_reasons.into_iter().flatten().collect(),

@@ -13,8 +13,7 @@
 //! `is_reprovisioning` until the server is configured, and `is_in_renewal` until the server is in service again.
 //!
 //! If its configuration renames a server, the record keeps the original name (`recorded_name`), and `serves_as` has the
-//! new one. `self.read()` and `self.change()` take the lock on the tracker's state, whereas `record.change` describes
-//! the server's latest provisioning or renewal. `apply` passes an event to a record's state machine.
+//! new one.
 
 use quartermaster_proto::choria::Identity;
 
@@ -67,7 +66,7 @@ impl ServerStore {
         self.replace(state, from, None);
         self.replace(state, to, Some(record));
         // This takes the old name out of the list of servers in provisioning mode.
-        self.tell_fleet(SeenHost::Elsewhere(from.clone()));
+        self.tell_scheduler(SeenHost::Elsewhere(from.clone()));
     }
 
     /// Reports that a server could not be reprovisioned and is unchanged. The next try waits for one fleet scan

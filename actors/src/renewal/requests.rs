@@ -5,18 +5,12 @@
 //! renewal loop in `mod.rs` acts on it later, within its usual limits. The operator immediately gets a [`ReprovisionReceipt`],
 //! which is based on each server's latest preflight check, and can then poll the [`ReprovisionProgress`]. In these released
 //! type names, "call" means a reprovision request.
-//!
-//! `records.lock_mut()` takes the write lock on the tracker's state. `forecaster` has the results of the preflight checks,
-//! which the field `rehearsal` of the plan shows in groups.
-//!
-//! Each server's `assessment` says whether that server can be renewed. `fleet` has the inputs of that decision which
-//! are the same for all servers, such as a pause and the limits of renewal. They depend on `digest`, which identifies
-//! the present rules or helper and our settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
+use quartermaster_common::text::chain;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::authorization_check::AuthorizationAnswer;
 use serde::{Deserialize, Serialize};
@@ -30,7 +24,9 @@ use crate::renewal::decision::{RenewalDecision, WaitReason};
 use crate::renewal::pace::FleetWaitReason;
 use crate::servers::record::{RecordPhase, ReprovisionRequest, ServerRecord};
 use crate::servers::running::PingResult;
+use crate::servers::store::bucket::{RecordsLoading, SharedStoreError};
 use crate::servers::time::UnixMillis;
+use crate::vault::VaultError;
 
 /// Number of servers that a group names.
 const EXAMPLES: usize = 5;
@@ -107,7 +103,7 @@ pub struct ReprovisionReceipt {
     pub policy_warnings: Vec<String>,
     /// Why a failover may lose the request.
     #[serde(skip)]
-    pub unshared: Option<String>,
+    pub unshared: Option<SharedStoreError>,
 }
 
 /// How far the hosts of one `reprovision` are. Those that were forgotten, cancelled or requested again are not counted.
@@ -152,31 +148,41 @@ impl LeftOutGroups {
     }
 }
 
+/// Why an instance takes no reprovision requests. Each message completes "this instance is …".
+#[derive(Debug, thiserror::Error)]
+pub enum ReprovisionUnavailable {
+    #[error(
+        "running without a fleet connection, which it needs to reach servers in service: add the section `fleet` to \
+         its configuration"
+    )]
+    NoFleetConnection,
+    #[error(
+        "running without the canary rollout, which stops reprovisioning if servers don't come back: set \
+         `staging.enabled`"
+    )]
+    NoCanaryRollout,
+    #[error(transparent)]
+    Loading(#[from] RecordsLoading),
+    #[error("unable to issue tokens: {}", chain(.0))]
+    Signing(VaultError),
+}
+
 impl Renewal {
-    /// Whether this instance accepts reprovision requests. False if another instance renews for the cluster. The
-    /// error completes the sentence "this instance is …".
-    pub async fn takes_requests(&self) -> Result<bool, String> {
+    /// Whether this instance accepts reprovision requests. False if another instance renews for the cluster.
+    pub async fn takes_requests(&self) -> Result<bool, ReprovisionUnavailable> {
         if self.settings.servers.is_none() {
-            return Err(
-                "running without a fleet connection, which it needs to reach servers in service: add the \
-                section `fleet` to its configuration"
-                    .to_owned(),
-            );
+            return Err(ReprovisionUnavailable::NoFleetConnection);
         }
         if !self.settings.canary.enabled {
-            return Err(
-                "running without the canary rollout, which stops reprovisioning if servers don't come back: set \
-                 `staging.enabled`"
-                    .to_owned(),
-            );
+            return Err(ReprovisionUnavailable::NoCanaryRollout);
         }
-        if !self.records.is_responsible() {
+        if !self.store.is_responsible() {
             return Ok(false);
         }
 
-        self.records.wait_until_read().await?;
+        self.store.wait_until_read().await?;
         // Renewal decisions depend on when our signing token, our own credentials and our CA expire.
-        self.refresh_signer_expiry().await.map_err(|error| format!("unable to issue tokens: {error}"))?;
+        self.refresh_signer_expiry().await.map_err(ReprovisionUnavailable::Signing)?;
         self.refresh_own_credentials();
         Ok(true)
     }
@@ -211,12 +217,12 @@ impl Renewal {
         };
         PreflightGroup::keep_most_important(&mut response.preflight, MAX_GROUPS);
 
-        let digest = self.records.digest();
-        let now = self.records.now_ms();
+        let digest = self.store.digest();
+        let now = self.store.now_ms();
         let request =
             ReprovisionRequest { at: now, is_forced, max_failures, ..ReprovisionRequest::default() };
         let mut left_out = LeftOutGroups::default();
-        let state = &mut *self.records.lock_mut();
+        let state = &mut *self.store.lock_mut();
 
         // A server whose provisioning.jwt or facts are unknown may be unable to return. Such servers are
         // reprovisioned one at a time until one has returned, and each new request starts that test again.
@@ -241,7 +247,7 @@ impl Renewal {
                     response.plan.unknown += usize::from(state.has_unknown_jwt_expiry(host));
                 }
                 // The server is blocked for now, but its request is stored and waits.
-                RequestOutcome::Held(why) => {
+                RequestOutcome::Blocked(why) => {
                     response.held += 1;
                     left_out.add(host, &why);
                 }
@@ -266,7 +272,7 @@ impl Renewal {
 
         if !dry_run {
             for (host, request) in accepted {
-                self.records.request(state, host, request);
+                self.store.request(state, host, request);
             }
         }
 
@@ -276,22 +282,22 @@ impl Renewal {
     }
 
     /// Waits a moment until requests and cancellations would survive a failover.
-    pub async fn store_requests(&self) -> Result<(), String> {
+    pub async fn store_requests(&self) -> Result<(), SharedStoreError> {
         self.settings.journal.flushed().await;
-        let written = timeout(SLOW_STEP_TIMEOUT, self.records.write_records()).await;
-        written.unwrap_or_else(|_| Err("JetStream has not stored all changes yet".to_owned()))
+        let written = timeout(SLOW_STEP_TIMEOUT, self.store.write_records()).await;
+        Ok(written.map_err(|_| SharedStoreError::RecordsTimedOut)??)
     }
 
     /// Maps each name to the name in its server's record, which differs for a renamed server. Names without a record
     /// are pinged first.
     pub async fn recorded_names(&self, names: &[Identity]) -> Vec<Option<Identity>> {
         let recorded = |name: &Identity| {
-            let records = &self.records.lock().records;
+            let records = &self.store.lock().records;
             let host = records.recorded_name(name);
             records.get(host).map(|_| host.clone())
         };
 
-        let asked = self.records.now_ms();
+        let asked = self.store.now_ms();
         let unknown = names.iter().filter(|name| recorded(name).is_none()).take(MAX_PINGED);
         let pings: Vec<_> =
             unknown.map(|name| timeout(SLOW_STEP_TIMEOUT, self.ping_unrecorded(name, asked))).collect();
@@ -303,27 +309,27 @@ impl Renewal {
     /// Pings a name, and creates a record if it answers. A server that somebody else has provisioned would otherwise
     /// have none until the next fleet scan.
     async fn ping_unrecorded(&self, name: &Identity, asked: UnixMillis) {
-        let result = self.records.ping(name).await;
+        let result = self.store.ping(name).await;
         if matches!(result, PingResult::Answered { .. }) {
-            self.fleet_scan.found_running(&mut self.records.lock_mut(), name, None, asked);
+            self.fleet_scan.found_running(&mut self.store.lock_mut(), name, None, asked);
         }
     }
 
     /// Counts the servers of the request with this ID by their progress. A record has the ID in `request` until its
     /// server is configured, and in `change` afterwards.
     pub fn progress(&self, request: i64) -> ReprovisionProgress {
-        let digest = self.records.digest();
+        let digest = self.store.digest();
         let request = UnixMillis(request);
-        let now = self.records.now_ms();
+        let now = self.store.now_ms();
         // A fleet connection is configured, and at least one broker network is reachable.
-        let is_connected = self.records.sees_servers() && self.records.fleet_problem().is_none();
+        let is_connected = self.store.has_fleet_connection() && self.store.fleet_problem().is_none();
         let mut progress = ReprovisionProgress {
             is_blocked: !is_connected || !self.may_reprovision(),
             ..ReprovisionProgress::default()
         };
 
         let may_send_routine_checks = self.may_send_routine_checks();
-        let state = self.records.lock();
+        let state = self.store.lock();
         let fleet = self.fleet_state(&state, &digest);
         let mut stuck = LeftOutGroups::default();
         let mut stopped = 0;
@@ -367,13 +373,13 @@ impl Renewal {
                 let decision = state.decision(host, &fleet, now);
                 stopped += usize::from(matches!(
                     decision,
-                    Some(RenewalDecision::Wait { because: WaitReason::Hold(wait_reason), .. }) if wait_reason.needs_operator()
+                    Some(RenewalDecision::Wait { because: WaitReason::Fleet(wait_reason), .. }) if wait_reason.needs_operator()
                 ));
             }
         }
 
-        // A hold is a reason why renewal is stopped or backing off. `stopped` counts the servers that wait for a hold
-        // that only an operator can end. Emergency renewals and forced requests continue despite such a hold, so the
+        // `stopped` counts the servers that wait for an
+        // operator to resume renewal. Emergency renewals and forced requests continue despite such a stop, so the
         // request only counts as stopped if the hold affects all of its waiting servers.
         let needs_operator =
             stopped > 0 || fleet.pace.wait_reasons.iter().any(FleetWaitReason::needs_operator);

@@ -7,10 +7,10 @@
 use std::collections::{BTreeSet, HashMap};
 
 use futures::future::{join_all, select_all};
-use quartermaster_common::text::chain;
 use quartermaster_proto::choria::Identity;
 use tokio::time::sleep;
 
+use super::ScanError;
 use super::{FleetScanner, RETRY_EVERY};
 use crate::model::network::NetworkName;
 use crate::servers::networks::ScanCoverage;
@@ -54,18 +54,17 @@ impl FleetScanner {
         &self,
         scope: ScanScope,
         began: UnixMillis,
-    ) -> Result<JoinedScan, String> {
+    ) -> Result<JoinedScan, ScanError> {
         let is_in_scope = |network: &NetworkName| {
-            scope == ScanScope::AllNetworks || self.records.lock().networks.scan_errors.contains_key(network)
+            scope == ScanScope::AllNetworks || self.store.lock().networks.scan_errors.contains_key(network)
         };
 
         let mut scans = Vec::new();
-        for (network, servers) in self.records.connections().filter(|(network, _)| is_in_scope(network)) {
+        for (network, servers) in self.store.connections().filter(|(network, _)| is_in_scope(network)) {
             scans.push(async move {
-                let found = match self.records.network_problem(network) {
-                    Some(problem) => Err(problem),
-                    // `census` broadcasts the ping, and collects the replies.
-                    None => servers.fleet_scan().await.map_err(|error| chain(&error)),
+                let found = match self.store.network_problem(network) {
+                    Some(problem) => Err(ScanError::Unreachable(problem)),
+                    None => servers.fleet_scan().await.map_err(ScanError::Broadcast),
                 };
                 (network, found)
             });
@@ -74,14 +73,14 @@ impl FleetScanner {
         let mut scanned = Vec::new();
         let mut first_error = None;
         for (network, found) in join_all(scans).await {
-            let networks = &mut self.records.lock_mut().networks;
+            let networks = &mut self.store.lock_mut().networks;
             match found {
                 Ok(found) => {
                     networks.scan_errors.remove(network);
                     scanned.push((network, found));
                 }
                 Err(error) => {
-                    networks.scan_errors.insert(network.clone(), error.clone());
+                    networks.scan_errors.insert(network.clone(), error.to_string());
                     first_error.get_or_insert(error);
                 }
             }
@@ -104,14 +103,13 @@ impl FleetScanner {
         let complete = scans.iter().filter(|(_, found)| found.loss.is_none());
         let mut joined = JoinedScan {
             found: ScanReplies::default(),
-            coverage: self.records.coverage(complete.map(|(network, _)| (*network).clone()).collect()),
+            coverage: self.store.coverage(complete.map(|(network, _)| (*network).clone()).collect()),
             incomplete: Vec::new(),
             quiet: Vec::new(),
             newly_located: HashMap::new(),
         };
 
         for (network, mut found) in scans {
-            // `loss` says why replies may have been lost.
             if let Some(loss) = found.loss.take() {
                 tracing::warn!(component = "rollout", %network, "the fleet scan is incomplete: {loss}");
                 joined.incomplete.push(network.clone());
@@ -122,7 +120,7 @@ impl FleetScanner {
             self.drop_foreign_answers(network, &mut found, &mut joined.newly_located, began);
 
             joined.found.running.append(&mut found.running);
-            joined.found.twice.append(&mut found.twice);
+            joined.found.duplicate_names.append(&mut found.duplicate_names);
         }
         joined
     }
@@ -138,15 +136,14 @@ impl FleetScanner {
     ) {
         let mut foreign = BTreeSet::new();
 
-        // `twice` has the names to which several machines have answered.
-        let ScanReplies { running, twice, .. } = found;
+        let ScanReplies { running, duplicate_names, .. } = found;
         running.retain(|(name, _)| {
-            let state = self.records.lock();
+            let state = self.store.lock();
             // A server that its configuration has renamed answers under another name than that of its record.
             let record = state.records.get(state.records.recorded_name(name));
             let expected = match record.and_then(|record| record.placement.network.as_ref()) {
                 Some(recorded) => recorded,
-                None if !self.records.has_several_networks() => network,
+                None if !self.store.has_several_networks() => network,
                 None => newly_located.entry(name.clone()).or_insert_with(|| network.clone()),
             };
             if expected == network {
@@ -160,11 +157,11 @@ impl FleetScanner {
             if !is_moving && foreign.len() < MAX_FOREIGN_NAMES {
                 foreign.insert(name.clone());
             }
-            twice.remove(name);
+            duplicate_names.remove(name);
             false
         });
 
-        self.records.lock_mut().networks.foreign_names.insert(network.clone(), foreign);
+        self.store.lock_mut().networks.foreign_names.insert(network.clone(), foreign);
     }
 
     /// Keeps repeating the failed scans of networks that are reachable, without scanning the networks that work.
@@ -172,24 +169,24 @@ impl FleetScanner {
     ///
     /// If the last scan has failed as a whole (`fleet_scan.error`), the loop of the regular scan repeats it instead.
     pub(super) async fn retry_failed_networks(&self) {
-        while self.records.has_several_networks() {
+        while self.store.has_several_networks() {
             sleep(RETRY_EVERY).await;
 
             let has_work = {
-                let state = self.records.lock();
+                let state = self.store.lock();
                 let mut failed = state.networks.scan_errors.keys();
                 state.fleet_scan.error.is_none()
-                    && failed.any(|network| self.records.network_problem(network).is_none())
+                    && failed.any(|network| self.store.network_problem(network).is_none())
             };
             if has_work {
                 // The result is not needed, because each network's error is stored in `scan_errors`.
-                drop(self.scan_and_mark_absent(ScanScope::FailedNetworks, self.records.now_ms()).await);
+                drop(self.scan_and_mark_absent(ScanScope::FailedNetworks, self.store.now_ms()).await);
             }
         }
     }
 
     /// Completes when a connection to any network is made again after this call. Needs the section `fleet`.
     pub(super) fn reconnected(&self) -> impl Future + Unpin {
-        select_all(self.records.connections().map(|(_, servers)| servers.reconnected()))
+        select_all(self.store.connections().map(|(_, servers)| servers.reconnected()))
     }
 }

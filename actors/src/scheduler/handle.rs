@@ -13,47 +13,47 @@ use quartermaster_common::supervise::{AskError, SendRefused, Slot};
 use quartermaster_proto::choria::identity::Identity;
 use tokio::sync::watch;
 
-use super::{BindingView, FleetSnapshot, ForgetOutcome, RetriedHosts, RosterEntry, Scheduler, now};
+use super::{BindingView, ForgetOutcome, RetriedHosts, RosterEntry, Scheduler, SchedulerSnapshot, now};
 use crate::discovery::{SeenHost, SeenPort};
 use crate::journal::AttemptRecord;
 use crate::model::HostState;
 use crate::scheduler::{FleetOverview, HostPage, HostQuery, HostView};
 
-/// Timeout for a query to the keeper.
+/// Timeout for a query to the scheduler.
 const ASK_DEADLINE: Duration = Duration::from_secs(2);
-/// Number of servers to retry per message, so that the keeper can handle other messages in between.
+/// Number of servers to retry per message, so that the scheduler can handle other messages in between.
 const RETRY_BATCH: usize = 1000;
 
-/// A handle of the keeper. Stays valid when the keeper restarts.
+/// A handle of the scheduler, which stays valid across restarts.
 #[derive(Debug, Clone)]
 pub struct SchedulerHandle {
-    /// Holds the address of the current keeper. Unrelated to the slots of a canary rollout.
+    /// Holds the address of the current scheduler. Unrelated to the slots of a canary rollout.
     slot: Slot<Scheduler>,
-    /// The counters that the keeper publishes. Unrelated to the encrypted snapshots of servers.
-    snapshot: watch::Receiver<FleetSnapshot>,
+    /// The counters that the scheduler publishes. Unrelated to the encrypted snapshots of servers.
+    snapshot: watch::Receiver<SchedulerSnapshot>,
 }
 
 impl SchedulerHandle {
-    pub const fn new(slot: Slot<Scheduler>, snapshot: watch::Receiver<FleetSnapshot>) -> Self {
+    pub const fn new(slot: Slot<Scheduler>, snapshot: watch::Receiver<SchedulerSnapshot>) -> Self {
         Self { slot, snapshot }
     }
 
     /// Ends all attempts at their next safe point.
     pub fn end_attempts(&self) -> Result<(), SendRefused> {
-        self.send(|keeper, _| keeper.end_attempts())
+        self.send(|scheduler, _| scheduler.end_attempts())
     }
 
-    /// The fleet's current counters. Does not wait for the keeper.
-    pub fn snapshot(&self) -> FleetSnapshot {
+    /// The scheduler's current counters, without waiting for it.
+    pub fn snapshot(&self) -> SchedulerSnapshot {
         *self.snapshot.borrow()
     }
 
     /// Returns a receiver for changes of the counters.
-    pub fn subscribe(&self) -> watch::Receiver<FleetSnapshot> {
+    pub fn subscribe(&self) -> watch::Receiver<SchedulerSnapshot> {
         self.snapshot.clone()
     }
 
-    /// Queues `call` for the keeper without waiting. Fails if the keeper can't take the message.
+    /// Queues `call` for the scheduler without waiting. Fails if it can't take the message.
     fn send(
         &self,
         call: impl FnOnce(&mut Scheduler, &mut Context<Scheduler>) + Send + 'static,
@@ -61,7 +61,7 @@ impl SchedulerHandle {
         self.slot.try_send(CallScheduler(Box::new(call)))
     }
 
-    /// Runs `call` in the keeper, and waits up to `ASK_DEADLINE` for its result.
+    /// Runs `call` in the scheduler, and waits up to `ASK_DEADLINE` for its result.
     async fn call<R: Send + 'static>(
         &self,
         call: impl FnOnce(&mut Scheduler, &mut Context<Scheduler>) -> R + Send + 'static,
@@ -71,18 +71,18 @@ impl SchedulerHandle {
 
     /// Returns the running attempt of a server. Finished attempts are in the journal.
     pub async fn running(&self, identity: Identity) -> Result<Option<AttemptRecord>, AskError> {
-        self.call(move |keeper, _| keeper.running_attempt(&identity)).await
+        self.call(move |scheduler, _| scheduler.running_attempt(&identity)).await
     }
 
     /// Retries a server now, whatever it is waiting for. Returns false if the server is unknown.
     pub async fn retry(&self, identity: Identity) -> Result<bool, AskError> {
-        self.call(move |keeper, ctx| keeper.retry(&identity, ctx)).await
+        self.call(move |scheduler, ctx| scheduler.retry(&identity, ctx)).await
     }
 
     /// Repeats the admission check for this name if its machine is pending. Returns the host key that the machine
     /// presented.
     pub async fn retry_pending(&self, identity: Identity) -> Result<Option<BindingView>, AskError> {
-        self.call(move |keeper, ctx| keeper.retry_pending(&identity, ctx)).await
+        self.call(move |scheduler, ctx| scheduler.retry_pending(&identity, ctx)).await
     }
 
     /// Retries all servers that fail with this cause, except those that need an operator's decision.
@@ -92,7 +92,7 @@ impl SchedulerHandle {
         let before = now();
         in_batches(|| {
             let cause = cause.to_owned();
-            self.call(move |keeper, ctx| keeper.retry_cause(&cause, before, RETRY_BATCH, ctx))
+            self.call(move |scheduler, ctx| scheduler.retry_cause(&cause, before, RETRY_BATCH, ctx))
         })
         .await
     }
@@ -100,11 +100,11 @@ impl SchedulerHandle {
     /// Removes a server and its history, unless its attempt is between `configure` and the restart. The server
     /// would be left configured but never restarted if it were removed then.
     pub async fn forget(&self, identity: Identity) -> Result<ForgetOutcome, AskError> {
-        self.call(move |keeper, ctx| {
+        self.call(move |scheduler, ctx| {
             // In a cluster, this instance may only remember the server, to take it over from the instance that lists
             // it. `forget_hidden` drops that memory, which would otherwise bring the server back.
-            let outcome = keeper.forget(&identity, ctx);
-            keeper.forget_hidden(&|host| *host == identity, ctx);
+            let outcome = scheduler.forget(&identity, ctx);
+            scheduler.forget_hidden(&|host| *host == identity, ctx);
             outcome
         })
         .await
@@ -112,9 +112,9 @@ impl SchedulerHandle {
 
     /// The servers that can't be forgotten now, because their attempt is between `configure` and the restart.
     pub async fn committed(&self) -> Result<BTreeSet<Identity>, AskError> {
-        self.call(|keeper, _| {
-            let roster = keeper.roster();
-            let in_attempt = keeper.running.keys().filter_map(|attempt_id| roster.host_of(*attempt_id));
+        self.call(|scheduler, _| {
+            let roster = scheduler.roster();
+            let in_attempt = scheduler.running.keys().filter_map(|attempt_id| roster.host_of(*attempt_id));
             // `must_continue`: the server may be configured already.
             in_attempt
                 .filter(|host| roster.get(host).is_some_and(RosterEntry::must_continue))
@@ -126,23 +126,23 @@ impl SchedulerHandle {
 
     /// Returns one page of servers, ordered by name.
     pub async fn hosts(&self, query: HostQuery) -> Result<HostPage, AskError> {
-        self.call(move |keeper, _| keeper.hosts(&query)).await
+        self.call(move |scheduler, _| scheduler.hosts(&query)).await
     }
 
     /// Returns one server, or `None` if it is unknown.
     pub async fn host(&self, identity: Identity) -> Result<Option<HostView>, AskError> {
-        self.call(move |keeper, _| keeper.host(&identity)).await
+        self.call(move |scheduler, _| scheduler.host(&identity)).await
     }
 
     /// Returns the known names that equal one of these if case is ignored, also those of servers that have left.
     pub async fn spellings(&self, names: Vec<String>) -> Result<BTreeSet<Identity>, AskError> {
-        self.call(move |keeper, _| keeper.spellings(&names)).await
+        self.call(move |scheduler, _| scheduler.spellings(&names)).await
     }
 
     /// Returns what may need attention: the server that has waited longest, the slowest step, and the
     /// failures by cause.
     pub async fn overview(&self) -> Result<FleetOverview, AskError> {
-        self.call(|keeper, _| keeper.overview()).await
+        self.call(|scheduler, _| scheduler.overview()).await
     }
 
     /// Forgets the servers that match, except those between `configure` and the restart. Returns the number of
@@ -154,7 +154,7 @@ impl SchedulerHandle {
         if !matches!(query.state, Some(HostState::Serving | HostState::Absent)) {
             let named = query.clone();
             let select = move |host: &Identity| named.matches_name(host);
-            self.call(move |keeper, ctx| keeper.forget_hidden(&select, ctx)).await?;
+            self.call(move |scheduler, ctx| scheduler.forget_hidden(&select, ctx)).await?;
         }
 
         let mut forgotten = 0;
@@ -162,14 +162,14 @@ impl SchedulerHandle {
         query.most = RETRY_BATCH;
         loop {
             let asked = query.clone();
-            let forget = move |keeper: &mut Scheduler, ctx: &mut Context<Scheduler>| {
-                let HostPage { hosts, next, .. } = keeper.hosts(&asked);
+            let forget = move |scheduler: &mut Scheduler, ctx: &mut Context<Scheduler>| {
+                let HostPage { hosts, next, .. } = scheduler.hosts(&asked);
                 // A machine that was shut down may have used the name of a running server, so `forget_shut_down` only
                 // deletes the record if that is `absent`.
                 let forget_one =
                     if asked.selects_shutdowns() { Scheduler::forget_shut_down } else { Scheduler::forget };
                 let outcomes =
-                    hosts.into_iter().map(|host| (forget_one(keeper, &host.identity, ctx), host.identity));
+                    hosts.into_iter().map(|host| (forget_one(scheduler, &host.identity, ctx), host.identity));
                 (outcomes.collect::<Vec<_>>(), next)
             };
 
@@ -190,11 +190,11 @@ impl SchedulerHandle {
 
 impl SeenPort for SchedulerHandle {
     fn noticed(&self, seen: SeenHost) -> Result<(), SendRefused> {
-        self.send(move |keeper, ctx| keeper.notice(seen, ctx))
+        self.send(move |scheduler, ctx| scheduler.notice(seen, ctx))
     }
 }
 
-/// Retries servers until a batch isn't full. If the keeper stops responding after the first batch, returns
+/// Retries servers until a batch isn't full. If the scheduler stops responding after the first batch, returns
 /// what it has already done.
 async fn in_batches<F>(ask: impl Fn() -> F + Send) -> Result<RetriedHosts, AskError>
 where
@@ -226,7 +226,7 @@ where
 
 type Call<R> = dyn FnOnce(&mut Scheduler, &mut Context<Scheduler>) -> R + Send;
 
-/// Calls a method of the keeper: all queries, operator commands and notifications.
+/// Calls a method of the scheduler: all queries, operator commands and notifications.
 struct CallScheduler<R>(Box<Call<R>>);
 
 impl<R: 'static> Message for CallScheduler<R> {

@@ -1,10 +1,10 @@
-//! The `Scheduler` actor (the *keeper*), which schedules provisioning attempts. It receives servers from
-//! `discovery`, starts one [`HostProvisioner`] per attempt, and answers operators' queries through a `SchedulerHandle`.
+//! The `Scheduler` actor, which schedules provisioning attempts. It receives servers from `discovery`, starts one
+//! [`HostProvisioner`] per attempt, and answers operators' queries through a `SchedulerHandle`.
 //!
 //! The [`Roster`] lists the servers in provisioning mode and makes the scheduling decisions, without I/O. The
-//! [`Scheduler`] carries them out, and saves the roster in the journal. If instances elect a leader, only the
-//! leader starts attempts. The roster lives outside the actor, so that it survives a panic. A keeper that was stuck
-//! may still run after it has been replaced, so only the latest keeper may start attempts.
+//! [`Scheduler`] carries them out, and saves the roster in the journal. If instances elect a leader, only the leader
+//! starts attempts. The roster lives outside the actor, so that it survives a panic. A scheduler that was stuck may
+//! still run after it has been replaced, so only the latest scheduler may start attempts.
 //!
 //! From its `configure` on, a server's state is in its stored record (`crate::servers`). `summary.rs` joins the
 //! roster and the records for operators.
@@ -30,7 +30,7 @@ pub use self::roster::{RetryPolicy, RosterSettings};
 pub use self::view::{FailureGroup, FleetOverview, HostPage, HostView};
 pub use handle::SchedulerHandle;
 pub(crate) use roster::{AfterAttempt, AttemptTurn, Departure, RosterEntry, RosterEvent, SightingOutcome};
-pub use roster::{Roster, ServerState, Sighting, Standing};
+pub use roster::{Confirmation, Roster, ServerState, Sighting};
 pub use view::{
     Advice, BindingView, CANNOT_CONFIRM, FailureView, ForgetOutcome, OldestWaiting, Problem, RetriedHosts,
     SlowestStep,
@@ -67,10 +67,10 @@ const STANDBY_MEMORY: Duration = Duration::from_secs(90);
 
 /// Parameters of a [`Scheduler`].
 #[derive(Clone)]
-pub struct FleetSettings {
-    /// What all attempts use. The keeper uses the same journal, recorder, run state and clock.
+pub struct SchedulerSettings {
+    /// What all attempts use. The scheduler uses the same journal, recorder, run state and clock.
     pub attempts: AttemptContext,
-    /// Number of threads for the attempts' actors. With 0, they run on the keeper's own thread, as tests with
+    /// Number of threads for the attempts' actors. With 0, they run on the scheduler's own thread, as tests with
     /// paused time require.
     pub threads: usize,
     /// Interval for checking that the attempts' actors respond.
@@ -78,12 +78,12 @@ pub struct FleetSettings {
     /// The roster, stored outside the actor so that it survives a panic.
     pub roster: SharedRoster,
     /// Where the counters are published.
-    pub publish: Arc<watch::Sender<FleetSnapshot>>,
+    pub publish: Arc<watch::Sender<SchedulerSnapshot>>,
 }
 
-/// The fleet's counters, as last published.
+/// The scheduler's counters, as last published.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct FleetSnapshot {
+pub struct SchedulerSnapshot {
     /// Number of servers per state.
     pub counts: Counts,
     /// Number of servers per state according to the records alone, if other instances share the records. Unlike
@@ -100,7 +100,7 @@ pub struct FleetSnapshot {
     pub sees_restarts: bool,
 }
 
-/// The roster, stored outside the actor. Only the current keeper locks it, and only briefly.
+/// The roster, stored outside the actor. Only the current scheduler locks it, and only briefly.
 #[derive(Debug, Clone)]
 pub struct SharedRoster(Arc<Mutex<Roster>>);
 
@@ -114,7 +114,7 @@ impl roster::RosterSettings {
 
         for host in found.hosts {
             // Earlier releases stored in this row, and not in the record, whether the server is in service.
-            tracker.records.complete(&host.host, host.server.state);
+            tracker.store.complete(&host.host, host.server.state);
             roster.restore(host, clocks);
         }
         // Provider steps change other systems, such as DNS. They have to be undone even if nothing else is
@@ -128,7 +128,7 @@ impl roster::RosterSettings {
 }
 
 impl SharedRoster {
-    /// Wraps a roster, so that successive keepers can use it.
+    /// Wraps a roster, so that successive schedulers can use it.
     pub fn new(roster: Roster) -> Self {
         Self(Arc::new(Mutex::new(roster)))
     }
@@ -142,7 +142,7 @@ impl SharedRoster {
 
 struct RunningAttempt {
     addr: Addr<HostProvisioner>,
-    /// The number of the attempt's [`HostThread`], or 0 if the attempt runs on the keeper's thread.
+    /// The number of the attempt's [`HostThread`], or 0 if the attempt runs on the scheduler's thread.
     thread: u64,
     /// The number of pings since the actor's last answer.
     unanswered: u32,
@@ -153,8 +153,8 @@ struct RunningAttempt {
 
 /// The actor that starts attempts as the roster decides, records their results and answers queries.
 pub struct Scheduler {
-    settings: FleetSettings,
-    /// Which of the roster's successive keepers this is. Only the latest may start attempts.
+    settings: SchedulerSettings,
+    /// Which of the roster's successive schedulers this is. Only the latest may start attempts.
     number: u64,
     /// The running attempts, by their unique number (`AttemptTurn::attempt_id`).
     running: HashMap<u64, RunningAttempt>,
@@ -165,7 +165,7 @@ pub struct Scheduler {
     threads_started: u64,
     /// The timer for the roster's earliest timeout, and when it fires.
     timer: Option<(Instant, SpawnHandle)>,
-    /// Whether this instance was the leader when the keeper last looked. Always true without an election.
+    /// Whether this instance was the leader when the scheduler last looked. Always true without an election.
     was_leading: bool,
     /// Whether the journal has room for the entries of new attempts.
     room: watch::Receiver<bool>,
@@ -173,12 +173,12 @@ pub struct Scheduler {
     recount: Recount,
     /// Signals that the roster has changed since the last count.
     needs_recount: Arc<Notify>,
-    /// Tells the supervisor that the keeper has ended, when it is dropped.
+    /// Tells the supervisor that the scheduler has ended, when it is dropped.
     _notice: ExitNotice,
 }
 
 impl Scheduler {
-    pub fn new(settings: FleetSettings, notice: ExitNotice) -> Self {
+    pub fn new(settings: SchedulerSettings, notice: ExitNotice) -> Self {
         let was_leading = settings.attempts.run_state.borrow().leading;
         let room = settings.attempts.journal.room();
         Self {
@@ -210,8 +210,8 @@ impl Scheduler {
         let state = self.settings.attempts.run_state.borrow();
         let mut roster = self.roster();
 
-        // A keeper that was stuck may still handle a message after it has been replaced.
-        if roster.keeper() != self.number {
+        // A scheduler that was stuck may still handle a message after it has been replaced.
+        if roster.scheduler_generation() != self.number {
             return None;
         }
         // This instance is the leader, if there is an election, and is neither paused by an operator nor stopping.
@@ -274,7 +274,7 @@ impl Scheduler {
         // `release` only has an effect without a fleet connection or shared records. We then learn nothing more about
         // these servers, so it deletes their records, except those whose credentials have an expiry date.
         for host in removed {
-            self.tracker().records.release(&host);
+            self.tracker().store.release(&host);
         }
     }
 
@@ -368,18 +368,18 @@ impl Scheduler {
         }
     }
 
-    /// Becomes the roster's keeper, and records the attempts of an earlier keeper as interrupted.
+    /// Takes over the roster, and records the attempts of an earlier scheduler as interrupted.
     fn take_over_roster(&mut self) {
-        let records = Arc::clone(&self.tracker().records);
+        let store = Arc::clone(&self.tracker().store);
         // Lets the roster ask the records which servers were sent a reprovision request and are not back in service.
-        self.roster().reprovisions = OpenReprovisions::new(move |host| records.time_since_reprovision(host));
+        self.roster().reprovisions = OpenReprovisions::new(move |host| store.time_since_reprovision(host));
 
         let lost = {
             let mut roster = self.settings.roster.lock();
-            // `recover` requeues the servers whose attempts were running, and increases the keeper number, so that an
-            // earlier keeper can start no more attempts.
+            // `recover` requeues the servers whose attempts were running, and increases the scheduler generation, so
+            // that an earlier scheduler can start no more attempts.
             let lost = roster.recover(now());
-            self.number = roster.keeper();
+            self.number = roster.scheduler_generation();
             lost
         };
         if !lost.is_empty() {
@@ -430,7 +430,7 @@ impl Drop for Scheduler {
     fn drop(&mut self) {
         self.end_attempts();
 
-        // An attempt that has configured its server must still restart it, so its thread outlives the keeper.
+        // An attempt that has configured its server must still restart it, so its thread outlives the scheduler.
         let every = self.settings.host_ping_every;
         for thread in self.threads.drain(..) {
             let attempts = self.running.values().filter(|running| running.thread == thread.number);

@@ -1,5 +1,5 @@
-//! The part of the `Scheduler` that handles observations about servers (`SeenHost`) from discovery, from
-//! `servers` and from other instances. It updates the roster, the instance's list of servers in provisioning mode.
+//! The part of the `Scheduler` that handles observations about servers (`SeenHost`) from discovery, from `servers` and
+//! from other instances. It updates the roster.
 //!
 //! `Started`, `Answered` and `Returned` show that a server is in provisioning mode. `ReprovisionSent` only says that a
 //! reprovision request was sent. `Elsewhere` means that another instance has provisioned the server.
@@ -8,8 +8,7 @@
 //! passed to `servers`, which pings the server, and reports `Confirmed` when it has confirmed the server.
 //!
 //! A server's roster entry is `Waiting` in the queue, `Provisioning` during an attempt, and `Left` once the server has
-//! left provisioning mode. Its *record* is separate, and belongs to `servers`. `save_server` writes the roster entry to
-//! the journal. `settings.cycles` has what all attempts share, such as the run state and the clock.
+//! left provisioning mode. Its *record* is separate, and belongs to `servers`.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +16,7 @@ use actix::Context;
 use quartermaster_proto::choria::Identity;
 use rand::RngExt as _;
 
-use super::{RosterEntry, Scheduler, ServerState, Sighting, SightingOutcome, Standing, now};
+use super::{Confirmation, RosterEntry, Scheduler, ServerState, Sighting, SightingOutcome, now};
 use crate::discovery::SeenHost;
 use crate::host::StopAttempt;
 use crate::model::{AttemptError, AttemptOutcome, HostState};
@@ -71,9 +70,8 @@ impl Scheduler {
     /// Notes the server's arrival in the records. Returns whether the server was sent a reprovision request, and this
     /// instance has to provision it.
     fn note_arrival_if_responsible(&self, host: &Identity) -> bool {
-        // `is_responsible`: no other instance is the leader.
         let is_responsible = self.settings.attempts.run_state.borrow().is_responsible();
-        is_responsible && self.tracker().records.note_arrival(host)
+        is_responsible && self.tracker().store.note_arrival(host)
     }
 
     /// Handles a server in provisioning mode. Returns whether the roster has changed.
@@ -97,10 +95,10 @@ impl Scheduler {
 
         // The roster needs to know whether the server has been in service, and whether this instance sees restarts
         // at all. Only then does a missing confirmation mean something.
-        let records = &self.tracker().records;
-        let standing =
-            Standing { served_for: records.served_for(host), sees_restarts: records.sees_restarts() };
-        let outcome = self.roster().notice(host, sighting, standing, now, rand::rng().random());
+        let store = &self.tracker().store;
+        let confirmation =
+            Confirmation { served_for: store.served_for(host), sees_restarts: store.sees_restarts() };
+        let outcome = self.roster().notice(host, sighting, confirmation, now, rand::rng().random());
         // If `servers` can't ping servers, this is its only sign that a server is back from a Choria upgrade.
         if outcome == SightingOutcome::Queued {
             self.tracker().fleet_scan.queued(host);
@@ -139,12 +137,12 @@ impl Scheduler {
         // What the journal has to follow: the entry's state, and whether the next attempt would only finish an
         // interrupted one.
         let saved_state =
-            |keeper: &Self| keeper.roster().get(host).map(|entry| (entry.state, entry.must_continue()));
+            |scheduler: &Self| scheduler.roster().get(host).map(|entry| (entry.state, entry.must_continue()));
         let before = saved_state(self);
 
         let has_left = matches!(before, Some((ServerState::Left { .. }, _)));
         // Another instance made the server's latest change, so that instance reports the success.
-        if has_left && !self.tracker().records.is_changed_here(host) {
+        if has_left && !self.tracker().store.is_changed_here(host) {
             return false;
         }
 
@@ -178,7 +176,7 @@ impl Scheduler {
         let tracker = self.tracker();
         // Unless we can ping running servers, the record may be out of date and the server really waiting.
         let is_serving =
-            tracker.records.sees_servers() && tracker.records.state(host) == Some(HostState::Serving);
+            tracker.store.has_fleet_connection() && tracker.store.state(host) == Some(HostState::Serving);
         if !is_serving {
             return false;
         }

@@ -60,9 +60,9 @@ pub(crate) use self::once::OnceSteps;
 pub(crate) use self::record::PlannedChange;
 pub use self::running::AuthorizationChecker;
 pub(crate) use self::running::FactReader;
-pub use self::running::{FleetConnection, RunningServers};
+pub use self::running::{FleetConnection, RunningServers, ServerRequestError};
 pub use self::settings::{CanarySettings, RenewalSettings};
-pub use self::store::bucket::SharedStore;
+pub use self::store::bucket::{SharedStore, SharedStoreError};
 pub use self::wiring::TrackerSettings;
 pub use settings::DuplicatePolicy;
 pub(crate) use time::{UnixMillis, UnixSeconds};
@@ -82,19 +82,21 @@ use quartermaster_proto::choria::Identity;
 use self::store::ServerStore;
 use crate::canary::CanaryRollout;
 use crate::canary::shutdown_limit::ShutdownLimit;
+use crate::cluster::mirror::BucketError;
 use crate::model::OwnCredential;
 use crate::model::skew_table::ClockSkews;
 use crate::preflight::forecast::Forecaster;
 use crate::renewal::Renewal;
-use crate::renewal::requests::{ReprovisionOptions, ReprovisionPlan};
-use crate::scan::{FleetScanner, ScanScope};
+use crate::renewal::requests::{ReprovisionOptions, ReprovisionPlan, ReprovisionUnavailable};
+use crate::scan::{FleetScanner, ScanError, ScanScope};
+use crate::vault::VaultError;
 
 /// What the tracker needs to know about this instance.
 pub trait InstancePort: Send + Sync {
     /// The expiry of `jwt_signing_token` in Unix seconds, or why no token can be issued.
-    fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, String>>;
+    fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, VaultError>>;
     /// The tokens and certificates with which this instance authenticates to the broker.
-    fn logins(&self) -> Vec<OwnCredential>;
+    fn own_credentials(&self) -> Vec<OwnCredential>;
     /// Why Vault can't sign certificates now.
     fn pki_problem(&self) -> Option<String> {
         None
@@ -114,7 +116,7 @@ pub trait InstancePort: Send + Sync {
 /// The handle to the canary rollout, the fleet scan and renewal of one instance.
 pub struct ServerTracker {
     pub(crate) settings: Arc<wiring::TrackerSettings>,
-    pub records: Arc<ServerStore>,
+    pub store: Arc<ServerStore>,
     pub canary: Arc<CanaryRollout>,
     pub fleet_scan: Arc<FleetScanner>,
     /// Runs the preflight checks, and sums them up in the renewal forecast.
@@ -134,24 +136,23 @@ impl wiring::TrackerSettings {
     /// Creates the tracker from the records in the journal. The caller has to supervise [`ServerTracker::child`].
     pub fn open(self) -> Arc<ServerTracker> {
         let settings = Arc::new(self);
-        let records = Arc::new(ServerStore::open(Arc::clone(&settings)));
-        let canary =
-            Arc::new(CanaryRollout { settings: Arc::clone(&settings), records: Arc::clone(&records) });
+        let store = Arc::new(ServerStore::open(Arc::clone(&settings)));
+        let canary = Arc::new(CanaryRollout { settings: Arc::clone(&settings), store: Arc::clone(&store) });
         let fleet_scan =
-            Arc::new(FleetScanner { settings: Arc::clone(&settings), records: Arc::clone(&records) });
-        let forecaster = Arc::new(Forecaster::new(Arc::clone(&settings), Arc::clone(&records)));
+            Arc::new(FleetScanner { settings: Arc::clone(&settings), store: Arc::clone(&store) });
+        let forecaster = Arc::new(Forecaster::new(Arc::clone(&settings), Arc::clone(&store)));
         let renewal = Arc::new(Renewal {
             settings: Arc::clone(&settings),
-            records: Arc::clone(&records),
+            store: Arc::clone(&store),
             fleet_scan: Arc::clone(&fleet_scan),
             forecaster: Arc::clone(&forecaster),
             last_scan_at: Mutex::default(),
         });
 
         Arc::new(ServerTracker {
-            shutdown_limit: Mutex::new(ShutdownLimit::restored(&settings, &records)),
+            shutdown_limit: Mutex::new(ShutdownLimit::restored(&settings, &store)),
             settings,
-            records,
+            store,
             canary,
             fleet_scan,
             forecaster,
@@ -171,15 +172,15 @@ impl ServerTracker {
             let tracker = Arc::clone(&tracker);
             async move {
                 // `fleet_scan.run` has five of the loops in the table above, from confirmation to ephemeral machines.
-                // `records.run` is the sharing.
+                // `store.run` is the sharing.
                 let parts = [
                     tracker.canary.manage_slots().boxed_local(),
                     tracker.fleet_scan.run().boxed_local(),
                     tracker.forecaster.run().boxed_local(),
                     tracker.renewal.renew_servers().boxed_local(),
                     tracker.renewal.run_authorization_checks().boxed_local(),
-                    tracker.records.run().boxed_local(),
-                    tracker.records.watch_networks().boxed_local(),
+                    tracker.store.run().boxed_local(),
+                    tracker.store.watch_networks().boxed_local(),
                     tracker.report().boxed_local(),
                 ];
 
@@ -193,7 +194,7 @@ impl ServerTracker {
     /// The other name of a server that the helper has renamed. Such a server is recorded under the name that
     /// it had in provisioning mode, and runs under the new one. Either may be given.
     pub fn alias(&self, name: &Identity) -> Option<Identity> {
-        let records = &self.records.lock().records;
+        let records = &self.store.lock().records;
         let recorded = records.recorded_name(name);
         if recorded != name {
             return Some(recorded.clone());
@@ -204,9 +205,9 @@ impl ServerTracker {
     }
 
     /// Writes all records that have changed, and their facts.
-    pub async fn write_records(&self) -> Result<(), String> {
-        self.records.write_records().await?;
-        self.records.snapshots().write_facts().await;
+    pub async fn write_records(&self) -> Result<(), BucketError> {
+        self.store.write_records().await?;
+        self.store.snapshots().write_facts().await;
         Ok(())
     }
 
@@ -225,7 +226,7 @@ impl ServerTracker {
     }
 
     /// Reprovisions these servers by name, after those requested earlier that expire sooner. Returns `None` if another
-    /// instance is responsible. The error completes "this instance is …".
+    /// instance is responsible.
     ///
     /// This combines `takes_requests` and `request_reprovision`, without `--force`. It only stores the request, which the
     /// renewal loop then carries out.
@@ -233,7 +234,7 @@ impl ServerTracker {
         &self,
         hosts: BTreeSet<Identity>,
         dry_run: bool,
-    ) -> Result<Option<ReprovisionPlan>, String> {
+    ) -> Result<Option<ReprovisionPlan>, ReprovisionUnavailable> {
         if !self.renewal.takes_requests().await? {
             return Ok(None);
         }
@@ -244,15 +245,13 @@ impl ServerTracker {
     }
 
     /// Runs a fleet scan now. Fails if the scan is incomplete.
-    pub async fn count_running(&self) -> Result<(), String> {
-        if !self.records.sees_servers() {
+    pub async fn scan_now(&self) -> Result<(), ScanError> {
+        if !self.store.has_fleet_connection() {
             return Ok(());
         }
 
         self.fleet_scan.scan_and_update_records(ScanScope::AllNetworks).await?;
-        self.fleet_scan
-            .scan_loss()
-            .map_or(Ok(()), |loss| Err(format!("the fleet scan is incomplete: {loss}")))
+        self.fleet_scan.scan_loss().map_or(Ok(()), |loss| Err(ScanError::Incomplete(loss)))
     }
 }
 

@@ -11,8 +11,10 @@ use crate::broker::LinkHandle;
 use crate::model::clock_skew::{ClockSkew, ClockSkewSummary};
 use crate::model::skew_table::ClockSkews;
 use crate::preflight::forecast::port::{Decider, PreflightPort};
+use crate::servers::store::bucket::SharedStoreError;
 use crate::servers::{ServerTracker, UnixMillis};
 use crate::snapshot::SealedSnapshot;
+use crate::snapshot::store::FactsUnreadable;
 
 impl ServerTracker {
     /// The table of servers with clock skew, which discovery fills.
@@ -35,21 +37,20 @@ impl ServerTracker {
 
     /// Whether this server got a reprovision request, and its record allows a rollback.
     pub fn has_rollback_target(&self, host: &Identity) -> bool {
-        self.records.rollback_target(host).is_some()
+        self.store.rollback_target(host).is_some()
     }
 
     /// The server's stored snapshot with its facts, encrypted again for the operator's command that has asked for it.
-    /// The error says why the facts can't be read.
-    pub async fn snapshot(&self, host: &Identity) -> Result<Option<SealedSnapshot>, String> {
-        let store = self.records.snapshots();
-        let loaded = store.load(host).await.map_err(|error| error.to_string())?;
-        Ok(store.for_command(host, loaded))
+    pub async fn snapshot(&self, host: &Identity) -> Result<Option<SealedSnapshot>, FactsUnreadable> {
+        let snapshots = self.store.snapshots();
+        let loaded = snapshots.load(host).await?;
+        Ok(snapshots.for_command(host, loaded))
     }
 
     /// Like [`Self::snapshot`], but for the server's latest attempt, even if that has failed.
-    pub async fn latest_snapshot(&self, host: &Identity) -> Result<Option<SealedSnapshot>, String> {
-        let store = self.records.snapshots();
-        match store.for_command(host, store.recent(host)) {
+    pub async fn latest_snapshot(&self, host: &Identity) -> Result<Option<SealedSnapshot>, FactsUnreadable> {
+        let snapshots = self.store.snapshots();
+        match snapshots.for_command(host, snapshots.recent(host)) {
             Some(recent) => Ok(Some(recent)),
             None => self.snapshot(host).await,
         }
@@ -61,22 +62,26 @@ impl ServerTracker {
     /// `is_for_all` means that the command was sent to every instance. `sent_ms` is when it was sent, and identifies
     /// it, so that one instance doesn't clear failures because another has already ended the pause. Returns whether
     /// anything has changed, and whether that change is stored for the other instances.
-    pub async fn resume(&self, is_for_all: bool, sent_ms: Option<u64>) -> (bool, Result<(), String>) {
+    pub async fn resume(
+        &self,
+        is_for_all: bool,
+        sent_ms: Option<u64>,
+    ) -> (bool, Result<(), SharedStoreError>) {
         let is_paused = self.settings.control.state().paused.is_some_and(|pause| !pause.automatic);
         let is_other_paused =
-            is_for_all && self.records.is_shared() && self.records.lock().orders().is_pause_ended_by(sent_ms);
+            is_for_all && self.store.is_shared() && self.store.lock().orders().is_pause_ended_by(sent_ms);
 
         let (has_changed, stored) = self.canary.handle_resume(is_for_all, sent_ms).await;
         if is_paused || is_other_paused {
             return (has_changed, stored);
         }
         let (has_allowed, shared) = self.allow_withheld_shutdowns().await;
-        (has_changed || has_allowed, stored.and(shared))
+        (has_changed || has_allowed, stored.and(shared.map_err(SharedStoreError::Bucket)))
     }
 
     /// The names of these servers' records, which differ for a server that its configuration has renamed.
     pub fn with_recorded_names(&self, names: &[Identity]) -> BTreeSet<Identity> {
-        let records = &self.records.lock().records;
+        let records = &self.store.lock().records;
         names.iter().map(|name| records.recorded_name(name).clone()).collect()
     }
 
@@ -115,7 +120,7 @@ impl ServerTracker {
 
     /// The verified host key of a server, and a sentence for operators that says in which cases it can be rolled back.
     pub fn protection_of(&self, host: &Identity) -> (Option<String>, Option<String>) {
-        let key = self.records.snapshots().verified_key(host).map(|key| key.to_string());
+        let key = self.store.snapshots().verified_key(host).map(|key| key.to_string());
         (key, self.forecaster.protection(host))
     }
 }

@@ -1,7 +1,4 @@
 //! A ready-made [`ServerTracker`] for the tests of other modules: a single instance that can't reach running servers.
-//!
-//! The setting `servers`, which stands for the fleet connection, is `None` here. The setting `fleet` is unrelated to
-//! that connection: it receives news of servers that were seen, and here it ignores them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,18 +14,19 @@ use crate::metrics::Recorder;
 use crate::model::OwnCredential;
 use crate::servers::settings::{CanarySettings, RenewalSettings};
 use crate::servers::wiring::TrackerSettings;
+use crate::vault::VaultError;
 
 /// An instance that is always able to provision. It holds the digest of its helper and configuration.
 pub(crate) struct SingleInstance(pub String);
 
-// The instance has no signing token that expires, and no credentials of its own for the broker (`logins`). It is always
-// the one that renews servers.
+// The instance has no signing token that expires, and no credentials of its own for the broker. It is always the one
+// that renews servers.
 impl InstancePort for SingleInstance {
-    fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, String>> {
+    fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, VaultError>> {
         Box::pin(async { Ok(None) })
     }
 
-    fn logins(&self) -> Vec<OwnCredential> {
+    fn own_credentials(&self) -> Vec<OwnCredential> {
         Vec::new()
     }
 
@@ -68,7 +66,7 @@ impl TrackerSettings {
             directory: Arc::default(),
             shared: None,
             admissions: None,
-            fleet: Arc::new(SingleInstance("4f2a".to_owned())),
+            scheduler: Arc::new(SingleInstance("4f2a".to_owned())),
             control,
             journal,
             recorder,

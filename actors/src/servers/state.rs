@@ -1,6 +1,6 @@
-//! The data behind the rollout's one lock, and the decisions that follow from it. The tracker's loops reach
-//! [`TrackerState`] through `ServerStore::lock`, or `ServerStore::lock_mut` to modify it; both take the lock. Nothing here
-//! waits or reads the wall clock, so callers pass in `now`.
+//! The data behind the tracker's one lock, and the decisions that follow from it. The tracker's loops reach
+//! [`TrackerState`] through `ServerStore::lock`, or `ServerStore::lock_mut` to modify it. Nothing here waits or reads
+//! the wall clock, so callers pass in `now`.
 //!
 //! The authoritative data is one *record* per server (`record/`). `table.rs` holds the records, and derives its
 //! indexes, the canary limits (`canary/limit.rs`) and the renewal schedule (`renewal/schedule.rs`) from them. `renewal/decision.rs`
@@ -41,7 +41,7 @@ pub(crate) enum Waiter {
     Authorization,
     /// Writes records and operators' orders to the bucket that a cluster shares.
     Sharing,
-    /// All subscribers of `ServerStore::lock_muts`, such as the code that lists the fleet.
+    /// All subscribers of `ServerStore::changes`, such as the code that lists the fleet.
     Readers,
 }
 
@@ -226,7 +226,6 @@ impl TrackerState {
 
         std::iter::once(latest.as_str()).chain(self.queue.revisions(digest)).find_map(|revision| {
             let canary_limit = self.records.canary_limits.get(revision)?;
-            // `canary_limit` is the canary limit of the paused revision.
             Some(CanaryPause { canary_limit, pause_cause: canary_limit.pause_cause(now, &self.canary)? })
         })
     }

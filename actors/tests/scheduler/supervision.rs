@@ -1,4 +1,4 @@
-//! The keeper or a host ends, hangs or is frozen.
+//! The scheduler or a host ends, hangs or is frozen.
 
 use super::*;
 
@@ -32,7 +32,7 @@ async fn no_host_counts_as_stuck_after_the_whole_process_was_frozen() {
         site.until(MINUTE, |site| site.helper.runs() == 8).await;
         tokio::time::advance(MINUTE).await;
         site.until(5 * MINUTE, |site| site.hosts.restarted() == 8).await;
-        assert_eq!((site.fleet.snapshot().failed, site.helper.runs()), (0, 8));
+        assert_eq!((site.scheduler.snapshot().failed, site.helper.runs()), (0, 8));
     })
     .await;
 }
@@ -48,11 +48,11 @@ async fn a_hung_host_fails_alone_and_is_tried_again() {
         let keeper = site.slot.addr().unwrap();
         assert_eq!(keeper.send(ForceHosts { ending: Ending::Hang, most: 1 }).await.unwrap(), 1);
         site.until(MINUTE, |site| site.hosts.restarted() == 7).await;
-        site.until(MINUTE, |site| site.fleet.snapshot().failed == 1).await;
-        assert_eq!(site.fleet.overview().await.unwrap().failures[0].cause, "stuck");
+        site.until(MINUTE, |site| site.scheduler.snapshot().failed == 1).await;
+        assert_eq!(site.scheduler.overview().await.unwrap().failures[0].cause, "stuck");
         site.until(5 * MINUTE, |site| site.hosts.restarted() == 8).await;
         assert_eq!(site.hosts.configured_twice(), Vec::<String>::new());
-        assert_eq!(site.fleet.snapshot().failed, 1);
+        assert_eq!(site.scheduler.snapshot().failed, 1);
     })
     .await;
 }
@@ -67,7 +67,7 @@ async fn a_keeper_that_hangs_and_is_replaced_lets_no_host_be_configured_twice() 
             site.announce(&name);
         }
         site.until(MINUTE, |site| site.helper.runs() == 12).await;
-        // The old keeper and its hosts still exist, but can no longer report to it.
+        // The old scheduler and its hosts still exist, but can no longer report to it.
         let old = site.slot.addr().unwrap();
         old.do_send(Force(Ending::Hang));
         sleep(Duration::from_secs(1)).await;
@@ -80,7 +80,7 @@ async fn a_keeper_that_hangs_and_is_replaced_lets_no_host_be_configured_twice() 
     .await;
 }
 
-/// A keeper that was stuck can handle a message after another one has taken over.
+/// A scheduler that was stuck can handle a message after another one has taken over.
 #[tokio::test(start_paused = true)]
 async fn a_replaced_keeper_starts_no_attempts() {
     run_local(async {

@@ -323,7 +323,7 @@ enum Ask {
 pub struct Inside {
     pub positions: ActorSlots,
     pub supervisor: SupervisorHandle,
-    pub fleet: scheduler::SchedulerHandle,
+    pub scheduler: scheduler::SchedulerHandle,
     asks: mpsc::UnboundedSender<Ask>,
     thread: Option<JoinHandle<()>>,
 }
@@ -336,7 +336,7 @@ impl Inside {
             actix_rt::System::new().block_on(async move {
                 let options = RunOptions { heartbeats, ..RunOptions::default() };
                 let app = App::start(&config, &options, None).expect("it starts");
-                let parts = (app.slots().clone(), app.supervisor().clone(), app.fleet().clone());
+                let parts = (app.slots().clone(), app.supervisor().clone(), app.scheduler().clone());
                 assert!(tell.send(parts).is_ok());
                 while let Some(Ask::ReleaseThreads { done }) = asked.recv().await {
                     release_blocked_threads();
@@ -346,8 +346,8 @@ impl Inside {
                 app.stop().await;
             });
         });
-        let (positions, supervisor, fleet) = told.await.expect("it starts");
-        Self { positions, supervisor, fleet, asks, thread: Some(thread) }
+        let (positions, supervisor, scheduler) = told.await.expect("it starts");
+        Self { positions, supervisor, scheduler, asks, thread: Some(thread) }
     }
 
     /// Releases threads that were blocked by a forced ending. It waits for that, because a late release would

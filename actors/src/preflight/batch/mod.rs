@@ -11,10 +11,6 @@
 //!
 //! `features` are the optional parts of provisioning: `jwt` verifies the server's provisioning.jwt, `pki` issues a
 //! certificate, and `ed25519` a token. A *trial* token or certificate only shows whether we could sign one.
-//!
-//! In names, "rehearsal" means a preflight check, `site` has the deployment's settings, and `site.cycle` those of
-//! provisioning attempts. `site.calls_back` says that this instance can reprovision servers. `site.vault` is our own
-//! actor for keys. With *admission*, each name is *bound* to the SSH host key of one machine.
 
 pub(super) mod steps;
 
@@ -304,7 +300,7 @@ impl<'a> PreflightBatch<'a> {
         // `authority` is how the server authorizes requests, and `caller` is our client identity in its network. If
         // only the server can tell the result, there is neither `is_allowed` nor a refusal.
         let authority = snapshot.authority();
-        let caller = self.site.network.of_brokers(snapshot.sent.setting(BROKERS)).login();
+        let caller = self.site.network.of_brokers(snapshot.sent.setting(BROKERS)).client_identity();
         server.checks.supports_authorization_check =
             AuthorizationCheck::for_version(&snapshot.version).is_some();
         server.checks.is_allowed = authority.allows(&caller) == Some(true);

@@ -5,8 +5,7 @@
 //! in `mod.rs` stores that as `ReplyWorks` in the machine's record, where all instances see it. The loss still counts,
 //! but if all losses are blameless, single probe servers may test whether the pause can end.
 //!
-//! `records.lock_mut()` takes the lock on the tracker's state. A record's `change` is the server's latest provisioning or
-//! renewal, and its `insight` is the explanation. Only the *responsible* instance, which renews servers, adds one.
+//! Only the responsible instance, which renews servers, adds an explanation to a record.
 
 use quartermaster_proto::choria::Identity;
 
@@ -28,28 +27,28 @@ fn is_lost_new_server(record: &ServerRecord) -> bool {
 impl Forecaster {
     /// Marks the lost machines whose configuration, apart from name and credentials, works on another server.
     pub(super) fn mark_blameless_losses(&self) {
-        if !self.records.is_responsible() {
+        if !self.store.is_responsible() {
             return;
         }
-        let (lost, serving) = snapshots_to_compare(&self.records.lock());
+        let (lost, serving) = snapshots_to_compare(&self.store.lock());
 
         // The snapshots are decrypted without holding the lock.
         // A *shape* is the summary of what a server was sent, with its own name masked.
         let shape = |host: &Identity, sealed: &SealedSnapshot| {
-            Some(self.records.snapshots().open(host, sealed)?.sent.shape(host))
+            Some(self.store.snapshots().open(host, sealed)?.sent.shape(host))
         };
         let working: Vec<_> = serving.iter().filter_map(|(host, sealed)| shape(host, sealed)).collect();
 
         for (host, sealed) in lost {
             let is_blameless = shape(&host, &sealed).is_some_and(|shape| working.contains(&shape));
-            let state = &mut *self.records.lock_mut();
+            let state = &mut *self.store.lock_mut();
             // The lock was released, so the server may have come back or been configured again meanwhile.
             let is_unchanged = |record: &ServerRecord| {
                 is_lost_new_server(record) && record.snapshot.as_ref() == Some(&sealed)
             };
 
             if is_blameless && state.records.get(&host).is_some_and(is_unchanged) {
-                self.records.apply(state, &host, RecordEvent::LossExplained(LossInsight::ReplyWorks));
+                self.store.apply(state, &host, RecordEvent::LossExplained(LossInsight::ReplyWorks));
             }
         }
     }
@@ -75,7 +74,6 @@ fn snapshots_to_compare(state: &TrackerState) -> (Snapshots, Snapshots) {
     lost.truncate(MAX_OPENED);
     let Some((first, _)) = lost.first() else { return (lost, Vec::new()) };
 
-    // `is_silent`: it missed the last ping or fleet scan. `may_be_outdated`: its record is from a restored backup.
     let serves = |(host, record): &(&Identity, &ServerRecord)| {
         record.phase() == RecordPhase::Serving && !state.is_silent(host) && !state.may_be_outdated(record)
     };

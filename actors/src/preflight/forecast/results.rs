@@ -6,8 +6,8 @@
 //! result and retries, unless the outage lasts. An operator, or a renewal that is about to start, needs the present
 //! state, and gets the failure at once.
 //!
-//! A `PreflightResult` is the result of a check. A *stale* result stays readable, and the background loop checks its server
-//! again. `records.lock_mut()` takes the lock on the tracker's state.
+//! A `PreflightResult` is the result of a check. A *stale* result stays readable, and the background loop checks its
+//! server again.
 //!
 //! A result has the `reason` of a predicted failure, and the `changes`: how the new configuration would differ from the
 //! one in the snapshot. Its `checks` say how it came about. They have any `outage` of the inventory, and the
@@ -105,8 +105,8 @@ const fn outage_tolerance(outage: InventoryOutage) -> Duration {
 impl Forecaster {
     /// Stores the results of a batch, and returns how its inventory lookups went.
     pub(super) fn store_batch_results(&self, batch: FinishedBatch) -> BatchTally {
-        let now = self.records.now_ms();
-        let state = &mut *self.records.lock_mut();
+        let now = self.store.now_ms();
+        let state = &mut *self.store.lock_mut();
         let was_complete = state.records.preflight_results.stale().is_empty();
         let mut tally = BatchTally::default();
         let mut impact = FleetImpact::None;
@@ -208,7 +208,7 @@ impl Forecaster {
         let has_other_reason = old.as_ref().is_none_or(|old| old.reason != found.reason);
 
         // Without a fleet connection, no server is reprovisioned, so there is no failure to warn of.
-        if has_other_reason && found.would_fail() && self.records.sees_servers() {
+        if has_other_reason && found.would_fail() && self.store.has_fleet_connection() {
             self.settings.recorder.preflight_failed(host.as_str(), &found.detail);
         }
         old.map_or(FleetImpact::None, |old| FleetImpact::of(&old, &found))

@@ -4,9 +4,9 @@
 //! Kubernetes, a condition is true, false or unknown. It is only true if an observation supports it. An obstacle
 //! makes it false, even if the obstacle will only arise on the day of the renewal.
 //!
-//! The conditions are `Obeys` (accepts reprovision requests), `Returns` (can reach the provisioning broker),
-//! `Decided` (gets a usable configuration), `Signed` (can get credentials with a later expiry), `Steps` (its provider
-//! steps are valid) and `LastAttempt` (its last provisioning succeeded). `rehearsal` is the preflight result.
+//! The conditions are `Obeys` (accepts reprovision requests), `Returns` (can reach the provisioning broker), `Decided`
+//! (gets a usable configuration), `Signed` (can get credentials with a later expiry), `Steps` (its provider steps are
+//! valid) and `LastAttempt` (its last provisioning succeeded).
 
 use std::time::Duration;
 
@@ -80,7 +80,7 @@ pub(crate) struct Observations<'a> {
     /// A digest of our client identity, unless authorization checks are off.
     pub checks_as: Option<u64>,
     /// This instance's own tokens and certificates.
-    pub logins: &'a [OwnCredential],
+    pub own_credentials: &'a [OwnCredential],
     pub schedule: &'a RenewalSchedule,
 }
 
@@ -96,7 +96,7 @@ pub(crate) fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Con
     let is_needed =
         |key: &str| key != VAULT_TOKEN && NetworkName::in_key(key).is_none_or(|name| Some(name) == network);
     let ending_credential =
-        known.logins.iter().find(|login| is_needed(&login.key) && Some(UnixSeconds(login.expires)) <= due);
+        known.own_credentials.iter().find(|own| is_needed(&own.key) && Some(UnixSeconds(own.expires)) <= due);
     let ending_jwt = due
         .filter(|due| !can_return(record, schedule, *due))
         .map(|_| Obstacle::ProvisioningJwtEnds { is_now: !can_return(record, schedule, now) });
@@ -120,7 +120,7 @@ pub(crate) fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Con
         known
             .preflight(Kind::Signed)
             .blocked_by(no_gain, now)
-            .blocked_by(ending_credential.map(|login| Obstacle::OwnCredentialEnds(&login.key)), now),
+            .blocked_by(ending_credential.map(|own| Obstacle::OwnCredentialEnds(&own.key)), now),
         known.preflight(Kind::Steps),
         last_attempt(record),
     ]
@@ -210,9 +210,9 @@ impl<'a> Observations<'a> {
 
 /// Whether the server's last provisioning succeeded.
 ///
-/// `refusal` is the server's refusal of its last reprovision request, `put_back` its last rollback, and `failure` the
-/// reason why it is out of service or the request failed. An `Absent` server was confirmed, and only went silent later.
-/// The time is the start of the record's phase or the server's last answer, whichever is later.
+/// `refusal` is the server's refusal of its last reprovision request, and `failure` the reason why it is out of service
+/// or the request failed. An `Absent` server was confirmed, and only went silent later. The time is the start of the
+/// record's phase or the server's last answer, whichever is later.
 fn last_attempt(record: &ServerRecord) -> Condition<'_> {
     let state = if let Some(refusal) = &record.refusal {
         ConditionState::Blocked(Obstacle::Refused(refusal))

@@ -10,7 +10,7 @@ mod restore;
 
 use super::*;
 use crate::host::{Material, Resume};
-use crate::model::{AttemptError, CallFailure, RetryRule, Step};
+use crate::model::{AttemptError, CallFailure, Step};
 use crate::scheduler::HostQuery;
 
 pub(super) const MINUTE: Duration = Duration::from_mins(1);
@@ -46,11 +46,7 @@ pub(super) fn configure() -> Resume {
 }
 
 pub(super) fn failed() -> AttemptOutcome {
-    AttemptOutcome::Failed(AttemptError::Helper {
-        reason: "it failed".into(),
-        retry: RetryRule::Backoff,
-        details: None,
-    })
+    AttemptOutcome::Failed(AttemptError::Helper { reason: "it failed".into(), details: None })
 }
 
 impl ClockedRoster {
@@ -65,8 +61,8 @@ impl ClockedRoster {
     fn answered(&mut self, host: &str, seconds: u64) -> SightingOutcome {
         let now = self.at(seconds);
         let served_for = self.confirmed.get(host).map(|since| Duration::from_secs(seconds - since));
-        let standing = Standing { served_for, sees_restarts: !self.confirmed.is_empty() };
-        self.roster.notice(&id(host), Sighting::Answered, standing, now, 0.5)
+        let confirmation = Confirmation { served_for, sees_restarts: !self.confirmed.is_empty() };
+        self.roster.notice(&id(host), Sighting::Answered, confirmation, now, 0.5)
     }
 
     fn confirm(&mut self, host: &str, seconds: u64) -> bool {
@@ -78,7 +74,7 @@ impl ClockedRoster {
     fn started(&mut self, host: &str, event: u64, stamp: i64, seconds: u64) -> SightingOutcome {
         let now = self.at(seconds);
         let sighting = Sighting::Started { event, stamp, now: i64::try_from(seconds).unwrap() };
-        self.roster.notice(&id(host), sighting, Standing::default(), now, 0.5)
+        self.roster.notice(&id(host), sighting, Confirmation::default(), now, 0.5)
     }
 
     fn admit(&mut self, seconds: u64) -> Option<(String, u64)> {
@@ -300,7 +296,7 @@ fn an_interrupted_attempt_costs_no_attempt() {
 }
 
 #[test]
-fn a_restarted_keeper_finds_its_hosts_in_flight_waiting() {
+fn a_restarted_scheduler_finds_its_hosts_in_flight_waiting() {
     let mut b = bench();
     b.answered("a", 0);
     let (_, attempt_id) = b.admit(0).unwrap();
@@ -313,7 +309,7 @@ fn a_restarted_keeper_finds_its_hosts_in_flight_waiting() {
 }
 
 #[test]
-fn a_restarted_keeper_leaves_a_configured_host_time_to_restart() {
+fn a_restarted_scheduler_leaves_a_configured_host_time_to_restart() {
     let mut b = bench();
     b.answered("a", 0);
     let (_, attempt_id) = b.admit(0).unwrap();

@@ -1,24 +1,17 @@
 //! Owns the tracker's state behind one lock, and persists its records.
 //!
 //! A *record* is what we store about one server from its `configure` on: its phase, its credentials and its latest
-//! change. A single instance keeps records in its journal (its database on disk), and a cluster in a JetStream
-//! bucket. All loops of `servers`, the provisioning attempts and the fleet actor share one [`ServerStore`], to which each
-//! submodule adds the methods for one topic.
+//! change. A single instance keeps records in its journal, and a cluster in a JetStream bucket. All loops of `servers`,
+//! the provisioning attempts and the scheduler share one [`ServerStore`], to which each submodule adds the methods for
+//! one topic.
 //!
 //! An update of a record passes three layers, so that it is stored and its slot is freed in one place:
 //!
 //! 1. [`ServerStore::apply`] computes the next record from an event.
 //! 2. [`ServerStore::replace`] persists that record, and releases what the old one held.
 //! 3. [`ServerStore::adopt`] puts it into memory. A record from another instance only passes this layer.
-//!
-//! `read()` and `change()` take the lock. `is_shared()` means that the records are in a cluster's bucket, and
-//! `sees_servers()` that there is a fleet connection. An *unmonitored* network is one to which we have no connection.
-//!
-//! Here, *fleet* has two meanings. The *fleet connection* (`settings.servers`) reaches running servers. The *fleet
-//! actor* (`settings.fleet`) is the `Scheduler`, which lists the servers in provisioning mode and starts their
-//! attempts.
 
-mod admission;
+pub(crate) mod admission;
 pub(crate) mod bucket;
 mod damage;
 mod guard;
@@ -88,7 +81,7 @@ impl ServerStore {
 
         let shared = SharedState::new(state);
         let earlier = EarlierRevisions::new(&settings.journal);
-        let records = Self {
+        let store = Self {
             settings,
             shared,
             write_locks: RecordWriteLocks::default(),
@@ -97,8 +90,8 @@ impl ServerStore {
             protection_queue: ProtectionQueue::default(),
             snapshot_state: SnapshotState::default(),
         };
-        records.read_journal();
-        records
+        store.read_journal();
+        store
     }
 
     /// Keeps the records, and the bindings of names to host keys, in sync with other instances.
@@ -142,7 +135,7 @@ impl ServerStore {
 
         // Without a fleet connection, a server may never be confirmed. So it only holds its canary slot while it is
         // being configured.
-        if !self.sees_servers()
+        if !self.has_fleet_connection()
             && let Some(record) = &mut record
             && record.phase() != RecordPhase::Configuring
         {
@@ -200,13 +193,13 @@ impl ServerStore {
             state.governor.to_free.push(freed.number);
         }
 
-        self.store(state, host, old.as_ref());
+        self.persist(state, host, old.as_ref());
         if let Some(facts) = facts {
             self.snapshots().store_facts(state, host, facts);
         }
     }
 
-    /// Puts a record into memory without storing it, and tells the fleet actor if it confirms the server. Returns the
+    /// Puts a record into memory without storing it, and tells the scheduler if it confirms the server. Returns the
     /// previous record.
     pub(crate) fn adopt(
         &self,
@@ -228,21 +221,20 @@ impl ServerStore {
             && let Some(new) = state.records.get(host)
             && new.confirms(old)
         {
-            self.tell_fleet(SeenHost::Confirmed(host.clone()));
+            self.tell_scheduler(SeenHost::Confirmed(host.clone()));
         }
         old
     }
 
     /// Notifies the actor that lists the servers in provisioning mode. The notice is dropped if it can't be
     /// queued.
-    pub(crate) fn tell_fleet(&self, seen: SeenHost) {
-        if self.settings.fleet.noticed(seen).is_err() {
+    pub(crate) fn tell_scheduler(&self, seen: SeenHost) {
+        if self.settings.scheduler.noticed(seen).is_err() {
             self.settings.recorder.sighting_dropped("events");
         }
     }
 
-    /// Handles a server that the fleet actor has dropped from its list of servers in or just out of provisioning
-    /// mode.
+    /// Handles a server that the scheduler has dropped from its list of servers in or just out of provisioning mode.
     ///
     /// Without a fleet connection or shared records, we will hear no more of that server. Its record is then only
     /// kept if its credentials have an expiry, and no longer says that it is in service.

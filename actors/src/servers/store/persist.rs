@@ -5,10 +5,6 @@
 //! unwritten here, and `bucket.rs` writes them to JetStream. The journal then only keeps the snapshots of the servers
 //! that this instance has configured, which it needs to decrypt their facts. Data from earlier releases is converted
 //! when it is read.
-//!
-//! `change()` takes the lock on the tracker's state, and `is_shared()` means that the records are in a cluster's
-//! bucket. A *snapshot* is the encrypted copy of a server's last provisioning. `sealed` encrypts the private part of a
-//! record, and `opened` decrypts it.
 
 use std::time::Duration;
 
@@ -25,6 +21,7 @@ use crate::servers::orders::OperatorOrders;
 use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::replication::RECORD;
 use crate::servers::state::TrackerState;
+use crate::servers::store::bucket::SharedStoreError;
 use crate::servers::time::UnixMillis;
 
 /// The key prefix under which earlier releases stored reprovision requests. A server's name follows.
@@ -100,7 +97,7 @@ impl ServerStore {
         let journal = &self.settings.journal;
         // In a cluster, records are in the bucket, so the writes that a full disk has lost don't affect them.
         let outdated = journal.outdated_at().filter(|_| !self.is_shared());
-        let latest = journal.restored_at().max(outdated).filter(|_| self.sees_servers());
+        let latest = journal.restored_at().max(outdated).filter(|_| self.has_fleet_connection());
         UnixMillis(latest.unwrap_or_default())
     }
 
@@ -146,7 +143,7 @@ impl ServerStore {
 
         let record = state.records.get(host).unwrap_or(&ServerRecord::default()).after(event, UnixMillis(at));
         let old = state.set_record(host, record);
-        self.store(state, host, old.as_ref());
+        self.persist(state, host, old.as_ref());
     }
 
     /// The journal's values whose keys consist of this prefix and a server's name.
@@ -170,7 +167,7 @@ impl ServerStore {
     }
 
     /// Queues the write of a server's record, or of its removal. `old` is the previous record.
-    pub(crate) fn store(&self, state: &mut TrackerState, host: &Identity, old: Option<&ServerRecord>) {
+    pub(crate) fn persist(&self, state: &mut TrackerState, host: &Identity, old: Option<&ServerRecord>) {
         // If we only know that a server is running, its record stays in memory.
         let record = state.records.get(host).filter(|record| record.is_stored());
         let was_stored = old.is_some_and(ServerRecord::is_stored);
@@ -205,7 +202,7 @@ impl ServerStore {
     }
 
     /// Orders all instances to pause, or with `None` to resume.
-    pub async fn pause_all(&self, pause: Option<PausedBy>) -> Result<(), String> {
+    pub async fn pause_all(&self, pause: Option<PausedBy>) -> Result<(), SharedStoreError> {
         let is_ordered = self.order_pause(pause);
         if is_ordered { self.store_orders().await } else { Ok(()) }
     }
@@ -229,11 +226,11 @@ impl ServerStore {
     }
 
     /// Writes the orders to the journal and, in a cluster, to the bucket.
-    pub(crate) async fn store_orders(&self) -> Result<(), String> {
+    pub(crate) async fn store_orders(&self) -> Result<(), SharedStoreError> {
         let orders = self.lock().orders().clone();
         self.settings.journal.put(ORDERS.to_owned(), &orders);
 
         let written = tokio::time::timeout(SHARE_WITHIN, self.write_orders()).await;
-        written.unwrap_or_else(|_| Err("JetStream does not answer".to_owned()))
+        Ok(written.map_err(|_| SharedStoreError::OrdersTimedOut)??)
     }
 }

@@ -34,6 +34,7 @@ use crate::metrics::Recorder;
 use crate::model::network::BrokerSettings;
 use crate::model::{AttemptError, AttemptOutcome, CallFailure, PreflightReason, Step};
 use crate::renewal::diffs::ReplyDiff;
+use crate::servers::ServerRequestError;
 use crate::servers::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::servers::running::{PingResult, ScanReplies, ServerRoute};
 use crate::servers::settings::RenewalSettings;
@@ -162,8 +163,8 @@ impl SimulatedTracker {
     }
 
     fn knows(&self, host: &Identity, credential: ServerCredential) {
-        self.tracker().records.apply(
-            &mut self.tracker().records.lock_mut(),
+        self.tracker().store.apply(
+            &mut self.tracker().store.lock_mut(),
             host,
             RecordEvent::Discovered(credential),
         );
@@ -177,9 +178,9 @@ impl SimulatedTracker {
     /// Another process, which knows only the stored records.
     fn restarted(&self) -> Self {
         let site = Self::start(|settings| settings.renewal.enabled = true);
-        for (host, record) in self.tracker().records.lock().records.all() {
+        for (host, record) in self.tracker().store.lock().records.all() {
             let stored = serde_json::from_str(&serde_json::to_string(record).unwrap()).unwrap();
-            site.tracker().records.adopt(&mut site.tracker().records.lock_mut(), host, stored);
+            site.tracker().store.adopt(&mut site.tracker().store.lock_mut(), host, stored);
         }
         site
     }
@@ -217,8 +218,8 @@ impl SimulatedTracker {
         if let Some(outcome) = outcome {
             return tracker.fleet_scan.attempt_ended(&host, &outcome, false);
         }
-        let token = format!("{host} {}", tracker.records.now().0);
-        let (credential, ca_expires) = (credential(tracker.records.now().0), self.world().ca_expires);
+        let token = format!("{host} {}", tracker.store.now().0);
+        let (credential, ca_expires) = (credential(tracker.store.now().0), self.world().ca_expires);
         let expires = credential.expires.into_iter().chain(ca_expires).chain(self.world().latest_end).min();
         let mut change = PlannedChange::new(
             revision,
@@ -233,7 +234,8 @@ impl SimulatedTracker {
             match tracker.canary.check_for_rescue(&host, &change, |_, _| false) {
                 Ok(rescue) => change.rescue = rescue,
                 Err(withheld) => {
-                    let outcome = AttemptOutcome::Failed(AttemptError::UnfitReply(withheld.to_string()));
+                    let outcome =
+                        AttemptOutcome::Failed(AttemptError::UnusableConfiguration(withheld.to_string()));
                     return tracker.fleet_scan.attempt_ended(&host, &outcome, false);
                 }
             }
@@ -246,10 +248,11 @@ impl SimulatedTracker {
                 false,
             );
         }
-        if tracker.records.renewal_status(&host).is_some() {
+        if tracker.store.renewal_status(&host).is_some() {
             let diff = ReplyDiff::of(&self.world().changes);
             if let Err(refusal) = tracker.renewal.admit_change(&host, &diff, &change.revision) {
-                let outcome = AttemptOutcome::Failed(AttemptError::UnfitReply(refusal.to_string()));
+                let outcome =
+                    AttemptOutcome::Failed(AttemptError::UnusableConfiguration(refusal.to_string()));
                 tracker.fleet_scan.attempt_ended(&host, &outcome, false);
                 sleep(Duration::from_secs(30)).await;
                 return self.retry(host);
@@ -275,7 +278,7 @@ impl SimulatedTracker {
             self.world().serving.insert(host.clone(), token);
         }
         // Where a ping can tell, the event is forged for servers that don't come into service.
-        if tracker.records.sees_servers() || self.world().serving.contains_key(&host) {
+        if tracker.store.has_fleet_connection() || self.world().serving.contains_key(&host) {
             tracker.fleet_scan.announced(&host, false);
         }
     }
@@ -311,11 +314,22 @@ impl RunningServers for SimulatedTracker {
         }))
     }
 
-    fn reprovision<'a>(&'a self, host: &'a Identity, _: ServerRoute) -> BoxFuture<'a, Result<bool, String>> {
+    fn reprovision<'a>(
+        &'a self,
+        host: &'a Identity,
+        _: ServerRoute,
+    ) -> BoxFuture<'a, Result<bool, ServerRequestError>> {
         let mut world = self.world();
         world.calls.push((Instant::now(), host.clone()));
         if world.refusing.contains(host) || world.deaf.contains(host) {
-            let reply = if world.deaf.contains(host) { Ok(false) } else { Err("not authorized".to_owned()) };
+            let reply = if world.deaf.contains(host) {
+                Ok(false)
+            } else {
+                Err(ServerRequestError::Refused {
+                    action: "reprovision",
+                    message: "not authorized".to_owned(),
+                })
+            };
             return Box::pin(std::future::ready(reply));
         }
         world.serving.remove(host);
@@ -334,7 +348,7 @@ impl RunningServers for SimulatedTracker {
         }))
     }
 
-    fn shut_down_waiting<'a>(&'a self, _: &'a Identity) -> BoxFuture<'a, Result<(), String>> {
+    fn shut_down_waiting<'a>(&'a self, _: &'a Identity) -> BoxFuture<'a, Result<(), ServerRequestError>> {
         Box::pin(async { Ok(()) })
     }
 
@@ -343,7 +357,7 @@ impl RunningServers for SimulatedTracker {
             let world = self.world();
             let running = world.serving.keys().map(|host| (host.clone(), None)).collect();
             let loss = world.scan_loss.clone().filter(|_| !world.is_loss_late);
-            Ok(ScanReplies { running, twice: world.answering_twice.clone(), loss })
+            Ok(ScanReplies { running, duplicate_names: world.answering_twice.clone(), loss })
         })
     }
 

@@ -7,6 +7,7 @@ use super::*;
 use crate::model::PartChange;
 use crate::model::network::{BROKERS, NetworkDirectory, NetworkName, NetworkProblem};
 use crate::renewal::requests::ReprovisionReceipt;
+use crate::servers::ServerRequestError;
 use crate::snapshot::{SentParts, ServerSnapshot};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -64,7 +65,7 @@ impl RunningServers for SimulatedNetwork {
         &'a self,
         host: &'a Identity,
         route: ServerRoute,
-    ) -> BoxFuture<'a, Result<bool, String>> {
+    ) -> BoxFuture<'a, Result<bool, ServerRequestError>> {
         self.site.world().networks.requests.push((self.name, host.clone()));
         self.site.reprovision(host, route)
     }
@@ -73,7 +74,7 @@ impl RunningServers for SimulatedNetwork {
         self.site.ping_waiting(host)
     }
 
-    fn shut_down_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, Result<(), String>> {
+    fn shut_down_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, Result<(), ServerRequestError>> {
         self.site.shut_down_waiting(host)
     }
 
@@ -116,7 +117,7 @@ fn deployment() -> SimulatedTracker {
     });
     let tracker = Arc::clone(site.tracker.get().unwrap());
     tokio::task::spawn_local(async move {
-        tokio::join!(tracker.fleet_scan.scan_periodically(), tracker.records.watch_networks());
+        tokio::join!(tracker.fleet_scan.scan_periodically(), tracker.store.watch_networks());
     });
     site
 }
@@ -138,9 +139,9 @@ impl SimulatedTracker {
     }
 
     fn place_of(&self, number: usize) -> (RecordPhase, String) {
-        let records = &self.tracker().records;
-        let network = records.network_of(&host(number)).map(String::from).unwrap_or_default();
-        (records.lock().records.phase(&host(number)).unwrap(), network)
+        let store = &self.tracker().store;
+        let network = store.network_of(&host(number)).map(String::from).unwrap_or_default();
+        (store.lock().records.phase(&host(number)).unwrap(), network)
     }
 
     async fn request(&self, hosts: std::ops::Range<usize>) -> ReprovisionReceipt {
@@ -151,7 +152,7 @@ impl SimulatedTracker {
     }
 
     fn findings(&self) -> Vec<NetworkProblem> {
-        self.tracker().records.network_health_problems()
+        self.tracker().store.network_health_problems()
     }
 }
 
@@ -209,10 +210,10 @@ fn incomplete_scan_only_affects_its_network() {
         sleep(40 * MINUTE).await;
 
         assert_eq!([site.place_of(0).0, site.place_of(2).0], [RecordPhase::Absent, RecordPhase::Serving]);
-        assert!(!site.tracker().records.lock().fleet_scan.silent.contains(&host(2)));
+        assert!(!site.tracker().store.lock().fleet_scan.silent.contains(&host(2)));
         let warnings = site.tracker().warnings().join("\n");
         assert!(warnings.contains("scan of the network `east` is incomplete"), "{warnings}");
-        assert!(site.tracker().count_running().await.is_err());
+        assert!(site.tracker().scan_now().await.is_err());
     });
 }
 
@@ -230,7 +231,7 @@ fn first_scan_assigns_the_network() {
         sleep(20 * MINUTE).await;
 
         assert_eq!([site.place_of(0), site.place_of(1)], [serving("east"), serving("east")]);
-        let state = site.tracker().records.lock();
+        let state = site.tracker().store.lock();
         assert_eq!(serde_json::to_value(state.records.get(&host(0))).unwrap()["network"], "east");
     });
 }
@@ -331,9 +332,9 @@ fn expiring_credentials_of_a_network_only_block_its_servers() {
         site.send(0..1, "east", MINUTE).await;
         site.send(1..2, "default", MINUTE).await;
 
-        let records = &site.tracker().records;
+        let store = &site.tracker().store;
         let token = OwnCredential { key: "fleet.networks.east.token_file".to_owned(), expires: START + DAY };
-        records.lock_mut().note_own_credentials(vec![token], None, records.now());
+        store.lock_mut().note_own_credentials(vec![token], None, store.now());
 
         assert_eq!(site.tracker().forecaster.with_condition("login_ends"), [host(0)].into());
     });
@@ -380,8 +381,8 @@ fn declaring_a_network_reassigns_its_lost_servers() {
         let stored =
             r#"{"version": 7, "phase": "lost", "lost": true, "undeclared_brokers": "customer:4222"}"#;
         let site = deployment();
-        let records = &site.tracker().records;
-        records.adopt(&mut records.lock_mut(), &host(0), serde_json::from_str(stored).unwrap());
+        let store = &site.tracker().store;
+        store.adopt(&mut store.lock_mut(), &host(0), serde_json::from_str(stored).unwrap());
 
         assert_eq!(site.place_of(0), (RecordPhase::Unverified, "customer".to_owned()));
     });
@@ -392,8 +393,8 @@ fn servers_of_a_removed_network_are_reported_and_left_alone() {
     simulate(async {
         let stored = r#"{"version": 7, "phase": "serving", "network": "asia"}"#;
         let site = deployment();
-        let records = &site.tracker().records;
-        records.adopt(&mut records.lock_mut(), &host(0), serde_json::from_str(stored).unwrap());
+        let store = &site.tracker().store;
+        store.adopt(&mut store.lock_mut(), &host(0), serde_json::from_str(stored).unwrap());
         sleep(40 * MINUTE).await;
 
         assert_eq!(site.place_of(0), serving("asia"));
@@ -412,8 +413,8 @@ fn snapshot_restores_a_network_that_an_earlier_release_dropped() {
         let mut record: ServerRecord = serde_json::from_str(r#"{"version": 7, "phase": "serving"}"#).unwrap();
         record.snapshot =
             site.tracker().forecaster.preflight_checker().unwrap().keys().seal(&host(0), &mut snapshot);
-        let records = &site.tracker().records;
-        records.adopt(&mut records.lock_mut(), &host(0), Some(record));
+        let store = &site.tracker().store;
+        store.adopt(&mut store.lock_mut(), &host(0), Some(record));
 
         assert_eq!(site.place_of(0), serving("east"));
     });

@@ -8,6 +8,7 @@
 //! The rollback then depends on no other stored value, and instances of earlier releases can carry it out.
 
 use std::ops::Bound;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_common::text::chain;
@@ -15,6 +16,8 @@ use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
 
 use super::SnapshotStore;
+use crate::cluster::mirror::BucketError;
+use crate::journal::StoreError;
 use crate::servers::record::ServerRecord;
 use crate::servers::state::TrackerState;
 use crate::servers::store::ServerStore;
@@ -30,8 +33,12 @@ const UNSUPPORTED_RENEWER: &str = "the instance that renews servers runs a relea
 
 /// The store of the facts could not be read, so it is unknown whether it has them.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("stored facts cannot be read: {0}")]
-pub(crate) struct FactsUnreadable(String);
+pub enum FactsUnreadable {
+    #[error("stored facts cannot be read: journal: {}", chain(.0))]
+    Journal(Arc<StoreError>),
+    #[error("stored facts cannot be read: {0}")]
+    Bucket(BucketError),
+}
 
 /// The position of one pass over all records, in name order, that moves facts out of them.
 #[derive(Default)]
@@ -64,11 +71,11 @@ impl SnapshotStore<'_> {
 
         // A cluster's records are in the bucket. The journal gets a copy of the snapshot, because it could not decrypt
         // the facts without one.
-        if let Some(keys) = self.keys().filter(|_| self.records.is_shared()) {
+        if let Some(keys) = self.keys().filter(|_| self.store.is_shared()) {
             journal.put_shared_snapshot(host, snapshot, keys);
         }
         journal.put_facts(host, facts);
-        if self.records.is_shared() {
+        if self.store.is_shared() {
             self.sync().enqueue(host);
         }
     }
@@ -97,26 +104,25 @@ impl SnapshotStore<'_> {
         host: &Identity,
         sealed: SealedSnapshot,
     ) -> Result<SealedSnapshot, FactsUnreadable> {
-        // `has_separate_facts` is false if the facts are inside the snapshot.
         let opened = self.open(host, &sealed);
         let Some(snapshot) = opened.filter(ServerSnapshot::has_separate_facts) else {
             return Ok(sealed);
         };
 
-        let mut found = self.journal().facts(host).map_err(|error| format!("journal: {}", chain(&error)));
+        let mut found = self.journal().facts(host).map_err(|error| FactsUnreadable::Journal(Arc::new(error)));
         let is_found = matches!(&found, Ok(Some(facts)) if snapshot.owns(facts));
-        if !is_found && let Some(shared) = &self.records.settings.shared {
-            found = shared.read_facts(host).await;
+        if !is_found && let Some(shared) = &self.store.settings.shared {
+            found = shared.read_facts(host).await.map_err(FactsUnreadable::Bucket);
         }
 
-        Ok(sealed.with_facts(found.map_err(FactsUnreadable)?.filter(|facts| snapshot.owns(facts))))
+        Ok(sealed.with_facts(found?.filter(|facts| snapshot.owns(facts))))
     }
 
     /// The facts that the server had before its current provisioning attempt. `None` unless they are stored
     /// separately and can be read.
     pub(crate) async fn earlier_facts(self, host: &Identity) -> Option<SealedFacts> {
         let sealed =
-            self.records.lock().records.get(host).map(ServerRecord::before_attempt)?.snapshot.clone()?;
+            self.store.lock().records.get(host).map(ServerRecord::before_attempt)?.snapshot.clone()?;
         self.attach_facts(host, sealed).await.ok()?.take_facts()
     }
 
@@ -138,18 +144,18 @@ impl SnapshotStore<'_> {
     /// In a cluster, only the instance that renews does this, because it has to be able to find the facts afterwards.
     pub(crate) fn move_facts_out_of_records(self, changed: &[Identity], pass: &mut ConversionPass) {
         let Some(keys) = self.keys() else { return };
-        let may_convert = self.records.is_responsible() || !self.records.is_shared();
+        let may_convert = self.store.is_responsible() || !self.store.is_shared();
         if !may_convert || !self.accepts_more_facts() {
             *pass = ConversionPass::default();
             return;
         }
 
-        let next = pass.next_batch(&self.records.lock());
+        let next = pass.next_batch(&self.store.lock());
         for host in changed.iter().chain(&next) {
             let Some(whole) = self.sealed(host) else { continue };
             let Some(split) = keys.split(host, &whole) else { continue };
 
-            let state = &mut *self.records.lock_mut();
+            let state = &mut *self.store.lock_mut();
             // A server that is being changed may still be rolled back, so its facts stay in the record.
             let is_changing = |record: &ServerRecord| record.phase().is_under_way() || record.is_in_renewal();
             if !state.records.get(host).is_some_and(is_changing) {

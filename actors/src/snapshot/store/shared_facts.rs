@@ -27,6 +27,7 @@ use super::SnapshotStore;
 use crate::cluster::mirror::{BucketError, ROUND};
 use crate::cluster::stored::decode;
 use crate::digest::short_digest;
+use crate::journal::StoreError;
 use crate::servers::record::ServerRecord;
 use crate::servers::replication::RECORD;
 use crate::servers::state::TrackerState;
@@ -43,6 +44,16 @@ const GATHER: Duration = Duration::from_millis(5);
 const LARGEST_RECORD: u64 = 64 << 10;
 /// Maximum number of keys that are remembered. Servers may be able to write any number of them.
 const MAX_KEYS: usize = 600_000;
+
+#[derive(Debug, thiserror::Error)]
+enum SyncError {
+    #[error("journal: {}", chain(.0))]
+    Journal(StoreError),
+    #[error(transparent)]
+    Bucket(#[from] BucketError),
+    #[error("the bucket is three quarters full, and the rest is reserved for records")]
+    NoRoom,
+}
 
 /// Identifies the facts that the bucket has for one server: their sequence number and digest.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -109,19 +120,18 @@ impl SharedFacts {
     }
 
     /// Deducts a write from the room that facts may use, or fails if it doesn't fit.
-    fn reserve_room(&self, bytes: usize) -> Result<(), String> {
+    fn reserve_room(&self, bytes: usize) -> Result<(), SyncError> {
         if let Some(room) = &mut self.state.lock().room {
             let left = room.checked_sub(bytes as u64);
-            *room = left.ok_or("the bucket is three quarters full, and the rest is reserved for records")?;
+            *room = left.ok_or(SyncError::NoRoom)?;
         }
         Ok(())
     }
 }
 
 impl SharedStore {
-    pub(super) async fn read_facts(&self, host: &Identity) -> Result<Option<SealedFacts>, String> {
-        let read = self.mirrored().read(&format!("{FACTS}{host}")).await;
-        let (_, value) = read.map_err(|BucketError(error)| error)?;
+    pub(super) async fn read_facts(&self, host: &Identity) -> Result<Option<SealedFacts>, BucketError> {
+        let (_, value) = self.mirrored().read(&format!("{FACTS}{host}")).await?;
         Ok((!value.is_empty()).then(|| value.into()))
     }
 }
@@ -151,7 +161,7 @@ impl SnapshotStore<'_> {
     /// the watch must be current, and no write may have failed.
     pub(super) fn accepts_more_facts(self) -> bool {
         let facts = self.sync().state.lock();
-        !self.records.is_shared() || (facts.is_current && facts.failed.is_empty())
+        !self.store.is_shared() || (facts.is_current && facts.failed.is_empty())
     }
 
     /// Handles facts from the watch. If they have changed, marks the server's preflight result as stale, and queues
@@ -232,7 +242,7 @@ impl SnapshotStore<'_> {
 
     /// Writes all queued changes whose records are written.
     pub(crate) async fn write_facts(self) {
-        let Some(shared) = &self.records.settings.shared else { return };
+        let Some(shared) = &self.store.settings.shared else { return };
 
         loop {
             let batch = self.next_queued();
@@ -247,13 +257,12 @@ impl SnapshotStore<'_> {
 
     /// Takes a batch of queued servers whose records are written. Empty while the watch is catching up.
     fn next_queued(self) -> Vec<Identity> {
-        let state = self.records.lock();
+        let state = self.store.lock();
         let facts = &mut *self.sync().state.lock();
         if !facts.is_current {
             return Vec::new();
         }
 
-        // `unwritten` has the servers whose changed record has not reached the bucket yet.
         let is_ready = |host: &Identity| !state.records.unwritten().contains(host);
         facts.queued.extract_if(.., is_ready).take(BATCH).collect()
     }
@@ -283,7 +292,7 @@ impl SnapshotStore<'_> {
                 tracing::warn!(component = "rollout", %host, "could not write facts to JetStream, and will try again: {error}");
             }
             facts.failed.insert(host.clone());
-            facts.error = error;
+            facts.error = error.to_string();
         }
         has_succeeded
     }
@@ -331,16 +340,16 @@ impl SnapshotStore<'_> {
     }
 
     /// Makes the bucket and the journal agree with the server's present snapshot.
-    async fn sync_facts(self, shared: &SharedStore, host: &Identity) -> Result<(), String> {
+    async fn sync_facts(self, shared: &SharedStore, host: &Identity) -> Result<(), SyncError> {
         let journal = self.journal();
         let stamp = self.sync().stamp(host);
         let Some(sealed) = self.sealed(host) else {
-            return self.delete_facts(shared, host, stamp).await;
+            return Ok(self.delete_facts(shared, host, stamp).await?);
         };
         let later = self.exchange_facts(shared, host, stamp, &sealed).await?;
 
         // The lock keeps a provisioning attempt from storing newer facts in between.
-        let state = self.records.lock();
+        let state = self.store.lock();
         if state.records.get(host).is_none_or(|record| record.snapshot.as_ref() != Some(&sealed)) {
             return Ok(());
         }
@@ -365,9 +374,9 @@ impl SnapshotStore<'_> {
         host: &Identity,
         stamp: FactsStamp,
         sealed: &SealedSnapshot,
-    ) -> Result<Option<SealedFacts>, String> {
+    ) -> Result<Option<SealedFacts>, SyncError> {
         let journal = self.journal();
-        let own = journal.facts(host).map_err(|error| format!("journal: {}", chain(&error)))?;
+        let own = journal.facts(host).map_err(SyncError::Journal)?;
         if own.as_deref().map(short_digest) == stamp.digest {
             return Ok(None);
         }
@@ -392,13 +401,12 @@ impl SnapshotStore<'_> {
         shared: &SharedStore,
         host: &Identity,
         stamp: FactsStamp,
-    ) -> Result<(), String> {
+    ) -> Result<(), BucketError> {
         if stamp.digest.is_none() {
             return Ok(());
         }
 
-        let read = shared.mirrored().read(&format!("{RECORD}{host}")).await;
-        let (_, record) = read.map_err(|BucketError(error)| error)?;
+        let (_, record) = shared.mirrored().read(&format!("{RECORD}{host}")).await?;
         if record.is_empty() || decode::<ServerRecord>(&record).is_ok_and(|record| record.snapshot.is_none())
         {
             self.put_facts(shared, host, stamp, None, &[]).await?;
@@ -415,7 +423,7 @@ impl SnapshotStore<'_> {
         stamp: FactsStamp,
         snapshot: Option<&SealedSnapshot>,
         value: &[u8],
-    ) -> Result<(), String> {
+    ) -> Result<(), BucketError> {
         // `update` first assumes the sequence number of `stamp`, and passes an empty value without reading the key.
         // After a conflict, it calls `change` again with the real value.
         let mut is_first_try = true;
@@ -430,8 +438,8 @@ impl SnapshotStore<'_> {
             Ok::<_, BucketError>((is_wanted && !is_there).then(|| value.to_vec()))
         };
 
-        let written = shared.mirrored().update(&format!("{FACTS}{host}"), Some(stamp.sequence), change).await;
-        let sequence = written.map_err(|BucketError(error)| error)?;
+        let sequence =
+            shared.mirrored().update(&format!("{FACTS}{host}"), Some(stamp.sequence), change).await?;
 
         // The watch may have delivered this write already, and later ones too.
         let facts = &mut *self.sync().state.lock();
@@ -449,13 +457,12 @@ impl SnapshotStore<'_> {
                 let deleted = stored.iter().filter(|(_, stamp)| stamp.digest.is_none());
                 deleted.map(|(host, stamp)| (host.clone(), *stamp)).collect()
             };
-            sleep(self.records.scan_interval()).await;
+            sleep(self.store.scan_interval()).await;
 
             for (host, stamp) in deleted {
                 let key = format!("{FACTS}{host}");
                 // The instance that renews servers purges for all.
-                if self.records.is_responsible()
-                    && shared.mirrored().purge(&key, stamp.sequence).await.is_err()
+                if self.store.is_responsible() && shared.mirrored().purge(&key, stamp.sequence).await.is_err()
                 {
                     break;
                 }
