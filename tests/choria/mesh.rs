@@ -76,7 +76,7 @@ async fn joins(is_x509: bool) {
     let (keys, pins, now) =
         ([(); 3].map(|()| SigningNkey::generate()), [honest.mesh.pin], quartermaster_common::clock::now());
     let request = honest.request(&keys).unwrap();
-    assert_eq!(trust.verify(&request, &pins, now), Ok(()));
+    trust.verify(&request, &pins, now).unwrap();
     assert!(
         !serde_json::to_string(&request.proof).unwrap().contains("PRIVATE"),
         "the key stays on the server"

@@ -30,6 +30,16 @@ pub struct TrimArgs {
     keep_newline: bool,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InputError {
+    #[error("could not read the value: {0}")]
+    Read(#[source] std::io::Error),
+    #[error("a value can have at most {MAX_VALUE} bytes")]
+    TooLong,
+    #[error(transparent)]
+    Invalid(SecretError),
+}
+
 /// The name of a secret, and the file with its value.
 pub(super) type SecretFile = (String, PathBuf);
 
@@ -49,19 +59,21 @@ impl TrimArgs {
             }
 
             let file = File::open(path).map_err(MeshError::read(path))?;
-            let value =
-                self.read(name, file, &format!("{}: ", path.display())).map_err(MeshError::refused)?;
+            let place = format!("{}: ", path.display());
+            let value = self
+                .read(name, file, &place)
+                .map_err(|error| MeshError::refused(format!("{place}{error}")))?;
             values.push((name.clone(), value));
         }
         Ok(values)
     }
 
-    /// Reads the value of the secret `name`. Messages begin with the `place`.
-    pub(super) fn read(self, name: &str, input: impl Read, place: &str) -> Result<SecretValue, String> {
-        let bytes = read_bounded(input).map_err(|why| format!("{place}{why}"))?;
+    /// Reads the value of the secret `name`. A warning begins with the `place`.
+    pub(super) fn read(self, name: &str, input: impl Read, place: &str) -> Result<SecretValue, InputError> {
+        let bytes = read_bounded(input)?;
         let value = SecretValue::new(self.shortened(&bytes).to_vec());
         if SecretValue::new(bytes).is_blank() {
-            return Err(format!("{place}{}", SecretError::Blank(name.to_owned())));
+            return Err(InputError::Invalid(SecretError::Blank(name.to_owned())));
         }
 
         // Binary keys can begin with the same bytes, but hardly ever continue as text.
@@ -89,12 +101,12 @@ fn is_printable(line: &[u8]) -> bool {
 }
 
 /// Reads up to one byte more than allowed, to detect values that are too long.
-fn read_bounded(input: impl Read) -> Result<Zeroizing<Vec<u8>>, String> {
+fn read_bounded(input: impl Read) -> Result<Zeroizing<Vec<u8>>, InputError> {
     let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_VALUE + 1));
     let read = input.take(MAX_VALUE as u64 + 1).read_to_end(&mut bytes);
-    read.map_err(|error| format!("could not read the value: {error}"))?;
+    read.map_err(InputError::Read)?;
     if bytes.len() > MAX_VALUE {
-        return Err(format!("a value can have at most {MAX_VALUE} bytes"));
+        return Err(InputError::TooLong);
     }
     Ok(bytes)
 }

@@ -265,7 +265,7 @@ pub(super) fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
         Some(VaultCommand::Set { name: Some(name), now, trim, socket, .. }) => {
             match trim.read(name, io::stdin().lock(), "") {
                 Ok(value) => (socket, AdminRequest::Set { name: name.clone(), value, at_once: *now }, false),
-                Err(error) => return fail(&error),
+                Err(error) => return fail(&error.to_string()),
             }
         }
         Some(VaultCommand::Set { files, now, trim, socket, .. }) => match trim.read_files(files) {

@@ -22,6 +22,7 @@ pub(crate) use checkpoints::{Checkpoint, EarlierFile};
 pub(crate) use edits::read_edit;
 pub(crate) use history::{DatabaseBatch, DisplacedFile, FileEntry, FileHistory, FileState, Original};
 use quartermaster_common::durable;
+use quartermaster_common::text::causes;
 use quartermaster_mesh_proto::plan::{Format, Managed, OnChange, WriteMode};
 use quartermaster_mesh_render::managed::{FileClaims, Keys, Taken};
 use redb::{
@@ -277,8 +278,14 @@ pub enum DatabaseError {
     },
     #[error("could not create the engine's database at {path}")]
     File { path: String, source: std::io::Error },
+    #[error("the file's previous values cannot be decrypted with {}", key.display())]
+    Decrypt { key: PathBuf, source: std::io::Error },
     #[error(transparent)]
     Newer(#[from] NewerFormat),
+    #[error("the operation failed unexpectedly")]
+    Panicked,
+    #[error(transparent)]
+    Canceled(tokio::task::JoinError),
 }
 
 impl<E: Into<redb::Error>> From<E> for DatabaseError {
@@ -516,7 +523,7 @@ impl EngineDatabase {
                 let mut record: Box<FileRecord> =
                     serde_json::from_str(text).map_err(|error| error.to_string())?;
                 if let Some(sealed) = sealed {
-                    record.taken = key.open(sealed.value())?;
+                    record.taken = key.open(sealed.value()).map_err(|error| causes(&error))?;
                 }
                 Ok(DatabaseChange::File { path, record: Some(record) })
             });

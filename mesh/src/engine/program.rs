@@ -6,6 +6,7 @@
 
 mod group;
 
+use crate::engine::database::DatabaseError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,6 +16,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quartermaster_common::child::{find_program, system_tool};
+use quartermaster_common::text::causes;
 use quartermaster_mesh_proto::plan::{OnChange, full_unit_name};
 use quartermaster_mesh_proto::rollout::ProgramHealth;
 use tokio::io::AsyncReadExt as _;
@@ -35,6 +37,12 @@ pub enum ActionError {
     Skipped(String),
     #[error("{0}")]
     Failed(String),
+}
+
+impl From<DatabaseError> for ActionError {
+    fn from(error: DatabaseError) -> Self {
+        Self::Failed(causes(&error))
+    }
 }
 
 /// Why a command failed.

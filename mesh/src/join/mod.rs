@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-pub use proof::{JoinTrust, MachineIdentity};
+pub use proof::{JoinTrust, MachineIdentity, ProofError};
 use quartermaster_common::durable;
 use quartermaster_common::file::{SMALL_FILE, read_any_text};
 use quartermaster_common::text::causes;

@@ -8,14 +8,14 @@ use aws_lc_rs::signature::{ED25519, UnparsedPublicKey};
 use quartermaster_common::file::{SMALL_FILE, read_any_text};
 use quartermaster_kit::time::WallClock;
 use quartermaster_mesh_proto::join::{
-    IdentityDocument, Invitation, JoinProof, JoinRequest, MachineKeys, is_host_name, purpose,
+    IdentityDocument, Invitation, JoinProof, JoinRequest, MachineKeys, NamePattern, is_host_name, purpose,
 };
 use quartermaster_mesh_proto::message::encode;
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::signature::verify;
 use quartermaster_proto::choria::certificate::{CERTIFICATE, blocks, common_name};
 use quartermaster_proto::choria::pem::private_key;
-use quartermaster_proto::choria::token::{VerifyKey, verify_server};
+use quartermaster_proto::choria::token::{TokenError, VerifyKey, verify_server};
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
@@ -90,8 +90,49 @@ fn certificates(pem: &str) -> impl Iterator<Item = CertificateDer<'static>> {
     blocks(pem, CERTIFICATE).into_iter().map(CertificateDer::from)
 }
 
-fn ensure(is_good: bool, reason: &str) -> Result<(), String> {
-    if is_good { Ok(()) } else { Err(reason.to_owned()) }
+/// Why a request to join is refused. The message is sent to the machine.
+#[derive(Debug, thiserror::Error)]
+pub enum ProofError {
+    #[error("the machine's name may only contain letters, digits, `.`, `-` and `_`")]
+    InvalidName,
+    #[error(
+        "the pinned public key belongs to another mesh: create a new invitation, or correct plugin.mesh.pin"
+    )]
+    OtherMesh,
+    #[error("the request to join is not signed with the right keys")]
+    WrongSignature,
+    #[error(
+        "the invitation is not signed by this mesh: create another with `quartermaster-mesh invite NAMES`"
+    )]
+    ForeignInvitation,
+    #[error("the invitation has expired: create another with `quartermaster-mesh invite NAMES`")]
+    ExpiredInvitation,
+    #[error("the invitation is only for {0}: choose one of these names with --node")]
+    NotInvited(NamePattern),
+    #[error(
+        "the mesh trusts no CA, so machines cannot join with a certificate: run \
+         `quartermaster-mesh init --ca FILE`"
+    )]
+    NoAuthority,
+    #[error("the certificate is not in PEM format")]
+    NotPem,
+    #[error("the certificate's common name differs from the machine's name")]
+    OtherCommonName,
+    #[error("the certificate is not valid: {0}")]
+    Certificate(webpki::Error),
+    #[error(
+        "the mesh trusts no issuer, so machines cannot join with a Choria token: run \
+         `quartermaster-mesh init --issuer KEY`"
+    )]
+    NoIssuer,
+    #[error("the identity in the Choria token differs from the machine's name")]
+    OtherIdentity,
+    #[error("the Choria server's token is not valid: {0}")]
+    Token(#[source] TokenError),
+}
+
+fn ensure(is_good: bool, error: ProofError) -> Result<(), ProofError> {
+    if is_good { Ok(()) } else { Err(error) }
 }
 
 /// Checks that the controller has signed an invitation, and that it is valid for this machine now.
@@ -101,34 +142,29 @@ fn check_invitation(
     pins: &[PublicNkey],
     node: &str,
     now: WallClock,
-) -> Result<(), String> {
+) -> Result<(), ProofError> {
     let Invitation { names, expires, .. } = invitation;
 
     let is_ours = verify(Some(signature), pins, purpose::INVITE, &encode(invitation)).is_ok();
-    ensure(
-        is_ours,
-        "the invitation is not signed by this mesh: create another with `quartermaster-mesh invite NAMES`",
-    )?;
+    ensure(is_ours, ProofError::ForeignInvitation)?;
 
-    let reason = "the invitation has expired: create another with `quartermaster-mesh invite NAMES`";
-    ensure(now.seconds() < *expires, reason)?;
+    ensure(now.seconds() < *expires, ProofError::ExpiredInvitation)?;
 
-    let reason = format!("the invitation is only for {names}: choose one of these names with --node");
-    ensure(names.contains(node), &reason)
+    ensure(names.contains(node), ProofError::NotInvited(names.clone()))
 }
 
 impl JoinTrust {
     /// Verifies that the keys in a request belong to the machine that it names. `pins` are the controller's
     /// keys.
-    pub fn verify(&self, request: &JoinRequest, pins: &[PublicNkey], now: WallClock) -> Result<(), String> {
+    pub fn verify(
+        &self,
+        request: &JoinRequest,
+        pins: &[PublicNkey],
+        now: WallClock,
+    ) -> Result<(), ProofError> {
         let JoinRequest { keys, proof, .. } = request;
-        let reason = "the machine's name may only contain letters, digits, `.`, `-` and `_`";
-        ensure(is_host_name(&keys.node), reason)?;
-        ensure(
-            pins.contains(&keys.mesh),
-            "the pinned public key belongs to another mesh: create a new \
-             invitation, or correct plugin.mesh.pin",
-        )?;
+        ensure(is_host_name(&keys.node), ProofError::InvalidName)?;
+        ensure(pins.contains(&keys.mesh), ProofError::OtherMesh)?;
 
         let text = encode(keys);
         let signature = hex::decode(&proof.signature).unwrap_or_default();
@@ -147,7 +183,7 @@ impl JoinTrust {
         };
 
         // The new keys must have signed too. Otherwise, removing this machine could revoke somebody else's.
-        ensure(is_signed && request.has_its_keys(), "the request to join is not signed with the right keys")
+        ensure(is_signed && request.has_its_keys(), ProofError::WrongSignature)
     }
 
     /// Whether the key of a certificate has signed the text. Fails unless a trusted CA has issued the
@@ -159,20 +195,14 @@ impl JoinTrust {
         text: &[u8],
         signature: &[u8],
         now: WallClock,
-    ) -> Result<bool, String> {
-        let reason = "the mesh trusts no CA, so machines cannot join with a certificate: run \
-             `quartermaster-mesh init --ca FILE`";
-        ensure(!self.authorities.is_empty(), reason)?;
+    ) -> Result<bool, ProofError> {
+        ensure(!self.authorities.is_empty(), ProofError::NoAuthority)?;
 
         let chain: Vec<_> = certificates(pem).collect();
-        let (first, intermediates) = chain.split_first().ok_or("the certificate is not in PEM format")?;
-        ensure(
-            common_name(first).as_deref() == Some(node),
-            "the certificate's common name differs from the machine's name",
-        )?;
+        let (first, intermediates) = chain.split_first().ok_or(ProofError::NotPem)?;
+        ensure(common_name(first).as_deref() == Some(node), ProofError::OtherCommonName)?;
 
-        let invalid = |error| format!("the certificate is not valid: {error}");
-        let certificate = webpki::EndEntityCert::try_from(first).map_err(invalid)?;
+        let certificate = webpki::EndEntityCert::try_from(first).map_err(ProofError::Certificate)?;
         let roots: Vec<_> = self.authorities.iter().flat_map(|pem| certificates(pem)).collect();
         let roots: Vec<_> = roots.iter().flat_map(webpki::anchor_from_trusted_cert).collect();
 
@@ -181,7 +211,7 @@ impl JoinTrust {
         let usage = webpki::KeyUsage::client_auth();
         certificate
             .verify_for_usage(algorithms, &roots, intermediates, time, usage, None, None)
-            .map_err(invalid)?;
+            .map_err(ProofError::Certificate)?;
 
         Ok(algorithms
             .iter()
@@ -189,23 +219,18 @@ impl JoinTrust {
     }
 
     /// Verifies a server's token and returns the public key in it.
-    fn token_key(&self, jwt: &str, node: &str, now: WallClock) -> Result<Vec<u8>, String> {
-        let mut reason = "the mesh trusts no issuer, so machines cannot join with a Choria token: run \
-             `quartermaster-mesh init --issuer KEY`"
-            .to_owned();
+    fn token_key(&self, jwt: &str, node: &str, now: WallClock) -> Result<Vec<u8>, ProofError> {
+        let mut refusal = ProofError::NoIssuer;
         for issuer in &self.issuers {
             match VerifyKey::from_text(issuer).and_then(|key| verify_server(jwt, &key, now)) {
                 Ok(claims) => {
-                    ensure(
-                        claims.identity == node,
-                        "the identity in the Choria token differs from the machine's name",
-                    )?;
+                    ensure(claims.identity == node, ProofError::OtherIdentity)?;
                     let public_key = claims.standard.public_key.unwrap_or_default();
                     return Ok(hex::decode(public_key).unwrap_or_default());
                 }
-                Err(error) => reason = format!("the Choria server's token is not valid: {error}"),
+                Err(error) => refusal = ProofError::Token(error),
             }
         }
-        Err(reason)
+        Err(refusal)
     }
 }

@@ -20,7 +20,7 @@ use sha2::{Digest as _, Sha256};
 use super::audit::{AuditEntry, AuditOutcome, Operation};
 use super::store::{SecretValue, StorageError};
 use super::{ADMIN, SecretError, Vault};
-use crate::join::JoinTrust;
+use crate::join::{JoinTrust, ProofError};
 
 /// Maximum difference between a machine's clock and the vault's, in milliseconds.
 const MAX_SKEW: u64 = 5 * 60 * 1_000;
@@ -91,6 +91,17 @@ pub(crate) enum RequesterError {
     /// The request is a duplicate, or older than the start of the vault. Clients retry with a new request.
     #[error("the request was replayed")]
     Repeated,
+}
+
+/// Why the key of a member isn't registered.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MemberRefusal {
+    #[error("the machine's key was replaced or removed")]
+    RetiredKey,
+    #[error("the machine was previously registered with a different key")]
+    OtherKey,
+    #[error(transparent)]
+    Proof(ProofError),
 }
 
 /// Recent requests of each key, as signing time and the first 8 bytes of their hash.
@@ -251,14 +262,14 @@ impl Vault {
 
     /// Registers the key of a machine that has joined, or removes it. Only the first key of a name, or of one
     /// that was ephemeral, is accepted with the machine's own proof; everything else needs the controller's
-    /// signature. The inner error is the reason for a refusal.
+    /// signature.
     pub(crate) fn update_member(
         &mut self,
         member: &MeshMember,
         trust: &JoinTrust,
         pins: &[PublicNkey],
         now: WallClock,
-    ) -> Result<Result<(), String>, SecretError> {
+    ) -> Result<Result<(), MemberRefusal>, SecretError> {
         let keys = &member.request.keys;
         let account = Account::Provisioner { node: keys.node.clone() }.name();
         let ephemeral = ephemeral_row(&account);
@@ -283,17 +294,17 @@ impl Vault {
         }
 
         let verified = if self.store.has(&retired_row(keys.vault)) {
-            Err("the machine's key was replaced or removed".to_owned())
+            Err(MemberRefusal::RetiredKey)
         } else if is_accepted {
             Ok(())
         } else if self.had_permanent_key(&account) {
-            Err("the machine was previously registered with a different key".to_owned())
+            Err(MemberRefusal::OtherKey)
         } else {
-            self.verify_proof(member, trust, pins, now)
+            self.verify_proof(member, trust, pins, now).map_err(MemberRefusal::Proof)
         };
-        if let Err(reason) = verified {
-            self.reject(Operation::Key, &account, AuditOutcome::Refused, &reason, now)?;
-            return Ok(Err(reason));
+        if let Err(refusal) = verified {
+            self.reject(Operation::Key, &account, AuditOutcome::Refused, &refusal.to_string(), now)?;
+            return Ok(Err(refusal));
         }
 
         if !is_accepted && member.request.is_ephemeral() {
@@ -318,7 +329,7 @@ impl Vault {
         trust: &JoinTrust,
         pins: &[PublicNkey],
         now: WallClock,
-    ) -> Result<(), String> {
+    ) -> Result<(), ProofError> {
         if trust.verify(&member.request, pins, now).is_ok() {
             return Ok(());
         }

@@ -39,7 +39,9 @@ pub(crate) use identity::{Requester, RequesterError, SignedRequest};
 pub(crate) use key::{KeyError, StoreKey, box_key};
 pub(crate) use kv::wire::ExternalVersion;
 pub use kv::wire::{ExternalError, ExternalMetadata, ExternalValue};
-pub(crate) use policy::{AssignmentIndex, ReadAccess, Rules, RulesError, may_get, may_put, readers};
+pub(crate) use policy::{
+    AccessDenied, AssignmentIndex, ReadAccess, Rules, RulesError, may_get, may_put, readers,
+};
 use quartermaster_kit::time::WallClock;
 use quartermaster_mesh_proto::key::{SECRET_CHANGED, secret_changed_subject};
 use quartermaster_mesh_proto::nkey::PublicNkey;
@@ -52,7 +54,7 @@ use zeroize::Zeroizing;
 
 use self::identity::RecentRequests;
 use self::record::ModuleChanges;
-use crate::sealed::{BoxKey, seal};
+use crate::sealed::{BoxKey, SealedError, seal};
 
 /// Number of random bytes in a value that the vault generates on first use.
 pub(crate) const GENERATED_BYTES: usize = 32;
@@ -114,6 +116,17 @@ pub enum SecretError {
     /// The value is too long, or the requested number of random bytes is out of range.
     #[error("a secret can have at most {MAX_VALUE} bytes, and a generated secret at most {MAX_RANDOM_BYTES}")]
     TooLong,
+}
+
+/// Why a deposit is refused. The message is sent to the provider.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DepositError {
+    #[error(transparent)]
+    Denied(#[from] AccessDenied),
+    #[error(transparent)]
+    Sealed(#[from] SealedError),
+    #[error(transparent)]
+    Value(#[from] SecretError),
 }
 
 /// A value that answers a request.
@@ -282,20 +295,17 @@ impl Vault {
     }
 
     /// Checks and decrypts a deposit. Returns the name and the value to store.
-    ///
-    /// # Errors
-    /// The reason if it is rejected.
     pub(crate) fn open_deposit(
         &mut self,
         requester: &Requester,
         request: &PutRequest,
-    ) -> Result<(String, SecretValue), String> {
+    ) -> Result<(String, SecretValue), DepositError> {
         let name = may_put(&self.rules, &self.assignments, &requester.account, &request.name)?;
-        let value = self.box_key.open(&request.sealed).map_err(|error| error.to_string())?;
+        let value = self.box_key.open(&request.sealed)?;
         let value = SecretValue::new(value);
-        check_value(&name, &value).map_err(|error| error.to_string())?;
+        check_value(&name, &value)?;
 
-        self.check_latest(&name, requester).map_err(|error| error.to_string())?;
+        self.check_latest(&name, requester)?;
         self.deposits.insert(name.clone(), (requester.key, requester.signed_at));
         Ok((name, value))
     }

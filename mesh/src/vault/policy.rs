@@ -132,21 +132,52 @@ impl ReadAccess {
     }
 }
 
+/// Why an account may not read or deposit a value. The message is sent to that account.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AccessDenied {
+    #[error("a vault access rule denies {who} access to {what}")]
+    ByRule { who: String, what: String },
+    #[error("{0} has no access to the vault")]
+    NotAClient(String),
+    #[error("{name} is not in the plan of {node}.{module}")]
+    NotInPlan { name: String, node: String, module: String },
+    #[error("{0} must be requested without a machine or group in its name")]
+    ScopedName(String),
+    #[error("{0} has no credential")]
+    NoCredential(String),
+    #[error("{provider} is not assigned to {node}")]
+    ProviderNotAssigned { provider: String, node: String },
+    #[error(
+        "the plan of {}.{} does not request this credential from {} on {node}",
+        binding.node, binding.module, binding.provider
+    )]
+    NotRequested { binding: Box<Binding>, node: String },
+    #[error("{who} is not allowed to deposit {what}")]
+    Deposit { who: String, what: String },
+    #[error("{}.{} uses the provider {} on another machine", .0.node, .0.module, .0.provider)]
+    OtherMachine(Binding),
+    #[error("{}.{} does not request an issued credential from {provider}", binding.node, binding.module)]
+    NotIssued { binding: Box<Binding>, provider: String },
+}
+
+impl AccessDenied {
+    fn not_in_plan(name: &SecretName, node: &str, module: &str) -> Self {
+        Self::NotInPlan { name: name.to_string(), node: node.to_owned(), module: module.to_owned() }
+    }
+}
+
 /// Checks whether an account may read a value. The site's `deny` rules come first, then the assignments, then
 /// the `allow` rules.
-///
-/// # Errors
-/// The reason if it is not allowed.
 pub(crate) fn may_get(
     rules: &Rules,
     assignments: &AssignmentIndex,
     account: &Account,
     name: &SecretName,
-) -> Result<ReadAccess, String> {
+) -> Result<ReadAccess, AccessDenied> {
     let who = account.name();
     let what = name.to_string();
     if rules.denies(&who, &what) {
-        return Err(format!("a vault access rule denies {who} access to {what}"));
+        return Err(AccessDenied::ByRule { who, what });
     }
 
     match assigned(assignments, account, name) {
@@ -160,9 +191,9 @@ fn assigned(
     assignments: &AssignmentIndex,
     account: &Account,
     name: &SecretName,
-) -> Result<ReadAccess, String> {
+) -> Result<ReadAccess, AccessDenied> {
     let Account::Provisioner { node } = account else {
-        return Err(format!("{} has no access to the vault", account.name()));
+        return Err(AccessDenied::NotAClient(account.name()));
     };
 
     match name {
@@ -171,7 +202,7 @@ fn assigned(
                 .plan(node, module)
                 .is_some_and(|plan| plan.contents.secrets.iter().any(|entry| entry.name == *secret));
             if !is_named {
-                return Err(format!("{name} is not in the plan of {node}.{module}"));
+                return Err(AccessDenied::not_in_plan(name, node, module));
             }
 
             // The machine's own value comes first, then those of its groups, and then the shared one.
@@ -180,9 +211,7 @@ fn assigned(
         }
         // This name includes a machine or a group, which is refused whatever the plan says. Machines must
         // request the shared name, and the vault chooses the machine's or group's value.
-        SecretName::Own { .. } => {
-            Err(format!("{name} must be requested without a machine or group in its name"))
-        }
+        SecretName::Own { .. } => Err(AccessDenied::ScopedName(name.to_string())),
         SecretName::Provision(binding) => consumer_access(assignments, node, name, binding),
         SecretName::Pair(binding) => provider_access(assignments, node, name, binding),
     }
@@ -194,11 +223,11 @@ fn consumer_access(
     node: &str,
     name: &SecretName,
     binding: &Binding,
-) -> Result<ReadAccess, String> {
+) -> Result<ReadAccess, AccessDenied> {
     let credential = match assignments.binding(binding) {
         // Templates can't use a credential that has no name in the plan.
         Some(entry) if entry.name.is_some() && binding.node == node => entry.credential,
-        _ => return Err(format!("{name} is not in the plan of {node}.{}", binding.module)),
+        _ => return Err(AccessDenied::not_in_plan(name, node, &binding.module)),
     };
 
     match credential {
@@ -206,7 +235,7 @@ fn consumer_access(
         Credential::Pair => Ok(ReadAccess::generated(&SecretName::Pair(binding.clone()))),
         // The provider creates this one and deposits it, so the consumer has to wait for that.
         Credential::Issued => Ok(ReadAccess::existing([name.to_string()])),
-        Credential::None => Err(format!("{name} has no credential")),
+        Credential::None => Err(AccessDenied::NoCredential(name.to_string())),
     }
 }
 
@@ -216,20 +245,19 @@ fn provider_access(
     node: &str,
     name: &SecretName,
     binding: &Binding,
-) -> Result<ReadAccess, String> {
+) -> Result<ReadAccess, AccessDenied> {
     if !assignments.is_assigned(node, &binding.provider) {
-        return Err(format!("{} is not assigned to {node}", binding.provider));
+        return Err(AccessDenied::ProviderNotAssigned {
+            provider: binding.provider.clone(),
+            node: node.to_owned(),
+        });
     }
 
     let Some(entry) = assignments.binding(binding).filter(|entry| uses_provider_on(entry, node)) else {
-        let Binding { node: consumer, module, provider, .. } = binding;
-        return Err(format!(
-            "the plan of {consumer}.{module} does not request this credential from {provider} \
-            on {node}"
-        ));
+        return Err(AccessDenied::NotRequested { binding: Box::new(binding.clone()), node: node.to_owned() });
     };
     if entry.credential == Credential::None {
-        return Err(format!("{name} has no credential"));
+        return Err(AccessDenied::NoCredential(name.to_string()));
     }
 
     // This includes `Credential::Issued`. The provider's client requests `pair/…` for every consumer that has
@@ -245,35 +273,27 @@ fn uses_provider_on(entry: &ProvisionPlan, node: &str) -> bool {
 
 /// Checks whether an account may deposit a value: only a provider may, for a credential that a consumer's
 /// plan asks it to issue. Returns the name to store it under.
-///
-/// # Errors
-/// The reason if it is not allowed.
 pub(crate) fn may_put(
     rules: &Rules,
     assignments: &AssignmentIndex,
     account: &Account,
     name: &SecretName,
-) -> Result<String, String> {
+) -> Result<String, AccessDenied> {
     let who = account.name();
     let what = name.to_string();
     if rules.denies(&who, &what) {
-        return Err(format!("a vault access rule denies {who} access to {what}"));
+        return Err(AccessDenied::ByRule { who, what });
     }
 
     let (Account::Provider { node, module }, SecretName::Provision(binding)) = (account, name) else {
-        return Err(format!("{who} is not allowed to deposit {what}"));
+        return Err(AccessDenied::Deposit { who, what });
     };
 
     let entry = if binding.provider == *module { assignments.binding(binding) } else { None };
     match entry {
-        Some(entry) if !uses_provider_on(entry, node) => {
-            Err(format!("{}.{} uses the provider {module} on another machine", binding.node, binding.module))
-        }
+        Some(entry) if !uses_provider_on(entry, node) => Err(AccessDenied::OtherMachine(binding.clone())),
         Some(entry) if entry.credential == Credential::Issued => Ok(what),
-        _ => Err(format!(
-            "{}.{} does not request an issued credential from {module}",
-            binding.node, binding.module
-        )),
+        _ => Err(AccessDenied::NotIssued { binding: Box::new(binding.clone()), provider: module.clone() }),
     }
 }
 

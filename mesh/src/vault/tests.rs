@@ -66,7 +66,7 @@ fn check_may(account: &Account, name: &str, expected: Result<&[&str], &str>) {
     let access = may_get(&Rules::default(), &assignments(), account, &name.parse().unwrap());
     match (access, expected) {
         (Ok(access), Ok(expected)) => assert_eq!(access.names, expected),
-        (Err(reason), Err(says)) => assert!(reason.contains(says), "{reason}"),
+        (Err(reason), Err(says)) => assert!(reason.to_string().contains(says), "{reason}"),
         (access, _) => panic!("{access:?}"),
     }
 }
@@ -119,7 +119,7 @@ fn a_site_denies_first_and_allows_last() {
     let rules = Rules::parse("deny provisioner.web1 own/*\nallow provisioner.* own/extra/*").unwrap();
     let may =
         |node: &str, name: &str| may_get(&rules, &assignments(), &provisioner(node), &name.parse().unwrap());
-    assert!(may("web1", "own/forge/pw").unwrap_err().contains("a vault access rule denies"));
+    assert!(may("web1", "own/forge/pw").unwrap_err().to_string().contains("a vault access rule denies"));
     assert!(may("web2", "own/forge/pw").is_ok());
     assert_eq!(may("web2", "own/extra/x").unwrap().names, ["own/extra/x"]);
     assert!(may("web1", "own/extra/x").is_err());

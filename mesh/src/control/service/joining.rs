@@ -118,7 +118,8 @@ impl Service {
         let state = &self.connections.state;
         let keys = request.keys.clone();
         let machine = if is_host_name(&keys.node) { keys.node.as_str() } else { "(invalid name)" };
-        if let Err(reason) = self.settings.trust.verify(&request, &[self.settings.pin], now()) {
+        if let Err(error) = self.settings.trust.verify(&request, &[self.settings.pin], now()) {
+            let reason = error.to_string();
             tracing::warn!(machine, reason, "refused a request to join the mesh");
             return Ok(JoinReply::Refused(reason));
         }

@@ -68,17 +68,11 @@ impl TakenKey {
         self.get()?.open(sealed).map_err(io::Error::other)
     }
 
-    pub(super) fn open(&mut self, sealed: &[u8]) -> Result<Taken, String> {
+    pub(super) fn open(&mut self, sealed: &[u8]) -> Result<Taken, DatabaseError> {
         let opened = self.open_bytes(sealed);
         // The parser's message is dropped, because it could quote a secret value.
         let taken = opened
             .and_then(|text| serde_json::from_slice(&text).map_err(|_| io::ErrorKind::InvalidData.into()));
-        taken.map_err(|error| {
-            format!(
-                "the file's previous values cannot be decrypted with {}: \
-            {error}",
-                self.path.display()
-            )
-        })
+        taken.map_err(|source| DatabaseError::Decrypt { key: self.path.clone(), source })
     }
 }

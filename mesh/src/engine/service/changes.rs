@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::Engine;
 use super::queues::{QueueName, Turn, programs_of};
+use crate::engine::database::DatabaseError;
 use crate::engine::declaration::Declaration;
 use crate::engine::writer::{FileWriter, ModuleRequest, RequestKind};
 
@@ -30,7 +31,7 @@ impl Engine {
         self: &Arc<Self>,
         module: &str,
         declaration: Option<Arc<Declaration>>,
-    ) -> Result<(Turn, bool), String> {
+    ) -> Result<(Turn, bool), DatabaseError> {
         let module = module.to_owned();
         let programs = self
             .on_disk(move |_, writer| Ok(programs_of(&module, declaration.as_deref(), writer.database())));
@@ -46,7 +47,7 @@ impl Engine {
         self: &Arc<Self>,
         module_turn: &ModuleTurn,
         mut request: ModuleRequest,
-    ) -> Result<Option<Written>, String> {
+    ) -> Result<Option<Written>, DatabaseError> {
         let declaration = Arc::clone(&request.declaration);
         let module = &declaration.module;
         let kind = request.kind;

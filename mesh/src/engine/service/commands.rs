@@ -8,13 +8,14 @@ use std::io::{self, Seek as _, Write as _};
 use std::process::Stdio;
 use std::sync::Arc;
 
+use quartermaster_common::text::causes;
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 
 use super::Engine;
-use crate::engine::database::EngineDatabase;
+use crate::engine::database::{DatabaseError, EngineDatabase};
 use crate::engine::disk::{ExistingFile, FilePath, OpenFolder};
 use crate::engine::masking::{PrivateText, masked};
-use crate::engine::program::{CommandFailure, CommandKind};
+use crate::engine::program::{ActionError, CommandFailure, CommandKind};
 use crate::engine::validation::{Candidate, CandidateSet, Validation};
 use crate::engine::writer::{FileWriter, ModuleRequest};
 
@@ -30,7 +31,7 @@ impl Engine {
     pub(super) async fn validate(
         self: &Arc<Self>,
         mut request: ModuleRequest,
-    ) -> Result<(ModuleRequest, Option<Objection>), String> {
+    ) -> Result<(ModuleRequest, Option<Objection>), DatabaseError> {
         let staged = self.on_disk(move |engine, writer| {
             // If the module's list of files has changed meanwhile, the request will be rejected anyway.
             let is_current = engine.refresh(writer, &mut request);
@@ -151,14 +152,14 @@ impl Engine {
         module: &str,
         words: &[String],
         kind: CommandKind,
-    ) -> Result<(), String> {
+    ) -> Result<(), ActionError> {
         // The files are read first, because they may change while the command runs.
         let name = module.to_owned();
         let private = self.on_disk(move |_, writer| Ok(own_private_texts(writer.database(), &name))).await?;
 
         match self.runner.command(words, Stdio::null(), kind).await {
             Ok(()) => Ok(()),
-            Err(failure) => Err(self.describe(module, failure, private).await),
+            Err(failure) => Err(ActionError::Failed(self.describe(module, failure, private).await)),
         }
     }
 
@@ -186,7 +187,7 @@ impl Engine {
             Ok(added.map(|()| masked(&stderr, &private, &paths)).map_err(|failure| failure.reason))
         });
 
-        match shown.await.and_then(|shown| shown) {
+        match shown.await.unwrap_or_else(|error| Err(causes(&error))) {
             Ok(output) => format!("{reason}: {output}"),
             Err(error) => format!(
                 "{reason}; the command's output is hidden, because it could not be checked \

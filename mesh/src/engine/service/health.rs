@@ -4,12 +4,13 @@
 
 use std::sync::Arc;
 
+use quartermaster_common::text::causes;
 use quartermaster_mesh_proto::engine_socket::{Failure, RequestCode};
 use quartermaster_mesh_proto::health::{Observation, UnitCondition};
 use quartermaster_mesh_proto::plan::{OnChange, full_unit_name};
 
 use super::Engine;
-use crate::engine::database::PendingAction;
+use crate::engine::database::{DatabaseError, PendingAction};
 use crate::engine::program::{CommandKind, completes, in_order};
 
 impl Engine {
@@ -17,7 +18,7 @@ impl Engine {
     pub(super) async fn observe(self: &Arc<Self>, module: &str) -> Result<Observation, Failure<RequestCode>> {
         let unknown =
             || Failure::new(RequestCode::UnknownModule, "the module is not assigned to this machine");
-        let internal = |error| Failure::new(RequestCode::Internal, error);
+        let internal = |error: DatabaseError| Failure::new(RequestCode::Internal, causes(&error));
         let declaration = self.declaration(module).ok_or_else(unknown)?;
         let actions = in_order(&declaration.actions().cloned().collect::<Vec<_>>());
 
@@ -27,8 +28,11 @@ impl Engine {
 
         // The check comes first, because it may start a unit through its socket, or outlast one that dies.
         if !declaration.check.is_empty() && self.slow_job_of(&actions).is_none() {
-            observed.check_error =
-                self.run_command(module, &declaration.check, CommandKind::Check).await.err();
+            observed.check_error = self
+                .run_command(module, &declaration.check, CommandKind::Check)
+                .await
+                .err()
+                .map(|error| error.to_string());
         }
         for action in &actions {
             self.observe_unit(module, action, &mut observed).await.map_err(internal)?;
@@ -58,7 +62,7 @@ impl Engine {
         module: &str,
         action: &OnChange,
         observed: &mut Observation,
-    ) -> Result<(), String> {
+    ) -> Result<(), DatabaseError> {
         let Some(unit) = action.unit() else { return Ok(()) };
         let units = &self.runner.units;
         if let Err(error) = units.require_systemd() {

@@ -3,13 +3,14 @@
 //! Each start of a command is counted in the ledger before it happens, until the command has a result. An
 //! interrupted command may not have done its work, so it is repeated once. After that, it counts as done.
 
+use quartermaster_common::text::causes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Engine;
 use super::notify::Attempt;
-use crate::engine::database::StartedCommand;
+use crate::engine::database::{DatabaseError, StartedCommand};
 use crate::engine::program::{ActionError, CommandKind};
 use crate::logged::OrLog as _;
 
@@ -41,12 +42,12 @@ impl Engine {
             }
             Ok(_) => {}
             Err(error) => {
-                let reason = format!("could not record the start of the command: {error}");
+                let reason = format!("could not record the start of the command: {}", causes(&error));
                 return Attempt::Ended(Err(ActionError::Failed(reason)));
             }
         }
 
-        let Err(reason) = self.run_command(module, words, CommandKind::OnChange).await else {
+        let Err(error) = self.run_command(module, words, CommandKind::OnChange).await else {
             return Attempt::Ended(Ok(()));
         };
         tokio::time::sleep(SIGNAL_DELAY).await;
@@ -54,8 +55,9 @@ impl Engine {
             return Attempt::Waiting;
         }
 
-        self.edit_starts(module, words, number, |_| 0).await.or_log("record the failure of a command");
-        Attempt::Ended(Err(ActionError::Failed(reason)))
+        let reset = self.edit_starts(module, words, number, |_| 0).await;
+        reset.map_err(|error| causes(&error)).or_log("record the failure of a command");
+        Attempt::Ended(Err(error))
     }
 
     /// Changes how often a command has been started for a pending action, and returns the new count.
@@ -65,7 +67,7 @@ impl Engine {
         words: &[String],
         number: u64,
         edit: fn(u32) -> u32,
-    ) -> Result<u32, String> {
+    ) -> Result<u32, DatabaseError> {
         let (module, words) = (module.to_owned(), words.to_vec());
         self.on_disk(move |_, writer| {
             let mut started = writer.database().change_of(&module).started;

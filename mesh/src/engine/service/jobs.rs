@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 use super::notify::{Attempt, report};
 use super::{Engine, modules_with_pending, or_logged};
-use crate::engine::database::UnitRecord;
+use crate::engine::database::{DatabaseError, UnitRecord};
 use crate::engine::declaration::Declaration;
 use crate::engine::program::{ActionError, in_order};
 use crate::engine::units::{DeadUnits, NotifyError, UnitJob};
@@ -92,12 +92,12 @@ impl Engine {
             OnChange::Restart { start, .. } => (true, start),
             OnChange::Reload { start, .. } => (false, start),
             OnChange::Command(_) => {
-                self.forget_faults(&unit).await.map_err(ActionError::Failed)?;
+                self.forget_faults(&unit).await.map_err(ActionError::from)?;
                 return Ok(units.stop(&unit, &slow).await?);
             }
         };
 
-        let record = self.unit_record(&unit).await.map_err(ActionError::Failed)?;
+        let record = self.unit_record(&unit).await.map_err(ActionError::from)?;
         let job = UnitJob {
             units,
             unit: &unit,
@@ -120,7 +120,7 @@ impl Engine {
     }
 
     /// A unit that the engine stops is no longer expected to run, and must not be retried.
-    async fn forget_faults(self: &Arc<Self>, unit: &str) -> Result<(), String> {
+    async fn forget_faults(self: &Arc<Self>, unit: &str) -> Result<(), DatabaseError> {
         let unit = unit.to_owned();
         self.on_disk(move |_, writer| {
             let record =
@@ -134,7 +134,7 @@ impl Engine {
         self.slow_jobs.lock().contains(unit)
     }
 
-    pub(super) async fn unit_record(self: &Arc<Self>, unit: &str) -> Result<UnitRecord, String> {
+    pub(super) async fn unit_record(self: &Arc<Self>, unit: &str) -> Result<UnitRecord, DatabaseError> {
         let unit = unit.to_owned();
         self.on_disk(move |_, writer| Ok(writer.database().unit(&unit))).await
     }
@@ -144,7 +144,7 @@ impl Engine {
         self: &Arc<Self>,
         unit: &str,
         module: &str,
-    ) -> Result<UnitRecord, String> {
+    ) -> Result<UnitRecord, DatabaseError> {
         let mut record = self.unit_record(unit).await?;
         if !record.delivered.contains_key(module) {
             for expected in record.expected.values_mut() {
@@ -160,7 +160,7 @@ impl Engine {
         unit: &str,
         old: UnitRecord,
         new: UnitRecord,
-    ) -> Result<(), String> {
+    ) -> Result<(), DatabaseError> {
         if old == new {
             return Ok(());
         }
@@ -189,7 +189,7 @@ impl Engine {
         self: &Arc<Self>,
         declaration: &Declaration,
         is_rollback: bool,
-    ) -> Result<Vec<(OnChange, String)>, String> {
+    ) -> Result<Vec<(OnChange, String)>, DatabaseError> {
         let mut dead = Vec::new();
         for action in in_order(&declaration.actions().cloned().collect::<Vec<_>>()) {
             let Some(unit) = action.unit().map(full_unit_name) else { continue };
@@ -213,7 +213,7 @@ impl Engine {
         self: &Arc<Self>,
         declaration: &Declaration,
         is_rollback: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), DatabaseError> {
         let module = declaration.module.clone();
         let actions =
             self.dead_units(declaration, is_rollback).await?.into_iter().map(|(action, _)| action).collect();

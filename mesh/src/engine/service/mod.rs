@@ -108,11 +108,11 @@ struct Engine {
 }
 
 impl Engine {
-    /// Runs a blocking operation on files in a separate thread. The error is a text for the log.
+    /// Runs a blocking operation on files in a separate thread.
     async fn on_disk<T: Send + 'static>(
         self: &Arc<Self>,
         act: impl FnOnce(&Self, &mut FileWriter) -> Result<T, DatabaseError> + Send + 'static,
-    ) -> Result<T, String> {
+    ) -> Result<T, DatabaseError> {
         let engine = Arc::clone(self);
         let act = move || {
             let result = act(&engine, &mut engine.writer.lock());
@@ -122,9 +122,9 @@ impl Engine {
         };
 
         match tokio::task::spawn_blocking(act).await {
-            Ok(result) => result.map_err(|error| causes(&error)),
-            Err(error) if error.is_panic() => Err("the operation failed unexpectedly".to_owned()),
-            Err(error) => Err(error.to_string()),
+            Ok(result) => result,
+            Err(error) if error.is_panic() => Err(DatabaseError::Panicked),
+            Err(error) => Err(DatabaseError::Canceled(error)),
         }
     }
 
@@ -170,6 +170,7 @@ impl Engine {
         let request = ModuleRequest::new(declarations, Arc::clone(&declaration), files);
         let result = self.carry_out(&turn, request).await;
         let result = result.map_err(|error| {
+            let error = causes(&error);
             tracing::error!(module, error, "could not write the files of a module");
             Failure::new(RequestCode::Internal, error)
         })?;
@@ -255,9 +256,9 @@ impl Engine {
 }
 
 /// Logs an error and returns the default. It is for reads of the ledger that are repeated later anyway.
-fn or_logged<T: Default>(result: Result<T, String>) -> T {
+fn or_logged<T: Default>(result: Result<T, DatabaseError>) -> T {
     result
-        .inspect_err(|error| tracing::error!(error, "could not read the engine's database"))
+        .inspect_err(|error| tracing::error!(error = causes(error), "could not read the engine's database"))
         .unwrap_or_default()
 }
 

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use quartermaster_common::text::causes;
 use quartermaster_mesh_proto::engine_socket::{
     Body, Failure, RequestCode, RevisionId, RevisionNotice, Write, Written,
 };
@@ -13,6 +14,7 @@ use quartermaster_mesh_proto::rollout::TextId;
 use quartermaster_mesh_proto::transition::ChangeCause;
 
 use super::{Engine, outdated};
+use crate::engine::database::DatabaseError;
 use crate::engine::rollback::Announced;
 use crate::engine::writer::ModuleRequest;
 
@@ -49,7 +51,7 @@ impl Engine {
             is_blocked,
         };
         let mut request = ModuleRequest::checkpoint(declarations, declaration);
-        let internal = |error| Failure::new(RequestCode::Internal, error);
+        let internal = |error: DatabaseError| Failure::new(RequestCode::Internal, causes(&error));
 
         let turn = self.module_turn(&module).await;
         let entered = self.on_disk(move |engine, writer| {

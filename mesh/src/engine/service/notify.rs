@@ -9,13 +9,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quartermaster_common::quote::command_line;
+use quartermaster_common::text::causes;
 use quartermaster_mesh_proto::plan::{Digest, OnChange};
 use quartermaster_mesh_proto::report::{Program, ProgramReport, ProgramResult};
 use tokio::time::Instant;
 
 use super::queues::Turn;
 use super::{Engine, RETRY_INTERVAL, modules_with_pending, or_logged};
-use crate::engine::database::PendingAction;
+use crate::engine::database::{DatabaseError, PendingAction};
 use crate::engine::declaration::{Declaration, DeclaredFile};
 use crate::engine::program::{ActionError, completes, in_order};
 
@@ -113,7 +114,7 @@ impl Engine {
         if let Err(error) = recorded.await {
             tracing::error!(
                 module,
-                error,
+                error = causes(&error),
                 "could not record a completed restart or reload, so it will be repeated"
             );
         }
@@ -243,7 +244,7 @@ impl Engine {
     pub(super) async fn stopped_units(
         self: &Arc<Self>,
         declaration: Arc<Declaration>,
-    ) -> Result<BTreeSet<String>, String> {
+    ) -> Result<BTreeSet<String>, DatabaseError> {
         let mut stopped = BTreeSet::new();
         if declaration.actions().all(|action| action.started_unit().is_none()) {
             return Ok(stopped);

@@ -6,6 +6,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use quartermaster_common::text::causes;
 use quartermaster_mesh_proto::engine_socket::RemainingModules;
 
 use super::{Engine, RETRY_INTERVAL, or_logged};
@@ -48,6 +49,7 @@ impl Engine {
         let RemovalPass { modules, is_settled } = match self.on_disk(Self::find_removals).await {
             Ok(pass) => pass,
             Err(error) => {
+                let error = causes(&error);
                 tracing::error!(error, "could not remove files that are no longer in any module's plan");
                 *self.removal_error.lock() = Some(error);
                 return false;
@@ -97,6 +99,7 @@ impl Engine {
         let engine = Arc::clone(self);
         tokio::spawn(async move {
             if let Err(error) = engine.remove_and_notify(&module).await {
+                let error = causes(&error);
                 tracing::error!(
                     module,
                     error,
@@ -108,7 +111,7 @@ impl Engine {
         });
     }
 
-    async fn remove_and_notify(self: &Arc<Self>, module: &str) -> Result<(), String> {
+    async fn remove_and_notify(self: &Arc<Self>, module: &str) -> Result<(), DatabaseError> {
         let module_turn = self.module_turn(module).await;
         self.catching_up.lock().remove(module);
 

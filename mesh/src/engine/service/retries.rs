@@ -54,7 +54,7 @@ impl Engine {
         let retry = UnitRetry {
             units: &self.runner.units,
             unit: &unit,
-            record: self.unit_record(&unit).await.map_err(ActionError::Failed)?,
+            record: self.unit_record(&unit).await.map_err(ActionError::from)?,
             save: &|record| {
                 let (engine, unit) = (Arc::clone(&self), unit.clone());
                 Box::pin(async move {

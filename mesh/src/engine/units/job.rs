@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quartermaster_common::clock::now;
+use quartermaster_common::text::causes;
 use quartermaster_mesh_proto::health::UnitCondition;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -17,7 +18,7 @@ use super::UnitManager;
 use super::family::{FamilyMember, FamilyScope, UnitFamily};
 use super::state::UnitState;
 use super::systemctl::{ShowError, SystemctlError};
-use crate::engine::database::{SentJob, UnitMark, UnitRecord, UnitWatch};
+use crate::engine::database::{DatabaseError, SentJob, UnitMark, UnitRecord, UnitWatch};
 use crate::engine::program::ActionError;
 use crate::logged::OrLog as _;
 
@@ -44,11 +45,11 @@ fn failed(reason: String) -> NotifyError {
 
 /// Writes the record of the unit to the ledger.
 pub(in crate::engine) type SaveRecord<'a> =
-    &'a (dyn Fn(UnitRecord) -> BoxFuture<'static, Result<(), String>> + Sync);
+    &'a (dyn Fn(UnitRecord) -> BoxFuture<'static, Result<(), DatabaseError>> + Sync);
 
 pub(super) async fn store(save: SaveRecord<'_>, unit: &str, record: &UnitRecord) -> Result<(), NotifyError> {
     let saved = save(record.clone()).await;
-    saved.map_err(|error| failed(format!("could not record the systemd job of {unit}: {error}")))
+    saved.map_err(|error| failed(format!("could not record the systemd job of {unit}: {}", causes(&error))))
 }
 
 /// A pending restart or reload.

@@ -139,7 +139,7 @@ pub(super) async fn announce_changes(service: &Arc<VaultService>, bus: &Bus) {
         service.lease_is_old.notify_one();
         for (change, Announcement { subject, payload }) in unsent {
             if let Err(error) = publish_confirmed(&jetstream, subject.clone(), payload).await {
-                tracing::debug!(error, "could not publish the notification of a changed secret, will retry");
+                tracing::debug!(%error, "could not publish the notification of a changed secret, will retry");
                 tokio::time::sleep(RETRY_DELAY).await;
                 break;
             }
@@ -157,12 +157,20 @@ pub(super) async fn announce_changes(service: &Arc<VaultService>, bus: &Bus) {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PublishError {
+    #[error(transparent)]
+    Failed(jetstream::context::PublishError),
+    #[error("the broker did not respond")]
+    Timeout,
+}
+
 /// Publishes a message, and waits until the broker has stored it.
 pub(super) async fn publish_confirmed(
     jetstream: &jetstream::Context,
     subject: String,
     payload: Vec<u8>,
-) -> Result<(), String> {
+) -> Result<(), PublishError> {
     let stored = async {
         let confirmation = jetstream.publish(subject, payload.into()).await?;
         confirmation.await
@@ -170,8 +178,8 @@ pub(super) async fn publish_confirmed(
 
     match tokio::time::timeout(CONFIRM_TIMEOUT, stored).await {
         Ok(Ok(_)) => Ok(()),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err("the broker did not respond".to_owned()),
+        Ok(Err(error)) => Err(PublishError::Failed(error)),
+        Err(_) => Err(PublishError::Timeout),
     }
 }
 

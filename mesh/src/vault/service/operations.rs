@@ -23,8 +23,8 @@ use super::{AdminReply, AdminRequest, OperatorRequest, RevisionRequest, VaultMet
 use crate::vault::record::{NewValue, WriteIntent, new_batch_id};
 use crate::vault::staging::SecretSource;
 use crate::vault::{
-    AuditEntry, AuditOutcome, ExternalError, FoundValue, MAX_RANDOM_BYTES, Operation, ReadAccess, Requester,
-    SecretError, SecretValue, Vault, check_value, may_get, random_value, secret_name,
+    AccessDenied, AuditEntry, AuditOutcome, ExternalError, FoundValue, MAX_RANDOM_BYTES, Operation,
+    ReadAccess, Requester, SecretError, SecretValue, Vault, check_value, may_get, random_value, secret_name,
 };
 
 /// The vault's state. Restarted tasks share it, because the store can only be opened once.
@@ -62,8 +62,7 @@ pub(in crate::vault) struct VaultService {
 
 /// What the vault determines about a request before it reads the value.
 struct CheckedSecretRequest {
-    /// What may answer it, or the reason for a refusal.
-    access: Result<(ReadAccess, SecretSource), String>,
+    access: Result<(ReadAccess, SecretSource), AccessDenied>,
     /// The lowest version that the answer can have.
     version: u64,
     /// Lets the machine check that the value belongs with the module's other secrets and config values.
@@ -183,7 +182,7 @@ impl VaultService {
                     let source = vault.source(&record, &access.names, node)?;
                     Ok((access, source))
                 }
-                Err(reason) => Err(reason),
+                Err(denied) => Err(denied),
             };
             let version = vault.answer_version(&name.to_string(), node);
             Ok(Some(CheckedSecretRequest { access, version, context: vault.context(&record, &name, node)? }))
@@ -205,7 +204,7 @@ impl VaultService {
                 context.get_or_insert_default().is_lost = true;
                 Ok(None)
             }
-            Err(reason) => Err(reason),
+            Err(denied) => Err(denied.to_string()),
         };
 
         let answer = self.on_vault(move |vault| match found {
@@ -244,7 +243,7 @@ impl VaultService {
         let deposit = self.on_vault(move |vault| Ok(vault.open_deposit(&sender, &request))).await?;
         let stored = match deposit {
             Ok((name, value)) => refusal(self.values(now).write(&name, &value, Some(&requester)).await)?,
-            Err(reason) => Err(reason),
+            Err(error) => Err(error.to_string()),
         };
 
         let reply = self.on_vault(move |vault| match stored {

@@ -193,8 +193,8 @@ impl Responder<'_> {
         let copy = member.clone();
         let verdict =
             self.service.on_vault(move |vault| vault.update_member(&copy, &trust, &pins, now)).await?;
-        if let Err(reason) = verdict {
-            return Ok(ServiceReply::Refused(reason));
+        if let Err(refusal) = verdict {
+            return Ok(ServiceReply::Refused(refusal.to_string()));
         }
         if member.is_ephemeral() {
             return Ok(ServiceReply::Done);
