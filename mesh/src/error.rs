@@ -53,13 +53,13 @@ pub enum MeshError {
     #[error("the account {account} has no credentials: {help}")]
     NoAccount { account: String, help: &'static str },
     #[error("could not connect to the broker at {servers}")]
-    Away { servers: String, source: ConnectError },
+    Unreachable { servers: String, source: ConnectError },
     #[error(
         "the broker refused the credentials of {account}: start the broker with nats.conf from the site \
          directory, or include that directory's broker.conf in the broker's configuration and reload the \
          broker"
     )]
-    Login { account: String },
+    CredentialsRefused { account: String },
     #[error(
         "the broker did not acknowledge {0}: the broker is unavailable, or this account lacks the permission"
     )]
@@ -99,7 +99,7 @@ pub enum MeshError {
     Refused(Vec<String>),
     /// A field of a message or plan is invalid.
     #[error(transparent)]
-    Fault(#[from] FieldError),
+    Invalid(#[from] FieldError),
     #[error("the templates {reference} cannot be checked")]
     Templates { reference: String, source: FetchError },
 }

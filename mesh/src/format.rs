@@ -19,7 +19,7 @@ pub(crate) const CURRENT: u64 = 2;
 /// old values of managed keys since 3, replaced files since 4, and those of removed modules since 5.
 /// Since 6, it has unfinished changes. Since 7, it has absent files and directories, and files that wait for
 /// `--restore` or `--keep-files`, which an earlier release would delete.
-pub(crate) const LEDGER: u64 = 7;
+pub(crate) const ENGINE_DATABASE: u64 = 7;
 /// The version of the state of a mesh with its own broker, and of its operator's folder. Since 3, the broker
 /// has the revocations, and the declaration and the rollouts are one record with its parts.
 pub(crate) const STATE: u64 = 3;
@@ -81,9 +81,9 @@ pub(crate) struct Versioned<'a, T> {
     pub content: &'a T,
 }
 
-/// Checks that a JSON file, if it exists, has a version up to `known` and can be read. `remedy` says what to
+/// Checks that a JSON file, if it exists, has a version up to `known` and can be read. `fix` says what to
 /// do about damage.
-pub(crate) fn check_readable<T: DeserializeOwned>(known: u64, file: &Path, remedy: &str) -> io::Result<()> {
+pub(crate) fn check_readable<T: DeserializeOwned>(known: u64, file: &Path, fix: &str) -> io::Result<()> {
     if !file.exists() {
         return Ok(());
     }
@@ -91,7 +91,7 @@ pub(crate) fn check_readable<T: DeserializeOwned>(known: u64, file: &Path, remed
 
     let text = read_store(file)?;
     serde_json::from_slice::<T>(&text).map(drop).map_err(|error| {
-        let message = format!("line {} of {} is damaged: {remedy}", error.line(), file.display());
+        let message = format!("line {} of {} is damaged: {fix}", error.line(), file.display());
         io::Error::new(io::ErrorKind::InvalidData, message)
     })
 }

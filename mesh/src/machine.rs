@@ -7,9 +7,9 @@ use std::sync::Arc;
 use quartermaster_common::clock::now;
 use quartermaster_mesh_proto::accounts::Account;
 
-use crate::broker::BusSettings;
+use crate::broker::ConnectionSettings;
 use crate::client::service::{NodeMetrics, Settings};
-use crate::engine::service::{DeclarationSource, EngineConfig, EngineOptions};
+use crate::engine::service::{EngineConfig, EngineOptions, PlanSource};
 use crate::error::MeshError;
 use crate::join::{CLIENT_CREDENTIALS, ENGINE_CREDENTIALS, JoinSettings, MeshAddress};
 use crate::{client, engine};
@@ -44,12 +44,12 @@ pub async fn run_machine(settings: &JoinSettings, dir: &Path) -> Result<(), Box<
         pace: 1,
     };
 
-    let bus = BusSettings {
+    let connection = ConnectionSettings {
         servers: servers.clone(),
         account: Account::Engine { node: node.clone() },
         credentials: Some(dir.join(ENGINE_CREDENTIALS)),
     };
-    let source = DeclarationSource::Mirror { bus, pins: vec![*pin] };
+    let source = PlanSource::Mirror { connection, pins: vec![*pin] };
     let engine = EngineConfig { node: node.clone(), options, source, metrics: None };
 
     tokio::select! {

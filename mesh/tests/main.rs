@@ -2,7 +2,7 @@
 //! faster to build.
 #![cfg(test)]
 
-mod bus;
+mod connection;
 mod engine;
 mod kv_client;
 mod kv_released;

@@ -43,11 +43,11 @@ async fn vault_wipes_secrets() {
     run_vault_if_asked().await;
     let site = VaultSite::start().await;
     site.make_stream().await;
-    let bus = site.settings().bus;
+    let connection = site.settings().connection;
     let about = [
         site.folder.path().display().to_string(),
-        bus.servers,
-        bus.credentials.unwrap().display().to_string(),
+        connection.servers,
+        connection.credentials.unwrap().display().to_string(),
     ];
     let vault = KillOnDrop(
         child::this_test()

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_nats::HeaderMap;
 use quartermaster_kit::time::WallClock;
-use quartermaster_mesh::broker::Bus;
+use quartermaster_mesh::broker::BrokerConnection;
 use quartermaster_mesh::broker::entries::read_entries;
 use quartermaster_mesh::broker::fetch::Fetcher;
 use quartermaster_mesh::error::MeshError;
@@ -31,7 +31,7 @@ fn client() -> Account {
 
 struct Mesh {
     broker: MeshBroker,
-    controller: Bus,
+    controller: BrokerConnection,
     signer: SigningNkey,
 }
 

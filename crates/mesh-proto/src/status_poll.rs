@@ -1,7 +1,7 @@
 //! The messages of a survey.
 //!
 //! The texts in a reply are for people; programs decide by the [`Cause`]. Only two places translate the
-//! fixed texts of other programs, which have no codes: `bus/refusal.rs` for errors of the NATS protocol, and
+//! fixed texts of other programs, which have no codes: `connection/refusal.rs` for errors of the NATS protocol, and
 //! `vault/kv/wire.rs` for a lost check-and-set.
 
 use std::collections::{BTreeMap, BTreeSet};

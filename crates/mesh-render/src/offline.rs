@@ -80,7 +80,7 @@ pub fn read_templates_for(path: &Path, plan: Option<&Contents>) -> Result<Templa
 
     let files = plan.iter().flat_map(|plan| &plan.files).map(|file| &file.template);
     let items = plan.iter().flat_map(|plan| &plan.items).map(|item| &item.template);
-    read_folder(path, MAX_UNPACKED, &files.chain(items).collect::<Vec<_>>())
+    read_directory(path, MAX_UNPACKED, &files.chain(items).collect::<Vec<_>>())
 }
 
 /// Whether this is a swap, lock or backup file of an editor or a file manager.
@@ -108,20 +108,20 @@ pub fn is_editor_file(path: &str) -> bool {
 }
 
 /// Reads all files below a folder, up to `limit` bytes in total. An editor's files are only read if `named`.
-fn read_folder(path: &Path, limit: u64, named: &[&String]) -> Result<Templates, OfflineError> {
+fn read_directory(path: &Path, limit: u64, named: &[&String]) -> Result<Templates, OfflineError> {
     let mut templates = Templates::new();
     let mut left = limit;
-    let mut folders = vec![path.to_owned()];
+    let mut directories = vec![path.to_owned()];
 
-    while let Some(folder) = folders.pop() {
-        let fault = |source| OfflineError::Read { path: folder.clone(), source };
-        for entry in fs::read_dir(&folder).map_err(fault)? {
+    while let Some(directory) = directories.pop() {
+        let fault = |source| OfflineError::Read { path: directory.clone(), source };
+        for entry in fs::read_dir(&directory).map_err(fault)? {
             let entry = entry.map_err(fault)?;
             let kind = entry.file_type().map_err(fault)?;
             let found = entry.path();
             let name = found.strip_prefix(path).unwrap_or(&found).to_string_lossy().into_owned();
             if kind.is_dir() {
-                folders.push(found);
+                directories.push(found);
             } else if is_editor_file(&name) && !named.contains(&&name) {
                 continue;
             } else if kind.is_file() {
@@ -156,11 +156,11 @@ pub fn check(path: &Path, templates: Option<&Path>) -> Result<Vec<Findings>, Off
         return Ok(vec![check_file(&own, templates)?.0]);
     }
 
-    check_catalogue(path)
+    check_catalog(path)
 }
 
 /// Checks each module of a catalogue, and then that each service which one requests from another is offered.
-fn check_catalogue(path: &Path) -> Result<Vec<Findings>, OfflineError> {
+fn check_catalog(path: &Path) -> Result<Vec<Findings>, OfflineError> {
     let unreadable = |source| OfflineError::Read { path: path.to_owned(), source };
     let mut files = Vec::new();
     for entry in fs::read_dir(path).map_err(unreadable)? {
@@ -195,7 +195,7 @@ fn check_catalogue(path: &Path) -> Result<Vec<Findings>, OfflineError> {
 
 fn check_file(file: &Path, templates: Option<&Path>) -> Result<(Findings, Option<ModuleFile>), OfflineError> {
     let text = read_document(file)?;
-    let beside = file.parent().map(|folder| folder.join(TEMPLATES)).filter(|beside| beside.is_dir());
+    let beside = file.parent().map(|directory| directory.join(TEMPLATES)).filter(|beside| beside.is_dir());
     let module = read_module_file(&text).ok().map(|(module, _)| module);
     let contents = module.as_ref().map(|module| &module.contents);
     let templates =
@@ -383,13 +383,13 @@ mod tests {
         assert!(matches!(read_templates(&dir.path().join("none")), Err(OfflineError::Read { .. })));
     }
 
-    fn catalogue(modules: &[(&str, &str, &str)]) -> tempfile::TempDir {
+    fn catalog(modules: &[(&str, &str, &str)]) -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
         for (name, module, template) in modules {
-            let folder = dir.path().join(name);
-            fs::create_dir_all(folder.join(TEMPLATES)).unwrap();
-            fs::write(folder.join(MODULE), module).unwrap();
-            fs::write(folder.join("templates/t"), template).unwrap();
+            let directory = dir.path().join(name);
+            fs::create_dir_all(directory.join(TEMPLATES)).unwrap();
+            fs::write(directory.join(MODULE), module).unwrap();
+            fs::write(directory.join("templates/t"), template).unwrap();
         }
         dir
     }
@@ -402,12 +402,12 @@ mod tests {
     const WEB: &str = r#"{"files":[{"path":"/w","template":"t","owner-at-runtime":"owned"}],"provisions":[{"provision":"sql","provider":"db","credential":"pair","name":"pw"}]}"#;
 
     #[test]
-    fn a_catalogue_is_looked_at_as_a_whole() {
-        let good = catalogue(&[("db", DB, "${consumers:sql}"), ("web", WEB, "${bound:sql:host}")]);
+    fn a_catalog_is_looked_at_as_a_whole() {
+        let good = catalog(&[("db", DB, "${consumers:sql}"), ("web", WEB, "${bound:sql:host}")]);
         assert_eq!(faults(good.path()), Vec::<String>::new());
         assert_eq!(faults(&good.path().join("web")), Vec::<String>::new());
         let open = DB.replace("0600", "0640");
-        let bad = catalogue(&[("db.x", &open, "${consumers:sql}"), ("web", WEB, "${bound:sql:host}")]);
+        let bad = catalog(&[("db.x", &open, "${consumers:sql}"), ("web", WEB, "${bound:sql:host}")]);
         let found = faults(bad.path());
         assert_eq!(found.len(), 3, "{found:?}");
         assert!(found[0].contains("`db.x` is not a valid provider name"), "{found:?}");
@@ -420,12 +420,15 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_has_the_limits_of_an_archive() {
+    fn a_directory_has_the_limits_of_an_archive() {
         let dir = TempDir::new().unwrap();
         for name in ["a", "b", "c"] {
             fs::write(dir.path().join(name), "1234").unwrap();
         }
-        assert_eq!(read_folder(dir.path(), 12, &[]).unwrap().len(), 3);
-        assert!(matches!(read_folder(dir.path(), 11, &[]), Err(OfflineError::Archive(ArchiveError::Bomb))));
+        assert_eq!(read_directory(dir.path(), 12, &[]).unwrap().len(), 3);
+        assert!(matches!(
+            read_directory(dir.path(), 11, &[]),
+            Err(OfflineError::Archive(ArchiveError::Bomb))
+        ));
     }
 }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::broker::bucket::{BucketEvent, BucketWatcher};
 use crate::broker::seen::{EntryError, Seen};
-use crate::broker::{Bus, StreamEntry};
+use crate::broker::{BrokerConnection, StreamEntry};
 
 /// Each batch of changes rewrites the file of serial numbers. To avoid quadratic time, a batch grows until it
 /// has one change for this many known serial numbers.
@@ -90,7 +90,7 @@ impl AssignmentRefusal {
 /// Watches the assignments bucket.
 pub(crate) struct AssignmentWatcher {
     bucket: BucketWatcher,
-    bus: Bus,
+    connection: BrokerConnection,
     pins: Vec<PublicNkey>,
     seen: Seen,
     /// The events of the next batch.
@@ -108,7 +108,12 @@ impl AssignmentWatcher {
     /// `pins` are the public keys of the controller. If there are any, entries must be signed with one of
     /// them. `seen` is the state saved by earlier runs, which is used to detect replayed entries and restored
     /// buckets.
-    pub(crate) fn new(bus: Bus, node: Option<&str>, pins: Vec<PublicNkey>, seen: Seen) -> Self {
+    pub(crate) fn new(
+        connection: BrokerConnection,
+        node: Option<&str>,
+        pins: Vec<PublicNkey>,
+        seen: Seen,
+    ) -> Self {
         if pins.is_empty() {
             tracing::warn!(
                 "no controller key is pinned, so assignments on the broker are trusted without a signature; \
@@ -118,8 +123,8 @@ impl AssignmentWatcher {
 
         let keys = node.map_or_else(|| ">".to_owned(), |node| format!("{}.>", esc(node)));
         Self {
-            bucket: BucketWatcher::new(bus.clone(), key::ASSIGNMENTS, &keys, seen.clone()),
-            bus,
+            bucket: BucketWatcher::new(connection.clone(), key::ASSIGNMENTS, &keys, seen.clone()),
+            connection,
             pins,
             seen,
             received: Vec::new(),
@@ -170,7 +175,7 @@ impl AssignmentWatcher {
         if !self.pins.is_empty() {
             Transition::verify(
                 header.as_str(),
-                &self.bus.trusted(&self.pins),
+                &self.connection.trusted(&self.pins),
                 arrival.serial,
                 &entry.subject,
             )?;
@@ -252,7 +257,7 @@ impl AssignmentWatcher {
 
         // This check comes last, because it also records the serial number.
         if !self.pins.is_empty() {
-            let trusted = self.bus.trusted(&self.pins);
+            let trusted = self.connection.trusted(&self.pins);
             self.seen.verify_entry(&trusted, key, entry).map_err(AssignmentRefusal::Entry)?;
         }
 

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::entries::MARK;
 use super::seen::Seen;
-use crate::broker::{Bus, StreamEntry, StreamEvent, StreamFilter, watch};
+use crate::broker::{BrokerConnection, StreamEntry, StreamEvent, StreamFilter, watch};
 use crate::format;
 
 /// Capacity of the channel for the stream's events.
@@ -63,10 +63,10 @@ pub(crate) struct BucketWatcher {
 }
 
 impl BucketWatcher {
-    pub(crate) fn new(bus: Bus, bucket: &str, keys: &str, seen: Seen) -> Self {
+    pub(crate) fn new(connection: BrokerConnection, bucket: &str, keys: &str, seen: Seen) -> Self {
         let (sender, received) = mpsc::channel(QUEUE);
         Self {
-            stream: watch(bus, StreamFilter::bucket(bucket, keys), sender).boxed(),
+            stream: watch(connection, StreamFilter::bucket(bucket, keys), sender).boxed(),
             received,
             entries: Entries::new(bucket.to_owned(), seen),
             began: Instant::now(),

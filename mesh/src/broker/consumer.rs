@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
-use super::Bus;
+use super::BrokerConnection;
 use super::relay::{self, RelayError};
 use crate::broker::backoff::RetryDelays;
 use crate::logged::OrLog as _;
@@ -81,29 +81,38 @@ pub enum StreamEvent {
 
 /// Watches until the receiver is dropped. The channel is bounded: a slow receiver blocks the watcher, and if
 /// the broker then drops entries, the gap is detected.
-pub async fn watch(bus: Bus, target: StreamFilter, out: mpsc::Sender<StreamEvent>) {
+pub async fn watch(connection: BrokerConnection, target: StreamFilter, out: mpsc::Sender<StreamEvent>) {
     // A joined machine receives its part of all buckets in one stream, the feed, which its watchers share.
-    match bus.feed.as_ref().filter(|feed| feed.contains(&target)) {
+    match connection.feed.as_ref().filter(|feed| feed.contains(&target)) {
         Some(feed) => drop(feed.forward(&target, &out).await),
-        None => watch_stream(bus, target, out).await,
+        None => watch_stream(connection, target, out).await,
     }
 }
 
-pub(super) async fn watch_stream(bus: Bus, target: StreamFilter, out: mpsc::Sender<StreamEvent>) {
-    match relay::request_for(&bus, &target, false) {
-        Some(request) => Box::pin(relay::follow(&bus, &target, request, &out)).await,
-        None => Box::pin(watch_with_consumer(bus, target, out)).await,
+pub(super) async fn watch_stream(
+    connection: BrokerConnection,
+    target: StreamFilter,
+    out: mpsc::Sender<StreamEvent>,
+) {
+    match relay::request_for(&connection, &target, false) {
+        Some(request) => Box::pin(relay::follow(&connection, &target, request, &out)).await,
+        None => Box::pin(watch_with_consumer(connection, target, out)).await,
     }
 }
 
-pub(super) async fn watch_with_consumer(bus: Bus, target: StreamFilter, out: mpsc::Sender<StreamEvent>) {
+pub(super) async fn watch_with_consumer(
+    connection: BrokerConnection,
+    target: StreamFilter,
+    out: mpsc::Sender<StreamEvent>,
+) {
     let mut failed: u32 = 0;
     loop {
-        bus.report_old_broker();
-        let ended = match begin(&bus, &target, Account::follower, DeliverPolicy::LastPerSubject).await {
+        connection.report_old_broker();
+        let ended = match begin(&connection, &target, Account::follower, DeliverPolicy::LastPerSubject).await
+        {
             Ok(OpenConsumer { inbox, pending, .. }) => {
                 failed = 0;
-                listen(&bus, &target, inbox, pending, &out).await
+                listen(&connection, &target, inbox, pending, &out).await
             }
             Err(ConsumerError::NoStream) => out.send(StreamEvent::NoBucket).await,
             Err(error) => {
@@ -115,7 +124,7 @@ pub(super) async fn watch_with_consumer(bus: Bus, target: StreamFilter, out: mps
             return;
         }
 
-        let mut connects = bus.connects();
+        let mut connects = connection.connects();
         connects.mark_unchanged();
         tokio::select! {
             () = tokio::time::sleep(RetryDelays::NO_ANSWER.delay(failed)) => {}
@@ -141,22 +150,22 @@ struct OpenConsumer {
 /// request gets no reply. Accounts that may choose names therefore send further requests, and use the first
 /// consumer that is created.
 async fn begin(
-    bus: &Bus,
+    connection: &BrokerConnection,
     target: &StreamFilter,
     fixed_name: fn(&Account) -> String,
     policy: DeliverPolicy,
 ) -> Result<OpenConsumer, ConsumerError> {
-    let may_choose_names = bus.account().manages_streams();
+    let may_choose_names = connection.account().manages_streams();
     if !may_choose_names {
-        return begin_named(bus, target, fixed_name(bus.account()), policy).await;
+        return begin_named(connection, target, fixed_name(connection.account()), policy).await;
     }
 
-    let attempts = if bus.is_clustered() { CLUSTER_ATTEMPTS } else { 1 };
+    let attempts = if connection.is_clustered() { CLUSTER_ATTEMPTS } else { 1 };
     let attempt = |number| async move {
         if number > 0 {
             tokio::time::sleep(NEXT_ATTEMPT * number).await;
         }
-        begin_named(bus, target, Uuid::new_v4().simple().to_string(), policy).await
+        begin_named(connection, target, Uuid::new_v4().simple().to_string(), policy).await
     };
 
     let mut open: FuturesUnordered<_> = (0..attempts).map(attempt).collect();
@@ -169,12 +178,12 @@ async fn begin(
 }
 
 async fn begin_named(
-    bus: &Bus,
+    connection: &BrokerConnection,
     target: &StreamFilter,
     name: String,
     policy: DeliverPolicy,
 ) -> Result<OpenConsumer, ConsumerError> {
-    let client = bus.client();
+    let client = connection.client();
     let deliver = client.new_inbox();
     let inbox =
         client.subscribe(deliver.clone()).await.or_log("subscribe").ok_or(ConsumerError::Unreadable)?;
@@ -186,10 +195,10 @@ async fn begin_named(
         deliver_policy: policy,
         ack_policy: AckPolicy::None,
         filter_subject: filter.clone(),
-        idle_heartbeat: heartbeat(bus, target),
+        idle_heartbeat: heartbeat(connection, target),
         inactive_threshold: INACTIVE,
         // Only large reads get flow control, and only while the broker lets this login reply to it.
-        flow_control: bus.paces(target),
+        flow_control: connection.paces(target),
         max_deliver: 1,
         memory_storage: true,
         num_replicas: 1,
@@ -198,10 +207,10 @@ async fn begin_named(
 
     // No reply comes over a new connection, so a machine stops waiting for it. But a request that is made
     // without a connection is sent over the next one.
-    let ends_with_connection = is_machine(bus) && bus.is_connected();
-    let reconnected = bus.reconnected();
+    let ends_with_connection = is_machine(connection) && connection.is_connected();
+    let reconnected = connection.reconnected();
     let pending = tokio::select! {
-        pending = create_or_replace(bus, stream, &name, &config) => pending?,
+        pending = create_or_replace(connection, stream, &name, &config) => pending?,
         () = reconnected, if ends_with_connection => return Err(ConsumerError::Unreadable),
     };
     Ok(OpenConsumer { name, inbox, pending })
@@ -209,28 +218,33 @@ async fn begin_named(
 
 /// Returns the number of entries in the new consumer's snapshot.
 async fn create_or_replace(
-    bus: &Bus,
+    connection: &BrokerConnection,
     stream: &str,
     name: &str,
     config: &push::Config,
 ) -> Result<u64, ConsumerError> {
-    let pending = create(bus, stream, config).await;
+    let pending = create(connection, stream, config).await;
     if pending != Err(ConsumerError::Taken) {
         return pending;
     }
 
     // The consumer is left over from a lost connection or an earlier run. If it stays, the next attempt says
     // so.
-    patient_jetstream(bus).delete_consumer_from_stream(name, stream).await.or_log("delete a consumer");
-    create(bus, stream, config).await
+    patient_jetstream(connection).delete_consumer_from_stream(name, stream).await.or_log("delete a consumer");
+    create(connection, stream, config).await
 }
 
-async fn create(bus: &Bus, stream: &str, config: &push::Config) -> Result<u64, ConsumerError> {
+async fn create(
+    connection: &BrokerConnection,
+    stream: &str,
+    config: &push::Config,
+) -> Result<u64, ConsumerError> {
     let began = Instant::now();
-    let created = patient_jetstream(bus).create_consumer_strict_on_stream(config.clone(), stream).await;
-    if is_machine(bus) && bus.is_connected() {
+    let created =
+        patient_jetstream(connection).create_consumer_strict_on_stream(config.clone(), stream).await;
+    if is_machine(connection) && connection.is_connected() {
         // A slow reply extends this machine's timeouts, so that its retries don't swamp a busy broker.
-        bus.patience.note(began.elapsed());
+        connection.timeout_extension.note(began.elapsed());
     }
 
     let consumer = created.map_err(|error| ConsumerError::from(error.kind()))?;
@@ -238,21 +252,21 @@ async fn create(bus: &Bus, stream: &str, config: &push::Config) -> Result<u64, C
 }
 
 /// A context whose timeout is longer while the brokers are slow.
-fn patient_jetstream(bus: &Bus) -> jetstream::Context {
-    let mut context = bus.jetstream().clone();
-    context.set_timeout(super::JETSTREAM_TIMEOUT + bus.patience.extra());
+fn patient_jetstream(connection: &BrokerConnection) -> jetstream::Context {
+    let mut context = connection.jetstream().clone();
+    context.set_timeout(super::JETSTREAM_TIMEOUT + connection.timeout_extension.extra());
     context
 }
 
 /// Whether this is one of the two programs that run on every machine: the client or the engine.
-const fn is_machine(bus: &Bus) -> bool {
-    matches!(bus.account(), Account::Provisioner { .. } | Account::Engine { .. })
+const fn is_machine(connection: &BrokerConnection) -> bool {
+    matches!(connection.account(), Account::Provisioner { .. } | Account::Engine { .. })
 }
 
 /// The interval of an idle consumer's heartbeats. It is longer for the registry, the bucket that says where
 /// each kind of value is stored: every joined machine follows it, and it rarely changes.
-fn heartbeat(bus: &Bus, target: &StreamFilter) -> Duration {
-    if bus.feed.is_some() && target.stream == accounts::kv_stream(key::REGISTRY) {
+fn heartbeat(connection: &BrokerConnection, target: &StreamFilter) -> Duration {
+    if connection.feed.is_some() && target.stream == accounts::kv_stream(key::REGISTRY) {
         6 * HEARTBEAT
     } else {
         HEARTBEAT
@@ -263,13 +277,13 @@ pub(super) type SendResult = Result<(), mpsc::error::SendError<StreamEvent>>;
 
 /// Passes on what a consumer delivers, until an entry may have been missed or the receiver is dropped.
 async fn listen(
-    bus: &Bus,
+    connection: &BrokerConnection,
     target: &StreamFilter,
     mut inbox: Subscriber,
     pending: u64,
     out: &mpsc::Sender<StreamEvent>,
 ) -> SendResult {
-    let mut reconnected = std::pin::pin!(bus.reconnected());
+    let mut reconnected = std::pin::pin!(connection.reconnected());
     out.send(StreamEvent::Begun(pending)).await?;
 
     let mut last = 0;
@@ -279,11 +293,11 @@ async fn listen(
             () = &mut reconnected => return out.send(StreamEvent::Lost).await,
             () = out.closed() => return Ok(()),
             next = inbox.next() => next,
-            () = silence(bus, heartbeat(bus, target)) => None,
+            () = silence(connection, heartbeat(connection, target)) => None,
         };
         let Some(message) = next else { return out.send(StreamEvent::Lost).await };
 
-        match delivered(bus, message).await {
+        match delivered(connection, message).await {
             Delivered::Entry { sequence, entry } if sequence == last + 1 => {
                 last = sequence;
                 let event = if target.is_bucket { bucket_event(entry) } else { StreamEvent::Entry(entry) };
@@ -301,13 +315,13 @@ async fn listen(
 
 /// Ends when a consumer that sends nothing must be replaced. Replacing those of a late broker would add to
 /// its load.
-async fn silence(bus: &Bus, heartbeat: Duration) {
-    tokio::time::sleep(2 * heartbeat + bus.patience.extra()).await;
+async fn silence(connection: &BrokerConnection, heartbeat: Duration) {
+    tokio::time::sleep(2 * heartbeat + connection.timeout_extension.extra()).await;
     for _ in 0..MAX_EXCUSED {
         // Any request shows whether the broker is late, but it must be one that the account may send. Every
         // account that reads may delete its own consumer, which has no effect on a stream that doesn't exist.
-        let probe = accounts::delete("mesh-probe", &bus.account().follower());
-        if !bus.is_connected() || bus.is_prompt(probe).await {
+        let probe = accounts::delete("mesh-probe", &connection.account().follower());
+        if !connection.is_connected() || connection.is_prompt(probe).await {
             break;
         }
         tokio::time::sleep(HEARTBEAT).await;
@@ -324,19 +338,19 @@ async fn silence(bus: &Bus, heartbeat: Duration) {
 /// The stream doesn't exist, the broker doesn't respond, an entry was lost, or the bodies are longer than
 /// `max_bytes` in total.
 pub(crate) async fn read_all(
-    bus: &Bus,
+    connection: &BrokerConnection,
     target: &StreamFilter,
     policy: DeliverPolicy,
     max_entries: u64,
     max_bytes: usize,
 ) -> Result<Vec<StreamEntry>, ConsumerError> {
     let request = match policy {
-        DeliverPolicy::LastPerSubject => relay::request_for(bus, target, false),
-        DeliverPolicy::All => relay::request_for(bus, target, true),
+        DeliverPolicy::LastPerSubject => relay::request_for(connection, target, false),
+        DeliverPolicy::All => relay::request_for(connection, target, true),
         _ => None,
     };
     if let Some(request) = request {
-        match relay::read(bus, &request).await {
+        match relay::read(connection, &request).await {
             Ok(answer) => return first_entries(answer.entries, max_entries, max_bytes),
             Err(RelayError::Interrupted) => return Err(ConsumerError::Unreadable),
             // A consumer needs no `serve` and has no limit for one answer, so it may still succeed.
@@ -346,7 +360,7 @@ pub(crate) async fn read_all(
         }
     }
 
-    Box::pin(read_with_consumer(bus, target, policy, max_entries, max_bytes)).await
+    Box::pin(read_with_consumer(connection, target, policy, max_entries, max_bytes)).await
 }
 
 fn first_entries(
@@ -360,26 +374,30 @@ fn first_entries(
 }
 
 async fn read_with_consumer(
-    bus: &Bus,
+    connection: &BrokerConnection,
     target: &StreamFilter,
     policy: DeliverPolicy,
     max_entries: u64,
     max_bytes: usize,
 ) -> Result<Vec<StreamEntry>, ConsumerError> {
-    let OpenConsumer { name, mut inbox, pending } = begin(bus, target, Account::reader, policy).await?;
+    let OpenConsumer { name, mut inbox, pending } =
+        begin(connection, target, Account::reader, policy).await?;
 
     let mut found = Vec::new();
     let mut length = 0;
     for number in 1..=pending.min(max_entries) {
         let entry = loop {
-            let Ok(Some(next)) = timeout(NEXT_LIMIT + bus.patience.extra(), inbox.next()).await else {
+            let Ok(Some(next)) =
+                timeout(NEXT_LIMIT + connection.timeout_extension.extra(), inbox.next()).await
+            else {
                 return Err(ConsumerError::Unreadable);
             };
-            match delivered(bus, next).await {
+            match delivered(connection, next).await {
                 Delivered::Entry { sequence, entry } if sequence == number => break entry,
                 Delivered::Stuck => {
                     // Flow control is now off, so the second read can't get stuck in the same way.
-                    return Box::pin(read_with_consumer(bus, target, policy, max_entries, max_bytes)).await;
+                    return Box::pin(read_with_consumer(connection, target, policy, max_entries, max_bytes))
+                        .await;
                 }
                 // An entry was lost, or the rest of the snapshot was deleted before it was sent.
                 Delivered::Entry { .. } | Delivered::Alive(_) => return Err(ConsumerError::Unreadable),
@@ -395,7 +413,11 @@ async fn read_with_consumer(
     }
 
     // Otherwise, the broker would keep it for half a minute, which adds up when thousands of machines start.
-    bus.jetstream().delete_consumer_from_stream(&name, &target.stream).await.or_log("delete a consumer");
+    connection
+        .jetstream()
+        .delete_consumer_from_stream(&name, &target.stream)
+        .await
+        .or_log("delete a consumer");
     Ok(found)
 }
 
@@ -467,8 +489,8 @@ impl From<ConsumerCreateStrictErrorKind> for ConsumerError {
 }
 
 /// Tells what a message in a consumer's inbox is, and answers it if it is a request for flow control.
-async fn delivered(bus: &Bus, message: Message) -> Delivered {
-    let message = jetstream::Message { message, context: bus.jetstream().clone() };
+async fn delivered(connection: &BrokerConnection, message: Message) -> Delivered {
+    let message = jetstream::Message { message, context: connection.jetstream().clone() };
     let numbers = message.info().ok().and_then(|info| {
         let time = u64::try_from(info.published.unix_timestamp_nanos()).ok()?;
         Some((info.stream_sequence, info.consumer_sequence, time))
@@ -478,13 +500,13 @@ async fn delivered(bus: &Bus, message: Message) -> Delivered {
 
     if message.status.is_some_and(|status| status.as_u16() == CONTROL_STATUS) {
         let stalled = headers.get("Nats-Consumer-Stalled").map(|subject| subject.as_str().into());
-        if stalled.is_some() && bus.gives_up_pacing() {
+        if stalled.is_some() && connection.gives_up_pacing() {
             return Delivered::Stuck;
         }
 
         if let Some(subject) = message.reply.or(stalled) {
             // Flow control. If the reply is lost, the next heartbeat asks again.
-            bus.client().publish(subject, Bytes::new()).await.or_log("reply to flow control");
+            connection.client().publish(subject, Bytes::new()).await.or_log("reply to flow control");
             return Delivered::Other;
         }
 

@@ -18,7 +18,7 @@ use crate::signer::{SigningNkey, TLS_SEED, find_seed};
 // limit: certificates, keys, tokens, credentials: {bytes} for a credentials file of the mesh
 const MAX_FILE: usize = 64 * 1024;
 /// Prefixes of the additional lines on a machine that has joined.
-const JOIN_LOGIN: &str = "join-login: ";
+const JOIN_JWT: &str = "join-login: ";
 const VAULT_KEY: &str = "vault-key: ";
 /// Prefix of the line with the brokers' CA.
 const BROKER_CA: &str = "broker-ca: ";
@@ -40,7 +40,7 @@ pub struct Credentials {
     pub(crate) jwt: Option<String>,
     seed: Zeroizing<String>,
     /// On a machine that has joined: the login that all machines share, to renew an expired JWT.
-    pub(crate) join_login: Option<String>,
+    pub(crate) join_jwt: Option<String>,
     /// For the client of such a machine: the key that signs its requests to the vault.
     pub(crate) vault_key: Option<SigningNkey>,
     /// If set, these credentials are only sent to a broker with a certificate from this CA.
@@ -71,7 +71,7 @@ impl Credentials {
 
     /// Credentials for a broker with a fixed list of users.
     pub(crate) fn of_key(key: &SigningNkey) -> Self {
-        Self { jwt: None, seed: key.text(), join_login: None, vault_key: None, broker_ca: None }
+        Self { jwt: None, seed: key.text(), join_jwt: None, vault_key: None, broker_ca: None }
     }
 
     #[must_use]
@@ -102,8 +102,8 @@ impl Credentials {
         if let Some(ca) = &broker_ca {
             parts.extend([BROKER_CA, ca.as_str(), "\n"]);
         }
-        if let Some(login) = &self.join_login {
-            parts.extend([JOIN_LOGIN, login.as_str(), "\n"]);
+        if let Some(jwt) = &self.join_jwt {
+            parts.extend([JOIN_JWT, jwt.as_str(), "\n"]);
         }
         if let Some(key) = &vault_key {
             parts.extend([VAULT_KEY, key.as_str(), "\n"]);
@@ -130,14 +130,14 @@ impl Credentials {
         Some(Self {
             jwt,
             seed: Zeroizing::new(seed.to_owned()),
-            join_login: line(JOIN_LOGIN).map(str::to_owned),
+            join_jwt: line(JOIN_JWT).map(str::to_owned),
             vault_key: line(VAULT_KEY).and_then(SigningNkey::parse),
             broker_ca: line(BROKER_CA).map(str::parse).transpose().ok()?,
         })
     }
 
     /// Returns the login data, with the broker's nonce signed.
-    pub(super) fn login(&self, nonce: &[u8]) -> Result<Auth, AuthError> {
+    pub(super) fn authenticate(&self, nonce: &[u8]) -> Result<Auth, AuthError> {
         let pair =
             KeyPair::from_seed(&self.seed).map_err(|_| AuthError::new("the NKey seed is not valid"))?;
         let signature = pair.sign(nonce).map_err(|_| AuthError::new("could not sign the nonce"))?;
@@ -162,12 +162,12 @@ mod tests {
     fn a_seed_is_read_alone_or_with_its_jwt() {
         let seed = KeyPair::new_user().seed().unwrap();
         let alone = Credentials::parse(format!("{seed}\n").as_bytes()).unwrap();
-        assert!(alone.jwt.is_none() && alone.login(b"nonce").unwrap().nkey.is_some());
+        assert!(alone.jwt.is_none() && alone.authenticate(b"nonce").unwrap().nkey.is_some());
         let creds = format!(
             "-----BEGIN NATS USER JWT-----\neyJ0.x.y\n------END NATS USER JWT------\n\n-----BEGIN USER NKEY SEED-----\n{seed}\n------END USER NKEY SEED------\n"
         );
         let both = Credentials::parse(creds.as_bytes()).unwrap();
-        let login = both.login(b"nonce").unwrap();
+        let login = both.authenticate(b"nonce").unwrap();
         assert_eq!((login.jwt.as_deref(), login.nkey), (Some("eyJ0.x.y"), None));
         assert!(!format!("{both:?}").contains(&seed));
     }

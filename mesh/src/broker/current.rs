@@ -15,7 +15,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::{Bus, ConsumerError, DeliverPolicy, StreamEntry, StreamFilter, read_all};
+use super::{BrokerConnection, ConsumerError, DeliverPolicy, StreamEntry, StreamFilter, read_all};
 use crate::logged::OrLog as _;
 
 /// How often a read is tried. The cluster chooses the broker of each consumer at random.
@@ -40,18 +40,18 @@ struct NewestEntry {
 /// # Errors
 /// Those of [`read_all`]. The stream is also unreadable without a leader, or if every read is out of date.
 pub(crate) async fn read_current(
-    bus: &Bus,
+    connection: &BrokerConnection,
     target: &StreamFilter,
     max_bytes: usize,
 ) -> Result<Vec<StreamEntry>, ConsumerError> {
-    let read = || read_all(bus, target, DeliverPolicy::LastPerSubject, u64::MAX, max_bytes);
-    if !bus.is_clustered() || !bus.account().manages_streams() {
+    let read = || read_all(connection, target, DeliverPolicy::LastPerSubject, u64::MAX, max_bytes);
+    if !connection.is_clustered() || !connection.account().manages_streams() {
         return read().await;
     }
 
     for _ in 0..MAX_READS {
         // The leader is asked each time, because its newest entry may have been purged meanwhile.
-        let newest = Box::pin(newest_revision(bus, target)).await?;
+        let newest = Box::pin(newest_revision(connection, target)).await?;
 
         match read().await {
             Ok(found) if reaches(&found, newest) => return Ok(found),
@@ -77,13 +77,16 @@ fn reaches(found: &[StreamEntry], revision: Option<u64>) -> bool {
 }
 
 /// Asks the stream's leader for the sequence number of the last entry that matches. `None` if none does.
-async fn newest_revision(bus: &Bus, target: &StreamFilter) -> Result<Option<u64>, ConsumerError> {
+async fn newest_revision(
+    connection: &BrokerConnection,
+    target: &StreamFilter,
+) -> Result<Option<u64>, ConsumerError> {
     let subject = format!("STREAM.MSG.GET.{}", target.stream);
     let request = json!({"last_by_subj": target.filter});
     let deadline = Instant::now() + LEADER_TIMEOUT;
 
     while Instant::now() < deadline {
-        let reply = bus.jetstream().request(subject.clone(), &request).await;
+        let reply = connection.jetstream().request(subject.clone(), &request).await;
 
         match reply.or_log("query the leader of a stream") {
             Some(Response::Ok(NewestReply { message })) => return Ok(Some(message.seq)),

@@ -20,7 +20,7 @@ use quartermaster_mesh_proto::{key, transition};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::broker::request::{refused, repeat_if_lost, stream};
-use crate::broker::{BrokerError, Bus, ConsumerError, StreamEntry, StreamFilter, read_current};
+use crate::broker::{BrokerConnection, BrokerError, ConsumerError, StreamEntry, StreamFilter, read_current};
 use crate::error::MeshError;
 use crate::format::{self, NewerFormat};
 use crate::signer::SigningNkey;
@@ -82,13 +82,21 @@ impl BucketEntry {
 ///
 /// An entry in the format of a newer release is an error. In the buckets that machines write it is skipped,
 /// so that no machine can block a command.
-pub async fn read_entries(bus: &Bus, bucket: &str, keys: &str) -> Result<Vec<BucketEntry>, MeshError> {
-    Ok(read_matching(bus, bucket, keys).await?)
+pub async fn read_entries(
+    connection: &BrokerConnection,
+    bucket: &str,
+    keys: &str,
+) -> Result<Vec<BucketEntry>, MeshError> {
+    Ok(read_matching(connection, bucket, keys).await?)
 }
 
-async fn read_in_any_format(bus: &Bus, bucket: &str, keys: &str) -> Result<Vec<BucketEntry>, BrokerError> {
+async fn read_in_any_format(
+    connection: &BrokerConnection,
+    bucket: &str,
+    keys: &str,
+) -> Result<Vec<BucketEntry>, BrokerError> {
     let target = StreamFilter::bucket(bucket, keys);
-    let found = read_current(bus, &target, MAX_READ).await;
+    let found = read_current(connection, &target, MAX_READ).await;
     let found = found.map_err(|error| match error {
         ConsumerError::NoStream => BrokerError::NoStream(format!("bucket {bucket}")),
         ConsumerError::Unreadable => BrokerError::NoAnswer(format!("reading {bucket}")),
@@ -100,8 +108,12 @@ async fn read_in_any_format(bus: &Bus, bucket: &str, keys: &str) -> Result<Vec<B
     Ok(found.into_iter().filter_map(|entry| BucketEntry::read(bucket, entry)).collect())
 }
 
-async fn read_matching(bus: &Bus, bucket: &str, keys: &str) -> Result<Vec<BucketEntry>, BrokerError> {
-    let mut found = read_in_any_format(bus, bucket, keys).await?;
+async fn read_matching(
+    connection: &BrokerConnection,
+    bucket: &str,
+    keys: &str,
+) -> Result<Vec<BucketEntry>, BrokerError> {
+    let mut found = read_in_any_format(connection, bucket, keys).await?;
 
     if WRITTEN_BY_CLIENTS.contains(&bucket) {
         found.retain(|entry| {
@@ -127,8 +139,12 @@ pub(crate) fn serial_after(last: u64) -> u64 {
 }
 
 /// Returns the value and the revision of a key. The revision is 0 if there never was one.
-pub(crate) async fn get(bus: &Bus, bucket: &str, key: &str) -> Result<(Option<Vec<u8>>, u64), BrokerError> {
-    match get_entry(bus, bucket, key).await? {
+pub(crate) async fn get(
+    connection: &BrokerConnection,
+    bucket: &str,
+    key: &str,
+) -> Result<(Option<Vec<u8>>, u64), BrokerError> {
+    match get_entry(connection, bucket, key).await? {
         Some(entry) => Ok((entry.value.map(Vec::from), entry.revision)),
         None => Ok((None, 0)),
     }
@@ -136,11 +152,11 @@ pub(crate) async fn get(bus: &Bus, bucket: &str, key: &str) -> Result<(Option<Ve
 
 /// Reads an entry from the leader of its bucket, so it is never out of date.
 pub(crate) async fn get_entry(
-    bus: &Bus,
+    connection: &BrokerConnection,
     bucket: &str,
     key: &str,
 ) -> Result<Option<BucketEntry>, BrokerError> {
-    let entry = get_in_any_format(bus, bucket, key).await?;
+    let entry = get_in_any_format(connection, bucket, key).await?;
     if let Some(entry) = &entry {
         entry.check_format(bucket)?;
     }
@@ -148,16 +164,20 @@ pub(crate) async fn get_entry(
 }
 
 pub(crate) async fn get_in_any_format(
-    bus: &Bus,
+    connection: &BrokerConnection,
     bucket: &str,
     key: &str,
 ) -> Result<Option<BucketEntry>, BrokerError> {
-    repeat_if_lost(bus, || get_entry_once(bus, bucket, key)).await
+    repeat_if_lost(connection, || get_entry_once(connection, bucket, key)).await
 }
 
-async fn get_entry_once(bus: &Bus, bucket: &str, key: &str) -> Result<Option<BucketEntry>, BrokerError> {
+async fn get_entry_once(
+    connection: &BrokerConnection,
+    bucket: &str,
+    key: &str,
+) -> Result<Option<BucketEntry>, BrokerError> {
     let subject = key::kv_subject(bucket, key);
-    match stream(bus, &kv_stream(bucket)).await?.get_last_raw_message_by_subject(&subject).await {
+    match stream(connection, &kv_stream(bucket)).await?.get_last_raw_message_by_subject(&subject).await {
         Ok(entry) => {
             let time = u64::try_from(entry.time.unix_timestamp_nanos()).unwrap_or_default();
             let body = Some(entry.payload).filter(|body| !body.is_empty());
@@ -179,32 +199,32 @@ async fn get_entry_once(bus: &Bus, bucket: &str, key: &str) -> Result<Option<Buc
 
 /// Like [`get`], for a record in JSON.
 pub(crate) async fn load<T: DeserializeOwned>(
-    bus: &Bus,
+    connection: &BrokerConnection,
     bucket: &str,
     key: &str,
 ) -> Result<(Option<T>, u64), BrokerError> {
-    let (value, revision) = get(bus, bucket, key).await?;
+    let (value, revision) = get(connection, bucket, key).await?;
     Ok((value.as_deref().map(decode).transpose()?, revision))
 }
 
 /// Reads the records whose keys match a NATS subject filter.
 pub(crate) async fn load_all<T: DeserializeOwned>(
-    bus: &Bus,
+    connection: &BrokerConnection,
     bucket: &str,
     keys: &str,
 ) -> Result<Vec<T>, BrokerError> {
-    let rows = read_matching(bus, bucket, keys).await?.into_iter().filter_map(|row| row.value);
+    let rows = read_matching(connection, bucket, keys).await?.into_iter().filter_map(|row| row.value);
     Ok(rows.map(|value| decode(&value)).collect::<Result<_, _>>()?)
 }
 
 /// Like [`load_all`], but only warns of the records that it can't read. For revocations, which must not wait.
 pub(crate) async fn load_readable<T: DeserializeOwned>(
-    bus: &Bus,
+    connection: &BrokerConnection,
     bucket: &str,
     keys: &str,
 ) -> Result<Vec<T>, BrokerError> {
     let mut records = Vec::new();
-    for entry in read_in_any_format(bus, bucket, keys).await? {
+    for entry in read_in_any_format(connection, bucket, keys).await? {
         let Some(value) = &entry.value else { continue };
         let read = || -> Result<T, BrokerError> {
             entry.check_format(bucket)?;
@@ -222,13 +242,13 @@ pub(crate) async fn load_readable<T: DeserializeOwned>(
 
 /// Writes a record in JSON; see [`put`].
 pub(crate) async fn save(
-    bus: &Bus,
+    connection: &BrokerConnection,
     bucket: &str,
     key: &str,
     record: &impl Serialize,
     last: Option<u64>,
 ) -> Result<u64, BrokerError> {
-    put(bus, bucket, key, encode(record), None, last).await
+    put(connection, bucket, key, encode(record), None, last).await
 }
 
 /// Encodes a large record as compressed JSON.
@@ -290,14 +310,18 @@ impl EntryWrite {
     }
 
     /// See [`put`].
-    pub(crate) async fn write(&self, bus: &Bus, last: Option<u64>) -> Result<u64, BrokerError> {
+    pub(crate) async fn write(
+        &self,
+        connection: &BrokerConnection,
+        last: Option<u64>,
+    ) -> Result<u64, BrokerError> {
         let value = self.value.clone().map(String::into_bytes);
         let headers = EntryHeaders {
             signature: self.signature.clone(),
             mark: self.mark,
             transition: self.transition.as_deref(),
         };
-        write(bus, &self.bucket, &self.key, value, headers, last).await
+        write(connection, &self.bucket, &self.key, value, headers, last).await
     }
 }
 
@@ -306,7 +330,7 @@ impl EntryWrite {
 /// With `last`, the write fails if the entry's current revision is another one. 0 means that the entry must
 /// not exist.
 pub(crate) async fn put(
-    bus: &Bus,
+    connection: &BrokerConnection,
     bucket: &str,
     key: &str,
     value: Vec<u8>,
@@ -315,7 +339,8 @@ pub(crate) async fn put(
 ) -> Result<u64, BrokerError> {
     let signature =
         signing.map(|(signer, serial)| signer.sign(serial, &key::kv_subject(bucket, key), &value));
-    write(bus, bucket, key, Some(value), EntryHeaders { signature, ..EntryHeaders::default() }, last).await
+    write(connection, bucket, key, Some(value), EntryHeaders { signature, ..EntryHeaders::default() }, last)
+        .await
 }
 
 /// The optional headers of an entry; see [`EntryWrite`].
@@ -327,7 +352,7 @@ struct EntryHeaders<'a> {
 }
 
 async fn write(
-    bus: &Bus,
+    connection: &BrokerConnection,
     bucket: &str,
     key: &str,
     value: Option<Vec<u8>>,
@@ -353,17 +378,17 @@ async fn write(
     }
 
     let what = format!("{key} in {bucket}");
-    publish(bus, key::kv_subject(bucket, key), headers, value.unwrap_or_default().into(), &what).await
+    publish(connection, key::kv_subject(bucket, key), headers, value.unwrap_or_default().into(), &what).await
 }
 
 /// Deletes an entry by writing a marker, and returns the marker's revision.
 pub(crate) async fn delete(
-    bus: &Bus,
+    connection: &BrokerConnection,
     bucket: &str,
     key: &str,
     signing: Option<Signing<'_>>,
 ) -> Result<u64, BrokerError> {
-    EntryWrite::new(bucket, key, None, signing).write(bus, None).await
+    EntryWrite::new(bucket, key, None, signing).write(connection, None).await
 }
 
 /// A replicated stream has its own code for "wrong last sequence".
@@ -374,13 +399,13 @@ fn is_replicated_conflict(error: &dyn std::error::Error) -> bool {
 
 /// Publishes to a stream, waits until the message is stored and returns its sequence number.
 pub(crate) async fn publish(
-    bus: &Bus,
+    connection: &BrokerConnection,
     subject: String,
     headers: HeaderMap,
     body: Bytes,
     what: &str,
 ) -> Result<u64, BrokerError> {
-    let stored = match bus.jetstream().publish_with_headers(subject, headers, body).await {
+    let stored = match connection.jetstream().publish_with_headers(subject, headers, body).await {
         Ok(acknowledgement) => acknowledgement.await,
         Err(error) => Err(error),
     };

@@ -12,9 +12,9 @@ use crate::format::NewerFormat;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BrokerError {
     #[error("could not connect to the broker at {servers}")]
-    Away { servers: String, source: ConnectError },
+    Unreachable { servers: String, source: ConnectError },
     #[error("the broker rejected the credentials of {account}")]
-    Login { account: String },
+    CredentialsRefused { account: String },
     /// The broker's version of nats-server is too old for this mesh.
     #[error("{0}")]
     TooOld(String),
@@ -39,8 +39,8 @@ pub(crate) enum BrokerError {
 impl BrokerError {
     pub(crate) fn connect(servers: &str, account: &Account, source: ConnectError) -> Self {
         match source.kind() {
-            ConnectErrorKind::AuthorizationViolation => Self::Login { account: account.name() },
-            _ => Self::Away { servers: servers.to_owned(), source },
+            ConnectErrorKind::AuthorizationViolation => Self::CredentialsRefused { account: account.name() },
+            _ => Self::Unreachable { servers: servers.to_owned(), source },
         }
     }
 
@@ -55,8 +55,8 @@ impl BrokerError {
 impl From<BrokerError> for MeshError {
     fn from(error: BrokerError) -> Self {
         match error {
-            BrokerError::Away { servers, source } => Self::Away { servers, source },
-            BrokerError::Login { account } => Self::Login { account },
+            BrokerError::Unreachable { servers, source } => Self::Unreachable { servers, source },
+            BrokerError::CredentialsRefused { account } => Self::CredentialsRefused { account },
             BrokerError::TooOld(why) => Self::refused(why),
             BrokerError::NoAnswer(what) => Self::NoAnswer(what),
             BrokerError::NoStream(what) => Self::NoStream(what),
@@ -64,7 +64,7 @@ impl From<BrokerError> for MeshError {
             BrokerError::Changed(what) => Self::Changed(what),
             BrokerError::Damaged { what, source } => Self::Damaged { what, source },
             BrokerError::Newer(newer) => Self::Newer(newer),
-            BrokerError::Invalid(fault) => Self::Fault(fault),
+            BrokerError::Invalid(fault) => Self::Invalid(fault),
         }
     }
 }

@@ -14,7 +14,7 @@ use quartermaster_mesh_proto::{esc, key};
 use tokio::sync::{broadcast, mpsc};
 
 use super::consumer::{SendResult, watch_stream};
-use super::{Bus, StreamEntry, StreamEvent, StreamFilter};
+use super::{BrokerConnection, StreamEntry, StreamEvent, StreamFilter};
 
 /// Number of events that a watcher may lag behind. After that, it gets a new snapshot.
 const QUEUE: usize = 64;
@@ -60,11 +60,11 @@ impl MachineFeed {
     }
 
     /// Receives the entries. Never ends.
-    pub(crate) async fn run(&self, bus: &Bus) {
-        let filter = bus.account().machine_filter().unwrap_or_default();
+    pub(crate) async fn run(&self, connection: &BrokerConnection) {
+        let filter = connection.account().machine_filter().unwrap_or_default();
         let target = StreamFilter { stream: key::MACHINES.to_owned(), filter, is_bucket: true };
         let (sender, events) = mpsc::channel(QUEUE);
-        tokio::join!(watch_stream(bus.clone(), target, sender), self.receive(events));
+        tokio::join!(watch_stream(connection.clone(), target, sender), self.receive(events));
     }
 
     /// Keeps `entries` up to date. `Begun` announces a snapshot with so many entries, and `Lost` says that

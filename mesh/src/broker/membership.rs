@@ -21,11 +21,13 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::broker::auth::{UserClaims, connect_to_join};
 use crate::broker::backoff::RetryDelays;
-use crate::broker::login::{LoginClaims, connect_to_join};
 use crate::broker::refusal::RefusalKind;
 use crate::broker::request::request;
-use crate::broker::{BrokerError, Bus, BusError, BusSettings, Credentials, MachineFeed};
+use crate::broker::{
+    BrokerConnection, BrokerError, ConnectionError, ConnectionSettings, Credentials, MachineFeed,
+};
 use crate::format;
 use crate::local::tasks::Tasks;
 use crate::logged::OrLog as _;
@@ -54,7 +56,7 @@ pub(crate) struct Membership {
     servers: String,
     /// The latest JWT. The credentials file is read-only.
     file: PathBuf,
-    login: watch::Sender<Credentials>,
+    credentials: watch::Sender<Credentials>,
     /// The controller's keys in the settings.
     pins: Vec<PublicNkey>,
     /// A module on this machine that serves other modules. While there is one, the client needs a login that
@@ -69,7 +71,8 @@ struct LearnedPins {
     configured: Vec<PublicNkey>,
     pins: Vec<PublicNkey>,
     /// The new version of the login that all machines share. It may only ask for their own logins.
-    login: String,
+    #[serde(rename = "login")]
+    join_jwt: String,
 }
 
 impl LearnedPins {
@@ -84,14 +87,14 @@ impl LearnedPins {
 /// The file with the [`LearnedPins`], beside the latest JWT.
 const PINS: &str = "pins.json";
 
-fn claims(credentials: &Credentials) -> LoginClaims {
-    LoginClaims::read(credentials.jwt.as_deref().unwrap_or_default())
+fn claims(credentials: &Credentials) -> UserClaims {
+    UserClaims::read(credentials.jwt.as_deref().unwrap_or_default())
 }
 
 /// The JWT that an earlier run has saved, unless it is for another key or older than that of the credentials.
 fn saved_jwt(file: &Path, credentials: &Credentials) -> Option<String> {
     let saved = std::fs::read_to_string(file).unwrap_or_default();
-    let LoginClaims { sub, iat, .. } = LoginClaims::read(&saved);
+    let UserClaims { sub, iat, .. } = UserClaims::read(&saved);
 
     let is_usable = sub == credentials.public_key() && iat >= claims(credentials).iat;
     is_usable.then_some(saved)
@@ -100,24 +103,24 @@ fn saved_jwt(file: &Path, credentials: &Credentials) -> Option<String> {
 impl Membership {
     /// Checks the keys that a machine has learned. Without them, it would trust a retired key again.
     pub(crate) fn check_pins(state: &Path) -> std::io::Result<()> {
-        let remedy = "restore the file from a backup, or delete it and join this machine to the mesh again";
-        format::check_readable::<LearnedPins>(format::CURRENT, &state.join(PINS), remedy)
+        let fix = "restore the file from a backup, or delete it and join this machine to the mesh again";
+        format::check_readable::<LearnedPins>(format::CURRENT, &state.join(PINS), fix)
     }
 
     /// Starts to connect. If the credentials were written by `join`, adds the task that renews them and runs
     /// the feed. Other credentials are used as they are, and there is no `Membership`.
     pub(crate) async fn connect(
-        settings: BusSettings,
+        settings: ConnectionSettings,
         pins: &[PublicNkey],
         state: &Path,
         tasks: &mut Tasks,
-    ) -> Result<(Bus, Option<Arc<Self>>), BusError> {
+    ) -> Result<(BrokerConnection, Option<Arc<Self>>), ConnectionError> {
         let credentials = settings.credentials.as_deref().and_then(|path| Credentials::read(path).ok());
-        let Some(mut credentials) = credentials.filter(|credentials| credentials.join_login.is_some()) else {
-            return Ok((Bus::connect(settings).await?, None));
+        let Some(mut credentials) = credentials.filter(|credentials| credentials.join_jwt.is_some()) else {
+            return Ok((BrokerConnection::connect(settings).await?, None));
         };
         let (Account::Provisioner { node } | Account::Engine { node }) = settings.account.clone() else {
-            return Ok((Bus::connect(settings).await?, None));
+            return Ok((BrokerConnection::connect(settings).await?, None));
         };
 
         let file = state.join("login.jwt");
@@ -127,48 +130,50 @@ impl Membership {
 
         let learned = LearnedPins::read(state, pins);
         if let Some(learned) = &learned {
-            credentials.join_login = Some(learned.login.clone());
+            credentials.join_jwt = Some(learned.join_jwt.clone());
         }
 
-        let login = watch::Sender::new(credentials);
+        let credentials = watch::Sender::new(credentials);
         let servers = settings.servers.clone();
         let feed = Arc::new(MachineFeed::new(&node));
 
-        let mut bus = Bus::start(settings, Some(login.subscribe()), true).await.map_err(BusError::Connect)?;
-        bus.feed = Some(Arc::clone(&feed));
-        *bus.pins.lock() = learned.map(|learned| learned.pins);
+        let mut connection = BrokerConnection::start(settings, Some(credentials.subscribe()), true)
+            .await
+            .map_err(ConnectionError::Connect)?;
+        connection.feed = Some(Arc::clone(&feed));
+        *connection.pins.lock() = learned.map(|learned| learned.pins);
 
         let membership = Arc::new(Self {
             node,
             servers,
             file,
-            login,
+            credentials,
             pins: pins.to_vec(),
             provider: watch::Sender::new(None),
         });
 
-        let shared = (Arc::clone(&membership), feed, bus.clone());
-        tasks.add("membership", &shared, async |(membership, feed, bus)| {
-            tokio::join!(feed.run(&bus), membership.keep_valid(&bus));
+        let shared = (Arc::clone(&membership), feed, connection.clone());
+        tasks.add("membership", &shared, async |(membership, feed, connection)| {
+            tokio::join!(feed.run(&connection), membership.keep_valid(&connection));
             Ok(())
         });
-        Ok((bus, Some(membership)))
+        Ok((connection, Some(membership)))
     }
 
-    pub(crate) async fn wait_for_provider_login(&self) {
-        let _ = self.login.subscribe().wait_for(|login| claims(login).has_provider()).await;
+    pub(crate) async fn wait_for_provider_role(&self) {
+        let _ = self.credentials.subscribe().wait_for(|credentials| claims(credentials).has_provider()).await;
     }
 
     /// Renews the login after half of its lifetime, when the broker refuses it, and when a provider is
     /// assigned.
-    async fn keep_valid(&self, bus: &Bus) {
+    async fn keep_valid(&self, connection: &BrokerConnection) {
         let mut provider = self.provider.subscribe();
-        let mut current = claims(&self.login.borrow());
+        let mut current = claims(&self.credentials.borrow());
         let mut due = renewal_time(&current, now().seconds());
         // Renewals in a row. One that succeeded counts too, because the broker may refuse the new login as
         // well.
         let mut attempts: u32 = 0;
-        let mut refusals = bus.refused.clone();
+        let mut refusals = connection.refused.clone();
 
         loop {
             // While all is well, sleep until the renewal is due, or until a provider or a refusal appears.
@@ -180,14 +185,14 @@ impl Membership {
                 Ok(()) = refusals.changed(), if is_well => continue,
             }
 
-            let is_refused = !bus.is_connected() && bus.has_refused(RefusalKind::Login);
-            let needs_provider_login = provider.borrow().is_some() && !current.has_provider();
-            if !is_refused && !needs_provider_login && Instant::now() < due {
+            let is_refused = !connection.is_connected() && connection.has_refused(RefusalKind::Credentials);
+            let needs_provider_role = provider.borrow().is_some() && !current.has_provider();
+            if !is_refused && !needs_provider_role && Instant::now() < due {
                 attempts = 0;
                 continue;
             }
 
-            match self.renew(bus).await {
+            match self.renew(connection).await {
                 Ok(renewed) => {
                     // Counted from the time of issue, so that this machine's clock no longer matters.
                     due = renewal_time(&renewed, renewed.iat);
@@ -214,50 +219,50 @@ impl Membership {
     /// Trusts the controller's new key, if a trusted one has signed it.
     fn learn(
         &self,
-        bus: &Bus,
+        connection: &BrokerConnection,
         succession: &KeySuccession,
-        login: &mut Credentials,
+        credentials: &mut Credentials,
     ) -> Result<(), RenewError> {
-        let trusted = bus.trusted(&self.pins);
+        let trusted = connection.trusted(&self.pins);
         let Some(pins) = succession.pins_after(&trusted).filter(|pins| *pins != trusted) else {
             return Ok(());
         };
 
-        let learned = LearnedPins { configured: self.pins.clone(), pins, login: succession.login.clone() };
+        let learned = LearnedPins { configured: self.pins.clone(), pins, join_jwt: succession.login.clone() };
         let file = self.file.with_file_name(PINS);
         let text = encode(&format::Versioned { format: format::CURRENT, content: &learned });
         durable::replace(&file, &text).map_err(|source| RenewError::Write { file, source })?;
 
         tracing::info!(component = "join", pin = %succession.pin, "the controller key was replaced; pinned \
             the new public key");
-        *bus.pins.lock() = Some(learned.pins);
-        login.join_login = Some(learned.login);
+        *connection.pins.lock() = Some(learned.pins);
+        credentials.join_jwt = Some(learned.join_jwt);
         Ok(())
     }
 
     /// Gets a new JWT, saves it and reconnects with it. Without a connection, it asks with the shared login.
-    async fn renew(&self, bus: &Bus) -> Result<LoginClaims, RenewError> {
-        let mut login = self.login.borrow().clone();
+    async fn renew(&self, connection: &BrokerConnection) -> Result<UserClaims, RenewError> {
+        let mut credentials = self.credentials.borrow().clone();
         let asked = RenewRequest { node: self.node.clone(), provider: self.provider.borrow().clone() };
-        let connection = if bus.is_connected() {
-            bus.clone()
+        let usable = if connection.is_connected() {
+            connection.clone()
         } else {
-            let shared = login.join_login.as_deref().unwrap_or_default();
-            connect_to_join(&self.servers, shared, login.broker_ca.as_ref()).await?
+            let shared = credentials.join_jwt.as_deref().unwrap_or_default();
+            connect_to_join(&self.servers, shared, credentials.broker_ca.as_ref()).await?
         };
 
-        let reply: JoinReply =
-            request(&connection, key::RENEW, &asked).await.map_err(RenewError::NoService)?;
+        let reply: JoinReply = request(&usable, key::RENEW, &asked).await.map_err(RenewError::NoService)?;
         let JoinReply::Logins { client, engine, succession } = reply else {
             return Err(RenewError::Removed);
         };
         if let Some(succession) = succession {
-            self.learn(bus, &succession, &mut login)?;
+            self.learn(connection, &succession, &mut credentials)?;
         }
 
         // The reply has the logins of both programs. If neither is for our key, the name now belongs to
         // another machine.
-        let jwt = [client, engine].into_iter().find(|jwt| LoginClaims::read(jwt).sub == login.public_key());
+        let jwt =
+            [client, engine].into_iter().find(|jwt| UserClaims::read(jwt).sub == credentials.public_key());
         let jwt = jwt.ok_or(RenewError::Removed)?;
 
         if let Err(error) = durable::replace(&self.file, jwt.as_bytes()) {
@@ -265,14 +270,14 @@ impl Membership {
                 renewed broker credentials");
         }
 
-        let renewed = LoginClaims::read(&jwt);
-        login.jwt = Some(jwt);
-        self.login.send_replace(login);
+        let renewed = UserClaims::read(&jwt);
+        credentials.jwt = Some(jwt);
+        self.credentials.send_replace(credentials);
         tracing::info!(component = "join", "renewed this machine's broker credentials");
 
-        if bus.is_connected() {
+        if connection.is_connected() {
             // Fails only if the connection is being closed.
-            bus.client().force_reconnect().await.or_log("reconnect");
+            connection.client().force_reconnect().await.or_log("reconnect");
         }
         Ok(renewed)
     }
@@ -280,7 +285,7 @@ impl Membership {
 
 /// Shortly before the middle of a login's lifetime, so that machines that joined together don't renew
 /// together.
-fn renewal_time(login: &LoginClaims, now: i64) -> Instant {
-    let seconds = login.iat.midpoint(login.exp).saturating_sub(now).clamp(0, MAX_WAIT_SECONDS);
+fn renewal_time(claims: &UserClaims, now: i64) -> Instant {
+    let seconds = claims.iat.midpoint(claims.exp).saturating_sub(now).clamp(0, MAX_WAIT_SECONDS);
     Instant::now() + Duration::from_secs(seconds.unsigned_abs()).mul_f64(rand::random_range(0.9..1.0))
 }

@@ -1,6 +1,6 @@
 //! The NATS connection that all parts of the mesh use: the client, the engine, the vault and the commands.
 //!
-//! A [`Bus`] reconnects automatically, reads its credentials again for every attempt, and remembers what the broker
+//! A [`BrokerConnection`] reconnects automatically, reads its credentials again for every attempt, and remembers what the broker
 //! has refused. The submodules read, watch and write key-value buckets. Watchers create their own consumers,
 //! because those of the NATS library can't be restricted with permissions.
 //!
@@ -8,6 +8,7 @@
 //! configuration has a fixed list of users.
 
 pub(crate) mod assigned;
+pub(crate) mod auth;
 pub(crate) mod backoff;
 pub(crate) mod bucket;
 mod consumer;
@@ -17,15 +18,14 @@ pub mod entries;
 mod error;
 mod feed;
 pub mod fetch;
-pub(crate) mod login;
 pub(crate) mod membership;
-mod patience;
 mod probe;
 mod reconnect;
 mod refusal;
 mod relay;
 pub(crate) mod request;
 pub mod seen;
+mod timeout_extension;
 mod tls;
 mod transport;
 
@@ -79,7 +79,7 @@ const MAX_WAITING: usize = 256 * 1024;
 const MAX_LOGGED: usize = 16;
 
 #[derive(Debug, Clone)]
-pub struct BusSettings {
+pub struct ConnectionSettings {
     /// Comma-separated addresses of the brokers.
     pub servers: String,
     /// The account. Its inbox subjects start with its name.
@@ -90,14 +90,14 @@ pub struct BusSettings {
 
 /// The settings are invalid. An unavailable broker is not an error.
 #[derive(Debug, thiserror::Error)]
-pub enum BusError {
+pub enum ConnectionError {
     #[error("invalid broker address")]
     Connect(#[source] ConnectError),
 }
 
 /// A connection to the broker that reconnects automatically. Clones share it.
 #[derive(Debug, Clone)]
-pub struct Bus {
+pub struct BrokerConnection {
     client: Client,
     jetstream: Context,
     account: Account,
@@ -117,7 +117,7 @@ pub struct Bus {
     /// The last version of a broker that was logged as too old.
     old_broker: Arc<Mutex<String>>,
     /// Extends timeouts while the brokers are slow.
-    patience: Arc<patience::Patience>,
+    timeout_extension: Arc<timeout_extension::TimeoutExtension>,
     /// Whether streams can be read through `serve`, which saves the broker a consumer.
     relay: Arc<relay::RelayState>,
 }
@@ -185,15 +185,15 @@ impl ConnectionState {
     }
 }
 
-impl Bus {
+impl BrokerConnection {
     /// Starts to connect and retries until it succeeds, so the broker may be unavailable. Fails only if an
     /// address is invalid.
-    pub async fn connect(settings: BusSettings) -> Result<Self, BusError> {
-        Self::start(settings, None, true).await.map_err(BusError::Connect)
+    pub async fn connect(settings: ConnectionSettings) -> Result<Self, ConnectionError> {
+        Self::start(settings, None, true).await.map_err(ConnectionError::Connect)
     }
 
     /// Connects without retries, for one-time requests.
-    pub async fn connect_once(settings: BusSettings) -> Result<Self, ConnectError> {
+    pub async fn connect_once(settings: ConnectionSettings) -> Result<Self, ConnectError> {
         Self::start(settings, None, false).await
     }
 
@@ -204,28 +204,28 @@ impl Bus {
         credentials: Credentials,
         is_retried: bool,
     ) -> Result<Self, ConnectError> {
-        let settings = BusSettings { servers: servers.to_owned(), account, credentials: None };
-        let (_, login) = watch::channel(credentials);
-        Self::start(settings, Some(login), is_retried).await
+        let settings = ConnectionSettings { servers: servers.to_owned(), account, credentials: None };
+        let (_, renewed) = watch::channel(credentials);
+        Self::start(settings, Some(renewed), is_retried).await
     }
 
-    /// If there is a `login`, its current value is used for each connection instead of the file in
+    /// If there is a `renewed`, its current value is used for each connection instead of the file in
     /// `settings`.
     pub(crate) async fn start(
-        settings: BusSettings,
-        login: Option<watch::Receiver<Credentials>>,
+        settings: ConnectionSettings,
+        renewed: Option<watch::Receiver<Credentials>>,
         is_retried: bool,
     ) -> Result<Self, ConnectError> {
         let servers = &settings.servers;
         transport::refuse_websockets(&addresses(servers))?;
 
         let stored = settings.credentials.as_deref().and_then(|path| Credentials::read(path).ok());
-        let first = login.as_ref().map(|login| login.borrow().clone()).or(stored);
+        let first = renewed.as_ref().map(|renewed| renewed.borrow().clone()).or(stored);
         let tls = first.as_ref().and_then(|first| first.broker_ca.as_ref()).map(BrokerCa::client_config);
         let tls = tls.transpose().map_err(|error| ConnectError::with_source(ConnectErrorKind::Tls, error))?;
 
-        let has_login = settings.credentials.is_some() || login.is_some();
-        if is_retried && has_login && tls.is_none() && !wants_tls(servers) && !is_local(servers) {
+        let has_credentials = settings.credentials.is_some() || renewed.is_some();
+        if is_retried && has_credentials && tls.is_none() && !wants_tls(servers) && !is_local(servers) {
             tracing::warn!(
                 component = "client",
                 servers,
@@ -236,7 +236,7 @@ impl Bus {
 
         let servers = settings.servers.clone();
         let account = settings.account.clone();
-        let has_jwt = login.is_some() || first.is_some_and(|credentials| credentials.jwt.is_some());
+        let has_jwt = renewed.is_some() || first.is_some_and(|credentials| credentials.jwt.is_some());
         let certificates = tls.clone().map(|config| Arc::new(CertificateProbe::new(&servers, config)));
 
         let (connects_sender, connects) = watch::channel(0);
@@ -249,8 +249,8 @@ impl Bus {
             relay: Arc::clone(&relay),
         };
 
-        let patience = Arc::<patience::Patience>::default();
-        let mut options = options(settings, login, tls, state, Arc::clone(&patience));
+        let timeout_extension = Arc::<timeout_extension::TimeoutExtension>::default();
+        let mut options = options(settings, renewed, tls, state, Arc::clone(&timeout_extension));
         if is_retried {
             options = options.retry_on_initial_connect();
         }
@@ -269,7 +269,7 @@ impl Bus {
             has_jwt,
             is_unpaced: Arc::default(),
             old_broker: Arc::default(),
-            patience,
+            timeout_extension,
             relay,
         })
     }
@@ -342,7 +342,7 @@ impl Bus {
         let _ =
             self.client.send_request(subject, async_nats::Request::new().timeout(Some(PROBE_LIMIT))).await;
         if self.feed.is_some() {
-            self.patience.note(began.elapsed());
+            self.timeout_extension.note(began.elapsed());
         }
         began.elapsed() < PROMPT
     }
@@ -430,29 +430,29 @@ pub(crate) fn is_local(servers: &str) -> bool {
 }
 
 fn options(
-    settings: BusSettings,
-    login: Option<watch::Receiver<Credentials>>,
+    settings: ConnectionSettings,
+    renewed: Option<watch::Receiver<Credentials>>,
     tls: Option<rustls::ClientConfig>,
     state: ConnectionState,
-    patience: Arc<patience::Patience>,
+    timeout_extension: Arc<timeout_extension::TimeoutExtension>,
 ) -> ConnectOptions {
-    let BusSettings { servers, account, credentials } = settings;
-    let has_joined = login.is_some() && account.node().is_some();
+    let ConnectionSettings { servers, account, credentials } = settings;
+    let has_joined = renewed.is_some() && account.node().is_some();
     let has_single_broker = has_joined && addresses(&servers).len() == 1;
 
     let has_ca = tls.is_some();
-    let mut options = match (login, credentials) {
+    let mut options = match (renewed, credentials) {
         (None, None) => ConnectOptions::new(),
-        (Some(login), _) => {
-            ConnectOptions::with_auth_callback(move |nonce| std::future::ready(login.borrow().login(&nonce)))
-        }
+        (Some(renewed), _) => ConnectOptions::with_auth_callback(move |nonce| {
+            std::future::ready(renewed.borrow().authenticate(&nonce))
+        }),
         (None, Some(path)) => ConnectOptions::with_auth_callback(move |nonce| {
             std::future::ready(match Credentials::read(&path) {
                 // This connection has not verified the broker with that CA.
                 Ok(credentials) if credentials.broker_ca.is_some() && !has_ca => Err(AuthError::new(
                     "the credentials file now names the brokers' CA: restart this service",
                 )),
-                Ok(credentials) => credentials.login(&nonce),
+                Ok(credentials) => credentials.authenticate(&nonce),
                 Err(error) => Err(AuthError::new(error.to_string())),
             })
         }),
@@ -462,7 +462,7 @@ fn options(
     }
 
     let name = account.name();
-    let reconnects = Mutex::new(reconnect::Reconnects::new(has_joined.then_some(patience)));
+    let reconnects = Mutex::new(reconnect::Reconnects::new(has_joined.then_some(timeout_extension)));
     options
         // This also applies to the other addresses and to brokers that the first one announces.
         .require_tls(has_ca || wants_tls(&servers))
@@ -503,8 +503,8 @@ mod tests {
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let servers = format!("tls://127.0.0.1:1,{}", listener.local_addr().unwrap());
-        let settings = BusSettings { servers, account: Account::Vault, credentials: None };
-        let mut connecting = tokio::spawn(Bus::connect_once(settings));
+        let settings = ConnectionSettings { servers, account: Account::Vault, credentials: None };
+        let mut connecting = tokio::spawn(BrokerConnection::connect_once(settings));
         let (mut stream, _) = tokio::select! {
             accepted = listener.accept() => accepted.unwrap(),
             ended = &mut connecting => panic!("this broker was not tried: {ended:?}"),

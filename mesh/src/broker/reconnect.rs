@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use quartermaster_common::backoff::Backoff;
 
-use super::patience::Patience;
+use super::timeout_extension::TimeoutExtension;
 
 /// A broker that is down refuses at once, which costs it nothing.
 const USUAL: Backoff = Backoff { first: Duration::from_millis(50), cap: Duration::from_secs(2) };
@@ -18,14 +18,14 @@ const OVERLOADED: Backoff = Backoff { first: Duration::from_secs(4), cap: Durati
 pub(super) struct Reconnects {
     /// Extends the timeouts of requests while the brokers are slow. Only a machine that has joined the mesh
     /// has it.
-    patience: Option<Arc<Patience>>,
+    timeout_extension: Option<Arc<TimeoutExtension>>,
     last_began: Option<Instant>,
     slow_attempts: u32,
 }
 
 impl Reconnects {
-    pub(super) const fn new(patience: Option<Arc<Patience>>) -> Self {
-        Self { patience, last_began: None, slow_attempts: 0 }
+    pub(super) const fn new(timeout_extension: Option<Arc<TimeoutExtension>>) -> Self {
+        Self { timeout_extension, last_began: None, slow_attempts: 0 }
     }
 
     /// `tries` counts the attempts since the last connection, from 1.
@@ -38,10 +38,10 @@ impl Reconnects {
         if tries <= 1 {
             // A connection was just lost, so `took` is its lifetime and says nothing about the broker's load.
             self.slow_attempts = 0;
-        } else if let Some(patience) = &self.patience
+        } else if let Some(timeout_extension) = &self.timeout_extension
             && took >= SLOW_ATTEMPT
         {
-            patience.note(took);
+            timeout_extension.note(took);
             delay = OVERLOADED.delay(self.slow_attempts);
             self.slow_attempts = self.slow_attempts.saturating_add(1);
         }

@@ -17,7 +17,7 @@ pub(super) struct Refusal {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RefusalKind {
     /// The login is invalid or has expired. A machine then asks for a new one.
-    Login,
+    Credentials,
     /// A reply to JetStream's flow control. The connection then reads without flow control.
     FlowControl,
     /// One of the subjects with which a machine reads streams through `quartermaster-mesh serve`. It then
@@ -39,7 +39,7 @@ impl Refusal {
 
 fn of_broker(error: &ServerError) -> RefusalKind {
     let line = match error {
-        ServerError::AuthorizationViolation => return RefusalKind::Login,
+        ServerError::AuthorizationViolation => return RefusalKind::Credentials,
         ServerError::SlowConsumer(_) => return RefusalKind::Other,
         ServerError::Other(line) => line.to_lowercase(),
     };
@@ -52,7 +52,7 @@ fn of_broker(error: &ServerError) -> RefusalKind {
         }
         // The broker was too busy to check the login. Renewing it would only add to that.
         None if line.contains("authentication timeout") => RefusalKind::Other,
-        None if line.contains("authentication") => RefusalKind::Login,
+        None if line.contains("authentication") => RefusalKind::Credentials,
         _ => RefusalKind::Other,
     }
 }
@@ -60,7 +60,7 @@ fn of_broker(error: &ServerError) -> RefusalKind {
 /// The library passes the kind of a failed connection attempt as its text.
 fn of_attempt(error: &ClientError) -> RefusalKind {
     let login = ClientError::Other(ConnectErrorKind::AuthorizationViolation.to_string());
-    if *error == login { RefusalKind::Login } else { RefusalKind::Other }
+    if *error == login { RefusalKind::Credentials } else { RefusalKind::Other }
 }
 
 #[cfg(test)]
@@ -70,7 +70,7 @@ mod tests {
     #[test]
     fn subjects_are_not_taken_for_errors() {
         for (line, kind) in [
-            ("User Authentication Expired", RefusalKind::Login),
+            ("User Authentication Expired", RefusalKind::Credentials),
             ("Authentication Timeout", RefusalKind::Other),
             (r#"Permissions Violation for Publish to "mesh-service.read.engine.a""#, RefusalKind::Relay),
             (r#"Permissions Violation for Publish to "$JS.FC.KV_a.b.c""#, RefusalKind::FlowControl),

@@ -436,8 +436,8 @@ mod tests {
 
     #[test]
     fn what_was_seen_is_there_in_the_next_run() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("seen.json");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("seen.json");
         let seen = Seen::open(file.clone());
         seen.note_highest("config", 42);
         seen.note_secret("own/forge/pw", 3);
@@ -451,8 +451,8 @@ mod tests {
 
     #[test]
     fn entries_of_a_newer_version_are_kept_and_the_others_are_used() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("seen.json");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("seen.json");
         let newer = r#"{"secrets":{"a":{"epoch":2},"b":7},"buckets":{"config":{"highest":42}},"removed":{"a":1},"leases":[1]}"#;
         let list = r#"{"serials":[1],"buckets":{"config":{"highest":42}}}"#;
         let none = (None, None);
@@ -472,8 +472,8 @@ mod tests {
 
     #[test]
     fn a_file_that_cannot_be_read_is_not_overwritten() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("seen.json");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("seen.json");
         // Reading a folder as a file fails for every user, including root.
         fs::create_dir(&file).unwrap();
         let seen = Seen::open(file.clone());
@@ -485,8 +485,8 @@ mod tests {
 
     #[test]
     fn in_a_restored_bucket_old_entries_are_told_from_those_set_afterwards() {
-        let folder = tempfile::tempdir().unwrap();
-        let seen = Seen::open(folder.path().join("seen.json"));
+        let directory = tempfile::tempdir().unwrap();
+        let seen = Seen::open(directory.path().join("seen.json"));
         assert!(!seen.is_outdated("b", "a", 9, 100));
         assert!(!seen.is_outdated("b", "a", 9, 100), "the same once more");
         assert!(seen.is_outdated("b", "a", 5, 50), "restored");
@@ -496,8 +496,8 @@ mod tests {
 
     #[test]
     fn an_old_entry_is_not_believed_after_a_signed_removal() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("seen.json");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("seen.json");
         let pins = [public_of(&SEED)];
         let seen = Seen::open(file.clone());
         let verify_entry = |seen: &Seen, entry: &StreamEntry| seen.verify_entry(&pins, "web1.forge", entry);

@@ -33,8 +33,8 @@ use crate::control::members::{MemberCache, members};
 use crate::control::state::{ALL, DeclaredState, Snapshot};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::operator::folder::{
-    AppliedFolders, Desired, Difference, MeshFacts, SiteFolder, VaultNames, differences,
+use crate::operator::config_dir::{
+    AppliedDirectories, ConfigDir, Desired, Difference, MeshFacts, VaultNames, differences,
 };
 use crate::operator::preview::{Preview, PreviewFindings, SecretPreview, SecretReaders};
 use crate::operator::{Change, ChangeOrigin, Declared, EarlierJinjaFile, Intent, ModuleChange, Operator};
@@ -47,7 +47,7 @@ const MAX_LEFTOVERS: usize = 20;
 
 #[derive(Debug, Clone, clap::Args)]
 #[expect(clippy::struct_excessive_bools, reason = "they are the flags of a command")]
-pub(super) struct FolderArgs {
+pub(super) struct ConfigDirArgs {
     /// The directory with mesh.yaml and modules/
     #[arg(value_name = "DIR")]
     dir: PathBuf,
@@ -70,7 +70,7 @@ pub(super) struct FolderArgs {
 #[derive(Debug, Clone, clap::Args)]
 pub struct DiffArgs {
     #[command(flatten)]
-    folder: FolderArgs,
+    directory: ConfigDirArgs,
     /// Exit with 1 if `apply` would change something, or if the mesh has entries that are not in the directory
     #[arg(long)]
     exit_code: bool,
@@ -84,7 +84,7 @@ pub struct DiffArgs {
 #[derive(Debug, Clone, clap::Args)]
 pub struct ApplyArgs {
     #[command(flatten)]
-    folder: FolderArgs,
+    directory: ConfigDirArgs,
     /// Roll out a revision even if it was rolled back before
     #[arg(long)]
     retry: bool,
@@ -119,7 +119,7 @@ pub struct ExportArgs {
 /// A folder, and what applying it would do now.
 struct Proposal {
     operator: Operator,
-    site: SiteFolder,
+    site: ConfigDir,
     /// What the folder declares.
     desired: Desired,
     /// The machines that had joined when the folder was exported.
@@ -153,7 +153,7 @@ impl Proposal {
             VaultNames::NotAsked
         };
 
-        let applied = AppliedFolders::load(&connections.state).await;
+        let applied = AppliedDirectories::load(&connections.state).await;
         let newly_listed = applied.newly_listed(&self.site, &self.snapshot);
         let is_asked = !newly_listed.is_empty() && matches!(vault, VaultNames::Known(_));
         let staged = if is_asked { staged_names(&self.operator).await? } else { BTreeSet::new() };
@@ -211,7 +211,7 @@ impl Proposal {
     }
 
     /// Refuses certain failures before anything is stored, and leftovers unless the operator keeps them.
-    async fn accept(&self, args: &FolderArgs) -> Result<(), MeshError> {
+    async fn accept(&self, args: &ConfigDirArgs) -> Result<(), MeshError> {
         let (_, found) = self.review(self.change.given_secrets.clone()).await?;
         found.accept()?;
 
@@ -247,9 +247,9 @@ fn refuse_leftovers(leftovers: &[Difference]) -> Result<(), MeshError> {
     )))
 }
 
-impl FolderArgs {
+impl ConfigDirArgs {
     async fn open(&self, site_args: &SiteArgs, intent: Intent) -> Result<Proposal, MeshError> {
-        let site = SiteFolder::read(&self.dir)?;
+        let site = ConfigDir::read(&self.dir)?;
         let members = read_members(site_args, &self.dir)?;
         let operator = site_args.session(intent).await?;
         if intent == Intent::Change {
@@ -274,7 +274,7 @@ impl FolderArgs {
         let what = format!("apply {}", name.unwrap_or_default());
 
         Change {
-            origin: ChangeOrigin::Folder,
+            origin: ChangeOrigin::Directory,
             after: desired.applied_to(current, self.prune),
             // Machines get all that is declared for these modules, even where the declaration is unchanged.
             whole: desired.modules(),
@@ -348,10 +348,10 @@ impl ApplyArgs {
 
 pub(super) async fn diff(
     site_args: &SiteArgs,
-    DiffArgs { folder, exit_code, machine, secrets }: &DiffArgs,
+    DiffArgs { directory, exit_code, machine, secrets }: &DiffArgs,
     out: &mut Out,
 ) -> CommandResult {
-    let proposal = folder.open(site_args, Intent::Read).await?;
+    let proposal = directory.open(site_args, Intent::Read).await?;
     let (mut preview, mut findings) = proposal.review(secrets.set.iter().cloned().collect()).await?;
     let before = proposal.snapshot.declared();
 
@@ -371,14 +371,14 @@ pub(super) async fn diff(
 
     let modules = &proposal.planned;
     let found = differences(&before, &proposal.change.after, modules);
-    let files = preview.changes(folder.removal.choice());
-    let secrets = proposal.secret_effects(secrets, folder.now, &preview).await?;
+    let files = preview.changes(directory.removal.choice());
+    let secrets = proposal.secret_effects(secrets, directory.now, &preview).await?;
     let kept = proposal.kept();
     let rejected = rolled_back(modules.iter().filter(|(_, module)| module.was_rolled_back));
     warn(&rejected);
 
     let is_same = found.is_empty() && secrets.is_empty() && !modules.values().any(|module| module.is_new);
-    let has_leftovers = !kept.is_empty() && !folder.no_prune;
+    let has_leftovers = !kept.is_empty() && !directory.no_prune;
     let mut text = if is_same && !has_leftovers { "no changes\n".to_owned() } else { lines(&found) };
     // The declaration is the same, but machines can still lack it, as after a rolled-back change of groups.
     if found.is_empty() && !is_same {
@@ -399,18 +399,18 @@ pub(super) async fn diff(
         "faults": findings.faults, "warnings": findings.warnings, "missing": findings.missing,
         "earlier_jinja": earlier_jinja, "secrets": secrets,
     });
-    print(out, folder.json, &value, &text);
+    print(out, directory.json, &value, &text);
     findings.accept()?;
     Ok(if *exit_code && (!is_same || has_leftovers) { Exit::Failure } else { Exit::Success })
 }
 
 pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out) -> CommandResult {
-    let folder = &args.folder;
+    let directory = &args.directory;
     let values = args.trim.read_files(&args.secrets)?;
-    let mut proposal = folder.open(site_args, Intent::Change).await?;
+    let mut proposal = directory.open(site_args, Intent::Change).await?;
     let given_secrets: BTreeSet<_> = values.iter().map(|(name, _)| name.clone()).collect();
     proposal.change.given_secrets.clone_from(&given_secrets);
-    proposal.accept(folder).await?;
+    proposal.accept(directory).await?;
 
     let Proposal { operator, site, desired, members, snapshot, change, planned } = proposal;
     let names = site.secrets.keys().chain(&given_secrets);
@@ -441,7 +441,7 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
     let links =
         change.find_links(&snapshot, &planned, &given_secrets.iter().map(|name| module_of(name)).collect());
     let SentSecrets { names: new_secrets, staged: secrets, batches, secret_batches } =
-        SentSecrets::send(&operator, values, &planned, &links.into_keys().collect(), folder.now).await?;
+        SentSecrets::send(&operator, values, &planned, &links.into_keys().collect(), directory.now).await?;
     // The second part of a secret's name is its module.
     let with_new_secrets: BTreeSet<_> =
         new_secrets.iter().filter_map(|name| name.split('/').nth(1)).collect();
@@ -455,7 +455,7 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
             batches: batches.clone(),
             secret_batches: secret_batches.clone(),
             group_secrets: group_secrets.clone(),
-            ..folder.change(&desired, current.clone())
+            ..directory.change(&desired, current.clone())
         };
         *last_attempt.lock() =
             ApplyAttempt { before: current, after: change.after.clone(), differences: Vec::new() };
@@ -472,10 +472,10 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
     };
     let mut done = operator.declare(edit, check).await?;
     roll_out_secrets(&operator, &secrets, fingerprints, &mut done).await?;
-    AppliedFolders::record(&operator.connections.state, &site, &desired, &done.after).await;
+    AppliedDirectories::record(&operator.connections.state, &site, &desired, &done.after).await;
 
     let found = std::mem::take(&mut last_attempt.lock().differences);
-    print_applied(&done, &found, &new_secrets, folder.json, out);
+    print_applied(&done, &found, &new_secrets, directory.json, out);
 
     if !args.wait {
         return Ok(Exit::Success);
@@ -535,8 +535,8 @@ async fn wait(
 ) -> CommandResult {
     let modules = desired.modules();
     let following = if args.allow_offline { Following::WithoutOffline } else { Following::ToEnd };
-    let exit =
-        follow_rollouts(operator, done, &modules, following, args.unchecked, args.folder.json, out).await?;
+    let exit = follow_rollouts(operator, done, &modules, following, args.unchecked, args.directory.json, out)
+        .await?;
     if exit != Exit::Success {
         return Ok(exit);
     }
@@ -548,7 +548,7 @@ async fn wait(
         done,
         has_unstaged_secrets: !args.secrets.is_empty() && done.rollouts.is_empty(),
         modules: if is_whole { modules } else { BTreeSet::new() },
-        is_pruned: is_whole && args.folder.prune,
+        is_pruned: is_whole && args.directory.prune,
         allows_offline: args.allow_offline,
         unchecked: args.unchecked,
         timeout: args.timeout,
@@ -623,5 +623,5 @@ async fn declaration_files(operator: &Operator) -> Result<BTreeMap<PathBuf, Vec<
     // Only the modules' own secrets are exported, and of those only the names that some machine reads.
     let is_used = |name: &String| name.starts_with("own/") && readers.fault(name).is_none();
     let secrets = secrets.into_iter().flatten().filter(is_used).collect();
-    crate::operator::folder::export(&operator.connections.mesh, &snapshot.declared(), &secrets).await
+    crate::operator::config_dir::export(&operator.connections.mesh, &snapshot.declared(), &secrets).await
 }

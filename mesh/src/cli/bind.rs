@@ -62,7 +62,7 @@ pub(super) async fn bind(site_args: &SiteArgs, args: &BindArgs, out: &mut Out) -
         (planned.provider, args.at.clone().or(planned.at))
     };
     let account = provider_account(&Site::open(&site_args.site)?, &provider, at)?;
-    let (_, bus) = site_args.connect(&account).await?;
+    let (_, connection) = site_args.connect(&account).await?;
 
     let binding = Binding {
         provider,
@@ -72,9 +72,11 @@ pub(super) async fn bind(site_args: &SiteArgs, args: &BindArgs, out: &mut Out) -
         local: args.local.clone(),
     };
     let (what, revision) = match &entry {
-        Some(entry @ Bound::Refused { .. }) => ("refused", operator::bind(&bus, &binding, entry).await?),
-        Some(entry) => ("bound", operator::bind(&bus, &binding, entry).await?),
-        None => ("unbound", unbind(&bus, &binding).await?),
+        Some(entry @ Bound::Refused { .. }) => {
+            ("refused", operator::bind(&connection, &binding, entry).await?)
+        }
+        Some(entry) => ("bound", operator::bind(&connection, &binding, entry).await?),
+        None => ("unbound", unbind(&connection, &binding).await?),
     };
 
     let Binding { provider, provision, node, module, local } = &binding;
@@ -93,9 +95,9 @@ pub(super) async fn bind(site_args: &SiteArgs, args: &BindArgs, out: &mut Out) -
 
 /// Returns the provision's entry in the consumer's plan.
 async fn planned_provision(site_args: &SiteArgs, args: &BindArgs) -> Result<ProvisionPlan, MeshError> {
-    let (site, bus) = site_args.connect(&Account::Controller).await?;
+    let (site, connection) = site_args.connect(&Account::Controller).await?;
     let selection = Selection { node: Some(args.node.clone()), module: Some(args.module.clone()) };
-    let found = modules(&bus, &site.signer()?.public(), &selection).await?;
+    let found = modules(&connection, &site.signer()?.public(), &selection).await?;
 
     let plan = found.first().and_then(|assigned| assigned.assignment.plan());
     let named = plan.and_then(|plan| {

@@ -240,9 +240,12 @@ fn unknown(module: &str, status: &Status) -> String {
 }
 
 fn status_text(status: &Status) -> String {
-    let bus = if status.connected { "connected" } else { "not connected to a broker" };
-    let mut lines =
-        vec![format!("{}: {bus}, {}", status.node, counted(status.modules.len(), "module", "modules"))];
+    let connection = if status.connected { "connected" } else { "not connected to a broker" };
+    let mut lines = vec![format!(
+        "{}: {connection}, {}",
+        status.node,
+        counted(status.modules.len(), "module", "modules")
+    )];
     if let Some(refused) = &status.refused {
         lines.push(format!("  broker: {}", shown(refused)));
     }

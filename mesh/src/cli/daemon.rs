@@ -78,7 +78,7 @@ pub(super) fn watched(
 /// Returns the path of a systemd credential, whether or not the file exists. Returns `None` if
 /// `CREDENTIALS_DIRECTORY` isn't set.
 pub(super) fn systemd_credential(name: &str) -> Option<PathBuf> {
-    std::env::var_os("CREDENTIALS_DIRECTORY").map(|folder| Path::new(&folder).join(name))
+    std::env::var_os("CREDENTIALS_DIRECTORY").map(|directory| Path::new(&directory).join(name))
 }
 
 /// Prints an error with its causes.

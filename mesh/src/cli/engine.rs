@@ -16,11 +16,11 @@ use quartermaster_mesh_proto::nkey::PublicNkey;
 use serde_json::json;
 
 use super::site::{escaped, fail, print};
-use crate::broker::BusSettings;
+use crate::broker::ConnectionSettings;
 use crate::cli::daemon::{MetricsServer, failed, serve, watched};
 use crate::engine::database::read_edit;
 use crate::engine::service::{
-    self, DeclarationSource, EngineConfig, EngineError, EngineMetrics, EngineOptions, EngineStatus, LEDGER,
+    self, DATABASE_FILE, EngineConfig, EngineError, EngineMetrics, EngineOptions, EngineStatus, PlanSource,
     RunningEngine, STATE,
 };
 
@@ -87,9 +87,9 @@ pub(super) fn engine(args: &EngineArgs, log: &LogArgs, out: &mut Out) -> Exit {
 
     let Some(node) = args.node.clone() else { return Exit::Usage };
     let source = match (&args.declarations, &args.servers) {
-        (Some(folder), _) => DeclarationSource::Folder { folder: folder.clone(), every: POLL_INTERVAL },
-        (None, Some(servers)) => DeclarationSource::Mirror {
-            bus: BusSettings {
+        (Some(directory), _) => PlanSource::Directory { directory: directory.clone(), every: POLL_INTERVAL },
+        (None, Some(servers)) => PlanSource::Mirror {
+            connection: ConnectionSettings {
                 servers: servers.clone(),
                 account: Account::Engine { node: node.clone() },
                 credentials: args.credentials.clone(),
@@ -130,7 +130,7 @@ fn systemd_status(modules: Option<usize>) -> String {
 }
 
 fn overwritten(state: &Path, path: &str, out: &mut Out) -> Exit {
-    match read_edit(&state.join(LEDGER), path, |chunk| out.bytes(&chunk)) {
+    match read_edit(&state.join(DATABASE_FILE), path, |chunk| out.bytes(&chunk)) {
         Ok(true) => Exit::Success,
         Ok(false) => fail(&format!(
             "no edit of {} is saved in {}: use the path that `quartermaster-mesh engine status` shows",
@@ -171,12 +171,13 @@ fn for_people(status: &EngineStatus) -> String {
             (true, false) => "its plan cannot be read",
             (true, true) => "declared",
         };
-        let owed = if module.owed == 0 {
+        let pending = if module.pending == 0 {
             String::new()
         } else {
-            format!(", {} to restart or reload", counted(module.owed, "service", "services"))
+            format!(", {} to restart or reload", counted(module.pending, "service", "services"))
         };
-        lines.push(format!("  {name}: {declared}, {}{owed}", counted(module.files.len(), "file", "files")));
+        lines
+            .push(format!("  {name}: {declared}, {}{pending}", counted(module.files.len(), "file", "files")));
         lines.extend(module.files.iter().map(|path| format!("    {path}")));
     }
 
@@ -197,13 +198,13 @@ mod tests {
     use crate::engine::service::ModuleFiles;
 
     #[test]
-    fn the_status_says_what_is_there_and_what_is_owed() {
+    fn status_shows_files_and_pending_actions() {
         let module = ModuleFiles {
             revision: 0,
             declared: true,
             readable: true,
             files: vec!["/etc/forge/app.ini".to_owned()],
-            owed: 1,
+            pending: 1,
         };
         let status = EngineStatus {
             node: "web1".to_owned(),

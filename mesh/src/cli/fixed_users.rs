@@ -55,16 +55,19 @@ impl Mesh for FixedUsersMesh<'_> {
                 return Err(MeshError::NoOwnBroker);
             }
 
-            let (site, bus) = self.site_args.connect(&Account::Controller).await?;
-            let current = assigned_plans(&bus, &packed.order).await?;
-            let order = packed.publish(&bus, &current).await?;
+            let (site, connection) = self.site_args.connect(&Account::Controller).await?;
+            let current = assigned_plans(&connection, &packed.order).await?;
+            let order = packed.publish(&connection, &current).await?;
             // This builds the entry without writing it, so that a change that must fail is refused first.
-            let (value, _) = check_assignment(&bus, &site.signer()?, &order).await?;
+            let (value, _) = check_assignment(&connection, &site.signer()?, &order).await?;
             let setting = ModuleSetting::new(&order.module, PLAN);
-            warn(guard_direct(&bus, &order.node, &setting, Some(&String::from_utf8_lossy(&value))).await?);
+            warn(
+                guard_direct(&connection, &order.node, &setting, Some(&String::from_utf8_lossy(&value)))
+                    .await?,
+            );
 
             let AssignResult { serial, revision, digest, unserved, warnings, .. } =
-                assign_with(&bus, &site.signer()?, &order, change.removal).await?;
+                assign_with(&connection, &site.signer()?, &order, change.removal).await?;
             // `unserved` names the services that the module needs, but that no assigned module provides yet.
             warn(unserved.iter().chain(&warnings));
 
@@ -94,8 +97,9 @@ impl Mesh for FixedUsersMesh<'_> {
     ) -> MeshFuture<'a, Exit> {
         Box::pin(async move {
             refuse_group(target)?;
-            let (site, bus) = self.site_args.connect(&Account::Controller).await?;
-            let revision = remove_assignment(&bus, &site.signer()?, target, module, change.removal).await?;
+            let (site, connection) = self.site_args.connect(&Account::Controller).await?;
+            let revision =
+                remove_assignment(&connection, &site.signer()?, target, module, change.removal).await?;
 
             let is_removed = revision.is_some();
             let value =
@@ -129,17 +133,17 @@ impl Mesh for FixedUsersMesh<'_> {
 
             // The account for values can't read plans, and may be all that this folder has.
             match self.site_args.connect(&Account::Controller).await {
-                Ok((_, bus)) => {
+                Ok((_, connection)) => {
                     let setting = ModuleSetting { module: module.clone(), config: Some(key.clone()) };
-                    warn(guard_direct(&bus, node, &setting, value.as_ref().map(Json::get)).await?);
+                    warn(guard_direct(&connection, node, &setting, value.as_ref().map(Json::get)).await?);
                 }
                 Err(error) => warn([format!("the change could not be validated: {error}")]),
             }
 
-            let (_, bus) = self.site_args.connect(&Account::Config).await?;
+            let (_, connection) = self.site_args.connect(&Account::Config).await?;
             let revision = match &value {
-                Some(value) => set_config(&bus, node, module, key, value).await?,
-                None => unset_config(&bus, node, module, key).await?,
+                Some(value) => set_config(&connection, node, module, key, value).await?,
+                None => unset_config(&connection, node, module, key).await?,
             };
 
             if change.json {
@@ -162,10 +166,10 @@ impl Mesh for FixedUsersMesh<'_> {
     fn values<'a>(&'a self, target: Option<&'a str>) -> MeshFuture<'a, DeclaredState> {
         Box::pin(async move {
             refuse_group(target.unwrap_or_default())?;
-            let (_, bus) = self.site_args.connect(&Account::Controller).await?;
+            let (_, connection) = self.site_args.connect(&Account::Controller).await?;
 
             let mut declared = DeclaredState::default();
-            for row in read_entries(&bus, CONFIG, ">").await? {
+            for row in read_entries(&connection, CONFIG, ">").await? {
                 if let Some((key, value)) = ConfigKey::read(&row.key).zip(row.value) {
                     let setting = ModuleSetting { module: key.module, config: Some(key.name) };
                     declared.set(&setting, &key.node, Some(&String::from_utf8_lossy(&value)));
@@ -211,9 +215,9 @@ fn refuse_group(target: &str) -> Result<(), MeshError> {
 /// Returns the config key that was probably meant, if the module needs a similar key but not this one.
 /// Returns `None` if its needs are unknown, for example because it has no plan yet.
 async fn similar_key(site_args: &SiteArgs, args: &ConfigArgs) -> Option<String> {
-    let (_, bus) = site_args.connect(&Account::Controller).await.or_log("connect to the broker")?;
+    let (_, connection) = site_args.connect(&Account::Controller).await.or_log("connect to the broker")?;
     let selection = Selection { node: Some(args.node.clone()), module: Some(args.module.clone()) };
-    let needs = needs(&bus, &selection).await.or_log("read the needs")?;
+    let needs = needs(&connection, &selection).await.or_log("read the needs")?;
 
     let keys: Vec<&str> =
         needs.iter().filter(|need| need.kind == "config").map(|need| need.name.as_str()).collect();

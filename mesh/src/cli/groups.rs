@@ -211,8 +211,8 @@ pub(super) async fn change_value(
     let done = operator.declare(edit, |_| Ok(())).await?;
 
     if value.is_some() {
-        let bus = Some(&operator.connections.mesh);
-        warn(unused_values(bus, &done.after, [&setting], &BTreeMap::new()).await);
+        let connection = Some(&operator.connections.mesh);
+        warn(unused_values(connection, &done.after, [&setting], &BTreeMap::new()).await);
     }
     finish(operator, target, "", &done, args, out).await
 }

@@ -27,7 +27,7 @@ use crate::error::MeshError;
 use crate::join::JoinTrust;
 use crate::operator::{
     BROKER_CERTIFICATE, BROKER_KEY, CA_CERTIFICATE, CertificateChange, MeshKind, OwnBroker, PreparedStore,
-    SignedAgain, Site, TlsRequest, User, configuration, prepare, prepare_service, register, restore_kept,
+    SignedAgain, Site, TlsRequest, User, configuration, prepare, prepare_service, register, restore_copies,
     sign_again,
 };
 
@@ -109,8 +109,8 @@ async fn is_set_up(site_args: &SiteArgs) -> bool {
         return false;
     }
 
-    let Ok((_, bus)) = Box::pin(site_args.connect(&Account::Controller)).await else { return false };
-    !matches!(stream_config(&bus, &kv_stream(REGISTRY)).await, Ok(None))
+    let Ok((_, connection)) = Box::pin(site_args.connect(&Account::Controller)).await else { return false };
+    !matches!(stream_config(&connection, &kv_stream(REGISTRY)).await, Ok(None))
 }
 
 /// What the options have changed.
@@ -224,7 +224,7 @@ async fn update_own_broker(
 
     let stores = prepare_service(&operator.connections, operator.broker.settings.replicas).await?;
     // Write back the templates, the registry and the machines' entries, in case the broker has lost them.
-    restore_kept(&operator.connections.mesh, &operator.store).await?;
+    restore_copies(&operator.connections.mesh, &operator.store).await?;
     for module in operator.store.load().await?.modules.keys() {
         deliver(&operator.connections, &operator.store, module, &Scope::default()).await?;
     }
@@ -280,9 +280,9 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
 
     let own_stores =
         if own.is_some() { Some(Box::pin(update_own_broker(site_args, args)).await?) } else { None };
-    let (_, bus) = site_args.connect(&Account::Controller).await.inspect_err(|error| {
+    let (_, connection) = site_args.connect(&Account::Controller).await.inspect_err(|error| {
         // On the first run, the broker's configuration doesn't include the new keys yet.
-        if matches!(error, MeshError::Away { .. } | MeshError::Login { .. }) {
+        if matches!(error, MeshError::Unreachable { .. } | MeshError::CredentialsRefused { .. }) {
             let broker = broker.display();
             say(&format!("the keys were created; include {broker} in the broker's configuration\n"));
         }
@@ -292,11 +292,11 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
         Some((stores, box_key)) if !args.anew => (stores, box_key),
         // `--anew` resets the registry, so it needs the folder's key even if it had one.
         Some((stores, _)) => (stores, settings.box_key),
-        None => (prepare(&bus, args.replicas.map_or(1, usize::from)).await?, settings.box_key),
+        None => (prepare(&connection, args.replicas.map_or(1, usize::from)).await?, settings.box_key),
     };
 
     // Entries of the first release have signatures without a serial number, which machines refuse.
-    let upgrade = sign_again(&bus, &signer).await?;
+    let upgrade = sign_again(&connection, &signer).await?;
     for (key, why) in &upgrade.refused {
         let key = escaped(key);
         let why = escaped(why);
@@ -306,7 +306,7 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
         ));
     }
 
-    let kinds = register(&bus, &signer, box_key.as_deref(), args.anew).await?;
+    let kinds = register(&connection, &signer, box_key.as_deref(), args.anew).await?;
     let kinds: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();
     output.print_result(&stores, &kinds, &upgrade, out);
     Ok(Exit::Success)

@@ -58,8 +58,8 @@ pub(super) fn invite(site_args: &SiteArgs, args: &InviteArgs, out: &mut Out) -> 
     let mesh = broker.address();
     // With `--choria`, machines prove their names with their Choria credentials, and need only the address.
     let Some(names) = args.names.clone() else {
-        let [servers, pin, login] = MeshAddress::CHORIA_KEYS;
-        let mut settings = json!({servers: mesh.servers, pin: mesh.pin, login: mesh.login});
+        let [servers, pin, join_jwt] = MeshAddress::CHORIA_KEYS;
+        let mut settings = json!({servers: mesh.servers, pin: mesh.pin, join_jwt: mesh.join_jwt});
         if let Some((settings, ca)) = settings.as_object_mut().zip(mesh.ca) {
             settings.insert(MeshAddress::CHORIA_CA_KEY.to_owned(), json!(ca));
         }

@@ -24,11 +24,11 @@ use super::groups::ChangeArgs;
 use super::removal::RemovalArgs;
 use super::render::{JinjaArgs, check_site};
 use super::site::{CommandResult, SiteArgs, block_on, escaped, fail, print, print_json, warn};
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::cli::daemon::failed;
 use crate::control::state::DeclaredState;
 use crate::error::MeshError;
-use crate::operator::folder::SiteFolder;
+use crate::operator::config_dir::ConfigDir;
 use crate::operator::{NewAssignment, Published, bundle, object_name, publish_archive};
 
 #[derive(Debug, Clone, clap::Args)]
@@ -100,8 +100,8 @@ fn parse_placement(text: &str) -> Result<(Kind, String, Json), String> {
 pub(super) async fn publish(site_args: &SiteArgs, args: &PublishArgs, out: &mut Out) -> CommandResult {
     let (name, bytes) = pack(&args.templates)?;
     let name = args.name.as_ref().unwrap_or(&name);
-    let (_, bus) = site_args.connect(&Account::Controller).await?;
-    let Published { reference, digest, is_new } = publish_archive(&bus, name, bytes).await?;
+    let (_, connection) = site_args.connect(&Account::Controller).await?;
+    let Published { reference, digest, is_new } = publish_archive(&connection, name, bytes).await?;
 
     let reference = reference.to_string();
     let digest = digest.to_string();
@@ -124,12 +124,12 @@ fn pack(path: &Path) -> Result<(String, Vec<u8>), MeshError> {
 
 /// Returns the first part of a folder's object name: the folder's name, or that of its parent if it is called
 /// `templates`.
-fn archive_base_name(folder: &Path) -> String {
-    let folder = std::fs::canonicalize(folder).unwrap_or_else(|_| folder.to_owned());
+fn archive_base_name(directory: &Path) -> String {
+    let directory = std::fs::canonicalize(directory).unwrap_or_else(|_| directory.to_owned());
     let name = |path: &Path| path.file_name().map(|name| name.to_string_lossy().into_owned());
-    match name(&folder).filter(|name| name != "templates") {
+    match name(&directory).filter(|name| name != "templates") {
         Some(name) => name,
-        None => folder.parent().and_then(name).unwrap_or_else(|| "templates".to_owned()),
+        None => directory.parent().and_then(name).unwrap_or_else(|| "templates".to_owned()),
     }
 }
 
@@ -143,8 +143,8 @@ pub(super) async fn assign(site_args: &SiteArgs, args: &AssignArgs, out: &mut Ou
     // `--templates` is a folder unless it is a valid reference.
     let reference: Option<Reference> = args.templates.as_deref().and_then(|text| text.parse().ok());
     let archive = match &args.templates {
-        Some(folder) if reference.is_none() => {
-            Some(PackedTemplates::read(&args.module, file.as_ref(), Path::new(folder))?)
+        Some(directory) if reference.is_none() => {
+            Some(PackedTemplates::read(&args.module, file.as_ref(), Path::new(directory))?)
         }
         _ => None,
     };
@@ -172,14 +172,15 @@ impl PackedAssignment {
     /// aren't published.
     pub(super) async fn publish(
         mut self,
-        bus: &Bus,
+        connection: &BrokerConnection,
         current: &DeclaredState,
     ) -> Result<NewAssignment, MeshError> {
         warn(self.order.keep_jinja_rules(current)?);
 
         if let Some(archive) = self.archive {
             archive.check(&self.order)?;
-            self.order.reference = Some(publish_archive(bus, &archive.name, archive.bytes).await?.reference);
+            self.order.reference =
+                Some(publish_archive(connection, &archive.name, archive.bytes).await?.reference);
         }
         Ok(self.order)
     }
@@ -194,12 +195,12 @@ struct PackedTemplates {
 }
 
 impl PackedTemplates {
-    fn read(module: &str, file: Option<&ModuleFile>, folder: &Path) -> Result<Self, MeshError> {
-        if !folder.is_dir() {
-            return Err(MeshError::NoTemplates(folder.to_owned()));
+    fn read(module: &str, file: Option<&ModuleFile>, directory: &Path) -> Result<Self, MeshError> {
+        if !directory.is_dir() {
+            return Err(MeshError::NoTemplates(directory.to_owned()));
         }
 
-        let templates = read_templates_for(folder, file.map(|file| &file.contents))?;
+        let templates = read_templates_for(directory, file.map(|file| &file.contents))?;
         let bytes = bundle(&templates)?;
         Ok(Self { templates, name: object_name(module, &Digest::of(&bytes)), bytes })
     }
@@ -252,7 +253,7 @@ pub struct CheckModulesArgs {
 }
 
 pub(super) fn check(args: &CheckModulesArgs, out: &mut Out) -> Exit {
-    if SiteFolder::is_at(&args.path) {
+    if ConfigDir::is_at(&args.path) {
         return block_on(check_site(&args.path, args.jinja, args.strict, args.json, out));
     }
     if args.jinja.earlier_jinja {
@@ -343,16 +344,16 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_of_templates_is_called_as_its_module() {
+    fn a_directory_of_templates_is_called_as_its_module() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = dir.path().join("forge/templates");
-        std::fs::create_dir_all(&folder).unwrap();
-        assert_eq!(archive_base_name(&folder), "forge");
+        let directory = dir.path().join("forge/templates");
+        std::fs::create_dir_all(&directory).unwrap();
+        assert_eq!(archive_base_name(&directory), "forge");
         assert_eq!(archive_base_name(&dir.path().join("forge")), "forge");
     }
 
     #[test]
-    fn what_holds_no_module_is_no_catalogue() {
+    fn what_holds_no_module_is_no_catalog() {
         let dir = tempfile::tempdir().unwrap();
         let args = CheckModulesArgs {
             path: dir.path().to_owned(),

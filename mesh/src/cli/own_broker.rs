@@ -46,13 +46,13 @@ impl Mesh for OwnBrokerMesh<'_> {
         Box::pin(async move {
             let operator = self.connect(Intent::Change).await?;
             let Operator { broker, connections, .. } = &operator;
-            let (_, bus) = self.site_args.connect(&Account::Controller).await?;
+            let (_, connection) = self.site_args.connect(&Account::Controller).await?;
 
             // The plan depends on the stored ones, so `serve` first writes back what the broker has lost.
             operator.wait_for_serve().await?;
             let current = operator.store.load().await?.declared();
-            let order = packed.publish(&bus, &current).await?;
-            let (value, checked) = check_assignment(&bus, &broker.controller, &order).await?;
+            let order = packed.publish(&connection, &current).await?;
+            let (value, checked) = check_assignment(&connection, &broker.controller, &order).await?;
             // `unserved` names the services that the module needs, but that no assigned module provides yet.
             warn(checked.unserved.iter().chain(&checked.warnings));
 
@@ -60,7 +60,7 @@ impl Mesh for OwnBrokerMesh<'_> {
             // streams, and the registry, which says where each kind of value is and has the vault's public
             // key.
             let box_key = operator.missing_box_key().await?;
-            register(&bus, &broker.controller, box_key.as_deref(), false).await?;
+            register(&connection, &broker.controller, box_key.as_deref(), false).await?;
             prepare_service(connections, broker.settings.replicas).await?;
 
             // An assignment is declared as the setting `PLAN`. Its text names no machine, so that a group can

@@ -22,7 +22,7 @@ use super::site::{CommandResult, escaped, print, warn};
 use crate::control::state::{ALL, DeclaredState, Snapshot};
 use crate::error::MeshError;
 use crate::operator::ModuleChange;
-use crate::operator::folder::{Desired, MeshFacts, SiteFolder};
+use crate::operator::config_dir::{ConfigDir, Desired, MeshFacts};
 use crate::operator::preview::{MachinePreview, Preview, PreviewFindings, from_nothing};
 
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -56,7 +56,7 @@ pub struct RenderArgs {
 
 /// A folder as if it were applied to an empty mesh.
 struct OfflineSite {
-    folder: SiteFolder,
+    directory: ConfigDir,
     desired: Desired,
     empty: Snapshot,
     modules: BTreeMap<String, ModuleChange>,
@@ -64,11 +64,11 @@ struct OfflineSite {
 
 impl OfflineSite {
     async fn read(dir: &Path, jinja: JinjaArgs) -> Result<Self, MeshError> {
-        let folder = SiteFolder::read(dir)?;
+        let directory = ConfigDir::read(dir)?;
         let rules = if jinja.earlier_jinja { JinjaRules::Earlier } else { JinjaRules::Ansible };
-        let desired = folder.desired(None, &DeclaredState::default(), rules).await?;
+        let desired = directory.desired(None, &DeclaredState::default(), rules).await?;
         let modules = from_nothing(desired.declared.clone());
-        Ok(Self { folder, desired, empty: Snapshot::default(), modules })
+        Ok(Self { directory, desired, empty: Snapshot::default(), modules })
     }
 
     async fn preview(&self) -> Preview<'_> {
@@ -76,7 +76,7 @@ impl OfflineSite {
     }
 
     fn review(&self, preview: &Preview<'_>) -> PreviewFindings {
-        let mut found = self.folder.review(preview, &self.desired.declared, &MeshFacts::default());
+        let mut found = self.directory.review(preview, &self.desired.declared, &MeshFacts::default());
         found.warnings.extend(self.desired.warnings.iter().cloned());
         found
     }
@@ -139,10 +139,10 @@ pub(super) async fn render(args: &RenderArgs, out: &mut Out) -> CommandResult {
     if let Some(path) = &args.path {
         found.accept()?;
         out.bytes(content_of(&machine, path)?);
-    } else if let Some(folder) = &args.out {
+    } else if let Some(directory) = &args.out {
         found.accept()?;
-        let count = write_files(&machine, folder)?;
-        out.text(&format!("wrote {} into {}\n", counted(count, "file", "files"), folder.display()));
+        let count = write_files(&machine, directory)?;
+        out.text(&format!("wrote {} into {}\n", counted(count, "file", "files"), directory.display()));
     } else {
         let value = json!({
             "machine": args.node, "files": files_json(&machine),
@@ -168,20 +168,20 @@ fn content_of<'m>(machine: &'m MachinePreview<'_>, path: &str) -> Result<&'m [u8
 
 /// Writes the files that can be filled, and returns their number. They stay inside the folder, because the
 /// paths of a plan have no `..`, and an empty folder has no link that leads out of it.
-fn write_files(machine: &MachinePreview<'_>, folder: &Path) -> Result<usize, MeshError> {
-    fs::create_dir_all(folder).map_err(MeshError::write(folder))?;
-    if folder.read_dir().map_err(MeshError::read(folder))?.next().is_some() {
+fn write_files(machine: &MachinePreview<'_>, directory: &Path) -> Result<usize, MeshError> {
+    fs::create_dir_all(directory).map_err(MeshError::write(directory))?;
+    if directory.read_dir().map_err(MeshError::read(directory))?.next().is_some() {
         return Err(MeshError::refused(format!(
             "{} is not empty: choose another directory",
-            folder.display()
+            directory.display()
         )));
     }
 
     let mut count = 0;
     for (path, file) in &machine.files {
         let Some(content) = file.content() else { continue };
-        let path = folder.join(path.trim_start_matches('/'));
-        fs::create_dir_all(path.parent().unwrap_or(folder)).map_err(MeshError::write(&path))?;
+        let path = directory.join(path.trim_start_matches('/'));
+        fs::create_dir_all(path.parent().unwrap_or(directory)).map_err(MeshError::write(&path))?;
         fs::write(&path, content).map_err(MeshError::write(&path))?;
         count += 1;
     }
@@ -190,11 +190,11 @@ fn write_files(machine: &MachinePreview<'_>, folder: &Path) -> Result<usize, Mes
 
 fn files_json(machine: &MachinePreview<'_>) -> Value {
     let files = machine.files.iter().map(|(path, file)| {
-        let stand_ins: Vec<_> = file.text.iter().flat_map(|text| &text.stand_ins).collect();
+        let dummy_values: Vec<_> = file.text.iter().flat_map(|text| &text.dummy_values).collect();
         json!({
             "path": path, "module": file.module, "owner_at_runtime": file.write.as_str(),
             "owner": file.attributes.owner, "group": file.attributes.group, "mode": file.attributes.mode,
-            "content": file.as_text(), "stand_ins": stand_ins, "exact": file.is_exact(),
+            "content": file.as_text(), "stand_ins": dummy_values, "exact": file.is_exact(),
             "waits": machine.is_held(file.module),
         })
     });

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, escaped, print_json, warn};
 use super::status::Findings;
-use crate::broker::{BrokerError, Bus};
+use crate::broker::{BrokerConnection, BrokerError};
 use crate::control::status_poll::{Condition, Finding};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
@@ -57,18 +57,18 @@ pub struct NeedsArgs {
 }
 
 pub(super) async fn report(site_args: &SiteArgs, args: &ReportArgs, out: &mut Out) -> CommandResult {
-    let (_, bus) = site_args.connect(&Account::Controller).await?;
+    let (_, connection) = site_args.connect(&Account::Controller).await?;
     if args.watch {
-        return watch(&bus, args, out).await;
+        return watch(&connection, args, out).await;
     }
 
-    let found = reports(&bus, &args.selection).await?;
+    let found = reports(&connection, &args.selection).await?;
     let nodes = found.iter().map(|report| &report.node).chain(&args.selection.node).cloned().collect();
     let present = site_args.mesh()?.present(&args.selection, nodes, true).await?;
 
     let is_unknown = args.selection.node.is_some() && found.is_empty() && present.is_empty();
     if is_unknown {
-        let mismatch = args.selection.mismatch(&bus).await?;
+        let mismatch = args.selection.mismatch(&connection).await?;
         warn([mismatch.as_deref().unwrap_or("the machine's client has sent no report yet")]);
     }
 
@@ -180,17 +180,17 @@ pub fn summarize(report: &Report) -> String {
 
 /// Prints the latest reports, then each new one. After a reconnect, reads the latest reports again to catch
 /// up on missed ones.
-async fn watch(bus: &Bus, args: &ReportArgs, out: &mut Out) -> CommandResult {
-    let subscribed = bus.client().subscribe(SUBJECTS).await;
+async fn watch(connection: &BrokerConnection, args: &ReportArgs, out: &mut Out) -> CommandResult {
+    let subscribed = connection.client().subscribe(SUBJECTS).await;
     let mut messages = subscribed.map_err(|error| BrokerError::no_answer(SUBJECTS, &error))?;
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
-    let mut connects = bus.connects();
+    let mut connects = connection.connects();
     connects.mark_unchanged();
 
     let mut shown: BTreeMap<(String, String), Report> = BTreeMap::new();
-    let mut received = reports(bus, &args.selection).await?;
+    let mut received = reports(connection, &args.selection).await?;
     if received.is_empty()
-        && let Some(mismatch) = args.selection.mismatch(bus).await?
+        && let Some(mismatch) = args.selection.mismatch(connection).await?
     {
         warn([mismatch]);
         if args.fails_on(Condition::Unknown.name()) {
@@ -226,7 +226,7 @@ async fn watch(bus: &Bus, args: &ReportArgs, out: &mut Out) -> CommandResult {
                 received.extend(Report::read(&message.payload).or_log("read a report"));
                 received.retain(|report| args.selection.takes(&report.node, &report.module));
             }
-            _ = connects.changed() => received = reports(bus, &args.selection).await?,
+            _ = connects.changed() => received = reports(connection, &args.selection).await?,
         }
     }
 }
@@ -239,10 +239,10 @@ fn line(report: &Report) -> String {
 }
 
 pub(super) async fn needs(site_args: &SiteArgs, args: &NeedsArgs, out: &mut Out) -> CommandResult {
-    let (_, bus) = site_args.connect(&Account::Controller).await?;
-    let found = read_needs(&bus, &args.selection).await?;
+    let (_, connection) = site_args.connect(&Account::Controller).await?;
+    let found = read_needs(&connection, &args.selection).await?;
     if found.is_empty() {
-        warn(args.selection.mismatch(&bus).await?);
+        warn(args.selection.mismatch(&connection).await?);
     }
 
     if args.json {

@@ -37,8 +37,8 @@ pub(super) async fn ask_remote(
     operator: &Operator,
     request: &OperatorRequest,
 ) -> Result<AdminReply, MeshError> {
-    let login = SigningNkey::read(&operator.broker.site.path_of(&Account::Vault))?;
-    ask_sealed(&operator.connections, &operator.broker.controller, &login, request).await
+    let account_key = SigningNkey::read(&operator.broker.site.path_of(&Account::Vault))?;
+    ask_sealed(&operator.connections, &operator.broker.controller, &account_key, request).await
 }
 
 /// Starts the rollouts of these staged secrets unless somebody else has, and returns them.

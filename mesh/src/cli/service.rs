@@ -23,7 +23,7 @@ use crate::control::service::{self, RunningService, ServeMetrics, ServeOptions, 
 use crate::control::state::StateCopy;
 use crate::error::MeshError;
 use crate::format;
-use crate::operator::{MAX_LOGIN_SECONDS, ServeSettings};
+use crate::operator::{MAX_JWT_SECONDS, ServeSettings};
 
 /// Shortest token for the page, in bytes.
 const MIN_TOKEN: usize = 16;
@@ -31,7 +31,7 @@ const MIN_TOKEN: usize = 16;
 #[derive(Debug, Clone, clap::Args)]
 pub struct ServeArgs {
     /// Lifetime of the machines' credentials in seconds; they are renewed after half of that time
-    #[arg(long, value_name = "SECONDS", default_value_t = MAX_LOGIN_SECONDS, value_parser = 5..=MAX_LOGIN_SECONDS)]
+    #[arg(long, value_name = "SECONDS", default_value_t = MAX_JWT_SECONDS, value_parser = 5..=MAX_JWT_SECONDS)]
     login_lifetime: i64,
     /// Directory for the copy of the mesh's state, from which data that a broker loses is restored [default:
     /// systemd's StateDirectory, or `copy` in --site]
@@ -83,8 +83,8 @@ fn read_settings(site_args: &SiteArgs) -> Result<ServeSettings, Exit> {
 fn start(site_args: &SiteArgs, args: &ServeArgs, log: &LogArgs) -> Result<Exit, Exit> {
     let settings = read_settings(site_args)?;
     let options = ServeOptions {
-        login_seconds: args.login_lifetime,
-        state: args.state.clone().unwrap_or_else(|| site_args.site.join(StateCopy::FOLDER)),
+        jwt_seconds: args.login_lifetime,
+        state: args.state.clone().unwrap_or_else(|| site_args.site.join(StateCopy::DIRECTORY)),
         reuse_after: args.reuse_after,
         forget_after: args.forget_after.max(args.reuse_after),
     };
@@ -100,16 +100,16 @@ fn start(site_args: &SiteArgs, args: &ServeArgs, log: &LogArgs) -> Result<Exit, 
     // The reporter notifies systemd until it is dropped.
     let mut reporter = None;
     let on_start = |running: RunningService| {
-        let bus = running.bus.clone();
+        let connection = running.connection.clone();
         let running = Arc::new(running);
         if let Some((server, metrics)) = metrics {
             let running = Arc::clone(&running);
             server.serve(move || metrics.refresh(&running));
         }
 
-        reporter = watched(running.heartbeat.clone(), move || match bus.too_old() {
+        reporter = watched(running.heartbeat.clone(), move || match connection.too_old() {
             Some(problem) => problem,
-            None if bus.is_connected() => "connected".to_owned(),
+            None if connection.is_connected() => "connected".to_owned(),
             None => "waiting for the broker".to_owned(),
         });
 

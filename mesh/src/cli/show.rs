@@ -28,11 +28,11 @@ pub struct ShowArgs {
 }
 
 pub(super) async fn show(site_args: &SiteArgs, args: &ShowArgs, out: &mut Out) -> CommandResult {
-    let (site, bus) = site_args.connect(&Account::Controller).await?;
+    let (site, connection) = site_args.connect(&Account::Controller).await?;
     // The operator's public key, with which the stored entries are verified as machines would do it.
     let pin = site.signer()?.public();
     let selection = &args.selection;
-    let mut found = modules(&bus, &pin, selection).await?;
+    let mut found = modules(&connection, &pin, selection).await?;
 
     // `present` is what these machines say now, which goes before their stored reports.
     let nodes = found.iter().map(|one| one.assignment.node.clone()).collect();
@@ -41,22 +41,22 @@ pub(super) async fn show(site_args: &SiteArgs, args: &ShowArgs, out: &mut Out) -
         one.present = present.remove(&(one.assignment.node.clone(), one.assignment.module.clone()));
     }
 
-    let registry = registry_faults(&bus, &pin).await?;
+    let registry = registry_faults(&connection, &pin).await?;
     let is_one = selection.node.is_some() && selection.module.is_some();
     if found.is_empty()
-        && let Some(mismatch) = selection.mismatch(&bus).await?
+        && let Some(mismatch) = selection.mismatch(&connection).await?
     {
         say(&format!("{}: {}\n", if is_one { "error" } else { "warning" }, escaped(&mismatch)));
     }
 
     if args.json {
-        let needs = needs(&bus, selection).await?;
+        let needs = needs(&connection, selection).await?;
         let modules: Vec<Value> = found.iter().map(|assigned| module_json(assigned, &needs)).collect();
         let registry: Vec<Value> =
             registry.iter().map(|(kind, what)| json!({"kind": kind, "fault": what})).collect();
         print_json(out, &json!({"modules": modules, "registry": registry}));
     } else if is_one && let [assigned] = found.as_slice() {
-        out.text(&details(assigned, &needs(&bus, selection).await?));
+        out.text(&details(assigned, &needs(&connection, selection).await?));
     } else if !is_one {
         out.text(&overview(&found));
         for (kind, what) in &registry {

@@ -10,8 +10,8 @@ use quartermaster_common::telemetry::plain_text;
 use quartermaster_mesh_proto::accounts::Account;
 use serde_json::Value;
 
-use crate::broker::login::recent_enough;
-use crate::broker::{BrokerError, Bus};
+use crate::broker::auth::recent_enough;
+use crate::broker::{BrokerConnection, BrokerError};
 use crate::cli::daemon::failed;
 use crate::error::MeshError;
 use crate::operator::{Intent, Operator, Site};
@@ -47,18 +47,18 @@ pub struct Subcommands<C: clap::Subcommand> {
 
 impl SiteArgs {
     /// Opens the folder and connects with the account's credentials, without retries.
-    pub(super) async fn connect(&self, account: &Account) -> Result<(Site, Bus), MeshError> {
+    pub(super) async fn connect(&self, account: &Account) -> Result<(Site, BrokerConnection), MeshError> {
         let site = Site::open(&self.site)?;
         let servers = match &self.servers {
             Some(servers) => servers.clone(),
             None => site.settings()?.servers.ok_or(MeshError::NoServers)?,
         };
 
-        let login = site.login(account, &servers)?;
-        let bus = Bus::connect_once(login)
+        let settings = site.connection_settings(account, &servers)?;
+        let connection = BrokerConnection::connect_once(settings)
             .await
             .map_err(|source| BrokerError::connect(&servers, account, source))?;
-        Ok((site, recent_enough(bus)?))
+        Ok((site, recent_enough(connection)?))
     }
 
     /// Connects to the mesh's own broker, which may have just been started for the first time. Fails for the

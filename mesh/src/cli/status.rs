@@ -18,7 +18,7 @@ use super::rollout;
 use super::site::{CommandResult, SiteArgs, escaped, print};
 use crate::control::members::members;
 use crate::control::state::{RolloutView, removed_machines};
-use crate::control::status_poll::{Condition, Finding, MachineReplies, MeshStatus, Standing, status_poll};
+use crate::control::status_poll::{Condition, Finding, MachineReplies, MemberState, MeshStatus, status_poll};
 use crate::error::MeshError;
 use crate::operator::{Operator, Selection};
 
@@ -82,7 +82,7 @@ pub(super) async fn watch(site_args: &SiteArgs, args: &WatchArgs, out: &mut Out)
 
 pub(super) async fn gather(operator: &Operator) -> Result<MeshStatus, MeshError> {
     let (members, _) = members(&operator.connections.state).await?;
-    let members = members.iter().map(|member| (member.node().to_owned(), Standing::of(member))).collect();
+    let members = members.iter().map(|member| (member.node().to_owned(), MemberState::of(member))).collect();
     let replicas = operator.broker.settings.replicas;
     MeshStatus::gather(
         &operator.connections,
@@ -175,7 +175,7 @@ fn screen(status: &MeshStatus) -> Screen {
         count: group.machines.len(),
         labels: [group.module.clone(), group.state.name().to_owned()],
         example: format!("{}: {}", group.machines.first().map_or("", String::as_str), group.reason),
-        fix: group.remedy.clone(),
+        fix: group.fix.clone(),
     });
 
     let mut notes = Vec::new();
@@ -191,12 +191,12 @@ fn screen(status: &MeshStatus) -> Screen {
             notes.push((name, status.remark(name).to_owned()));
             continue;
         };
-        let remedy = problem.command.as_deref().unwrap_or(match name {
+        let command = problem.command.as_deref().unwrap_or(match name {
             "serve" => "where `serve` runs: systemctl status quartermaster-mesh",
             "vault" => "where the vault runs: systemctl status quartermaster-vault",
             _ => "read the logs of the brokers",
         });
-        troubles.push((format!("{name}: {}", problem.what), remedy.to_owned()));
+        troubles.push((format!("{name}: {}", problem.what), command.to_owned()));
     }
 
     Screen {

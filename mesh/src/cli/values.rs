@@ -16,7 +16,7 @@ use super::site::{CommandResult, SiteArgs, escaped, fail, print, warn};
 use crate::broker::entries::get;
 use crate::control::state::ModuleSetting;
 use crate::error::MeshError;
-use crate::operator::folder::value_from_file;
+use crate::operator::config_dir::value_from_file;
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum ConfigCommand {

@@ -16,7 +16,7 @@ use super::arrival::UncheckedArgs;
 use super::secret_input::{SecretFile, TrimArgs, secret_file};
 use super::site::{SITE, SiteArgs, block_on, exit_code, fail};
 use super::vault_route::SocketArgs;
-use crate::broker::BusSettings;
+use crate::broker::ConnectionSettings;
 use crate::cli::daemon::{MetricsServer, failed, misconfigured, serve, systemd_credential, watched};
 use crate::error::MeshError;
 use crate::join::JoinTrust;
@@ -350,7 +350,11 @@ fn run(args: &VaultArgs, log: &LogArgs) -> Exit {
         store: args.store.store.clone(),
         key_file: key_file(&args.store),
         options: args.options.clone(),
-        bus: BusSettings { servers, account: Account::Vault, credentials: args.credentials.clone() },
+        connection: ConnectionSettings {
+            servers,
+            account: Account::Vault,
+            credentials: args.credentials.clone(),
+        },
         external,
         metrics,
         trust: args.trust.clone(),

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use super::lookup::Consumers;
 use super::module::Module;
 use super::{Node, OwnAssignment};
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::broker::assigned::{Assigned, AssignmentWatcher};
 use crate::broker::backoff::RetryDelays;
 use crate::broker::membership::Membership;
@@ -33,14 +33,14 @@ const SAVE_EVERY: Duration = Duration::from_secs(1);
 /// only read the machine's own assignments; see [`follow_consumers`].
 pub(super) async fn follow_assignments(
     node: Arc<Node>,
-    bus: Bus,
+    connection: BrokerConnection,
     pins: Vec<PublicNkey>,
     membership: Option<Arc<Membership>>,
 ) -> Result<(), String> {
     let is_pinned = !pins.is_empty();
     let reads_all = membership.is_none();
     let only_node = if reads_all { None } else { Some(node.name.as_str()) };
-    let mut watcher = AssignmentWatcher::new(bus, only_node, pins, node.seen.clone());
+    let mut watcher = AssignmentWatcher::new(connection, only_node, pins, node.seen.clone());
 
     // Both become `None` when the whole bucket has been read once.
     let mut loading = Some(BTreeSet::new());
@@ -78,15 +78,15 @@ fn publish_provider(node: &Node, membership: &Membership) {
 /// On a machine that has joined: follows all assignments while it has a provider.
 pub(super) async fn follow_consumers(
     node: Arc<Node>,
-    bus: Bus,
+    connection: BrokerConnection,
     pins: Vec<PublicNkey>,
     membership: Arc<Membership>,
     seen: Seen,
 ) -> Result<(), String> {
     let mut provider = membership.provider.subscribe();
     while provider.wait_for(Option::is_some).await.is_ok() {
-        membership.wait_for_provider_login().await;
-        let mut watcher = AssignmentWatcher::new(bus.clone(), None, pins.clone(), seen.clone());
+        membership.wait_for_provider_role().await;
+        let mut watcher = AssignmentWatcher::new(connection.clone(), None, pins.clone(), seen.clone());
         let mut consumers = Some(Consumers::default());
 
         loop {

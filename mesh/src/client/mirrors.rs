@@ -25,7 +25,7 @@ use super::{Node, NodeState};
 use crate::broker::bucket::{BucketEvent, BucketWatcher};
 use crate::broker::entries::MARK;
 use crate::broker::seen::Seen;
-use crate::broker::{Bus, StreamEntry};
+use crate::broker::{BrokerConnection, StreamEntry};
 
 /// A bucket with values of this kind: config values, collections or bound values.
 pub(super) type Bucket = (Kind, String);
@@ -133,7 +133,7 @@ impl Mirror {
 }
 
 /// Mirrors exactly the buckets that the registry names and modules need.
-pub(super) async fn mirror_buckets(node: Arc<Node>, bus: Bus) -> Result<(), String> {
+pub(super) async fn mirror_buckets(node: Arc<Node>, connection: BrokerConnection) -> Result<(), String> {
     let keys = format!("{}.>", esc(&node.name));
     let mut watchers: BTreeMap<Bucket, BucketWatcher> = BTreeMap::new();
 
@@ -144,7 +144,7 @@ pub(super) async fn mirror_buckets(node: Arc<Node>, bus: Bus) -> Result<(), Stri
         for bucket in wanted {
             watchers.entry(bucket).or_insert_with_key(|bucket| {
                 node.state().mirrors.insert(bucket.clone(), Mirror::default());
-                BucketWatcher::new(bus.clone(), &bucket.1, &keys, node.seen.clone())
+                BucketWatcher::new(connection.clone(), &bucket.1, &keys, node.seen.clone())
             });
         }
 
@@ -314,8 +314,12 @@ impl NodeState {
 
 /// Mirrors the registry. If there are `pins`, the trusted public keys, only entries and removals signed with
 /// one of them count.
-pub(super) async fn mirror_registry(node: Arc<Node>, bus: Bus, pins: Vec<PublicNkey>) -> Result<(), String> {
-    let mut watcher = BucketWatcher::new(bus.clone(), key::REGISTRY, ">", node.seen.clone());
+pub(super) async fn mirror_registry(
+    node: Arc<Node>,
+    connection: BrokerConnection,
+    pins: Vec<PublicNkey>,
+) -> Result<(), String> {
+    let mut watcher = BucketWatcher::new(connection.clone(), key::REGISTRY, ">", node.seen.clone());
     let mut entries: BTreeMap<Kind, RegistryEntry> = BTreeMap::new();
     // Modules only get a complete registry, because a part of it may lack the kinds that they read.
     let mut is_complete = false;
@@ -324,7 +328,7 @@ pub(super) async fn mirror_registry(node: Arc<Node>, bus: Bus, pins: Vec<PublicN
         for event in watcher.next().await {
             match event {
                 BucketEvent::Put { key, entry, .. } => {
-                    match read_registry_entry(&node.seen, &bus.trusted(&pins), &key, entry) {
+                    match read_registry_entry(&node.seen, &connection.trusted(&pins), &key, entry) {
                         Ok(Some(entry)) => {
                             entries.insert(entry.kind, entry);
                         }

@@ -29,7 +29,7 @@ use super::secret_requests::{SecretEffect, SecretEvent, SecretRequests, Wanted};
 use super::vault::{VaultClient, VaultReply};
 use super::{Moment, Node, NodeState};
 use crate::broker::seen::Seen;
-use crate::broker::{Bus, StreamEvent, watch};
+use crate::broker::{BrokerConnection, StreamEvent, watch};
 use crate::signer::SigningNkey;
 
 /// Capacity of the channel for the vault's change notifications.
@@ -326,13 +326,17 @@ impl Node {
 
 /// Requests secrets from the vault and follows its change notifications. Each start of this task uses a new
 /// decryption key, which exists only in memory.
-pub(super) async fn ask_vault(node: Arc<Node>, bus: Bus, key: SigningNkey) -> Result<(), String> {
-    let client = VaultClient::new(bus.clone(), key);
+pub(super) async fn ask_vault(
+    node: Arc<Node>,
+    connection: BrokerConnection,
+    key: SigningNkey,
+) -> Result<(), String> {
+    let client = VaultClient::new(connection.clone(), key);
     let now = node.timers.now();
     node.state().secrets.start_over(now);
 
     let mut open = FuturesUnordered::new();
-    let mut connects = bus.connects();
+    let mut connects = connection.connects();
 
     // There is nothing to watch until the registry names a vault.
     let mut source: Option<VaultSource> = None;
@@ -347,7 +351,7 @@ pub(super) async fn ask_vault(node: Arc<Node>, bus: Bus, key: SigningNkey) -> Re
                 let (out, receiver) = mpsc::channel(QUEUE);
                 changes = receiver;
                 watching = match &source {
-                    Some(source) => watch(bus.clone(), client.changes(source), out).boxed(),
+                    Some(source) => watch(connection.clone(), client.changes(source), out).boxed(),
                     None => pending().boxed(),
                 };
             }

@@ -12,7 +12,7 @@ use quartermaster_mesh_proto::vault::{GetReply, GetRequest, SecretChanged, Secre
 use quartermaster_mesh_render::template::Value;
 use tokio::time::timeout;
 
-use crate::broker::{Bus, StreamEntry, StreamFilter};
+use crate::broker::{BrokerConnection, StreamEntry, StreamFilter};
 use crate::logged::OrLog as _;
 use crate::sealed::BoxKey;
 use crate::signer::SigningNkey;
@@ -40,7 +40,7 @@ pub enum VaultReply {
 /// Sends requests with the node's own account.
 #[derive(Debug)]
 pub struct VaultClient {
-    bus: Bus,
+    connection: BrokerConnection,
     /// Signs the requests.
     machine: SigningNkey,
     /// Decrypts the responses.
@@ -49,8 +49,8 @@ pub struct VaultClient {
 
 impl VaultClient {
     /// Creates a client with a new decryption key. Requests are signed with the node's key.
-    pub fn new(bus: Bus, machine: SigningNkey) -> Self {
-        Self { bus, machine, key: BoxKey::generate() }
+    pub fn new(connection: BrokerConnection, machine: SigningNkey) -> Self {
+        Self { connection, machine, key: BoxKey::generate() }
     }
 
     /// The public encryption key, which is part of every request.
@@ -83,10 +83,10 @@ impl VaultClient {
         let key = self.key.public();
         let question = GetRequest { name: name.clone(), key, revision, nonce: rand::random() };
         let request = question.encode();
-        let subject = format!("{}.{}", source.request, self.bus.account().name());
+        let subject = format!("{}.{}", source.request, self.connection.account().name());
         let headers = self.machine.sign_request(now, &subject, &request);
 
-        let asked = self.bus.client().request_with_headers(subject, headers, request.into());
+        let asked = self.connection.client().request_with_headers(subject, headers, request.into());
         let answer = timeout(TIMEOUT, asked).await.or_log("wait for the vault");
         let Some(answer) = answer.and_then(|answer| answer.or_log("send a request to the vault")) else {
             return (VaultReply::NoReply, None);
@@ -120,7 +120,7 @@ impl VaultClient {
             Ok(GetReply::Absent { .. }) => VaultReply::Absent,
             Ok(GetReply::Refused { reason }) => VaultReply::Refused(reason),
             Ok(GetReply::Unproven { reason }) => {
-                let account = self.bus.account().name();
+                let account = self.connection.account().name();
                 let key = self.machine.public();
                 tracing::warn!(
                     reason,
@@ -139,7 +139,7 @@ impl VaultClient {
     /// The stream of the vault's change notifications for this account. Notifications that were missed are
     /// delivered first.
     pub fn changes(&self, source: &VaultSource) -> StreamFilter {
-        let filter = format!("{}.{}.>", source.changed, self.bus.account().name());
+        let filter = format!("{}.{}.>", source.changed, self.connection.account().name());
         StreamFilter { stream: source.stream.clone(), filter, is_bucket: false }
     }
 

@@ -20,7 +20,7 @@ use tar::{Builder, EntryType, Header};
 use uuid::Uuid;
 
 use crate::broker::entries::publish;
-use crate::broker::{Bus, ConsumerError, StreamFilter, read_current};
+use crate::broker::{BrokerConnection, ConsumerError, StreamFilter, read_current};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 
@@ -79,7 +79,11 @@ struct ObjectInfo {
 /// Publishes an archive under a name. If the name already has the same content, nothing is written. Other
 /// content is replaced and deleted. Fails if a client would refuse the archive, or if the broker doesn't
 /// store it.
-pub async fn publish_archive(bus: &Bus, name: &str, bytes: Vec<u8>) -> Result<Published, MeshError> {
+pub async fn publish_archive(
+    connection: &BrokerConnection,
+    name: &str,
+    bytes: Vec<u8>,
+) -> Result<Published, MeshError> {
     archive::read(&bytes).map_err(|error| MeshError::refused(error.to_string()))?;
 
     let bucket = key::TEMPLATES;
@@ -93,7 +97,7 @@ pub async fn publish_archive(bus: &Bus, name: &str, bytes: Vec<u8>) -> Result<Pu
     let digest = Digest::of(&bytes);
     let as_stored = format!("SHA-256={}", URL_SAFE.encode(Sha256::digest(&bytes)));
     let info_subject = info_subject(name);
-    let before = info(bus, &info_subject).await?;
+    let before = info(connection, &info_subject).await?;
     if before.as_ref().is_some_and(|before| !before.deleted && before.digest == as_stored) {
         return Ok(Published { reference, digest, is_new: false });
     }
@@ -101,7 +105,8 @@ pub async fn publish_archive(bus: &Bus, name: &str, bytes: Vec<u8>) -> Result<Pu
     let nuid = Uuid::new_v4().simple().to_string();
     let bytes = Bytes::from(bytes);
     for chunk in bytes.chunks(CHUNK) {
-        publish(bus, format!("$O.{bucket}.C.{nuid}"), HeaderMap::new(), bytes.slice_ref(chunk), name).await?;
+        publish(connection, format!("$O.{bucket}.C.{nuid}"), HeaderMap::new(), bytes.slice_ref(chunk), name)
+            .await?;
     }
 
     let info = json!({
@@ -118,26 +123,26 @@ pub async fn publish_archive(bus: &Bus, name: &str, bytes: Vec<u8>) -> Result<Pu
     // The rollup makes the broker drop the earlier description.
     let mut headers = HeaderMap::new();
     headers.insert("Nats-Rollup", "sub");
-    publish(bus, info_subject, headers, info.to_string().into(), name).await?;
+    publish(connection, info_subject, headers, info.to_string().into(), name).await?;
 
     if let Some(before) = before.filter(|before| !before.nuid.is_empty()) {
-        delete_chunks(bus, &before.nuid).await;
+        delete_chunks(connection, &before.nuid).await;
     }
     Ok(Published { reference, digest, is_new: true })
 }
 
-pub(super) async fn has_archive(bus: &Bus, name: &str) -> Result<bool, MeshError> {
-    Ok(info(bus, &info_subject(name)).await?.is_some_and(|info| !info.deleted))
+pub(super) async fn has_archive(connection: &BrokerConnection, name: &str) -> Result<bool, MeshError> {
+    Ok(info(connection, &info_subject(name)).await?.is_some_and(|info| !info.deleted))
 }
 
 fn info_subject(name: &str) -> String {
     format!("$O.{}.M.{}", key::TEMPLATES, URL_SAFE.encode(name))
 }
 
-async fn info(bus: &Bus, info_subject: &str) -> Result<Option<ObjectInfo>, MeshError> {
+async fn info(connection: &BrokerConnection, info_subject: &str) -> Result<Option<ObjectInfo>, MeshError> {
     let stream = format!("OBJ_{}", key::TEMPLATES);
     let target = StreamFilter { stream, filter: info_subject.to_owned(), is_bucket: false };
-    let found = read_current(bus, &target, MAX_INFO).await;
+    let found = read_current(connection, &target, MAX_INFO).await;
     let found = found.map_err(|error| match error {
         ConsumerError::NoStream => MeshError::NoStream(format!("object store {}", key::TEMPLATES)),
         _ => MeshError::NoAnswer(format!("reading {}", key::TEMPLATES)),
@@ -149,8 +154,8 @@ async fn info(bus: &Bus, info_subject: &str) -> Result<Option<ObjectInfo>, MeshE
 
 /// Deletes the content of a replaced archive. A failure only wastes space, so it is logged instead of
 /// returned.
-async fn delete_chunks(bus: &Bus, nuid: &str) {
-    let context = jetstream::new(bus.client().clone());
+async fn delete_chunks(connection: &BrokerConnection, nuid: &str) {
+    let context = jetstream::new(connection.client().clone());
     let stream = context.get_stream(format!("OBJ_{}", key::TEMPLATES)).await;
     let chunks = format!("$O.{}.C.{nuid}", key::TEMPLATES);
 

@@ -5,7 +5,7 @@
 //! unit tests can run it in simulated time. The other files act on its decisions.
 
 pub(crate) mod archives;
-pub(crate) mod kept;
+pub(crate) mod copies;
 pub(crate) mod members;
 mod peers;
 pub(crate) mod rollout;

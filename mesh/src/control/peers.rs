@@ -5,7 +5,7 @@ use quartermaster_mesh_proto::join::{JoinReply, RenewRequest};
 use quartermaster_mesh_proto::key;
 use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, VaultStatus};
 
-use crate::broker::login::Connections;
+use crate::broker::auth::Connections;
 use crate::broker::request::request;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;

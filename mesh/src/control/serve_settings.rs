@@ -8,14 +8,14 @@ use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_mesh_proto::nkey::PublicNkey;
 use serde::{Deserialize, Serialize};
 
-use crate::broker::login::{Connections, recent_enough};
-use crate::broker::{BrokerCa, BrokerError, Bus, Credentials};
+use crate::broker::auth::{Connections, recent_enough};
+use crate::broker::{BrokerCa, BrokerConnection, BrokerError, Credentials};
 use crate::error::MeshError;
 use crate::join::JoinTrust;
 use crate::signer::SigningNkey;
 
 /// The longest and the default lifetime of a machine's logins.
-pub(crate) const MAX_LOGIN_SECONDS: i64 = 7 * 86_400;
+pub(crate) const MAX_JWT_SECONDS: i64 = 7 * 86_400;
 
 /// The content of the service's file, which `init` writes.
 #[derive(Serialize, Deserialize)]
@@ -34,11 +34,13 @@ pub struct ServeSettings {
     pub signer: SigningNkey,
     /// The private key of the three logins below.
     pub key: SigningNkey,
-    pub mesh_login: String,
-    pub state_login: String,
+    #[serde(rename = "mesh-login")]
+    pub mesh_jwt: String,
+    #[serde(rename = "state-login")]
+    pub state_jwt: String,
     /// For sending revocations to brokers that lack them. Earlier releases wrote none.
-    #[serde(default)]
-    pub system_login: Option<String>,
+    #[serde(default, rename = "system-login")]
+    pub system_jwt: Option<String>,
     /// The CA of the brokers, if `init` has created one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broker_ca: Option<BrokerCa>,
@@ -49,34 +51,33 @@ impl ServeSettings {
     pub const FILE: &str = "service.json";
 
     /// The credentials for one of the three logins.
-    pub(crate) fn credentials(&self, login: &str) -> Credentials {
-        Credentials::new(&self.key, login.to_owned()).trusting(self.broker_ca.as_ref())
+    pub(crate) fn credentials(&self, jwt: &str) -> Credentials {
+        Credentials::new(&self.key, jwt.to_owned()).trusting(self.broker_ca.as_ref())
     }
 
     /// Starts to connect with the system's login, if there is one.
-    pub(crate) async fn connect_system(&self) -> Result<Option<Bus>, MeshError> {
-        let Some(login) = &self.system_login else { return Ok(None) };
-        Ok(Some(self.connect_account(Account::System, login, true).await?))
+    pub(crate) async fn connect_system(&self) -> Result<Option<BrokerConnection>, MeshError> {
+        let Some(jwt) = &self.system_jwt else { return Ok(None) };
+        Ok(Some(self.connect_account(Account::System, jwt, true).await?))
     }
 
     /// With `is_retried`, a broker that is unavailable is no error, and is connected to in the background.
     /// A connected broker whose version is too old is refused.
     pub async fn connect(&self, is_retried: bool) -> Result<Connections, MeshError> {
-        let mesh =
-            recent_enough(self.connect_account(Account::Service, &self.mesh_login, is_retried).await?)?;
-        let state =
-            recent_enough(self.connect_account(Account::State, &self.state_login, is_retried).await?)?;
+        let mesh = recent_enough(self.connect_account(Account::Service, &self.mesh_jwt, is_retried).await?)?;
+        let state = recent_enough(self.connect_account(Account::State, &self.state_jwt, is_retried).await?)?;
         Ok(Connections { mesh, state })
     }
 
     async fn connect_account(
         &self,
         account: Account,
-        login: &str,
+        jwt: &str,
         is_retried: bool,
-    ) -> Result<Bus, BrokerError> {
-        let credentials = self.credentials(login);
-        let connected = Bus::connect_as(&self.servers, account.clone(), credentials, is_retried).await;
+    ) -> Result<BrokerConnection, BrokerError> {
+        let credentials = self.credentials(jwt);
+        let connected =
+            BrokerConnection::connect_as(&self.servers, account.clone(), credentials, is_retried).await;
         connected.map_err(|source| BrokerError::connect(&self.servers, &account, source))
     }
 }

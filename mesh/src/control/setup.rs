@@ -17,9 +17,9 @@ use quartermaster_mesh_proto::relay::notice_subject;
 use quartermaster_mesh_proto::signature::SignatureError;
 use quartermaster_mesh_proto::{Kind, key};
 
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
+use crate::broker::auth::Connections;
 use crate::broker::entries::{put, read_entries, serial_after};
-use crate::broker::login::Connections;
 use crate::broker::request::stream_config;
 use crate::error::MeshError;
 use crate::signer::SigningNkey;
@@ -45,10 +45,13 @@ pub struct PreparedStore {
 }
 
 /// Creates what doesn't exist yet, with this number of replicas.
-pub async fn prepare(bus: &Bus, replicas: usize) -> Result<Vec<PreparedStore>, MeshError> {
+pub async fn prepare(
+    connection: &BrokerConnection,
+    replicas: usize,
+) -> Result<Vec<PreparedStore>, MeshError> {
     let mut stores = Vec::new();
     for bucket in BUCKETS {
-        stores.push(make_bucket(bus, bucket, replicas).await?);
+        stores.push(make_bucket(connection, bucket, replicas).await?);
     }
 
     let objects = key::TEMPLATES;
@@ -61,7 +64,7 @@ pub async fn prepare(bus: &Bus, replicas: usize) -> Result<Vec<PreparedStore>, M
         num_replicas: replicas,
         ..stream::Config::default()
     };
-    stores.push(make(bus, objects, objects_config, |_| None).await?);
+    stores.push(make(connection, objects, objects_config, |_| None).await?);
 
     let changed = stream::Config {
         name: key::CHANGED_STREAM.to_owned(),
@@ -70,7 +73,7 @@ pub async fn prepare(bus: &Bus, replicas: usize) -> Result<Vec<PreparedStore>, M
         num_replicas: replicas,
         ..stream::Config::default()
     };
-    stores.push(make(bus, key::CHANGED_STREAM, changed, one_per_subject).await?);
+    stores.push(make(connection, key::CHANGED_STREAM, changed, one_per_subject).await?);
 
     Ok(stores)
 }
@@ -95,7 +98,7 @@ pub(crate) async fn prepare_service(
 }
 
 /// Gives a bucket a size limit if it has none. If the broker refuses that, it is only logged.
-async fn limit_size(mesh: &Bus, bucket: &str) -> Result<(), MeshError> {
+async fn limit_size(mesh: &BrokerConnection, bucket: &str) -> Result<(), MeshError> {
     let Some(config) = stream_config(mesh, &kv_stream(bucket)).await? else { return Ok(()) };
     if config.max_bytes > 0 {
         return Ok(());
@@ -114,7 +117,7 @@ fn notices(filter: String) -> stream::Republish {
     stream::Republish { destination: notice_subject(&filter), source: filter, headers_only: true }
 }
 
-async fn announce_registry(mesh: &Bus) -> Result<(), MeshError> {
+async fn announce_registry(mesh: &BrokerConnection) -> Result<(), MeshError> {
     let republish = Some(notices(key::kv_subject(key::REGISTRY, ">")));
     if let Some(config) = stream_config(mesh, &kv_stream(key::REGISTRY)).await?
         && config.republish != republish
@@ -126,7 +129,7 @@ async fn announce_registry(mesh: &Bus) -> Result<(), MeshError> {
 }
 
 /// Creates or updates the stream into which the broker copies everything that machines follow.
-async fn prepare_machines_stream(mesh: &Bus, replicas: usize) -> Result<(), MeshError> {
+async fn prepare_machines_stream(mesh: &BrokerConnection, replicas: usize) -> Result<(), MeshError> {
     let streams: Result<Vec<String>, _> = mesh.jetstream().stream_names().try_collect().await;
     let streams = streams.map_err(|error| refused("the list of streams", &error))?;
 
@@ -192,14 +195,21 @@ fn belongs_to_provider(name: &str) -> bool {
 }
 
 /// Creates the bucket of a provider, with as many replicas as the assignments bucket.
-pub(crate) async fn prepare_bound(bus: &Bus, provider: &str) -> Result<PreparedStore, MeshError> {
-    let assignments = stream_config(bus, &kv_stream(key::ASSIGNMENTS)).await?;
+pub(crate) async fn prepare_bound(
+    connection: &BrokerConnection,
+    provider: &str,
+) -> Result<PreparedStore, MeshError> {
+    let assignments = stream_config(connection, &kv_stream(key::ASSIGNMENTS)).await?;
     let replicas = assignments.map_or(1, |config| config.num_replicas);
-    make_bucket(bus, &key::bound_bucket(provider), replicas).await
+    make_bucket(connection, &key::bound_bucket(provider), replicas).await
 }
 
 /// Creates a bucket with the standard configuration of the NATS key-value store.
-async fn make_bucket(bus: &Bus, bucket: &str, replicas: usize) -> Result<PreparedStore, MeshError> {
+async fn make_bucket(
+    connection: &BrokerConnection,
+    bucket: &str,
+    replicas: usize,
+) -> Result<PreparedStore, MeshError> {
     let config = stream::Config {
         name: kv_stream(bucket),
         subjects: vec![key::kv_subject(bucket, ">")],
@@ -212,21 +222,21 @@ async fn make_bucket(bus: &Bus, bucket: &str, replicas: usize) -> Result<Prepare
         num_replicas: replicas,
         ..stream::Config::default()
     };
-    make(bus, bucket, config, one_per_subject).await
+    make(connection, bucket, config, one_per_subject).await
 }
 
 /// Creates a stream, or corrects the consumer limit, the rollups and the replicas of an existing one. `check`
 /// describes any other difference that matters.
 async fn make(
-    bus: &Bus,
+    connection: &BrokerConnection,
     name: &str,
     config: stream::Config,
     check: impl FnOnce(&stream::Config) -> Option<String>,
 ) -> Result<PreparedStore, MeshError> {
     let name = name.to_owned();
-    let Some(mut existing) = stream_config(bus, &config.name).await? else {
+    let Some(mut existing) = stream_config(connection, &config.name).await? else {
         let config = stream::Config { max_consumers: MAX_CONSUMERS, ..config };
-        bus.jetstream().create_stream(config).await.map_err(|error| refused(&name, &error))?;
+        connection.jetstream().create_stream(config).await.map_err(|error| refused(&name, &error))?;
         return Ok(PreparedStore { name, is_new: true, differs: None });
     };
 
@@ -236,11 +246,11 @@ async fn make(
     if existing.max_consumers != MAX_CONSUMERS || has_unwanted_rollup {
         existing.allow_rollup &= config.allow_rollup;
         existing.max_consumers = MAX_CONSUMERS;
-        if let Err(error) = bus.jetstream().update_stream(existing).await {
+        if let Err(error) = connection.jetstream().update_stream(existing).await {
             differences.push(keeps_limit(&name, &error)?);
         }
     }
-    if let Some(refusal) = raise_replicas(bus, &config.name, config.num_replicas).await? {
+    if let Some(refusal) = raise_replicas(connection, &config.name, config.num_replicas).await? {
         differences.push(refusal);
     }
 
@@ -249,11 +259,16 @@ async fn make(
 }
 
 /// Gives an existing stream this many replicas if it has fewer. Returns why the broker refused that.
-async fn raise_replicas(bus: &Bus, stream: &str, replicas: usize) -> Result<Option<String>, MeshError> {
-    let config = if replicas > 1 { stream_config(bus, stream).await? } else { None };
+async fn raise_replicas(
+    connection: &BrokerConnection,
+    stream: &str,
+    replicas: usize,
+) -> Result<Option<String>, MeshError> {
+    let config = if replicas > 1 { stream_config(connection, stream).await? } else { None };
     let Some(config) = config.filter(|config| config.num_replicas < replicas) else { return Ok(None) };
 
-    let raised = bus.jetstream().update_stream(stream::Config { num_replicas: replicas, ..config }).await;
+    let raised =
+        connection.jetstream().update_stream(stream::Config { num_replicas: replicas, ..config }).await;
     Ok(raised.err().map(|error| {
         format!("has fewer than {replicas} replicas, because the broker refused more ({error})")
     }))
@@ -283,13 +298,13 @@ fn one_per_subject(config: &stream::Config) -> Option<String> {
 /// the vault if `box_key`, the public key for encrypting values to it, has changed. `reset` resets all
 /// entries to their defaults. Returns the kinds that were written.
 pub async fn register(
-    bus: &Bus,
+    connection: &BrokerConnection,
     signer: &SigningNkey,
     box_key: Option<&str>,
     reset: bool,
 ) -> Result<Vec<Kind>, MeshError> {
     let public = signer.public();
-    let rows = read_entries(bus, key::REGISTRY, ">").await?;
+    let rows = read_entries(connection, key::REGISTRY, ">").await?;
 
     // An entry that a newer release has signed can't be verified here, but must not be taken for invalid.
     if !reset {
@@ -318,7 +333,7 @@ pub async fn register(
         // a newer entry wait for a higher serial number.
         if reset || current.as_ref() != Some(&entry) {
             let signing = Some((signer, serial_after(last.unwrap_or_default())));
-            put(bus, key::REGISTRY, kind.name(), entry.encode(), signing, None).await?;
+            put(connection, key::REGISTRY, kind.name(), entry.encode(), signing, None).await?;
             written.push(kind);
         }
     }

@@ -18,9 +18,9 @@ use quartermaster_proto::choria::subject::is_inbox;
 use tokio::time::timeout;
 
 use super::status_poll::{SILENCE, ask_releases};
+use crate::broker::auth::Connections;
 use crate::broker::entries::read_entries;
-use crate::broker::login::Connections;
-use crate::broker::{BrokerError, Bus};
+use crate::broker::{BrokerConnection, BrokerError};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 
@@ -70,7 +70,7 @@ impl Connections {
 /// The releases of these machines according to their last reports. Those without a report are left out. This also
 /// works in a mesh with a fixed list of users, whose machines can't be asked.
 pub(crate) async fn reported_releases(
-    mesh: &Bus,
+    mesh: &BrokerConnection,
     nodes: &BTreeSet<String>,
 ) -> Result<BTreeMap<String, Release>, MeshError> {
     let filters = if nodes.len() > FEW_MACHINES {
@@ -94,7 +94,7 @@ pub(crate) async fn reported_releases(
     Ok(reports.collect())
 }
 
-async fn has_serve_of_0_6(state: &Bus) -> Result<bool, BrokerError> {
+async fn has_serve_of_0_6(state: &BrokerConnection) -> Result<bool, BrokerError> {
     let request = encode(&UnheardRequest { modules: BTreeSet::new() });
     match timeout(SILENCE, state.client().request(SERVE_0_6, request.into())).await {
         Ok(Ok(_)) => Ok(true),
@@ -106,7 +106,7 @@ async fn has_serve_of_0_6(state: &Bus) -> Result<bool, BrokerError> {
     }
 }
 
-async fn oldest_stated_version(state: &Bus) -> Result<Option<ProgramVersion>, BrokerError> {
+async fn oldest_stated_version(state: &BrokerConnection) -> Result<Option<ProgramVersion>, BrokerError> {
     let client = state.client();
     let inbox = client.new_inbox();
     let subscribed = client.subscribe(inbox.clone()).await;
@@ -125,7 +125,7 @@ async fn oldest_stated_version(state: &Bus) -> Result<Option<ProgramVersion>, Br
 }
 
 /// Replies with the version of this instance of `serve`. Never ends without an error.
-pub(super) async fn tell_version(state: &Bus) -> Result<(), String> {
+pub(super) async fn tell_version(state: &BrokerConnection) -> Result<(), String> {
     let mut requests = state.client().subscribe(SERVE_VERSION).await.map_err(|error| error.to_string())?;
 
     while let Some(request) = requests.next().await {

@@ -8,9 +8,9 @@ use quartermaster_mesh_proto::plan::WriteMode;
 use quartermaster_mesh_proto::report::Action;
 
 use super::database::{FileEntry, FileRecord, FileState, Original};
-use super::declaration::DeclaredFile;
-use super::disk::FolderCache;
+use super::disk::DirectoryCache;
 use super::job::{Job, JobResult};
+use super::plan::DeclaredFile;
 use super::program::reload_for;
 use super::staging::record_on_change;
 use super::writer::{FileWriter, ModuleRequest};
@@ -18,13 +18,13 @@ use super::writer::{FileWriter, ModuleRequest};
 impl FileWriter {
     pub(super) fn plan_absence(
         &self,
-        folders: &mut FolderCache,
+        directories: &mut DirectoryCache,
         request: &ModuleRequest,
         file: &DeclaredFile,
         mut job: Job,
     ) -> JobResult {
-        let module = &request.declaration.module;
-        let existing = folders.existing(&job.path)?;
+        let module = &request.plan.module;
+        let existing = directories.existing(&job.path)?;
         let exists = existing.is_some();
 
         let is_known =
@@ -57,7 +57,7 @@ impl FileWriter {
         let record = previous.map(|entry| &entry.record);
 
         if history.original == Original::Intact {
-            history.original = match (found, &job.kept) {
+            history.original = match (found, &job.leftover_original) {
                 (Some(found), _) => self.store.original(&job.path, record, found, links)?,
                 (None, Some(kept)) => kept.original.clone(),
                 (None, None) => Original::Absent,

@@ -19,10 +19,10 @@ use quartermaster_mesh_proto::rollout::TextId;
 
 use super::absent::deletion;
 use super::database::{Checkpoint, DatabaseError, DisplacedFile, EarlierFile, FileEntry, FileState};
-use super::declaration::Declarations;
 use super::directory::{adjustment, attributes_on_disk};
-use super::disk::{ExistingFile, FilePath, OpenFolder};
+use super::disk::{ExistingFile, FilePath, OpenDirectory};
 use super::job::{Change, FileChange, Job, JobResult};
+use super::plan::EnginePlans;
 use super::program::reload_for;
 use super::writer::{FileWriter, ModuleRequest};
 
@@ -88,9 +88,9 @@ impl FileWriter {
     }
 
     /// Forgets the checkpoints of modules that have left the machine.
-    pub(super) fn drop_checkpoints(&mut self, declarations: &Declarations) -> Result<(), DatabaseError> {
+    pub(super) fn drop_checkpoints(&mut self, plans: &EnginePlans) -> Result<(), DatabaseError> {
         for module in self.database().modules_with_checkpoints() {
-            if !declarations.has_plan(&module) {
+            if !plans.exists(&module) {
                 self.store.set_checkpoints(&module, Vec::new())?;
             }
         }
@@ -148,23 +148,23 @@ impl FileWriter {
     }
 
     pub(super) fn read_file(&self, path: &FilePath) -> Result<Option<FileState>, FileFailure> {
-        let Some(folder) = OpenFolder::open(path)? else { return Ok(None) };
-        let existing = ExistingFile::open(&folder, path.name())?;
+        let Some(directory) = OpenDirectory::open(path)? else { return Ok(None) };
+        let existing = ExistingFile::open(&directory, path.name())?;
         existing.map(|file| self.store.read_any(file, path.name())).transpose()
     }
 
     /// Plans the return of the files in the current revision's checkpoint. One that can't return is reported,
     /// and doesn't keep the others from it.
     pub(super) fn plan_checkpoint(&self, request: &ModuleRequest) -> Change {
-        let mut change = Change::new(&request.declaration.module);
+        let mut change = Change::new(&request.plan.module);
         let files = self.files_to_restore(&change.module);
-        let stop_for = |(path, earlier): &(_, _)| self.stop_for(&request.declarations, path, earlier);
+        let stop_for = |(path, earlier): &(_, _)| self.stop_for(&request.plans, path, earlier);
         let stops: BTreeSet<_> = files.iter().filter_map(stop_for).collect();
 
         let (foreign, own): (Vec<_>, Vec<_>) =
             files.into_iter().partition(|(_, earlier)| *earlier == EarlierFile::Foreign);
         let foreign: Vec<_> = foreign.into_iter().map(|(path, _)| path).collect();
-        let mut removals = self.plan_removals(&mut change.folders, request, &foreign);
+        let mut removals = self.plan_removals(&mut change.directories, request, &foreign);
         let with_content = own.iter().filter(|(_, earlier)| !matches!(earlier, EarlierFile::Empty(_)));
         let freed = self.make_room(&mut removals, &with_content.map(|(path, _)| path).collect::<Vec<_>>());
 
@@ -186,7 +186,7 @@ impl FileWriter {
         let jobs = change.files.iter_mut().filter_map(|file| file.job.as_mut().ok());
         for job in jobs.filter(|job| job.changes_file()) {
             job.notifications.extend(stops.iter().cloned());
-            let declared = request.declaration.files.iter().flatten().find(|file| file.path == job.path);
+            let declared = request.plan.files.iter().flatten().find(|file| file.path == job.path);
             job.planned = declared.and_then(|file| file.on_change.clone());
         }
         change
@@ -205,12 +205,7 @@ impl FileWriter {
 
     /// The action that stops the file's systemd unit, if it has only run since the checkpoint and no other
     /// module starts it. `was_stopped` means that it wasn't running before the file's action started it.
-    fn stop_for(
-        &self,
-        declarations: &Declarations,
-        path: &FilePath,
-        earlier: &EarlierFile,
-    ) -> Option<OnChange> {
+    fn stop_for(&self, plans: &EnginePlans, path: &FilePath, earlier: &EarlierFile) -> Option<OnChange> {
         let entry = self.database().entry(path)?;
         let unit = entry.history.on_change.as_ref()?.started_unit()?;
 
@@ -219,7 +214,7 @@ impl FileWriter {
             EarlierFile::Empty(earlier) => earlier.history.on_change != entry.history.on_change,
             EarlierFile::Foreign | EarlierFile::Lost(_) => true,
         };
-        let others = declarations.iter().filter(|other| other.module != entry.record.module);
+        let others = plans.iter().filter(|other| other.module != entry.record.module);
         let is_needed =
             others.flat_map(|other| other.actions()).any(|action| action.started_unit() == Some(unit));
         (is_new && entry.history.was_stopped && !is_needed).then(|| OnChange::stop(unit))

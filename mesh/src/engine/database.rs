@@ -37,8 +37,8 @@ use self::checkpoints::CHECKPOINTS;
 use self::history::HISTORIES;
 use self::taken::{TAKEN, TakenKey};
 use self::units::{UNITS, write_units};
-use crate::engine::declaration::DeclaredAttributes;
 use crate::engine::disk::{FileAttributes, FilePath};
+use crate::engine::plan::DeclaredAttributes;
 use crate::format::NewerFormat;
 
 /// A file that the engine wrote, or that already had the requested content.
@@ -120,7 +120,7 @@ pub(crate) enum DatabaseChange {
         record: Option<Box<FileRecord>>,
     },
     /// Adds or removes a folder that the engine created.
-    Folder {
+    Directory {
         path: FilePath,
         /// False if the folder was removed.
         is_ours: bool,
@@ -170,7 +170,7 @@ pub(crate) struct EngineDatabase {
     checkpoints: BTreeMap<String, Vec<Checkpoint>>,
     /// By module: the change that is under way.
     changes: BTreeMap<String, ChangeRecord>,
-    folders: BTreeSet<FilePath>,
+    directories: BTreeSet<FilePath>,
     pending: BTreeMap<(String, OnChange), u64>,
     /// By the unit in an `on-change` action: its state before the last action, and that action's job.
     units: BTreeMap<String, UnitRecord>,
@@ -188,11 +188,11 @@ impl EngineDatabase {
             DatabaseChange::File { path, record: None } => {
                 self.files.remove(&path);
             }
-            DatabaseChange::Folder { path, is_ours: true } => {
-                self.folders.insert(path);
+            DatabaseChange::Directory { path, is_ours: true } => {
+                self.directories.insert(path);
             }
-            DatabaseChange::Folder { path, is_ours: false } => {
-                self.folders.remove(&path);
+            DatabaseChange::Directory { path, is_ours: false } => {
+                self.directories.remove(&path);
             }
             DatabaseChange::Pending(PendingAction { module, action, number }) => {
                 self.pending.insert((module, action), number);
@@ -216,16 +216,16 @@ impl EngineDatabase {
     }
 
     /// Folders that the engine created, deepest first.
-    pub(crate) fn folders(&self) -> impl Iterator<Item = &FilePath> {
-        self.folders.iter().rev()
+    pub(crate) fn directories(&self) -> impl Iterator<Item = &FilePath> {
+        self.directories.iter().rev()
     }
 
     /// True if the folder is declared, or a recorded file is below it, even if its record can't be read.
-    pub(crate) fn is_used(&self, folder: &FilePath) -> bool {
+    pub(crate) fn is_used(&self, directory: &FilePath) -> bool {
         let mut unreadable = self.unreadable.iter().filter_map(|row| FilePath::parse(row.file()?).ok());
-        self.file(folder).is_some_and(|record| record.write == WriteMode::Directory)
-            || self.files.keys().any(|path| path.is_below(folder.as_str()))
-            || unreadable.any(|path| path.is_below(folder.as_str()))
+        self.file(directory).is_some_and(|record| record.write == WriteMode::Directory)
+            || self.files.keys().any(|path| path.is_below(directory.as_str()))
+            || unreadable.any(|path| path.is_below(directory.as_str()))
     }
 
     pub(crate) fn pending_of(&self, module: &str) -> Vec<PendingAction> {
@@ -260,9 +260,9 @@ const CACHE_BYTES: usize = 4 << 20;
 
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 const FILES: TableDefinition<'_, &str, &str> = TableDefinition::new("files");
-const FOLDERS: TableDefinition<'_, &str, ()> = TableDefinition::new("folders");
+const DIRECTORIES: TableDefinition<'_, &str, ()> = TableDefinition::new("folders");
 /// Pending actions: the number by module and action.
-const OWED: TableDefinition<'_, (&str, &str), u64> = TableDefinition::new("owed");
+const PENDING: TableDefinition<'_, (&str, &str), u64> = TableDefinition::new("owed");
 /// Copies of rows that this version can't read, by table and key. They are kept even if the original row is
 /// overwritten.
 const UNREADABLE: TableDefinition<'_, (&str, &str), &str> = TableDefinition::new("unreadable");
@@ -325,8 +325,8 @@ impl DatabaseStore {
         // Opening a table for writing creates it if it is missing.
         let transaction = handle.begin_write()?;
         transaction.open_table(FILES)?;
-        transaction.open_table(FOLDERS)?;
-        transaction.open_table(OWED)?;
+        transaction.open_table(DIRECTORIES)?;
+        transaction.open_table(PENDING)?;
         transaction.open_table(UNREADABLE)?;
         transaction.open_table(TAKEN)?;
         transaction.open_table(HISTORIES)?;
@@ -433,8 +433,8 @@ impl DatabaseStore {
         changes: &[DatabaseChange],
     ) -> Result<(), DatabaseError> {
         let mut files = transaction.open_table(FILES)?;
-        let mut folders = transaction.open_table(FOLDERS)?;
-        let mut pending = transaction.open_table(OWED)?;
+        let mut directories = transaction.open_table(DIRECTORIES)?;
+        let mut pending = transaction.open_table(PENDING)?;
         let mut taken = transaction.open_table(TAKEN)?;
         let mut key = TakenKey::beside(&self.path);
 
@@ -452,11 +452,11 @@ impl DatabaseStore {
                     files.remove(path.as_str())?;
                     taken.remove(path.as_str())?;
                 }
-                DatabaseChange::Folder { path, is_ours: true } => {
-                    folders.insert(path.as_str(), ())?;
+                DatabaseChange::Directory { path, is_ours: true } => {
+                    directories.insert(path.as_str(), ())?;
                 }
-                DatabaseChange::Folder { path, is_ours: false } => {
-                    folders.remove(path.as_str())?;
+                DatabaseChange::Directory { path, is_ours: false } => {
+                    directories.remove(path.as_str())?;
                 }
                 DatabaseChange::Pending(PendingAction { module, action, number }) => {
                     pending.insert((module.as_str(), json(action)?.as_str()), number)?;
@@ -499,7 +499,7 @@ fn read(handle: &Database, file: &Path) -> Result<EngineDatabase, DatabaseError>
 
     let mut database = EngineDatabase::default();
     database.read_files(&transaction, file)?;
-    database.read_folders(&transaction)?;
+    database.read_directories(&transaction)?;
     database.read_pending(&transaction)?;
     database.read_histories(&transaction)?;
     database.read_checkpoints(&transaction)?;
@@ -541,11 +541,11 @@ impl EngineDatabase {
         Ok(())
     }
 
-    fn read_folders(&mut self, transaction: &ReadTransaction) -> Result<(), DatabaseError> {
-        for row in transaction.open_table(FOLDERS)?.iter()? {
+    fn read_directories(&mut self, transaction: &ReadTransaction) -> Result<(), DatabaseError> {
+        for row in transaction.open_table(DIRECTORIES)?.iter()? {
             let (key, _) = row?;
             match file_path(key.value()) {
-                Ok(path) => self.apply(DatabaseChange::Folder { path, is_ours: true }),
+                Ok(path) => self.apply(DatabaseChange::Directory { path, is_ours: true }),
                 Err(why) => self.unreadable.push(UnreadableRow {
                     table: "folders",
                     key: key.value().to_owned(),
@@ -559,7 +559,7 @@ impl EngineDatabase {
     }
 
     fn read_pending(&mut self, transaction: &ReadTransaction) -> Result<(), DatabaseError> {
-        for row in transaction.open_table(OWED)?.iter()? {
+        for row in transaction.open_table(PENDING)?.iter()? {
             let (key, number) = row?;
             let (module, action) = key.value();
             let number = number.value();

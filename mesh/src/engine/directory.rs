@@ -9,10 +9,10 @@ use quartermaster_mesh_proto::report::Action;
 use quartermaster_mesh_proto::transition::ChangeCause;
 
 use super::database::{FileEntry, FileHistory, FileRecord};
-use super::declaration::{DeclaredAttributes, DeclaredFile};
-use super::disk::{FileAttributes, OpenFolder};
+use super::disk::{FileAttributes, OpenDirectory};
 use super::job::{Job, JobResult};
 use super::leaving::Disposal;
+use super::plan::{DeclaredAttributes, DeclaredFile};
 use super::removal::RemovalOutcome;
 use super::staging::record_on_change;
 use super::writer::{FileWriter, ModuleRequest};
@@ -24,7 +24,7 @@ impl FileWriter {
         file: &DeclaredFile,
         mut job: Job,
     ) -> JobResult {
-        let module = &request.declaration.module;
+        let module = &request.plan.module;
         let declared = DeclaredAttributes::new(&self.accounts, file, false)?;
         let previous = job.previous.as_ref().filter(|entry| entry.record.write == WriteMode::Directory);
         let mut history = previous.map_or_else(FileHistory::default, |entry| entry.history.clone());
@@ -33,7 +33,7 @@ impl FileWriter {
         let recorded = previous.map(|entry| entry.record.attributes);
         let mut own = found.or(recorded).unwrap_or_else(FileAttributes::of_new_directory);
         let undeclared = history.undeclared.restore(own);
-        if request.declarations.cause(module) == ChangeCause::Rollback {
+        if request.plans.cause(module) == ChangeCause::Rollback {
             own = undeclared;
         }
         history.undeclared = declared.select(undeclared);
@@ -53,7 +53,7 @@ impl FileWriter {
 
 /// `None` if the job's directory doesn't exist.
 pub(super) fn attributes_on_disk(job: &Job) -> Result<Option<FileAttributes>, FileFailure> {
-    OpenFolder::at(&job.path)?.map(|folder| folder.attributes()).transpose()
+    OpenDirectory::at(&job.path)?.map(|directory| directory.attributes()).transpose()
 }
 
 /// Makes the job give a directory, which has the attributes `found`, this entry and its attributes.
@@ -63,7 +63,7 @@ pub(super) fn adjustment(mut job: Job, entry: FileEntry, found: Option<FileAttri
     if found != Some(wanted) {
         let is_drift = job.previous.as_ref().is_some_and(|previous| previous.record == entry.record);
         job.action = if is_drift { Action::Restored } else { Action::Written };
-        job.directory = Some(wanted);
+        job.directory_attributes = Some(wanted);
         job.notifications.extend(entry.history.on_change.clone());
     }
     job.next = Some(entry);
@@ -83,7 +83,7 @@ pub(super) fn plan_release(mut job: Job, entry: &FileEntry, disposal: Disposal) 
     if earlier != found {
         job.action = Action::Written;
         job.removal = RemovalOutcome::Restored;
-        job.directory = Some(earlier);
+        job.directory_attributes = Some(earlier);
         job.notifications.extend(entry.history.on_change.clone());
     }
     Ok(job)
@@ -92,11 +92,11 @@ pub(super) fn plan_release(mut job: Job, entry: &FileEntry, disposal: Disposal) 
 impl Job {
     /// Creates the declared directory, or changes its attributes.
     pub(super) fn place_directory(&mut self) -> Result<(), FileFailure> {
-        let Some(attributes) = self.directory else { return Ok(()) };
+        let Some(attributes) = self.directory_attributes else { return Ok(()) };
 
-        let folder = OpenFolder::make_at(&self.path, attributes)?;
-        folder.change_attributes(attributes)?;
-        self.folder = Some(folder.into());
+        let directory = OpenDirectory::make_at(&self.path, attributes)?;
+        directory.change_attributes(attributes)?;
+        self.directory = Some(directory.into());
         Ok(())
     }
 }

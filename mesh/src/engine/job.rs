@@ -10,7 +10,9 @@ use quartermaster_mesh_proto::plan::OnChange;
 use quartermaster_mesh_proto::report::Action;
 
 use super::database::{DatabaseStore, EngineDatabase, FileEntry, FileHistory, FileState};
-use super::disk::{FileAttributes, FilePath, FolderCache, OpenFolder, StagedFile, UnsyncedFile, sync_all};
+use super::disk::{
+    DirectoryCache, FileAttributes, FilePath, OpenDirectory, StagedFile, UnsyncedFile, sync_all,
+};
 use super::removal::RemovalOutcome;
 
 /// The files of one module that change together.
@@ -18,7 +20,7 @@ pub(super) struct Change {
     pub module: String,
     pub files: Vec<FileChange>,
     /// The folders stay open from planning to the end, so that no other user can exchange them in between.
-    pub folders: FolderCache,
+    pub directories: DirectoryCache,
 }
 
 pub(super) struct FileChange {
@@ -44,8 +46,8 @@ pub(super) struct Job {
     /// The entry after the job.
     pub next: Option<FileEntry>,
     /// The original that the ledger keeps for the path while that has no entry: before the job, and after it.
-    pub kept: Option<FileHistory>,
-    pub kept_next: Option<FileHistory>,
+    pub leftover_original: Option<FileHistory>,
+    pub next_leftover_original: Option<FileHistory>,
     /// The file's `validate` command; may be empty.
     pub validate: Vec<String>,
     /// The restarts, reloads and commands that follow if the file changes.
@@ -65,9 +67,9 @@ pub(super) struct Job {
     /// What the file becomes, until it is staged.
     pub content: Option<FileState>,
     /// For a declared directory that changes: the attributes that it gets.
-    pub directory: Option<FileAttributes>,
+    pub directory_attributes: Option<FileAttributes>,
     /// The folder in which the file was found or staged, if it has to be written.
-    pub folder: Option<Arc<OpenFolder>>,
+    pub directory: Option<Arc<OpenDirectory>>,
     /// Where the old file is kept during the change.
     pub backup: Option<FilePath>,
     unsynced: Option<UnsyncedFile>,
@@ -77,7 +79,7 @@ pub(super) struct Job {
 
 impl Change {
     pub(super) fn new(module: &str) -> Self {
-        Self { module: module.to_owned(), files: Vec::new(), folders: FolderCache::default() }
+        Self { module: module.to_owned(), files: Vec::new(), directories: DirectoryCache::default() }
     }
 
     /// The jobs that haven't failed.
@@ -127,15 +129,15 @@ impl Job {
     /// A job that changes nothing.
     pub(super) fn new(database: &EngineDatabase, path: FilePath) -> Self {
         let previous = database.entry(&path);
-        let kept = database.kept_original(&path).cloned();
+        let kept = database.leftover_original(&path).cloned();
 
         Self {
             path,
             action: Action::Kept,
             next: previous.clone(),
             previous,
-            kept_next: kept.clone(),
-            kept,
+            next_leftover_original: kept.clone(),
+            leftover_original: kept,
             validate: Vec::new(),
             notifications: Vec::new(),
             planned: None,
@@ -145,8 +147,8 @@ impl Job {
             makes_room_for: None,
             needs_room: false,
             content: None,
+            directory_attributes: None,
             directory: None,
-            folder: None,
             backup: None,
             unsynced: None,
             staged: None,
@@ -159,12 +161,12 @@ impl Job {
 
     /// Whether a regular file is written or deleted.
     pub(super) const fn changes_content(&self) -> bool {
-        self.changes_file() && self.directory.is_none()
+        self.changes_file() && self.directory_attributes.is_none()
     }
 
     /// Folders that were created for this file.
-    pub(crate) fn new_folders(&self) -> impl Iterator<Item = FilePath> {
-        let made = self.folder.iter().flat_map(|folder| &folder.made);
+    pub(crate) fn new_directories(&self) -> impl Iterator<Item = FilePath> {
+        let made = self.directory.iter().flat_map(|directory| &directory.made);
         made.filter_map(|made| FilePath::parse(made).ok())
     }
 
@@ -172,17 +174,17 @@ impl Job {
     pub(super) fn stage(
         &mut self,
         store: &DatabaseStore,
-        folders: &mut FolderCache,
+        directories: &mut DirectoryCache,
     ) -> Result<(), FileFailure> {
         let Some(file) = self.content.take() else { return Ok(()) };
 
-        let folder = match self.folder.take() {
-            Some(folder) => folder,
-            None => folders.open_or_make(&self.path, FileAttributes::of_new_directory())?,
+        let directory = match self.directory.take() {
+            Some(directory) => directory,
+            None => directories.open_or_make(&self.path, FileAttributes::of_new_directory())?,
         };
 
-        self.unsynced = Some(store.stage_any(&folder, &self.path, &file)?);
-        self.folder = Some(folder);
+        self.unsynced = Some(store.stage_any(&directory, &self.path, &file)?);
+        self.directory = Some(directory);
         Ok(())
     }
 
@@ -205,7 +207,7 @@ impl Job {
             // Its program has created the file in the meantime.
             self.action = Action::Kept;
             self.next.clone_from(&self.previous);
-            self.kept_next.clone_from(&self.kept);
+            self.next_leftover_original.clone_from(&self.leftover_original);
             self.notifications.clear();
             self.note = None;
         }

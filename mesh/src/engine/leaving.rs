@@ -9,9 +9,9 @@ use quartermaster_mesh_proto::plan::WriteMode;
 use quartermaster_mesh_proto::transition::ChangeCause;
 
 use super::database::{FileEntry, Original};
-use super::declaration::Declarations;
-use super::disk::{FilePath, FolderCache};
+use super::disk::{DirectoryCache, FilePath};
 use super::job::FileChange;
+use super::plan::EnginePlans;
 use super::writer::{FileWriter, ModuleRequest, RequestKind};
 
 /// The list of held files is cut at this length, in bytes, so that it fits into a report.
@@ -38,15 +38,15 @@ struct HeldFile<'a> {
 
 impl ModuleRequest {
     pub(super) fn disposal(&self, path: &FilePath) -> Disposal {
-        let module = &self.declaration.module;
-        if self.kind == RequestKind::Checkpoint || self.declarations.undoes(module, path) {
+        let module = &self.plan.module;
+        if self.kind == RequestKind::Checkpoint || self.plans.undoes(module, path) {
             return Disposal::Restore;
         }
-        if self.declarations.is_kept_by_operator(module, path) {
+        if self.plans.is_kept_by_operator(module, path) {
             return Disposal::Keep;
         }
 
-        match self.declarations.cause(module) {
+        match self.plans.cause(module) {
             ChangeCause::Restore => Disposal::Restore,
             ChangeCause::Keep => Disposal::Keep,
             ChangeCause::Ordinary | ChangeCause::Rollback => Disposal::Delete,
@@ -67,9 +67,9 @@ impl FileEntry {
     }
 
     /// Whether the file at `path` is all the engine's, and is in the place of one that the machine had before.
-    pub(super) fn has_replaced_file(&self, folders: &mut FolderCache, path: &FilePath) -> bool {
+    pub(super) fn has_replaced_file(&self, directories: &mut DirectoryCache, path: &FilePath) -> bool {
         matches!(self.history.original, Original::Saved(_) | Original::Unknown)
-            && match folders.fingerprint(path) {
+            && match directories.fingerprint(path) {
                 Ok(found) => found.is_some_and(|found| self.is_all_ours(Some(&found.sha256))),
                 // A file that can't be read may still be there.
                 Err(_) => self.is_all_ours(None),
@@ -82,19 +82,18 @@ impl FileWriter {
     /// the files that would be deleted.
     pub(super) fn held(
         &self,
-        folders: &mut FolderCache,
+        directories: &mut DirectoryCache,
         request: &ModuleRequest,
         paths: &[FilePath],
     ) -> Vec<FileChange> {
         let undecided = |path: &&FilePath| {
-            request.disposal(path) == Disposal::Delete
-                && self.predecessor(&request.declarations, path).is_none()
+            request.disposal(path) == Disposal::Delete && self.predecessor(&request.plans, path).is_none()
         };
 
         let mut held = Vec::new();
         for path in paths.iter().filter(undecided) {
             let Some(entry) = self.database().entry(path) else { continue };
-            let has_replaced = entry.has_replaced_file(folders, path);
+            let has_replaced = entry.has_replaced_file(directories, path);
             let is_shared = matches!(entry.record.write, WriteMode::Seed | WriteMode::Managed(_));
             if has_replaced || !is_shared {
                 held.push(HeldFile { path, entry, has_replaced });
@@ -106,7 +105,7 @@ impl FileWriter {
 
         // If the list has to be cut, it loses the files that matter least.
         held.sort_by_key(|file| (!file.has_replaced, !file.entry.record.is_private));
-        let failure = FileFailure::new(FileCode::Other, reason(&request.declarations, &held));
+        let failure = FileFailure::new(FileCode::Other, reason(&request.plans, &held));
         let change = |file: &HeldFile<'_>| FileChange {
             path: file.path.to_string(),
             job: Err(failure.clone()),
@@ -117,9 +116,9 @@ impl FileWriter {
     }
 }
 
-fn reason(declarations: &Declarations, held: &[HeldFile<'_>]) -> String {
+fn reason(plans: &EnginePlans, held: &[HeldFile<'_>]) -> String {
     let files = held.iter().filter(|file| file.entry.record.write.has_content());
-    let files: Vec<_> = files.map(|file| file.describe(declarations)).collect();
+    let files: Vec<_> = files.map(|file| file.describe(plans)).collect();
 
     let mut length = 0;
     let fitting = files.iter().take_while(|file| {
@@ -140,7 +139,7 @@ fn reason(declarations: &Declarations, held: &[HeldFile<'_>]) -> String {
 }
 
 impl HeldFile<'_> {
-    fn describe(&self, declarations: &Declarations) -> String {
+    fn describe(&self, plans: &EnginePlans) -> String {
         let FileEntry { record, history } = &self.entry;
 
         let mut notes = Vec::from_iter(self.has_replaced.then(|| "existed before".to_owned()));
@@ -150,7 +149,7 @@ impl HeldFile<'_> {
             notes.push("contains a secret".to_owned());
         }
 
-        let path = declarations.planned_path(self.path);
+        let path = plans.planned_path(self.path);
         if notes.is_empty() { path.to_owned() } else { format!("{path} ({})", notes.join("; ")) }
     }
 }

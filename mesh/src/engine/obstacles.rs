@@ -34,19 +34,19 @@ impl FileWriter {
         }
 
         let is_freed = |new: &&FilePath| {
-            let is_folder_now = obstacles.iter().any(|old| old.is_below(new.as_str()));
+            let is_directory_now = obstacles.iter().any(|old| old.is_below(new.as_str()));
             obstacles.iter().any(|old| new.is_below(old.as_str()))
-                || (is_folder_now && self.goes_with(new, &obstacles))
+                || (is_directory_now && self.goes_with(new, &obstacles))
         };
         new_paths.iter().copied().filter(is_freed).cloned().collect()
     }
 
     /// Whether the engine has created a folder, and it has nothing but these files and other such folders.
-    fn goes_with(&self, folder: &FilePath, files: &[FilePath]) -> bool {
-        if !self.database().folders().any(|own| own == folder) {
+    fn goes_with(&self, directory: &FilePath, files: &[FilePath]) -> bool {
+        if !self.database().directories().any(|own| own == directory) {
             return false;
         }
-        let Ok(mut entries) = fs::read_dir(folder.as_str()) else { return false };
+        let Ok(mut entries) = fs::read_dir(directory.as_str()) else { return false };
 
         entries.all(|entry| {
             let path = entry.ok().and_then(|entry| FilePath::parse(entry.path().to_str()?).ok());

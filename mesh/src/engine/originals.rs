@@ -8,15 +8,15 @@ use quartermaster_mesh_proto::report::Action;
 use quartermaster_mesh_proto::transition::ChangeCause;
 
 use super::database::{FileEntry, FileHistory, Original};
-use super::declaration::Declarations;
-use super::disk::{ExistingFile, FilePath, OpenFolder};
+use super::disk::{ExistingFile, FilePath, OpenDirectory};
 use super::job::{Job, JobResult};
+use super::plan::EnginePlans;
 use super::program::reload_for;
 use super::removal::RemovalOutcome;
 use super::writer::FileWriter;
 
 /// What stays in the ledger if a file goes without getting its original back.
-pub(super) fn kept_original(FileEntry { record, history }: &FileEntry) -> Option<FileHistory> {
+pub(super) fn leftover_original(FileEntry { record, history }: &FileEntry) -> Option<FileHistory> {
     matches!(history.original, Original::Saved(_)).then(|| FileHistory {
         original: history.original.clone(),
         on_change: history.on_change.clone(),
@@ -29,29 +29,31 @@ pub(super) fn kept_original(FileEntry { record, history }: &FileEntry) -> Option
 
 impl FileWriter {
     /// The module that has deleted this file, if an operator has asked for its originals since.
-    pub(super) fn owes_original(&self, declarations: &Declarations, path: &FilePath) -> Option<&String> {
-        let module = self.database().kept_original(path)?.left_by.as_ref()?;
+    pub(super) fn owes_original(&self, plans: &EnginePlans, path: &FilePath) -> Option<&String> {
+        let module = self.database().leftover_original(path)?.left_by.as_ref()?;
 
-        let is_asked = declarations.cause(module) == ChangeCause::Restore && !declarations.has_plan(module);
-        let is_free = declarations.claimants(path).next().is_none();
+        let is_asked = plans.cause(module) == ChangeCause::Restore && !plans.exists(module);
+        let is_free = plans.claimants(path).next().is_none();
         (is_asked && is_free).then_some(module)
     }
 
     /// Makes the job put the kept original back. It never replaces a file.
     pub(super) fn plan_return(&self, mut job: Job) -> JobResult {
-        let Some(FileHistory { original: Original::Saved(saved), on_change, validate, .. }) = &job.kept
+        let Some(FileHistory { original: Original::Saved(saved), on_change, validate, .. }) =
+            &job.leftover_original
         else {
             return Ok(job);
         };
 
-        let is_taken = match OpenFolder::open(&job.path)? {
+        let is_taken = match OpenDirectory::open(&job.path)? {
             // Whatever is not a regular file takes the place too.
-            Some(folder) => !matches!(ExistingFile::open(&folder, job.path.name()), Ok(None)),
+            Some(directory) => !matches!(ExistingFile::open(&directory, job.path.name()), Ok(None)),
             None => false,
         };
         if is_taken {
             job.removal = RemovalOutcome::Left;
-            job.kept_next = job.kept.clone().map(|kept| FileHistory { left_by: None, ..kept });
+            job.next_leftover_original =
+                job.leftover_original.clone().map(|kept| FileHistory { left_by: None, ..kept });
             return Ok(job);
         }
 
@@ -62,7 +64,7 @@ impl FileWriter {
         job.removal = RemovalOutcome::Restored;
         job.sha256 = file.sha256();
         job.content = Some(file);
-        job.kept_next = None;
+        job.next_leftover_original = None;
         Ok(job)
     }
 }

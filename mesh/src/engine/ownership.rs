@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use quartermaster_mesh_proto::transition::{ChangeCause, Handover};
 
-use super::declaration::{Declaration, Declarations, DeclaredFile};
 use super::disk::FilePath;
+use super::plan::{DeclaredFile, EnginePlan, EnginePlans};
 
 /// What a module may do with a path of its plan.
 pub(super) enum PathAccess<'a> {
@@ -21,20 +21,20 @@ pub(super) enum PathAccess<'a> {
     MovedTo(&'a str),
 }
 
-impl Declarations {
+impl EnginePlans {
     /// Why a module has its present assignment, or none.
     pub(super) fn cause(&self, module: &str) -> ChangeCause {
         self.arrivals.get(module).map(|arrival| arrival.transition.cause).unwrap_or_default()
     }
 
-    pub(super) fn has_plan(&self, module: &str) -> bool {
-        self.get(module).is_some_and(|declaration| declaration.has_plan)
+    pub(super) fn exists(&self, module: &str) -> bool {
+        self.get(module).is_some_and(|plan| plan.exists)
     }
 
     /// Whether the programs of a module are notified. They are left alone if the whole module leaves with
     /// `--keep-files`.
     pub(super) fn notifies(&self, module: &str) -> bool {
-        self.has_plan(module) || self.cause(module) != ChangeCause::Keep
+        self.exists(module) || self.cause(module) != ChangeCause::Keep
     }
 
     /// Whether this path has left the module with `--keep-files`.
@@ -58,7 +58,7 @@ impl Declarations {
         &self,
         path: &FilePath,
         holder: Option<&str>,
-    ) -> Option<(&Declaration, &DeclaredFile)> {
+    ) -> Option<(&EnginePlan, &DeclaredFile)> {
         self.claimants(path).min_by_key(|(claimant, _)| {
             let is_displaced = self.claimants(path).any(|(other, _)| self.takes(other, claimant, path));
             let is_holder = holder == Some(claimant.module.as_str());
@@ -73,7 +73,7 @@ impl Declarations {
     /// [`FileCode::NotDeclared`] and [`FileCode::PathTaken`].
     pub(super) fn access(
         &self,
-        declaration: &Declaration,
+        plan: &EnginePlan,
         path: &FilePath,
         holder: Option<&str>,
     ) -> Result<PathAccess<'_>, FileFailure> {
@@ -83,7 +83,7 @@ impl Declarations {
 
         let (owner, file) =
             self.owner(path, holder).ok_or_else(|| not_declared("no module's plan lists this path"))?;
-        if !self.lists(&declaration.module, path) {
+        if !self.lists(&plan.module, path) {
             return Err(not_declared("the module's plan does not list this path"));
         }
 
@@ -93,14 +93,13 @@ impl Declarations {
         {
             return Err(taken(holder));
         }
-        if owner.module == declaration.module {
+        if owner.module == plan.module {
             return Ok(PathAccess::Write(file));
         }
 
         // After a rollback, no further plan is on its way that would drop the path. So this is a lasting
         // conflict, which must be reported.
-        let is_moving =
-            self.takes(owner, declaration, path) && self.cause(&owner.module) != ChangeCause::Rollback;
+        let is_moving = self.takes(owner, plan, path) && self.cause(&owner.module) != ChangeCause::Rollback;
         if is_moving { Ok(PathAccess::MovedTo(&owner.module)) } else { Err(taken(&owner.module)) }
     }
 
@@ -143,7 +142,7 @@ impl Declarations {
     }
 
     /// Whether `taker` was handed the path by `from`, whose own new assignment hasn't arrived yet.
-    fn takes(&self, taker: &Declaration, from: &Declaration, path: &FilePath) -> bool {
+    fn takes(&self, taker: &EnginePlan, from: &EnginePlan, path: &FilePath) -> bool {
         let Some(arrival) = self.arrivals.get(&taker.module) else { return false };
         let mut handovers = arrival.transition.takes.iter().filter(|handover| handover.module == from.module);
         handovers.any(|handover| !self.has_arrived(handover) && handover.covers(self.planned_path(path)))
@@ -159,7 +158,7 @@ impl Declarations {
     }
 
     fn is_unreadable(&self, module: &str) -> bool {
-        self.get(module).is_some_and(|declaration| declaration.files.is_none())
+        self.get(module).is_some_and(|plan| plan.files.is_none())
     }
 
     /// The path as plans have it, without the folder that `--prefix` puts in front of all paths.

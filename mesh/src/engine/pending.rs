@@ -11,8 +11,8 @@ use quartermaster_mesh_proto::plan::{OnChange, ProgramName};
 use super::database::{
     DatabaseBatch, DatabaseChange, DatabaseError, EngineDatabase, PendingAction, UnitRecord, UnnotifiedFile,
 };
-use super::declaration::{Declaration, Declarations};
 use super::job::Change;
+use super::plan::{EnginePlan, EnginePlans};
 use super::program::daemon_reload;
 use super::writer::FileWriter;
 
@@ -100,13 +100,13 @@ impl FileWriter {
     }
 
     /// Gives each unnotified file the action that the plan has for it now.
-    pub(super) fn follow_plan(&mut self, declaration: &Declaration) -> Result<(), DatabaseError> {
-        let module = &declaration.module;
+    pub(super) fn follow_plan(&mut self, plan: &EnginePlan) -> Result<(), DatabaseError> {
+        let module = &plan.module;
         let before = unnotified(self.database(), module);
         let mut files = before.clone();
         let mut added = BTreeSet::new();
 
-        for declared in declaration.files.iter().flatten() {
+        for declared in plan.files.iter().flatten() {
             if let Some(file) = files.get_mut(declared.path.as_str())
                 && file.planned != declared.on_change
             {
@@ -195,19 +195,19 @@ impl FileWriter {
 
     /// Forgets the pending actions of modules that were unassigned with `--keep-files`, and the records of
     /// units that no action names. systemd must still learn that unit files have changed.
-    pub(super) fn drop_notifications(&mut self, declarations: &Declarations) -> Result<(), DatabaseError> {
+    pub(super) fn drop_notifications(&mut self, plans: &EnginePlans) -> Result<(), DatabaseError> {
         let (kept, dropped): (Vec<_>, Vec<_>) = self
             .database()
             .all_pending()
-            .partition(|pending| declarations.notifies(&pending.module) || pending.action == daemon_reload());
+            .partition(|pending| plans.notifies(&pending.module) || pending.action == daemon_reload());
         self.complete(dropped)?;
 
         // A plan that can't be read may name any unit.
-        if declarations.iter().any(|declaration| declaration.files.is_none()) {
+        if plans.iter().any(|plan| plan.files.is_none()) {
             return Ok(());
         }
 
-        let planned = declarations.iter().flat_map(|declaration| declaration.actions());
+        let planned = plans.iter().flat_map(|plan| plan.actions());
         let named: BTreeSet<_> =
             planned.chain(kept.iter().map(|one| &one.action)).filter_map(OnChange::program).collect();
 

@@ -16,7 +16,7 @@ use quartermaster_mesh_proto::report::Action;
 use super::database::{ChangeRecord, DatabaseBatch, DatabaseChange, DatabaseError, UndoStep};
 use super::directory::attributes_on_disk;
 use super::disk::{
-    ExistingFile, FilePath, FolderCache, OpenFolder, backup_path, missing_folders, remove_folder,
+    DirectoryCache, ExistingFile, FilePath, OpenDirectory, backup_path, missing_directories, remove_directory,
 };
 use super::job::{Change, FileChange, Job, sync_files};
 use super::removal::RemovalOutcome;
@@ -47,7 +47,7 @@ impl FileWriter {
         let mut steps = Vec::new();
         for file in &mut change.files {
             file.attempt(|job| {
-                steps.extend(undo_step(job, &mut change.folders)?);
+                steps.extend(undo_step(job, &mut change.directories)?);
                 Ok(())
             });
         }
@@ -71,44 +71,44 @@ impl FileWriter {
 
     /// Changes the files on disk, and stops at the first failure.
     pub(super) fn place(&self, change: &mut Change) -> Option<()> {
-        let Change { files, folders, .. } = change;
-        each(files, |job| self.save_edit(job, folders))?;
-        each(files, |job| back_up(job, folders))?;
+        let Change { files, directories, .. } = change;
+        each(files, |job| self.save_edit(job, directories))?;
+        each(files, |job| back_up(job, directories))?;
         // After a power failure, no new file may be there without the backup of the old one.
-        sync_folders(files, folders, |job| job.backup.is_some())?;
+        sync_directories(files, directories, |job| job.backup.is_some())?;
 
-        each(files, |job| if job.makes_room_for.is_some() { delete(job, folders) } else { Ok(()) })?;
+        each(files, |job| if job.makes_room_for.is_some() { delete(job, directories) } else { Ok(()) })?;
         for job in files.iter().filter_map(|file| file.job.as_ref().ok()) {
-            for folder in self.folders_in_the_way(job) {
+            for directory in self.directories_in_the_way(job) {
                 // If it stays, staging says that the path is a folder.
-                remove_folder(folder).or_log("remove a directory at the path of a file");
-                folders.forget(folder);
+                remove_directory(directory).or_log("remove a directory at the path of a file");
+                directories.forget(directory);
             }
         }
 
         // Parents come first, and all directories before the files that they protect.
-        let mut directories: Vec<_> = files
+        let mut declared: Vec<_> = files
             .iter_mut()
-            .filter(|file| file.job.as_ref().is_ok_and(|job| job.directory.is_some()))
+            .filter(|file| file.job.as_ref().is_ok_and(|job| job.directory_attributes.is_some()))
             .collect();
-        directories.sort_by(|one, other| one.path.cmp(&other.path));
-        for directory in directories {
-            each(std::slice::from_mut(directory), Job::place_directory)?;
+        declared.sort_by(|one, other| one.path.cmp(&other.path));
+        for file in declared {
+            each(std::slice::from_mut(file), Job::place_directory)?;
         }
 
         for batch in files.chunks_mut(AT_ONCE) {
-            each(batch, |job| job.stage(&self.store, folders))?;
+            each(batch, |job| job.stage(&self.store, directories))?;
             sync_files(batch);
             each(batch, Job::place)?;
         }
 
         // Other files go last, because the old ones may have included them.
-        each(files, |job| if job.makes_room_for.is_none() { delete(job, folders) } else { Ok(()) })?;
-        sync_folders(files, folders, Job::changes_file)
+        each(files, |job| if job.makes_room_for.is_none() { delete(job, directories) } else { Ok(()) })?;
+        sync_directories(files, directories, Job::changes_file)
     }
 
     /// Saves a file that is about to be replaced or deleted, if somebody else has edited it.
-    fn save_edit(&self, job: &mut Job, folders: &mut FolderCache) -> Result<(), FileFailure> {
+    fn save_edit(&self, job: &mut Job, directories: &mut DirectoryCache) -> Result<(), FileFailure> {
         let Some(record) = job.previous.as_ref().map(|previous| &previous.record) else { return Ok(()) };
         // In a managed file, edits are only lost if they concern the module's part.
         let may_lose_edit = record.write.is_exclusive() || job.action == Action::Restored;
@@ -116,10 +116,10 @@ impl FileWriter {
             return Ok(());
         }
 
-        let found = folders.fingerprint(&job.path)?;
+        let found = directories.fingerprint(&job.path)?;
         let is_edited =
             found.is_some_and(|found| found.sha256 != record.sha256 && found.sha256 != job.sha256);
-        if is_edited && let Some(file) = folders.existing(&job.path)? {
+        if is_edited && let Some(file) = directories.existing(&job.path)? {
             self.store.save_edit(&job.path, file)?;
             job.note.get_or_insert_with(|| EDIT_SAVED.to_owned());
         }
@@ -127,13 +127,14 @@ impl FileWriter {
     }
 
     /// The engine's own folders that have to go for a new file, deepest first.
-    fn folders_in_the_way(&self, job: &Job) -> Vec<&FilePath> {
+    fn directories_in_the_way(&self, job: &Job) -> Vec<&FilePath> {
         if !job.needs_room {
             return Vec::new();
         }
 
-        let is_in_the_way = |folder: &&FilePath| **folder == job.path || folder.is_below(job.path.as_str());
-        self.database().folders().filter(is_in_the_way).collect()
+        let is_in_the_way =
+            |directory: &&FilePath| **directory == job.path || directory.is_below(job.path.as_str());
+        self.database().directories().filter(is_in_the_way).collect()
     }
 
     /// Records the change if all its files were placed, and undoes it otherwise.
@@ -143,7 +144,7 @@ impl FileWriter {
             job.unstage();
         }
 
-        if let Err(failure) = self.settle(&change.module, &mut change.folders) {
+        if let Err(failure) = self.settle(&change.module, &mut change.directories) {
             for file in change.files.iter_mut().filter(|file| !file.is_optional) {
                 if let Err(cause) = &mut file.job {
                     cause.reason = format!("{cause}; {failure}");
@@ -156,22 +157,22 @@ impl FileWriter {
     /// Records the files and the programs to notify, in one transaction.
     pub(super) fn record(&mut self, change: &Change) -> Result<(), DatabaseError> {
         let mut batch = DatabaseBatch::default();
-        let mut new_folders = BTreeSet::new();
+        let mut new_directories = BTreeSet::new();
         for job in change.jobs() {
-            batch.set(self.database(), &job.path, job.next.as_ref(), job.kept_next.as_ref());
-            new_folders.extend(job.new_folders());
+            batch.set(self.database(), &job.path, job.next.as_ref(), job.next_leftover_original.as_ref());
+            new_directories.extend(job.new_directories());
 
-            let gone = self.folders_in_the_way(job).into_iter().cloned();
-            batch.changes.extend(gone.map(|path| DatabaseChange::Folder { path, is_ours: false }));
+            let gone = self.directories_in_the_way(job).into_iter().cloned();
+            batch.changes.extend(gone.map(|path| DatabaseChange::Directory { path, is_ours: false }));
 
             // A directory that was left with `--keep-files` stays even if it is empty.
             if job.removal == RemovalOutcome::Kept {
-                batch.changes.push(DatabaseChange::Folder { path: job.path.clone(), is_ours: false });
+                batch.changes.push(DatabaseChange::Directory { path: job.path.clone(), is_ours: false });
             }
         }
-        batch
-            .changes
-            .extend(new_folders.into_iter().map(|path| DatabaseChange::Folder { path, is_ours: true }));
+        batch.changes.extend(
+            new_directories.into_iter().map(|path| DatabaseChange::Directory { path, is_ours: true }),
+        );
 
         let (unnotified, pending) = self.pending_after(change);
         batch.changes.extend(pending);
@@ -189,7 +190,7 @@ impl FileWriter {
 
         let mut is_settled = true;
         for module in modules {
-            is_settled &= self.settle(&module, &mut FolderCache::default()).is_ok();
+            is_settled &= self.settle(&module, &mut DirectoryCache::default()).is_ok();
         }
         is_settled
     }
@@ -198,22 +199,26 @@ impl FileWriter {
     ///
     /// # Errors
     /// If a file can't be put back. The module's files must not change until it is.
-    pub(super) fn settle(&mut self, module: &str, folders: &mut FolderCache) -> Result<(), FileFailure> {
+    pub(super) fn settle(
+        &mut self,
+        module: &str,
+        directories: &mut DirectoryCache,
+    ) -> Result<(), FileFailure> {
         let ChangeRecord { steps, mut obsolete, .. } = self.database().change_of(module);
         let mut touched = obsolete.clone();
-        obsolete.retain(|backup| folders.unlink(backup).or_log("delete the backup of a file").is_none());
+        obsolete.retain(|backup| directories.unlink(backup).or_log("delete the backup of a file").is_none());
 
         let mut result = Ok(());
         for step in steps.iter().rev() {
-            result = result.and(undo(step, folders));
+            result = result.and(undo(step, directories));
             touched.push(step.path.clone());
         }
 
         let mut seen = BTreeSet::new();
-        for path in touched.iter().filter(|path| seen.insert(path.folder())) {
+        for path in touched.iter().filter(|path| seen.insert(path.directory())) {
             // The folder may have gone with the change.
-            if let Ok(Some(folder)) = folders.open(path) {
-                folder.sync().or_log("sync a directory");
+            if let Ok(Some(directory)) = directories.open(path) {
+                directory.sync().or_log("sync a directory");
             }
         }
 
@@ -254,50 +259,50 @@ fn each(files: &mut [FileChange], mut step: impl FnMut(&mut Job) -> Result<(), F
 }
 
 /// Syncs the folders of the selected jobs, each once.
-fn sync_folders(
+fn sync_directories(
     files: &mut [FileChange],
-    folders: &mut FolderCache,
+    directories: &mut DirectoryCache,
     is_selected: impl Fn(&Job) -> bool,
 ) -> Option<()> {
     let mut seen = BTreeSet::new();
     each(files, |job| {
         // The backup is in the file's folder, unless that has to go.
         let path = job.backup.as_ref().unwrap_or(&job.path);
-        if !is_selected(job) || !seen.insert(path.folder().to_owned()) {
+        if !is_selected(job) || !seen.insert(path.directory().to_owned()) {
             return Ok(());
         }
-        folders.open(path)?.map_or(Ok(()), |folder| folder.sync())
+        directories.open(path)?.map_or(Ok(()), |directory| directory.sync())
     })
 }
 
 /// Chooses the backup of a job's file, and says how to undo the job. Returns `None` if it changes nothing.
-fn undo_step(job: &mut Job, folders: &mut FolderCache) -> Result<Option<UndoStep>, FileFailure> {
+fn undo_step(job: &mut Job, directories: &mut DirectoryCache) -> Result<Option<UndoStep>, FileFailure> {
     if !job.changes_file() {
         return Ok(None);
     }
 
-    if job.directory.is_some() {
+    if job.directory_attributes.is_some() {
         return directory_step(job).map(Some);
     }
 
     let may_replace = job.action != Action::Seeded && !job.needs_room;
-    let old = if may_replace { folders.existing(&job.path)? } else { None };
+    let old = if may_replace { directories.existing(&job.path)? } else { None };
     if old.as_ref().is_some_and(ExistingFile::is_locked) {
         let reason = format!("{} is immutable or append-only: unlock it with `chattr -ia`", job.path.name());
         return Err(FileFailure::new(FileCode::Io, reason));
     }
 
     // A backup can't stay in a folder that has to make room for a file.
-    let replaced_folder = job.makes_room_for.as_ref().filter(|new| job.path.is_below(new.as_str()));
-    let old_folder = if replaced_folder.is_some() { folders.open(&job.path)? } else { None };
-    job.backup = old.map(|_| backup_path(replaced_folder.unwrap_or(&job.path))).transpose()?;
+    let replaced_directory = job.makes_room_for.as_ref().filter(|new| job.path.is_below(new.as_str()));
+    let old_directory = if replaced_directory.is_some() { directories.open(&job.path)? } else { None };
+    job.backup = old.map(|_| backup_path(replaced_directory.unwrap_or(&job.path))).transpose()?;
 
     let is_deletion = job.action == Action::Removed;
     if is_deletion && job.backup.is_none() {
         return Ok(None);
     }
 
-    let has_folder = is_deletion || job.folder.is_some();
+    let has_directory = is_deletion || job.directory.is_some();
     let mut entries = job.previous.iter().chain(&job.next);
     Ok(Some(UndoStep {
         path: job.path.clone(),
@@ -305,14 +310,14 @@ fn undo_step(job: &mut Job, folders: &mut FolderCache) -> Result<Option<UndoStep
         sha256: (!is_deletion).then(|| job.sha256.clone()),
         is_owned: job.next.is_some() && entries.all(|entry| entry.record.write.is_exclusive()),
         is_directory: false,
-        old_folder: old_folder.map(|folder| folder.attributes()).transpose()?,
-        new_folders: if has_folder { Vec::new() } else { missing_folders(&job.path) },
+        old_directory: old_directory.map(|directory| directory.attributes()).transpose()?,
+        new_directories: if has_directory { Vec::new() } else { missing_directories(&job.path) },
     }))
 }
 
 fn directory_step(job: &Job) -> Result<UndoStep, FileFailure> {
-    let old_folder = attributes_on_disk(job)?;
-    let missing = || std::iter::once(job.path.clone()).chain(missing_folders(&job.path)).collect();
+    let old_directory = attributes_on_disk(job)?;
+    let missing = || std::iter::once(job.path.clone()).chain(missing_directories(&job.path)).collect();
 
     Ok(UndoStep {
         path: job.path.clone(),
@@ -320,55 +325,55 @@ fn directory_step(job: &Job) -> Result<UndoStep, FileFailure> {
         sha256: None,
         is_owned: false,
         is_directory: true,
-        old_folder,
-        new_folders: if old_folder.is_some() { Vec::new() } else { missing() },
+        old_directory,
+        new_directories: if old_directory.is_some() { Vec::new() } else { missing() },
     })
 }
 
-fn back_up(job: &Job, folders: &mut FolderCache) -> Result<(), FileFailure> {
+fn back_up(job: &Job, directories: &mut DirectoryCache) -> Result<(), FileFailure> {
     match &job.backup {
-        Some(backup) if job.action != Action::Removed => folders.back_up(&job.path, backup),
+        Some(backup) if job.action != Action::Removed => directories.back_up(&job.path, backup),
         _ => Ok(()),
     }
 }
 
-fn delete(job: &Job, folders: &mut FolderCache) -> Result<(), FileFailure> {
+fn delete(job: &Job, directories: &mut DirectoryCache) -> Result<(), FileFailure> {
     match &job.backup {
-        Some(backup) if job.action == Action::Removed => folders.set_aside(&job.path, backup),
+        Some(backup) if job.action == Action::Removed => directories.set_aside(&job.path, backup),
         _ => Ok(()),
     }
 }
 
 /// Gives a path what it had before the change. After a crash, another program may have edited a file that is
 /// also its own. Such a file stays.
-fn undo(step: &UndoStep, folders: &mut FolderCache) -> Result<(), FileFailure> {
-    let UndoStep { path, backup, sha256, is_owned, is_directory, old_folder, new_folders } = step;
-    if let Some(attributes) = old_folder.filter(|_| *is_directory) {
-        return OpenFolder::at(path)?.map_or(Ok(()), |folder| folder.change_attributes(attributes));
+fn undo(step: &UndoStep, directories: &mut DirectoryCache) -> Result<(), FileFailure> {
+    let UndoStep { path, backup, sha256, is_owned, is_directory, old_directory, new_directories } = step;
+    if let Some(attributes) = old_directory.filter(|_| *is_directory) {
+        return OpenDirectory::at(path)?.map_or(Ok(()), |directory| directory.change_attributes(attributes));
     }
 
-    let found = folders.fingerprint(path)?;
+    let found = directories.fingerprint(path)?;
     let is_as_placed = found.as_ref().map(|found| &found.sha256) == sha256.as_ref();
 
     let Some(backup) = backup else {
         if is_as_placed && !is_directory {
-            folders.unlink(path)?;
+            directories.unlink(path)?;
         }
-        for folder in new_folders {
-            remove_folder(folder).or_log("remove the directory of an unfinished change");
-            folders.forget(folder);
+        for directory in new_directories {
+            remove_directory(directory).or_log("remove the directory of an unfinished change");
+            directories.forget(directory);
         }
         return Ok(());
     };
 
     // Without a backup, the file wasn't touched, or is already back.
-    let old = folders.fingerprint(backup)?;
+    let old = directories.fingerprint(backup)?;
     let has_changed = old.is_some() && old != found;
     if has_changed && (is_as_placed || *is_owned) {
-        if let Some(attributes) = old_folder {
-            folders.open_or_make(path, *attributes)?;
+        if let Some(attributes) = old_directory {
+            directories.open_or_make(path, *attributes)?;
         }
-        folders.put_back(backup, path)?;
+        directories.put_back(backup, path)?;
     }
-    folders.unlink(backup)
+    directories.unlink(backup)
 }

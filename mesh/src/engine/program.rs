@@ -175,11 +175,11 @@ impl SystemRunner {
         kind: CommandKind,
     ) -> Result<(), CommandFailure> {
         let mut words = words.to_vec();
-        if let Some(folder) = &self.commands
+        if let Some(directory) = &self.commands
             && let Some(program) = words.first_mut()
         {
             // `join` leaves an absolute path as it is.
-            *program = folder.join(&*program).to_string_lossy().into_owned();
+            *program = directory.join(&*program).to_string_lossy().into_owned();
         }
 
         let command = allowed_command(self.commands.as_deref(), &words)?;

@@ -17,12 +17,12 @@ use quartermaster_mesh_render::managed;
 use super::database::{
     DatabaseChange, DatabaseError, DisplacedFile, FileEntry, FileHistory, FileRecord, FileState, Original,
 };
-use super::declaration::{Declaration, Declarations};
 use super::directory::plan_release;
-use super::disk::{ExistingFile, FilePath, FolderCache, RemoveEffect, remove_folder};
+use super::disk::{DirectoryCache, ExistingFile, FilePath, RemoveEffect, remove_directory};
 use super::job::{FileChange, Job, JobResult};
 use super::leaving::Disposal;
-use super::originals::kept_original;
+use super::originals::leftover_original;
+use super::plan::{EnginePlan, EnginePlans};
 use super::program::reload_for;
 use super::shared::damaged;
 use super::writer::{FileWriter, ModuleRequest};
@@ -65,71 +65,70 @@ pub(super) enum Remains {
 
 impl FileWriter {
     /// The files that a module has written and must now give up.
-    pub(super) fn leaving(&self, declarations: &Declarations, module: &str) -> Vec<FilePath> {
+    pub(super) fn leaving(&self, plans: &EnginePlans, module: &str) -> Vec<FilePath> {
         let own = self.database().files().filter(|(_, record)| record.module == module).map(|(path, _)| path);
-        own.filter(|path| self.is_leaving(declarations, module, path)).cloned().collect()
+        own.filter(|path| self.is_leaving(plans, module, path)).cloned().collect()
     }
 
     /// A file that another module declares, or is about to, stays for that one. The exception is a rollback
     /// of its move, which must bring back that module's version.
-    fn is_leaving(&self, declarations: &Declarations, module: &str, path: &FilePath) -> bool {
-        declarations.has_dropped(module, path)
-            && (!declarations.keeps(module, path) || self.predecessor(declarations, path).is_some())
+    fn is_leaving(&self, plans: &EnginePlans, module: &str, path: &FilePath) -> bool {
+        plans.has_dropped(module, path)
+            && (!plans.keeps(module, path) || self.predecessor(plans, path).is_some())
     }
 
     /// The file as another module had it, if its move to the present one is being rolled back.
-    pub(super) fn predecessor(&self, declarations: &Declarations, path: &FilePath) -> Option<&DisplacedFile> {
+    pub(super) fn predecessor(&self, plans: &EnginePlans, path: &FilePath) -> Option<&DisplacedFile> {
         let module = &self.database().file(path)?.module;
         let displaced = self.database().history(path)?.displaced.as_deref()?;
         let former = &displaced.entry.record.module;
 
-        let is_moved_back = former != module && declarations.cause(module) == ChangeCause::Rollback;
-        (is_moved_back && declarations.keeps(former, path)).then_some(displaced)
+        let is_moved_back = former != module && plans.cause(module) == ChangeCause::Rollback;
+        (is_moved_back && plans.keeps(former, path)).then_some(displaced)
     }
 
     /// The files to remove or to bring back without waiting for a request, by module.
-    pub(super) fn abandoned(&self, declarations: &Declarations) -> BTreeMap<String, Vec<FilePath>> {
+    pub(super) fn abandoned(&self, plans: &EnginePlans) -> BTreeMap<String, Vec<FilePath>> {
         let mut modules = BTreeMap::<_, Vec<_>>::new();
         for (path, record) in self.database().files() {
-            if self.is_leaving(declarations, &record.module, path) {
+            if self.is_leaving(plans, &record.module, path) {
                 modules.entry(record.module.clone()).or_default().push(path.clone());
             }
         }
         for path in self.database().unrecorded() {
-            if let Some(module) = self.owes_original(declarations, path) {
+            if let Some(module) = self.owes_original(plans, path) {
                 modules.entry(module.clone()).or_default().push(path.clone());
             }
         }
 
         // If a request is expected, it removes the old files together with writing the new ones.
         let waits_for_request =
-            |module: &str| declarations.get(module).is_some_and(|found| self.expects_request(found));
+            |module: &str| plans.get(module).is_some_and(|found| self.expects_request(found));
         modules.retain(|module, _| !waits_for_request(module));
         modules
     }
 
     /// A client answers each plan from NATS with a request. A plan in a folder needs none if it adds no file.
-    fn expects_request(&self, declaration: &Declaration) -> bool {
-        let adds_file =
-            declaration.files.iter().flatten().any(|file| self.database().file(&file.path).is_none());
+    fn expects_request(&self, plan: &EnginePlan) -> bool {
+        let adds_file = plan.files.iter().flatten().any(|file| self.database().file(&file.path).is_none());
         // The revision is 0 for a plan from a folder.
-        declaration.has_plan && (declaration.revision != 0 || adds_file)
+        plan.exists && (plan.revision != 0 || adds_file)
     }
 
     /// Plans the removal of these files. In a forced change, one that can't be removed holds back no other,
     /// but the originals that a program is going to read still return together.
     pub(super) fn plan_removals(
         &self,
-        folders: &mut FolderCache,
+        directories: &mut DirectoryCache,
         request: &ModuleRequest,
         paths: &[FilePath],
     ) -> Vec<FileChange> {
-        let mut removals = self.held(folders, request, paths);
+        let mut removals = self.held(directories, request, paths);
         let held: BTreeSet<_> = removals.iter().map(|file| file.path.clone()).collect();
 
         for path in paths.iter().filter(|path| !held.contains(path.as_str())) {
             let disposal = request.disposal(path);
-            let job = self.plan_removal(folders, &request.declarations, path, disposal);
+            let job = self.plan_removal(directories, &request.plans, path, disposal);
             let returns_content =
                 disposal == Disposal::Restore && job.as_ref().is_ok_and(|job| job.content.is_some());
             let is_optional = request.is_forced && !returns_content;
@@ -155,35 +154,35 @@ impl FileWriter {
     /// Works out the job that takes a module's file away.
     fn plan_removal(
         &self,
-        folders: &mut FolderCache,
-        declarations: &Declarations,
+        directories: &mut DirectoryCache,
+        plans: &EnginePlans,
         path: &FilePath,
         disposal: Disposal,
     ) -> JobResult {
         let mut job = Job::new(self.database(), path.clone());
-        if disposal == Disposal::Keep && self.is_kept(folders, path) {
+        if disposal == Disposal::Keep && self.is_kept(directories, path) {
             return Ok(keep(job));
         }
 
         self.roots.admit(path)?;
-        if self.owes_original(declarations, path).is_some() {
+        if self.owes_original(plans, path).is_some() {
             return self.plan_return(job);
         }
 
         // `job.next` is the ledger's entry after the job, so taking it makes the ledger forget the file.
         let Some(mut entry) = job.next.take() else { return Ok(job) };
-        job.kept_next = kept_original(&entry);
+        job.next_leftover_original = leftover_original(&entry);
         job.validate.clone_from(&entry.history.validate);
         if entry.record.write == WriteMode::Directory {
             return plan_release(job, &entry, disposal);
         }
-        let predecessor = self.predecessor(declarations, path);
+        let predecessor = self.predecessor(plans, path);
         if entry.record.write == WriteMode::Absent && predecessor.is_none() {
             return if disposal == Disposal::Restore { self.plan_reappearance(job) } else { Ok(job) };
         }
-        let Some(folder) = folders.open(path)? else { return Ok(job) };
+        let Some(directory) = directories.open(path)? else { return Ok(job) };
 
-        let existing = ExistingFile::open(&folder, path.name())?;
+        let existing = ExistingFile::open(&directory, path.name())?;
         let links = existing.as_ref().map(|existing| existing.links);
         let is_managed = matches!(entry.record.write, WriteMode::Managed(_));
         let found = match existing {
@@ -206,7 +205,7 @@ impl FileWriter {
         };
 
         if matches!(remains, Remains::File(_, RemovalOutcome::Restored)) {
-            job.kept_next = None;
+            job.next_leftover_original = None;
         }
 
         match remains {
@@ -219,7 +218,7 @@ impl FileWriter {
                 job.removal = outcome;
                 job.sha256 = file.sha256();
                 job.content = Some(file);
-                job.folder = Some(folder);
+                job.directory = Some(directory);
             }
             Remains::Untouched(outcome) | Remains::File(_, outcome) => {
                 job.removal = outcome;
@@ -231,25 +230,25 @@ impl FileWriter {
         }
 
         job.notifications.extend(reload_for(path.as_str()));
-        if declarations.notifies(&entry.record.module) {
-            job.notifications.extend(undo_action(declarations, &entry));
+        if plans.notifies(&entry.record.module) {
+            job.notifications.extend(undo_action(plans, &entry));
         }
         Ok(job)
     }
 
     /// Whether `--keep-files` applies to a path. A seed or managed file is only kept if it would be held otherwise.
-    fn is_kept(&self, folders: &mut FolderCache, path: &FilePath) -> bool {
+    fn is_kept(&self, directories: &mut DirectoryCache, path: &FilePath) -> bool {
         self.database().entry(path).is_some_and(|entry| match entry.record.write {
             WriteMode::Owned | WriteMode::Directory => true,
             WriteMode::Absent => false,
-            WriteMode::Seed | WriteMode::Managed(_) => entry.has_replaced_file(folders, path),
+            WriteMode::Seed | WriteMode::Managed(_) => entry.has_replaced_file(directories, path),
         })
     }
 
     /// Brings back the file that was deleted because it had to be absent.
     fn plan_reappearance(&self, mut job: Job) -> JobResult {
         // `plan_return` works with the original of a path that has no record any more.
-        job.kept.clone_from(&job.kept_next);
+        job.leftover_original.clone_from(&job.next_leftover_original);
         self.plan_return(job)
     }
 
@@ -281,17 +280,17 @@ impl FileWriter {
     }
 
     /// Removes the empty folders that the engine has created and no longer uses.
-    pub(super) fn remove_folders(&mut self) -> Result<(), DatabaseError> {
+    pub(super) fn remove_directories(&mut self) -> Result<(), DatabaseError> {
         let mut changes = Vec::new();
-        let unused = self.database().folders().filter(|folder| !self.database().is_used(folder));
-        for folder in unused {
-            match remove_folder(folder) {
+        let unused = self.database().directories().filter(|directory| !self.database().is_used(directory));
+        for directory in unused {
+            match remove_directory(directory) {
                 Ok(RemoveEffect::Removed | RemoveEffect::Absent) => {
-                    changes.push(DatabaseChange::Folder { path: folder.clone(), is_ours: false });
+                    changes.push(DatabaseChange::Directory { path: directory.clone(), is_ours: false });
                 }
                 Ok(RemoveEffect::NotEmpty) => {}
                 Err(error) => {
-                    tracing::warn!(%folder, %error, "could not remove a directory that the engine created");
+                    tracing::warn!(folder = %directory, %error, "could not remove a directory that the engine created");
                 }
             }
         }
@@ -303,7 +302,8 @@ impl FileWriter {
 fn keep(mut job: Job) -> Job {
     if let Some(entry) = job.next.take() {
         let whole_sha256 = Some(entry.record.sha256.clone());
-        job.kept_next = kept_original(&entry).map(|kept| FileHistory { left_by: None, whole_sha256, ..kept });
+        job.next_leftover_original =
+            leftover_original(&entry).map(|kept| FileHistory { left_by: None, whole_sha256, ..kept });
     }
     job.removal = RemovalOutcome::Kept;
     job
@@ -341,16 +341,14 @@ pub(super) fn without_our_part(
 }
 
 /// How to tell a file's program that a change is taken back. A unit that only ran because of it is stopped.
-pub(super) fn undo_action(declarations: &Declarations, entry: &FileEntry) -> Option<OnChange> {
+pub(super) fn undo_action(plans: &EnginePlans, entry: &FileEntry) -> Option<OnChange> {
     let action = entry.history.on_change.as_ref()?;
     let module = &entry.record.module;
-    let is_restored = matches!(declarations.cause(module), ChangeCause::Rollback | ChangeCause::Restore);
-    let is_undone = is_restored || !declarations.has_plan(module);
+    let is_restored = matches!(plans.cause(module), ChangeCause::Rollback | ChangeCause::Restore);
+    let is_undone = is_restored || !plans.exists(module);
 
     Some(match action.started_unit() {
-        Some(unit) if is_undone && entry.history.was_stopped && !declarations.starts(unit) => {
-            OnChange::stop(unit)
-        }
+        Some(unit) if is_undone && entry.history.was_stopped && !plans.starts(unit) => OnChange::stop(unit),
         _ => action.clone(),
     })
 }

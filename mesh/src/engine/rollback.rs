@@ -9,7 +9,7 @@
 use quartermaster_mesh_proto::engine_socket::RevisionId;
 
 use super::database::{Checkpoint, DatabaseError};
-use super::declaration::Declarations;
+use super::plan::EnginePlans;
 use super::writer::FileWriter;
 
 /// What the client says of a module's present revision.
@@ -75,9 +75,9 @@ impl FileWriter {
     }
 
     /// Forgets the rollbacks of modules that have left the machine.
-    pub(super) fn drop_rollbacks(&mut self, declarations: &Declarations) -> Result<(), DatabaseError> {
+    pub(super) fn drop_rollbacks(&mut self, plans: &EnginePlans) -> Result<(), DatabaseError> {
         let known = self.database().changes().map(|(module, _)| module.clone());
-        let gone: Vec<_> = known.filter(|module| !declarations.has_plan(module)).collect();
+        let gone: Vec<_> = known.filter(|module| !plans.exists(module)).collect();
 
         for module in gone {
             self.expect_files(&module, None, false)?;

@@ -9,8 +9,8 @@ use quartermaster_mesh_proto::plan::{Managed, WriteMode};
 use quartermaster_mesh_render::managed::{self, FileClaims};
 
 use super::database::FileRecord;
-use super::declaration::DeclaredFile;
 use super::disk::FileAttributes;
+use super::plan::DeclaredFile;
 
 /// A managed file as it is declared, as it was last recorded, and as it is on disk.
 pub(super) struct SharedFile<'a> {

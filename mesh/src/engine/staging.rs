@@ -15,10 +15,10 @@ use quartermaster_mesh_proto::report::Action;
 use quartermaster_mesh_proto::transition::ChangeCause;
 
 use super::database::{DatabaseStore, FileEntry, FileHistory, FileRecord, FileState, Original};
-use super::declaration::{DeclaredAttributes, DeclaredFile};
-use super::disk::{ExistingFile, FileAttributes, FilePath, FolderCache, OpenFolder};
+use super::disk::{DirectoryCache, ExistingFile, FileAttributes, FilePath, OpenDirectory};
 use super::job::{Job, JobResult};
 use super::ownership::PathAccess;
+use super::plan::{DeclaredAttributes, DeclaredFile};
 use super::program::reload_for;
 use super::removal::{Remains, undo_action, without_our_part};
 use super::shared::{SharedFile, has_leftover_secret, tightened};
@@ -73,7 +73,7 @@ impl FileWriter {
         job: &mut Job,
     ) -> Result<Option<&'a DeclaredFile>, FileFailure> {
         let holder = self.database().file(&job.path).map(|record| record.module.as_str());
-        match request.declarations.access(&request.declaration, &job.path, holder)? {
+        match request.plans.access(&request.plan, &job.path, holder)? {
             PathAccess::Write(file) => self.roots.admit(&job.path).map(|()| Some(file)),
             PathAccess::MovedTo(module) => {
                 job.note = Some(format!("the file now belongs to the module {module}"));
@@ -85,7 +85,7 @@ impl FileWriter {
     /// Like [`Self::plan`], for a directory or a file that must be absent.
     pub(super) fn plan_without_content(
         &self,
-        folders: &mut FolderCache,
+        directories: &mut DirectoryCache,
         request: &ModuleRequest,
         path: &FilePath,
     ) -> JobResult {
@@ -93,7 +93,7 @@ impl FileWriter {
         match self.admit(request, &mut job)? {
             None => Ok(job),
             Some(file) if file.write == WriteMode::Directory => self.plan_directory(request, file, job),
-            Some(file) => self.plan_absence(folders, request, file, job),
+            Some(file) => self.plan_absence(directories, request, file, job),
         }
     }
 
@@ -101,7 +101,7 @@ impl FileWriter {
     /// `freed` count as empty.
     pub(super) fn plan(
         &self,
-        folders: &mut FolderCache,
+        directories: &mut DirectoryCache,
         request: &ModuleRequest,
         requested: &RenderedFile,
         freed: &BTreeSet<FilePath>,
@@ -121,14 +121,14 @@ impl FileWriter {
             ));
         }
 
-        let module = &request.declaration.module;
+        let module = &request.plan.module;
         let mut draft = Draft {
             store: &self.store,
             module,
             file,
             requested,
             declared: DeclaredAttributes::new(&self.accounts, file, requested.sensitive || file.is_secret)?,
-            is_rollback: request.declarations.cause(module) == ChangeCause::Rollback,
+            is_rollback: request.plans.cause(module) == ChangeCause::Rollback,
             previous: job.previous.clone().filter(|entry| entry.record.write != WriteMode::Directory),
             existing: None,
             found: None,
@@ -137,9 +137,9 @@ impl FileWriter {
         };
 
         job.needs_room = freed.contains(&path);
-        let folder = if job.needs_room { None } else { folders.open(&path)? };
-        if let Some(folder) = &folder {
-            draft.read(folder)?;
+        let directory = if job.needs_room { None } else { directories.open(&path)? };
+        if let Some(directory) = &directory {
+            draft.read(directory)?;
         }
         let on_disk = draft.found.clone();
         if let Some(previous) = &mut draft.previous {
@@ -177,11 +177,11 @@ impl FileWriter {
             && draft.is_rollback
         {
             // The program that was told of the change must also learn that it is taken back.
-            job.notifications.extend(undo_action(&request.declarations, previous));
+            job.notifications.extend(undo_action(&request.plans, previous));
         }
 
         job.content = Some(wanted);
-        job.folder = folder;
+        job.directory = directory;
         Ok(job)
     }
 }
@@ -240,9 +240,9 @@ impl Draft<'_> {
     }
 
     /// Reads as much of the file on disk as its write mode needs.
-    fn read(&mut self, folder: &OpenFolder) -> Result<(), FileFailure> {
+    fn read(&mut self, directory: &OpenDirectory) -> Result<(), FileFailure> {
         let name = self.file.path.name();
-        let Some(existing) = ExistingFile::open(folder, name)? else { return Ok(()) };
+        let Some(existing) = ExistingFile::open(directory, name)? else { return Ok(()) };
 
         let attributes = existing.attributes;
         self.existing = Some(attributes);
@@ -380,7 +380,7 @@ impl Draft<'_> {
             self.is_rollback
                 && self.found.as_ref().is_some_and(|found| Some(found.sha256()) == kept.whole_sha256)
         };
-        let kept = self.store.database().kept_original(&self.file.path);
+        let kept = self.store.database().leftover_original(&self.file.path);
         // An original without `left_by` was given up on purpose, so a rollback must not bring it back.
         let is_inherited = |kept: &FileHistory| self.existing.is_none() && kept.left_by.is_some();
         let kept = kept.filter(|kept| is_inherited(kept) || is_taken_back(kept));

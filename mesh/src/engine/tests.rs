@@ -17,8 +17,8 @@ use quartermaster_mesh_proto::report::Action;
 use quartermaster_mesh_proto::transition::Arrival;
 
 use super::database::DatabaseStore;
-use super::declaration::{Declaration, Declarations, DeclaredAttributes, DeclaredFile};
 use super::disk::{Accounts, FileAttributes, FilePath, Roots};
+use super::plan::{DeclaredAttributes, DeclaredFile, EnginePlan, EnginePlans};
 use super::removal::RemovalOutcome;
 use super::writer::{FileWriter, ModuleRequest, digest};
 
@@ -27,7 +27,7 @@ struct Machine {
     root: tempfile::TempDir,
     state: tempfile::TempDir,
     writer: FileWriter,
-    declared: BTreeMap<String, Arc<Declaration>>,
+    declared: BTreeMap<String, Arc<EnginePlan>>,
     arrivals: BTreeMap<String, Arrival>,
 }
 
@@ -69,18 +69,18 @@ impl Machine {
     }
 
     fn declare(&mut self, module: &str, files: Vec<DeclaredFile>) {
-        let declaration = Declaration { files: Some(files), ..declaration(module, "p", 1) };
-        self.declared.insert(module.to_owned(), Arc::new(declaration));
+        let plan = EnginePlan { files: Some(files), ..plan(module, "p", 1) };
+        self.declared.insert(module.to_owned(), Arc::new(plan));
     }
 
-    fn declarations(&self) -> Declarations {
-        let mut declarations = Declarations::new(self.declared.clone());
-        declarations.arrivals.clone_from(&self.arrivals);
-        declarations
+    fn plans(&self) -> EnginePlans {
+        let mut plans = EnginePlans::new(self.declared.clone());
+        plans.arrivals.clone_from(&self.arrivals);
+        plans
     }
 
     fn module_request(&self, module: &str, rendered: &[RenderedFile]) -> ModuleRequest {
-        ModuleRequest::new(Arc::new(self.declarations()), self.declared[module].clone(), rendered.to_vec())
+        ModuleRequest::new(Arc::new(self.plans()), self.declared[module].clone(), rendered.to_vec())
     }
 
     fn request(
@@ -119,7 +119,7 @@ impl Machine {
         fs::metadata(self.path(rest)).unwrap().permissions().mode() & 0o7777
     }
 
-    fn owed(&mut self) -> Vec<OnChange> {
+    fn pending(&mut self) -> Vec<OnChange> {
         let pending = self.writer.database().pending_of("forge");
         self.writer.complete(pending.clone()).unwrap();
         pending.into_iter().map(|pending| pending.action).collect()
@@ -135,10 +135,10 @@ impl Machine {
     }
 
     fn remove_undeclared(&mut self) -> Vec<Result<RemovalOutcome, FileCode>> {
-        let declarations = self.declarations();
-        self.writer.drop_notifications(&declarations).unwrap();
-        for module in self.writer.abandoned(&declarations).keys() {
-            self.writer.write(&ModuleRequest::removal(Arc::new(declarations.clone()), module)).unwrap();
+        let plans = self.plans();
+        self.writer.drop_notifications(&plans).unwrap();
+        for module in self.writer.abandoned(&plans).keys() {
+            self.writer.write(&ModuleRequest::removal(Arc::new(plans.clone()), module)).unwrap();
         }
         for module in self.declared.clone().keys() {
             self.request(module, &[]);
@@ -165,15 +165,14 @@ fn owner(user: u32) -> Attributes {
     Attributes { owner: Some(user.to_string()), ..Attributes::default() }
 }
 
-/// A declaration without a valid plan.
-fn declaration(module: &str, plan: &str, revision: u64) -> Declaration {
-    Declaration {
+fn plan_of(module: &str, text: &str, revision: u64) -> EnginePlan {
+    EnginePlan {
         module: module.to_owned(),
-        plan: Digest::of(plan.as_bytes()),
+        digest: Digest::of(text.as_bytes()),
         revision,
         files: None,
         check: vec![],
-        has_plan: true,
+        exists: true,
     }
 }
 
@@ -184,7 +183,7 @@ fn an_owned_file_is_written_kept_and_put_back() {
     assert_eq!(machine.write("etc/app.ini", "one"), Ok(Action::Written));
     assert_eq!((machine.read("etc/app.ini").as_str(), machine.mode("etc/app.ini")), ("one", 0o644));
     assert_eq!(machine.mode("etc"), 0o755, "whoever may read the file gets there");
-    assert_eq!(machine.owed(), [restart("forge.service")]);
+    assert_eq!(machine.pending(), [restart("forge.service")]);
 
     let before = fs::metadata(machine.path("etc/app.ini")).unwrap();
     let database = fs::metadata(machine.state.path().join("ledger")).unwrap();
@@ -193,17 +192,17 @@ fn an_owned_file_is_written_kept_and_put_back() {
     }
     let after = fs::metadata(machine.path("etc/app.ini")).unwrap();
     assert_eq!((before.ino(), before.mtime_nsec()), (after.ino(), after.mtime_nsec()));
-    let ledger_after = fs::metadata(machine.state.path().join("ledger")).unwrap();
+    let database_after = fs::metadata(machine.state.path().join("ledger")).unwrap();
     assert_eq!(
         database.modified().unwrap(),
-        ledger_after.modified().unwrap(),
+        database_after.modified().unwrap(),
         "nothing is written down either"
     );
-    assert!(machine.owed().is_empty());
+    assert!(machine.pending().is_empty());
 
     fs::write(machine.path("etc/app.ini"), "edited").unwrap();
     assert_eq!(machine.write("etc/app.ini", "one"), Ok(Action::Restored));
-    assert_eq!(machine.owed(), [restart("forge.service")]);
+    assert_eq!(machine.pending(), [restart("forge.service")]);
     fs::remove_file(machine.path("etc/app.ini")).unwrap();
     assert_eq!(machine.write("etc/app.ini", "one"), Ok(Action::Restored));
     assert_eq!(machine.write("etc/app.ini", "two"), Ok(Action::Written));
@@ -333,7 +332,7 @@ fn new_content_is_placed_together_and_old_content_is_put_back_alone() {
     let files = ["old", "new", "bad"].map(|rest| machine.file(rest, WriteMode::Owned));
     machine.declare("forge", files.to_vec());
     machine.write("old", "old").unwrap();
-    let _ = machine.owed();
+    let _ = machine.pending();
     fs::write(machine.path("old"), "edited").unwrap();
     symlink("/etc/passwd", machine.path("bad")).unwrap();
     let request = ["old", "new", "bad"].map(|rest| machine.rendered(rest, rest));
@@ -371,19 +370,19 @@ fn what_is_no_longer_declared_goes() {
     assert_eq!(machine.names(), ["block", "edited"]);
     assert_eq!((machine.read("block").as_str(), machine.read("edited").as_str()), ("theirs\n", "mine now"));
     assert_eq!(machine.writer.database().files().count(), 0);
-    assert_eq!(machine.writer.database().folders().count(), 0);
+    assert_eq!(machine.writer.database().directories().count(), 0);
 }
 
 #[test]
-fn a_folder_of_ours_with_something_of_others_stays() {
+fn a_directory_of_ours_with_something_of_others_stays() {
     let mut machine = Machine::new();
     machine.declare("forge", vec![machine.file("made/x", WriteMode::Owned)]);
     machine.write("made/x", "x").unwrap();
     fs::write(machine.path("made/theirs"), "").unwrap();
-    machine.owed();
+    machine.pending();
     machine.declared.clear();
     assert_eq!(machine.remove_undeclared(), [Ok(RemovalOutcome::Removed)]);
-    assert_eq!(machine.owed(), [restart("forge.service")]);
+    assert_eq!(machine.pending(), [restart("forge.service")]);
     assert!(fs::exists(machine.path("made/theirs")).unwrap());
 }
 
@@ -428,8 +427,8 @@ fn the_first_module_that_declares_a_path_holds_it() {
     machine.declare("b", vec![y.clone(), x.clone()]);
     machine.declare("a", vec![x.clone()]);
     let held = |machine: &Machine, file: &DeclaredFile| {
-        let declarations = machine.declarations();
-        declarations.owner(&file.path, None).map(|(owner, file)| (owner.module.clone(), file.path.clone()))
+        let plans = machine.plans();
+        plans.owner(&file.path, None).map(|(owner, file)| (owner.module.clone(), file.path.clone()))
     };
     assert_eq!(held(&machine, &x), Some(("a".to_owned(), x.path.clone())));
     assert_eq!(held(&machine, &y), Some(("b".to_owned(), y.path.clone())));
@@ -441,23 +440,23 @@ fn the_first_module_that_declares_a_path_holds_it() {
 
 #[test]
 fn a_request_stands_where_its_plan_and_revision_say() {
-    let declarations = |revision| {
-        let declaration = Arc::new(declaration("m", "p", revision));
-        Declarations::new(BTreeMap::from([("m".to_owned(), declaration)]))
+    let plans = |revision| {
+        let plan = Arc::new(plan_of("m", "p", revision));
+        EnginePlans::new(BTreeMap::from([("m".to_owned(), plan)]))
     };
-    let find = |declarations: &Declarations, module: &str, plan: &str, revision| {
-        let plan = Digest::of(plan.as_bytes());
+    let find = |plans: &EnginePlans, module: &str, text: &str, revision| {
+        let plan = Digest::of(text.as_bytes());
         let request = Write { module: module.to_owned(), plan, revision, files: Vec::new() };
-        declarations.find(&request).map(|found| found.revision).map_err(|failure| failure.code)
+        plans.find(&request).map(|found| found.revision).map_err(|failure| failure.code)
     };
-    let mirror = declarations(5);
+    let mirror = plans(5);
     assert_eq!(find(&mirror, "m", "p", 5), Ok(5));
     assert_eq!(find(&mirror, "m", "q", 6), Err(RequestCode::Behind));
     assert_eq!(find(&mirror, "m", "p", 6), Err(RequestCode::Behind));
     assert_eq!(find(&mirror, "m", "o", 4), Err(RequestCode::Stale));
     assert_eq!(find(&mirror, "m", "o", 5), Err(RequestCode::Stale));
     assert_eq!(find(&mirror, "n", "p", 5), Err(RequestCode::UnknownModule));
-    let folder = declarations(0);
-    assert_eq!(find(&folder, "m", "p", 99), Ok(0));
-    assert_eq!(find(&folder, "m", "q", 1), Err(RequestCode::Behind));
+    let directory = plans(0);
+    assert_eq!(find(&directory, "m", "p", 99), Ok(0));
+    assert_eq!(find(&directory, "m", "q", 1), Err(RequestCode::Behind));
 }

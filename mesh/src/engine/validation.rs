@@ -10,7 +10,7 @@ use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use quartermaster_mesh_proto::plan::CANDIDATE;
 
 use super::database::{DatabaseBatch, DatabaseError, FileHistory, FileState};
-use super::disk::{CandidateFolder, FilePath, first_entry, folders_between};
+use super::disk::{CandidateDirectory, FilePath, directories_between, first_entry};
 use super::job::{Change, FileChange, Job};
 use super::writer::{FileWriter, ModuleRequest};
 
@@ -44,7 +44,7 @@ pub(super) struct CandidateSet {
     pub files: Vec<Candidate>,
     pub validations: Vec<Validation>,
     /// By the folder that each stands for.
-    pub folders: BTreeMap<String, CandidateFolder>,
+    pub directories: BTreeMap<String, CandidateDirectory>,
 }
 
 /// A file that stays as it is, but whose command is asked because another file leaves.
@@ -84,7 +84,7 @@ impl ModuleRequest {
     /// The files that stay may include one that leaves, so a removal also needs the verdict of their commands.
     fn needs_verdict(&self, file: &FileChange) -> bool {
         let Ok(job) = &file.job else { return false };
-        let has_validators = || self.declaration.files.iter().flatten().any(|file| !file.validate.is_empty());
+        let has_validators = || self.plan.files.iter().flatten().any(|file| !file.validate.is_empty());
 
         job.changes_content() && (!job.validate.is_empty() || (file.takes_away() && has_validators()))
     }
@@ -126,7 +126,7 @@ impl FileWriter {
             Ok(neighbours) => {
                 let paths = jobs.iter().map(|job| &job.path).chain(neighbours.iter().map(|file| file.path));
                 let mut entries: Vec<_> = paths.map(first_entry).collect();
-                entries.extend(folders_between(&entries));
+                entries.extend(directories_between(&entries));
 
                 self.record_candidates(&entries)?;
                 self.write_candidates(&change, &neighbours, &entries)
@@ -157,7 +157,7 @@ impl FileWriter {
         let changed = change.files.iter().filter(|file| file.job.as_ref().map_or(true, Job::changes_file));
         let changed: BTreeSet<_> = changed.map(|file| file.path.as_str()).collect();
 
-        for declared in request.declaration.files.iter().flatten() {
+        for declared in request.plan.files.iter().flatten() {
             if declared.validate.is_empty() || changed.contains(declared.path.as_str()) {
                 continue;
             }
@@ -176,17 +176,17 @@ impl FileWriter {
         neighbours: &[Neighbour<'_>],
         entries: &[FilePath],
     ) -> Result<CandidateSet, FileFailure> {
-        let mut folders = BTreeMap::new();
-        for real in entries.iter().map(FilePath::folder) {
-            folders.entry(real.to_owned()).or_insert_with(|| CandidateFolder::new(real));
+        let mut directories = BTreeMap::new();
+        for real in entries.iter().map(FilePath::directory) {
+            directories.entry(real.to_owned()).or_insert_with(|| CandidateDirectory::new(real));
         }
 
-        let mut hidden = entries.iter().filter_map(|entry| folders.get(entry.folder()));
+        let mut hidden = entries.iter().filter_map(|entry| directories.get(entry.directory()));
         let mut files = Vec::new();
         let mut validations = Vec::new();
         let mut deleted = BTreeSet::new();
-        for (job, folder) in change.jobs().filter(|job| job.changes_content()).zip(&mut hidden) {
-            let written = job.content.as_ref().map(|new| self.write_candidate(folder, &job.path, new));
+        for (job, directory) in change.jobs().filter(|job| job.changes_content()).zip(&mut hidden) {
+            let written = job.content.as_ref().map(|new| self.write_candidate(directory, &job.path, new));
             let candidate = written.transpose()?;
             if candidate.is_none() {
                 deleted.insert(job.path.as_str());
@@ -204,30 +204,30 @@ impl FileWriter {
         }
 
         if let Some(removal) = first_removal(change) {
-            for (neighbour, folder) in neighbours.iter().zip(hidden) {
+            for (neighbour, directory) in neighbours.iter().zip(hidden) {
                 validations.push(Validation {
                     subject: removal.clone(),
                     words: neighbour.validate.to_vec(),
                     target: neighbour.path.clone(),
-                    candidate: Some(self.write_candidate(folder, neighbour.path, &neighbour.file)?),
+                    candidate: Some(self.write_candidate(directory, neighbour.path, &neighbour.file)?),
                 });
             }
         }
 
-        for folder in folders.values() {
-            folder.link_others(&deleted, &folders)?;
+        for directory in directories.values() {
+            directory.link_others(&deleted, &directories)?;
         }
-        Ok(CandidateSet { files, validations: without_needless(validations), folders })
+        Ok(CandidateSet { files, validations: without_needless(validations), directories })
     }
 
     fn write_candidate(
         &self,
-        hidden: &CandidateFolder,
+        hidden: &CandidateDirectory,
         target: &FilePath,
         file: &FileState,
     ) -> Result<String, FileFailure> {
-        let (path, folder) = hidden.prepare(target.as_str())?;
-        self.store.stage_any(&folder, &path, file)?.reveal()?;
+        let (path, directory) = hidden.prepare(target.as_str())?;
+        self.store.stage_any(&directory, &path, file)?.reveal()?;
         Ok(path.to_string())
     }
 

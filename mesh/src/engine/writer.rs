@@ -12,9 +12,9 @@ use quartermaster_mesh_proto::report::Action;
 use quartermaster_mesh_proto::rollout::TextId;
 
 use super::database::{DatabaseBatch, DatabaseError, DatabaseStore, EngineDatabase};
-use super::declaration::{Declaration, Declarations};
-use super::disk::{Accounts, FilePath, FolderCache, Roots, sweep};
+use super::disk::{Accounts, DirectoryCache, FilePath, Roots, sweep};
 use super::job::{Change, FileChange, Job};
+use super::plan::{EnginePlan, EnginePlans};
 use super::removal::RemovedFile;
 use super::validation::Verdicts;
 
@@ -32,9 +32,9 @@ pub(super) struct FileWriter {
 /// What a module's files should become, with what the service has found out for them.
 pub(super) struct ModuleRequest {
     /// The engine's copies of all modules' plans.
-    pub declarations: Arc<Declarations>,
+    pub plans: Arc<EnginePlans>,
     /// The plan of this module.
-    pub declaration: Arc<Declaration>,
+    pub plan: Arc<EnginePlan>,
     pub kind: RequestKind,
     /// The contents from the client.
     pub files: Vec<RenderedFile>,
@@ -58,13 +58,13 @@ pub(super) enum RequestKind {
 
 impl ModuleRequest {
     pub(super) const fn new(
-        declarations: Arc<Declarations>,
-        declaration: Arc<Declaration>,
+        plans: Arc<EnginePlans>,
+        plan: Arc<EnginePlan>,
         files: Vec<RenderedFile>,
     ) -> Self {
         Self {
-            declarations,
-            declaration,
+            plans,
+            plan,
             kind: RequestKind::Write,
             files,
             is_forced: false,
@@ -73,20 +73,16 @@ impl ModuleRequest {
         }
     }
 
-    pub(super) fn removal(declarations: Arc<Declarations>, module: &str) -> Self {
-        let declaration = declarations.get(module).cloned();
-        let declaration = declaration.unwrap_or_else(|| Arc::new(Declaration::unassigned(module.to_owned())));
+    pub(super) fn removal(plans: Arc<EnginePlans>, module: &str) -> Self {
+        let plan = plans.get(module).cloned();
+        let plan = plan.unwrap_or_else(|| Arc::new(EnginePlan::unassigned(module.to_owned())));
 
-        let is_forced = !declaration.has_plan;
-        Self { kind: RequestKind::Removal, is_forced, ..Self::new(declarations, declaration, Vec::new()) }
+        let is_forced = !plan.exists;
+        Self { kind: RequestKind::Removal, is_forced, ..Self::new(plans, plan, Vec::new()) }
     }
 
-    pub(super) fn checkpoint(declarations: Arc<Declarations>, declaration: Arc<Declaration>) -> Self {
-        Self {
-            kind: RequestKind::Checkpoint,
-            is_forced: true,
-            ..Self::new(declarations, declaration, Vec::new())
-        }
+    pub(super) fn checkpoint(plans: Arc<EnginePlans>, plan: Arc<EnginePlan>) -> Self {
+        Self { kind: RequestKind::Checkpoint, is_forced: true, ..Self::new(plans, plan, Vec::new()) }
     }
 }
 
@@ -107,8 +103,8 @@ impl FileWriter {
         let mut swept = 0;
         let mut seen = BTreeSet::new();
         for path in database.files().map(|(path, _)| path).chain(database.unrecorded()).chain(unfinished) {
-            let is_new_folder = seen.insert(path.folder_parts());
-            if !is_new_folder {
+            let is_new_directory = seen.insert(path.directory_parts());
+            if !is_new_directory {
                 continue;
             }
 
@@ -123,10 +119,10 @@ impl FileWriter {
     /// Forgets the files that an earlier run staged for validation, after [`Self::sweep`] has removed them.
     pub(crate) fn forget_candidates(&mut self) -> Result<(), DatabaseError> {
         let candidates =
-            self.database().unrecorded().filter(|path| self.database().kept_original(path).is_none());
+            self.database().unrecorded().filter(|path| self.database().leftover_original(path).is_none());
         let histories = candidates.map(|path| (path.clone(), None)).collect();
         self.store.write_batch(DatabaseBatch { histories, ..DatabaseBatch::default() })?;
-        self.remove_folders()
+        self.remove_directories()
     }
 
     /// Carries out a request. Returns the results in its order, followed by those of paths without content, and
@@ -138,8 +134,8 @@ impl FileWriter {
     /// # Errors
     /// [`DatabaseError`]. A change that can't be recorded is undone.
     pub(super) fn write(&mut self, request: &ModuleRequest) -> Result<Vec<FileReply>, DatabaseError> {
-        let module = &request.declaration.module;
-        let settled = self.settle(module, &mut FolderCache::default());
+        let module = &request.plan.module;
+        let settled = self.settle(module, &mut DirectoryCache::default());
 
         let mut change = self.plan_change(request);
         for file in &mut change.files {
@@ -156,11 +152,11 @@ impl FileWriter {
             self.hold_back(request, &mut change)?;
         } else if request.kind == RequestKind::Write {
             // This version could be written, so a rollback to it needs no saved files.
-            self.end_checkpoint(module, TextId::from(&request.declaration.plan))?;
+            self.end_checkpoint(module, TextId::from(&request.plan.digest))?;
             self.store.edit_change(module, |record| record.is_rollback_due = false)?;
         }
         if has_removals {
-            self.remove_folders()?;
+            self.remove_directories()?;
         }
 
         // Deletes the saved copies of large files that the ledger no longer refers to.
@@ -170,28 +166,26 @@ impl FileWriter {
 
     /// Works out what becomes of each file, without changing any.
     pub(super) fn plan_change(&self, request: &ModuleRequest) -> Change {
-        let ModuleRequest { declarations, declaration, .. } = request;
+        let ModuleRequest { plans, plan, .. } = request;
         let leaving = match request.kind {
-            RequestKind::Write => self.leaving(declarations, &declaration.module),
-            RequestKind::Removal => {
-                self.abandoned(declarations).remove(&declaration.module).unwrap_or_default()
-            }
+            RequestKind::Write => self.leaving(plans, &plan.module),
+            RequestKind::Removal => self.abandoned(plans).remove(&plan.module).unwrap_or_default(),
             RequestKind::Checkpoint => return self.plan_checkpoint(request),
         };
 
-        let mut change = Change::new(&declaration.module);
-        let mut removals = self.plan_removals(&mut change.folders, request, &leaving);
+        let mut change = Change::new(&plan.module);
+        let mut removals = self.plan_removals(&mut change.directories, request, &leaving);
         let (with_content, without_content): (Vec<_>, Vec<_>) =
-            declaration.files.iter().flatten().partition(|file| file.write.has_content());
+            plan.files.iter().flatten().partition(|file| file.write.has_content());
         let freed =
             self.make_room(&mut removals, &with_content.iter().map(|file| &file.path).collect::<Vec<_>>());
 
         for requested in &request.files {
-            let job = self.plan(&mut change.folders, request, requested, &freed);
+            let job = self.plan(&mut change.directories, request, requested, &freed);
             change.files.push(FileChange::write(&requested.path, job));
         }
         for file in without_content.into_iter().filter(|_| request.kind == RequestKind::Write) {
-            let job = self.plan_without_content(&mut change.folders, request, &file.path);
+            let job = self.plan_without_content(&mut change.directories, request, &file.path);
             change.files.push(FileChange::write(file.path.as_str(), job));
         }
         change.files.extend(removals);
@@ -219,7 +213,7 @@ impl FileWriter {
             };
 
             let mut alone = Change::new(&change.module);
-            let job = self.plan(&mut alone.folders, request, requested, &BTreeSet::new());
+            let job = self.plan(&mut alone.directories, request, requested, &BTreeSet::new());
             let mut again = FileChange::write(&requested.path, job);
             again.attempt(|job| if is_new(job) { Err(held_back.clone()) } else { Ok(()) });
             request.apply_verdict(&mut again);

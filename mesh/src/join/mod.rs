@@ -31,8 +31,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
+use crate::broker::auth::connect_to_join;
 use crate::broker::backoff::RetryDelays;
-use crate::broker::login::connect_to_join;
 use crate::broker::request::request;
 use crate::broker::{BrokerCa, BrokerError, Credentials};
 use crate::error::MeshError;
@@ -53,15 +53,17 @@ pub struct MeshAddress {
     /// The public half of the operator's signing key, with which the machine verifies its assignments.
     pub pin: PublicNkey,
     /// A JWT that needs no key, and only allows requests for logins.
-    pub login: String,
+    #[serde(rename = "login")]
+    pub join_jwt: String,
     /// The CA of the brokers, if `init` has created one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<BrokerCa>,
 }
 
 impl MeshAddress {
-    /// The keys for `servers`, `pin` and `login` in a Choria server's configuration.
-    pub(crate) const CHORIA_KEYS: [&str; 3] = ["plugin.mesh.servers", "plugin.mesh.pin", "plugin.mesh.login"];
+    /// The keys for `servers`, `pin` and `join_jwt` in a Choria server's configuration.
+    pub(crate) const CHORIA_KEYS: [&str; 3] =
+        ["plugin.mesh.servers", "plugin.mesh.pin", "plugin.mesh.join_jwt"];
     /// The key for `ca`.
     pub(crate) const CHORIA_CA_KEY: &str = "plugin.mesh.ca";
 }
@@ -173,12 +175,12 @@ impl ChoriaServerConfig<'_> {
     }
 
     fn mesh_address(&self) -> Result<MeshAddress, MeshError> {
-        let [servers, pin, login] = MeshAddress::CHORIA_KEYS.map(|name| self.required(name));
+        let [servers, pin, join_jwt] = MeshAddress::CHORIA_KEYS.map(|name| self.required(name));
         let ca = self.setting(MeshAddress::CHORIA_CA_KEY).map(str::parse).transpose();
         Ok(MeshAddress {
             servers: servers?.to_owned(),
             pin: pin?.parse().map_err(|error| self.invalid(&format!("plugin.mesh.pin: {error}")))?,
-            login: login?.to_owned(),
+            join_jwt: join_jwt?.to_owned(),
             ca: ca.map_err(|error| self.invalid(&format!("plugin.mesh.ca: {error}")))?,
         })
     }
@@ -231,7 +233,7 @@ fn read_text(path: &Path) -> Result<Zeroizing<String>, MeshError> {
 /// Joins a mesh and writes the credentials and settings of client and engine into `dir`. Retries until the
 /// `timeout`.
 pub async fn join(settings: &JoinSettings, dir: &Path, timeout: Duration) -> Result<(), MeshError> {
-    let JoinSettings { mesh: MeshAddress { servers, pin, login, ca }, node, .. } = settings;
+    let JoinSettings { mesh: MeshAddress { servers, pin, join_jwt, ca }, node, .. } = settings;
 
     durable::create_private_folder(dir).map_err(MeshError::write(dir))?;
     if !dir.join(MACHINE_KEY).exists() {
@@ -247,11 +249,12 @@ pub async fn join(settings: &JoinSettings, dir: &Path, timeout: Duration) -> Res
             .map(|purpose| machine_key.derive(&format!("{purpose} {pin} {node}")));
         let asked = settings.request(&keys)?;
 
-        let reply =
-            async { request(&connect_to_join(servers, login, ca.as_ref()).await?, key::JOIN, &asked).await };
+        let reply = async {
+            request(&connect_to_join(servers, join_jwt, ca.as_ref()).await?, key::JOIN, &asked).await
+        };
         let error = match reply.await {
             Ok(JoinReply::Logins { client, engine, .. }) => {
-                return write_logins(settings, dir, keys, client, engine);
+                return write_credentials(settings, dir, keys, client, engine);
             }
             Ok(JoinReply::Refused(reason)) => return Err(MeshError::refused(reason)),
             Ok(JoinReply::Removed) => {
@@ -278,23 +281,23 @@ pub async fn join(settings: &JoinSettings, dir: &Path, timeout: Duration) -> Res
 }
 
 /// Writes the files that the units of client and engine read.
-fn write_logins(
+fn write_credentials(
     settings: &JoinSettings,
     dir: &Path,
     [client_key, engine_key, vault_key]: [SigningNkey; 3],
     client_jwt: String,
     engine_jwt: String,
 ) -> Result<(), MeshError> {
-    let JoinSettings { mesh: MeshAddress { servers, pin, login, ca }, node, .. } = settings;
+    let JoinSettings { mesh: MeshAddress { servers, pin, join_jwt, ca }, node, .. } = settings;
     write_private(dir, ENVIRONMENT, &format!("NODE={node}\nSERVERS={servers}\nPIN={pin}\n"))?;
 
     // With the shared login for joining, both can ask for new logins after their own have expired.
     let mut engine = Credentials::new(&engine_key, engine_jwt).trusting(ca.as_ref());
-    engine.join_login = Some(login.clone());
+    engine.join_jwt = Some(join_jwt.clone());
     write_private(dir, ENGINE_CREDENTIALS, &engine.encode())?;
 
     let mut client = Credentials::new(&client_key, client_jwt).trusting(ca.as_ref());
-    client.join_login = Some(login.clone());
+    client.join_jwt = Some(join_jwt.clone());
     client.vault_key = Some(vault_key);
     write_private(dir, CLIENT_CREDENTIALS, &client.encode())
 }

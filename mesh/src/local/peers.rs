@@ -12,7 +12,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{Instant, sleep_until};
 
 /// Mode of a socket's folder.
-const FOLDER_MODE: u32 = 0o755;
+const DIRECTORY_MODE: u32 = 0o755;
 
 /// Pause after a failed accept, to avoid a busy loop when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
@@ -26,8 +26,8 @@ pub(crate) fn bind(
     mode: u32,
     group: Option<u32>,
 ) -> io::Result<std::os::unix::net::UnixListener> {
-    if let Some(folder) = path.parent() {
-        DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(folder)?;
+    if let Some(directory) = path.parent() {
+        DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(directory)?;
     }
 
     let mut temporary = path.as_os_str().to_owned();

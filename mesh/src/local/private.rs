@@ -24,13 +24,13 @@ pub(crate) fn write_keeping_mode(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// Returns true if only the owner can access a key file with these permission bits, or if it is a systemd
 /// credential of this service.
 pub(crate) fn is_private(path: &Path, mode: u32) -> bool {
-    let credentials_folder = std::env::var_os("CREDENTIALS_DIRECTORY");
-    is_private_among(path, mode, credentials_folder.as_deref().map(Path::new))
+    let credentials_directory = std::env::var_os("CREDENTIALS_DIRECTORY");
+    is_private_among(path, mode, credentials_directory.as_deref().map(Path::new))
 }
 
-fn is_private_among(path: &Path, mode: u32, credentials_folder: Option<&Path>) -> bool {
+fn is_private_among(path: &Path, mode: u32, credentials_directory: Option<&Path>) -> bool {
     let is_owner_only = mode & !PRIVATE == 0;
-    let is_credential = path.parent().is_some_and(|folder| Some(folder) == credentials_folder);
+    let is_credential = path.parent().is_some_and(|directory| Some(directory) == credentials_directory);
     is_owner_only || (is_credential && mode == SYSTEMD_CREDENTIAL)
 }
 

@@ -21,11 +21,11 @@ use serde_json::Value;
 
 use super::broker::ACCOUNTS;
 use super::succession::NEXT;
-use super::{Intent, MAX_LOGIN_SECONDS, OwnBroker, prepare_service};
+use super::{Intent, MAX_JWT_SECONDS, OwnBroker, prepare_service};
+use crate::broker::auth::{Connections, connect, unverified_claims};
 use crate::broker::entries::{get_in_any_format, load, load_readable, save};
-use crate::broker::login::{Connections, connect, unverified_claims};
 use crate::broker::request::stream_config;
-use crate::broker::{BrokerError, Bus, Credentials};
+use crate::broker::{BrokerConnection, BrokerError, Credentials};
 use crate::control::members::{
     ACCESS, Access, AccessList, DISPLACED, UNMERGED, account_jwts, erase, send_accounts,
 };
@@ -61,10 +61,10 @@ impl OwnBroker {
         let mut has_caught_up = false;
         let connections = loop {
             match self.service().connect(false).await {
-                Err(MeshError::Away { .. }) if began.elapsed() < START_TIMEOUT => {
+                Err(MeshError::Unreachable { .. }) if began.elapsed() < START_TIMEOUT => {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
-                Err(MeshError::Login { .. }) if !has_caught_up => {
+                Err(MeshError::CredentialsRefused { .. }) if !has_caught_up => {
                     has_caught_up = true;
                     self.match_generations(intent).await?;
                 }
@@ -111,14 +111,14 @@ impl OwnBroker {
         Ok(())
     }
 
-    async fn connect_system(&self) -> Result<Bus, MeshError> {
+    async fn connect_system(&self) -> Result<BrokerConnection, MeshError> {
         let key = SigningNkey::generate();
-        let login = self.user_of("system", &Account::System, key.public(), Value::Null);
-        let credentials = Credentials::new(&key, login).trusting(self.ca.as_ref());
+        let jwt = self.user_of("system", &Account::System, key.public(), Value::Null);
+        let credentials = Credentials::new(&key, jwt).trusting(self.ca.as_ref());
         Ok(connect(&self.servers, Account::System, credentials).await?)
     }
 
-    async fn newest_claims(&self, system: &Bus) -> Result<AccountClaims, MeshError> {
+    async fn newest_claims(&self, system: &BrokerConnection) -> Result<AccountClaims, MeshError> {
         let jwts = account_jwts(system, &self.account_id("mesh")).await?;
         let claims = jwts.iter().map(|jwt| unverified_claims::<AccountClaims>(jwt));
         Ok(claims.max_by_key(|claims| claims.iat).unwrap_or_default())
@@ -158,7 +158,7 @@ impl OwnBroker {
     /// full.
     pub(crate) async fn update(
         &mut self,
-        state: &Bus,
+        state: &BrokerConnection,
         change: impl Fn(&mut AccessList),
     ) -> Result<(), MeshError> {
         let system = self.connect_system().await?;
@@ -170,7 +170,7 @@ impl OwnBroker {
         // These machines got logins for a name while the broker had lost its real owner. Their keys are
         // revoked for as long as a login can last.
         let displaced: Vec<JoinRequest> = load_readable(state, MEMBERS, &format!("{DISPLACED}.*")).await?;
-        let until = now().seconds() + MAX_LOGIN_SECONDS;
+        let until = now().seconds() + MAX_JWT_SECONDS;
         let has_next_key = self.site.dir.join(NEXT).exists();
 
         // A failure to store the list is only returned after the brokers have received the accounts.
@@ -250,7 +250,9 @@ impl OwnBroker {
 }
 
 /// The list on the broker as far as it can be read, and its revision, or why it must not be replaced.
-async fn stored_list(state: &Bus) -> Result<(Option<SignedText>, Result<u64, BrokerError>), BrokerError> {
+async fn stored_list(
+    state: &BrokerConnection,
+) -> Result<(Option<SignedText>, Result<u64, BrokerError>), BrokerError> {
     let Some(entry) = get_in_any_format(state, MEMBERS, ACCESS).await? else { return Ok((None, Ok(0))) };
 
     let signed = entry.value.as_deref().map(decode).transpose();
@@ -264,8 +266,8 @@ async fn stored_list(state: &Bus) -> Result<(Option<SignedText>, Result<u64, Bro
 /// Another operator may have sent a newer list just before ours, which was updated at `sent`. This sends the
 /// stored list until there is no newer one.
 async fn send_newer_lists(
-    system: &Bus,
-    state: &Bus,
+    system: &BrokerConnection,
+    state: &BrokerConnection,
     pins: &[PublicNkey],
     mut sent: i64,
 ) -> Result<(), MeshError> {

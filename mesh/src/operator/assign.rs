@@ -19,7 +19,7 @@ use quartermaster_mesh_render::check::plans::{assignment_faults, merge_warnings,
 use super::removal::check_reported_support;
 use super::state::{Selection, reports};
 use super::{Removal, StoredPlans};
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::broker::entries::{BucketEntry, EntryWrite, put, read_entries, serial_after};
 use crate::broker::fetch::Fetcher;
 use crate::control::setup::prepare_bound;
@@ -76,38 +76,39 @@ pub struct AssignResult {
 /// # Errors
 /// The module is invalid, its templates can't be fetched, or the broker doesn't store the assignment.
 pub async fn assign(
-    bus: &Bus,
+    connection: &BrokerConnection,
     signer: &SigningNkey,
     order: &NewAssignment,
 ) -> Result<AssignResult, MeshError> {
-    assign_with(bus, signer, order, Removal::Undecided).await
+    assign_with(connection, signer, order, Removal::Undecided).await
 }
 
 /// Like [`assign`], with a choice for the files that leave the module.
 pub(crate) async fn assign_with(
-    bus: &Bus,
+    connection: &BrokerConnection,
     signer: &SigningNkey,
     order: &NewAssignment,
     removal: Removal,
 ) -> Result<AssignResult, MeshError> {
     let mut order = order.clone();
     if order.file.as_ref().is_some_and(|file| !file.without_rules.is_empty()) {
-        let current = assigned_plans(bus, &order).await?;
+        let current = assigned_plans(connection, &order).await?;
         order.keep_jinja_rules(&current)?;
     }
 
-    let (value, checked) = check_assignment(bus, signer, &order).await?;
+    let (value, checked) = check_assignment(connection, signer, &order).await?;
     let own = key::module_key(&order.node, &order.module)?;
     let value = String::from_utf8_lossy(&value).into_owned();
 
-    let entries = read_entries(bus, key::ASSIGNMENTS, &own).await?;
+    let entries = read_entries(connection, key::ASSIGNMENTS, &own).await?;
     let old = stored_plan(&entries);
     let new = read_plan(&value);
-    check_reported_support(bus, &order.node, &order.module, [old.as_ref(), new.as_ref()], removal).await?;
+    check_reported_support(connection, &order.node, &order.module, [old.as_ref(), new.as_ref()], removal)
+        .await?;
 
     let entry =
         signed_entry(&own, Some(value), signer, checked.serial, transition(&entries, new.as_ref(), removal));
-    Ok(AssignResult { revision: entry.write(bus, Some(checked.revision)).await?, ..checked })
+    Ok(AssignResult { revision: entry.write(connection, Some(checked.revision)).await?, ..checked })
 }
 
 fn stored_plan(entries: &[BucketEntry]) -> Option<Plan> {
@@ -146,7 +147,10 @@ fn signed_entry(
 
 /// Reads the assignments that decide the rules of a module's Jinja files, as if they were a declaration: the
 /// node's own, or else those of all nodes.
-pub(crate) async fn assigned_plans(bus: &Bus, order: &NewAssignment) -> Result<DeclaredState, MeshError> {
+pub(crate) async fn assigned_plans(
+    connection: &BrokerConnection,
+    order: &NewAssignment,
+) -> Result<DeclaredState, MeshError> {
     check_names(&order.node, &order.module)?;
     let mut declared = DeclaredState::default();
     let has_jinja =
@@ -156,9 +160,9 @@ pub(crate) async fn assigned_plans(bus: &Bus, order: &NewAssignment) -> Result<D
     }
 
     let own = key::module_key(&order.node, &order.module)?;
-    let mut rows = read_entries(bus, key::ASSIGNMENTS, &own).await?;
+    let mut rows = read_entries(connection, key::ASSIGNMENTS, &own).await?;
     if rows.iter().all(|row| row.value.is_none()) {
-        rows = read_entries(bus, key::ASSIGNMENTS, &format!("*.{}", esc(&order.module))).await?;
+        rows = read_entries(connection, key::ASSIGNMENTS, &format!("*.{}", esc(&order.module))).await?;
     }
 
     let setting = ModuleSetting::new(&order.module, PLAN);
@@ -173,7 +177,7 @@ pub(crate) async fn assigned_plans(bus: &Bus, order: &NewAssignment) -> Result<D
 /// Like [`assign`], but returns the assignment instead of writing it. The revision is that of the current
 /// one.
 pub(crate) async fn check_assignment(
-    bus: &Bus,
+    connection: &BrokerConnection,
     signer: &SigningNkey,
     order: &NewAssignment,
 ) -> Result<(Vec<u8>, AssignResult), MeshError> {
@@ -184,7 +188,7 @@ pub(crate) async fn check_assignment(
 
     let (plan, warnings) = match &order.file {
         Some(file) => {
-            let (plan, warnings) = checked_plan(bus, order, file).await?;
+            let (plan, warnings) = checked_plan(connection, order, file).await?;
             (Some(plan), warnings)
         }
         None => (None, Vec::new()),
@@ -197,7 +201,7 @@ pub(crate) async fn check_assignment(
     let mut revision = 0;
     let mut last_serial = 0;
     let mut others = Vec::new();
-    for row in read_entries(bus, key::ASSIGNMENTS, &keys).await? {
+    for row in read_entries(connection, key::ASSIGNMENTS, &keys).await? {
         let read = row.value.as_deref().and_then(|value| read_assignment(&row.key, value).ok());
         if row.key == own {
             revision = row.revision;
@@ -230,7 +234,7 @@ pub(crate) async fn check_assignment(
     let value = encode_assignment(node, module, plan, &validators)?;
 
     if is_provider {
-        prepare_bound(bus, module).await?;
+        prepare_bound(connection, module).await?;
     }
     Ok((value, AssignResult { revision, serial, digest, shared, unserved, warnings }))
 }
@@ -238,31 +242,31 @@ pub(crate) async fn check_assignment(
 /// Signs any bytes and writes them as an assignment, without checking them. For tests of how readers handle
 /// invalid assignments.
 pub async fn assign_unchecked(
-    bus: &Bus,
+    connection: &BrokerConnection,
     signer: &SigningNkey,
     node: &str,
     module: &str,
     value: Vec<u8>,
 ) -> Result<u64, MeshError> {
     let own = key::module_key(node, module)?;
-    Ok(put(bus, key::ASSIGNMENTS, &own, value, Some((signer, serial_after(0))), None).await?)
+    Ok(put(connection, key::ASSIGNMENTS, &own, value, Some((signer, serial_after(0))), None).await?)
 }
 
 /// Removes a module from a node with a signed removal. Returns the revision of the removal, or `None` if the
 /// module was not assigned. The bucket may lack an assignment after a restore from a backup, so the removal
 /// is also written if the node still reports the module.
 pub async fn unassign(
-    bus: &Bus,
+    connection: &BrokerConnection,
     signer: &SigningNkey,
     node: &str,
     module: &str,
 ) -> Result<Option<u64>, MeshError> {
-    remove_assignment(bus, signer, node, module, Removal::Undecided).await
+    remove_assignment(connection, signer, node, module, Removal::Undecided).await
 }
 
 /// Like [`unassign`]. `removal` says what becomes of its files.
 pub(crate) async fn remove_assignment(
-    bus: &Bus,
+    connection: &BrokerConnection,
     signer: &SigningNkey,
     node: &str,
     module: &str,
@@ -271,29 +275,29 @@ pub(crate) async fn remove_assignment(
     check_names(node, module)?;
     let own = key::module_key(node, module)?;
 
-    let entries = read_entries(bus, key::ASSIGNMENTS, &own).await?;
+    let entries = read_entries(connection, key::ASSIGNMENTS, &own).await?;
     let selection = Selection { node: Some(node.to_owned()), module: Some(module.to_owned()) };
     let is_assigned = entries.iter().any(|row| row.value.is_some());
     // The files of an earlier removal may wait for this choice.
     let decides_earlier = removal != Removal::Undecided && !entries.is_empty();
-    if !is_assigned && !decides_earlier && reports(bus, &selection).await?.is_empty() {
+    if !is_assigned && !decides_earlier && reports(connection, &selection).await?.is_empty() {
         return Ok(None);
     }
 
     let last = entries.iter().filter_map(|row| row.serial(&signer.public()).ok()).max().unwrap_or_default();
     let serial = serial_after(last);
 
-    check_reported_support(bus, node, module, [stored_plan(&entries).as_ref(), None], removal).await?;
+    check_reported_support(connection, node, module, [stored_plan(&entries).as_ref(), None], removal).await?;
     Ok(Some(
         signed_entry(&own, None, signer, serial, transition(&entries, None, removal))
-            .write(bus, None)
+            .write(connection, None)
             .await?,
     ))
 }
 
 /// Fetches the templates and checks the module against them. Returns its plan and the warnings.
 async fn checked_plan(
-    bus: &Bus,
+    connection: &BrokerConnection,
     order: &NewAssignment,
     file: &ModuleFile,
 ) -> Result<(Plan, Vec<String>), MeshError> {
@@ -303,7 +307,7 @@ async fn checked_plan(
         return Err(MeshError::refused(file.source.describe(&fault)));
     };
 
-    let fetched = Fetcher::new(Some(bus.clone())).fetch(&reference).await;
+    let fetched = Fetcher::new(Some(connection.clone())).fetch(&reference).await;
     let bytes =
         fetched.map_err(|source| MeshError::Templates { reference: reference.to_string(), source })?;
 
@@ -478,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn a_catalogue_has_a_provider_for_everything() {
+    fn a_catalog_has_a_provider_for_everything() {
         let uses = |provider: &str, provision: &str| {
             let text = format!(
                 r#"{{"provisions":[{{"provision":"{provision}","provider":"{provider}","credential":"none"}}]}}"#

@@ -28,7 +28,7 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use super::{ServeSettings, Site, SiteSettings};
-use crate::broker::login::{MachineRole, unverified_claims};
+use crate::broker::auth::{MachineRole, unverified_claims};
 use crate::broker::{BrokerCa, Credentials};
 use crate::control::members::{AccessList, FOREVER};
 use crate::error::MeshError;
@@ -71,7 +71,7 @@ impl MachineRole {
     }
 
     /// Signs the JWT of a machine's key, valid for this many seconds.
-    pub(crate) fn login(
+    pub(crate) fn sign_jwt(
         self,
         service: &ServeSettings,
         epoch: u32,
@@ -192,11 +192,11 @@ impl OwnBroker {
     /// What a machine needs to join, with a login that all share and that only allows requests for logins.
     pub fn address(&self) -> MeshAddress {
         let limits = json!({"bearer_token": true, "subs": 2, "payload": MAX_JOIN});
-        let login = self.user_of("mesh", &Account::Join, self.key("join").public(), limits);
+        let join_jwt = self.user_of("mesh", &Account::Join, self.key("join").public(), limits);
         MeshAddress {
             servers: self.servers.clone(),
             pin: self.controller.public(),
-            login,
+            join_jwt,
             ca: self.ca.clone(),
         }
     }
@@ -205,7 +205,7 @@ impl OwnBroker {
     /// a new generation makes a stolen copy useless.
     pub fn service(&self) -> ServeSettings {
         let key = self.service_key("service");
-        let login = |name, account| {
+        let jwt = |name, account| {
             let issuer = json!({"issuer_account": self.account_id(name)});
             user(&self.service_key(name), &account, key.public(), issuer)
         };
@@ -217,10 +217,10 @@ impl OwnBroker {
             replicas: self.settings.replicas,
             account: self.account_id("mesh"),
             signer: self.service_key("scopes"),
-            mesh_login: login("mesh", Account::Service),
-            state_login: login("state", Account::State),
+            mesh_jwt: jwt("mesh", Account::Service),
+            state_jwt: jwt("state", Account::State),
             // Not signed with a key of the generation, which a restored broker may not know.
-            system_login: Some(self.user_of("system", &Account::System, key.public(), Value::Null)),
+            system_jwt: Some(self.user_of("system", &Account::System, key.public(), Value::Null)),
             key,
             broker_ca: self.ca.clone(),
         }
@@ -287,8 +287,8 @@ impl OwnBroker {
         let site = &self.site;
         for account in site.accounts()? {
             let key = SigningNkey::read(&site.path_of(&account))?;
-            let login = self.user_of("mesh", &account, key.public(), Value::Null);
-            site.update_credentials(&account, Credentials::new(&key, login), self.ca.as_ref())?;
+            let jwt = self.user_of("mesh", &account, key.public(), Value::Null);
+            site.update_credentials(&account, Credentials::new(&key, jwt), self.ca.as_ref())?;
         }
 
         let format = if self.ca.is_some() { format::SERVICE_WITH_CA } else { format::CURRENT };

@@ -35,7 +35,7 @@ pub(crate) enum ChangeOrigin {
     Edit,
     Unassign,
     /// It applies a folder.
-    Folder,
+    Directory,
 }
 
 /// What an operator wants.
@@ -224,7 +224,7 @@ impl Change {
 
     /// Whether the operator's choice applies to the earlier removals of all modules, and not only the named ones.
     fn decides_all(&self) -> bool {
-        self.origin == ChangeOrigin::Folder && self.removal != Removal::Undecided
+        self.origin == ChangeOrigin::Directory && self.removal != Removal::Undecided
     }
 
     /// Returns the modules that the change concerns.

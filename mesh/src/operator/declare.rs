@@ -22,7 +22,7 @@ use quartermaster_mesh_proto::rollout::TextId;
 
 use super::change::{Change, ModuleChange};
 use super::preview::{Archives, guard, machine_names};
-use super::{Operator, keep_archives};
+use super::{Operator, copy_archives};
 use crate::control::members::members;
 use crate::control::state::{
     DeclaredState, ModuleRevisions, ModuleRollout, ModuleRollouts, ModuleSetting, PLAN, Scope, Side,
@@ -110,7 +110,7 @@ impl Operator {
         let (before, change, modules) = loop {
             let before = self.store.load().await?;
             let mut change = edit(before.declared())?;
-            let archives = Archives { bus: Some(&self.connections.mesh), known: &BTreeMap::new() };
+            let archives = Archives { connection: Some(&self.connections.mesh), known: &BTreeMap::new() };
             let mut modules = self.plan(&mut change, &before, archives).await?;
 
             change.check_readable(&before, &modules)?;
@@ -163,7 +163,7 @@ impl Operator {
 
         // `serve` and this folder keep copies, in case the broker loses the change or its templates.
         self.wait_for_copy().await;
-        keep_archives(&self.connections.mesh, &self.store).await;
+        copy_archives(&self.connections.mesh, &self.store).await;
         self.activate(&change.batches).await?;
 
         let done = self.deliver_change(change, modules, warnings).await?;

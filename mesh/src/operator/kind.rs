@@ -37,8 +37,8 @@ impl Site {
         }
 
         // The keys may have been copied without the settings.
-        let login = Credentials::read(&self.path_of(&Account::Controller));
-        let has_jwt = login.is_ok_and(|login| login.jwt.is_some());
+        let credentials = Credentials::read(&self.path_of(&Account::Controller));
+        let has_jwt = credentials.is_ok_and(|credentials| credentials.jwt.is_some());
         Ok(has_jwt.then_some(MeshKind::OwnBroker))
     }
 

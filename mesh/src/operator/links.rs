@@ -145,7 +145,7 @@ impl Change {
         let has_secrets = |name: &String| with_secrets.contains(name.as_str());
         let changed: BTreeMap<_, _> =
             planned.iter().filter(|(name, module)| !module.changed.is_empty() || has_secrets(name)).collect();
-        if self.origin != ChangeOrigin::Folder || self.at_once || changed.len() < 2 {
+        if self.origin != ChangeOrigin::Directory || self.at_once || changed.len() < 2 {
             return BTreeMap::new();
         }
 

@@ -18,8 +18,8 @@ use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::rollout::{ServiceRequest, SignedText};
 use quartermaster_mesh_proto::signature::verify;
 
-use super::{MAX_LOGIN_SECONDS, Operator};
-use crate::broker::Bus;
+use super::{MAX_JWT_SECONDS, Operator};
+use crate::broker::BrokerConnection;
 use crate::broker::entries::{get_in_any_format, load, load_all, serial_after};
 use crate::control::members::{
     ACCESS, Access, AccessList, MemberCache, UNMERGED, dated_members, delete_records, erase, member_key,
@@ -140,7 +140,7 @@ impl Operator {
         // filling the broker's store, so that its record can't be saved.
         let unreadable_list = match self.revoke(&members).await {
             Ok(()) => None,
-            Err(error @ (MeshError::Newer(_) | MeshError::Fault(_))) => Some(error),
+            Err(error @ (MeshError::Newer(_) | MeshError::Invalid(_))) => Some(error),
             Err(error) => return Err(error),
         };
         stream::iter(&members)
@@ -259,7 +259,7 @@ impl Operator {
     }
 
     async fn revoke(&mut self, members: &[MeshMember]) -> Result<(), MeshError> {
-        let until = now().seconds() + MAX_LOGIN_SECONDS + REVOCATION_MARGIN_SECONDS;
+        let until = now().seconds() + MAX_JWT_SECONDS + REVOCATION_MARGIN_SECONDS;
         let revoke = |list: &mut AccessList| {
             for member in members {
                 list.revoke(member.request.keys.client, until);
@@ -271,7 +271,10 @@ impl Operator {
 }
 
 /// A machine's record and its revision. Its keys are all that a removal needs, so any format will do.
-async fn member_to_remove(state: &Bus, node: &str) -> Result<Option<(MeshMember, u64)>, MeshError> {
+async fn member_to_remove(
+    state: &BrokerConnection,
+    node: &str,
+) -> Result<Option<(MeshMember, u64)>, MeshError> {
     let Some(entry) = get_in_any_format(state, MEMBERS, &member_key(node)).await? else { return Ok(None) };
     let Some(value) = entry.value else { return Ok(None) };
     Ok(Some((decode(&value)?, entry.revision)))

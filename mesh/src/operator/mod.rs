@@ -11,8 +11,8 @@ mod assign;
 mod broker;
 mod certificates;
 mod change;
+pub(crate) mod config_dir;
 mod declare;
-pub(crate) mod folder;
 mod jinja_rules;
 mod kind;
 mod links;
@@ -34,9 +34,9 @@ mod values;
 
 pub(crate) use crate::control::archives::object_name;
 pub use crate::control::archives::{Published, bundle, publish_archive};
-pub(crate) use crate::control::kept::{keep_archives, restore_kept};
+pub(crate) use crate::control::copies::{copy_archives, restore_copies};
 pub use crate::control::members::members;
-pub(crate) use crate::control::serve_settings::{MAX_LOGIN_SECONDS, ServeSettings};
+pub(crate) use crate::control::serve_settings::{MAX_JWT_SECONDS, ServeSettings};
 pub(crate) use crate::control::setup::{PreparedStore, prepare_service};
 pub use crate::control::setup::{prepare, register};
 pub(crate) use assign::{

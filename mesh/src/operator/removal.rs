@@ -12,7 +12,7 @@ use quartermaster_mesh_proto::version::Release;
 
 use super::preview::machine_names;
 use super::{Change, ModuleChange, Operator};
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::control::state::{ModuleRevisions, PLAN, Side, Snapshot};
 use crate::control::versions::reported_releases;
 use crate::error::MeshError;
@@ -206,7 +206,7 @@ impl Operator {
 
 /// The same for one assignment in a mesh with a fixed list of users, where only reports show a machine's release.
 pub(super) async fn check_reported_support(
-    bus: &Bus,
+    connection: &BrokerConnection,
     node: &str,
     module: &str,
     [old, new]: [Option<&Plan>; 2],
@@ -215,6 +215,6 @@ pub(super) async fn check_reported_support(
     let Some(requirement) = Requirement::of(old, new, removal, |_| false) else { return Ok(()) };
 
     let nodes = BTreeSet::from([node.to_owned()]);
-    let releases = reported_releases(bus, &nodes).await?;
+    let releases = reported_releases(connection, &nodes).await?;
     refuse_old_machines(&[((module, requirement), nodes)].into(), &releases)
 }

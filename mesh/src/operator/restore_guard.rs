@@ -38,8 +38,8 @@ impl<'a> ModuleInputs<'a> {
         };
 
         // A folder names all settings, but only `--now` writes those that stay the same.
-        let is_in_folder = change.whole.contains(name);
-        let written = if is_in_folder && !change.at_once { &module.changed } else { &module.named };
+        let is_in_directory = change.whole.contains(name);
+        let written = if is_in_directory && !change.at_once { &module.changed } else { &module.named };
         let declared = module.revisions.revision(module.rollouts.side());
         let is_delivered = written.keys().any(|node| declared.plan_of(node).is_some());
 
@@ -47,7 +47,7 @@ impl<'a> ModuleInputs<'a> {
             || is_delivered && has_other_settings(&before.declared(), &change.after, name);
         Self {
             is_delivered,
-            replaces_revision: is_in_folder && (change.at_once || differs_from_backup()),
+            replaces_revision: is_in_directory && (change.at_once || differs_from_backup()),
             secrets,
         }
     }
@@ -214,7 +214,7 @@ mod tests {
             secrets: names.iter().copied().collect(),
             ..ModuleInputs::default()
         };
-        let folder = |names| ModuleInputs { is_delivered: true, replaces_revision: true, ..set(names) };
+        let directory = |names| ModuleInputs { is_delivered: true, replaces_revision: true, ..set(names) };
 
         let secrets = |names: &[&str]| ModuleLoss {
             secrets: names.iter().map(|name| (*name).to_owned()).collect(),
@@ -236,11 +236,11 @@ mod tests {
             ("no machine gets the old secret", value(), withheld(secrets(&[KEY])), None),
             ("withheld secrets one by one", set(&[KEY]), withheld(secrets(&[KEY, CERT])), None),
             ("one machine's lost secret", value(), secrets(&[OF_ONE_MACHINE]), None),
-            ("a folder", folder(&[]), revision(&[]), None),
-            ("a folder with all secrets", folder(&[KEY, CERT]), revision(&[KEY, CERT]), None),
-            ("a folder with some", folder(&[KEY]), revision(&[KEY, CERT]), Some("secrets")),
-            ("a folder without the withheld", folder(&[]), withheld(revision(&[KEY])), Some("secrets")),
-            ("a folder that drops the secret", folder(&[]), revision(&[UNUSED]), None),
+            ("a folder", directory(&[]), revision(&[]), None),
+            ("a folder with all secrets", directory(&[KEY, CERT]), revision(&[KEY, CERT]), None),
+            ("a folder with some", directory(&[KEY]), revision(&[KEY, CERT]), Some("secrets")),
+            ("a folder without the withheld", directory(&[]), withheld(revision(&[KEY])), Some("secrets")),
+            ("a folder that drops the secret", directory(&[]), revision(&[UNUSED]), None),
         ] {
             let refusal = inputs.refusal("app", &loss, |name| name != UNUSED);
             assert_eq!(refusal.is_some(), lacking.is_some(), "{why}");

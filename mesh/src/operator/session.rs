@@ -14,8 +14,8 @@ use quartermaster_mesh_proto::registry::{RegistryEntry, ValueSource};
 use quartermaster_mesh_proto::restore::ModuleLoss;
 
 use super::{OwnBroker, prepare_service, publish_archive, register};
+use crate::broker::auth::Connections;
 use crate::broker::entries::{get, read_entries, serial_after};
-use crate::broker::login::Connections;
 use crate::control::members::needs_controller;
 use crate::control::setup::prepare_bound;
 use crate::control::state::{DeclaredState, Snapshot, StateCopy, StateStore, read_plan};
@@ -249,6 +249,6 @@ impl Operator {
 
 impl OwnBroker {
     pub(super) fn copy(&self) -> StateCopy {
-        StateCopy::new(&self.site.dir.join(StateCopy::FOLDER))
+        StateCopy::new(&self.site.dir.join(StateCopy::DIRECTORY))
     }
 }

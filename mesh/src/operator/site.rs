@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 
 use super::broker::{BrokerSettings, OwnBroker};
 use super::certificates::tls_settings;
-use crate::broker::{BrokerCa, BusSettings, Credentials};
+use crate::broker::{BrokerCa, ConnectionSettings, Credentials};
 use crate::control::members::FOREVER;
 use crate::error::MeshError;
 use crate::format;
@@ -130,10 +130,10 @@ impl Site {
 
     /// Returns all accounts that have a key in the folder, sorted by name.
     pub fn accounts(&self) -> Result<Vec<Account>, MeshError> {
-        let folder = self.dir.join(ACCOUNTS);
+        let directory = self.dir.join(ACCOUNTS);
         let mut names = Vec::new();
-        for entry in fs::read_dir(&folder).map_err(MeshError::read(&folder))? {
-            let entry = entry.map_err(MeshError::read(&folder))?;
+        for entry in fs::read_dir(&directory).map_err(MeshError::read(&directory))? {
+            let entry = entry.map_err(MeshError::read(&directory))?;
             names.extend(entry.file_name().into_string());
         }
 
@@ -147,7 +147,11 @@ impl Site {
     }
 
     /// Returns the connection settings of an account. Fails if the folder has no valid credentials for it.
-    pub fn login(&self, account: &Account, servers: &str) -> Result<BusSettings, MeshError> {
+    pub fn connection_settings(
+        &self,
+        account: &Account,
+        servers: &str,
+    ) -> Result<ConnectionSettings, MeshError> {
         let path = self.path_of(account);
         if !path.try_exists().map_err(MeshError::read(&path))? {
             let help = match account {
@@ -160,7 +164,11 @@ impl Site {
         }
 
         Credentials::read(&path).map_err(|_| MeshError::NoSeed(path.clone()))?;
-        Ok(BusSettings { servers: servers.to_owned(), account: account.clone(), credentials: Some(path) })
+        Ok(ConnectionSettings {
+            servers: servers.to_owned(),
+            account: account.clone(),
+            credentials: Some(path),
+        })
     }
 
     /// Creates a key for an account that has none. Returns true if it was created.
@@ -238,8 +246,8 @@ impl Site {
 
         let path = self.path_of(account);
         let is_current = Credentials::read(&path).is_ok_and(|stored| {
-            let has_login = credentials.jwt.is_none() || stored.jwt == credentials.jwt;
-            has_login && stored.broker_ca == credentials.broker_ca
+            let has_credentials = credentials.jwt.is_none() || stored.jwt == credentials.jwt;
+            has_credentials && stored.broker_ca == credentials.broker_ca
         });
         if is_current { Ok(()) } else { self.replace(&path, credentials.encode().as_bytes(), 0o600) }
     }
@@ -331,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn the_folder_is_made_once_and_keeps_its_keys() {
+    fn the_directory_is_made_once_and_keeps_its_keys() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("mesh");
         assert!(matches!(Site::open(&dir), Err(MeshError::NoSite(_))));
@@ -367,14 +375,14 @@ mod tests {
     fn who_has_no_key_is_told_what_makes_one() {
         let dir = tempfile::tempdir().unwrap();
         let site = Site::create(dir.path()).unwrap();
-        let error = site.login(&web1(), "x").unwrap_err().to_string();
+        let error = site.connection_settings(&web1(), "x").unwrap_err().to_string();
         assert_eq!(
             error,
             "the account provisioner.web1=2Eexample has no credentials: create them with `quartermaster-mesh machine add NODE`"
         );
-        assert!(site.login(&Account::Vault, "x").is_ok());
+        assert!(site.connection_settings(&Account::Vault, "x").is_ok());
         fs::write(site.path_of(&Account::Vault), "x").unwrap();
-        assert!(matches!(site.login(&Account::Vault, "x"), Err(MeshError::NoSeed(_))));
+        assert!(matches!(site.connection_settings(&Account::Vault, "x"), Err(MeshError::NoSeed(_))));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use quartermaster_mesh_proto::registry::RegistryEntry;
 use quartermaster_mesh_proto::report::Report;
 use quartermaster_mesh_proto::{Kind, esc, is_name, key};
 
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::broker::entries::{BucketEntry, read_entries};
 use crate::control::status_poll::Finding;
 use crate::error::MeshError;
@@ -45,13 +45,13 @@ impl Selection {
 
     /// Returns a message if the selected machine has no modules, or lacks the selected one. It suggests a
     /// similar name.
-    pub(crate) async fn mismatch(&self, bus: &Bus) -> Result<Option<String>, MeshError> {
+    pub(crate) async fn mismatch(&self, connection: &BrokerConnection) -> Result<Option<String>, MeshError> {
         if self.node.is_none() {
             return Ok(None);
         }
 
         let assignments = async |keys: &str| {
-            let rows = read_entries(bus, key::ASSIGNMENTS, keys).await?.into_iter();
+            let rows = read_entries(connection, key::ASSIGNMENTS, keys).await?.into_iter();
             let read = |row: BucketEntry| {
                 let (assignment, _) = read_assignment(&row.key, &row.value?).or_log("read an assignment")?;
                 Some(assignment)
@@ -103,8 +103,8 @@ impl AssignedModule {
 }
 
 /// Returns the latest reports, sorted by node and module.
-pub async fn reports(bus: &Bus, selection: &Selection) -> Result<Vec<Report>, MeshError> {
-    let found = read_entries(bus, key::APPLIED, &selection.keys()).await?;
+pub async fn reports(connection: &BrokerConnection, selection: &Selection) -> Result<Vec<Report>, MeshError> {
+    let found = read_entries(connection, key::APPLIED, &selection.keys()).await?;
     let read = |row: BucketEntry| Report::read(&row.value?).or_log("read a report");
     let mut found: Vec<Report> = found.into_iter().filter_map(read).collect();
 
@@ -114,8 +114,8 @@ pub async fn reports(bus: &Bus, selection: &Selection) -> Result<Vec<Report>, Me
 }
 
 /// Returns the needs, sorted by node, module, kind and name.
-pub async fn needs(bus: &Bus, selection: &Selection) -> Result<Vec<Need>, MeshError> {
-    let found = read_entries(bus, key::NEEDS, &selection.keys()).await?;
+pub async fn needs(connection: &BrokerConnection, selection: &Selection) -> Result<Vec<Need>, MeshError> {
+    let found = read_entries(connection, key::NEEDS, &selection.keys()).await?;
     let mut found: Vec<Need> = found
         .into_iter()
         .filter_map(|row| {
@@ -133,16 +133,16 @@ pub async fn needs(bus: &Bus, selection: &Selection) -> Result<Vec<Need>, MeshEr
 
 /// Returns all assigned modules with their latest reports, sorted by node and module.
 pub async fn modules(
-    bus: &Bus,
+    connection: &BrokerConnection,
     controller: &PublicNkey,
     selection: &Selection,
 ) -> Result<Vec<AssignedModule>, MeshError> {
-    let latest = reports(bus, selection).await?;
+    let latest = reports(connection, selection).await?;
     let mut latest: BTreeMap<(String, String), Report> =
         latest.into_iter().map(|report| ((report.node.clone(), report.module.clone()), report)).collect();
 
     let mut found = Vec::new();
-    for row in read_entries(bus, key::ASSIGNMENTS, &selection.keys()).await? {
+    for row in read_entries(connection, key::ASSIGNMENTS, &selection.keys()).await? {
         let Some(value) = &row.value else { continue };
         // Entries that are not assignments are ignored.
         let Ok((assignment, _)) = read_assignment(&row.key, value) else { continue };
@@ -168,11 +168,14 @@ pub async fn modules(
 
 /// Returns the problems in the registry, each with its kind.
 pub async fn registry_faults(
-    bus: &Bus,
+    connection: &BrokerConnection,
     controller: &PublicNkey,
 ) -> Result<Vec<(&'static str, String)>, MeshError> {
-    let found: BTreeMap<String, BucketEntry> =
-        read_entries(bus, key::REGISTRY, ">").await?.into_iter().map(|row| (row.key.clone(), row)).collect();
+    let found: BTreeMap<String, BucketEntry> = read_entries(connection, key::REGISTRY, ">")
+        .await?
+        .into_iter()
+        .map(|row| (row.key.clone(), row))
+        .collect();
 
     let fault = |kind: Kind| {
         let row = found.get(kind.name());

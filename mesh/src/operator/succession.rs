@@ -53,8 +53,12 @@ impl Operator {
         }
 
         let address = self.broker.successor()?.address();
-        let mut next =
-            KeySuccession { pin: address.pin, login: address.login, signature: String::new(), retired: None };
+        let mut next = KeySuccession {
+            pin: address.pin,
+            login: address.join_jwt,
+            signature: String::new(),
+            retired: None,
+        };
         next.signature = self.broker.controller.sign(0, purpose::SUCCEED, &next.body());
 
         let announce = |list: &mut AccessList| {

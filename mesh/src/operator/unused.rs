@@ -12,7 +12,7 @@ use quartermaster_mesh_proto::plan::Digest;
 use quartermaster_mesh_render::archive::{self, Templates};
 use quartermaster_mesh_render::check;
 
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::broker::fetch::Fetcher;
 use crate::control::state::{DeclaredState, ModuleSetting, PLAN, read_plan};
 use crate::logged::OrLog as _;
@@ -20,7 +20,7 @@ use crate::logged::OrLog as _;
 /// Returns a warning for each of these settings that no plan needs. Templates that are not `known` are
 /// fetched.
 pub(crate) async fn unused_values<'a>(
-    bus: Option<&Bus>,
+    connection: Option<&BrokerConnection>,
     declared: &DeclaredState,
     settings: impl IntoIterator<Item = &'a ModuleSetting>,
     known: &BTreeMap<Digest, Templates>,
@@ -46,7 +46,7 @@ pub(crate) async fn unused_values<'a>(
         };
 
         if !used.contains_key(module) {
-            used.insert(module, config_names(bus, plans.values().collect(), known).await);
+            used.insert(module, config_names(connection, plans.values().collect(), known).await);
         }
         if let Some(Some(names)) = used.get(module)
             && !names.contains(name)
@@ -62,7 +62,7 @@ pub(crate) async fn unused_values<'a>(
 
 /// The config values in the templates of these assignments; `None` if that isn't known for one of them.
 async fn config_names(
-    bus: Option<&Bus>,
+    connection: Option<&BrokerConnection>,
     assignments: BTreeSet<&String>,
     known: &BTreeMap<Digest, Templates>,
 ) -> Option<BTreeSet<String>> {
@@ -72,7 +72,7 @@ async fn config_names(
     for text in assignments {
         let plan = read_plan(text)?;
         if let Entry::Vacant(place) = fetched.entry(plan.templates.digest) {
-            let bytes = Fetcher::new(bus.cloned())
+            let bytes = Fetcher::new(connection.cloned())
                 .fetch(&plan.templates.reference)
                 .await
                 .or_log("fetch an archive")?;

@@ -10,13 +10,13 @@ use quartermaster_mesh_proto::vault::Binding;
 use quartermaster_mesh_proto::{FieldError, is_bucket_name, is_name, key};
 
 use super::assign::check_names;
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::broker::entries::{delete, put};
 use crate::error::MeshError;
 
 /// Writes a config value, with the account `mesh-config`.
 pub async fn set_config(
-    bus: &Bus,
+    connection: &BrokerConnection,
     node: &str,
     module: &str,
     name: &str,
@@ -24,13 +24,18 @@ pub async fn set_config(
 ) -> Result<u64, MeshError> {
     check_names(node, module)?;
     let key = key::config_key(node, module, name)?;
-    Ok(put(bus, key::CONFIG, &key, value.get().as_bytes().to_vec(), None, None).await?)
+    Ok(put(connection, key::CONFIG, &key, value.get().as_bytes().to_vec(), None, None).await?)
 }
 
 /// Deletes a config value, with the account `mesh-config`.
-pub(crate) async fn unset_config(bus: &Bus, node: &str, module: &str, name: &str) -> Result<u64, MeshError> {
+pub(crate) async fn unset_config(
+    connection: &BrokerConnection,
+    node: &str,
+    module: &str,
+    name: &str,
+) -> Result<u64, MeshError> {
     check_names(node, module)?;
-    Ok(delete(bus, key::CONFIG, &key::config_key(node, module, name)?, None).await?)
+    Ok(delete(connection, key::CONFIG, &key::config_key(node, module, name)?, None).await?)
 }
 
 fn binding_key(binding: &Binding) -> Result<String, FieldError> {
@@ -46,12 +51,16 @@ fn binding_key(binding: &Binding) -> Result<String, FieldError> {
 }
 
 /// Writes the values that a provider serves, or its refusal, with the provider's account.
-pub(crate) async fn bind(bus: &Bus, binding: &Binding, entry: &Bound) -> Result<u64, MeshError> {
+pub(crate) async fn bind(
+    connection: &BrokerConnection,
+    binding: &Binding,
+    entry: &Bound,
+) -> Result<u64, MeshError> {
     let key = binding_key(binding)?;
-    Ok(put(bus, &key::bound_bucket(&binding.provider), &key, entry.encode(), None, None).await?)
+    Ok(put(connection, &key::bound_bucket(&binding.provider), &key, entry.encode(), None, None).await?)
 }
 
 /// Deletes the values that a provider serves.
-pub(crate) async fn unbind(bus: &Bus, binding: &Binding) -> Result<u64, MeshError> {
-    Ok(delete(bus, &key::bound_bucket(&binding.provider), &binding_key(binding)?, None).await?)
+pub(crate) async fn unbind(connection: &BrokerConnection, binding: &Binding) -> Result<u64, MeshError> {
+    Ok(delete(connection, &key::bound_bucket(&binding.provider), &binding_key(binding)?, None).await?)
 }

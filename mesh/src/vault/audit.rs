@@ -212,8 +212,8 @@ mod tests {
 
     #[test]
     fn a_line_is_written_as_the_page_shows() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("audit");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("audit");
         let mut audit = AuditLog::open(&path).unwrap();
         audit.write(&record()).unwrap();
         audit.write(&record()).unwrap();
@@ -223,11 +223,11 @@ mod tests {
 
     #[test]
     fn a_file_that_was_moved_is_made_anew() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("audit");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("audit");
         let mut audit = AuditLog::open(&path).unwrap();
         audit.write(&record()).unwrap();
-        fs::rename(&path, folder.path().join("old")).unwrap();
+        fs::rename(&path, directory.path().join("old")).unwrap();
         audit.reopen().unwrap();
         audit.write(&record()).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), format!("{LINE}\n"));

@@ -211,8 +211,8 @@ mod tests {
 
     #[track_caller]
     fn check(content: &[u8], mode: u32, expected: &str) {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("key");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("key");
         fs::write(&path, content).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
         let said = match StoreKey::from_file(&path) {

@@ -150,7 +150,7 @@ const LAST_CHANGE: &str = "mesh-vault.secret-changed.last.last";
 
 /// A vault without NATS and sockets.
 struct OfflineVault {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     service: Arc<VaultService>,
     runtime: tokio::runtime::Runtime,
     key: BoxKey,
@@ -161,14 +161,14 @@ impl OfflineVault {
         Self::open(tempfile::tempdir().unwrap(), "audit")
     }
 
-    fn open(folder: tempfile::TempDir, audit: &str) -> Self {
-        let store = SecretStore::open(&folder.path().join("vault"), StoreKey::new([1; 32])).unwrap();
-        let audit = AuditLog::open(&folder.path().join(audit)).unwrap();
+    fn open(directory: tempfile::TempDir, audit: &str) -> Self {
+        let store = SecretStore::open(&directory.path().join("vault"), StoreKey::new([1; 32])).unwrap();
+        let audit = AuditLog::open(&directory.path().join(audit)).unwrap();
         let vault = Vault::new(store, audit, Rules::default()).unwrap();
         let (closing, _) = tokio::sync::oneshot::channel();
         let service = VaultService::new(vault, None, None, Arc::new(|| NOW), closing);
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let site = Self { folder, service: Arc::new(service), runtime, key: BoxKey::generate() };
+        let site = Self { directory, service: Arc::new(service), runtime, key: BoxKey::generate() };
         site.vault().assignments = assignments();
         site.vault().know_assignments(NOW).unwrap();
         site
@@ -176,9 +176,9 @@ impl OfflineVault {
 
     /// Closes the store and opens it again.
     fn restart(self) -> Self {
-        let Self { folder, service, runtime, .. } = self;
+        let Self { directory, service, runtime, .. } = self;
         drop((service, runtime));
-        Self::open(folder, "audit")
+        Self::open(directory, "audit")
     }
 
     fn vault(&self) -> MutexGuard<'_, Vault> {
@@ -230,7 +230,7 @@ impl OfflineVault {
     }
 
     fn audit(&self) -> String {
-        std::fs::read_to_string(self.folder.path().join("audit")).unwrap()
+        std::fs::read_to_string(self.directory.path().join("audit")).unwrap()
     }
 
     /// Pending announcements to accounts.
@@ -438,9 +438,9 @@ fn operators_name_secrets_and_nothing_else() {
 
 #[test]
 fn nothing_leaves_when_the_audit_cannot_be_written() {
-    let folder = tempfile::tempdir().unwrap();
-    std::os::unix::fs::symlink("/dev/full", folder.path().join("full")).unwrap();
-    let site = OfflineVault::open(folder, "full");
+    let directory = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink("/dev/full", directory.path().join("full")).unwrap();
+    let site = OfflineVault::open(directory, "full");
     assert!(site.try_get("web1", "own/forge/pw").is_err());
     assert!(site.try_set("own/forge/pw", "x").is_err());
 }

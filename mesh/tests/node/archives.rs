@@ -35,12 +35,12 @@ async fn t13_an_archive_with_another_hash_is_not_used_and_asked_for_again() {
     let site = Site::running(&["web1"], 60).await;
     let module = site.web1().module("forge").file("a", "right");
     let wrong = archive(&[Entry::file("a.tpl", b"wrong")]);
-    site.bus.put_object(&module.object(), &wrong).await;
+    site.connection.put_object(&module.object(), &wrong).await;
     site.assign_only(&module).await;
     let said = site.is("web1", "forge", "failed").await;
     assert!(said.contains("hash") || said.contains("digest"), "{said}");
     assert_eq!(site.web1().read("a"), None);
-    site.bus.put_object(&module.object(), &module.bytes()).await;
+    site.connection.put_object(&module.object(), &module.bytes()).await;
     site.says("web1", "forge", "applied a=written").await;
     assert_eq!(site.web1().read("a").unwrap(), "right");
 }
@@ -61,7 +61,7 @@ async fn t14_an_archive_is_kept_by_its_digest_and_read_back_with_care() {
     assert_eq!(fetches(&site, 0), asked, "the second is served from the cache");
 
     // The store is empty now.
-    site.bus.delete_templates().await;
+    site.connection.delete_templates().await;
     site.web1_mut().restart_client();
     site.says("web1", "forge", "applied a=unchanged").await;
     let kept = site.web1().state().join("templates").join(format!("sha256-{}", Digest::of(&both).hex()));
@@ -72,8 +72,8 @@ async fn t14_an_archive_is_kept_by_its_digest_and_read_back_with_care() {
     site.web1_mut().restart_client();
     let said = site.is("web1", "forge", "waiting").await;
     assert!(said.starts_with("waiting templates "), "{said}");
-    site.bus.make_templates().await;
-    site.bus.put_object(&module.object(), &both).await;
+    site.connection.make_templates().await;
+    site.connection.put_object(&module.object(), &both).await;
     site.says("web1", "forge", "applied a=unchanged").await;
     assert_eq!(fs::read(&kept).unwrap(), both);
 }

@@ -7,7 +7,7 @@ use crate::support::{Site, eventually, eventually_equals};
 
 /// The items of a machine: key and text.
 async fn items(site: &Site) -> Vec<(String, String)> {
-    let found = site.bus.entries(key::COLLECT, "web1.").await;
+    let found = site.connection.entries(key::COLLECT, "web1.").await;
     let text = |value: &str| serde_json::from_str::<serde_json::Value>(value).unwrap()["text"].clone();
     found.iter().map(|(key, value)| (key.clone(), text(value).as_str().unwrap().to_owned())).collect()
 }
@@ -25,7 +25,7 @@ async fn t29_an_item_is_recorded_follows_its_values_and_goes_with_its_plan() {
     eventually_equals(one, || items(&site)).await;
     site.says("web1", "forge", "waiting config missing no-entry").await;
     let stored: serde_json::Value =
-        serde_json::from_slice(&site.bus.get(key::COLLECT, &key).await.unwrap()).unwrap();
+        serde_json::from_slice(&site.connection.get(key::COLLECT, &key).await.unwrap()).unwrap();
     let expected = json!({
         "node": "web1", "collection": "shell:zsh:normal", "contributor": "forge", "text": "export FORGE=/one\n",
     });
@@ -103,7 +103,7 @@ async fn t32_a_collector_follows_what_is_recorded() {
     site.assign(&site.web1().module("collector").file("c", "<${collected:c}>").collects("c", "#")).await;
     site.web1().holds("c", "<>").await;
     let item = json!({"node": "web1", "collection": "c", "contributor": "hand", "text": "by hand\n"});
-    site.bus.put(key::COLLECT, "web1.c.hand", item.to_string()).await;
+    site.connection.put(key::COLLECT, "web1.c.hand", item.to_string()).await;
     site.web1().holds("c", "<# hand\nby hand\n>").await;
     site.assign(&site.web1().module("forge").item("c", "of forge")).await;
     site.web1().holds("c", "<# forge\nof forge\n# hand\nby hand\n>").await;
@@ -135,10 +135,10 @@ async fn t33_c25_a_collection_is_not_empty_before_its_bucket_is_known() {
         seen
     });
     site.web1_mut().client = None;
-    site.bus.delete_bucket(key::COLLECT).await;
+    site.connection.delete_bucket(key::COLLECT).await;
     site.web1_mut().start_client();
     site.says("web1", "collector", "waiting collected c no-bucket").await;
-    site.bus.make_bucket(key::COLLECT).await;
+    site.connection.make_bucket(key::COLLECT).await;
     // Either the new item is seen first, or that the bucket is a new one.
     eventually_equals(true, || async {
         let is_held = site.web1().log().contains("a bucket on the broker was lost or restored");
@@ -160,8 +160,8 @@ async fn collector_keeps_its_file_after_a_loss_and_a_restart() {
         site.web1().holds("rules", &format!("# port\nallow {number}\n")).await;
     }
 
-    site.bus.delete_bucket(key::COLLECT).await;
-    site.bus.make_bucket(key::COLLECT).await;
+    site.connection.delete_bucket(key::COLLECT).await;
+    site.connection.make_bucket(key::COLLECT).await;
     site.web1_mut().restart_client();
 
     site.says("web1", "wall", "waiting collected rules not-loaded").await;

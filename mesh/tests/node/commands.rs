@@ -9,7 +9,7 @@ use std::process::{Command, Output, Stdio};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quartermaster_kit::time::WallClock;
-use quartermaster_mesh::broker::{Bus, BusSettings};
+use quartermaster_mesh::broker::{BrokerConnection, ConnectionSettings};
 use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_mesh_proto::key;
 use quartermaster_mesh_proto::report::{Outcome, Report};
@@ -316,12 +316,12 @@ async fn reports_are_watched() {
     let broker = operator.options().start();
     operator.servers = Some(broker.url());
     operator.done("init");
-    let settings = BusSettings {
+    let settings = ConnectionSettings {
         servers: broker.url(),
         account: Account::Provisioner { node: "web1".to_owned() },
         credentials: Some(operator.at("mesh/accounts/provisioner.web1")),
     };
-    let client = Bus::connect_once(settings).await.unwrap();
+    let client = BrokerConnection::connect_once(settings).await.unwrap();
     let report = |module: &str, outcome| Report {
         node: "web1".to_owned(),
         module: module.to_owned(),

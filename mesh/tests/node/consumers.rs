@@ -174,7 +174,7 @@ async fn t38_a_list_of_consumers_is_private_owned_and_of_a_provider() {
         let verb = ["assign", "web1", &format!("{name}-2"), "--module", &file, "--templates", &folder];
         let (code, said) = mesh(&site, &verb);
         assert!(code == Some(1) && said.contains("refused: ") && said.contains(says), "{name}: {said}");
-        assert!(site.bus.get(key::ASSIGNMENTS, &format!("web1.{name}-2")).await.is_none());
+        assert!(site.connection.get(key::ASSIGNMENTS, &format!("web1.{name}-2")).await.is_none());
     }
     assert!(site.web1().files().is_empty());
 }
@@ -227,7 +227,7 @@ async fn t38_c44_a_provider_that_is_missing_is_said_and_a_wrong_one_refused() {
         );
         assert!(code == Some(1) && said.starts_with("refused: ") && said.ends_with(&wanted), "{said}");
     }
-    assert!(site.bus.get(key::ASSIGNMENTS, "web1.web3").await.is_none());
+    assert!(site.connection.get(key::ASSIGNMENTS, "web1.web3").await.is_none());
 }
 
 /// A module waits for a provider's values while the bucket, the entry or the key is missing, and is then
@@ -244,7 +244,7 @@ async fn t39_what_a_provider_serves_is_waited_for_and_filled() {
     site.assign(&module).await;
     site.is("web1", "forge", "waiting").await;
     eventually_equals(true, || async { site.said("web1", "forge").await.contains("no-bucket") }).await;
-    site.bus.make_bucket("db_bound").await;
+    site.connection.make_bucket("db_bound").await;
     eventually_equals(true, || async { site.said("web1", "forge").await.contains("no-entry") }).await;
     let parts = ["web1", "forge", "postgres", "main"];
     let incomplete = r#"{"state":"bound","as":"forge_web1","user":"u","values":{"host":"db1"}}"#;
@@ -272,7 +272,7 @@ async fn t39_what_a_provider_serves_is_waited_for_and_filled() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t40_a_provider_that_refuses_fails_the_module_until_it_binds() {
     let site = Site::running(&["web1"], 1).await;
-    site.bus.make_bucket("db_bound").await;
+    site.connection.make_bucket("db_bound").await;
     let parts = ["web1", "forge", "postgres"];
     site.bind("db", &parts, r#"{"state":"refused","reason":"no room for another database"}"#).await;
     site.assign(&site.web1().module("forge").file("a", "${bound:postgres:host}").requires(entry(None))).await;
@@ -281,14 +281,14 @@ async fn t40_a_provider_that_refuses_fails_the_module_until_it_binds() {
     site.bind("db", &parts, r#"{"state":"bound","values":{"host":"db1"}}"#).await;
     site.says("web1", "forge", "applied a=written").await;
     assert_eq!(site.web1().read("a").unwrap(), "db1");
-    assert!(site.bus.get(&key::bound_bucket("db"), "web1.forge.postgres").await.is_some());
+    assert!(site.connection.get(&key::bound_bucket("db"), "web1.forge.postgres").await.is_some());
 }
 
 /// A provider can't inject settings through a host name into files that declare their format.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_provider_cannot_change_other_settings_of_its_consumers_files() {
     let site = Site::running(&["web1"], 1).await;
-    site.bus.make_bucket("db_bound").await;
+    site.connection.make_bucket("db_bound").await;
     let hostile = r#"{"state":"bound","values":{"host":"db1\n[security]\ncheck = off"}}"#;
     for module in ["managed", "whole", "free"] {
         site.bind("db", &["web1", module, "postgres"], hostile).await;

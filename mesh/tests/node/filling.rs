@@ -35,7 +35,7 @@ async fn t1_a_module_with_everything_there_is_filled_and_its_report_is_published
         assert_eq!(found.permissions().mode() & 0o7777, mode, "{file}");
         assert_eq!(found.uid(), rustix::process::geteuid().as_raw(), "{file}");
     }
-    let kept = site.bus.get(key::APPLIED, "web1.forge").await.unwrap();
+    let kept = site.connection.get(key::APPLIED, "web1.forge").await.unwrap();
     let published = site.tap.since(0, "prov.applied.web1.forge");
     assert_eq!(published.last().unwrap().body, kept);
     let report = site.report("web1", "forge").await.unwrap();
@@ -249,9 +249,9 @@ async fn t10_names_with_dots_and_colons_are_tokens_in_every_key() {
     let site = Site::running(&[node], 1).await;
     site.config(node, "forge", "http.port", "1").await;
     // Keys with plain dots are accepted, but the escaped form wins if both exist.
-    site.bus.put(key::CONFIG, "web1=2Eexample=2Ecom.forge.http.host", "\"dotted\"").await;
-    site.bus.put(key::CONFIG, "web1=2Eexample=2Ecom.forge.http.port", "2").await;
-    site.bus.put(key::CONFIG, "web1=2Eexample=2Ecom.forge.=61", "3").await;
+    site.connection.put(key::CONFIG, "web1=2Eexample=2Ecom.forge.http.host", "\"dotted\"").await;
+    site.connection.put(key::CONFIG, "web1=2Eexample=2Ecom.forge.http.port", "2").await;
+    site.connection.put(key::CONFIG, "web1=2Eexample=2Ecom.forge.=61", "3").await;
     let module = site
         .web1()
         .module("forge")
@@ -260,8 +260,9 @@ async fn t10_names_with_dots_and_colons_are_tokens_in_every_key() {
     site.assign(&module).await;
     site.says(node, "forge", APPLIED_ONE).await;
     assert_eq!(site.web1().read("a").unwrap(), "1 dotted");
-    let items =
-        || async { site.bus.entries(key::COLLECT, "").await.into_keys().collect::<Vec<_>>().join(" ") };
+    let items = || async {
+        site.connection.entries(key::COLLECT, "").await.into_keys().collect::<Vec<_>>().join(" ")
+    };
     eventually_equals("web1=2Eexample=2Ecom.shell=3Azsh=3Anormal.forge".to_owned(), items).await;
     let needs = || async { site.needs(node, "forge").await.join(" ") };
     eventually_equals("config.http=2Ehost config.http=2Eport".to_owned(), needs).await;
@@ -285,7 +286,8 @@ async fn t11_needs_are_recorded_at_once_and_dropped_with_their_placeholders() {
     let needs = || async { site.needs("web1", "forge").await.join(" ") };
     eventually_equals("config.a config.b secret.pw".to_owned(), needs).await;
     let need: serde_json::Value =
-        serde_json::from_slice(&site.bus.get(key::NEEDS, "web1.forge.config.a").await.unwrap()).unwrap();
+        serde_json::from_slice(&site.connection.get(key::NEEDS, "web1.forge.config.a").await.unwrap())
+            .unwrap();
     let path = |name: &str| site.web1().path(name).to_str().unwrap().to_owned();
     let expected = json!({
         "node": "web1", "module": "forge", "kind": "config", "name": "a", "owner": "mesh-config",

@@ -19,11 +19,11 @@ async fn t58_a_stolen_account_changes_nothing_on_another_machine() {
     let old = site.web2().module("forge").file("old", "${config:a}");
     site.assign(&old).await;
     site.says("web2", "forge", "applied old=written").await;
-    let old_value = site.bus.get(key::ASSIGNMENTS, "web2.forge").await.unwrap();
+    let old_value = site.connection.get(key::ASSIGNMENTS, "web2.forge").await.unwrap();
     let module = site.web2().module("forge").file("a", "${config:a}");
     site.assign(&module).await;
     site.says("web2", "forge", "applied a=written").await;
-    let right = site.bus.get(key::ASSIGNMENTS, "web2.forge").await.unwrap();
+    let right = site.connection.get(key::ASSIGNMENTS, "web2.forge").await.unwrap();
 
     // The serial was stored before the assignment was applied, so that a client killed now doesn't accept an
     // older assignment later.
@@ -68,7 +68,7 @@ async fn t58_a_stolen_account_changes_nothing_on_another_machine() {
         (stranger, Bytes::from(forged), "it is signed with a key that is not trusted"),
         (older, old_value, "serial"),
     ] {
-        site.bus.publish(&subject, headers, body).await;
+        site.connection.publish(&subject, headers, body).await;
         // The bucket only keeps the last one, so wait for each.
         eventually(&format!("the log says: {says}"), || site.web2().log().contains(says).then_some(())).await;
     }

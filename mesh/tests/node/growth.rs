@@ -15,7 +15,7 @@ const ROLLOUTS: &str = "mesh-service_rollouts";
 /// JetStream with the logins of `serve`: for the machines' account, and for the state's.
 pub async fn accounts(team: &Team) -> [Context; 2] {
     let connections = team.broker().service().connect(false).await.unwrap();
-    [connections.mesh, connections.state].map(|bus| jetstream::new(bus.client().clone()))
+    [connections.mesh, connections.state].map(|connection| jetstream::new(connection.client().clone()))
 }
 
 pub async fn bucket(account: &Context, name: &str) -> stream::Stream {

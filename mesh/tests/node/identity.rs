@@ -27,9 +27,9 @@ async fn t58_whoever_runs_the_broker_reads_no_secret() {
     let signature = heard.headers.unwrap();
     // The vault only replies to inboxes of machines, but whoever controls the broker can read those too.
     let inbox = "_INBOX_provisioner.web1.thief";
-    let mut answers = site.bus.client.subscribe(inbox).await.unwrap();
+    let mut answers = site.connection.client.subscribe(inbox).await.unwrap();
     let mut ask = async |headers: async_nats::HeaderMap, body: Vec<u8>, limit: Duration| {
-        let client = &site.bus.client;
+        let client = &site.connection.client;
         client.publish_with_reply_and_headers(subject, inbox, headers, body.into()).await.unwrap();
         let reply = tokio::time::timeout(limit, answers.next()).await.ok()??;
         Some(GetReply::read(&reply.payload).unwrap())
@@ -76,7 +76,7 @@ async fn a_machine_whose_key_is_not_registered_says_what_to_do() {
     let command = format!("quartermaster-mesh vault register provisioner.web1 {key}");
     eventually("its log has the whole command", || site.web1().log().contains(&command).then_some(())).await;
     assert!(
-        site.bus
+        site.connection
             .get(key::APPLIED, "web1.forge")
             .await
             .is_some_and(|report| !report.windows(key.len()).any(|part| part == key.as_bytes()))

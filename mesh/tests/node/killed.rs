@@ -170,7 +170,7 @@ impl Stage {
             (found == expected).then_some(())
         };
         eventually("the files are as they must be", look).await;
-        let bus = &self.site.bus;
+        let connection = &self.site.connection;
         if self.is_assigned {
             eventually_equals(true, || async {
                 let report = self.site.report("web1", "forge").await.unwrap_or_default();
@@ -181,7 +181,7 @@ impl Stage {
             eventually_equals(needs, || self.site.needs("web1", "forge")).await;
             let item = format!("item of {}", self.plan);
             eventually_equals(true, || async {
-                let item_is = bus.get(key::COLLECT, "web1.c.forge").await;
+                let item_is = connection.get(key::COLLECT, "web1.c.forge").await;
                 item_is.is_some_and(|body| String::from_utf8_lossy(&body).contains(&item))
             })
             .await;
@@ -193,8 +193,8 @@ impl Stage {
             .await;
         } else {
             eventually_equals(Vec::<String>::new(), || self.site.needs("web1", "forge")).await;
-            eventually_equals(None, || bus.get(key::COLLECT, "web1.c.forge")).await;
-            eventually_equals(None, || bus.get(key::APPLIED, "web1.forge")).await;
+            eventually_equals(None, || connection.get(key::COLLECT, "web1.c.forge")).await;
+            eventually_equals(None, || connection.get(key::APPLIED, "web1.forge")).await;
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_nats::jetstream::stream::Config;
 use futures::StreamExt as _;
 use quartermaster_emulator::mesh::fleet::EmulatedMachines;
-use quartermaster_mesh::broker::Bus;
+use quartermaster_mesh::broker::BrokerConnection;
 use quartermaster_mesh_proto::key::{CONFIG, MACHINES, kv_subject};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -14,15 +14,15 @@ use serde_json::{Value, json};
 use crate::support::{Fleet, Team};
 
 /// A mesh whose machine `web1` has the title `first`, and a connection with the login of `serve`.
-async fn running() -> (Team, EmulatedMachines, Bus) {
+async fn running() -> (Team, EmulatedMachines, BrokerConnection) {
     let team = Team::running("").await;
     team.write_app("site", "${config:title}", Value::Null);
     team.write_site("web1", "first");
     team.ok("apply site").await;
 
     let machine = team.machines("web1", "first").await;
-    let bus = team.broker().service().connect(false).await.unwrap().mesh;
-    (team, machine, bus)
+    let connection = team.broker().service().connect(false).await.unwrap().mesh;
+    (team, machine, connection)
 }
 
 async fn change(team: &Team, machine: &EmulatedMachines, title: &str) {
@@ -31,8 +31,8 @@ async fn change(team: &Team, machine: &EmulatedMachines, title: &str) {
 }
 
 /// The consumers of the machines' stream, with the times of their creation.
-async fn consumers(bus: &Bus) -> Vec<String> {
-    let stream = bus.jetstream().get_stream(MACHINES).await.unwrap();
+async fn consumers(connection: &BrokerConnection) -> Vec<String> {
+    let stream = connection.jetstream().get_stream(MACHINES).await.unwrap();
     stream
         .consumers()
         .map(Result::unwrap)
@@ -41,15 +41,15 @@ async fn consumers(bus: &Bus) -> Vec<String> {
         .await
 }
 
-async fn settings(bus: &Bus) -> Config {
-    bus.jetstream().get_stream(MACHINES).await.unwrap().cached_info().config.clone()
+async fn settings(connection: &BrokerConnection) -> Config {
+    connection.jetstream().get_stream(MACHINES).await.unwrap().cached_info().config.clone()
 }
 
 #[tokio::test]
 async fn start_and_change_need_no_consumer() {
-    let (team, machine, bus) = running().await;
+    let (team, machine, connection) = running().await;
     change(&team, &machine, "second").await;
-    assert_eq!(consumers(&bus).await, [""; 0]);
+    assert_eq!(consumers(&connection).await, [""; 0]);
 }
 
 #[tokio::test]
@@ -69,14 +69,18 @@ async fn archives_of_any_size_arrive() {
 
 #[tokio::test]
 async fn earlier_stream_gets_the_settings() {
-    let (mut team, machine, bus) = running().await;
-    let earlier =
-        Config { max_messages_per_subject: 1, allow_direct: false, republish: None, ..settings(&bus).await };
-    bus.jetstream().update_stream(earlier).await.unwrap();
+    let (mut team, machine, connection) = running().await;
+    let earlier = Config {
+        max_messages_per_subject: 1,
+        allow_direct: false,
+        republish: None,
+        ..settings(&connection).await
+    };
+    connection.jetstream().update_stream(earlier).await.unwrap();
 
     team.start("serve", "serve --state-dir serve");
     Fleet::until((2, true, true), async || {
-        let config = settings(&bus).await;
+        let config = settings(&connection).await;
         (
             config.max_messages_per_subject,
             config.allow_direct,
@@ -89,35 +93,36 @@ async fn earlier_stream_gets_the_settings() {
 
 #[tokio::test]
 async fn too_many_keys_need_a_consumer() {
-    let (team, machine, bus) = running().await;
+    let (team, machine, connection) = running().await;
     for number in 0..1_025 {
-        bus.client()
+        connection
+            .client()
             .publish(kv_subject(CONFIG, &format!("web1.other.key{number}")), "1".into())
             .await
             .unwrap();
     }
 
-    Fleet::until(1, async || consumers(&bus).await.len()).await;
+    Fleet::until(1, async || consumers(&connection).await.len()).await;
     change(&team, &machine, "second").await;
 }
 
 #[tokio::test]
 async fn new_stream_is_read_whole() {
-    let (team, machine, bus) = running().await;
+    let (team, machine, connection) = running().await;
     for number in 0..30 {
         let subject = kv_subject(CONFIG, &format!("web1.other.key{}", number % 6));
-        bus.jetstream().publish(subject, "1".into()).await.unwrap().await.unwrap();
+        connection.jetstream().publish(subject, "1".into()).await.unwrap().await.unwrap();
     }
     change(&team, &machine, "second").await;
 
     // The next command creates it again, with lower sequence numbers.
-    bus.jetstream().delete_stream(MACHINES).await.unwrap();
+    connection.jetstream().delete_stream(MACHINES).await.unwrap();
     change(&team, &machine, "third").await;
 }
 
 /// Stands in for `serve`. It loses the first read after a notice, and lets the next three see an earlier
 /// state. Polls never see the change.
-async fn relay_badly(bus: &Bus, mut requests: async_nats::Subscriber, earlier: u64) {
+async fn relay_badly(connection: &BrokerConnection, mut requests: async_nats::Subscriber, earlier: u64) {
     let mut reads = 0;
     while let Some(message) = requests.next().await {
         let asked: Value = serde_json::from_slice(&message.payload).unwrap();
@@ -132,7 +137,8 @@ async fn relay_badly(bus: &Bus, mut requests: async_nats::Subscriber, earlier: u
         }
 
         let subject = format!("$JS.API.DIRECT.GET.{}", asked["stream"].as_str().unwrap());
-        bus.client()
+        connection
+            .client()
             .publish_with_reply(subject, message.reply.unwrap(), get.to_string().into())
             .await
             .unwrap();
@@ -141,38 +147,39 @@ async fn relay_badly(bus: &Bus, mut requests: async_nats::Subscriber, earlier: u
 
 #[tokio::test]
 async fn lost_and_stale_answers_are_retried() {
-    let (mut team, machine, bus) = running().await;
-    let requests = bus.client().subscribe("mesh-service.read.>").await.unwrap();
-    let earlier = bus.jetstream().get_stream(MACHINES).await.unwrap().cached_info().state.last_sequence;
+    let (mut team, machine, connection) = running().await;
+    let requests = connection.client().subscribe("mesh-service.read.>").await.unwrap();
+    let earlier =
+        connection.jetstream().get_stream(MACHINES).await.unwrap().cached_info().state.last_sequence;
     team.kill("serve");
 
     tokio::select! {
-        () = relay_badly(&bus, requests, earlier) => panic!("the subscription has ended"),
+        () = relay_badly(&connection, requests, earlier) => panic!("the subscription has ended"),
         () = change(&team, &machine, "second") => {}
     }
-    assert_eq!(consumers(&bus).await, [""; 0]);
+    assert_eq!(consumers(&connection).await, [""; 0]);
 }
 
 #[tokio::test]
 async fn poll_makes_up_for_lost_notices_slow() {
-    let (team, machine, bus) = running().await;
-    let mut silent = settings(&bus).await;
+    let (team, machine, connection) = running().await;
+    let mut silent = settings(&connection).await;
     silent.republish = None;
-    bus.jetstream().update_stream(silent).await.unwrap();
+    connection.jetstream().update_stream(silent).await.unwrap();
 
     change(&team, &machine, "second").await;
-    assert_eq!(consumers(&bus).await, [""; 0]);
+    assert_eq!(consumers(&connection).await, [""; 0]);
 }
 
 #[tokio::test]
 async fn consumers_last_only_while_serve_is_away_slow() {
-    let (mut team, machine, bus) = running().await;
+    let (mut team, machine, connection) = running().await;
     team.kill("serve");
     change(&team, &machine, "second").await;
-    assert_ne!(consumers(&bus).await, [""; 0]);
+    assert_ne!(consumers(&connection).await, [""; 0]);
 
     team.start("serve", "serve --state-dir serve");
-    let stream = bus.jetstream().get_stream(MACHINES).await.unwrap();
+    let stream = connection.jetstream().get_stream(MACHINES).await.unwrap();
     Fleet::until(false, async || {
         stream.consumer_info("provisioner:web1").await.is_ok_and(|info| info.push_bound)
     })
@@ -200,8 +207,8 @@ async fn stalled_broker_causes_no_consumers_slow() {
     team.programs["broker1"].signal(Signal::CONT);
 
     change(&team, &machine, "second").await;
-    let bus = team.broker().service().connect(false).await.unwrap().mesh;
-    assert_eq!(consumers(&bus).await, [""; 0]);
+    let connection = team.broker().service().connect(false).await.unwrap().mesh;
+    assert_eq!(consumers(&connection).await, [""; 0]);
 }
 
 #[tokio::test]

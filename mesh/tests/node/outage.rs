@@ -13,7 +13,7 @@ async fn consumers(site: &Site) -> usize {
     let mut found = 0;
     for stream in [key::ASSIGNMENTS, key::REGISTRY, key::CONFIG, key::COLLECT] {
         let subject = format!("$JS.API.CONSUMER.NAMES.KV_{stream}");
-        let reply = site.bus.client.request(subject, "".into()).await.unwrap();
+        let reply = site.connection.client.request(subject, "".into()).await.unwrap();
         let names: serde_json::Value = serde_json::from_slice(&reply.payload).unwrap();
         found += names["consumers"].as_array().map_or(0, Vec::len);
     }
@@ -73,8 +73,8 @@ async fn t51_a_lost_mirror_is_no_removal() {
     site.assign(&module).await;
     site.says("web1", "forge", "applied a=written").await;
     let (told, place) = (site.web1().told("tell"), site.tap.here());
-    site.bus.delete_bucket(key::ASSIGNMENTS).await;
-    site.bus.make_bucket(key::ASSIGNMENTS).await;
+    site.connection.delete_bucket(key::ASSIGNMENTS).await;
+    site.connection.make_bucket(key::ASSIGNMENTS).await;
     eventually("it is said", || site.web1().log().contains("lost or restored").then_some(())).await;
     never(Duration::from_secs(2), || site.web1().read("a").is_none().then(|| "the file is gone".to_owned()))
         .await;
@@ -85,9 +85,9 @@ async fn t51_a_lost_mirror_is_no_removal() {
     .await;
     assert!(
         !site.needs("web1", "forge").await.is_empty()
-            || site.bus.get(key::APPLIED, "web1.forge").await.is_some()
+            || site.connection.get(key::APPLIED, "web1.forge").await.is_some()
     );
-    assert!(site.bus.get(key::COLLECT, "web1.c.forge").await.is_some());
+    assert!(site.connection.get(key::COLLECT, "web1.c.forge").await.is_some());
     site.assign(&module).await;
     site.is("web1", "forge", "applied").await;
     assert!(!site.published(place, "web1", "forge").contains(&"removed".to_owned()));

@@ -35,14 +35,14 @@ async fn stored(team: &Team) -> (String, BTreeMap<String, [u64; 2]>) {
     let broker = OwnBroker::open(&Site::open(&team.at("mesh")).unwrap()).unwrap().unwrap();
     let connections = broker.service().connect(false).await.unwrap();
     let mut streams = BTreeMap::new();
-    for (bus, name) in [
+    for (connection, name) in [
         (&connections.state, "KV_mesh-controller_declared"),
         (&connections.state, "KV_mesh-service_rollouts"),
         (&connections.state, "KV_mesh-service_members"),
         (&connections.mesh, "KV_mesh-controller_assignments"),
         (&connections.mesh, "KV_mesh-config_resolved"),
     ] {
-        let stream = bus.jetstream().get_stream(name).await.unwrap();
+        let stream = connection.jetstream().get_stream(name).await.unwrap();
         let state = &stream.cached_info().state;
         streams.insert(name.to_owned(), [state.last_sequence, state.messages]);
     }

@@ -43,9 +43,9 @@ async fn t25_an_old_assignment_does_not_come_back_after_a_removal() {
             site.unassign("web1", "forge").await;
             eventually("the files are gone", || site.web1().files().is_empty().then_some(())).await;
         } else {
-            site.bus.delete(key::ASSIGNMENTS, "web1.forge").await;
+            site.connection.delete(key::ASSIGNMENTS, "web1.forge").await;
         }
-        site.bus.publish(&subject, again.clone(), value.clone().into()).await;
+        site.connection.publish(&subject, again.clone(), value.clone().into()).await;
         eventually("the client refuses it", || (refused(&site) > before).then_some(())).await;
         // Restarted programs only know what they stored.
         site.stop_vault().await;

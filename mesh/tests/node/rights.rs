@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_nats::{Client, ConnectOptions, Event};
-use quartermaster_mesh::broker::{Bus, BusSettings};
+use quartermaster_mesh::broker::{BrokerConnection, ConnectionSettings};
 use quartermaster_mesh::operator::prepare;
 use quartermaster_mesh_proto::accounts::{self, Account, matches};
 use quartermaster_mesh_proto::key;
@@ -147,13 +147,13 @@ async fn briefly<T>(asked: impl Future<Output = Option<T>>) -> Option<T> {
 }
 
 /// Connects as controller and creates the streams, like `init`.
-async fn initialised(broker: &MeshBroker) -> Bus {
-    let settings = BusSettings {
+async fn initialised(broker: &MeshBroker) -> BrokerConnection {
+    let settings = ConnectionSettings {
         servers: broker.address(),
         account: Account::Controller,
         credentials: Some(broker.credentials(&Account::Controller)),
     };
-    let controller = Bus::connect_once(settings).await.unwrap();
+    let controller = BrokerConnection::connect_once(settings).await.unwrap();
     prepare(&controller, 1).await.unwrap();
     controller
 }

@@ -68,8 +68,8 @@ async fn t18_only_boxes_cross_the_bus_and_none_is_good_for_another_life() {
 
     // After the restart, replay the old encrypted reply.
     site.kill_vault();
-    let mut questions = site.bus.client.subscribe("mesh-vault.get.>").await.unwrap();
-    let client = site.bus.client.clone();
+    let mut questions = site.connection.client.subscribe("mesh-vault.get.>").await.unwrap();
+    let client = site.connection.client.clone();
     client.flush().await.unwrap();
     let replay = tokio::spawn(async move {
         while let Some(question) = questions.next().await {

@@ -2,7 +2,7 @@
 //! `quartermaster-mesh serve`.
 
 use async_nats::HeaderMap;
-use quartermaster_mesh::broker::{Bus, Credentials};
+use quartermaster_mesh::broker::{BrokerConnection, Credentials};
 use quartermaster_mesh::join::{JoinSettings, MachineIdentity};
 use quartermaster_mesh::operator::members;
 use quartermaster_mesh::signer::SigningNkey;
@@ -14,10 +14,12 @@ use serde_json::{Value, json};
 
 use crate::support::{Fleet, eventually};
 
-async fn is_denied(bus: &Bus, subject: &str) {
-    bus.client().publish(subject.to_owned(), "{}".into()).await.unwrap();
-    eventually(subject, || bus.refused()?.to_lowercase().find(&format!("\"{}\"", subject.to_lowercase())))
-        .await;
+async fn is_denied(connection: &BrokerConnection, subject: &str) {
+    connection.client().publish(subject.to_owned(), "{}".into()).await.unwrap();
+    eventually(subject, || {
+        connection.refused()?.to_lowercase().find(&format!("\"{}\"", subject.to_lowercase()))
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -72,7 +74,8 @@ async fn a_stolen_login_gets_no_second_consumer_and_no_row_of_another_machine() 
         reply["logins"]["client"].as_str().unwrap().to_owned(),
     );
     let address = fleet.broker().address();
-    let renewed = Bus::connect_as(&address.servers, thief.account().clone(), login, false).await.unwrap();
+    let renewed =
+        BrokerConnection::connect_as(&address.servers, thief.account().clone(), login, false).await.unwrap();
     is_denied(&renewed, &create(&kv_stream(key::ASSIGNMENTS), name, &key::kv_subject(key::ASSIGNMENTS, ">")))
         .await;
 
@@ -94,10 +97,10 @@ async fn a_stolen_login_gets_no_second_consumer_and_no_row_of_another_machine() 
     fleet.run("config set @web app title second").await;
     Fleet::all_have(&web2, "second good").await;
 
-    let shared = Bus::connect_as(
+    let shared = BrokerConnection::connect_as(
         &address.servers,
         Account::Join,
-        Credentials::new(&SigningNkey::generate(), address.login),
+        Credentials::new(&SigningNkey::generate(), address.join_jwt),
         false,
     )
     .await

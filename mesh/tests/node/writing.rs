@@ -157,8 +157,8 @@ async fn gone(site: &Site, place: usize, module: &str) {
         .await;
     eventually_equals(Vec::<String>::new(), || site.needs("web1", module)).await;
     let (item, report) = (format!("web1.c.{module}"), format!("web1.{module}"));
-    eventually_equals(None, || site.bus.get(key::COLLECT, &item)).await;
-    eventually_equals(None, || site.bus.get(key::APPLIED, &report)).await;
+    eventually_equals(None, || site.connection.get(key::COLLECT, &item)).await;
+    eventually_equals(None, || site.connection.get(key::APPLIED, &report)).await;
     eventually("its file is gone", || site.web1().read(module).is_none().then_some(())).await;
 }
 

@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quartermaster_mesh::engine::service::{DeclarationSource, EngineConfig, EngineOptions, run};
+use quartermaster_mesh::engine::service::{EngineConfig, EngineOptions, PlanSource, run};
 use quartermaster_mesh_proto::engine_socket::{Body, Op, RenderedFile, Reply, Request, Write, Written};
 use quartermaster_mesh_proto::plan::Digest;
 use quartermaster_test_support::files::write_script;
@@ -41,8 +41,8 @@ pub fn config(folder: &Path) -> EngineConfig {
             client: env::var(CLIENT).unwrap_or_else(|_| rustix::process::geteuid().as_raw().to_string()),
             user_units: env::var_os(SYSTEM_UNITS).is_none(),
         },
-        source: DeclarationSource::Folder {
-            folder: folder.join("declared"),
+        source: PlanSource::Directory {
+            directory: folder.join("declared"),
             every: Duration::from_millis(20),
         },
         metrics: None,

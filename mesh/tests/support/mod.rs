@@ -11,7 +11,7 @@ pub mod web;
 use std::{fs, path::Path};
 
 use nkeys::KeyPair;
-use quartermaster_mesh::broker::{Bus, BusSettings};
+use quartermaster_mesh::broker::{BrokerConnection, ConnectionSettings};
 use quartermaster_mesh::operator::{User, configuration};
 use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_test_support::broker::{Broker, BrokerOptions};
@@ -48,8 +48,8 @@ impl MeshBroker {
     }
 
     /// Connection settings of this account.
-    pub fn settings(&self, account: &Account) -> BusSettings {
-        BusSettings {
+    pub fn settings(&self, account: &Account) -> ConnectionSettings {
+        ConnectionSettings {
             servers: self.address(),
             account: account.clone(),
             credentials: Some(self.dir.path().join(account.name())),
@@ -57,7 +57,7 @@ impl MeshBroker {
     }
 
     /// Connects with this account.
-    pub async fn connect(&self, account: &Account) -> Bus {
-        Bus::connect(self.settings(account)).await.unwrap()
+    pub async fn connect(&self, account: &Account) -> BrokerConnection {
+        BrokerConnection::connect(self.settings(account)).await.unwrap()
     }
 }

@@ -9,7 +9,7 @@ use std::{
 
 use async_nats::{HeaderMap, jetstream};
 use quartermaster_common::clock::now;
-use quartermaster_mesh::broker::{Bus, BusSettings};
+use quartermaster_mesh::broker::{BrokerConnection, ConnectionSettings};
 use quartermaster_mesh::sealed::BoxKey;
 use quartermaster_mesh::signer::SigningNkey;
 use quartermaster_mesh::vault::SecretValue;
@@ -61,7 +61,7 @@ pub struct VaultSite {
     pub broker: MeshBroker,
     pub folder: tempfile::TempDir,
     pub controller: jetstream::Context,
-    pub client: Bus,
+    pub client: BrokerConnection,
     pub key: BoxKey,
     /// The store for the values, instead of the vault's own.
     pub kv: Option<KvSettings>,
@@ -72,8 +72,8 @@ pub struct VaultSite {
 impl VaultSite {
     pub async fn start() -> Self {
         let broker = MeshBroker::start(&[Account::Controller, Account::Vault, client_account()]);
-        let bus = broker.connect(&Account::Controller).await;
-        let controller = jetstream::new(bus.client().clone());
+        let connection = broker.connect(&Account::Controller).await;
+        let controller = jetstream::new(connection.client().clone());
         let bucket = jetstream::kv::Config { bucket: key::ASSIGNMENTS.to_owned(), ..Default::default() };
         controller.create_key_value(bucket).await.unwrap();
         let folder = tempfile::tempdir().unwrap();
@@ -123,8 +123,9 @@ impl VaultSite {
     }
 
     pub fn settings(&self) -> VaultConfig {
-        let bus = self.broker.settings(&Account::Vault);
-        let settings = Self::settings_in(self.folder.path(), bus.servers, bus.credentials.unwrap());
+        let connection = self.broker.settings(&Account::Vault);
+        let settings =
+            Self::settings_in(self.folder.path(), connection.servers, connection.credentials.unwrap());
         let audit = self.audit.clone().unwrap_or(settings.options.audit);
         let options = VaultOptions { audit, ..settings.options };
         let external = self.kv.clone().map(|kv| Box::new(KvClient::new(kv).unwrap()) as _);
@@ -143,7 +144,11 @@ impl VaultSite {
                 rules: None,
                 socket: folder.join("vault.sock"),
             },
-            bus: BusSettings { servers, account: Account::Vault, credentials: Some(credentials) },
+            connection: ConnectionSettings {
+                servers,
+                account: Account::Vault,
+                credentials: Some(credentials),
+            },
             external: None,
             metrics: None,
         }

@@ -36,10 +36,11 @@ fn old_signature(signer: &KeyPair, bucket: &str, key: &str, value: &[u8]) -> Str
 }
 
 async fn put(sample: &Sample, bucket: &str, key: &str, (name, header): (&str, &str), value: &[u8]) {
-    let bus = sample.connect(if bucket == CONFIG { &Account::Config } else { &Account::Controller }).await;
+    let connection =
+        sample.connect(if bucket == CONFIG { &Account::Config } else { &Account::Controller }).await;
     let mut headers = HeaderMap::new();
     headers.insert(name, header);
-    let context = jetstream::new(bus.client().clone());
+    let context = jetstream::new(connection.client().clone());
     let stored = context.publish_with_headers(key::kv_subject(bucket, key), headers, value.to_vec().into());
     stored.await.unwrap().await.unwrap();
 }

@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use quartermaster_mesh::broker::Bus;
+use quartermaster_mesh::broker::BrokerConnection;
 use quartermaster_mesh::operator::Site;
 use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_test_support::process::KillOnDrop;
@@ -177,9 +177,10 @@ impl Sample {
         self.broker.as_ref().unwrap().address()
     }
 
-    pub async fn connect(&self, account: &Account) -> Bus {
-        let login = Site::open(&self.at("site")).unwrap().login(account, &self.server()).unwrap();
-        Bus::connect_once(login).await.unwrap()
+    pub async fn connect(&self, account: &Account) -> BrokerConnection {
+        let login =
+            Site::open(&self.at("site")).unwrap().connection_settings(account, &self.server()).unwrap();
+        BrokerConnection::connect_once(login).await.unwrap()
     }
 
     /// A command line that runs in the sample's folder.

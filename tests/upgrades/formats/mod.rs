@@ -99,7 +99,7 @@ const STORES: &[Store] = &[
     },
     Store {
         name: "ledger",
-        number: (MESH, "LEDGER"),
+        number: (MESH, "ENGINE_DATABASE"),
         folders: ENGINE,
         values: "file=FileEntry checkpoint=Checkpoint displaced=DisplacedFile change=ChangeRecord unit=UnitRecord",
     },

@@ -53,7 +53,7 @@ pub const APP: &str = "app --module app/module.json --templates app/templates";
 
 /// Running machines. They are switched off on drop.
 pub struct EmulatedMachines {
-    pub folders: Vec<PathBuf>,
+    pub directories: Vec<PathBuf>,
     stop: watch::Sender<()>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -76,9 +76,10 @@ impl EmulatedMachines {
             fs::set_permissions(&check, Permissions::from_mode(0o755))?;
         }
         let mut machines = Self::elsewhere(dir, names);
-        for folder in machines.folders.iter().filter(|folder| !folder.join("commands").exists()) {
-            fs::create_dir_all(folder.join("commands"))?;
-            symlink(&check, folder.join("commands/app-healthy"))?;
+        for directory in machines.directories.iter().filter(|directory| !directory.join("commands").exists())
+        {
+            fs::create_dir_all(directory.join("commands"))?;
+            symlink(&check, directory.join("commands/app-healthy"))?;
         }
 
         for names in names.chunks(names.len().div_ceil(THREADS).max(1)) {
@@ -96,7 +97,7 @@ impl EmulatedMachines {
     /// Watches machines that other processes run.
     pub(crate) fn elsewhere(dir: &Path, names: &[String]) -> Self {
         Self {
-            folders: names.iter().map(|name| dir.join(name)).collect(),
+            directories: names.iter().map(|name| dir.join(name)).collect(),
             stop: watch::Sender::new(()),
             threads: Vec::new(),
         }
@@ -104,14 +105,14 @@ impl EmulatedMachines {
 
     /// Number of machines that have joined.
     pub fn joined(&self) -> usize {
-        self.folders.iter().filter(|folder| has_joined(folder)).count()
+        self.directories.iter().filter(|directory| has_joined(directory)).count()
     }
 
     /// The file of `app` on each machine; empty if there is none.
     pub fn files(&self) -> Vec<String> {
-        self.folders
+        self.directories
             .iter()
-            .map(|folder| fs::read_to_string(folder.join(APP_FILE)).unwrap_or_default())
+            .map(|directory| fs::read_to_string(directory.join(APP_FILE)).unwrap_or_default())
             .collect()
     }
 
@@ -122,7 +123,8 @@ impl EmulatedMachines {
 
     /// The sorted times of the files that were written after `since`.
     pub fn written_after(&self, since: SystemTime) -> Vec<SystemTime> {
-        let times = self.folders.iter().flat_map(|folder| fs::metadata(folder.join(APP_FILE))?.modified());
+        let times =
+            self.directories.iter().flat_map(|directory| fs::metadata(directory.join(APP_FILE))?.modified());
         let mut times: Vec<_> = times.filter(|time| *time > since).collect();
         times.sort_unstable();
         times
@@ -130,19 +132,19 @@ impl EmulatedMachines {
 }
 
 /// Joining writes this file, the client's login for the broker.
-fn has_joined(folder: &Path) -> bool {
-    folder.join("provisioner-broker").exists()
+fn has_joined(directory: &Path) -> bool {
+    directory.join("provisioner-broker").exists()
 }
 
 async fn run_machines(dir: &Path, all: &[JoinSettings], mut stop: watch::Receiver<()>) {
     let joins = Semaphore::new(JOINS);
     let run = async |settings: &JoinSettings| {
-        let folder = dir.join(&settings.node);
-        if !has_joined(&folder) {
+        let directory = dir.join(&settings.node);
+        if !has_joined(&directory) {
             let _permit = joins.acquire().await;
-            join(settings, &folder, Duration::from_mins(5)).await?;
+            join(settings, &directory, Duration::from_mins(5)).await?;
         }
-        Box::pin(run_machine(settings, &folder)).await
+        Box::pin(run_machine(settings, &directory)).await
     };
     let mut running: FuturesUnordered<_> = all.iter().map(run).collect();
     tokio::select! {

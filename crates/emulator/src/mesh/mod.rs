@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::future::select_all;
-use quartermaster_mesh::broker::Bus;
+use quartermaster_mesh::broker::BrokerConnection;
 use quartermaster_mesh::client::service::NodeError;
 use quartermaster_mesh::operator::Site;
 use quartermaster_mesh_proto::accounts::Account;
@@ -50,17 +50,17 @@ impl LocalMesh {
         Ok(Self { program, dir: dir.to_owned(), site, servers: format!("127.0.0.1:{port}"), pin })
     }
 
-    async fn connect(&self, account: &Account) -> Result<Bus, StageError> {
-        let login = self.site.login(account, &self.servers)?;
-        Ok(Bus::connect(login).await.map_err(NodeError::from)?)
+    async fn connect(&self, account: &Account) -> Result<BrokerConnection, StageError> {
+        let settings = self.site.connection_settings(account, &self.servers)?;
+        Ok(BrokerConnection::connect(settings).await.map_err(NodeError::from)?)
     }
 
     /// The command that starts the client of a machine.
     fn client(&self, machine: &str, credentials: &Path) -> Command {
-        let folder = self.dir.join(machine);
+        let directory = self.dir.join(machine);
         let mut command = self.command("node", credentials);
-        command.args(["--node", machine]).arg("--socket").arg(folder.join("fill.sock"));
-        command.arg("--state-dir").arg(folder.join("client"));
+        command.args(["--node", machine]).arg("--socket").arg(directory.join("fill.sock"));
+        command.arg("--state-dir").arg(directory.join("client"));
         command
     }
 
@@ -73,9 +73,9 @@ impl LocalMesh {
 
 /// Creates the key of the vault in `dir`.
 fn write_vault_key(dir: &Path) -> std::io::Result<()> {
-    let folder = dir.join("vault");
-    fs::create_dir_all(&folder)?;
-    let path = folder.join("key");
+    let directory = dir.join("vault");
+    fs::create_dir_all(&directory)?;
+    let path = directory.join("key");
     fs::write(&path, zeroize::Zeroizing::new(rand::random::<[u8; 32]>()))?;
     fs::set_permissions(&path, Permissions::from_mode(0o600))
 }
@@ -130,11 +130,11 @@ impl Programs {
 
     /// Starts the vault and waits until its admin socket exists.
     async fn vault(&mut self, mesh: &LocalMesh) -> Result<(), StageError> {
-        let folder = mesh.dir.join("vault");
+        let directory = mesh.dir.join("vault");
         let mut command = mesh.command("vault", &mesh.site.path_of(&Account::Vault));
-        command.arg("--store").arg(folder.join("store")).arg("--key-file").arg(folder.join("key"));
-        command.arg("--audit").arg(folder.join("audit.jsonl"));
-        self.start_with_socket("vault", command, mesh, &folder.join("admin.sock")).await
+        command.arg("--store").arg(directory.join("store")).arg("--key-file").arg(directory.join("key"));
+        command.arg("--audit").arg(directory.join("audit.jsonl"));
+        self.start_with_socket("vault", command, mesh, &directory.join("admin.sock")).await
     }
 
     /// Starts the engine of a machine and waits until its socket exists. `client` is the user that may
@@ -147,15 +147,16 @@ impl Programs {
         client: &str,
         user_units: bool,
     ) -> Result<(), StageError> {
-        let folder = mesh.dir.join(machine);
+        let directory = mesh.dir.join(machine);
         let mut command = mesh.command("engine", credentials);
-        command.args(["--node", machine, "--client", client]).arg("--root").arg(folder.join("root"));
-        command.arg("--commands").arg(folder.join("commands"));
-        command.arg("--state-dir").arg(folder.join("engine"));
+        command.args(["--node", machine, "--client", client]).arg("--root").arg(directory.join("root"));
+        command.arg("--commands").arg(directory.join("commands"));
+        command.arg("--state-dir").arg(directory.join("engine"));
         if user_units {
             command.arg("--user-units");
         }
-        self.start_with_socket(&format!("engine-{machine}"), command, mesh, &folder.join("fill.sock")).await
+        self.start_with_socket(&format!("engine-{machine}"), command, mesh, &directory.join("fill.sock"))
+            .await
     }
 
     fn push(&mut self, program: ChildProcess) {

@@ -12,7 +12,7 @@ use std::borrow::Cow;
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::Format;
 
-use super::secrets::{first_changed, remedy};
+use super::secrets::{first_changed, suggested_filter};
 use super::{CheckError, Meaning, ParsedTemplate};
 use crate::encoding::lossless;
 use crate::managed::{self, FileClaims, ManagedError, Setting, settings};
@@ -21,13 +21,13 @@ use crate::template::{Inserted, Template, Value, ValueFilter, chomped};
 
 /// Number that stands in for the first value; the other values get the numbers that follow. A number is valid
 /// in every format, quoted or not, and this one is too long to be in a template by chance.
-const STAND_IN: usize = 900_000_000;
+const DUMMY: usize = 900_000_000;
 /// Prefix of all stand-ins, and their number of digits.
-const STAND_IN_START: &str = "900";
-const STAND_IN_DIGITS: usize = 9;
+const DUMMY_START: &str = "900";
+const DUMMY_DIGITS: usize = 9;
 /// First number of a second set of stand-ins. Settings that differ between the two sets contain a
 /// placeholder.
-const OTHER_STAND_IN: usize = 800_000_000;
+const OTHER_DUMMY: usize = 800_000_000;
 
 /// The index of a value that cannot be written, and the reason.
 pub(super) type Refusal = (usize, &'static str);
@@ -60,12 +60,12 @@ impl RenderContext<'_> {
         self.template.join(texts.iter().map(|text| &**text))
     }
 
-    pub(crate) fn with_stand_ins(&self, is_replaced: impl Fn(usize) -> bool) -> Vec<u8> {
-        self.numbered(STAND_IN, is_replaced)
+    pub(crate) fn with_dummy_values(&self, is_replaced: impl Fn(usize) -> bool) -> Vec<u8> {
+        self.numbered(DUMMY, is_replaced)
     }
 
     pub(super) fn text(&self) -> Vec<u8> {
-        self.with_stand_ins(|_| false)
+        self.with_dummy_values(|_| false)
     }
 
     /// Finds the first value that can't be written safely. `path` is that of the file.
@@ -80,15 +80,15 @@ impl RenderContext<'_> {
 
     /// The index of the first value that changes more than its own setting.
     fn first_spreading(&self) -> Result<Option<usize>, ManagedError> {
-        let template = settings(self.format, &self.with_stand_ins(|_| true))?;
-        let others = settings(self.format, &self.numbered(OTHER_STAND_IN, |_| true))?;
+        let template = settings(self.format, &self.with_dummy_values(|_| true))?;
+        let others = settings(self.format, &self.numbered(OTHER_DUMMY, |_| true))?;
         // Settings that are equal for both sets contain no placeholder and must not change.
         let is_fixed: Vec<bool> = template.iter().zip(&others).map(|(a, b)| a.value == b.value).collect();
 
         // Whether the settings are intact if the first `rendered` placeholders have their real values.
         let is_kept = |rendered: usize| {
             let values = self.values.get(..rendered).unwrap_or_default();
-            let found = settings(self.format, &self.with_stand_ins(|at| at >= rendered));
+            let found = settings(self.format, &self.with_dummy_values(|at| at >= rendered));
             found.is_ok_and(|found| is_alike(self.format, &template, &is_fixed, &found, values))
         };
         if is_kept(self.values.len()) {
@@ -185,7 +185,7 @@ impl ParsedTemplate {
              filter `base64`"
                 .to_owned()
         } else {
-            remedy(
+            suggested_filter(
                 format,
                 self.jinja.is_some(),
                 has_line_break || found.filters.contains(&ValueFilter::Chomp),
@@ -213,12 +213,12 @@ impl ParsedTemplate {
 
         let filling =
             RenderContext { format, template: &self.template, values: self.inserted(meanings, &[])? };
-        let text = filling.with_stand_ins(|_| true);
+        let text = filling.with_dummy_values(|_| true);
         settings(format, &text).map_err(|error| self.unreadable(error))?;
 
         // A `managed` text is merged into a file that has other keys too. If one value is the whole text,
         // there are no keys to merge yet.
-        let is_single_value = text.trim_ascii() == stand_in(format, 0).as_bytes();
+        let is_single_value = text.trim_ascii() == dummy_value(format, 0).as_bytes();
         if let Some(managed) = &self.managed
             && !is_single_value
         {
@@ -243,7 +243,7 @@ impl ParsedTemplate {
                 .collect(),
         };
 
-        let help = remedy(format, self.jinja.is_some(), false);
+        let help = suggested_filter(format, self.jinja.is_some(), false);
         found
             .iter()
             .map(|found| {
@@ -324,15 +324,15 @@ fn starts_with_path(path: &[String], prefix: &[String], template_path: &[String]
 pub(super) fn restored(format: Format, text: &str, mut value: impl FnMut(usize) -> Option<String>) -> String {
     let mut out = String::new();
     let mut rest = text;
-    while let Some(at) = rest.find(STAND_IN_START) {
+    while let Some(at) = rest.find(DUMMY_START) {
         let (before, from) = rest.split_at(at);
-        let number = from.get(..STAND_IN_DIGITS).and_then(|digits| digits.parse::<usize>().ok());
-        let value = number.and_then(|number| value(number.checked_sub(STAND_IN)?));
+        let number = from.get(..DUMMY_DIGITS).and_then(|digits| digits.parse::<usize>().ok());
+        let value = number.and_then(|number| value(number.checked_sub(DUMMY)?));
 
         if let Some(value) = value {
             out.push_str(before.strip_suffix(letter(format)).unwrap_or(before));
             out.push_str(&value);
-            rest = from.split_at(STAND_IN_DIGITS).1;
+            rest = from.split_at(DUMMY_DIGITS).1;
         } else {
             // This is another number. A stand-in may still begin at one of its later digits.
             let (digit, after) = from.split_at(1);
@@ -348,6 +348,6 @@ const fn letter(format: Format) -> &'static str {
     if format.is_ini() { "k" } else { "" }
 }
 
-pub(super) fn stand_in(format: Format, at: usize) -> String {
-    format!("{}{}", letter(format), STAND_IN + at)
+pub(super) fn dummy_value(format: Format, at: usize) -> String {
+    format!("{}{}", letter(format), DUMMY + at)
 }

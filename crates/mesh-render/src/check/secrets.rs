@@ -13,14 +13,14 @@ use std::collections::BTreeMap;
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::Format;
 
-use super::format::{RenderContext, restored, stand_in};
+use super::format::{RenderContext, dummy_value, restored};
 use crate::encoding::lossless;
 use crate::managed::{Setting, guessed_settings, settings};
 use crate::template::{Inserted, ValueFilter};
 
 /// What to write so that any value arrives. Filters keep a final line break, so a value that has one needs
 /// `chomp` first.
-pub(super) fn remedy(format: Format, is_jinja: bool, has_line_break: bool) -> String {
+pub(super) fn suggested_filter(format: Format, is_jinja: bool, has_line_break: bool) -> String {
     let enable = if is_jinja { "" } else { " and \"filters\":true" };
     let chomp = if has_line_break { "chomp|" } else { "" };
     let filter = match format {
@@ -76,7 +76,7 @@ pub(super) fn first_changed(filling: &RenderContext<'_>, path: &str) -> Option<u
         Format::Ini => guessed_settings(text),
         format => vec![(format, settings(format, text).unwrap_or_default())],
     };
-    let expected = read(&filling.with_stand_ins(is_secret));
+    let expected = read(&filling.with_dummy_values(is_secret));
     let found = read(&filling.text());
 
     let mut readings: BTreeMap<usize, Vec<(Format, Reading)>> = BTreeMap::new();
@@ -144,16 +144,16 @@ fn is_own_word(before: &str, after: &str) -> bool {
 }
 
 /// The stand-in for the secret with this index, in the quotes of its filter.
-fn quoted_stand_in(format: Format, at: usize, secret: &Inserted) -> String {
+fn quoted_dummy_value(format: Format, at: usize, secret: &Inserted) -> String {
     let [open, close] = &secret.around;
-    format!("{open}{}{close}", stand_in(format, at))
+    format!("{open}{}{close}", dummy_value(format, at))
 }
 
 /// Whether the quotes of a secret inside of a longer value are for a second reader, such as the shell that
 /// runs a command.
 fn is_nested(format: Format, setting: &Setting, at: usize, secret: &Inserted) -> bool {
-    let quoted = quoted_stand_in(format, at, secret);
-    if quoted == stand_in(format, at) {
+    let quoted = quoted_dummy_value(format, at, secret);
+    if quoted == dummy_value(format, at) {
         return false;
     }
     let Some((before, after)) = setting.value.split_once(&quoted) else { return false };
@@ -186,12 +186,12 @@ fn secrets_in<'s>(
 fn without_quotes(format: Format, setting: &Setting, secrets: &[(usize, &Inserted)]) -> Option<String> {
     let mut text = setting.value.clone();
     for (at, secret) in secrets.iter().filter(|(_, secret)| secret.filter.is_some()) {
-        let quoted = quoted_stand_in(format, *at, secret);
+        let quoted = quoted_dummy_value(format, *at, secret);
         let has_quotes = !secret.around.concat().is_empty() && text.contains(&quoted);
         if has_quotes && !is_nested(format, setting, *at, secret) {
             return None;
         }
-        text = text.replace(&quoted, &stand_in(format, *at));
+        text = text.replace(&quoted, &dummy_value(format, *at));
     }
     Some(text)
 }
@@ -214,8 +214,8 @@ fn compare(
 
         // The format has left the filter's quotes in the value, and there is no other text that they could be
         // meant for.
-        let is_whole = setting.value == stand_in(format, first);
-        if !is_whole && setting.value == quoted_stand_in(format, first, first_secret) {
+        let is_whole = setting.value == dummy_value(format, first);
+        if !is_whole && setting.value == quoted_dummy_value(format, first, first_secret) {
             note(first, Reading::Quoted);
             continue;
         }
@@ -239,7 +239,7 @@ fn compare(
             // A block of YAML ends with one line break, whether the secret has one or not.
             Some(found) => {
                 let is_yaml_block =
-                    format == Format::Yaml && setting.value.trim_end() == stand_in(format, first);
+                    format == Format::Yaml && setting.value.trim_end() == dummy_value(format, first);
                 found.value == text || (is_yaml_block && Some(&found.value) == meant(first).as_ref())
             }
             // Only leaves are listed, so the secret has become a list or an object. That is accepted if it is

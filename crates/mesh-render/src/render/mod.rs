@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn items_stand_in_the_order_of_their_contributors_under_their_names() {
+    fn items_dummy_value_the_order_of_their_contributors_under_their_names() {
         check(
             "#",
             None,

@@ -29,7 +29,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::broker::backoff::RetryDelays;
-use crate::broker::{Bus, ConsumerError, DeliverPolicy, StreamFilter, read_all};
+use crate::broker::{BrokerConnection, ConsumerError, DeliverPolicy, StreamFilter, read_all};
 use crate::logged::OrLog as _;
 
 /// Why an archive can't be used.
@@ -162,7 +162,7 @@ const ABSENT: FetchError = FetchError::Waiting(MissingReason::Absent);
 /// certificates.
 #[derive(Debug)]
 pub struct Fetcher {
-    bus: Option<Bus>,
+    connection: Option<BrokerConnection>,
     /// Created when it is first needed, because it loads all root certificates.
     web: LazyLock<Option<Client>>,
     /// Ensures that only one object is read at a time. The broker allows an account one consumer for that,
@@ -171,8 +171,8 @@ pub struct Fetcher {
 }
 
 impl Fetcher {
-    /// Creates a fetcher. Without `bus`, objects in the object store are reported as not available yet.
-    pub fn new(bus: Option<Bus>) -> Self {
+    /// Creates a fetcher. Without `connection`, objects in the object store are reported as not available yet.
+    pub fn new(connection: Option<BrokerConnection>) -> Self {
         // This fails if another part of the process has already installed a provider, which does no harm.
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
 
@@ -186,7 +186,7 @@ impl Fetcher {
                 .build()
                 .or_log("create the HTTP client")
         };
-        Self { bus, web: LazyLock::new(web), object: Mutex::default() }
+        Self { connection, web: LazyLock::new(web), object: Mutex::default() }
     }
 
     pub async fn fetch(&self, reference: &Reference) -> Result<Vec<u8>, FetchError> {
@@ -200,7 +200,7 @@ impl Fetcher {
                 Reference::File(path) => fetch_file(Path::new(path)).await,
                 Reference::Https(address) => self.fetch_https(address).await,
                 Reference::NatsObject { bucket, name } => {
-                    fetch_object(self.bus.as_ref().ok_or(NO_ANSWER)?, bucket, name).await
+                    fetch_object(self.connection.as_ref().ok_or(NO_ANSWER)?, bucket, name).await
                 }
             }
         };
@@ -268,7 +268,11 @@ struct ObjectOptions {
 
 /// Reads a whole object from a JetStream object store, with our own consumers. Fails if it doesn't exist, if
 /// the broker doesn't respond, or if its format isn't supported.
-async fn fetch_object(bus: &Bus, bucket: &str, name: &str) -> Result<Vec<u8>, FetchError> {
+async fn fetch_object(
+    connection: &BrokerConnection,
+    bucket: &str,
+    name: &str,
+) -> Result<Vec<u8>, FetchError> {
     let waiting = |error| match error {
         ConsumerError::NoStream => FetchError::Waiting(MissingReason::NoBucket),
         _ => no_answer(&error),
@@ -277,7 +281,8 @@ async fn fetch_object(bus: &Bus, bucket: &str, name: &str) -> Result<Vec<u8>, Fe
     let target = |filter: String| StreamFilter { stream: stream.clone(), filter, is_bucket: false };
 
     let about = target(format!("$O.{bucket}.M.{}", URL_SAFE.encode(name)));
-    let found = read_all(bus, &about, DeliverPolicy::LastPerSubject, 1, MAX_INFO).await.map_err(waiting)?;
+    let found =
+        read_all(connection, &about, DeliverPolicy::LastPerSubject, 1, MAX_INFO).await.map_err(waiting)?;
     let info = found.into_iter().next().and_then(|entry| entry.body).ok_or(ABSENT)?;
     let info: StoredObject =
         serde_json::from_slice(&info).or_log("read the metadata of a template archive").ok_or(NO_ANSWER)?;
@@ -301,7 +306,7 @@ async fn fetch_object(bus: &Bus, bucket: &str, name: &str) -> Result<Vec<u8>, Fe
 
     let chunks = target(format!("$O.{bucket}.C.{}", info.nuid));
     let found =
-        read_all(bus, &chunks, DeliverPolicy::All, info.chunks, MAX_FETCHED).await.map_err(waiting)?;
+        read_all(connection, &chunks, DeliverPolicy::All, info.chunks, MAX_FETCHED).await.map_err(waiting)?;
     let bytes: Vec<u8> = found.into_iter().filter_map(|entry| entry.body).flatten().collect();
     // The size doesn't match if the object is being replaced at the moment.
     if bytes.len() == info.size { Ok(bytes) } else { Err(NO_ANSWER) }
@@ -324,11 +329,11 @@ pub struct Cache(PathBuf);
 
 impl Cache {
     /// Opens the cache in this folder. It is created if it doesn't exist, and only its owner can access it.
-    pub fn open(folder: PathBuf) -> Result<Self, CacheError> {
+    pub fn open(directory: PathBuf) -> Result<Self, CacheError> {
         let fault = |source| CacheError { doing: "create the directory", source };
-        durable::create_private_folder(&folder).map_err(fault)?;
-        fs::set_permissions(&folder, Permissions::from_mode(0o700)).map_err(fault)?;
-        Ok(Self(folder))
+        durable::create_private_folder(&directory).map_err(fault)?;
+        fs::set_permissions(&directory, Permissions::from_mode(0o700)).map_err(fault)?;
+        Ok(Self(directory))
     }
 
     fn path(&self, digest: &Digest) -> PathBuf {

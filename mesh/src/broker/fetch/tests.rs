@@ -20,11 +20,11 @@ fn tar(name: &str, text: &str) -> Vec<u8> {
     builder.into_inner().unwrap()
 }
 
-struct ArchiveFolder {
+struct ArchiveDirectory {
     dir: TempDir,
 }
 
-impl ArchiveFolder {
+impl ArchiveDirectory {
     fn new() -> Self {
         Self { dir: TempDir::new().unwrap() }
     }
@@ -37,8 +37,8 @@ impl ArchiveFolder {
         fs::read_dir(self.dir.path().join("templates")).unwrap().map(|entry| entry.unwrap().path()).collect()
     }
 
-    /// Returns a keeper in the state after a start of the client.
-    fn keeper(&self) -> TemplateStore {
+    /// Returns a store in the state after a start of the client.
+    fn store(&self) -> TemplateStore {
         let cache = Cache::open(self.dir.path().join("templates")).unwrap();
         TemplateStore::new(Fetcher::new(None), Some(cache))
     }
@@ -60,13 +60,13 @@ fn shown(attempt: Result<Arc<Templates>, Unavailable>) -> (String, Option<RetryD
 
 #[tokio::test]
 async fn an_archive_is_used_only_when_it_hashes_to_the_plans_digest() {
-    let world = ArchiveFolder::new();
+    let world = ArchiveDirectory::new();
     let (good, other) = (tar("a", "x"), tar("b", "y"));
     let plan = world.plan(&good);
-    let attempt = world.keeper().get(&plan).await;
+    let attempt = world.store().get(&plan).await;
     assert_eq!(shown(attempt), ("absent".to_owned(), Some(RetryDelays::NO_ANSWER)));
     fs::write(world.archive(), &other).unwrap();
-    let attempt = world.keeper().get(&plan).await;
+    let attempt = world.store().get(&plan).await;
     let reason = format!(
         "the template archive has the digest {}, but the module's plan requires {}",
         Digest::of(&other),
@@ -75,21 +75,21 @@ async fn an_archive_is_used_only_when_it_hashes_to_the_plans_digest() {
     assert_eq!(shown(attempt), (reason, Some(RetryDelays::WRONG_ARCHIVE)));
     assert!(world.cached().is_empty());
     fs::write(world.archive(), &good).unwrap();
-    assert_eq!(shown(world.keeper().get(&plan).await).0, "a", "without a new plan");
+    assert_eq!(shown(world.store().get(&plan).await).0, "a", "without a new plan");
 }
 
 #[tokio::test]
 async fn an_archive_is_fetched_once_and_kept_by_its_digest() {
-    let world = ArchiveFolder::new();
+    let world = ArchiveDirectory::new();
     let good = tar("a", "x");
     fs::write(world.archive(), &good).unwrap();
-    let keeper = world.keeper();
+    let store = world.store();
     let plan = world.plan(&good);
-    let first = keeper.get(&plan).await.unwrap();
+    let first = store.get(&plan).await.unwrap();
     fs::remove_file(world.archive()).unwrap();
-    let second = keeper.get(&plan).await.unwrap();
+    let second = store.get(&plan).await.unwrap();
     assert!(Arc::ptr_eq(&first, &second), "in memory once");
-    assert_eq!(shown(world.keeper().get(&plan).await).0, "a", "after a start, from the disk");
+    assert_eq!(shown(world.store().get(&plan).await).0, "a", "after a start, from the disk");
     let [path] = world.cached().try_into().unwrap();
     assert_eq!(path.file_name().unwrap().to_string_lossy(), format!("sha256-{}", plan.digest.hex()));
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
@@ -98,31 +98,31 @@ async fn an_archive_is_fetched_once_and_kept_by_its_digest() {
 
 #[tokio::test]
 async fn a_damaged_copy_is_dropped_and_fetched_again() {
-    let world = ArchiveFolder::new();
+    let world = ArchiveDirectory::new();
     let good = tar("a", "x");
     let plan = world.plan(&good);
     fs::write(world.archive(), &good).unwrap();
-    world.keeper().get(&plan).await.unwrap();
+    world.store().get(&plan).await.unwrap();
     let [path] = world.cached().try_into().unwrap();
     fs::write(&path, tar("evil", "x")).unwrap();
-    assert_eq!(shown(world.keeper().get(&plan).await).0, "a");
+    assert_eq!(shown(world.store().get(&plan).await).0, "a");
     assert_eq!(fs::read(&path).unwrap(), good);
     fs::write(&path, &good[..600]).unwrap();
     fs::remove_file(world.archive()).unwrap();
-    assert_eq!(shown(world.keeper().get(&plan).await).0, "absent");
+    assert_eq!(shown(world.store().get(&plan).await).0, "absent");
     assert!(world.cached().is_empty());
 }
 
 #[tokio::test]
 async fn an_archive_that_is_refused_waits_for_another_plan() {
-    let world = ArchiveFolder::new();
+    let world = ArchiveDirectory::new();
     fs::write(world.archive(), b"no archive").unwrap();
-    let (why, retry) = shown(world.keeper().get(&world.plan(b"no archive")).await);
+    let (why, retry) = shown(world.store().get(&world.plan(b"no archive")).await);
     assert!(why.starts_with("the archive cannot be read"), "{why}");
     assert_eq!(retry, None);
     let sparse = fs::File::create(world.archive()).unwrap();
     sparse.set_len(MAX_FETCHED as u64 + 1).unwrap();
-    let attempt = world.keeper().get(&world.plan(b"x")).await;
+    let attempt = world.store().get(&world.plan(b"x")).await;
     assert_eq!(shown(attempt).0, format!("the archive is larger than {MAX_FETCHED} bytes"));
 }
 
@@ -145,7 +145,7 @@ fn age(path: &Path, hours: u64) {
 
 #[test]
 fn what_no_plan_has_named_for_a_day_is_dropped() {
-    let world = ArchiveFolder::new();
+    let world = ArchiveDirectory::new();
     let cache = Cache::open(world.dir.path().join("templates")).unwrap();
     let digests = [b"named".as_slice(), b"young", b"old"].map(Digest::of);
     for digest in &digests {
@@ -163,9 +163,9 @@ fn what_no_plan_has_named_for_a_day_is_dropped() {
 
 #[tokio::test]
 async fn a_request_for_another_archive_does_not_cause_a_second_fetch() {
-    let (folder, bytes) = (ArchiveFolder::new(), tar("a", "x"));
-    fs::write(folder.archive(), &bytes).unwrap();
-    let (store, plan, other) = (folder.keeper(), folder.plan(&bytes), folder.plan(b"other"));
+    let (directory, bytes) = (ArchiveDirectory::new(), tar("a", "x"));
+    fs::write(directory.archive(), &bytes).unwrap();
+    let (store, plan, other) = (directory.store(), directory.plan(&bytes), directory.plan(b"other"));
     let (first, _, second) = tokio::join!(store.get(&plan), store.get(&other), store.get(&plan));
     assert!(Arc::ptr_eq(&first.unwrap(), &second.unwrap()));
 }

@@ -25,7 +25,7 @@ use super::cursor::StreamCursor;
 use super::{RelayError, is_ready, read};
 use crate::broker::backoff::RetryDelays;
 use crate::broker::consumer::{bucket_event, watch_with_consumer};
-use crate::broker::{Bus, StreamEvent, StreamFilter};
+use crate::broker::{BrokerConnection, StreamEvent, StreamFilter};
 use crate::logged::OrLog as _;
 
 /// The longest delay after a lost notice.
@@ -51,19 +51,20 @@ const RETRY_LARGE: Duration = Duration::from_mins(10);
 
 /// Sends the same events as a consumer, until the receiver is dropped.
 pub(in crate::broker) async fn follow(
-    bus: &Bus,
+    connection: &BrokerConnection,
     target: &StreamFilter,
     request: ReadRequest,
     out: &mpsc::Sender<StreamEvent>,
 ) {
-    let mut follower = Follower { bus, target, request, out, cursor: StreamCursor::default(), read_to: 0 };
+    let mut follower =
+        Follower { connection, target, request, out, cursor: StreamCursor::default(), read_to: 0 };
     let connections = async {
         loop {
-            wait_until_ready(bus).await;
+            wait_until_ready(connection).await;
 
             // Everything is read again after a reconnect, because the broker may have been restored.
             tokio::select! {
-                () = bus.reconnected() => {}
+                () = connection.reconnected() => {}
                 () = follower.run() => {}
             }
             follower.send(StreamEvent::Lost).await;
@@ -75,17 +76,17 @@ pub(in crate::broker) async fn follow(
     }
 }
 
-async fn wait_until_ready(bus: &Bus) {
-    let mut connects = bus.connects();
-    while !is_ready(bus) {
+async fn wait_until_ready(connection: &BrokerConnection) {
+    let mut connects = connection.connects();
+    while !is_ready(connection) {
         // With a connection, only the broker's version is missing, which takes a moment.
-        let pause = if bus.is_connected() { GATHER } else { Duration::from_secs(1) };
+        let pause = if connection.is_connected() { GATHER } else { Duration::from_secs(1) };
         let _ = timeout(pause, connects.changed()).await;
     }
 }
 
 struct Follower<'a> {
-    bus: &'a Bus,
+    connection: &'a BrokerConnection,
     target: &'a StreamFilter,
     /// The request for everything.
     request: ReadRequest,
@@ -115,7 +116,7 @@ impl Follower<'_> {
         tracing::debug!(component = "client", stream = self.target.stream, %error, "could not read through \
             `serve`; watching the stream with a JetStream consumer instead");
         tokio::select! {
-            () = Box::pin(watch_with_consumer(self.bus.clone(), self.target.clone(), self.out.clone())) => {}
+            () = Box::pin(watch_with_consumer(self.connection.clone(), self.target.clone(), self.out.clone())) => {}
             () = self.wait_for_relay(error) => {}
         }
     }
@@ -126,7 +127,7 @@ impl Follower<'_> {
             let pause = if error == RelayError::TooLarge { RETRY_LARGE } else { POLL_EVERY };
             sleep(spread(pause)).await;
 
-            match read(self.bus, &self.request).await {
+            match read(self.connection, &self.request).await {
                 Ok(_) => return,
                 Err(next) => error = next,
             }
@@ -135,11 +136,12 @@ impl Follower<'_> {
 
     async fn follow_notices(&mut self) -> Result<Infallible, RelayError> {
         let notices = self.subscribe(notice_subject(&self.target.filter)).await?;
-        let mut hints = stream::select(notices, self.subscribe(ends_subject(self.bus.account())).await?);
+        let mut hints =
+            stream::select(notices, self.subscribe(ends_subject(self.connection.account())).await?);
         let everything = self.read_from(0, self.cursor.position()).await?;
         self.send_snapshot(everything).await;
 
-        let is_cluster = self.bus.client().server_info().cluster.is_some();
+        let is_cluster = self.connection.client().server_info().cluster.is_some();
         let mut pause = if is_cluster { FIRST_CLUSTER_POLL } else { POLL_EVERY };
         let mut overlap_at = Instant::now() + spread(self.poll_interval() * POLLS_PER_OVERLAP);
         let mut unconfirmed = is_cluster.then(|| self.cursor.position());
@@ -179,7 +181,7 @@ impl Follower<'_> {
     }
 
     async fn subscribe(&self, subject: String) -> Result<Subscriber, RelayError> {
-        self.bus.client().subscribe(subject).await.or_log("subscribe").ok_or(RelayError::Interrupted)
+        self.connection.client().subscribe(subject).await.or_log("subscribe").ok_or(RelayError::Interrupted)
     }
 
     fn poll_interval(&self) -> Duration {
@@ -254,13 +256,13 @@ impl Follower<'_> {
     /// the stream is new or the notice was wrong, and the most advanced one is returned.
     async fn read_from(&self, from: u64, expected: u64) -> Result<RelayedAnswer, RelayError> {
         let request = ReadRequest { from, ..self.request.clone() };
-        let mut best = read(self.bus, &request).await?;
+        let mut best = read(self.connection, &request).await?;
         for failed in 0..STALE_RETRIES {
             if best.up_to >= expected {
                 break;
             }
             sleep(RetryDelays::STALE.delay(failed)).await;
-            let answer = read(self.bus, &request).await?;
+            let answer = read(self.connection, &request).await?;
             if answer.up_to >= best.up_to {
                 best = answer;
             }

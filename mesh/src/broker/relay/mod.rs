@@ -31,7 +31,7 @@ use tokio::time::{Instant, timeout};
 
 use self::answer::{AnswerPart, PartialAnswer, RelayedAnswer};
 use super::backoff::RetryDelays;
-use super::{Bus, StreamFilter};
+use super::{BrokerConnection, StreamFilter};
 use crate::logged::OrLog as _;
 
 /// Unanswered requests in a row after which `serve` counts as absent. They take about seven seconds, which is
@@ -77,47 +77,61 @@ enum ServicePresence {
 
 /// The request for all of a target, if `serve` would pass it on. Only machines that have joined the mesh, and
 /// so have a `feed`, read this way. `history` asks for every message, not the last of each subject.
-pub(super) fn request_for(bus: &Bus, target: &StreamFilter, history: bool) -> Option<ReadRequest> {
+pub(super) fn request_for(
+    connection: &BrokerConnection,
+    target: &StreamFilter,
+    history: bool,
+) -> Option<ReadRequest> {
     let request =
         ReadRequest { stream: target.stream.clone(), filter: target.filter.clone(), from: 0, history };
-    (bus.feed.is_some() && request.is_allowed(bus.account())).then_some(request)
+    (connection.feed.is_some() && request.is_allowed(connection.account())).then_some(request)
 }
 
 /// On the first connection, the broker's version is known a moment later.
-fn is_ready(bus: &Bus) -> bool {
-    bus.is_connected() && !bus.client().server_info().version.is_empty()
+fn is_ready(connection: &BrokerConnection) -> bool {
+    connection.is_connected() && !connection.client().server_info().version.is_empty()
 }
 
 /// Returns a complete answer. Requests and replies that are lost are repeated.
-pub(super) async fn read(bus: &Bus, request: &ReadRequest) -> Result<RelayedAnswer, RelayError> {
-    let reconnected = bus.reconnected();
-    if !is_ready(bus) {
+pub(super) async fn read(
+    connection: &BrokerConnection,
+    request: &ReadRequest,
+) -> Result<RelayedAnswer, RelayError> {
+    let reconnected = connection.reconnected();
+    if !is_ready(connection) {
         return Err(RelayError::Interrupted);
     }
     // Earlier brokers search all subjects of the stream for each answer, which costs more than a consumer.
-    if !bus.client().is_server_compatible(2, 15, 0) {
+    if !connection.client().is_server_compatible(2, 15, 0) {
         return Err(RelayError::Unsupported);
     }
 
-    let mut refused = bus.relay.is_refused.subscribe();
+    let mut refused = connection.relay.is_refused.subscribe();
     tokio::select! {
         biased;
         () = reconnected => Err(RelayError::Interrupted),
         _ = refused.wait_for(|is_refused| *is_refused) => Err(RelayError::Unsupported),
-        answer = Box::pin(ask(bus, request)) => answer,
+        answer = Box::pin(ask(connection, request)) => answer,
     }
 }
 
 /// Sends a request, unless it would only wait for the next connection.
-async fn send(bus: &Bus, request: &ReadRequest) -> Option<BoxStream<'static, AnswerPart>> {
-    if !bus.is_connected() {
+async fn send(
+    connection: &BrokerConnection,
+    request: &ReadRequest,
+) -> Option<BoxStream<'static, AnswerPart>> {
+    if !connection.is_connected() {
         return None;
     }
 
     // An inbox with a wildcard would make the broker search its cache, and all open requests to JetStream.
-    let inbox = bus.client().new_inbox();
-    let replies = bus.client().subscribe(inbox.clone()).await.or_log("subscribe")?;
-    let sent = bus.client().publish_with_reply(read_subject(bus.account()), inbox, encode(request).into());
+    let inbox = connection.client().new_inbox();
+    let replies = connection.client().subscribe(inbox.clone()).await.or_log("subscribe")?;
+    let sent = connection.client().publish_with_reply(
+        read_subject(connection.account()),
+        inbox,
+        encode(request).into(),
+    );
     sent.await.or_log("request entries")?;
 
     let mut answer = PartialAnswer::default();
@@ -139,8 +153,8 @@ fn next_part(
 }
 
 /// Repeats a request until an answer is complete, or `serve` counts as absent.
-async fn ask(bus: &Bus, request: &ReadRequest) -> Result<RelayedAnswer, RelayError> {
-    let presence = *bus.relay.service.lock();
+async fn ask(connection: &BrokerConnection, request: &ReadRequest) -> Result<RelayedAnswer, RelayError> {
+    let presence = *connection.relay.service.lock();
     if matches!(presence, ServicePresence::Silent(since) if since.elapsed() < SILENCE_MEMORY) {
         return Err(RelayError::NoService);
     }
@@ -154,15 +168,15 @@ async fn ask(bus: &Bus, request: &ReadRequest) -> Result<RelayedAnswer, RelayErr
 
     for attempt in 0..u32::MAX {
         inboxes.truncate(MAX_OPEN - 1);
-        inboxes.push_front(send(bus, request).await.ok_or(RelayError::Interrupted)?);
+        inboxes.push_front(send(connection, request).await.ok_or(RelayError::Interrupted)?);
         unanswered += 1;
 
-        // `patience` adds time while the brokers are slow.
-        let limit = RetryDelays::RELAY.delay(attempt) + bus.patience.extra() / 8;
+        // `timeout_extension` adds time while the brokers are slow.
+        let limit = RetryDelays::RELAY.delay(attempt) + connection.timeout_extension.extra() / 8;
         while let Ok(part) = timeout(limit, poll_fn(|context| next_part(&mut inboxes, context))).await {
             match part.ok_or(RelayError::Interrupted)? {
                 AnswerPart::Complete(answer) => {
-                    *bus.relay.service.lock() = ServicePresence::Answering;
+                    *connection.relay.service.lock() = ServicePresence::Answering;
                     return Ok(answer);
                 }
                 AnswerPart::TooLarge => return Err(RelayError::TooLarge),
@@ -183,17 +197,18 @@ async fn ask(bus: &Bus, request: &ReadRequest) -> Result<RelayedAnswer, RelayErr
 
         // Silence doesn't count if the broker is slow to answer even an empty request. Giving up would make
         // each machine create a consumer, and slow it down further.
-        if unanswered == 0 || !bus.is_prompt(PROBE.to_owned()).await {
+        if unanswered == 0 || !connection.is_prompt(PROBE.to_owned()).await {
             unanswered = 0;
             silent_since = Instant::now();
         }
 
-        let is_silent = unanswered >= MAX_UNANSWERED && silent_since.elapsed() >= bus.patience.extra();
+        let is_silent =
+            unanswered >= MAX_UNANSWERED && silent_since.elapsed() >= connection.timeout_extension.extra();
         if is_silent || absent >= MAX_ABSENT {
             break;
         }
     }
 
-    *bus.relay.service.lock() = ServicePresence::Silent(Instant::now());
+    *connection.relay.service.lock() = ServicePresence::Silent(Instant::now());
     Err(RelayError::NoService)
 }

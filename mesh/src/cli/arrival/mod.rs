@@ -613,7 +613,7 @@ mod tests {
     }
 
     #[test]
-    fn missed_survey_hides_no_failure() {
+    fn missed_poll_hides_no_failure() {
         assert_eq!(end(&[(0, Disconnected), (2, Failed)]), Some((2, "failed")));
         assert_eq!(end(&[(0, Removing), (9, Disconnected), (10, Failed)]), Some((10, "failed")));
         assert_eq!(end(&[(29, Removing), (31, Silent), (35, Failed)]), Some((35, "failed")));

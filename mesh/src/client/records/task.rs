@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{RecordAction, RecordBucket, RecordFault, RecordTask};
 use crate::broker::backoff::RetryDelays;
-use crate::broker::{Bus, DeliverPolicy, StreamFilter, read_all};
+use crate::broker::{BrokerConnection, DeliverPolicy, StreamFilter, read_all};
 use crate::client::Node;
 
 /// Maximum number of modules whose writes wait for an acknowledgement.
@@ -32,25 +32,28 @@ const CONFIRM_AFTER: Duration = Duration::from_secs(30);
 const MAX_BYTES: usize = 256 * 1024 * 1024;
 
 /// Compares the records with what is in the buckets, and writes the differences.
-pub(in crate::client) async fn write_records(node: Arc<Node>, bus: Bus) -> Result<(), String> {
+pub(in crate::client) async fn write_records(
+    node: Arc<Node>,
+    connection: BrokerConnection,
+) -> Result<(), String> {
     let mut writes = FuturesUnordered::new();
     let mut reads = FuturesUnordered::new();
     let mut failed = 0;
     let mut retry = None;
 
     // The first connection counts as a change, so that the buckets are read at the start.
-    let mut connects = bus.connects();
+    let mut connects = connection.connects();
     connects.mark_changed();
     let mut has_assignments = node.has_assignments.subscribe();
     node.records().start_over();
 
     loop {
-        while writes.len() < MAX_OPEN && bus.is_connected() {
+        while writes.len() < MAX_OPEN && connection.is_connected() {
             let tasks = node.records().next(node.timers.now().wall);
             if tasks.is_empty() {
                 break;
             }
-            writes.extend(tasks.into_iter().map(|task| carry_out(&bus, &node.name, task)));
+            writes.extend(tasks.into_iter().map(|task| carry_out(&connection, &node.name, task)));
         }
 
         // `select!` needs a time even if there is no retry and its branch is disabled.
@@ -98,10 +101,10 @@ pub(in crate::client) async fn write_records(node: Arc<Node>, bus: Bus) -> Resul
                 reads = FuturesUnordered::new();
                 let has_connected = *connects.borrow_and_update() > 0;
                 if has_connected {
-                    reads.extend(RecordBucket::ALL.map(|bucket| read(&bus, &node.name, bucket, None)));
-                    if may_read_stale_replica(&bus) {
+                    reads.extend(RecordBucket::ALL.map(|bucket| read(&connection, &node.name, bucket, None)));
+                    if may_read_stale_replica(&connection) {
                         let delay = Some(CONFIRM_AFTER.mul_f64(rand::random_range(1.0..2.0)));
-                        reads.extend(RecordBucket::ALL.map(|bucket| read(&bus, &node.name, bucket, delay)));
+                        reads.extend(RecordBucket::ALL.map(|bucket| read(&connection, &node.name, bucket, delay)));
                     }
                 }
             }
@@ -111,8 +114,8 @@ pub(in crate::client) async fn write_records(node: Arc<Node>, bus: Bus) -> Resul
 
 /// Whether the brokers are a cluster, and the machine got its login from `join`: only such a machine has a
 /// `feed`.
-fn may_read_stale_replica(bus: &Bus) -> bool {
-    bus.feed.is_some() && bus.client().server_info().cluster.is_some()
+fn may_read_stale_replica(connection: &BrokerConnection) -> bool {
+    connection.feed.is_some() && connection.client().server_info().cluster.is_some()
 }
 
 /// Makes a module report again.
@@ -124,7 +127,7 @@ fn wake(node: &Node, module: &str) {
 
 /// Reads this node's entries in a bucket, and retries until it succeeds.
 async fn read(
-    bus: &Bus,
+    connection: &BrokerConnection,
     node: &str,
     bucket: RecordBucket,
     delay: Option<Duration>,
@@ -138,7 +141,7 @@ async fn read(
 
     let mut failed = 0;
     loop {
-        match read_all(bus, &target, DeliverPolicy::LastPerSubject, u64::MAX, MAX_BYTES).await {
+        match read_all(connection, &target, DeliverPolicy::LastPerSubject, u64::MAX, MAX_BYTES).await {
             Ok(entries) => {
                 let entries = entries.into_iter().filter_map(|entry| {
                     let key = entry.subject.strip_prefix(&prefix)?.to_owned();
@@ -173,7 +176,11 @@ fn remove_unassigned(node: &Node) {
 }
 
 /// Carries out a task. Returns after the broker has acknowledged it.
-async fn carry_out(bus: &Bus, node: &str, task: RecordTask) -> (RecordTask, Result<(), RecordFault>) {
+async fn carry_out(
+    connection: &BrokerConnection,
+    node: &str,
+    task: RecordTask,
+) -> (RecordTask, Result<(), RecordFault>) {
     use RecordAction::{Delete, Put, Report, ReportRemoval};
     let subject = key::kv_subject(task.bucket.name(), &task.key);
 
@@ -181,15 +188,15 @@ async fn carry_out(bus: &Bus, node: &str, task: RecordTask) -> (RecordTask, Resu
         // Reports are published as well as stored. That of a removal takes all three steps: subscribers and
         // watchers of the bucket see it, but the module leaves no entry behind.
         if let Report(value) | ReportRemoval(value) = &task.action {
-            publish(bus, node, &task, value).await.map_err(RecordFault::Unavailable)?;
+            publish(connection, node, &task, value).await.map_err(RecordFault::Unavailable)?;
         }
         if let Put(value) | Report(value) | ReportRemoval(value) = &task.action {
-            write(bus, subject.clone(), HeaderMap::new(), Bytes::copy_from_slice(value)).await?;
+            write(connection, subject.clone(), HeaderMap::new(), Bytes::copy_from_slice(value)).await?;
         }
         if let Delete | ReportRemoval(_) = &task.action {
             let mut headers = HeaderMap::new();
             headers.insert("KV-Operation", "DEL");
-            write(bus, subject, headers, Bytes::new()).await?;
+            write(connection, subject, headers, Bytes::new()).await?;
         }
         Ok(())
     };
@@ -199,9 +206,14 @@ async fn carry_out(bus: &Bus, node: &str, task: RecordTask) -> (RecordTask, Resu
 }
 
 /// Sends a report to its subscribers, without an acknowledgement.
-async fn publish(bus: &Bus, node: &str, task: &RecordTask, value: &[u8]) -> Result<(), String> {
+async fn publish(
+    connection: &BrokerConnection,
+    node: &str,
+    task: &RecordTask,
+    value: &[u8],
+) -> Result<(), String> {
     let subject = key::applied_subject(node, &task.module);
-    let published = bus.client().publish(subject, Bytes::copy_from_slice(value));
+    let published = connection.client().publish(subject, Bytes::copy_from_slice(value));
 
     match timeout(TIMEOUT, published).await {
         Ok(Ok(())) => Ok(()),
@@ -211,22 +223,28 @@ async fn publish(bus: &Bus, node: &str, task: &RecordTask, value: &[u8]) -> Resu
 }
 
 /// Stores an entry in a bucket, and waits for the acknowledgement.
-async fn write(bus: &Bus, subject: String, headers: HeaderMap, body: Bytes) -> Result<(), RecordFault> {
+async fn write(
+    connection: &BrokerConnection,
+    subject: String,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<(), RecordFault> {
     use RecordFault::{Refused, Unavailable};
 
     let size = body.len();
-    let answer = match timeout(TIMEOUT, bus.client().request_with_headers(subject, headers, body)).await {
-        Ok(Ok(answer)) => answer,
-        Ok(Err(error)) if error.kind() == RequestErrorKind::MaxPayloadExceeded => {
-            let limit = bus.client().max_payload();
-            return Err(Refused(format!(
-                "the entry has {size} bytes, but the broker accepts at most {limit}: make it smaller, or \
+    let answer =
+        match timeout(TIMEOUT, connection.client().request_with_headers(subject, headers, body)).await {
+            Ok(Ok(answer)) => answer,
+            Ok(Err(error)) if error.kind() == RequestErrorKind::MaxPayloadExceeded => {
+                let limit = connection.client().max_payload();
+                return Err(Refused(format!(
+                    "the entry has {size} bytes, but the broker accepts at most {limit}: make it smaller, or \
                  raise the broker's max_payload"
-            )));
-        }
-        Ok(Err(error)) => return Err(Unavailable(error.to_string())),
-        Err(_) => return Err(Unavailable("the broker sent no acknowledgement".to_owned())),
-    };
+                )));
+            }
+            Ok(Err(error)) => return Err(Unavailable(error.to_string())),
+            Err(_) => return Err(Unavailable("the broker sent no acknowledgement".to_owned())),
+        };
 
     let no_room = [
         ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM,

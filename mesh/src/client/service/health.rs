@@ -27,7 +27,7 @@ use tokio::time::Instant;
 use super::programs::{observe, planned_programs};
 use super::requests::answer_all;
 use super::{Settings, status_poll};
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::client::lookup::{StoredValue, ValueState};
 use crate::client::secret_requests::SecretEvent;
 use crate::client::{ModuleReader, Node, NodeState, OwnAssignment};
@@ -39,22 +39,26 @@ const HOLD_TIMEOUT: Duration = Duration::from_secs(30);
 const UNSUPPORTED_SERVE: &str = "`serve` runs an unsupported release of quartermaster-mesh: upgrade it";
 const NOT_PROCESSED: &str = "the client has not received or processed the change";
 
-pub(super) async fn serve_health(node: Arc<Node>, bus: Bus, settings: Settings) -> Result<(), String> {
+pub(super) async fn serve_health(
+    node: Arc<Node>,
+    connection: BrokerConnection,
+    settings: Settings,
+) -> Result<(), String> {
     let subject = format!("{}.{}", key::HEALTH, esc(&node.name));
-    let subscribe = || async { bus.client().subscribe(subject.clone()).await.or_log("subscribe") };
-    answer_all(subscribe, |message| answer(&node, &bus, &settings, message)).await;
+    let subscribe = || async { connection.client().subscribe(subject.clone()).await.or_log("subscribe") };
+    answer_all(subscribe, |message| answer(&node, &connection, &settings, message)).await;
     Ok(())
 }
 
-async fn answer(node: &Node, bus: &Bus, settings: &Settings, message: Message) {
+async fn answer(node: &Node, connection: &BrokerConnection, settings: &Settings, message: Message) {
     // The sender chooses the reply subject, and must not make this machine publish anywhere else.
     let Some(reply) = message.reply.filter(|reply| reply.starts_with(key::HEALTH_INBOX)) else { return };
     let Some(request) = decode::<HealthRequest>(&message.payload).or_log("read a request") else { return };
 
     let body = if let Some(known) = request.known {
-        encode(&status_poll::recheck(node, bus.trusted(&settings.pins), known))
+        encode(&status_poll::recheck(node, connection.trusted(&settings.pins), known))
     } else if request.status_poll {
-        encode(&status_poll::reply(node, bus.trusted(&settings.pins), &request.declared))
+        encode(&status_poll::reply(node, connection.trusted(&settings.pins), &request.declared))
     } else if request.wants_versions {
         encode(&node.engine.ask_versions(&settings.socket, &node.name).await)
     } else if request.wants_verdict {
@@ -66,7 +70,7 @@ async fn answer(node: &Node, bus: &Bus, settings: &Settings, message: Message) {
     };
 
     // If this fails, the sender asks again.
-    bus.client().publish(reply, body.into()).await.or_log("send a reply");
+    connection.client().publish(reply, body.into()).await.or_log("send a reply");
 }
 
 /// Judges a module together with those that it affects. The engine is asked about all whose files are

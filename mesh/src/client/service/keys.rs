@@ -148,38 +148,38 @@ mod tests {
 
     #[test]
     fn the_key_is_made_once_and_tells_the_digest_of_a_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("secret");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("secret");
         fs::write(&file, "1234").unwrap();
-        assert!(matches!(digest_of(folder.path(), &file, false), Err(NodeError::File { .. })));
-        let key = digest_key(folder.path()).unwrap();
-        let again = digest_key(folder.path()).unwrap();
+        assert!(matches!(digest_of(directory.path(), &file, false), Err(NodeError::File { .. })));
+        let key = digest_key(directory.path()).unwrap();
+        let again = digest_key(directory.path()).unwrap();
         assert_eq!(key.digest(b"1234", true), again.digest(b"1234", true));
-        assert_eq!(digest_of(folder.path(), &file, false).unwrap(), key.digest(b"1234", true));
-        assert_eq!(digest_of(folder.path(), &file, true).unwrap(), Digest::of(b"1234").to_string());
+        assert_eq!(digest_of(directory.path(), &file, false).unwrap(), key.digest(b"1234", true));
+        assert_eq!(digest_of(directory.path(), &file, true).unwrap(), Digest::of(b"1234").to_string());
         let mode = std::os::unix::fs::PermissionsExt::mode(
-            &fs::metadata(folder.path().join(DIGEST_KEY)).unwrap().permissions(),
+            &fs::metadata(directory.path().join(DIGEST_KEY)).unwrap().permissions(),
         );
         assert_eq!(mode & 0o777, 0o600);
     }
 
     #[test]
     fn the_public_half_is_shown_once_there_is_a_key() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(matches!(public_key(folder.path()), Err(NodeError::NoKey { .. })));
-        let made = machine_key(folder.path()).unwrap().public();
-        assert_eq!(public_key(folder.path()).unwrap(), made);
+        let directory = tempfile::tempdir().unwrap();
+        assert!(matches!(public_key(directory.path()), Err(NodeError::NoKey { .. })));
+        let made = machine_key(directory.path()).unwrap().public();
+        assert_eq!(public_key(directory.path()).unwrap(), made);
     }
 
     #[test]
     fn a_key_for_digests_that_cannot_be_read_is_kept_and_replaced_and_one_that_signs_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join(DIGEST_KEY);
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(DIGEST_KEY);
         fs::write(&path, "of a newer version").unwrap();
-        let key = digest_key(folder.path()).unwrap();
-        assert_eq!(digest_key(folder.path()).unwrap().digest(b"1", true), key.digest(b"1", true));
+        let key = digest_key(directory.path()).unwrap();
+        assert_eq!(digest_key(directory.path()).unwrap().digest(b"1", true), key.digest(b"1", true));
         assert_eq!(fs::read(path.with_extension("unreadable")).unwrap(), b"of a newer version");
-        fs::write(folder.path().join(MACHINE_KEY), "short").unwrap();
-        assert!(matches!(machine_key(folder.path()), Err(NodeError::Key { .. })));
+        fs::write(directory.path().join(MACHINE_KEY), "short").unwrap();
+        assert!(matches!(machine_key(directory.path()), Err(NodeError::Key { .. })));
     }
 }

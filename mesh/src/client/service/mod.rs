@@ -42,7 +42,7 @@ use self::status_socket::{STATUS_SOCKET, serve_status};
 use crate::broker::fetch::{Cache, CacheError, Fetcher, TemplateStore};
 use crate::broker::membership::Membership;
 use crate::broker::seen::Seen;
-use crate::broker::{Bus, BusError, BusSettings, Credentials, CredentialsError};
+use crate::broker::{BrokerConnection, ConnectionError, ConnectionSettings, Credentials, CredentialsError};
 use crate::client::assignments::{follow_assignments, follow_consumers, run_modules};
 use crate::client::mirrors::{mirror_buckets, mirror_registry};
 use crate::client::records::write_records;
@@ -67,7 +67,7 @@ pub enum NodeError {
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
     #[error(transparent)]
-    Bus(#[from] BusError),
+    BrokerConnection(#[from] ConnectionError),
     #[error(transparent)]
     Cache(#[from] CacheError),
     #[error(transparent)]
@@ -146,7 +146,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub struct Running {
     overseer: SupervisorHandle,
     node: Arc<Node>,
-    bus: Bus,
+    connection: BrokerConnection,
 }
 
 impl Running {
@@ -165,7 +165,7 @@ impl Running {
     /// Updates the metrics that are only calculated when they are exported.
     pub(crate) fn refresh_metrics(&self) {
         self.node.metrics.count_modules(&self.node.statuses);
-        self.node.metrics.connected.set(self.bus.is_connected().into());
+        self.node.metrics.connected.set(self.connection.is_connected().into());
     }
 }
 
@@ -178,9 +178,9 @@ pub async fn run(
     begun: impl FnOnce(Running),
     stop: impl Future<Output = ()>,
 ) -> Result<(), NodeError> {
-    let PreparedClient { node, bus, tasks, lock: _lock } = prepare(settings, metrics, clock).await?;
+    let PreparedClient { node, connection, tasks, lock: _lock } = prepare(settings, metrics, clock).await?;
     let overseer = tasks.supervise("client");
-    begun(Running { overseer: overseer.clone(), node: Arc::clone(&node), bus: bus.clone() });
+    begun(Running { overseer: overseer.clone(), node: Arc::clone(&node), connection: connection.clone() });
 
     let ended = tokio::select! {
         () = stop => Ok(()),
@@ -193,7 +193,7 @@ pub async fn run(
 
     overseer.stop(STOP_TIMEOUT).await;
     node.seen.save();
-    timeout(FLUSH_TIMEOUT, bus.client().flush()).await.or_log("flush the connection");
+    timeout(FLUSH_TIMEOUT, connection.client().flush()).await.or_log("flush the connection");
     ended
 }
 
@@ -220,14 +220,14 @@ pub(crate) async fn run_unsupervised(
 /// A client whose tasks are ready to start.
 struct PreparedClient {
     node: Arc<Node>,
-    bus: Bus,
+    connection: BrokerConnection,
     tasks: Tasks,
     /// Keeps other clients out of the state folder until it is dropped.
     lock: File,
 }
 
 /// Creates the state folder, makes it private, and locks it.
-fn lock_state_folder(state: &Path) -> Result<File, NodeError> {
+fn lock_state_directory(state: &Path) -> Result<File, NodeError> {
     let fault = NodeError::file(state);
     durable::create_private_folder(state).map_err(fault)?;
     fs::set_permissions(state, Permissions::from_mode(0o700)).map_err(fault)?;
@@ -245,7 +245,7 @@ async fn prepare(
         return Err(NodeError::Root);
     }
 
-    let lock = lock_state_folder(&settings.state)?;
+    let lock = lock_state_directory(&settings.state)?;
     let fault = NodeError::file(&settings.state);
 
     // State that a newer release has written is refused before it could be changed. The `seen` files have the
@@ -274,28 +274,33 @@ async fn prepare(
 
     let account = Account::Provisioner { node: settings.node.clone() };
     let mut tasks = Tasks::default();
-    let bus = BusSettings {
+    let connection = ConnectionSettings {
         servers: settings.servers.clone(),
         account,
         credentials: Some(settings.credentials.clone()),
     };
-    let (bus, membership) = Membership::connect(bus, &settings.pins, &settings.state, &mut tasks).await?;
+    let (connection, membership) =
+        Membership::connect(connection, &settings.pins, &settings.state, &mut tasks).await?;
 
-    let templates = TemplateStore::new(Fetcher::new(Some(bus.clone())), Some(cache));
+    let templates = TemplateStore::new(Fetcher::new(Some(connection.clone())), Some(cache));
     let timers = Timers::new(settings.pace, clock);
-    let node = Node::new(settings.node.clone(), timers, templates, metrics, digest_key, seen, bus.connects());
+    let node =
+        Node::new(settings.node.clone(), timers, templates, metrics, digest_key, seen, connection.connects());
     let node = Arc::new(node);
     tracing::info!(node = node.name, run = node.run, key = %machine_key.public(), "the client is running");
 
-    let shared = (Arc::clone(&node), bus.clone(), settings.clone());
+    let shared = (Arc::clone(&node), connection.clone(), settings.clone());
     tasks.add("engine-client", &shared, async |(node, _, settings)| {
         node.engine.run(&settings.socket, &node.name).await;
         Ok(())
     });
-    tasks.add("records", &shared, |(node, bus, _)| write_records(node, bus));
-    tasks.add("registry", &shared, |(node, bus, settings)| mirror_registry(node, bus, settings.pins));
-    tasks.add("buckets", &shared, |(node, bus, _)| mirror_buckets(node, bus));
-    tasks.add("vault", &shared, move |(node, bus, _)| ask_vault(node, bus, machine_key.clone()));
+    tasks.add("records", &shared, |(node, connection, _)| write_records(node, connection));
+    tasks.add("registry", &shared, |(node, connection, settings)| {
+        mirror_registry(node, connection, settings.pins)
+    });
+    tasks.add("buckets", &shared, |(node, connection, _)| mirror_buckets(node, connection));
+    tasks
+        .add("vault", &shared, move |(node, connection, _)| ask_vault(node, connection, machine_key.clone()));
     tasks.add("removals", &shared, |(node, _, settings)| follow_removals(node, settings.socket));
     tasks.add("modules", &node, run_modules);
 
@@ -303,26 +308,26 @@ async fn prepare(
     // the consumers: the modules on any machine that use a service of one of its own.
     if let Some(membership) = membership.clone() {
         let seen = Seen::open(seen_consumers);
-        tasks.add("consumers", &shared, move |(node, bus, settings)| {
-            follow_consumers(node, bus, settings.pins, Arc::clone(&membership), seen.clone())
+        tasks.add("consumers", &shared, move |(node, connection, settings)| {
+            follow_consumers(node, connection, settings.pins, Arc::clone(&membership), seen.clone())
         });
     }
-    tasks.add("assignments", &shared, move |(node, bus, settings)| {
-        follow_assignments(node, bus, settings.pins, membership.clone())
+    tasks.add("assignments", &shared, move |(node, connection, settings)| {
+        follow_assignments(node, connection, settings.pins, membership.clone())
     });
 
-    tasks.add("requests", &shared, |(node, bus, _)| serve_requests(node, bus));
+    tasks.add("requests", &shared, |(node, connection, _)| serve_requests(node, connection));
     // Rollouts ask a machine for the health of its modules. A login without a JWT belongs to a broker with a
     // fixed list of users, and such a mesh has no rollouts.
     if credentials.jwt.is_some() {
-        tasks.add("health", &shared, |(node, bus, settings)| serve_health(node, bus, settings));
+        tasks.add("health", &shared, |(node, connection, settings)| serve_health(node, connection, settings));
         tasks.add("programs", &shared, |(node, _, settings)| watch_programs(node, settings.socket));
     }
-    tasks.add("status", &shared, |(node, bus, settings)| {
-        serve_status(node, bus, settings.state.join(STATUS_SOCKET))
+    tasks.add("status", &shared, |(node, connection, settings)| {
+        serve_status(node, connection, settings.state.join(STATUS_SOCKET))
     });
 
-    Ok(PreparedClient { node, bus, tasks, lock })
+    Ok(PreparedClient { node, connection, tasks, lock })
 }
 
 #[cfg(test)]
@@ -332,12 +337,12 @@ mod tests {
 
     #[test]
     fn only_one_holds_the_lock() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("seat.lock");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("seat.lock");
         let first = lock(&path).unwrap();
         assert!(matches!(lock(&path), Err(NodeError::Taken { .. })));
         drop(first);
         lock(&path).unwrap();
-        assert!(matches!(lock(&folder.path().join("no/seat")), Err(NodeError::File { .. })));
+        assert!(matches!(lock(&directory.path().join("no/seat")), Err(NodeError::File { .. })));
     }
 }

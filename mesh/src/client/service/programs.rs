@@ -26,7 +26,7 @@ const AT_ONCE: usize = 16;
 
 /// The latest verdict on a module by itself. Times count from the client's start.
 #[derive(Debug, Clone)]
-pub(super) struct KeptVerdict {
+pub(super) struct CachedVerdict {
     pub verdict: Verdict,
     pub cause: HealthCause,
     /// Since when the verdict has been of this kind.
@@ -34,7 +34,7 @@ pub(super) struct KeptVerdict {
     due: Duration,
 }
 
-impl KeptVerdict {
+impl CachedVerdict {
     /// The interval doubles while the verdict stays, because units die and checks begin to pass soon after a
     /// change. A check that has passed is not hurried.
     fn after(last: Option<&Self>, verdict: Verdict, has_unit: bool, now: Duration) -> Self {
@@ -78,11 +78,11 @@ pub(super) async fn observe(node: &Node, socket: &Path, module: &str) -> ModuleF
     if let Some(report) = report {
         let ChangeHealth { verdict, cause, .. } = ChangeHealth::of(facts.clone(), &[]);
         let now = node.timers.now().mono;
-        let next = |last: Option<&KeptVerdict>| KeptVerdict {
+        let next = |last: Option<&CachedVerdict>| CachedVerdict {
             cause,
-            ..KeptVerdict::after(last, verdict, programs.has_unit(), now)
+            ..CachedVerdict::after(last, verdict, programs.has_unit(), now)
         };
-        node.statuses.keep_verdict(module, &report, next);
+        node.statuses.cache_verdict(module, &report, next);
     }
     facts
 }
@@ -144,9 +144,10 @@ mod tests {
 
     /// The seconds of the first observations, if each has this verdict.
     fn seconds(verdict: &Verdict, has_unit: bool) -> Vec<u64> {
-        let next =
-            |last: &KeptVerdict| Some(KeptVerdict::after(Some(last), verdict.clone(), has_unit, last.due));
-        let first = KeptVerdict::after(None, verdict.clone(), has_unit, Duration::ZERO);
+        let next = |last: &CachedVerdict| {
+            Some(CachedVerdict::after(Some(last), verdict.clone(), has_unit, last.due))
+        };
+        let first = CachedVerdict::after(None, verdict.clone(), has_unit, Duration::ZERO);
         std::iter::successors(Some(first), next).take(9).map(|kept| kept.due.as_secs()).collect()
     }
 

@@ -16,7 +16,7 @@ use quartermaster_mesh_proto::{Kind, key};
 use quartermaster_proto::choria::subject::is_inbox;
 use tokio::time::timeout;
 
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::client::Node;
 use crate::logged::OrLog as _;
 
@@ -29,12 +29,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay before a subscription that failed or ended is replaced.
 const RESUBSCRIBE_DELAY: Duration = Duration::from_secs(1);
 
-pub(super) async fn serve_requests(node: Arc<Node>, bus: Bus) -> Result<(), String> {
+pub(super) async fn serve_requests(node: Arc<Node>, connection: BrokerConnection) -> Result<(), String> {
     let subscribe =
-        || async { bus.client().subscribe(key::ask_subject(&node.name)).await.or_log("subscribe") };
+        || async { connection.client().subscribe(key::ask_subject(&node.name)).await.or_log("subscribe") };
     tokio::join!(
-        answer_all(subscribe, |request| answer(&node, &bus, request)),
-        announce_changes(&node, &bus)
+        answer_all(subscribe, |request| answer(&node, &connection, request)),
+        announce_changes(&node, &connection)
     );
     Ok(())
 }
@@ -52,7 +52,7 @@ pub(super) async fn answer_all<S: Stream<Item = Message>, A: Future<Output = ()>
     }
 }
 
-async fn answer(node: &Node, bus: &Bus, request: Message) {
+async fn answer(node: &Node, connection: &BrokerConnection, request: Message) {
     let Some(reply) = request.reply.filter(|reply| is_inbox(reply)) else {
         tracing::warn!("ignoring a request whose reply subject is not a NATS inbox");
         return;
@@ -60,7 +60,7 @@ async fn answer(node: &Node, bus: &Bus, request: Message) {
 
     let value = find(node, &request.payload).await;
     let body = encode_answer(value.as_ref());
-    if let Err(error) = bus.client().publish(reply, body.into()).await {
+    if let Err(error) = connection.client().publish(reply, body.into()).await {
         tracing::debug!(%error, "could not send a response");
     }
 }
@@ -106,9 +106,9 @@ fn require_config_kind(kind: &str) -> Result<(), ConfigRequestError> {
 }
 
 /// Tells the tool runner which values have changed. While there is no connection, the changes are collected.
-async fn announce_changes(node: &Node, bus: &Bus) {
+async fn announce_changes(node: &Node, connection: &BrokerConnection) {
     loop {
-        while !bus.is_connected() {
+        while !connection.is_connected() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
 
@@ -116,7 +116,7 @@ async fn announce_changes(node: &Node, bus: &Bus) {
         for (module, key) in changed {
             let body = ConfigChanged::config(key.as_deref()).encode();
             let subject = key::changed_subject(&node.name, &module);
-            if let Err(error) = bus.client().publish(subject, body.into()).await {
+            if let Err(error) = connection.client().publish(subject, body.into()).await {
                 tracing::debug!(%error, "could not publish a notification of changed config values");
             }
         }

@@ -16,7 +16,7 @@ use quartermaster_mesh_proto::stamp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use super::programs::KeptVerdict;
+use super::programs::CachedVerdict;
 use crate::client::engine::EngineReply;
 
 named_enum! {
@@ -99,7 +99,7 @@ struct ModuleProgress {
     state: ModuleState,
     report: Option<Arc<Report>>,
     /// What was observed of its programs since that report.
-    verdict: Option<KeptVerdict>,
+    verdict: Option<CachedVerdict>,
     /// That report is a failure of an action, and all files are written.
     has_failed_action: bool,
     /// Its check command, if that failed at the last observation.
@@ -209,11 +209,11 @@ impl Statuses {
     }
 
     /// Replaces the verdict on a module's programs, unless it has a newer report than this one.
-    pub(super) fn keep_verdict(
+    pub(super) fn cache_verdict(
         &self,
         module: &str,
         report: &Arc<Report>,
-        next: impl FnOnce(Option<&KeptVerdict>) -> KeptVerdict,
+        next: impl FnOnce(Option<&CachedVerdict>) -> CachedVerdict,
     ) {
         if let Some(progress) = self.modules.lock().get_mut(module)
             && progress.report.as_ref().is_some_and(|latest| Arc::ptr_eq(latest, report))
@@ -223,7 +223,7 @@ impl Statuses {
         self.changed.notify_one();
     }
 
-    pub(super) fn verdict(&self, module: &str) -> Option<KeptVerdict> {
+    pub(super) fn verdict(&self, module: &str) -> Option<CachedVerdict> {
         self.modules.lock().get(module)?.verdict.clone()
     }
 

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::NodeError;
 use super::hints::explain;
 use super::status::{ModuleState, Status};
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::client::Node;
 use crate::local::peers;
 use crate::logged::OrLog as _;
@@ -31,15 +31,19 @@ const MAX_CONNECTIONS: usize = 4;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends the status to every client that connects.
-pub(super) async fn serve_status(node: Arc<Node>, bus: Bus, path: PathBuf) -> Result<(), String> {
+pub(super) async fn serve_status(
+    node: Arc<Node>,
+    connection: BrokerConnection,
+    path: PathBuf,
+) -> Result<(), String> {
     let socket = peers::bind(&path, 0o600, None);
     let socket = socket.map_err(|error| format!("could not serve the status: {error}"))?;
 
-    let handle = |stream| send_status(stream, Arc::clone(&node), bus.clone());
+    let handle = |stream| send_status(stream, Arc::clone(&node), connection.clone());
     peers::serve(&socket, MAX_CONNECTIONS, peers::is_root_or_own, handle).await
 }
 
-async fn send_status(mut stream: UnixStream, node: Arc<Node>, bus: Bus) {
+async fn send_status(mut stream: UnixStream, node: Arc<Node>, connection: BrokerConnection) {
     let mut modules = node.statuses.shown();
     for (module, status) in &mut modules {
         explain(&node, module, status);
@@ -54,8 +58,8 @@ async fn send_status(mut stream: UnixStream, node: Arc<Node>, bus: Bus) {
     let status = Status {
         node: node.name.clone(),
         run: node.run.clone(),
-        connected: bus.is_connected(),
-        refused: bus.refused(),
+        connected: connection.is_connected(),
+        refused: connection.refused(),
         modules,
     };
     let text = serde_json::to_vec(&status).unwrap_or_default();

@@ -17,7 +17,7 @@ use quartermaster_mesh_proto::rollout::SignedText;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 
@@ -164,7 +164,7 @@ impl Access {
 
 /// Sends the JWTs to all brokers, which close the connections that are no longer allowed. `system` has the
 /// system's login.
-pub(crate) async fn send_accounts(system: &Bus, access: &Access) -> Result<(), MeshError> {
+pub(crate) async fn send_accounts(system: &BrokerConnection, access: &Access) -> Result<(), MeshError> {
     for (name, jwt) in &access.accounts {
         let refused = |why: String| MeshError::Broker { what: format!("the account {name}"), why };
 
@@ -179,12 +179,12 @@ pub(crate) async fn send_accounts(system: &Bus, access: &Access) -> Result<(), M
 }
 
 /// The JWT that each broker has of an account.
-pub(crate) async fn account_jwts(system: &Bus, account: &str) -> Result<Vec<String>, MeshError> {
+pub(crate) async fn account_jwts(system: &BrokerConnection, account: &str) -> Result<Vec<String>, MeshError> {
     let replies = system.ask_brokers(claims_lookup(account)).await?;
     Ok(replies.iter().map(|reply| String::from_utf8_lossy(reply).into_owned()).collect())
 }
 
-impl Bus {
+impl BrokerConnection {
     /// Sends a request that every broker of a cluster answers.
     pub(crate) async fn ask_brokers(&self, subject: String) -> Result<Vec<Bytes>, MeshError> {
         let lost = || MeshError::NoAnswer(subject.clone());

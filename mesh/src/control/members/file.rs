@@ -38,7 +38,7 @@ pub(super) enum Writer {
 impl Writer {
     /// The error for a line, which is counted from 1.
     pub(super) fn unreadable(self, line: usize, why: impl std::fmt::Display) -> io::Error {
-        let remedy = match self {
+        let fix = match self {
             Self::Service => "restore the file from a backup, or delete it if the broker has all members",
             Self::Export => {
                 "restore the file from git; or, if the broker has all members, delete it and run \
@@ -46,7 +46,7 @@ impl Writer {
             }
         };
         let message = format!(
-            "line {line} is damaged ({why}), and may contain the revocation of a machine's keys: {remedy}"
+            "line {line} is damaged ({why}), and may contain the revocation of a machine's keys: {fix}"
         );
         io::Error::new(io::ErrorKind::InvalidData, message)
     }

@@ -21,9 +21,9 @@ use quartermaster_mesh_proto::key::{self, MEMBERS};
 use quartermaster_mesh_proto::message::decode;
 pub(crate) use write_back::{restore_access, restore_member};
 
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
+use crate::broker::auth::Connections;
 use crate::broker::entries::{load_all, put, read_entries, save};
-use crate::broker::login::Connections;
 use crate::broker::request::purge;
 use crate::control::state::removed_key;
 use crate::error::MeshError;
@@ -44,7 +44,7 @@ pub(crate) const DISPLACED: &str = "displaced";
 
 /// Whether a restore has left keys that are still to be revoked. The list of revoked keys is signed with the
 /// controller's key, which only operators have.
-pub(crate) async fn needs_controller(state: &Bus) -> Result<bool, MeshError> {
+pub(crate) async fn needs_controller(state: &BrokerConnection) -> Result<bool, MeshError> {
     // `UNMERGED` has older lists of revoked keys, with revocations that the current list lacks.
     let mut rows = read_entries(state, MEMBERS, &format!("{UNMERGED}.*")).await?;
     rows.extend(read_entries(state, MEMBERS, &format!("{DISPLACED}.*")).await?);
@@ -52,7 +52,7 @@ pub(crate) async fn needs_controller(state: &Bus) -> Result<bool, MeshError> {
 }
 
 /// Returns all members with the times at which they joined, which earlier releases didn't record.
-pub(crate) async fn dated_members(state: &Bus) -> Result<Vec<MeshMember>, MeshError> {
+pub(crate) async fn dated_members(state: &BrokerConnection) -> Result<Vec<MeshMember>, MeshError> {
     let mut members = Vec::new();
     for row in read_entries(state, MEMBERS, "member.*").await? {
         let Some(value) = &row.value else { continue };
@@ -67,14 +67,18 @@ pub(crate) async fn dated_members(state: &Bus) -> Result<Vec<MeshMember>, MeshEr
 }
 
 /// Returns all members, including removed ones, and the requests that wait for an operator.
-pub async fn members(state: &Bus) -> Result<(Vec<MeshMember>, Vec<JoinRequest>), MeshError> {
+pub async fn members(state: &BrokerConnection) -> Result<(Vec<MeshMember>, Vec<JoinRequest>), MeshError> {
     let members = load_all(state, MEMBERS, "member.*").await?;
     let pending = load_all(state, MEMBERS, "pending.*").await?;
     Ok((members, pending))
 }
 
 /// Stores a member, unless its entry no longer has this revision.
-pub(crate) async fn save_member(state: &Bus, member: &MeshMember, revision: u64) -> Result<(), MeshError> {
+pub(crate) async fn save_member(
+    state: &BrokerConnection,
+    member: &MeshMember,
+    revision: u64,
+) -> Result<(), MeshError> {
     save(state, MEMBERS, &member_key(member.node()), member, Some(revision)).await?;
     // Only an operator's decision changes whether a machine is removed.
     if member.removed.is_some() || member.accepted.is_some() {
@@ -85,7 +89,11 @@ pub(crate) async fn save_member(state: &Bus, member: &MeshMember, revision: u64)
 
 /// Writes or erases the key that exists while a machine is removed. These keys can be listed faster than the
 /// records of all members.
-pub(crate) async fn mark_removed(state: &Bus, node: &str, is_removed: bool) -> Result<(), MeshError> {
+pub(crate) async fn mark_removed(
+    state: &BrokerConnection,
+    node: &str,
+    is_removed: bool,
+) -> Result<(), MeshError> {
     if is_removed {
         put(state, MEMBERS, &removed_key(node), b"true".to_vec(), None, None).await?;
         return Ok(());
@@ -94,7 +102,7 @@ pub(crate) async fn mark_removed(state: &Bus, node: &str, is_removed: bool) -> R
 }
 
 /// Deletes an entry without the marker that a bucket usually keeps for a deleted key.
-pub(crate) async fn erase(state: &Bus, key: &str) -> Result<(), MeshError> {
+pub(crate) async fn erase(state: &BrokerConnection, key: &str) -> Result<(), MeshError> {
     Ok(purge(state, &kv_stream(MEMBERS), key::kv_subject(MEMBERS, key)).await?)
 }
 

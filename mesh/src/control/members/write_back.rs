@@ -12,14 +12,14 @@ use quartermaster_mesh_proto::rollout::SignedText;
 
 use super::cache::joined_before;
 use super::{ACCESS, Access, DISPLACED, MemberCache, UNMERGED, member_key, save_member};
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::broker::entries::{get, save};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 
 /// Stores a member unless the broker has the same or a newer record. Returns true if it was stored.
 pub(crate) async fn restore_member(
-    state: &Bus,
+    state: &BrokerConnection,
     pin: PublicNkey,
     member: &MeshMember,
 ) -> Result<bool, MeshError> {
@@ -56,7 +56,7 @@ fn is_intruder(stored: &MeshMember, owner: &MeshMember) -> bool {
 /// Stores the lists of revoked keys that the broker's list doesn't cover. `kept` is called with the broker's
 /// list, and returns all lists that are still needed, the newest first, each decoded and as it was signed.
 pub(crate) async fn restore_access(
-    state: &Bus,
+    state: &BrokerConnection,
     kept: impl FnOnce(Option<&SignedText>) -> Vec<(Access, SignedText)>,
 ) -> Result<(), MeshError> {
     let (stored, revision) = get(state, MEMBERS, ACCESS).await?;

@@ -21,7 +21,7 @@ use quartermaster_mesh_proto::status_poll::{Cause, StatusPollReply};
 use quartermaster_mesh_proto::{esc, key};
 
 use super::phase::RolloutPhase;
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::broker::entries::get;
 use crate::control::state::{
     MachineDelivery, ModuleRevisions, ModuleRolloutState, PLAN, Progress, Scope, Side, activate_batches,
@@ -205,28 +205,28 @@ fn may_get(node: &str, plan: Option<&Plan>, secret: &StagedSecret) -> bool {
 
 /// Returns `None` if the machine doesn't answer.
 pub(crate) async fn ask_health(
-    bus: &Bus,
+    connection: &BrokerConnection,
     node: &str,
     asked: &HealthRequest,
 ) -> Result<Option<ChangeHealth>, MeshError> {
     let asked = HealthRequest { wants_verdict: true, ..asked.clone() };
-    let body = send_request(bus, node, &asked, MAX_REPLY).await?;
+    let body = send_request(connection, node, &asked, MAX_REPLY).await?;
     Ok(body.and_then(|body| ChangeHealth::read(&body).or_log("read the reply of a machine")))
 }
 
 /// Like [`ask_health`], but leaves a rollout of the module undisturbed.
 pub(crate) async fn ask_outside_rollout(
-    bus: &Bus,
+    connection: &BrokerConnection,
     node: &str,
     module: &str,
 ) -> Result<Option<ChangeHealth>, MeshError> {
     let asked =
         HealthRequest { module: module.to_owned(), is_outside_rollout: true, ..HealthRequest::default() };
-    ask_health(bus, node, &asked).await
+    ask_health(connection, node, &asked).await
 }
 
 async fn send_request(
-    bus: &Bus,
+    connection: &BrokerConnection,
     node: &str,
     asked: &HealthRequest,
     max_reply: usize,
@@ -236,16 +236,16 @@ async fn send_request(
     let request = Request::new().inbox(inbox).timeout(Some(REPLY_LIMIT)).payload(encode(asked).into());
 
     // Silence only says something about the machine while our own connection holds.
-    let mut connects = bus.connects();
+    let mut connects = connection.connects();
     connects.mark_unchanged();
     let lost = || Err(MeshError::NoAnswer(key::HEALTH.to_owned()));
     let reply = tokio::select! {
-        reply = bus.client().send_request(format!("{}.{node}", key::HEALTH), request) => reply,
+        reply = connection.client().send_request(format!("{}.{node}", key::HEALTH), request) => reply,
         _ = connects.changed() => return lost(),
     };
 
     match reply.or_log("check the health of a machine") {
-        None if !bus.is_connected() => lost(),
+        None if !connection.is_connected() => lost(),
         Some(reply) if reply.payload.len() <= max_reply => Ok(Some(reply.payload)),
         _ => Ok(None),
     }

@@ -19,11 +19,11 @@ use quartermaster_mesh_proto::rollout::{ExpectedInput, ServiceRequest, StagedSec
 use tokio::time::sleep;
 
 use super::port::PhasePort;
-use super::schedule::{Ending, RollCall};
+use super::schedule::{Ending, OnlineMachines};
 use super::worker::run_phase;
 use super::{POLL, start_staged_secrets};
+use crate::broker::auth::Connections;
 use crate::broker::entries::{read_entries, serial_after};
-use crate::broker::login::Connections;
 use crate::control::members::MemberCache;
 use crate::control::state::ModuleRolloutState::{Done, Finishing, RolledBack};
 use crate::control::state::{
@@ -214,7 +214,7 @@ impl PhasePort for RolloutPhase {
 
     /// Finds out which of the module's machines are online. `known` comes from the previous call, so that the
     /// stored reports are read only once.
-    async fn roll_call(&self, known: Option<BTreeSet<String>>) -> Result<RollCall, MeshError> {
+    async fn find_online(&self, known: Option<BTreeSet<String>>) -> Result<OnlineMachines, MeshError> {
         let module = self.store.latest().modules.get(&self.module).cloned().unwrap_or_default();
         let assigned = module.target.machines.keys().filter(|node| module.target.plan_of(node).is_some());
         let asked: BTreeSet<_> = assigned.cloned().collect();
@@ -239,7 +239,7 @@ impl PhasePort for RolloutPhase {
             }
         }
 
-        Ok(RollCall { asked, online, removed, ephemeral, known })
+        Ok(OnlineMachines { asked, online, removed, ephemeral, known })
     }
 
     /// Gives a machine the old or the new revision, and returns the inputs that it should then have.

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use quartermaster_mesh_proto::health::ChangeHealth;
 use quartermaster_mesh_proto::rollout::ExpectedInput;
 
-use super::schedule::{Ending, RollCall};
+use super::schedule::{Ending, OnlineMachines};
 use crate::control::state::{ModuleRollout, ModuleVersion, Progress, ProgressUpdate, Side};
 use crate::error::MeshError;
 
@@ -36,9 +36,9 @@ pub(super) trait PhasePort: 'static {
         known: &mut Option<ModuleVersion>,
     ) -> Result<Option<ModuleRollout>, MeshError>;
 
-    /// Finds out which of the module's machines are online. `known` is [`RollCall::known`] of the previous
+    /// Finds out which of the module's machines are online. `known` is [`OnlineMachines::known`] of the previous
     /// call.
-    async fn roll_call(&self, known: Option<BTreeSet<String>>) -> Result<RollCall, MeshError>;
+    async fn find_online(&self, known: Option<BTreeSet<String>>) -> Result<OnlineMachines, MeshError>;
 
     /// Gives a machine a revision, unless the phase is over. Returns the inputs that it should have then.
     async fn give(&self, node: &str, side: Side) -> Result<Vec<ExpectedInput>, MeshError>;

@@ -23,7 +23,7 @@ use crate::control::state::{
 
 /// What was found by asking the module's machines whether they are online.
 #[derive(Debug, Default)]
-pub(super) struct RollCall {
+pub(super) struct OnlineMachines {
     pub asked: BTreeSet<String>,
     pub online: BTreeSet<String>,
     pub removed: BTreeSet<String>,
@@ -89,7 +89,7 @@ pub(super) enum Decision {
 pub(super) struct Schedule {
     /// After a change of this or of `call`, use [`Self::touch_all`].
     pub progress: Progress,
-    pub call: RollCall,
+    pub call: OnlineMachines,
     /// The machines that may have changed since the progress was stored. A decision looks only at these.
     pub touched: BTreeSet<String>,
     index: StageIndex,
@@ -102,7 +102,7 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    pub(super) fn new(progress: Progress, call: RollCall) -> Self {
+    pub(super) fn new(progress: Progress, call: OnlineMachines) -> Self {
         let touched = progress.machines.keys().cloned().collect();
         Self {
             progress,

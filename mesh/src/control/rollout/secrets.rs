@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, StagedSecret, StagingAction};
 
-use crate::broker::login::Connections;
+use crate::broker::auth::Connections;
 use crate::control::state::ModuleRolloutState::{Done, Running};
 use crate::control::state::{ModuleRevisions, ModuleRollouts, Side, Snapshot, StateStore, activate_batches};
 use crate::error::MeshError;

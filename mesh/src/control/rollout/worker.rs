@@ -23,7 +23,7 @@ use crate::control::state::{MachineProgress, MachineState, Movement};
 use crate::error::MeshError;
 
 /// How often the machines are asked whether they are online: this, plus a millisecond for each of them.
-const ROLL_CALL: Duration = Duration::from_secs(1);
+const ONLINE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A step that lasts this long is watching whether its machine stays healthy, and so isn't stuck. One that
 /// can't reach broker or vault ends sooner.
 const WATCHING: Duration = Duration::from_secs(25);
@@ -51,7 +51,7 @@ pub(super) async fn run_phase(port: &Rc<impl PhasePort>) {
 async fn work(port: &Rc<impl PhasePort>) -> Result<(), MeshError> {
     // `saved` is the progress as it was last written, and `stored` its version for the compare-and-swap.
     let Some((mut saved, mut stored)) = port.load_progress().await? else { return Ok(()) };
-    let mut schedule = Schedule::new(saved.clone(), port.roll_call(None).await?);
+    let mut schedule = Schedule::new(saved.clone(), port.find_online(None).await?);
 
     let began = Instant::now();
     let mut moved_at = began;
@@ -59,7 +59,7 @@ async fn work(port: &Rc<impl PhasePort>) -> Result<(), MeshError> {
     let mut version = None;
     let mut followed = None;
     let mut steps = Steps::default();
-    let mut roll_call = std::pin::pin!(Fuse::terminated());
+    let mut find_online = std::pin::pin!(Fuse::terminated());
 
     while let Some(rollout) = port.refresh(&mut schedule.progress, &mut version).await? {
         // A new version of the module may have added or removed any machine. The schedule only looks again at
@@ -101,10 +101,10 @@ async fn work(port: &Rc<impl PhasePort>) -> Result<(), MeshError> {
             steps.start(port, node, machine, rules);
         }
 
-        if roll_call.is_terminated() {
-            let pause = ROLL_CALL + Duration::from_millis(schedule.call.asked.len() as u64);
+        if find_online.is_terminated() {
+            let pause = ONLINE_CHECK_INTERVAL + Duration::from_millis(schedule.call.asked.len() as u64);
             let known = schedule.call.known.clone();
-            roll_call.set(sleep(pause).then(|()| port.roll_call(Some(known))).fuse());
+            find_online.set(sleep(pause).then(|()| port.find_online(Some(known))).fuse());
         }
 
         // Results are collected for a moment, so that a large rollout isn't stored for each of its machines.
@@ -113,7 +113,7 @@ async fn work(port: &Rc<impl PhasePort>) -> Result<(), MeshError> {
         loop {
             tokio::select! {
                 biased;
-                call = &mut roll_call => {
+                call = &mut find_online => {
                     schedule.call = call?;
                     schedule.touch_all();
                 }

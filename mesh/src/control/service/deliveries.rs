@@ -120,7 +120,7 @@ impl ModuleDelivery {
     }
 }
 
-/// The schedule of comparisons, which `Service::keep_state` carries out.
+/// The schedule of comparisons, which `Service::reconcile_state` carries out.
 #[derive(Debug, Default)]
 pub(super) struct Deliveries {
     /// When all modules were last made due.

@@ -17,7 +17,7 @@ use tokio::time::{MissedTickBehavior, sleep};
 use super::policy::FeedLag;
 use super::{FailureLog, Service, stream_info};
 use crate::broker::request::stream;
-use crate::broker::{BrokerError, Bus};
+use crate::broker::{BrokerConnection, BrokerError};
 use crate::control::setup::prepare_service;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
@@ -25,7 +25,7 @@ use crate::logged::OrLog as _;
 const CHECK_EVERY: Duration = Duration::from_secs(3);
 
 impl Service {
-    pub(super) async fn keep_feed(&self) -> Result<(), String> {
+    pub(super) async fn repair_feed(&self) -> Result<(), String> {
         let mut lag = FeedLag::default();
         let mut failures = FailureLog::default();
 
@@ -104,7 +104,7 @@ impl Service {
 }
 
 /// Whether the copy has the newest entry of a bucket.
-async fn has_last_entry(mesh: &Bus, bucket: &str) -> Result<bool, MeshError> {
+async fn has_last_entry(mesh: &BrokerConnection, bucket: &str) -> Result<bool, MeshError> {
     let last = async |name: &str, subject: &str| {
         let entries = stream(mesh, name).await?;
         match entries.get_last_raw_message_by_subject(subject).await {

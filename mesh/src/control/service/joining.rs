@@ -22,8 +22,8 @@ use quartermaster_proto::choria::subject::is_inbox;
 use tokio::time::timeout;
 
 use super::Service;
+use crate::broker::auth::MachineRole;
 use crate::broker::entries::{get, load, save};
-use crate::broker::login::MachineRole;
 use crate::control::members::{member_key, pending_key, save_member};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
@@ -76,7 +76,7 @@ impl Service {
 
         let reply = match self.join_or_renew(subject, &message.payload).await {
             Ok(reply) => reply,
-            Err(MeshError::Fault(fault)) => JoinReply::Refused(fault.to_string()),
+            Err(MeshError::Invalid(fault)) => JoinReply::Refused(fault.to_string()),
             Err(error) => {
                 tracing::warn!(
                     error = causes(&error),
@@ -156,7 +156,7 @@ impl Service {
         let registered = self.connections.ask_vault(ServiceRequest::Member(Box::new(member.clone())));
         timeout(VAULT_LIMIT, registered).await.or_log("send a member to the vault");
 
-        Ok(self.logins(&member, MachineRole::Client))
+        Ok(self.issue_jwts(&member, MachineRole::Client))
     }
 
     /// Stores a request for an operator to accept. The machine repeats it, so only new keys cause a warning.
@@ -203,19 +203,19 @@ impl Service {
                 role = MachineRole::Provider;
             }
         }
-        Ok(self.logins(&member, role))
+        Ok(self.issue_jwts(&member, role))
     }
 
     /// Signs the logins of a machine's two programs: the client, which fills templates, and the engine, which
     /// writes the files.
-    fn logins(&self, member: &MeshMember, client: MachineRole) -> JoinReply {
+    fn issue_jwts(&self, member: &MeshMember, client: MachineRole) -> JoinReply {
         let keys = &member.request.keys;
         let member_cache = self.member_cache();
         if member.removed.is_some() || member_cache.is_revoked(&keys.client) {
             return JoinReply::Removed;
         }
 
-        let mut seconds = self.options.login_seconds;
+        let mut seconds = self.options.jwt_seconds;
         if member.is_ephemeral() {
             // Its logins have expired by the time another machine can have its name, so they need no
             // revocation.
@@ -228,10 +228,10 @@ impl Service {
         // The epoch selects the signing keys that the broker accepts now. A succession tells the machine that
         // the operator's key is being replaced.
         let epoch = access.map_or(0, |list| list.epoch);
-        let login = |role: MachineRole, key| role.login(&self.settings, epoch, &keys.node, key, seconds);
+        let jwt = |role: MachineRole, key| role.sign_jwt(&self.settings, epoch, &keys.node, key, seconds);
         JoinReply::Logins {
-            client: login(client, keys.client),
-            engine: login(MachineRole::Engine, keys.engine),
+            client: jwt(client, keys.client),
+            engine: jwt(MachineRole::Engine, keys.engine),
             succession: access.and_then(|list| list.succession.clone()).map(Box::new),
         }
     }

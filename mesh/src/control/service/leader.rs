@@ -42,7 +42,7 @@ impl Service {
             let has_succeeded = result.is_ok();
 
             if matches!(result, Err(MeshError::NoStream(_))) {
-                // On a new broker, `keep_state` is about to create the bucket, and warns if it can't.
+                // On a new broker, `reconcile_state` is about to create the bucket, and warns if it can't.
                 result.or_log("take part in the leader election");
             } else {
                 failures.note("take part in the leader election", result);

@@ -25,9 +25,9 @@ use tokio::time::sleep;
 
 use super::policy::{AccountChecks, AccountTask, Revocations};
 use super::{FailureLog, Service, TICK};
+use crate::broker::auth::unverified_claims;
 use crate::broker::entries::get;
-use crate::broker::login::unverified_claims;
-use crate::broker::{Bus, StreamEntry, StreamEvent, StreamFilter, watch};
+use crate::broker::{BrokerConnection, StreamEntry, StreamEvent, StreamFilter, watch};
 use crate::control::members::{
     ACCESS, account_jwts, mark_removed, member_key, restore_access, restore_member, send_accounts,
 };
@@ -67,15 +67,15 @@ struct MemberSnapshot {
 }
 
 impl Service {
-    pub(super) async fn keep_members(&self) -> Result<(), String> {
+    pub(super) async fn sync_members(&self) -> Result<(), String> {
         tokio::select! {
-            () = self.keep_members_in_vault() => Ok(()),
-            () = self.keep_members_on_broker() => Ok(()),
-            ended = self.keep_accounts() => ended,
+            () = self.sync_members_with_vault() => Ok(()),
+            () = self.sync_members_with_broker() => Ok(()),
+            ended = self.sync_accounts() => ended,
         }
     }
 
-    async fn keep_members_in_vault(&self) {
+    async fn sync_members_with_vault(&self) {
         let mut sync = VaultSync::default();
         let mut failures = FailureLog::default();
 
@@ -85,7 +85,7 @@ impl Service {
         }
     }
 
-    async fn keep_members_on_broker(&self) {
+    async fn sync_members_with_broker(&self) {
         let mut failures = FailureLog::default();
 
         loop {
@@ -143,7 +143,7 @@ impl Service {
         let Some(node) = entry.subject.strip_prefix(&kv_subject(MEMBERS, "member.")).and_then(unesc) else {
             return Ok(None);
         };
-        let newer = self.offer_to_roll(&node, &entry);
+        let newer = self.offer_to_cache(&node, &entry);
         self.unsent.lock().insert(node.clone());
 
         // After a snapshot, `write_back` restores all members at once.
@@ -155,7 +155,7 @@ impl Service {
     }
 
     /// Gives the roll a member's entry. Returns the roll's own record if that is newer.
-    fn offer_to_roll(&self, node: &str, entry: &StreamEntry) -> Option<MeshMember> {
+    fn offer_to_cache(&self, node: &str, entry: &StreamEntry) -> Option<MeshMember> {
         let member = entry.body.as_deref().and_then(decode_member).filter(|member| member.node() == node);
         let stored_at = i64::try_from(Duration::from_nanos(entry.time).as_secs()).unwrap_or_default();
         let mut member_cache = self.member_cache();
@@ -366,7 +366,7 @@ impl Service {
     }
 
     /// Sends the newest JWTs to a broker that has older ones, as soon as it is part of the cluster.
-    async fn keep_accounts(&self) -> Result<(), String> {
+    async fn sync_accounts(&self) -> Result<(), String> {
         let Some(system) = &self.system else {
             tracing::warn!(
                 "service.json is from an earlier release, so `serve` cannot send revoked keys to the \
@@ -396,7 +396,7 @@ impl Service {
 
     /// The version of the newest list and the present brokers, from which `AccountChecks` decides what is
     /// due. `None` if there is no list, or the brokers can't be asked.
-    async fn revocations(&self, system: &Bus) -> Option<Revocations> {
+    async fn revocations(&self, system: &BrokerConnection) -> Option<Revocations> {
         let (updated, is_empty) = self
             .member_cache()
             .newest_access()
@@ -418,8 +418,8 @@ impl Service {
         // meanwhile.
         let Some(access) = self.member_cache().newest_access().cloned() else { return Ok(()) };
 
-        let is_roll_behind = jwts.iter().filter_map(|jwt| issued_at(jwt)).any(|at| at > access.list.updated);
-        if is_roll_behind {
+        let is_cache_behind = jwts.iter().filter_map(|jwt| issued_at(jwt)).any(|at| at > access.list.updated);
+        if is_cache_behind {
             return Ok(());
         }
 
@@ -433,7 +433,7 @@ impl Service {
     }
 
     /// Sends the roll's JWTs if a broker has an older one, and none has a newer one.
-    async fn send_if_older(&self, system: &Bus) -> Result<(), MeshError> {
+    async fn send_if_older(&self, system: &BrokerConnection) -> Result<(), MeshError> {
         let jwts = account_jwts(system, &self.settings.account).await?;
         let issued: Vec<_> = jwts.iter().map(|jwt| issued_at(jwt)).collect();
 

@@ -93,7 +93,7 @@ impl ServeMetrics {
 
     /// Sets all gauges from the last survey. Without one, those that depend on it are removed.
     pub(crate) fn refresh(&self, running: &RunningService) {
-        let is_connected = running.bus.is_connected();
+        let is_connected = running.connection.is_connected();
         let is_leader = is_connected && *running.is_leader.borrow();
         let status = if is_connected { running.status.lock().clone().ok() } else { None };
 

@@ -7,18 +7,18 @@
 //!
 //! The records of the members are on the broker too, with copies in each instance's roll and in the vault.
 
+mod bucket_limits;
 mod deliveries;
 mod feed;
 mod joining;
-mod keeper;
 mod leader;
 mod losses;
 mod member_cache;
 mod metrics;
 mod page;
 mod policy;
+mod reconcile;
 mod relay;
-mod room;
 mod watcher;
 
 pub use metrics::ServeMetrics;
@@ -35,9 +35,9 @@ use quartermaster_common::supervise::Heartbeat;
 use quartermaster_common::text::causes;
 use tokio::sync::watch;
 
-use crate::broker::login::Connections;
+use crate::broker::auth::Connections;
 use crate::broker::request::stream;
-use crate::broker::{BrokerError, Bus};
+use crate::broker::{BrokerConnection, BrokerError};
 use crate::control::members::MemberCache;
 use crate::control::serve_settings::ServeSettings;
 use crate::control::state::{StateCopy, StateStore};
@@ -53,7 +53,7 @@ const TICK: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone)]
 pub(crate) struct ServeOptions {
     /// The lifetime of the logins that machines get.
-    pub login_seconds: i64,
+    pub jwt_seconds: i64,
     /// The folder for the copies of the state and the members.
     pub state: PathBuf,
     /// How long an ephemeral machine, one that was invited to come and go, must be offline before another can
@@ -72,7 +72,7 @@ struct Service {
     options: ServeOptions,
     connections: Connections,
     /// With the login for the brokers' accounts.
-    system: Option<Bus>,
+    system: Option<BrokerConnection>,
     store: Arc<StateStore>,
     /// This instance's own copy of the members and the revoked keys.
     member_cache: Arc<Mutex<MemberCache>>,
@@ -102,7 +102,7 @@ struct VaultNeed {
 /// A running service, for the code that monitors it.
 pub(crate) struct RunningService {
     pub heartbeat: Heartbeat,
-    pub bus: Bus,
+    pub connection: BrokerConnection,
     pub status: LatestStatus,
     pub is_leader: watch::Receiver<bool>,
 }
@@ -144,16 +144,16 @@ pub(crate) async fn run(
 
     let mut tasks = Tasks::default();
     // Keeps the broker's buckets as the state says.
-    tasks.add("state", &service, async |service| service.keep_state().await);
+    tasks.add("state", &service, async |service| service.reconcile_state().await);
     // Has the vault put into effect the secrets that were set together with a change of a module.
-    tasks.add("batches", &service, async |service| service.keep_batches().await);
+    tasks.add("batches", &service, async |service| service.reconcile_batches().await);
     // Raises the size limits of the buckets that machines write.
-    tasks.add("room", &service, async |service| service.keep_room().await);
+    tasks.add("room", &service, async |service| service.grow_buckets().await);
     // Updates the copy of the state on disk when an operator's command asks for that.
     tasks.add("copy", &service, async |service| service.follow_commands().await);
-    tasks.add("members", &service, async |service| Box::pin(service.keep_members()).await);
+    tasks.add("members", &service, async |service| Box::pin(service.sync_members()).await);
     // Creates the stream that machines read again if the broker has stopped filling it.
-    tasks.add("feed", &service, async |service| service.keep_feed().await);
+    tasks.add("feed", &service, async |service| service.repair_feed().await);
     tasks.add("ends", &service, async |service| service.announce_stream_ends().await);
     // Checks the machines' reads, and passes them on to the broker.
     tasks.add("relay", &service, async |service| service.relay_reads().await);
@@ -169,7 +169,7 @@ pub(crate) async fn run(
 
     on_start(RunningService {
         heartbeat: overseer.heartbeat(),
-        bus: service.connections.mesh.clone(),
+        connection: service.connections.mesh.clone(),
         status: Arc::clone(&service.status),
         is_leader: service.is_leader.subscribe(),
     });
@@ -193,8 +193,8 @@ impl Service {
     }
 }
 
-async fn stream_info(bus: &Bus, name: &str) -> Result<Info, BrokerError> {
-    let info = stream(bus, name).await?.get_info().await;
+async fn stream_info(connection: &BrokerConnection, name: &str) -> Result<Info, BrokerError> {
+    let info = stream(connection, name).await?.get_info().await;
     info.map_err(|error| BrokerError::no_answer(name, &error))
 }
 

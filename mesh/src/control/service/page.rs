@@ -52,7 +52,7 @@ fn ask_for_password() -> HttpResponse {
 }
 
 fn status_page(running: &RunningService) -> HttpResponse {
-    let status = if running.bus.is_connected() {
+    let status = if running.connection.is_connected() {
         running.status.lock().clone()
     } else {
         Err("`serve` is not connected to a broker".to_owned())
@@ -121,7 +121,7 @@ fn findings_section(status: &MeshStatus) -> Markup {
                             td.why {
                                 span.badge.small.(severity) { (group.state.name()) }
                                 " " (Text(&group.reason))
-                                p { "Fix: " (fix(&group.remedy)) }
+                                p { "Fix: " (fix(&group.fix)) }
                                 p.said.host {
                                     (Text(named.join(" ")))
                                     @if group.machines.len() > MAX_NAMED { " …" }

@@ -22,7 +22,7 @@ use crate::control::members::{delete_records, erase, member_key};
 use crate::control::rollout::ask_health;
 use crate::control::state::{Scope, Snapshot, deliver};
 use crate::control::status_poll::{
-    MachineReplies, MeshStatus, Repair, RestoreLosses, Standing, last_seen, online, save_last_seen,
+    MachineReplies, MemberState, MeshStatus, Repair, RestoreLosses, last_seen, online, save_last_seen,
 };
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
@@ -56,7 +56,7 @@ impl Service {
 
         loop {
             let epoch = self.restore_epoch();
-            let members = self.member_standings();
+            let members = self.member_states();
             let replicas = self.settings.replicas;
             let status_poll =
                 MeshStatus::gather(&self.connections, &self.store, &members, replicas, &mut replies)
@@ -87,9 +87,9 @@ impl Service {
         }
     }
 
-    fn member_standings(&self) -> BTreeMap<String, Standing> {
+    fn member_states(&self) -> BTreeMap<String, MemberState> {
         let member_cache = self.member_cache();
-        member_cache.members.iter().map(|(node, member)| (node.clone(), Standing::of(member))).collect()
+        member_cache.members.iter().map(|(node, member)| (node.clone(), MemberState::of(member))).collect()
     }
 
     /// What the leader does after each survey.

@@ -14,7 +14,7 @@ use quartermaster_mesh_proto::restore::ModuleHistory;
 use quartermaster_mesh_proto::revision::{ActiveBatches, BatchRequest, ListedModule};
 
 use super::{ModuleRolloutState, Side, Snapshot, StateStore};
-use crate::broker::login::Connections;
+use crate::broker::auth::Connections;
 use crate::broker::request::request;
 use crate::error::MeshError;
 

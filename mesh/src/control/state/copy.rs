@@ -39,7 +39,7 @@ pub(crate) struct StateCopy {
 
 impl StateCopy {
     /// The name of the folder in the operator's.
-    pub(crate) const FOLDER: &str = "copy";
+    pub(crate) const DIRECTORY: &str = "copy";
     pub(crate) const REGISTRY_FILE: &str = "registry.json";
 
     pub(crate) fn new(dir: &Path) -> Self {
@@ -62,12 +62,12 @@ impl StateCopy {
     }
 
     fn check_files(&self) -> io::Result<()> {
-        const REMEDY: &str = "restore the file from a backup, or delete it if the broker has lost no data";
+        const FIX: &str = "restore the file from a backup, or delete it if the broker has lost no data";
         type Registry = BTreeMap<String, (u64, EntryWrite)>;
 
-        check_readable::<Version>(format::DECLARATION, &self.dir.join(VERSION_FILE), REMEDY)?;
-        check_readable::<Head>(format::DECLARATION, &self.dir.join(HEAD_FILE), REMEDY)?;
-        check_readable::<Registry>(format::DECLARATION, &self.dir.join(Self::REGISTRY_FILE), REMEDY)?;
+        check_readable::<Version>(format::DECLARATION, &self.dir.join(VERSION_FILE), FIX)?;
+        check_readable::<Head>(format::DECLARATION, &self.dir.join(HEAD_FILE), FIX)?;
+        check_readable::<Registry>(format::DECLARATION, &self.dir.join(Self::REGISTRY_FILE), FIX)?;
 
         for entry in fs::read_dir(self.dir.join(PROGRESS)).into_iter().flatten() {
             let entry = entry?;
@@ -78,7 +78,7 @@ impl StateCopy {
 
             let packed = format::read_store(&entry.path())?;
             if unpack::<ProgressUpdate>(&packed, PROGRESS).is_err() {
-                let message = format!("{} is damaged: {REMEDY}", entry.path().display());
+                let message = format!("{} is damaged: {FIX}", entry.path().display());
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
         }
@@ -93,8 +93,8 @@ impl StateCopy {
     }
 
     /// Reads a file that is named after its digest.
-    pub(crate) fn read_checked(&self, folder: &str, sha256: &str) -> Option<Vec<u8>> {
-        self.read(&format!("{folder}/{sha256}")).filter(|bytes| Digest::of(bytes).hex() == sha256)
+    pub(crate) fn read_checked(&self, directory: &str, sha256: &str) -> Option<Vec<u8>> {
+        self.read(&format!("{directory}/{sha256}")).filter(|bytes| Digest::of(bytes).hex() == sha256)
     }
 
     pub(crate) fn has(&self, name: &str) -> bool {
@@ -133,8 +133,8 @@ impl StateCopy {
     }
 
     /// Deletes the files in a folder that are no longer used. A failure only wastes space.
-    pub(crate) fn sweep(&self, folder: &str, is_used: impl Fn(&str) -> bool) {
-        for entry in fs::read_dir(self.dir.join(folder)).into_iter().flatten().flatten() {
+    pub(crate) fn sweep(&self, directory: &str, is_used: impl Fn(&str) -> bool) {
+        for entry in fs::read_dir(self.dir.join(directory)).into_iter().flatten().flatten() {
             let age =
                 entry.metadata().and_then(|file| file.modified()).ok().and_then(|time| time.elapsed().ok());
             let is_old = age.is_some_and(|age| age > GRACE);

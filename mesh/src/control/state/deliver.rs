@@ -16,9 +16,9 @@ use quartermaster_mesh_proto::{esc, unesc};
 
 use super::writes::{MachineEntries, PendingWrite};
 use super::{ModuleRevisions, ModuleRolloutState, ModuleSetting, PLAN, Progress, Snapshot, StateStore};
+use crate::broker::auth::Connections;
 use crate::broker::entries::{BucketEntry, get_entry, read_entries};
-use crate::broker::login::Connections;
-use crate::broker::{BrokerError, Bus};
+use crate::broker::{BrokerConnection, BrokerError};
 use crate::error::MeshError;
 
 /// Number of concurrent reads and writes.
@@ -91,13 +91,17 @@ pub(crate) fn removed_key(node: &str) -> String {
     format!("removed.{}", esc(node))
 }
 
-pub(crate) async fn removed_machines(state: &Bus) -> Result<BTreeSet<String>, MeshError> {
+pub(crate) async fn removed_machines(state: &BrokerConnection) -> Result<BTreeSet<String>, MeshError> {
     let rows = read_entries(state, MEMBERS, "removed.*").await?.into_iter().filter(|row| row.value.is_some());
     Ok(rows.filter_map(|row| unesc(row.key.strip_prefix("removed.")?)).collect())
 }
 
 /// Reads the entries of a module, at least those in the scope.
-pub(crate) async fn read_module(mesh: &Bus, module: &str, scope: &Scope) -> Result<Entries, MeshError> {
+pub(crate) async fn read_module(
+    mesh: &BrokerConnection,
+    module: &str,
+    scope: &Scope,
+) -> Result<Entries, MeshError> {
     let few = scope.only.as_ref().filter(|only| only.len() <= FEW);
     let rows = if let Some(only) = few {
         read_one_by_one(mesh, module, only).await?
@@ -121,7 +125,7 @@ pub(crate) fn setting_of_key(key: &str) -> Option<(String, String)> {
 
 /// Reads these settings of these machines, and their manifests.
 async fn read_one_by_one(
-    mesh: &Bus,
+    mesh: &BrokerConnection,
     module: &str,
     settings: &BTreeMap<String, BTreeSet<String>>,
 ) -> Result<Vec<BucketEntry>, MeshError> {
@@ -190,7 +194,7 @@ pub(crate) async fn deliver(
 
 /// Writes the entries that differ from those `found`. Returns the machines whose plan or values were written.
 pub(crate) async fn write_differences(
-    mesh: &Bus,
+    mesh: &BrokerConnection,
     snapshot: &Snapshot,
     pin: PublicNkey,
     module: &str,
@@ -259,7 +263,7 @@ pub(crate) async fn write_differences(
 /// Writes the entries in the order of [`PendingWrite::round`]. A round only begins if the last has succeeded.
 /// A new manifest goes first, so that the machine waits for the rest. For clients that don't know manifests,
 /// values come before a new plan and after the removal of one.
-async fn write_in_rounds(mesh: &Bus, writes: &[PendingWrite]) -> Result<(), BrokerError> {
+async fn write_in_rounds(mesh: &BrokerConnection, writes: &[PendingWrite]) -> Result<(), BrokerError> {
     for round in 0..PendingWrite::ROUNDS {
         let due = writes.iter().filter(|write| write.round() == round);
         let mut results = stream::iter(due)

@@ -31,7 +31,7 @@ use super::{
 };
 use crate::broker::entries::{get, get_entry, put, serial_after, unpack};
 use crate::broker::request::purge;
-use crate::broker::{BrokerError, Bus};
+use crate::broker::{BrokerConnection, BrokerError};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::signer::SigningNkey;
@@ -206,7 +206,7 @@ impl VerifiedHead {
 
 #[derive(Debug)]
 pub(crate) struct StateStore {
-    pub(super) bus: Bus,
+    pub(super) connection: BrokerConnection,
     /// The controller's public key, with which the declaration must be signed.
     pub pin: PublicNkey,
     pub copy: StateCopy,
@@ -214,9 +214,9 @@ pub(crate) struct StateStore {
 }
 
 impl StateStore {
-    /// `bus` has the login of the state's account.
-    pub(crate) fn new(bus: Bus, pin: PublicNkey, copy: StateCopy) -> Self {
-        Self { bus, pin, copy, latest: Mutex::default() }
+    /// `connection` has the login of the state's account.
+    pub(crate) fn new(connection: BrokerConnection, pin: PublicNkey, copy: StateCopy) -> Self {
+        Self { connection, pin, copy, latest: Mutex::default() }
     }
 
     /// The newest state that was read or written.
@@ -253,7 +253,7 @@ impl StateStore {
         let latest = self.latest();
         let known = self.known_head(&latest);
 
-        let (value, revision) = match get_entry(&self.bus, DECLARED, HEAD).await? {
+        let (value, revision) = match get_entry(&self.connection, DECLARED, HEAD).await? {
             Some(entry) => (entry.value.map(Vec::from), entry.revision),
             None => (None, 0),
         };
@@ -371,7 +371,7 @@ impl StateStore {
         let mut bytes = known.map(|known| known.bytes.clone()).or_else(copied).unwrap_or_default();
         if bytes.is_empty() {
             for chunk in 0..name.chunks {
-                let (value, _) = get(&self.bus, DECLARED, &part_key(name, &chunk.to_string())).await?;
+                let (value, _) = get(&self.connection, DECLARED, &part_key(name, &chunk.to_string())).await?;
                 bytes.extend(value.unwrap_or_default());
             }
 
@@ -440,13 +440,20 @@ impl StateStore {
 
         for (name, bytes) in after.parts().filter(|(name, _)| !before.has_part(&name.sha256)) {
             for (number, chunk) in bytes.chunks(CHUNK).enumerate() {
-                put(&self.bus, DECLARED, &part_key(name, &number.to_string()), chunk.to_vec(), None, None)
-                    .await?;
+                put(
+                    &self.connection,
+                    DECLARED,
+                    &part_key(name, &number.to_string()),
+                    chunk.to_vec(),
+                    None,
+                    None,
+                )
+                .await?;
             }
         }
 
         after.revision =
-            put(&self.bus, DECLARED, HEAD, encode(&after.head), None, Some(before.revision)).await?;
+            put(&self.connection, DECLARED, HEAD, encode(&after.head), None, Some(before.revision)).await?;
 
         let after = self.remember(after);
         self.delete_parts(before, &after).await;
@@ -456,7 +463,7 @@ impl StateStore {
     /// Deletes the parts of `unused` that `used` doesn't have. A failure only wastes space.
     async fn delete_parts(&self, unused: &Snapshot, used: &Snapshot) {
         for (name, _) in unused.parts().filter(|(name, _)| !used.has_part(&name.sha256)) {
-            purge(&self.bus, &kv_stream(DECLARED), kv_subject(DECLARED, &part_key(name, "*")))
+            purge(&self.connection, &kv_stream(DECLARED), kv_subject(DECLARED, &part_key(name, "*")))
                 .await
                 .or_log("delete an unused part of the declared state");
         }

@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::RestoreLosses;
 use super::question::Question;
-use crate::broker::{BrokerError, Bus};
+use crate::broker::{BrokerConnection, BrokerError};
 use crate::control::state::Snapshot;
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
@@ -94,7 +94,7 @@ pub(super) async fn collect<T>(
 }
 
 async fn ask_all<'a>(
-    mesh: &Bus,
+    mesh: &BrokerConnection,
     nodes: impl IntoIterator<Item = &'a String>,
     request: impl Fn(&str) -> Vec<u8>,
     grace: Duration,
@@ -134,7 +134,7 @@ fn sender_and_body(message: Message) -> Option<(String, Option<Bytes>)> {
 
 /// The machines whose client responds.
 pub(crate) async fn online<'a>(
-    mesh: &Bus,
+    mesh: &BrokerConnection,
     nodes: impl IntoIterator<Item = &'a String>,
 ) -> Result<BTreeSet<String>, MeshError> {
     let request = encode(&HealthRequest::default());
@@ -143,7 +143,7 @@ pub(crate) async fn online<'a>(
 
 /// The releases of the machines whose client responds. Of client and engine, and of clones, the oldest counts.
 pub(crate) async fn ask_releases<'a>(
-    mesh: &Bus,
+    mesh: &BrokerConnection,
     nodes: impl IntoIterator<Item = &'a String>,
 ) -> Result<BTreeMap<String, Release>, BrokerError> {
     // A client that doesn't know `wants_versions` reveals its age by the form of its verdict.
@@ -181,7 +181,7 @@ impl MachineReplies {
     /// Asks these machines. One whose reply is known only says whether that is still true.
     pub(crate) async fn renew<'a>(
         &mut self,
-        mesh: &Bus,
+        mesh: &BrokerConnection,
         snapshot: Arc<Snapshot>,
         nodes: impl IntoIterator<Item = &'a String>,
     ) -> Result<(), MeshError> {
@@ -218,7 +218,7 @@ impl MachineReplies {
     }
 
     /// Discards the replies of clients of an unsupported release. Those have the same form as the replies of 0.6.0.
-    async fn drop_unsupported(&mut self, mesh: &Bus) -> Result<(), MeshError> {
+    async fn drop_unsupported(&mut self, mesh: &BrokerConnection) -> Result<(), MeshError> {
         let unstated =
             self.usable().into_iter().filter(|(_, reply)| reply.version <= ProgramVersion::UNSTATED);
         let nodes: Vec<_> = unstated.map(|(node, _)| node.clone()).collect();

@@ -14,9 +14,9 @@ use quartermaster_mesh_proto::status_poll::StatusPollReply;
 use serde::{Deserialize, Serialize};
 
 use super::restored::{LostSecrets, find_lost, secrets_of};
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
+use crate::broker::auth::Connections;
 use crate::broker::entries::{get, pack, put, unpack};
-use crate::broker::login::Connections;
 use crate::control::state::{Snapshot, removed_machines};
 use crate::error::MeshError;
 
@@ -173,7 +173,7 @@ impl RestoreLosses {
     }
 
     /// Returns the record, or `None` if it is damaged, with the revision of its entry.
-    pub(crate) async fn load(state: &Bus) -> Result<(Option<Self>, u64), MeshError> {
+    pub(crate) async fn load(state: &BrokerConnection) -> Result<(Option<Self>, u64), MeshError> {
         let (value, revision) = get(state, ROLLOUTS, LOSSES).await?;
         let Some(value) = value else { return Ok((Some(Self::default()), revision)) };
 
@@ -185,7 +185,7 @@ impl RestoreLosses {
     }
 
     /// Stores the record, unless its entry has changed since this revision.
-    pub(crate) async fn save(&self, state: &Bus, revision: u64) -> Result<(), MeshError> {
+    pub(crate) async fn save(&self, state: &BrokerConnection, revision: u64) -> Result<(), MeshError> {
         put(state, ROLLOUTS, LOSSES, pack(self), None, Some(revision)).await?;
         Ok(())
     }

@@ -28,13 +28,13 @@ use quartermaster_mesh_proto::key::{MAX_KEY, MEMBERS, ROLLOUTS};
 use quartermaster_mesh_proto::rollout::{ServiceReply, ServiceRequest, TextId};
 use quartermaster_mesh_proto::status_poll::StatusPollReply;
 use serde::Serialize;
-pub(crate) use status::{MeshStatus, Standing};
+pub(crate) use status::{MemberState, MeshStatus};
 
 use self::judge::{Expected, ExpectedModule, Versions};
 use self::services::ServiceStates;
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
+use crate::broker::auth::Connections;
 use crate::broker::entries::{get, pack, put, read_entries, unpack};
-use crate::broker::login::Connections;
 use crate::control::state::{ALL, RolloutView, Scope, Snapshot, StateStore, read_module};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
@@ -122,13 +122,16 @@ impl MachineView {
 }
 
 /// When each machine was last seen, in Unix seconds.
-pub(crate) async fn last_seen(state: &Bus) -> Result<BTreeMap<String, i64>, MeshError> {
+pub(crate) async fn last_seen(state: &BrokerConnection) -> Result<BTreeMap<String, i64>, MeshError> {
     let (value, _) = get(state, ROLLOUTS, SEEN).await?;
     let Some(value) = value else { return Ok(BTreeMap::new()) };
     Ok(unpack(&value, SEEN).or_log("read when the machines were seen").unwrap_or_default())
 }
 
-pub(crate) async fn save_last_seen(state: &Bus, seen: &BTreeMap<String, i64>) -> Result<(), MeshError> {
+pub(crate) async fn save_last_seen(
+    state: &BrokerConnection,
+    seen: &BTreeMap<String, i64>,
+) -> Result<(), MeshError> {
     put(state, ROLLOUTS, SEEN, pack(seen), None, None).await?;
     Ok(())
 }
@@ -173,7 +176,7 @@ pub(crate) async fn status_poll(
 /// What the machines should have of each module: the declared revision, unless a rollout hasn't reached them
 /// yet, and the values that others have written directly into the bucket.
 async fn expected_modules<'a>(
-    mesh: &Bus,
+    mesh: &BrokerConnection,
     store: &StateStore,
     snapshot: &'a Snapshot,
     replies: &[(&String, &StatusPollReply)],
@@ -253,7 +256,7 @@ impl MeshStatus {
     pub(crate) async fn gather(
         connections: &Connections,
         store: &StateStore,
-        members: &BTreeMap<String, Standing>,
+        members: &BTreeMap<String, MemberState>,
         replicas: usize,
         replies: &mut MachineReplies,
     ) -> Result<Self, MeshError> {

@@ -12,7 +12,7 @@ use quartermaster_mesh_proto::revision::module_of;
 
 use super::restored::find_lost;
 use super::{MachineReplies, RestoreLosses, status_poll};
-use crate::broker::login::Connections;
+use crate::broker::auth::Connections;
 use crate::broker::request::request;
 use crate::control::state::{StateStore, vault_batches};
 use crate::error::MeshError;

@@ -15,7 +15,7 @@ use quartermaster_mesh_proto::status_poll::{Cause, StatusPollReply};
 
 use super::judge::{Expected, Versions};
 use super::{Condition, Finding, MachineView, Repair, VERSIONS_AT_ONCE};
-use crate::broker::login::Connections;
+use crate::broker::auth::Connections;
 use crate::broker::request::request;
 use crate::logged::OrLog as _;
 

@@ -9,8 +9,8 @@ use async_nats::jetstream::stream::{Info, PeerInfo};
 use futures::TryStreamExt as _;
 use quartermaster_common::clock::now;
 
-use crate::broker::login::Connections;
-use crate::broker::{BrokerError, Bus};
+use crate::broker::auth::Connections;
+use crate::broker::{BrokerConnection, BrokerError};
 use crate::control::members::needs_controller;
 use crate::control::state::Snapshot;
 use crate::error::MeshError;
@@ -121,10 +121,13 @@ impl ServiceStates {
 }
 
 /// Describes the first stream of an account that has fewer working replicas than it should.
-async fn replica_problem(bus: &Bus, wanted: usize) -> Result<Option<ServiceProblem>, BrokerError> {
+async fn replica_problem(
+    connection: &BrokerConnection,
+    wanted: usize,
+) -> Result<Option<ServiceProblem>, BrokerError> {
     let no_answer = |error| BrokerError::no_answer("the list of streams", &error);
-    let names: Vec<String> = bus.jetstream().stream_names().try_collect().await.map_err(no_answer)?;
-    let streams: Vec<Info> = bus.jetstream().streams().try_collect().await.map_err(no_answer)?;
+    let names: Vec<String> = connection.jetstream().stream_names().try_collect().await.map_err(no_answer)?;
+    let streams: Vec<Info> = connection.jetstream().streams().try_collect().await.map_err(no_answer)?;
 
     // A stream without a leader has a name, but is missing from the detailed list.
     if let Some(name) = names.iter().find(|name| streams.iter().all(|stream| stream.config.name != **name)) {

@@ -16,14 +16,14 @@ use crate::control::state::{ModuleRolloutState, RolloutView};
 
 /// What is known about a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum MemberState {
     Member,
     /// It was invited as a machine that comes and goes, so being offline is no fault.
     Ephemeral,
     Removed,
 }
 
-impl Standing {
+impl MemberState {
     pub(crate) fn of(member: &MeshMember) -> Self {
         match member.removed {
             Some(_) => Self::Removed,
@@ -42,10 +42,11 @@ pub(crate) struct FindingGroup {
     pub reason: String,
     pub machines: Vec<String>,
     /// What to do about the first machine.
-    pub remedy: String,
+    #[serde(rename = "remedy")]
+    pub fix: String,
 }
 
-fn remedy(found: &Finding, node: &str, module: &str) -> String {
+fn fix(found: &Finding, node: &str, module: &str) -> String {
     if let Some(command) = found.restore_command() {
         return command.replace(" NODE ", &format!(" {node} "));
     }
@@ -111,7 +112,7 @@ impl MeshStatus {
     /// `pending` counts the requests to join that wait for an operator.
     pub(super) fn new(
         polled: BTreeMap<String, MachineView>,
-        members: &BTreeMap<String, Standing>,
+        members: &BTreeMap<String, MemberState>,
         pending: usize,
         rollouts: Vec<RolloutView>,
         ServiceStates { mut problems, remarks, rolled_back_secrets }: ServiceStates,
@@ -125,9 +126,9 @@ impl MeshStatus {
         let mut intruder = None;
         for (node, view) in polled {
             let (state, list) = match members.get(&node) {
-                Some(Standing::Removed) => ("removed", None),
+                Some(MemberState::Removed) => ("removed", None),
                 _ if view.is_online => ("online", Some(&mut views)),
-                Some(Standing::Ephemeral) => ("away", Some(&mut away)),
+                Some(MemberState::Ephemeral) => ("away", Some(&mut away)),
                 // A machine with logins from `machine add` never joins, so it is no member. It only counts as
                 // offline if it has been seen before.
                 None if view.last_seen.is_none() => ("not-joined", None),
@@ -268,7 +269,7 @@ fn group_findings(views: &BTreeMap<String, MachineView>) -> Vec<FindingGroup> {
                 state: found.state,
                 reason: found.reason.clone(),
                 machines: Vec::new(),
-                remedy: remedy(found, node, module),
+                fix: fix(found, node, module),
             });
             group.machines.push(node.clone());
         }

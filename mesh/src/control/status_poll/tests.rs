@@ -20,7 +20,7 @@ use super::ask::{GRACE, collect};
 use super::judge::{Expected, ExpectedModule};
 use super::question::Question;
 use super::services::ServiceStates;
-use super::{Condition, MeshStatus, Standing};
+use super::{Condition, MemberState, MeshStatus};
 use crate::control::seeds;
 use crate::control::state::{ModuleRevisions, PLAN, Side};
 
@@ -157,7 +157,7 @@ async fn status_poll(machines: &BTreeMap<String, &str>, has_vault: bool, random:
 
     let view = |node: &String| expected.view(node, replies.get(node).map_or(&[], Vec::as_slice), Some(0));
     let views = machines.keys().map(|node| (node.clone(), view(node))).collect();
-    let members = machines.keys().map(|node| (node.clone(), Standing::Member)).collect();
+    let members = machines.keys().map(|node| (node.clone(), MemberState::Member)).collect();
     MeshStatus::new(views, &members, 0, Vec::new(), ServiceStates::default(), 0)
 }
 

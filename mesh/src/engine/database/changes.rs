@@ -64,9 +64,11 @@ pub(crate) struct UndoStep {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_directory: bool,
     /// The old attributes of that directory, or of the old file's folder if that has to make room for a file.
-    pub old_folder: Option<FileAttributes>,
+    #[serde(rename = "old_folder")]
+    pub old_directory: Option<FileAttributes>,
     /// The folders that are created for the new file, deepest first.
-    pub new_folders: Vec<FilePath>,
+    #[serde(rename = "new_folders")]
+    pub new_directories: Vec<FilePath>,
 }
 
 impl EngineDatabase {

@@ -17,25 +17,25 @@ use super::large::CHUNK_BYTES;
 use super::taken::TakenKey;
 use crate::engine::disk::{ExistingFile, FilePath, chunks};
 
-fn folder(database: &Path) -> PathBuf {
+fn directory(database: &Path) -> PathBuf {
     database.with_added_extension("edits")
 }
 
 fn copy_of(database: &Path, path: &str) -> PathBuf {
-    folder(database).join(Digest::of(path.as_bytes()).hex())
+    directory(database).join(Digest::of(path.as_bytes()).hex())
 }
 
 impl DatabaseStore {
     /// Replaces the saved edit of a path, and waits until it is on disk.
     pub(crate) fn save_edit(&self, path: &FilePath, file: ExistingFile) -> Result<(), FileFailure> {
-        let folder = folder(&self.path);
-        let copy = self.encrypt_into(&folder, &file.into_file());
+        let directory = directory(&self.path);
+        let copy = self.encrypt_into(&directory, &file.into_file());
 
         copy.and_then(|(copy, _)| durable::persist(copy, &copy_of(&self.path, path.as_str()))).map_err(
             |error| {
                 let code =
                     if error.kind() == io::ErrorKind::StorageFull { FileCode::NoSpace } else { FileCode::Io };
-                FileFailure::new(code, format!("saving the edited file in {}: {error}", folder.display()))
+                FileFailure::new(code, format!("saving the edited file in {}: {error}", directory.display()))
             },
         )
     }

@@ -19,8 +19,8 @@ use super::taken::TakenKey;
 use super::{
     ChangeRecord, Checkpoint, DatabaseChange, DatabaseStore, EngineDatabase, FileRecord, UnitRecord,
 };
-use crate::engine::declaration::DeclaredAttributes;
 use crate::engine::disk::{FileAttributes, FilePath};
+use crate::engine::plan::DeclaredAttributes;
 
 /// By path. A row without the record of a file either has the original of a file that was deleted, or is
 /// empty. An empty one says that its folder may have candidates for `validate` commands, which must be
@@ -242,7 +242,7 @@ impl EngineDatabase {
     }
 
     /// The history of a path whose file is gone, if it has a saved original.
-    pub(crate) fn kept_original(&self, path: &FilePath) -> Option<&FileHistory> {
+    pub(crate) fn leftover_original(&self, path: &FilePath) -> Option<&FileHistory> {
         let history = self.history(path).filter(|history| matches!(history.original, Original::Saved(_)))?;
         (self.file(path).is_none() && !self.is_unreadable(path)).then_some(history)
     }

@@ -18,13 +18,13 @@ use tempfile::NamedTempFile;
 
 use super::taken::TakenKey;
 use super::{DatabaseStore, EarlierFile, FileState};
-use crate::engine::disk::{ExistingFile, FilePath, OpenFolder, UnsyncedFile, chunks};
+use crate::engine::disk::{ExistingFile, FilePath, OpenDirectory, UnsyncedFile, chunks};
 use crate::logged::OrLog as _;
 
 pub(super) const CHUNK_BYTES: usize = 1 << 20;
 
 impl DatabaseStore {
-    fn large_folder(&self) -> PathBuf {
+    fn large_directory(&self) -> PathBuf {
         self.path.with_added_extension("large")
     }
 
@@ -41,10 +41,10 @@ impl DatabaseStore {
 
     fn copy_failure(&self, error: &io::Error) -> FileFailure {
         let code = if error.kind() == io::ErrorKind::StorageFull { FileCode::NoSpace } else { FileCode::Io };
-        let folder = self.large_folder();
+        let directory = self.large_directory();
         let reason = format!(
             "saving the file's previous content in {}: {error}; free up space there, or move the file elsewhere",
-            folder.display()
+            directory.display()
         );
         FileFailure::new(code, reason)
     }
@@ -52,15 +52,15 @@ impl DatabaseStore {
     /// Writes a file of any size beside its target.
     pub(crate) fn stage_any(
         &self,
-        folder: &Arc<OpenFolder>,
+        directory: &Arc<OpenDirectory>,
         path: &FilePath,
         file: &FileState,
     ) -> Result<UnsyncedFile, FileFailure> {
         let Some(sha256) = &file.large else {
-            return UnsyncedFile::write(folder, path, &file.content, file.attributes);
+            return UnsyncedFile::write(directory, path, &file.content, file.attributes);
         };
 
-        let copy = self.large_folder().join(sha256);
+        let copy = self.large_directory().join(sha256);
         let unreadable = |error: io::Error| {
             let reason = format!(
                 "the file's previous content in {} cannot be read: {error}; restore that copy and ledger.key \
@@ -78,7 +78,7 @@ impl DatabaseStore {
             hash.update(chunk.as_slice());
             Ok(chunk)
         });
-        let staged = UnsyncedFile::write_chunks(folder, path, opened, file.attributes)?;
+        let staged = UnsyncedFile::write_chunks(directory, path, opened, file.attributes)?;
 
         // Each chunk is encrypted on its own, so only the hash shows that none is missing or out of order.
         if hex::encode(hash.finalize()) != *sha256 {
@@ -89,17 +89,21 @@ impl DatabaseStore {
 
     /// Returns the name of the copy, once it is on disk.
     fn copy_large(&self, source: &File) -> io::Result<String> {
-        let folder = self.large_folder();
-        let (copy, name) = self.encrypt_into(&folder, source)?;
-        durable::persist(copy, &folder.join(&name))?;
+        let directory = self.large_directory();
+        let (copy, name) = self.encrypt_into(&directory, source)?;
+        durable::persist(copy, &directory.join(&name))?;
         Ok(name)
     }
 
-    /// Encrypts a file into a temporary one in `folder`. Also returns the SHA-256 of its content.
-    pub(super) fn encrypt_into(&self, folder: &Path, source: &File) -> io::Result<(NamedTempFile, String)> {
-        durable::create_private_folder(folder)?;
+    /// Encrypts a file into a temporary one in `directory`. Also returns the SHA-256 of its content.
+    pub(super) fn encrypt_into(
+        &self,
+        directory: &Path,
+        source: &File,
+    ) -> io::Result<(NamedTempFile, String)> {
+        durable::create_private_folder(directory)?;
 
-        let mut copy = NamedTempFile::new_in(folder)?;
+        let mut copy = NamedTempFile::new_in(directory)?;
         let mut key = TakenKey::beside(&self.path);
         let mut hash = Sha256::new();
         for chunk in chunks(source, CHUNK_BYTES) {
@@ -116,8 +120,8 @@ impl DatabaseStore {
     pub(crate) fn sweep_large(&self) {
         // A row that can't be read, or whose write has failed halfway, may refer to any of them.
         let is_certain = self.database.unreadable.is_empty() && self.handle.is_some();
-        let folder = self.large_folder();
-        if !is_certain || !folder.exists() {
+        let directory = self.large_directory();
+        if !is_certain || !directory.exists() {
             return;
         }
 
@@ -135,7 +139,7 @@ impl DatabaseStore {
             }
         }
 
-        let Some(copies) = fs::read_dir(folder).or_log("list the copies of large files") else { return };
+        let Some(copies) = fs::read_dir(directory).or_log("list the copies of large files") else { return };
         for copy in copies.flatten() {
             if !used.contains(&*copy.file_name().to_string_lossy()) {
                 fs::remove_file(copy.path()).or_log("remove the copy of a large file");

@@ -89,11 +89,11 @@ const PRESENT_ROWS: u64 = 5;
 pub(super) fn upgrade(handle: &Database, path: &Path) -> Result<(), DatabaseError> {
     let transaction = handle.begin_write()?;
     let found = transaction.open_table(META)?.get(format::MEMBER)?.map(|version| version.value());
-    format::check_up_to(format::LEDGER, path.display(), found)?;
+    format::check_up_to(format::ENGINE_DATABASE, path.display(), found)?;
 
     // The copy is a backup of the database, for as long as the conversion runs.
     let copy = MigrationCopy::of(path);
-    if found.is_none_or(|found| found < format::LEDGER) {
+    if found.is_none_or(|found| found < format::ENGINE_DATABASE) {
         let needs_conversion = found.is_none_or(|found| found < PRESENT_ROWS);
         let records = if needs_conversion { convert(&transaction)? } else { Vec::new() };
         if !records.is_empty() {
@@ -104,7 +104,7 @@ pub(super) fn upgrade(handle: &Database, path: &Path) -> Result<(), DatabaseErro
         for (file, record) in &records {
             transaction.open_table(FILES)?.insert(file.as_str(), json(record)?.as_str())?;
         }
-        transaction.open_table(META)?.insert(format::MEMBER, format::LEDGER)?;
+        transaction.open_table(META)?.insert(format::MEMBER, format::ENGINE_DATABASE)?;
         transaction.commit()?;
 
         if !records.is_empty() {
@@ -172,7 +172,7 @@ mod tests {
 
     const REST: &str = r#""module":"web","sha256":"ab","attributes":{"user":1,"group":2,"mode":420}"#;
 
-    fn ledger_with(path: &Path, version: u64, row: &str, copy: Option<&str>) {
+    fn database_with(path: &Path, version: u64, row: &str, copy: Option<&str>) {
         let handle = Database::create(path).unwrap();
         let transaction = handle.begin_write().unwrap();
         transaction.open_table(META).unwrap().insert("format", version).unwrap();
@@ -184,11 +184,11 @@ mod tests {
     }
 
     fn upgraded(row: &str, copy: Option<&str>) -> FileRecord {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("ledger");
-        ledger_with(&path, 1, row, copy);
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("ledger");
+        database_with(&path, 1, row, copy);
         drop(DatabaseStore::open(&path).unwrap());
-        assert_eq!(std::fs::read_dir(&folder).unwrap().count(), 1, "the copy is removed");
+        assert_eq!(std::fs::read_dir(&directory).unwrap().count(), 1, "the copy is removed");
         let store = DatabaseStore::open(&path).unwrap();
         store.database().file(&FilePath::parse("/etc/a").unwrap()).unwrap().clone()
     }
@@ -229,10 +229,10 @@ mod tests {
 
     #[test]
     fn sample_of_format_3_gives_its_file_back() {
-        let folder = quartermaster_test_support::samples::unpack("0.2.0", "ledger");
-        let store = DatabaseStore::open(&folder.path().join("ledger")).unwrap();
+        let directory = quartermaster_test_support::samples::unpack("0.2.0", "ledger");
+        let store = DatabaseStore::open(&directory.path().join("ledger")).unwrap();
         let (_, record) = store.database().files().next().unwrap();
-        let written = std::fs::read(folder.path().join("app.cnf")).unwrap();
+        let written = std::fs::read(directory.path().join("app.cnf")).unwrap();
         let old = quartermaster_mesh_render::managed::withdraw(
             &Format::Mysql.into(),
             "app",
@@ -248,8 +248,8 @@ mod tests {
 
     #[test]
     fn sample_of_format_4_has_its_originals() {
-        let folder = quartermaster_test_support::samples::unpack("0.2.0", "originals");
-        let store = DatabaseStore::open(&folder.path().join("ledger")).unwrap();
+        let directory = quartermaster_test_support::samples::unpack("0.2.0", "originals");
+        let store = DatabaseStore::open(&directory.path().join("ledger")).unwrap();
         let history = |name: &str| {
             store.database().history(&FilePath::parse(&format!("/run/m/root/etc/{name}")).unwrap()).unwrap()
         };
@@ -271,10 +271,10 @@ mod tests {
 
     #[test]
     fn samples_keep_their_unfinished_change() {
-        let folder = quartermaster_test_support::samples::unpack("next", "unfinished");
+        let directory = quartermaster_test_support::samples::unpack("next", "unfinished");
 
         for (name, version) in [("format-5", 5), ("format-6", 6)] {
-            let path = folder.path().join(name);
+            let path = directory.path().join(name);
             assert_eq!(stored_format(&Database::open(&path).unwrap()), version);
 
             let store = DatabaseStore::open(&path).unwrap();
@@ -291,10 +291,10 @@ mod tests {
     }
 
     #[test]
-    fn newer_ledger_is_refused_unchanged() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("ledger");
-        ledger_with(&path, 8, &old_ini(), None);
+    fn newer_database_is_refused_unchanged() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("ledger");
+        database_with(&path, 8, &old_ini(), None);
         let error = DatabaseStore::open(&path).err().unwrap().to_string();
         assert!(error.contains("ledger has format 8"), "{error}");
         let handle = Database::open(&path).unwrap();

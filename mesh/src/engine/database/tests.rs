@@ -47,14 +47,14 @@ fn file(text: &str, record: Option<FileRecord>) -> DatabaseChange {
 
 #[test]
 fn what_was_written_down_is_there_after_a_restart() {
-    let folder = tempfile::tempdir().unwrap();
-    let file_name = folder.path().join("ledger");
+    let directory = tempfile::tempdir().unwrap();
+    let file_name = directory.path().join("ledger");
     let mut store = DatabaseStore::open(&file_name).unwrap();
     store
         .write(vec![
             file("/etc/a", Some(record("1"))),
             file("/etc/b", Some(record("2"))),
-            DatabaseChange::Folder { path: path("/etc/x"), is_ours: true },
+            DatabaseChange::Directory { path: path("/etc/x"), is_ours: true },
             DatabaseChange::Pending(pending(1)),
         ])
         .unwrap();
@@ -73,10 +73,10 @@ fn what_was_written_down_is_there_after_a_restart() {
 #[test]
 fn unreadable_rows_are_kept_and_listed() {
     const FILES: TableDefinition<'_, &str, &str> = TableDefinition::new("files");
-    const OWED: TableDefinition<'_, (&str, &str), u64> = TableDefinition::new("owed");
+    const PENDING: TableDefinition<'_, (&str, &str), u64> = TableDefinition::new("owed");
     const UNREADABLE: TableDefinition<'_, (&str, &str), &str> = TableDefinition::new("unreadable");
-    let folder = tempfile::tempdir().unwrap();
-    let file_name = folder.path().join("ledger");
+    let directory = tempfile::tempdir().unwrap();
+    let file_name = directory.path().join("ledger");
     DatabaseStore::open(&file_name)
         .unwrap()
         .write(vec![file("/etc/a", Some(record("1"))), DatabaseChange::Pending(pending(1))])
@@ -85,7 +85,7 @@ fn unreadable_rows_are_kept_and_listed() {
     let handle = Database::open(&file_name).unwrap();
     let transaction = handle.begin_write().unwrap();
     transaction.open_table(FILES).unwrap().insert("/etc/future", future).unwrap();
-    transaction.open_table(OWED).unwrap().insert(("forge", r#"{"Signal":"HUP"}"#), 7).unwrap();
+    transaction.open_table(PENDING).unwrap().insert(("forge", r#"{"Signal":"HUP"}"#), 7).unwrap();
     transaction.commit().unwrap();
     drop(handle);
 
@@ -124,7 +124,7 @@ fn telling_of_an_older_change_does_not_clear_a_newer_one() {
 }
 
 #[test]
-fn a_folder_is_used_by_what_lies_in_it_and_not_by_a_neighbour() {
+fn a_directory_is_used_by_what_lies_in_it_and_not_by_a_neighbour() {
     let mut database = EngineDatabase::default();
     database.apply(file("/etc/x/y/z", Some(record("1"))));
     database.apply(file("/etc/xx/z", Some(record("1"))));
@@ -133,9 +133,9 @@ fn a_folder_is_used_by_what_lies_in_it_and_not_by_a_neighbour() {
 }
 
 #[test]
-fn a_file_that_is_no_ledger_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let file_name = folder.path().join("ledger");
+fn file_that_is_no_database_is_refused() {
+    let directory = tempfile::tempdir().unwrap();
+    let file_name = directory.path().join("ledger");
     std::fs::write(&file_name, b"something else").unwrap();
     assert!(DatabaseStore::open(&file_name).is_err());
 }

@@ -13,9 +13,9 @@ use rustix::io::Errno;
 use rustix::process::{getegid, geteuid};
 use sha2::{Digest as _, Sha256};
 
+use super::directory::system_error;
 use super::file::temporary_name;
-use super::folder::system_error;
-use super::{ExistingFile, FileAttributes, FilePath, FolderCache, OpenFolder, UnsyncedFile};
+use super::{DirectoryCache, ExistingFile, FileAttributes, FilePath, OpenDirectory, UnsyncedFile};
 
 const CHUNK_BYTES: usize = 64 * 1024;
 
@@ -28,19 +28,19 @@ pub(crate) struct Fingerprint {
 
 /// A new path in the folder of `beside`. It is not that of a temporary file, so `sweep` leaves it alone.
 pub(crate) fn backup_path(beside: &FilePath) -> Result<FilePath, FileFailure> {
-    let path = format!("{}/{}.old", beside.folder(), temporary_name(beside.name()));
+    let path = format!("{}/{}.old", beside.directory(), temporary_name(beside.name()));
     FilePath::parse(&path).map_err(|error| FileFailure::new(FileCode::PathRefused, error.to_string()))
 }
 
-impl FolderCache {
+impl DirectoryCache {
     /// Gives a file a second name in its folder.
     pub(crate) fn back_up(&mut self, path: &FilePath, backup: &FilePath) -> Result<(), FileFailure> {
-        let Some(folder) = self.open(path)? else { return Ok(()) };
+        let Some(directory) = self.open(path)? else { return Ok(()) };
 
-        match fs::linkat(&*folder, path.name(), &*folder, backup.name(), AtFlags::empty()) {
+        match fs::linkat(&*directory, path.name(), &*directory, backup.name(), AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => Ok(()),
             // Not all file systems have hard links, and only root may link to the files of other users.
-            Err(_) => copy(&folder, path, backup),
+            Err(_) => copy(&directory, path, backup),
         }
     }
 
@@ -66,12 +66,12 @@ impl FolderCache {
 
     /// Deletes a file, if there is one.
     pub(crate) fn unlink(&mut self, path: &FilePath) -> Result<(), FileFailure> {
-        let Some(folder) = self.open(path)? else { return Ok(()) };
+        let Some(directory) = self.open(path)? else { return Ok(()) };
 
-        match fs::unlinkat(&*folder, path.name(), AtFlags::empty()) {
+        match fs::unlinkat(&*directory, path.name(), AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT | Errno::ISDIR) => Ok(()),
             // A file system that is read-only says so even if there is no such file.
-            Err(_) if matches!(ExistingFile::open(&folder, path.name()), Ok(None)) => Ok(()),
+            Err(_) if matches!(ExistingFile::open(&directory, path.name()), Ok(None)) => Ok(()),
             Err(error) => Err(system_error(&format!("removing {path}"), error)),
         }
     }
@@ -93,14 +93,14 @@ impl FolderCache {
     }
 
     pub(crate) fn existing(&mut self, path: &FilePath) -> Result<Option<ExistingFile>, FileFailure> {
-        let Some(folder) = self.open(path)? else { return Ok(None) };
-        ExistingFile::open(&folder, path.name())
+        let Some(directory) = self.open(path)? else { return Ok(None) };
+        ExistingFile::open(&directory, path.name())
     }
 }
 
 /// The copy only gets its name when it is complete.
-fn copy(folder: &Arc<OpenFolder>, path: &FilePath, backup: &FilePath) -> Result<(), FileFailure> {
-    let Some(file) = ExistingFile::open(folder, path.name())? else { return Ok(()) };
+fn copy(directory: &Arc<OpenDirectory>, path: &FilePath, backup: &FilePath) -> Result<(), FileFailure> {
+    let Some(file) = ExistingFile::open(directory, path.name())? else { return Ok(()) };
 
     let mut attributes = file.attributes;
     let may_keep_owner = geteuid().is_root() || attributes.user == geteuid().as_raw();
@@ -111,7 +111,7 @@ fn copy(folder: &Arc<OpenFolder>, path: &FilePath, backup: &FilePath) -> Result<
 
     let source = file.into_file();
     let content = chunks(&source, CHUNK_BYTES).map(|chunk| chunk.map_err(|error| unreadable(path, &error)));
-    UnsyncedFile::write_chunks(folder, path, content, attributes)?.sync()?.keep_as(backup.name())
+    UnsyncedFile::write_chunks(directory, path, content, attributes)?.sync()?.keep_as(backup.name())
 }
 
 fn unreadable(path: &FilePath, error: &io::Error) -> FileFailure {

@@ -12,9 +12,9 @@ use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use rustix::fs::{self, Dir};
 use rustix::io::Errno;
 
+use super::directory::system_error;
 use super::file::{is_temporary, temporary_name};
-use super::folder::system_error;
-use super::{FileAttributes, FilePath, OpenFolder};
+use super::{FileAttributes, FilePath, OpenDirectory};
 use crate::logged::OrLog as _;
 
 /// The hidden folder is named like a temporary file for a target with this name.
@@ -24,7 +24,7 @@ const MAX_LINKS: usize = 10_000;
 
 /// The folder and its contents are removed on drop.
 #[derive(Debug)]
-pub(crate) struct CandidateFolder {
+pub(crate) struct CandidateDirectory {
     /// The folder that it stands for, without a final slash.
     pub real: String,
     pub path: String,
@@ -33,58 +33,58 @@ pub(crate) struct CandidateFolder {
 /// The path itself, or else its nearest ancestor whose parent folder exists.
 pub(crate) fn first_entry(path: &FilePath) -> FilePath {
     let mut entry = path.clone();
-    while !matches!(OpenFolder::open(&entry), Ok(Some(_)))
-        && let Ok(folder) = FilePath::parse(entry.folder())
+    while !matches!(OpenDirectory::open(&entry), Ok(Some(_)))
+        && let Ok(directory) = FilePath::parse(entry.directory())
     {
-        entry = folder;
+        entry = directory;
     }
     entry
 }
 
 /// The folders of a path that don't exist yet, deepest first.
-pub(crate) fn missing_folders(path: &FilePath) -> Vec<FilePath> {
+pub(crate) fn missing_directories(path: &FilePath) -> Vec<FilePath> {
     let first = first_entry(path);
-    let parent = |entry: &FilePath| FilePath::parse(entry.folder()).ok().filter(|_| *entry != first);
+    let parent = |entry: &FilePath| FilePath::parse(entry.directory()).ok().filter(|_| *entry != first);
     std::iter::successors(parent(path), parent).collect()
 }
 
 /// The subfolders that lead from the folder of one of these paths to that of another.
-pub(crate) fn folders_between(entries: &[FilePath]) -> BTreeSet<FilePath> {
-    let folders: BTreeSet<_> = entries.iter().map(|entry| format!("{}/", entry.folder())).collect();
+pub(crate) fn directories_between(entries: &[FilePath]) -> BTreeSet<FilePath> {
+    let directories: BTreeSet<_> = entries.iter().map(|entry| format!("{}/", entry.directory())).collect();
     let mut between = BTreeSet::new();
 
     for entry in entries {
-        let mut next = FilePath::parse(entry.folder());
-        while let Ok(subfolder) = next
-            && folders.iter().any(|folder| subfolder.as_str().starts_with(folder))
+        let mut next = FilePath::parse(entry.directory());
+        while let Ok(subdirectory) = next
+            && directories.iter().any(|directory| subdirectory.as_str().starts_with(directory))
         {
-            next = FilePath::parse(subfolder.folder());
-            between.insert(subfolder);
+            next = FilePath::parse(subdirectory.directory());
+            between.insert(subdirectory);
         }
     }
     between
 }
 
-pub(super) fn is_candidate_folder(name: &[u8]) -> bool {
+pub(super) fn is_candidate_directory(name: &[u8]) -> bool {
     is_temporary(name) && name.starts_with(format!(".{NAME}.").as_bytes())
 }
 
-impl CandidateFolder {
+impl CandidateDirectory {
     /// Chooses a name in an existing folder. It is created with its first candidate.
     pub(crate) fn new(real: &str) -> Self {
         Self { real: real.to_owned(), path: format!("{real}/{}", temporary_name(NAME)) }
     }
 
     /// The path that stands for a target, and its folder, which is created.
-    pub(crate) fn prepare(&self, target: &str) -> Result<(FilePath, Arc<OpenFolder>), FileFailure> {
+    pub(crate) fn prepare(&self, target: &str) -> Result<(FilePath, Arc<OpenDirectory>), FileFailure> {
         let rest = target.strip_prefix(&self.real).unwrap_or(target);
         let path = FilePath::parse(&format!("{}{rest}", self.path)).map_err(|error| {
             FileFailure::new(FileCode::PathRefused, format!("validating the file: {error}"))
         })?;
 
         // A command may give up its privileges before it reads the file, which has its own mode.
-        let folder = OpenFolder::open_or_make(&path, FileAttributes::of_new_directory())?;
-        Ok((path, Arc::new(folder)))
+        let directory = OpenDirectory::open_or_make(&path, FileAttributes::of_new_directory())?;
+        Ok((path, Arc::new(directory)))
     }
 
     /// Links to the entries of the real folder that have no candidate and are not `deleted`, or to the
@@ -97,7 +97,7 @@ impl CandidateFolder {
         let fault = |error| system_error(&format!("preparing {} for validation", self.path), error);
         let (_, hidden) = self.prepare(&format!("{}/{NAME}", self.real))?;
         let Ok(path) = FilePath::parse(&self.path) else { return Ok(()) };
-        let Some(real) = OpenFolder::open(&path)? else { return Ok(()) };
+        let Some(real) = OpenDirectory::open(&path)? else { return Ok(()) };
 
         for entry in Dir::read_from(&real).map_err(fault)?.take(MAX_LINKS) {
             let entry = entry.map_err(fault)?;
@@ -120,7 +120,7 @@ impl CandidateFolder {
     }
 }
 
-impl Drop for CandidateFolder {
+impl Drop for CandidateDirectory {
     fn drop(&mut self) {
         // If this fails, the next start of the engine removes the folder.
         std::fs::remove_dir_all(&self.path).or_log("remove the temporary files of a validation");

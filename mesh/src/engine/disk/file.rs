@@ -12,9 +12,9 @@ use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 use rustix::fs::{self, AtFlags, CWD, Dir, FileType, Gid, IFlags, Mode, OFlags, Uid};
 use rustix::io::Errno;
 
-use super::candidates::is_candidate_folder;
-use super::folder::system_error;
-use super::{FilePath, OpenFolder, extended};
+use super::candidates::is_candidate_directory;
+use super::directory::system_error;
+use super::{FilePath, OpenDirectory, extended};
 use crate::logged::OrLog as _;
 
 /// Largest file that is read into memory.
@@ -60,18 +60,18 @@ impl ExistingFile {
     ///
     /// # Errors
     /// [`FileCode::PathRefused`] if it is not a regular file.
-    pub(crate) fn open(folder: &OpenFolder, name: &str) -> Result<Option<Self>, FileFailure> {
+    pub(crate) fn open(directory: &OpenDirectory, name: &str) -> Result<Option<Self>, FileFailure> {
         let fault = |error| system_error(&format!("checking {name}"), error);
 
         // Check the type before opening: opening a device may have side effects.
-        let stat = match fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW) {
+        let stat = match fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::NOENT) => return Ok(None),
             other => other.map_err(fault)?,
         };
         require_regular(name, &stat)?;
 
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-        let fd = match fs::openat(folder, name, flags, Mode::empty()) {
+        let fd = match fs::openat(directory, name, flags, Mode::empty()) {
             Err(Errno::NOENT) => return Ok(None),
             Err(Errno::LOOP) => return Err(not_regular(name, FileType::Symlink)),
             other => other.map_err(fault)?,
@@ -157,8 +157,8 @@ pub(crate) enum RemoveEffect {
 ///
 /// # Errors
 /// If a part of the path is a symbolic link or not a folder, or the folder can't be removed.
-pub(crate) fn remove_folder(path: &FilePath) -> Result<RemoveEffect, FileFailure> {
-    let Some(parent) = OpenFolder::open(path)? else { return Ok(RemoveEffect::Absent) };
+pub(crate) fn remove_directory(path: &FilePath) -> Result<RemoveEffect, FileFailure> {
+    let Some(parent) = OpenDirectory::open(path)? else { return Ok(RemoveEffect::Absent) };
     match fs::unlinkat(&parent, path.name(), AtFlags::REMOVEDIR) {
         Ok(()) => Ok(RemoveEffect::Removed),
         Err(Errno::NOENT) => Ok(RemoveEffect::Absent),
@@ -181,10 +181,10 @@ pub(super) fn is_temporary(name: &[u8]) -> bool {
 /// Removes leftover temporary files and candidates from the folder that contains `path`. Returns their number.
 pub(crate) fn sweep(path: &FilePath) -> Result<usize, FileFailure> {
     let fault = |error| system_error(&format!("cleaning up the directory of {path}"), error);
-    let Some(folder) = OpenFolder::open(path)? else { return Ok(0) };
+    let Some(directory) = OpenDirectory::open(path)? else { return Ok(0) };
 
     let mut names = Vec::new();
-    for entry in Dir::read_from(&folder).map_err(fault)? {
+    for entry in Dir::read_from(&directory).map_err(fault)? {
         let entry = entry.map_err(fault)?;
         if is_temporary(entry.file_name().to_bytes()) {
             names.push(entry.file_name().to_owned());
@@ -193,13 +193,13 @@ pub(crate) fn sweep(path: &FilePath) -> Result<usize, FileFailure> {
 
     let mut swept = 0;
     for name in names {
-        let Ok(stat) = fs::statat(&folder, &name, AtFlags::SYMLINK_NOFOLLOW) else { continue };
+        let Ok(stat) = fs::statat(&directory, &name, AtFlags::SYMLINK_NOFOLLOW) else { continue };
         let is_ours = stat.st_uid == rustix::process::geteuid().as_raw();
 
         let is_removed = match FileType::from_raw_mode(stat.st_mode) {
-            FileType::RegularFile => fs::unlinkat(&folder, &name, AtFlags::empty()).is_ok(),
-            FileType::Directory if is_ours && is_candidate_folder(name.to_bytes()) => {
-                std::fs::remove_dir_all(format!("{}/{}", path.folder(), name.to_string_lossy())).is_ok()
+            FileType::RegularFile => fs::unlinkat(&directory, &name, AtFlags::empty()).is_ok(),
+            FileType::Directory if is_ours && is_candidate_directory(name.to_bytes()) => {
+                std::fs::remove_dir_all(format!("{}/{}", path.directory(), name.to_string_lossy())).is_ok()
             }
             _ => false,
         };
@@ -220,29 +220,29 @@ const NAME_KEPT: usize = 200;
 pub(crate) struct UnsyncedFile(StagedFile);
 
 impl UnsyncedFile {
-    /// Writes a temporary file with these attributes to `folder`, the folder of `path`. It gets the ACL, the
+    /// Writes a temporary file with these attributes to `directory`, the folder of `path`. It gets the ACL, the
     /// labels and the other extended attributes of the file that it will replace.
     ///
     /// # Errors
     /// [`FileCode::NoSpace`], or another code if the file can't be written.
     pub(crate) fn write(
-        folder: &Arc<OpenFolder>,
+        directory: &Arc<OpenDirectory>,
         path: &FilePath,
         content: &[u8],
         attributes: FileAttributes,
     ) -> Result<Self, FileFailure> {
-        Self::write_chunks(folder, path, [Ok(content)], attributes)
+        Self::write_chunks(directory, path, [Ok(content)], attributes)
     }
 
     /// Like [`Self::write`], for content that needn't fit into memory.
     pub(crate) fn write_chunks(
-        folder: &Arc<OpenFolder>,
+        directory: &Arc<OpenDirectory>,
         path: &FilePath,
         chunks: impl IntoIterator<Item = Result<impl AsRef<[u8]>, FileFailure>>,
         attributes: FileAttributes,
     ) -> Result<Self, FileFailure> {
         let fault = |error| system_error(&format!("writing {path}"), error);
-        let mut staged = StagedFile::empty(folder, path.name()).map_err(fault)?;
+        let mut staged = StagedFile::empty(directory, path.name()).map_err(fault)?;
         for chunk in chunks {
             staged.append(chunk?.as_ref()).map_err(fault)?;
         }
@@ -251,7 +251,7 @@ impl UnsyncedFile {
         let group = Gid::from_raw(attributes.group);
         fs::fchown(&staged.fd, Some(user), Some(group)).map_err(fault)?;
 
-        if let Some(old) = ExistingFile::open(folder, path.name())? {
+        if let Some(old) = ExistingFile::open(directory, path.name())? {
             let has_same_owner =
                 old.attributes.user == attributes.user && old.attributes.group == attributes.group;
             let copied = extended::copy(&old.fd, &staged.fd, has_same_owner);
@@ -325,7 +325,7 @@ pub(crate) fn sync_all(files: Vec<UnsyncedFile>) -> Vec<Result<StagedFile, FileF
 /// A synced temporary file, with or without a name. Dropping it removes it.
 #[derive(Debug)]
 pub(crate) struct StagedFile {
-    folder: Arc<OpenFolder>,
+    directory: Arc<OpenDirectory>,
     fd: OwnedFd,
     target: String,
     temporary: Option<String>,
@@ -333,21 +333,21 @@ pub(crate) struct StagedFile {
 
 impl StagedFile {
     /// Creates an empty file that only its owner can read. It has a name only if `O_TMPFILE` isn't supported.
-    fn empty(folder: &Arc<OpenFolder>, target: &str) -> Result<Self, Errno> {
+    fn empty(directory: &Arc<OpenDirectory>, target: &str) -> Result<Self, Errno> {
         let private = Mode::RUSR | Mode::WUSR;
         let nameless = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
         let named = OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::WRONLY | OFlags::CLOEXEC;
 
-        let (fd, temporary) = match fs::openat(&**folder, ".", nameless, private) {
+        let (fd, temporary) = match fs::openat(&**directory, ".", nameless, private) {
             Ok(fd) => (fd, None),
             Err(Errno::OPNOTSUPP | Errno::ISDIR | Errno::NOENT | Errno::INVAL) => {
-                let create = |name: &str| fs::openat(&**folder, name, named, private);
+                let create = |name: &str| fs::openat(&**directory, name, named, private);
                 let (name, fd) = with_unused_name(target, create)?;
                 (fd, Some(name))
             }
             Err(error) => return Err(error),
         };
-        Ok(Self { folder: Arc::clone(folder), fd, target: target.to_owned(), temporary })
+        Ok(Self { directory: Arc::clone(directory), fd, target: target.to_owned(), temporary })
     }
 
     fn append(&mut self, content: &[u8]) -> Result<(), Errno> {
@@ -368,7 +368,7 @@ impl StagedFile {
     /// If the rename fails. The target is then unchanged.
     pub(crate) fn replace(mut self) -> Result<(), FileFailure> {
         let name = self.named().map_err(|error| self.fault(error))?;
-        match fs::renameat(&*self.folder, &name, &*self.folder, &self.target) {
+        match fs::renameat(&*self.directory, &name, &*self.directory, &self.target) {
             Ok(()) => {
                 self.temporary = None;
                 Ok(())
@@ -419,14 +419,14 @@ impl StagedFile {
     /// Gives the file another name in its folder. Fails if that name exists.
     fn link(&self, name: &str) -> Result<(), Errno> {
         if let Some(temporary) = &self.temporary {
-            return fs::linkat(&*self.folder, temporary, &*self.folder, name, AtFlags::empty());
+            return fs::linkat(&*self.directory, temporary, &*self.directory, name, AtFlags::empty());
         }
 
         let own = format!("/proc/self/fd/{}", self.fd.as_raw_fd());
-        match fs::linkat(CWD, own, &*self.folder, name, AtFlags::SYMLINK_FOLLOW) {
+        match fs::linkat(CWD, own, &*self.directory, name, AtFlags::SYMLINK_FOLLOW) {
             // `/proc` is not mounted. `AT_EMPTY_PATH` requires root, or kernel 6.10 or later.
             Err(Errno::NOENT | Errno::NOTDIR) => {
-                fs::linkat(&self.fd, "", &*self.folder, name, AtFlags::EMPTY_PATH)
+                fs::linkat(&self.fd, "", &*self.directory, name, AtFlags::EMPTY_PATH)
             }
             other => other,
         }
@@ -437,7 +437,7 @@ impl Drop for StagedFile {
     fn drop(&mut self) {
         if let Some(name) = self.temporary.take() {
             // If this fails, the next start of the engine removes the file.
-            fs::unlinkat(&*self.folder, name, AtFlags::empty()).or_log("remove a temporary file");
+            fs::unlinkat(&*self.directory, name, AtFlags::empty()).or_log("remove a temporary file");
         }
     }
 }

@@ -6,19 +6,19 @@
 mod accounts;
 mod backup;
 mod candidates;
+mod directory;
 mod extended;
 mod file;
-mod folder;
 
 use std::fmt;
 
 pub(crate) use accounts::Accounts;
 pub(crate) use backup::{backup_path, chunks};
-pub(crate) use candidates::{CandidateFolder, first_entry, folders_between, missing_folders};
+pub(crate) use candidates::{CandidateDirectory, directories_between, first_entry, missing_directories};
+pub(crate) use directory::{DirectoryCache, OpenDirectory};
 pub(crate) use file::{
-    ExistingFile, FileAttributes, RemoveEffect, StagedFile, UnsyncedFile, remove_folder, sweep, sync_all,
+    ExistingFile, FileAttributes, RemoveEffect, StagedFile, UnsyncedFile, remove_directory, sweep, sync_all,
 };
-pub(crate) use folder::{FolderCache, OpenFolder};
 use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 
 /// `PATH_MAX` on Linux, in bytes, without the final NUL.
@@ -78,18 +78,18 @@ impl FilePath {
     }
 
     /// The path of the parent folder; empty for `/`.
-    pub(crate) fn folder(&self) -> &str {
-        self.0.rsplit_once('/').map_or("", |(folder, _)| folder)
+    pub(crate) fn directory(&self) -> &str {
+        self.0.rsplit_once('/').map_or("", |(directory, _)| directory)
     }
 
     /// The parts of the parent folder's path, starting at the root.
-    pub(crate) fn folder_parts(&self) -> Vec<&str> {
-        self.folder().split('/').filter(|part| !part.is_empty()).collect()
+    pub(crate) fn directory_parts(&self) -> Vec<&str> {
+        self.directory().split('/').filter(|part| !part.is_empty()).collect()
     }
 
     /// True if the path is in this folder or one of its subfolders.
-    pub(crate) fn is_below(&self, folder: &str) -> bool {
-        self.0.strip_prefix(folder).is_some_and(|rest| rest.starts_with('/'))
+    pub(crate) fn is_below(&self, directory: &str) -> bool {
+        self.0.strip_prefix(directory).is_some_and(|rest| rest.starts_with('/'))
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -104,14 +104,14 @@ pub(crate) struct Roots(Vec<String>);
 impl Roots {
     /// Adds a folder. `/` allows every path.
     pub(crate) fn add(&mut self, root: &str) -> Result<(), PathError> {
-        let folder = if root == "/" {
+        let directory = if root == "/" {
             // Folders are stored without their final slash.
             String::new()
         } else {
             FilePath::parse(root.strip_suffix('/').unwrap_or(root))?.0
         };
 
-        self.0.push(folder);
+        self.0.push(directory);
         Ok(())
     }
 

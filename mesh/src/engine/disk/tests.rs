@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quartermaster_common::child::AccountDirectory;
 use quartermaster_mesh_proto::engine_socket::FileCode;
 
-use super::folder::set_attributes;
+use super::directory::set_attributes;
 use super::*;
 
 struct Place(tempfile::TempDir);
@@ -59,7 +59,7 @@ fn only_plain_absolute_paths_are_paths() {
         assert_eq!(FilePath::parse(path), Err(error), "{path:?}");
     }
     let path = FilePath::parse("/etc/forge/app.ini").unwrap();
-    assert_eq!((path.folder_parts(), path.name()), (vec!["etc", "forge"], "app.ini"));
+    assert_eq!((path.directory_parts(), path.name()), (vec!["etc", "forge"], "app.ini"));
     assert_eq!(FilePath::parse(&format!("/{}", "x".repeat(256))), Err(PathError::TooLong));
 }
 
@@ -82,8 +82,8 @@ fn content_takes_the_targets_place_and_leaves_nothing_beside_it() {
     let path = place.path("app.ini");
     fs::write(path.as_str(), "old").unwrap();
     fs::hard_link(path.as_str(), place.path("other").as_str()).unwrap();
-    let folder = Arc::new(OpenFolder::open(&path).unwrap().unwrap());
-    let staged = UnsyncedFile::write(&folder, &path, b"new", mine(0o640)).unwrap().sync().unwrap();
+    let directory = Arc::new(OpenDirectory::open(&path).unwrap().unwrap());
+    let staged = UnsyncedFile::write(&directory, &path, b"new", mine(0o640)).unwrap().sync().unwrap();
     assert_eq!(fs::read(path.as_str()).unwrap(), b"old", "nothing shows before it takes its place");
     staged.replace().unwrap();
     assert_eq!(fs::read(path.as_str()).unwrap(), b"new");
@@ -96,8 +96,8 @@ fn content_takes_the_targets_place_and_leaves_nothing_beside_it() {
 fn a_staged_file_that_is_dropped_leaves_nothing() {
     let place = Place::new();
     let path = place.path("app.ini");
-    let folder = Arc::new(OpenFolder::open(&path).unwrap().unwrap());
-    drop(UnsyncedFile::write(&folder, &path, b"new", mine(0o600)).unwrap().sync().unwrap());
+    let directory = Arc::new(OpenDirectory::open(&path).unwrap().unwrap());
+    drop(UnsyncedFile::write(&directory, &path, b"new", mine(0o600)).unwrap().sync().unwrap());
     assert!(place.names().is_empty());
 }
 
@@ -105,9 +105,14 @@ fn a_staged_file_that_is_dropped_leaves_nothing() {
 fn an_absent_file_is_made_and_a_present_one_is_left() {
     let place = Place::new();
     let path = place.path("motd");
-    let folder = Arc::new(OpenFolder::open(&path).unwrap().unwrap());
+    let directory = Arc::new(OpenDirectory::open(&path).unwrap().unwrap());
     let place_it = |content: &[u8]| {
-        UnsyncedFile::write(&folder, &path, content, mine(0o644)).unwrap().sync().unwrap().create().unwrap()
+        UnsyncedFile::write(&directory, &path, content, mine(0o644))
+            .unwrap()
+            .sync()
+            .unwrap()
+            .create()
+            .unwrap()
     };
     assert!(place_it(b"one"));
     assert!(!place_it(b"two"));
@@ -116,28 +121,28 @@ fn an_absent_file_is_made_and_a_present_one_is_left() {
 }
 
 #[test]
-fn missing_folders_are_made_with_their_owner_and_mode() {
+fn missing_directories_are_made_with_their_owner_and_mode() {
     let place = Place::new();
     let path = place.path("a/b/x");
-    assert!(OpenFolder::open(&path).unwrap().is_none());
-    let folder = OpenFolder::open_or_make(&path, mine(0o750)).unwrap();
+    assert!(OpenDirectory::open(&path).unwrap().is_none());
+    let directory = OpenDirectory::open_or_make(&path, mine(0o750)).unwrap();
     let root = fs::canonicalize(place.0.path()).unwrap();
     let made: Vec<String> = ["a", "a/b"].map(|rest| root.join(rest).to_str().unwrap().to_owned()).into();
-    assert_eq!(folder.made, made);
+    assert_eq!(directory.made, made);
     for rest in ["a", "a/b"] {
         assert_eq!(mode(&place.path(rest)), 0o750);
     }
-    assert!(OpenFolder::open_or_make(&path, mine(0o750)).unwrap().made.is_empty());
+    assert!(OpenDirectory::open_or_make(&path, mine(0o750)).unwrap().made.is_empty());
 }
 
 #[test]
-fn a_folder_that_was_put_in_the_place_of_a_new_one_is_not_given_away() {
+fn a_directory_that_was_put_in_the_place_of_a_new_one_is_not_given_away() {
     let place = Place::new();
     let path = place.path("a");
     fs::create_dir(path.as_str()).unwrap();
-    let folder = || std::os::fd::OwnedFd::from(fs::File::open(path.as_str()).unwrap());
+    let directory = || std::os::fd::OwnedFd::from(fs::File::open(path.as_str()).unwrap());
     let is_refused =
-        || set_attributes(&folder(), "a", mine(0o755)).unwrap_err().code == FileCode::PathRefused;
+        || set_attributes(&directory(), "a", mine(0o755)).unwrap_err().code == FileCode::PathRefused;
     for mode in [0o755, 0o1700] {
         fs::set_permissions(path.as_str(), fs::Permissions::from_mode(mode)).unwrap();
         assert!(is_refused(), "we make none with {mode:o}");
@@ -146,7 +151,7 @@ fn a_folder_that_was_put_in_the_place_of_a_new_one_is_not_given_away() {
     fs::write(place.path("a/secret").as_str(), "").unwrap();
     assert!(is_refused() && mode(&path) == 0o700, "it had been there before");
     fs::remove_file(place.path("a/secret").as_str()).unwrap();
-    set_attributes(&folder(), "a", mine(0o755)).unwrap();
+    set_attributes(&directory(), "a", mine(0o755)).unwrap();
     assert_eq!(mode(&path), 0o755);
 }
 
@@ -162,9 +167,10 @@ fn links_and_files_on_the_way_are_refused_by_name() {
         ("file/x", "file is not a directory"),
     ] {
         let path = place.path(rest);
-        for fault in
-            [OpenFolder::open(&path).unwrap_err(), OpenFolder::open_or_make(&path, mine(0o750)).unwrap_err()]
-        {
+        for fault in [
+            OpenDirectory::open(&path).unwrap_err(),
+            OpenDirectory::open_or_make(&path, mine(0o750)).unwrap_err(),
+        ] {
             assert_eq!(fault.code, FileCode::PathRefused);
             assert!(fault.reason.ends_with(says), "{fault}");
         }
@@ -173,14 +179,14 @@ fn links_and_files_on_the_way_are_refused_by_name() {
 }
 
 #[test]
-fn an_open_folder_is_written_into_wherever_its_name_leads_now() {
+fn an_open_directory_is_written_into_wherever_its_name_leads_now() {
     let place = Place::new();
     for name in ["a", "trap"] {
         fs::create_dir(place.path(name).as_str()).unwrap();
     }
     let path = place.path("a/x");
-    let folder = Arc::new(OpenFolder::open(&path).unwrap().unwrap());
-    let staged = UnsyncedFile::write(&folder, &path, b"secret", mine(0o600)).unwrap().sync().unwrap();
+    let directory = Arc::new(OpenDirectory::open(&path).unwrap().unwrap());
+    let staged = UnsyncedFile::write(&directory, &path, b"secret", mine(0o600)).unwrap().sync().unwrap();
     fs::rename(place.path("a").as_str(), place.path("moved").as_str()).unwrap();
     symlink("trap", place.path("a").as_str()).unwrap();
     staged.replace().unwrap();
@@ -205,25 +211,25 @@ fn only_our_own_leftovers_are_swept() {
 }
 
 #[test]
-fn folders_go_only_when_they_are_empty() {
+fn directories_go_only_when_they_are_empty() {
     let place = Place::new();
-    let folder = place.path("a");
-    fs::create_dir(folder.as_str()).unwrap();
+    let directory = place.path("a");
+    fs::create_dir(directory.as_str()).unwrap();
     fs::write(place.path("a/x").as_str(), "").unwrap();
-    assert_eq!(remove_folder(&folder).unwrap(), RemoveEffect::NotEmpty);
+    assert_eq!(remove_directory(&directory).unwrap(), RemoveEffect::NotEmpty);
     for _ in 0..2 {
-        FolderCache::default().unlink(&place.path("a/x")).unwrap();
+        DirectoryCache::default().unlink(&place.path("a/x")).unwrap();
     }
-    assert_eq!(remove_folder(&folder).unwrap(), RemoveEffect::Removed);
-    assert_eq!(remove_folder(&folder).unwrap(), RemoveEffect::Absent);
+    assert_eq!(remove_directory(&directory).unwrap(), RemoveEffect::Removed);
+    assert_eq!(remove_directory(&directory).unwrap(), RemoveEffect::Absent);
 }
 
 #[test]
 fn very_long_names_have_room_beside_them() {
     let place = Place::new();
     let path = place.path(&"é".repeat(127));
-    let folder = Arc::new(OpenFolder::open(&path).unwrap().unwrap());
-    UnsyncedFile::write(&folder, &path, b"x", mine(0o600)).unwrap().sync().unwrap().replace().unwrap();
+    let directory = Arc::new(OpenDirectory::open(&path).unwrap().unwrap());
+    UnsyncedFile::write(&directory, &path, b"x", mine(0o600)).unwrap().sync().unwrap().replace().unwrap();
     assert_eq!(fs::metadata(path.as_str()).unwrap().len(), 1);
 }
 
@@ -245,11 +251,11 @@ fn accounts_are_found_by_name_and_number() {
 #[test]
 fn files_that_are_synced_together_come_back_in_their_order() {
     let place = Place::new();
-    let folder = Arc::new(OpenFolder::open(&place.path("x")).unwrap().unwrap());
+    let directory = Arc::new(OpenDirectory::open(&place.path("x")).unwrap().unwrap());
     for count in [0, 1, 3, 4, 5, 17] {
         let unsynced = (0..count).map(|file| {
             let path = place.path(&format!("{count}-{file}"));
-            UnsyncedFile::write(&folder, &path, format!("{file}").as_bytes(), mine(0o600)).unwrap()
+            UnsyncedFile::write(&directory, &path, format!("{file}").as_bytes(), mine(0o600)).unwrap()
         });
         for staged in sync_all(unsynced.collect()) {
             staged.unwrap().replace().unwrap();
@@ -267,8 +273,8 @@ fn growing_file_is_not_cut_off() {
     let place = Place::new();
     let path = place.path("log");
     let writer = fs::File::create(path.as_str()).unwrap();
-    let folder = OpenFolder::open(&path).unwrap().unwrap();
-    let opened = ExistingFile::open(&folder, "log").unwrap().unwrap();
+    let directory = OpenDirectory::open(&path).unwrap().unwrap();
+    let opened = ExistingFile::open(&directory, "log").unwrap().unwrap();
 
     writer.set_len(9 << 20).unwrap();
     assert!(opened.read("log").is_err());

@@ -22,7 +22,7 @@ fn command(word: &str) -> OnChange {
 
 #[test]
 fn a_unit_is_told_once_and_a_restart_makes_its_reload_needless() {
-    let owed = [
+    let pending = [
         command("/c"),
         reload("a.service", false),
         reload("b.service", true),
@@ -32,13 +32,13 @@ fn a_unit_is_told_once_and_a_restart_makes_its_reload_needless() {
         command("/c"),
     ];
     assert_eq!(
-        in_order(&owed),
+        in_order(&pending),
         [restart("a.service", false), restart("c.service", false), reload("b.service", true), command("/c"),]
     );
 }
 
-fn script(folder: &Path, name: &str, body: &str) -> String {
-    let path = folder.join(name);
+fn script(directory: &Path, name: &str, body: &str) -> String {
+    let path = directory.join(name);
     fs::write(&path, format!("#!/bin/sh\n{body}\n")).unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     path.to_str().unwrap().to_owned()
@@ -46,68 +46,69 @@ fn script(folder: &Path, name: &str, body: &str) -> String {
 
 #[tokio::test]
 async fn a_command_runs_without_shell_and_environment() {
-    let folder = tempfile::tempdir().unwrap();
-    let out = folder.path().join("out");
+    let directory = tempfile::tempdir().unwrap();
+    let out = directory.path().join("out");
     let path = script(
-        folder.path(),
+        directory.path(),
         "tell",
         &format!("env | grep -v '^PWD\\|^_\\|^SHLVL' > {0}; echo \"$1\" >> {0}", out.display()),
     );
-    assert_eq!(run_allowed(Some(folder.path()), &[path, "a; $b".to_owned()]).await, Ok(()));
+    assert_eq!(run_allowed(Some(directory.path()), &[path, "a; $b".to_owned()]).await, Ok(()));
     assert_eq!(fs::read_to_string(&out).unwrap(), "a; $b\n");
 }
 
 #[tokio::test]
 async fn a_command_that_is_just_being_written_is_waited_for() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = script(folder.path(), "tell", "exit 0");
+    let directory = tempfile::tempdir().unwrap();
+    let path = script(directory.path(), "tell", "exit 0");
     let open = || fs::OpenOptions::new().append(true).open(&path).unwrap();
     let writer = open();
     let soon = async {
         tokio::time::sleep(Duration::from_millis(50)).await;
         drop(writer);
     };
-    let (told, ()) = tokio::join!(run_allowed(Some(folder.path()), std::slice::from_ref(&path)), soon);
+    let (told, ()) = tokio::join!(run_allowed(Some(directory.path()), std::slice::from_ref(&path)), soon);
     assert_eq!(told, Ok(()));
     // If the file stays open, the error says so.
     let _writer = open();
-    let told = run_allowed(Some(folder.path()), std::slice::from_ref(&path)).await;
+    let told = run_allowed(Some(directory.path()), std::slice::from_ref(&path)).await;
     assert!(matches!(&told, Err(ActionError::Failed(why)) if why.contains("Text file busy")), "{told:?}");
 }
 
 #[tokio::test]
-async fn only_commands_of_the_folder_are_run() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = script(folder.path(), "fails", "exit 3");
+async fn only_commands_of_the_directory_are_run() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = script(directory.path(), "fails", "exit 3");
     let said = |told: Result<(), ActionError>| match told {
         Err(ActionError::Failed(why)) => why,
         other => panic!("{other:?}"),
     };
     assert!(
-        said(run_allowed(Some(folder.path()), std::slice::from_ref(&path)).await).contains("exit status: 3")
+        said(run_allowed(Some(directory.path()), std::slice::from_ref(&path)).await)
+            .contains("exit status: 3")
     );
     for bad in [
         "/bin/sh",
         "fails",
-        &format!("{}/../x", folder.path().display()),
-        &format!("{}/a/b", folder.path().display()),
+        &format!("{}/../x", directory.path().display()),
+        &format!("{}/a/b", directory.path().display()),
     ] {
-        let why = said(run_allowed(Some(folder.path()), &[bad.to_owned()]).await);
+        let why = said(run_allowed(Some(directory.path()), &[bad.to_owned()]).await);
         assert!(
             why.contains("directory of allowed") || why.contains("must be an absolute path"),
             "{bad}: {why}"
         );
     }
     assert!(said(run_allowed(None, &[path]).await).contains("is not allowed to run commands"));
-    assert!(said(run_allowed(Some(folder.path()), &[]).await).contains("empty"));
+    assert!(said(run_allowed(Some(directory.path()), &[]).await).contains("empty"));
 }
 
 #[tokio::test]
 async fn a_command_that_does_not_end_is_killed_with_what_it_started() {
-    let folder = tempfile::tempdir().unwrap();
-    let pid_file = folder.path().join("pid");
+    let directory = tempfile::tempdir().unwrap();
+    let pid_file = directory.path().join("pid");
     let body = format!("sleep 600 &\necho $! > {}\nwait", pid_file.display());
-    let path = script(folder.path(), "hangs", &body);
+    let path = script(directory.path(), "hangs", &body);
     let limit = Duration::from_mins(1);
     let mut running =
         std::pin::pin!(super::run(tokio::process::Command::new(path), Stdio::null(), CommandKind::OnChange));
@@ -143,10 +144,10 @@ async fn killed_background_process_fails_only_on_change() {
     const KILLED: &str =
         "the command left `sleep` running in the background, which the engine killed. Run a service";
 
-    let folder = tempfile::tempdir().unwrap();
-    let runner = SystemRunner::new(Some(folder.path().to_owned()), false);
+    let directory = tempfile::tempdir().unwrap();
+    let runner = SystemRunner::new(Some(directory.path().to_owned()), false);
     let leaving = |name: &str, code: u8| {
-        vec![script(folder.path(), name, &format!("nohup sleep 600 &\necho $! > $0.pid\nexit {code}"))]
+        vec![script(directory.path(), name, &format!("nohup sleep 600 &\necho $! > $0.pid\nexit {code}"))]
     };
     let (reload, check, failing) = (leaving("reload", 0), leaving("check", 0), leaving("failing", 3));
 
@@ -161,13 +162,13 @@ async fn killed_background_process_fails_only_on_change() {
     let both = format!("the command ended with exit status: 3, and {KILLED}");
     assert!(failed.unwrap_err().to_string().starts_with(&both));
     for name in ["reload", "check", "failing"] {
-        ended(fs::read_to_string(folder.path().join(format!("{name}.pid"))).unwrap().trim()).await;
+        ended(fs::read_to_string(directory.path().join(format!("{name}.pid"))).unwrap().trim()).await;
     }
 }
 
 #[tokio::test]
 async fn process_may_end_or_detach_just_after_its_command() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     for (name, body) in [
         ("ends", "(sleep 0.1; touch $0.done) &"),
         (
@@ -175,8 +176,8 @@ async fn process_may_end_or_detach_just_after_its_command() {
             "setsid sh -c \"until [ -e $0.go ] || [ ! -e $0 ]; do sleep 0.1; done; touch $0.done\" &",
         ),
     ] {
-        let path = script(folder.path(), name, body);
-        assert_eq!(run_allowed(Some(folder.path()), std::slice::from_ref(&path)).await, Ok(()), "{name}");
+        let path = script(directory.path(), name, body);
+        assert_eq!(run_allowed(Some(directory.path()), std::slice::from_ref(&path)).await, Ok(()), "{name}");
 
         fs::write(format!("{path}.go"), "").unwrap();
         eventually(name, || Path::new(&format!("{path}.done")).exists()).await;

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::Engine;
 use super::queues::{QueueName, Turn, programs_of};
 use crate::engine::database::DatabaseError;
-use crate::engine::declaration::Declaration;
+use crate::engine::plan::EnginePlan;
 use crate::engine::writer::{FileWriter, ModuleRequest, RequestKind};
 
 /// A change whose module has no earlier one under way.
@@ -30,11 +30,11 @@ impl Engine {
     pub(super) async fn program_turn(
         self: &Arc<Self>,
         module: &str,
-        declaration: Option<Arc<Declaration>>,
+        plan: Option<Arc<EnginePlan>>,
     ) -> Result<(Turn, bool), DatabaseError> {
         let module = module.to_owned();
-        let programs = self
-            .on_disk(move |_, writer| Ok(programs_of(&module, declaration.as_deref(), writer.database())));
+        let programs =
+            self.on_disk(move |_, writer| Ok(programs_of(&module, plan.as_deref(), writer.database())));
         let programs = programs.await?;
 
         let has_validators = programs.iter().any(QueueName::is_validator);
@@ -48,10 +48,10 @@ impl Engine {
         module_turn: &ModuleTurn,
         mut request: ModuleRequest,
     ) -> Result<Option<Written>, DatabaseError> {
-        let declaration = Arc::clone(&request.declaration);
-        let module = &declaration.module;
+        let plan = Arc::clone(&request.plan);
+        let module = &plan.module;
         let kind = request.kind;
-        let (turn, has_validators) = self.program_turn(module, Some(Arc::clone(&declaration))).await?;
+        let (turn, has_validators) = self.program_turn(module, Some(Arc::clone(&plan))).await?;
 
         let started = Instant::now();
         let mut objection = None;
@@ -59,7 +59,7 @@ impl Engine {
             (request, objection) = self.validate(request).await?;
         }
         // A rollback must stop the units that only run because of this change.
-        request.stopped_units = self.stopped_units(Arc::clone(&declaration)).await?;
+        request.stopped_units = self.stopped_units(Arc::clone(&plan)).await?;
 
         let engine = Arc::clone(self);
         let placed = self.on_disk(move |_, writer| {
@@ -68,12 +68,12 @@ impl Engine {
                 return Ok(None);
             }
 
-            let module = &request.declaration.module;
+            let module = &request.plan.module;
             let files = engine.replacing(writer, module, |writer| writer.write(&request))?;
             let has_removed = engine.note_removals(writer);
 
             // This is part of the same operation, so that the module never seems to be gone without it.
-            if has_removed && !request.declaration.has_plan {
+            if has_removed && !request.plan.exists {
                 engine.set_objection(module, objection);
             }
             Ok(Some((files, has_removed, request.is_forced)))
@@ -91,7 +91,7 @@ impl Engine {
 
         let has_changed = has_removed || files.iter().any(|file| file.action.is_some_and(Action::is_change));
         if has_changed {
-            self.revive_units(&declaration, is_rollback).await?;
+            self.revive_units(&plan, is_rollback).await?;
         }
         let programs = self.run_pending(&turn, module, (!has_changed).then_some(module_turn.since)).await;
 
@@ -104,16 +104,16 @@ impl Engine {
     /// Gives a request the latest declarations, and tells it whether it is a rollback. Returns false if its
     /// own declaration has changed since it was found; its files may then already have been removed.
     pub(super) fn refresh(&self, writer: &FileWriter, request: &mut ModuleRequest) -> bool {
-        let Some(latest) = self.declarations.borrow().clone() else { return false };
-        let module = &request.declaration.module;
+        let Some(latest) = self.plans.borrow().clone() else { return false };
+        let module = &request.plan.module;
         let may_remove = !latest.is_old || request.kind != RequestKind::Removal;
-        let is_current = may_remove && latest.get(module) == request.declarations.get(module);
+        let is_current = may_remove && latest.get(module) == request.plans.get(module);
 
         if request.kind == RequestKind::Write {
             request.is_forced = writer.database().change_of(module).is_rollback_due;
         }
         if is_current {
-            request.declarations = latest;
+            request.plans = latest;
         }
         is_current
     }

@@ -13,7 +13,7 @@ use quartermaster_mesh_proto::engine_socket::{FileCode, FileFailure};
 
 use super::Engine;
 use crate::engine::database::{DatabaseError, EngineDatabase};
-use crate::engine::disk::{ExistingFile, FilePath, OpenFolder};
+use crate::engine::disk::{ExistingFile, FilePath, OpenDirectory};
 use crate::engine::masking::{PrivateText, masked};
 use crate::engine::program::{ActionError, CommandFailure, CommandKind};
 use crate::engine::validation::{Candidate, CandidateSet, Validation};
@@ -52,7 +52,7 @@ impl Engine {
 
             // One failure holds back all files, so the other commands needn't run.
             if request.is_forced {
-                let module = &request.declaration.module;
+                let module = &request.plan.module;
                 tracing::warn!(module, path = %subject, error = %failure, "validation failed for a rollback \
                     or removal, which is applied anyway");
             } else {
@@ -109,13 +109,13 @@ impl Engine {
         }
 
         // The hidden folders have random names, with which the same failure would look new in each report.
-        for folder in all.folders.values() {
-            failure.replace(&folder.path, &folder.real);
+        for directory in all.directories.values() {
+            failure.replace(&directory.path, &directory.real);
         }
 
         let secrets = request.files.iter().filter(|file| file.sensitive);
         let secrets = secrets.map(|file| PrivateText { content: file.content.clone(), is_own: true });
-        let reason = self.describe(&request.declaration.module, failure, secrets.collect()).await;
+        let reason = self.describe(&request.plan.module, failure, secrets.collect()).await;
         let program = validation.words.first().map_or("", String::as_str);
         // By this code, the client tells the rejected file from those that are only held back.
         Err(FileFailure::new(FileCode::Other, format!("validation with {program} failed: {reason}")))
@@ -176,8 +176,8 @@ impl Engine {
             return reason;
         }
 
-        let declaration = self.declaration(module);
-        let files = declaration.iter().flat_map(|declaration| declaration.files.iter().flatten());
+        let plan = self.plan(module);
+        let files = plan.iter().flat_map(|plan| plan.files.iter().flatten());
         let paths: Vec<String> = files.map(|file| file.path.to_string()).collect();
 
         private.extend(self.replaced.lock().of(module));
@@ -221,7 +221,7 @@ fn own_private_texts(database: &EngineDatabase, module: &str) -> Vec<PrivateText
 /// `is_own` means that the file belongs to the command's module. Short words are only masked for such files,
 /// because those of other modules would mostly match by chance.
 fn read_private(path: &FilePath, is_own: bool) -> Result<Option<PrivateText>, FileFailure> {
-    let Some(folder) = OpenFolder::open(path)? else { return Ok(None) };
-    let Some(file) = ExistingFile::open(&folder, path.name())? else { return Ok(None) };
+    let Some(directory) = OpenDirectory::open(path)? else { return Ok(None) };
+    let Some(file) = ExistingFile::open(&directory, path.name())? else { return Ok(None) };
     Ok(Some(PrivateText { content: file.read(path.name())?, is_own }))
 }

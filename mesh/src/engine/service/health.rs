@@ -19,17 +19,17 @@ impl Engine {
         let unknown =
             || Failure::new(RequestCode::UnknownModule, "the module is not assigned to this machine");
         let internal = |error: DatabaseError| Failure::new(RequestCode::Internal, causes(&error));
-        let declaration = self.declaration(module).ok_or_else(unknown)?;
-        let actions = in_order(&declaration.actions().cloned().collect::<Vec<_>>());
+        let plan = self.plan(module).ok_or_else(unknown)?;
+        let actions = in_order(&plan.actions().cloned().collect::<Vec<_>>());
 
         let units = &self.runner.units;
         let before = units.activity.of(&actions);
         let mut observed = Observation::default();
 
         // The check comes first, because it may start a unit through its socket, or outlast one that dies.
-        if !declaration.check.is_empty() && self.slow_job_of(&actions).is_none() {
+        if !plan.check.is_empty() && self.slow_job_of(&actions).is_none() {
             observed.check_error = self
-                .run_command(module, &declaration.check, CommandKind::Check)
+                .run_command(module, &plan.check, CommandKind::Check)
                 .await
                 .err()
                 .map(|error| error.to_string());

@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use super::notify::{Attempt, report};
 use super::{Engine, modules_with_pending, or_logged};
 use crate::engine::database::{DatabaseError, UnitRecord};
-use crate::engine::declaration::Declaration;
+use crate::engine::plan::EnginePlan;
 use crate::engine::program::{ActionError, in_order};
 use crate::engine::units::{DeadUnits, NotifyError, UnitJob};
 
@@ -187,17 +187,17 @@ impl Engine {
     /// The actions of a plan whose units have died, each with the reason.
     async fn dead_units(
         self: &Arc<Self>,
-        declaration: &Declaration,
+        plan: &EnginePlan,
         is_rollback: bool,
     ) -> Result<Vec<(OnChange, String)>, DatabaseError> {
         let mut dead = Vec::new();
-        for action in in_order(&declaration.actions().cloned().collect::<Vec<_>>()) {
+        for action in in_order(&plan.actions().cloned().collect::<Vec<_>>()) {
             let Some(unit) = action.unit().map(full_unit_name) else { continue };
             if self.has_slow_job(&unit) {
                 continue;
             }
 
-            let old = self.unit_record_for(&unit, &declaration.module).await?;
+            let old = self.unit_record_for(&unit, &plan.module).await?;
             let found =
                 self.runner.units.find_dead(&unit, old.clone(), action.started_unit().is_some(), is_rollback);
             let Some(DeadUnits { reason, record }) = found.await else { continue };
@@ -211,18 +211,18 @@ impl Engine {
     /// A unit that an earlier change has broken is started by the next one, whichever file that changes.
     pub(super) async fn revive_units(
         self: &Arc<Self>,
-        declaration: &Declaration,
+        plan: &EnginePlan,
         is_rollback: bool,
     ) -> Result<(), DatabaseError> {
-        let module = declaration.module.clone();
+        let module = plan.module.clone();
         let actions =
-            self.dead_units(declaration, is_rollback).await?.into_iter().map(|(action, _)| action).collect();
+            self.dead_units(plan, is_rollback).await?.into_iter().map(|(action, _)| action).collect();
         self.on_disk(move |_, writer| writer.add_pending(&module, actions)).await
     }
 
     /// Reports the units that ran at first after their last change, but have failed since.
-    pub(super) async fn late_failures(self: &Arc<Self>, declaration: &Declaration) -> Vec<ProgramReport> {
-        let dead = or_logged(self.dead_units(declaration, false).await);
+    pub(super) async fn late_failures(self: &Arc<Self>, plan: &EnginePlan) -> Vec<ProgramReport> {
+        let dead = or_logged(self.dead_units(plan, false).await);
         dead.into_iter().map(|(action, reason)| report(action, Err(ActionError::Failed(reason)))).collect()
     }
 }

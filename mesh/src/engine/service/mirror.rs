@@ -19,11 +19,11 @@ use quartermaster_mesh_proto::{esc, key};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::sources::DeclarationsSender;
-use crate::broker::Bus;
+use super::sources::PlansSender;
+use crate::broker::BrokerConnection;
 use crate::broker::assigned::{Assigned, AssignmentWatcher};
 use crate::broker::seen::Seen;
-use crate::engine::declaration::{Declaration, Declarations};
+use crate::engine::plan::{EnginePlan, EnginePlans};
 use crate::format::{self, NewerFormat};
 
 /// File name of the saved assignments in the state folder.
@@ -49,18 +49,22 @@ pub(super) struct MirrorSource {
     pub(super) prefix: String,
     /// Folder for the saved assignments.
     pub(super) state: PathBuf,
-    pub(super) bus: Bus,
+    pub(super) connection: BrokerConnection,
     /// Public keys of the controller, which assigns the modules. If not empty, only assignments signed with
     /// one of them are accepted.
     pub(super) pins: Vec<PublicNkey>,
-    pub(super) sender: DeclarationsSender,
+    pub(super) sender: PlansSender,
 }
 
 /// Follows the assignments and publishes changes. Never ends.
 pub(super) async fn follow_assignments(source: MirrorSource) -> Result<(), String> {
     let seen = Seen::open(source.state.join(SEEN));
-    let mut watcher =
-        AssignmentWatcher::new(source.bus.clone(), Some(&source.node), source.pins.clone(), seen.clone());
+    let mut watcher = AssignmentWatcher::new(
+        source.connection.clone(),
+        Some(&source.node),
+        source.pins.clone(),
+        seen.clone(),
+    );
     let mut mirror = AssignmentMirror::open(source, seen);
     mirror.publish_saved();
 
@@ -85,7 +89,7 @@ struct SavedAssignment {
 struct AssignmentMirror {
     source: MirrorSource,
     saved: BTreeMap<String, SavedAssignment>,
-    declared: BTreeMap<String, Arc<Declaration>>,
+    declared: BTreeMap<String, Arc<EnginePlan>>,
     /// The serial number and the cause of each module's last change, which may be its removal.
     arrivals: BTreeMap<String, Arrival>,
     seen: Seen,
@@ -106,26 +110,26 @@ impl AssignmentMirror {
 
         let mut declared = BTreeMap::new();
         for (module, SavedAssignment { revision, value }) in &saved {
-            if let Ok(declaration) = Declaration::read(&source.node, module, value.as_bytes(), *revision) {
-                declared.insert(module.clone(), Arc::new(declaration.below(&source.prefix)));
+            if let Ok(plan) = EnginePlan::read(&source.node, module, value.as_bytes(), *revision) {
+                declared.insert(module.clone(), Arc::new(plan.below(&source.prefix)));
             }
         }
 
         Self { source, saved, declared, arrivals, seen, received: BTreeSet::new(), is_loaded: false }
     }
 
-    fn declarations(&self) -> Declarations {
-        let mut declarations = Declarations::new(self.declared.clone());
-        declarations.arrivals.clone_from(&self.arrivals);
-        declarations.prefix.clone_from(&self.source.prefix);
-        declarations
+    fn plans(&self) -> EnginePlans {
+        let mut plans = EnginePlans::new(self.declared.clone());
+        plans.arrivals.clone_from(&self.arrivals);
+        plans.prefix.clone_from(&self.source.prefix);
+        plans
     }
 
     /// Publishes the saved assignments until the NATS server is reached.
     fn publish_saved(&self) {
         // If only this task was restarted, the engine has declarations already.
         if self.source.sender.borrow().is_none() && !self.declared.is_empty() {
-            let mut saved = self.declarations();
+            let mut saved = self.plans();
             // The copy may be out of date, so the engine removes no module because of it.
             saved.is_old = true;
             self.source.sender.send_replace(Some(Arc::new(saved)));
@@ -139,8 +143,8 @@ impl AssignmentMirror {
                 self.received.insert(module.clone());
 
                 let value = String::from_utf8_lossy(&value).into_owned();
-                let declaration = Declaration::new(*assignment, value.as_bytes(), revision);
-                self.declared.insert(module.clone(), Arc::new(declaration.below(&self.source.prefix)));
+                let plan = EnginePlan::new(*assignment, value.as_bytes(), revision);
+                self.declared.insert(module.clone(), Arc::new(plan.below(&self.source.prefix)));
                 self.saved.insert(module, SavedAssignment { revision, value });
             }
             Assigned::Refused { key, .. } => {
@@ -179,7 +183,7 @@ impl AssignmentMirror {
     /// Keeps a module's last declaration. A module without one is marked as unreadable, so that its files
     /// aren't removed.
     fn keep(&mut self, module: &str) {
-        let unreadable = || Arc::new(Declaration::unreadable(module.to_owned()));
+        let unreadable = || Arc::new(EnginePlan::unreadable(module.to_owned()));
         self.declared.entry(module.to_owned()).or_insert_with(unreadable);
     }
 
@@ -189,7 +193,7 @@ impl AssignmentMirror {
             return;
         }
 
-        let current = self.declarations();
+        let current = self.plans();
         if self.source.sender.borrow().as_deref() != Some(&current) {
             self.source.sender.send_replace(Some(Arc::new(current)));
             self.save();

@@ -35,8 +35,8 @@ use parking_lot::Mutex;
 use quartermaster_common::text::causes;
 use quartermaster_mesh_proto::engine_socket::{Body, Failure, RequestCode, Write, Written};
 use quartermaster_mesh_proto::plan::OnChange;
-pub use run::{DeclarationSource, EngineConfig, EngineOptions, run};
-pub(crate) use run::{EngineError, LEDGER, RunningEngine, STATE, run_unsupervised};
+pub(crate) use run::{DATABASE_FILE, EngineError, RunningEngine, STATE, run_unsupervised};
+pub use run::{EngineConfig, EngineOptions, PlanSource, run};
 pub use status::{EngineMetrics, EngineStatus};
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::time::Instant;
@@ -48,7 +48,7 @@ use self::replaced::ReplacedTexts;
 #[cfg(test)]
 pub(crate) use self::status::ModuleFiles;
 use crate::engine::database::DatabaseError;
-use crate::engine::declaration::{Declaration, Declarations};
+use crate::engine::plan::{EnginePlan, EnginePlans};
 use crate::engine::program::SystemRunner;
 use crate::engine::writer::{FileWriter, ModuleRequest};
 
@@ -66,7 +66,7 @@ const STATUS_RETRY: Duration = Duration::from_secs(10);
 const WIPED_STACK_BYTES: usize = 64 * 1024;
 
 /// The current declarations; `None` until they are first loaded.
-type DeclarationsReceiver = watch::Receiver<Option<Arc<Declarations>>>;
+type PlansReceiver = watch::Receiver<Option<Arc<EnginePlans>>>;
 
 /// Shared by all tasks and connections, because the ledger can only be opened once.
 struct Engine {
@@ -80,7 +80,7 @@ struct Engine {
     /// The folder of the status file.
     state: PathBuf,
     status_changed: Notify,
-    declarations: DeclarationsReceiver,
+    plans: PlansReceiver,
     runner: SystemRunner,
     metrics: Option<EngineMetrics>,
     writes: Semaphore,
@@ -153,13 +153,13 @@ impl Engine {
         }
     }
 
-    fn declaration(&self, module: &str) -> Option<Arc<Declaration>> {
-        self.declarations.borrow().as_ref()?.get(module).cloned()
+    fn plan(&self, module: &str) -> Option<Arc<EnginePlan>> {
+        self.plans.borrow().as_ref()?.get(module).cloned()
     }
 
     /// Writes the files of a request, and then notifies their programs.
     async fn write_files(self: &Arc<Self>, request: Write) -> Result<Written, Failure<RequestCode>> {
-        let (declarations, declaration) = self.find_declaration(&request).await?;
+        let (plans, plan) = self.find_plan(&request).await?;
         let Write { module, files, .. } = request;
 
         // The client only sends a write when its notice is answered, so the write has waited since that came.
@@ -167,7 +167,7 @@ impl Engine {
         let mut turn = self.module_turn(&module).await;
         turn.since = announced_at.unwrap_or(turn.since);
 
-        let request = ModuleRequest::new(declarations, Arc::clone(&declaration), files);
+        let request = ModuleRequest::new(plans, Arc::clone(&plan), files);
         let result = self.carry_out(&turn, request).await;
         let result = result.map_err(|error| {
             let error = causes(&error);
@@ -177,25 +177,25 @@ impl Engine {
         let mut written = result.ok_or_else(outdated)?;
 
         if written.programs.is_empty() {
-            written.programs = self.late_failures(&declaration).await;
+            written.programs = self.late_failures(&plan).await;
         }
         Ok(written)
     }
 
     /// Waits, with a timeout, until the engine has the declaration that the request refers to.
-    async fn find_declaration(
+    async fn find_plan(
         &self,
         request: &Write,
-    ) -> Result<(Arc<Declarations>, Arc<Declaration>), Failure<RequestCode>> {
-        let mut receiver = self.declarations.clone();
+    ) -> Result<(Arc<EnginePlans>, Arc<EnginePlan>), Failure<RequestCode>> {
+        let mut receiver = self.plans.clone();
         let deadline = Instant::now() + BEHIND_WAIT;
 
         loop {
             let current = receiver.borrow_and_update().clone();
             let failure = match &current {
                 None => Failure::new(RequestCode::Behind, "has not loaded the module assignments yet"),
-                Some(declarations) => match declarations.find(request) {
-                    Ok(found) => return Ok((Arc::clone(declarations), Arc::clone(found))),
+                Some(plans) => match plans.find(request) {
+                    Ok(found) => return Ok((Arc::clone(plans), Arc::clone(found))),
                     // The engine's declaration is newer than the request, so waiting can't help.
                     Err(failure) if failure.code == RequestCode::Stale => return Err(failure),
                     Err(failure) => failure,
@@ -211,12 +211,7 @@ impl Engine {
 
     /// Does everything that no request asks for. Never ends.
     async fn run_background(self: Arc<Self>) -> Result<(), String> {
-        futures::join!(
-            self.follow_declarations(),
-            self.retry_pending(),
-            self.retry_units(),
-            self.write_status()
-        );
+        futures::join!(self.follow_plans(), self.retry_pending(), self.retry_units(), self.write_status());
         Ok(())
     }
 
@@ -228,7 +223,7 @@ impl Engine {
 
             let status = self.on_disk(|engine, writer| {
                 let mut status = engine.status.lock().clone();
-                status.refresh(writer.database(), engine.declarations.borrow().as_deref());
+                status.refresh(writer.database(), engine.plans.borrow().as_deref());
                 Ok(Some(status))
             });
             if let Some(status) = or_logged(status.await) {

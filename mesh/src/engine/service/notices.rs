@@ -31,17 +31,17 @@ impl Engine {
     ) -> Result<Written, Failure<RequestCode>> {
         let RevisionNotice { module, plan, revision, values, is_rollback, is_blocked, inputs, undone_files } =
             notice;
-        let plan = plan
+        let digest = plan
             .parse()
             .map_err(|_| Failure::new(RequestCode::BadRequest, "`plan` is not a valid digest"))?;
 
-        // The declaration, the engine's own copy of the plan, is found as for a write without files.
-        let lookup = Write { module: module.clone(), plan, revision, files: Vec::new() };
-        let (declarations, declaration) = self.find_declaration(&lookup).await?;
+        // The plan is found as for a write without files.
+        let lookup = Write { module: module.clone(), plan: digest, revision, files: Vec::new() };
+        let (plans, plan) = self.find_plan(&lookup).await?;
 
         // `values` is the digest of the revision's values. If it is set, `is_rollback` is exact. Otherwise
         // only the assignment's mark is left to go by, which stays set when values change after a rollback.
-        let is_plan_rolled_back = values.is_none() && declarations.cause(&module) == ChangeCause::Rollback;
+        let is_plan_rolled_back = values.is_none() && plans.cause(&module) == ChangeCause::Rollback;
         let revision = RevisionId { plan: TextId::from(&lookup.plan), values };
         let announced = Announced {
             revision,
@@ -50,7 +50,7 @@ impl Engine {
             is_undone: undone_files.is_some(),
             is_blocked,
         };
-        let mut request = ModuleRequest::checkpoint(declarations, declaration);
+        let mut request = ModuleRequest::checkpoint(plans, plan);
         let internal = |error: DatabaseError| Failure::new(RequestCode::Internal, causes(&error));
 
         let turn = self.module_turn(&module).await;
@@ -61,7 +61,7 @@ impl Engine {
                 return Ok(None);
             }
 
-            writer.follow(&request.declaration.module, announced)?;
+            writer.follow(&request.plan.module, announced)?;
             Ok(Some(request))
         });
         let request = entered.await.map_err(internal)?.ok_or_else(outdated)?;

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::queues::Turn;
 use super::{Engine, RETRY_INTERVAL, modules_with_pending, or_logged};
 use crate::engine::database::{DatabaseError, PendingAction};
-use crate::engine::declaration::{Declaration, DeclaredFile};
+use crate::engine::plan::{DeclaredFile, EnginePlan};
 use crate::engine::program::{ActionError, completes, in_order};
 
 /// What has become of a pending action.
@@ -36,7 +36,7 @@ pub(super) struct FailedAction {
     /// When the attempt ended.
     at: Instant,
     /// The module's assignment at that time, if it had one.
-    plan: Option<Digest>,
+    plan_digest: Option<Digest>,
     /// That plan had the action.
     was_planned: bool,
 }
@@ -123,10 +123,10 @@ impl Engine {
     /// Why an attempt of the action has failed since then, and when. One for an earlier plan of this module
     /// doesn't count.
     fn recent_failure(&self, module: &str, action: &OnChange, since: Instant) -> Option<(String, Instant)> {
-        let plan = self.declaration(module).map(|declaration| declaration.plan);
+        let plan_digest = self.plan(module).map(|plan| plan.digest);
 
         self.failed_actions.lock().iter().find_map(|((owner, failed), failure)| {
-            let is_outdated = owner == module && failure.plan != plan;
+            let is_outdated = owner == module && failure.plan_digest != plan_digest;
             let counts = failed == action && failure.at > since && !is_outdated;
             counts.then(|| (failure.reason.clone(), failure.at))
         })
@@ -136,8 +136,8 @@ impl Engine {
     async fn planned_pending(self: &Arc<Self>, module: &str) -> Vec<PendingAction> {
         let module = module.to_owned();
         let pending = self.on_disk(move |engine, writer| {
-            if let Some(declaration) = engine.declaration(&module) {
-                writer.follow_plan(&declaration)?;
+            if let Some(plan) = engine.plan(&module) {
+                writer.follow_plan(&plan)?;
             }
 
             let pending = writer.database().pending_of(&module);
@@ -177,10 +177,10 @@ impl Engine {
         number: u64,
         waiting_since: Option<Instant>,
     ) -> Attempt {
-        let is_loaded = self.declarations.borrow().is_some();
-        let declaration = self.declaration(module);
-        let plan = declaration.as_ref().map(|declaration| declaration.plan);
-        let is_planned = !is_loaded || declaration.is_some_and(|found| may_have_action(&found, action));
+        let is_loaded = self.plans.borrow().is_some();
+        let plan = self.plan(module);
+        let plan_digest = plan.as_ref().map(|plan| plan.digest);
+        let is_planned = !is_loaded || plan.is_some_and(|found| may_have_action(&found, action));
 
         let mut failed_at = None;
         // The engine's own actions, such as `daemon-reload`, also have the form of commands.
@@ -212,7 +212,7 @@ impl Engine {
         let key = (module.to_owned(), action.clone());
         if let Attempt::Ended(Err(ActionError::Failed(reason))) = &attempt {
             let at = failed_at.unwrap_or_else(Instant::now);
-            let failure = FailedAction { reason: reason.clone(), at, plan, was_planned: is_planned };
+            let failure = FailedAction { reason: reason.clone(), at, plan_digest, was_planned: is_planned };
             self.failed_actions.lock().insert(key, failure);
         } else {
             self.failed_actions.lock().remove(&key);
@@ -243,10 +243,10 @@ impl Engine {
     /// The units that a plan newly starts, and that are not running. A rollback stops them again.
     pub(super) async fn stopped_units(
         self: &Arc<Self>,
-        declaration: Arc<Declaration>,
+        plan: Arc<EnginePlan>,
     ) -> Result<BTreeSet<String>, DatabaseError> {
         let mut stopped = BTreeSet::new();
-        if declaration.actions().all(|action| action.started_unit().is_none()) {
+        if plan.actions().all(|action| action.started_unit().is_none()) {
             return Ok(stopped);
         }
 
@@ -257,7 +257,7 @@ impl Engine {
                     .history(&file.path)
                     .is_none_or(|history| history.on_change != file.on_change)
             };
-            let files = declaration.files.iter().flatten().filter(is_new);
+            let files = plan.files.iter().flatten().filter(is_new);
             let units = files.filter_map(|file| file.on_change.as_ref()?.started_unit());
             Ok(units.map(str::to_owned).collect::<BTreeSet<_>>())
         });
@@ -272,8 +272,8 @@ impl Engine {
 }
 
 /// Whether a plan has this action, or can't be read.
-fn may_have_action(declaration: &Declaration, action: &OnChange) -> bool {
-    declaration.files.is_none() || declaration.actions().any(|planned| completes(planned, action))
+fn may_have_action(plan: &EnginePlan, action: &OnChange) -> bool {
+    plan.files.is_none() || plan.actions().any(|planned| completes(planned, action))
 }
 
 pub(super) fn report(action: OnChange, result: Result<(), ActionError>) -> ProgramReport {

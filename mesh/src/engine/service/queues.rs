@@ -14,7 +14,7 @@ use quartermaster_mesh_proto::plan::{OnChange, ProgramName};
 use tokio::sync::oneshot;
 
 use crate::engine::database::{EarlierFile, EngineDatabase, FileHistory};
-use crate::engine::declaration::Declaration;
+use crate::engine::plan::EnginePlan;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum QueueName {
@@ -45,16 +45,16 @@ impl QueueName {
 /// give up, take over or bring back.
 pub(super) fn programs_of(
     module: &str,
-    declaration: Option<&Declaration>,
+    plan: Option<&EnginePlan>,
     database: &EngineDatabase,
 ) -> BTreeSet<QueueName> {
-    let declared = || declaration.into_iter().flat_map(|declaration| declaration.files.iter().flatten());
+    let declared = || plan.into_iter().flat_map(|plan| plan.files.iter().flatten());
 
     let own = database.files().filter(|(_, record)| record.module == module).map(|(path, _)| path);
     let paths = own.chain(declared().map(|file| &file.path));
     let mut histories: Vec<&FileHistory> = paths.filter_map(|path| database.history(path)).collect();
 
-    let deleted = database.unrecorded().filter_map(|path| database.kept_original(path));
+    let deleted = database.unrecorded().filter_map(|path| database.leftover_original(path));
     histories.extend(deleted.filter(|history| history.left_by.as_deref() == Some(module)));
     for earlier in database.checkpoints(module).iter().flat_map(|checkpoint| checkpoint.files.values()) {
         if let EarlierFile::Saved { file, .. } = earlier {

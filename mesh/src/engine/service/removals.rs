@@ -11,7 +11,7 @@ use quartermaster_mesh_proto::engine_socket::RemainingModules;
 
 use super::{Engine, RETRY_INTERVAL, or_logged};
 use crate::engine::database::DatabaseError;
-use crate::engine::declaration::Declarations;
+use crate::engine::plan::EnginePlans;
 use crate::engine::removal::{RemovalOutcome, UNKNOWN_ORIGINAL};
 use crate::engine::writer::{FileWriter, ModuleRequest};
 
@@ -25,8 +25,8 @@ struct RemovalPass {
 
 impl Engine {
     /// Removes files whenever the declarations change, and again after a failure.
-    pub(super) async fn follow_declarations(self: &Arc<Self>) {
-        let mut receiver = self.declarations.clone();
+    pub(super) async fn follow_plans(self: &Arc<Self>) {
+        let mut receiver = self.plans.clone();
         receiver.mark_changed();
 
         let mut is_done = true;
@@ -40,8 +40,8 @@ impl Engine {
     }
 
     /// The declarations, unless they are a saved copy that may be out of date. That is no basis for removals.
-    fn latest(&self) -> Option<Arc<Declarations>> {
-        self.declarations.borrow().clone().filter(|latest| !latest.is_old)
+    fn latest(&self) -> Option<Arc<EnginePlans>> {
+        self.plans.borrow().clone().filter(|latest| !latest.is_old)
     }
 
     /// Starts the removals that are due. Returns false if there may be more to do later.
@@ -68,24 +68,24 @@ impl Engine {
 
     fn find_removals(&self, writer: &mut FileWriter) -> Result<RemovalPass, DatabaseError> {
         let is_settled = writer.settle_all();
-        let Some(declarations) = self.latest() else {
+        let Some(plans) = self.latest() else {
             return Ok(RemovalPass { modules: Vec::new(), is_settled });
         };
 
         // Modules that have left lose what was saved for rollbacks and, with `--keep-files`, their
         // pending actions.
-        writer.drop_checkpoints(&declarations)?;
-        writer.drop_rollbacks(&declarations)?;
-        writer.drop_notifications(&declarations)?;
+        writer.drop_checkpoints(&plans)?;
+        writer.drop_rollbacks(&plans)?;
+        writer.drop_notifications(&plans)?;
         self.replaced.lock().forget_notified(writer.database());
-        self.objections.lock().retain(|module, _| !declarations.has_plan(module));
+        self.objections.lock().retain(|module, _| !plans.exists(module));
 
         // This deletes the saved copies of large files to which the ledger no longer refers.
         writer.store.sweep_large();
         self.status_changed.notify_one();
 
         // Abandoned files are no longer declared, and no write request is expected that would remove them.
-        Ok(RemovalPass { modules: writer.abandoned(&declarations).into_keys().collect(), is_settled })
+        Ok(RemovalPass { modules: writer.abandoned(&plans).into_keys().collect(), is_settled })
     }
 
     /// Removes a module's abandoned files and runs its pending actions. That happens in a task of its own, so
@@ -124,7 +124,7 @@ impl Engine {
         if let Some(request) = removal.await? {
             self.carry_out(&module_turn, request).await?;
         } else if !self.pending_of(module).await.is_empty() {
-            let (turn, _) = self.program_turn(module, self.declaration(module)).await?;
+            let (turn, _) = self.program_turn(module, self.plan(module)).await?;
             turn.release_validators();
             self.run_pending(&turn, module, Some(module_turn.since)).await;
         }
@@ -161,13 +161,13 @@ impl Engine {
     /// The modules that have a plan or aren't completely removed; `None` until that is known.
     pub(super) async fn remaining(self: &Arc<Self>) -> Option<RemainingModules> {
         let found = self.on_disk(|engine, writer| {
-            let Some(declarations) = engine.latest() else { return Ok(None) };
-            Ok(Some(engine.list_remaining(writer, &declarations)))
+            let Some(plans) = engine.latest() else { return Ok(None) };
+            Ok(Some(engine.list_remaining(writer, &plans)))
         });
         or_logged(found.await)
     }
 
-    fn list_remaining(&self, writer: &FileWriter, declarations: &Declarations) -> RemainingModules {
+    fn list_remaining(&self, writer: &FileWriter, plans: &EnginePlans) -> RemainingModules {
         let mut modules = RemainingModules::new();
         let mut add = |module: &str, failure: Option<String>| {
             let first_failure = modules.entry(module.to_owned()).or_default();
@@ -179,7 +179,7 @@ impl Engine {
             format!("{} could not be removed: {why}", path.strip_prefix(&self.prefix).unwrap_or(path))
         };
 
-        for (module, paths) in writer.abandoned(declarations) {
+        for (module, paths) in writer.abandoned(plans) {
             for path in paths {
                 let failure = writer.failed_removals.get(&path).map(|failure| failure.reason.clone());
                 let failure = failure.or_else(|| self.removal_error.lock().clone());
@@ -205,8 +205,8 @@ impl Engine {
         }
 
         // A module with a plan isn't being removed, so it is listed without a failure.
-        let planned = declarations.iter().filter(|declaration| declaration.has_plan);
-        modules.extend(planned.map(|declaration| (declaration.module.clone(), None)));
+        let planned = plans.iter().filter(|plan| plan.exists);
+        modules.extend(planned.map(|plan| (plan.module.clone(), None)));
         modules
     }
 }

@@ -21,10 +21,10 @@ use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use super::mirror::{MirrorSource, check_format, follow_assignments};
 use super::queues::Queues;
 use super::requests::serve;
-use super::sources::follow_folder;
-use super::{DeclarationsReceiver, Engine, EngineMetrics, EngineStatus, MAX_WRITES, modules_with_pending};
+use super::sources::follow_directory;
+use super::{Engine, EngineMetrics, EngineStatus, MAX_WRITES, PlansReceiver, modules_with_pending};
 use crate::broker::membership::Membership;
-use crate::broker::{BusError, BusSettings};
+use crate::broker::{ConnectionError, ConnectionSettings};
 use crate::engine::database::{DatabaseError, DatabaseStore};
 use crate::engine::disk::{Accounts, PathError, Roots};
 use crate::engine::program::SystemRunner;
@@ -35,7 +35,7 @@ use crate::local::tasks::Tasks;
 use crate::logged::OrLog as _;
 
 /// File name of the ledger in the state folder.
-pub(crate) const LEDGER: &str = "ledger";
+pub(crate) const DATABASE_FILE: &str = "ledger";
 /// Stop timeout of each task.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Mode of the socket: read and write for its owner and the client's group.
@@ -47,7 +47,7 @@ pub(crate) const STATE: &str = "/var/lib/quartermaster-engine";
 pub struct EngineConfig {
     pub node: String,
     pub options: EngineOptions,
-    pub source: DeclarationSource,
+    pub source: PlanSource,
     pub metrics: Option<EngineMetrics>,
 }
 
@@ -80,17 +80,17 @@ pub struct EngineOptions {
 }
 
 #[derive(Debug, Clone)]
-pub enum DeclarationSource {
-    Folder {
+pub enum PlanSource {
+    Directory {
         /// Contains one `<escaped module name>.json` per module.
-        folder: PathBuf,
+        directory: PathBuf,
         /// Interval between checks for changes.
         every: Duration,
     },
     /// The assignments in NATS: the bucket entries that give modules to this machine.
     Mirror {
         /// Connection with the engine's own credentials.
-        bus: BusSettings,
+        connection: ConnectionSettings,
         /// Public keys of the controller, the operator's signing key. If not empty, only assignments signed
         /// with one of them are accepted.
         pins: Vec<PublicNkey>,
@@ -114,7 +114,7 @@ pub enum EngineError {
     #[error("cannot listen on {path}")]
     Socket { path: String, source: std::io::Error },
     #[error(transparent)]
-    Bus(#[from] BusError),
+    BrokerConnection(#[from] ConnectionError),
     #[error("the engine cannot continue: {why}")]
     Fatal {
         /// The task that failed, and the reason.
@@ -133,7 +133,7 @@ impl EngineError {
 #[derive(Debug, Clone)]
 pub struct RunningEngine {
     overseer: SupervisorHandle,
-    declarations: DeclarationsReceiver,
+    plans: PlansReceiver,
 }
 
 impl RunningEngine {
@@ -143,7 +143,7 @@ impl RunningEngine {
 
     /// The number of declared modules, or `None` if the declarations aren't loaded yet.
     pub fn modules(&self) -> Option<usize> {
-        self.declarations.borrow().as_ref().map(|declarations| declarations.iter().count())
+        self.plans.borrow().as_ref().map(|plans| plans.iter().count())
     }
 }
 
@@ -156,10 +156,10 @@ pub async fn run(
     stop: impl Future<Output = ()>,
 ) -> Result<(), EngineError> {
     let socket_path = settings.options.socket.clone();
-    let PreparedEngine { tasks, declarations, is_ending, closed } = prepare(settings).await?;
+    let PreparedEngine { tasks, plans, is_ending, closed } = prepare(settings).await?;
     let overseer = tasks.supervise("engine");
     tracing::info!(socket = %socket_path.display(), "the engine is listening");
-    begun(RunningEngine { overseer: overseer.clone(), declarations });
+    begun(RunningEngine { overseer: overseer.clone(), plans });
 
     let ended = tokio::select! {
         () = stop => Ok(()),
@@ -186,7 +186,7 @@ pub(crate) async fn run_unsupervised(settings: EngineConfig) -> Result<(), Engin
 /// An engine whose tasks are ready to start.
 struct PreparedEngine {
     tasks: Tasks,
-    declarations: DeclarationsReceiver,
+    plans: PlansReceiver,
     is_ending: Arc<AtomicBool>,
     /// Completes when the ledger is closed again.
     closed: oneshot::Receiver<()>,
@@ -205,13 +205,13 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
     // State that this release can't read is refused before anything is changed.
     check_format(&state)?;
     Membership::check_pins(&state).map_err(file)?;
-    let store = DatabaseStore::open(&state.join(LEDGER))?;
+    let store = DatabaseStore::open(&state.join(DATABASE_FILE))?;
 
     let client_group = accounts.group_of(&client);
     let mut writer = FileWriter::new(store, roots, accounts);
     remove_unfinished_files(&mut writer)?;
 
-    let (sender, declarations) = watch::channel(None);
+    let (sender, plans) = watch::channel(None);
     let (closing, closed) = oneshot::channel();
     let prefix = prefix.unwrap_or_default().trim_end_matches('/').to_owned();
     let engine = Arc::new(Engine {
@@ -222,7 +222,7 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
         status: Mutex::new(EngineStatus { node: node.clone(), ..EngineStatus::default() }),
         state: state.clone(),
         status_changed: Notify::new(),
-        declarations: declarations.clone(),
+        plans: plans.clone(),
         runner: SystemRunner::new(commands, user_units),
         metrics,
         writes: Semaphore::new(MAX_WRITES),
@@ -250,27 +250,29 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
 
     let connected = engine.metrics.as_ref().map(|metrics| metrics.connected.clone());
     match source {
-        DeclarationSource::Folder { folder, every } => {
+        PlanSource::Directory { directory, every } => {
             // An engine that needs no broker counts as connected.
             if let Some(connected) = connected {
                 connected.set(1);
             }
             tasks.add("declarations", &sender, move |sender| {
-                follow_folder(node.clone(), folder.clone(), every, sender)
+                follow_directory(node.clone(), directory.clone(), every, sender)
             });
         }
-        DeclarationSource::Mirror { bus, pins } => {
-            let (bus, _) = Membership::connect(bus, &pins, &state, &mut tasks).await?;
+        PlanSource::Mirror { connection, pins } => {
+            let (connection, _) = Membership::connect(connection, &pins, &state, &mut tasks).await?;
             if let Some(connected) = connected {
-                tasks.add("connection", &bus, move |bus| bus.export_connection(connected.clone()));
+                tasks.add("connection", &connection, move |connection| {
+                    connection.export_connection(connected.clone())
+                });
             }
-            let source = MirrorSource { node, prefix, state, bus, pins, sender };
+            let source = MirrorSource { node, prefix, state, connection, pins, sender };
             tasks.add("declarations", &source, follow_assignments);
         }
     }
 
     tasks.add("requests", &engine, move |engine| serve(Arc::clone(&socket), client_id, engine));
-    Ok(PreparedEngine { tasks, declarations, is_ending: Arc::clone(&engine.is_ending), closed })
+    Ok(PreparedEngine { tasks, plans, is_ending: Arc::clone(&engine.is_ending), closed })
 }
 
 /// Removes the temporary files that an earlier run has left behind, and undoes the change in which it ended.

@@ -17,13 +17,13 @@ use quartermaster_mesh_proto::{is_name, unesc};
 use serde::Deserialize;
 use tokio::sync::watch;
 
-use crate::engine::declaration::{Declaration, Declarations};
+use crate::engine::plan::{EnginePlan, EnginePlans};
 
 /// Maximum size of a declaration file, in bytes.
-const MAX_DECLARATION: u64 = 8 * 1024 * 1024;
+const MAX_PLAN_BYTES: u64 = 8 * 1024 * 1024;
 
 /// Publishes the current declarations.
-pub(super) type DeclarationsSender = watch::Sender<Option<Arc<Declarations>>>;
+pub(super) type PlansSender = watch::Sender<Option<Arc<EnginePlans>>>;
 
 #[derive(Deserialize)]
 struct RemovalField {
@@ -48,37 +48,37 @@ struct FileVersion {
 }
 
 /// Checks the folder periodically and publishes changes. Never ends.
-pub(super) async fn follow_folder(
+pub(super) async fn follow_directory(
     node: String,
-    folder: PathBuf,
+    directory: PathBuf,
     interval: Duration,
-    sender: DeclarationsSender,
+    sender: PlansSender,
 ) -> Result<(), String> {
-    let mut reader = FolderReader::new(node, folder);
+    let mut reader = ConfigDirReader::new(node, directory);
     loop {
-        if let Some(declarations) = reader.read_changes() {
-            sender.send_replace(Some(Arc::new(declarations)));
+        if let Some(plans) = reader.read_changes() {
+            sender.send_replace(Some(Arc::new(plans)));
         }
         tokio::time::sleep(interval).await;
     }
 }
 
 /// The folder and the declarations last read from it, by module.
-struct FolderReader {
+struct ConfigDirReader {
     node: String,
-    folder: PathBuf,
+    directory: PathBuf,
     versions: Option<BTreeMap<String, FileVersion>>,
-    declared: BTreeMap<String, Arc<Declaration>>,
+    declared: BTreeMap<String, Arc<EnginePlan>>,
     arrivals: BTreeMap<String, Arrival>,
     /// The last attempt to list the folder failed, so another failure isn't logged.
     is_unreadable: bool,
 }
 
-impl FolderReader {
-    const fn new(node: String, folder: PathBuf) -> Self {
+impl ConfigDirReader {
+    const fn new(node: String, directory: PathBuf) -> Self {
         Self {
             node,
-            folder,
+            directory,
             versions: None,
             declared: BTreeMap::new(),
             arrivals: BTreeMap::new(),
@@ -87,13 +87,13 @@ impl FolderReader {
     }
 
     /// Reads changed files. Returns `None` if nothing changed or the folder can't be read.
-    fn read_changes(&mut self) -> Option<Declarations> {
+    fn read_changes(&mut self) -> Option<EnginePlans> {
         let versions = match self.list() {
             Ok(versions) => versions,
             Err(error) => {
                 if !self.is_unreadable {
                     self.is_unreadable = true;
-                    tracing::warn!(folder = %self.folder.display(), %error, "could not read the directory of \
+                    tracing::warn!(folder = %self.directory.display(), %error, "could not read the directory of \
                         module declarations; the last loaded declarations stay in use");
                 }
                 return None;
@@ -114,14 +114,14 @@ impl FolderReader {
         }
 
         self.versions = Some(versions);
-        let mut declarations = Declarations::new(self.declared.clone());
-        declarations.arrivals.clone_from(&self.arrivals);
-        Some(declarations)
+        let mut plans = EnginePlans::new(self.declared.clone());
+        plans.arrivals.clone_from(&self.arrivals);
+        Some(plans)
     }
 
     fn list(&self) -> io::Result<BTreeMap<String, FileVersion>> {
         let mut versions = BTreeMap::new();
-        for entry in fs::read_dir(&self.folder)? {
+        for entry in fs::read_dir(&self.directory)? {
             let entry = entry?;
             let name = entry.file_name();
             let module = name.to_str().and_then(|name| name.strip_suffix(".json")).and_then(unesc);
@@ -139,15 +139,14 @@ impl FolderReader {
         Ok(versions)
     }
 
-    fn parse(&self, module: &str, file: &FileVersion) -> Result<(Declaration, ChangeCause), String> {
-        if file.size > MAX_DECLARATION {
-            return Err(format!("the file is larger than {MAX_DECLARATION} bytes"));
+    fn parse(&self, module: &str, file: &FileVersion) -> Result<(EnginePlan, ChangeCause), String> {
+        if file.size > MAX_PLAN_BYTES {
+            return Err(format!("the file is larger than {MAX_PLAN_BYTES} bytes"));
         }
 
         let text = fs::read(&file.path).map_err(|error| error.to_string())?;
         // The 0 takes the place of the revision that an assignment has in its bucket.
-        let declaration =
-            Declaration::read(&self.node, module, &text, 0).map_err(|fault| fault.to_string())?;
+        let plan = EnginePlan::read(&self.node, module, &text, 0).map_err(|fault| fault.to_string())?;
 
         let field =
             decode::<RemovalField>(&text).map_err(|_| "removal: must be `restore` or `keep-files`")?;
@@ -156,15 +155,15 @@ impl FolderReader {
             Some(RemovalChoice::Restore) => ChangeCause::Restore,
             Some(RemovalChoice::KeepFiles) => ChangeCause::Keep,
         };
-        Ok((declaration, cause))
+        Ok((plan, cause))
     }
 
     fn read(&mut self, module: &str, file: &FileVersion) {
         match self.parse(module, file) {
-            Ok((declaration, cause)) => {
+            Ok((plan, cause)) => {
                 let transition = Transition { cause, ..Transition::default() };
                 self.arrivals.insert(module.to_owned(), Arrival { serial: 0, transition });
-                self.declared.insert(module.to_owned(), Arc::new(declaration));
+                self.declared.insert(module.to_owned(), Arc::new(plan));
             }
             Err(error) => {
                 tracing::warn!(
@@ -174,7 +173,7 @@ impl FolderReader {
                 );
 
                 // Without any declaration, the module's files would be removed.
-                let unreadable = || Arc::new(Declaration::unreadable(module.to_owned()));
+                let unreadable = || Arc::new(EnginePlan::unreadable(module.to_owned()));
                 self.declared.entry(module.to_owned()).or_insert_with(unreadable);
             }
         }
@@ -188,21 +187,20 @@ mod tests {
 
     #[test]
     fn an_invalid_declaration_changes_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let write = |name: &str, text: &str| fs::write(folder.path().join(name), text).unwrap();
-        let mut reader = FolderReader::new("web1".to_owned(), folder.path().to_owned());
-        let has_files = |declarations: &Declarations, module: &str| {
-            declarations.get(module).map(|declaration| declaration.files.is_some())
-        };
+        let directory = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| fs::write(directory.path().join(name), text).unwrap();
+        let mut reader = ConfigDirReader::new("web1".to_owned(), directory.path().to_owned());
+        let has_files =
+            |plans: &EnginePlans, module: &str| plans.get(module).map(|plan| plan.files.is_some());
         write("forge.json", r#"{"node":"web1","module":"forge"}"#);
         assert_eq!(has_files(&reader.read_changes().unwrap(), "forge"), Some(true));
         assert!(reader.read_changes().is_none());
         write("forge.json", "not JSON");
         write("hub.json", r#"{"node":"web2","module":"hub"}"#);
-        let declarations = reader.read_changes().unwrap();
-        assert_eq!(has_files(&declarations, "forge"), Some(true), "the last valid one stays in use");
-        assert_eq!(has_files(&declarations, "hub"), Some(false), "without one, no file is removed");
-        fs::remove_file(folder.path().join("forge.json")).unwrap();
+        let plans = reader.read_changes().unwrap();
+        assert_eq!(has_files(&plans, "forge"), Some(true), "the last valid one stays in use");
+        assert_eq!(has_files(&plans, "hub"), Some(false), "without one, no file is removed");
+        fs::remove_file(directory.path().join("forge.json")).unwrap();
         assert_eq!(has_files(&reader.read_changes().unwrap(), "forge"), None);
     }
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::EngineError;
 use crate::engine::database::EngineDatabase;
-use crate::engine::declaration::Declarations;
+use crate::engine::plan::EnginePlans;
 use crate::engine::removal::{RemovalOutcome, RemovedFile, UNKNOWN_ORIGINAL};
 
 /// File name in the state folder.
@@ -43,7 +43,8 @@ pub struct ModuleFiles {
     pub readable: bool,
     pub files: Vec<String>,
     /// Number of programs that still have to be notified.
-    pub owed: usize,
+    #[serde(rename = "owed")]
+    pub pending: usize,
 }
 
 impl EngineStatus {
@@ -59,22 +60,22 @@ impl EngineStatus {
     }
 
     /// Lists the modules again, from their plans and from the ledger, the engine's database of written files.
-    pub(super) fn refresh(&mut self, database: &EngineDatabase, declarations: Option<&Declarations>) {
+    pub(super) fn refresh(&mut self, database: &EngineDatabase, plans: Option<&EnginePlans>) {
         self.unreadable = database.unreadable.iter().map(ToString::to_string).collect();
 
         self.modules.clear();
-        for declaration in declarations.iter().flat_map(|declarations| declarations.iter()) {
-            let module = self.modules.entry(declaration.module.clone()).or_default();
+        for plan in plans.iter().flat_map(|plans| plans.iter()) {
+            let module = self.modules.entry(plan.module.clone()).or_default();
             module.declared = true;
-            module.readable = declaration.files.is_some();
-            module.revision = declaration.revision;
+            module.readable = plan.files.is_some();
+            module.revision = plan.revision;
         }
 
         for (path, record) in database.files() {
             self.modules.entry(record.module.clone()).or_default().files.push(path.to_string());
         }
         for module in database.modules_with_pending() {
-            self.modules.entry(module.to_owned()).or_default().owed = database.pending_of(module).len();
+            self.modules.entry(module.to_owned()).or_default().pending = database.pending_of(module).len();
         }
 
         // An unreadable row still counts, because its file isn't removed and its action isn't run.
@@ -83,7 +84,7 @@ impl EngineStatus {
             let module = self.modules.entry(module.clone()).or_default();
             module.files.extend(row.file().map(str::to_owned));
             if row.is_pending() {
-                module.owed += 1;
+                module.pending += 1;
             }
         }
     }
@@ -137,7 +138,7 @@ pub struct EngineMetrics {
     programs: IntCounterVec,
     seconds: Histogram,
     modules: IntGauge,
-    owed: IntGauge,
+    pending: IntGauge,
     unreadable: IntGauge,
     pub(super) connected: IntGauge,
 }
@@ -179,7 +180,7 @@ impl EngineMetrics {
                 "quartermaster_engine_modules",
                 "Modules that are declared or have files on this machine",
             )?,
-            owed: gauge(
+            pending: gauge(
                 "quartermaster_engine_programs_owed",
                 "Outstanding restarts, reloads and commands. A value above 0 for several minutes means that a \
                  unit is failing",
@@ -211,7 +212,7 @@ impl EngineMetrics {
         let set = |gauge: &IntGauge, count: usize| gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
 
         set(&self.modules, status.modules.len());
-        set(&self.owed, status.modules.values().map(|module| module.owed).sum());
+        set(&self.pending, status.modules.values().map(|module| module.pending).sum());
         set(&self.unreadable, status.unreadable.len());
     }
 }

@@ -89,7 +89,7 @@ fn upgrade_starts_from_the_present_attributes() {
         machine.declare("forge", vec![file.clone()]);
         let rendered = [RenderedFile { sensitive, ..machine.rendered("f", "x") }];
         machine.request("forge", &rendered);
-        machine.owed();
+        machine.pending();
 
         // This is the history that 0.6.0 leaves.
         let mut history = machine.writer.database().history(&file.path).cloned().unwrap();
@@ -102,7 +102,7 @@ fn upgrade_starts_from_the_present_attributes() {
         for _ in 0..2 {
             assert_eq!(machine.request("forge", &rendered)[0].1, Ok(Action::Unchanged));
         }
-        assert_eq!((machine.mode("f"), machine.owed()), (present, Vec::new()));
+        assert_eq!((machine.mode("f"), machine.pending()), (present, Vec::new()));
 
         machine.chmod("f", present | 0o110);
         machine.request("forge", &rendered);

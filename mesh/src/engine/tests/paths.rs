@@ -26,8 +26,8 @@ fn absent_file_is_deleted_whenever_it_exists() {
     );
 
     assert_eq!(machine.results(), [Ok(Action::Removed), Ok(Action::Unchanged)]);
-    assert_eq!((machine.names().len(), machine.owed()), (0, vec![restart("forge.service")]));
-    assert_eq!((machine.results(), machine.owed()), (vec![Ok(Action::Unchanged); 2], Vec::new()));
+    assert_eq!((machine.names().len(), machine.pending()), (0, vec![restart("forge.service")]));
+    assert_eq!((machine.results(), machine.pending()), (vec![Ok(Action::Unchanged); 2], Vec::new()));
 
     fs::write(machine.path("f"), "again").unwrap();
     assert_eq!(machine.results()[0], Ok(Action::Removed));
@@ -96,7 +96,7 @@ fn directory_is_set_without_recursion_and_rolled_back() {
         ["a", "a/b", "a/b/c", "old", "old/f"].map(|name| machine.mode(name)),
         [0o755, 0o700, 0o700, 0o700, 0o664]
     );
-    machine.writer.remove_folders().unwrap();
+    machine.writer.remove_directories().unwrap();
     machine.chmod("old", 0o777);
     assert_eq!(machine.results(), [Ok(Action::Unchanged), Ok(Action::Unchanged), Ok(Action::Restored)]);
 

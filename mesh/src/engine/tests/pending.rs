@@ -30,7 +30,7 @@ fn only_changed_files_get_their_corrected_action() {
     let mut machine = Machine::new();
     let typo = || Some(restart("ngnix"));
     machine.notify_with(&[("a", "1", typo()), ("b", "1", typo())]);
-    machine.owed();
+    machine.pending();
     machine.notify_with(&[("a", "2", typo()), ("b", "1", typo())]);
 
     let mut machine = machine.restart();

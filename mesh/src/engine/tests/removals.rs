@@ -19,7 +19,7 @@ fn with_replaced_and_created() -> Machine {
         ..machine.rendered("key", "pw")
     };
     machine.request("forge", &[key, machine.rendered("seed", "first")]);
-    machine.owed();
+    machine.pending();
     machine
 }
 
@@ -58,7 +58,7 @@ fn created_file_goes_while_a_replaced_one_stays_declared() {
 
     assert_eq!(machine.remove_undeclared(), [Ok(RemovalOutcome::Removed); 2]);
     assert_eq!(machine.names(), ["f"]);
-    assert_eq!(machine.owed(), [restart("forge.service")]);
+    assert_eq!(machine.pending(), [restart("forge.service")]);
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn rollback_of_keep_files_regains_the_original() {
     machine.declare("forge", Vec::new());
     machine.arrive("forge", 2, because(ChangeCause::Keep));
     assert_eq!(machine.remove_undeclared(), [Ok(RemovalOutcome::Kept)]);
-    assert_eq!(machine.owed(), []);
+    assert_eq!(machine.pending(), []);
 
     machine.declare("forge", vec![machine.file("f", WriteMode::Owned)]);
     machine.arrive("forge", 3, because(ChangeCause::Rollback));

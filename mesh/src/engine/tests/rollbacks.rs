@@ -124,23 +124,23 @@ fn rollback_restores_every_write_mode() {
         let before = states(&machine);
 
         machine.arrive("forge", 2, because(ChangeCause::Restore));
-        machine.owed();
+        machine.pending();
         machine = machine.apply(&bad, crash);
         let is_undone = matches!(crash, Crash::BeforePlacing | Crash::AfterPlacing);
-        assert_eq!(machine.owed().is_empty(), is_undone, "{crash:?}");
+        assert_eq!(machine.pending().is_empty(), is_undone, "{crash:?}");
         if is_undone {
             compare("crash", before.clone(), &machine);
             machine = machine.apply(&bad, Crash::Never);
-            machine.owed();
+            machine.pending();
         }
         machine.arrive("forge", 3, because(ChangeCause::Rollback));
         machine = machine.apply(&good, crash).apply(&good, Crash::Never);
         compare("rollback", before, &machine);
-        assert_eq!(machine.owed(), [restart("forge.service")]);
+        assert_eq!(machine.pending(), [restart("forge.service")]);
 
         machine = machine.apply(&[], crash).apply(&[], Crash::Never);
         compare("removal", at_first, &machine);
-        assert_eq!(machine.owed(), [restart("forge.service")]);
+        assert_eq!(machine.pending(), [restart("forge.service")]);
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
@@ -150,7 +150,7 @@ pub(super) fn owning(write: WriteMode) -> Machine {
     machine.install("f");
     machine.declare("forge", vec![machine.file("f", write)]);
     machine.write("f", "old\n").unwrap();
-    machine.owed();
+    machine.pending();
     machine
 }
 
@@ -252,7 +252,7 @@ fn holder_keeps_its_path() {
 }
 
 #[test]
-fn file_becomes_folder_and_back() {
+fn file_becomes_directory_and_back() {
     let mut machine = Machine::new();
     for name in ["a", "a/b", "a"] {
         machine.declare("forge", vec![machine.file(name, WriteMode::Owned)]);
@@ -305,8 +305,7 @@ impl Machine {
     /// Returns the paths that have failed.
     pub(super) fn return_to_waiting(&mut self) -> Vec<String> {
         self.writer.enter("forge", Self::WAITING, None).unwrap();
-        let request =
-            ModuleRequest::checkpoint(Arc::new(self.declarations()), self.declared["forge"].clone());
+        let request = ModuleRequest::checkpoint(Arc::new(self.plans()), self.declared["forge"].clone());
         let replies = self.writer.write(&request).unwrap();
         replies.into_iter().filter(|reply| reply.err.is_some()).map(|reply| reply.path).collect()
     }
@@ -322,13 +321,13 @@ fn checkpoint_restores_every_write_mode() {
     machine.wait_and_go_on();
     machine.arrive("forge", 2, because(ChangeCause::Restore));
     let mut machine = machine.apply(&bad, Crash::Never);
-    machine.owed();
+    machine.pending();
 
     assert_eq!(machine.return_to_waiting(), [""; 0]);
     for (name, expected) in names.iter().zip(before) {
         assert_eq!(machine.state_of(name), expected, "{name}");
     }
-    assert_eq!(machine.owed(), [restart("forge.service")]);
+    assert_eq!(machine.pending(), [restart("forge.service")]);
 }
 
 #[test]
@@ -370,7 +369,7 @@ fn checkpoint_stops_the_started_unit() {
     machine.writer.write(&request).unwrap();
 
     machine.return_to_waiting();
-    assert_eq!(in_order(&machine.owed()), [OnChange::stop("forge.service")]);
+    assert_eq!(in_order(&machine.pending()), [OnChange::stop("forge.service")]);
 }
 
 #[test]
@@ -385,7 +384,7 @@ fn large_file_stays_unless_it_is_saved() {
 }
 
 #[test]
-fn checkpoint_turns_a_folder_back_into_a_file() {
+fn checkpoint_turns_a_directory_back_into_a_file() {
     for names in [["a", "a/b/c"], ["a/b/c", "a"]] {
         let mut machine = Machine::new();
         for name in names {

@@ -6,9 +6,9 @@ use super::*;
 use crate::engine::job::Change;
 
 /// The content, mode and inode of everything below a folder. Folders may be created again.
-fn tree(folder: &Path) -> BTreeMap<PathBuf, (String, u32, u64)> {
+fn tree(directory: &Path) -> BTreeMap<PathBuf, (String, u32, u64)> {
     let mut found = BTreeMap::new();
-    for entry in fs::read_dir(folder).unwrap() {
+    for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         let metadata = fs::metadata(&path).unwrap();
         if metadata.is_dir() {
@@ -43,7 +43,7 @@ fn before_change() -> (Machine, ModuleRequest) {
     fs::write(machine.path("packaged"), "theirs").unwrap();
     let old = machine.revision(&["crt", "key", "file", "folder/deep/inner", "dropped"], "old");
     machine.writer.write(&old).unwrap();
-    machine.owed();
+    machine.pending();
 
     let new = machine.revision(&["crt", "packaged", "new/deep/f", "file/deep/inner", "folder", "key"], "new");
     (machine, new)
@@ -84,7 +84,7 @@ fn kill_after_any_file_leaves_the_old_ones() {
 
         let mut machine = machine.restart();
         assert_eq!(tree(machine.root.path()), before, "{placed}");
-        assert_eq!(machine.owed(), [], "{placed}");
+        assert_eq!(machine.pending(), [], "{placed}");
 
         assert!(machine.writer.write(&request).unwrap().iter().all(|reply| reply.err.is_none()));
         assert_eq!(machine.names(), ["crt", "file", "folder", "key", "new", "packaged"]);
@@ -112,5 +112,5 @@ fn kill_after_the_record_leaves_the_new_ones() {
     let mut machine = machine.restart();
     assert_eq!(machine.names(), ["crt", "file", "folder", "key", "new", "packaged"]);
     assert_eq!([machine.read("crt"), machine.read("key")], ["new", "new"]);
-    assert_eq!(machine.owed(), [restart("forge.service")]);
+    assert_eq!(machine.pending(), [restart("forge.service")]);
 }

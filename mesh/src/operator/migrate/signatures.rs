@@ -16,7 +16,7 @@ use quartermaster_mesh_proto::nkey::PublicNkey;
 use quartermaster_mesh_proto::plan::{Plan, read_assignment};
 use quartermaster_mesh_proto::signature::{SignatureError, serial_in_assignment};
 
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::broker::entries::{BucketEntry, put, read_entries};
 use crate::error::MeshError;
 use crate::signer::SigningNkey;
@@ -46,13 +46,16 @@ pub(crate) struct SignedAgain {
 /// # Errors
 /// An entry was written by a newer version, or was changed meanwhile. It is safe to run again after any
 /// error.
-pub(crate) async fn sign_again(bus: &Bus, signer: &SigningNkey) -> Result<SignedAgain, MeshError> {
+pub(crate) async fn sign_again(
+    connection: &BrokerConnection,
+    signer: &SigningNkey,
+) -> Result<SignedAgain, MeshError> {
     let public = signer.public();
-    let assignments = read_entries(bus, key::ASSIGNMENTS, ">").await?;
-    let registry = read_entries(bus, key::REGISTRY, ">").await?;
+    let assignments = read_entries(connection, key::ASSIGNMENTS, ">").await?;
+    let registry = read_entries(connection, key::REGISTRY, ">").await?;
     let write = async |bucket, entry: &BucketEntry, serial| {
         let value = entry.value.as_deref().unwrap_or_default().to_vec();
-        put(bus, bucket, &entry.key, value, Some((signer, serial)), Some(entry.revision)).await
+        put(connection, bucket, &entry.key, value, Some((signer, serial)), Some(entry.revision)).await
     };
     let mut done = SignedAgain::default();
 

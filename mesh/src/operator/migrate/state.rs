@@ -196,9 +196,9 @@ impl Operator {
     /// Fails if the operator's folder has seen a later version of an entry than the broker has.
     fn check_old_serials(&self, serials: &BTreeMap<String, u64>) -> Result<(), MeshError> {
         let file = self.broker.site.dir.join(VERSIONS);
-        let remedy = "restore the file, or delete it if the broker was not restored from a backup";
+        let fix = "restore the file, or delete it if the broker was not restored from a backup";
         // The file has no format version, but one of its keys could be taken for one. `u64::MAX` accepts any.
-        check_readable::<BTreeMap<String, u64>>(u64::MAX, &file, remedy)
+        check_readable::<BTreeMap<String, u64>>(u64::MAX, &file, fix)
             .map_err(MeshError::read(&self.broker.site.dir))?;
         let known: BTreeMap<String, u64> =
             std::fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();

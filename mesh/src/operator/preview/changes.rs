@@ -11,8 +11,8 @@ use quartermaster_common::quote::command_line;
 use quartermaster_mesh_proto::plan::{OnChange, WriteMode};
 use serde::Serialize;
 
+use super::dummy_values::PreviewText;
 use super::machine::{MachinePreview, PreviewFile};
-use super::stand_ins::PreviewText;
 use super::unified::unified;
 use crate::operator::Removal;
 
@@ -66,7 +66,8 @@ pub(crate) struct FileEffect<'a> {
     /// What is restarted, reloaded or run afterwards.
     pub notifies: Option<String>,
     /// Labels such as `<secret:key>`, which stand for values that the operator doesn't know.
-    pub stand_ins: BTreeSet<String>,
+    #[serde(rename = "stand_ins")]
+    pub dummy_values: BTreeSet<String>,
     /// Apart from the stand-ins, machines get exactly this content.
     pub exact: bool,
     /// The machine can't write the module yet.
@@ -153,7 +154,7 @@ impl<'a> ChangeList<'a> {
                 diff: (is_same || action == FileAction::Leave || !file.write.has_content()).then(String::new),
                 attributes,
                 notifies: if is_notified { file.on_change.map(notification) } else { None },
-                stand_ins: texts().flat_map(|text| text.stand_ins.iter().cloned()).collect(),
+                dummy_values: texts().flat_map(|text| text.dummy_values.iter().cloned()).collect(),
                 // Only the machine knows what a reverted file gets back.
                 exact: (file.is_exact() || !file.write.has_content()) && action != FileAction::Revert,
                 waits,

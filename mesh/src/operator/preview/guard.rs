@@ -11,7 +11,7 @@ use quartermaster_mesh_proto::key::{self, ASSIGNMENTS, CONFIG, ConfigKey};
 use super::problems::PreviewFindings;
 use super::view::MeshView;
 use super::{Archives, Preview, from_nothing};
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::broker::entries::read_entries;
 use crate::control::state::{DeclaredState, ModuleSetting, PLAN, Snapshot};
 use crate::error::MeshError;
@@ -19,11 +19,11 @@ use crate::operator::{ModuleChange, check_names};
 
 /// Checks a change of the declaration, and returns its warnings.
 pub(crate) async fn guard(
-    bus: &Bus,
+    connection: &BrokerConnection,
     snapshot: &Snapshot,
     modules: &BTreeMap<String, ModuleChange>,
 ) -> Result<Vec<String>, MeshError> {
-    check(bus, MeshView::of(snapshot), modules).await.accept()
+    check(connection, MeshView::of(snapshot), modules).await.accept()
 }
 
 /// Returns the warnings for a setting in a mesh with a fixed list of users, where commands write each
@@ -31,13 +31,13 @@ pub(crate) async fn guard(
 /// has several steps, and the next one may repair what this one breaks. Only those that a machine would not
 /// notice, so that it writes a wrong file, refuse the change.
 pub(crate) async fn guard_direct(
-    bus: &Bus,
+    connection: &BrokerConnection,
     node: &str,
     setting: &ModuleSetting,
     value: Option<&str>,
 ) -> Result<Vec<String>, MeshError> {
     check_names(node, &setting.module)?;
-    let mut declared = match read_settings(bus, node).await {
+    let mut declared = match read_settings(connection, node).await {
         Ok(declared) => declared,
         Err(error @ MeshError::Newer(_)) => return Ok(vec![format!("the change was not checked: {error}")]),
         Err(error) => return Err(error),
@@ -49,7 +49,7 @@ pub(crate) async fn guard_direct(
     let mut after = from_nothing(declared);
     after.retain(|module, _| *module == setting.module);
 
-    let findings = check(bus, MeshView::default().with(&before), &after).await;
+    let findings = check(connection, MeshView::default().with(&before), &after).await;
     if !findings.silent_faults.is_empty() {
         return Err(MeshError::Refused(findings.silent_faults));
     }
@@ -59,17 +59,17 @@ pub(crate) async fn guard_direct(
 }
 
 /// Reads a machine's assignments and values from the buckets, as if they were a declaration.
-async fn read_settings(bus: &Bus, node: &str) -> Result<DeclaredState, MeshError> {
+async fn read_settings(connection: &BrokerConnection, node: &str) -> Result<DeclaredState, MeshError> {
     let keys = format!("{}.>", esc(node));
     let mut declared = DeclaredState::default();
 
-    for row in read_entries(bus, ASSIGNMENTS, &keys).await? {
+    for row in read_entries(connection, ASSIGNMENTS, &keys).await? {
         if let (Some([_, module]), Some(text)) = (key::parts(&row.key), row.value) {
             declared.set(&ModuleSetting::new(&module, PLAN), node, Some(&String::from_utf8_lossy(&text)));
         }
     }
 
-    for row in read_entries(bus, CONFIG, &keys).await? {
+    for row in read_entries(connection, CONFIG, &keys).await? {
         if let (Some(ConfigKey { module, name, .. }), Some(text)) = (ConfigKey::read(&row.key), row.value) {
             declared.set(&ModuleSetting::new(&module, &name), node, Some(&String::from_utf8_lossy(&text)));
         }
@@ -78,11 +78,11 @@ async fn read_settings(bus: &Bus, node: &str) -> Result<DeclaredState, MeshError
 }
 
 async fn check<'a>(
-    bus: &Bus,
+    connection: &BrokerConnection,
     before: MeshView<'a>,
     modules: &'a BTreeMap<String, ModuleChange>,
 ) -> PreviewFindings {
-    let archives = Archives { bus: Some(bus), known: &BTreeMap::new() };
+    let archives = Archives { connection: Some(connection), known: &BTreeMap::new() };
     let preview = Preview::between(before, modules, archives).await;
     // The closure says where a problem is declared. There is no file and line here, so it names the module.
     preview.findings(&|_, module, _| module.to_owned())

@@ -12,10 +12,10 @@ use quartermaster_mesh_proto::revision::AssignmentScope;
 use quartermaster_mesh_render::check::ContentSource;
 use quartermaster_mesh_render::render::Consumers;
 
+use super::dummy_values::{KnownItems, KnownValues, PreviewText};
 use super::pitfalls;
 use super::plans::{CachedSource, LoadedModule, Plans};
 use super::problems::Problem;
-use super::stand_ins::{KnownItems, KnownValues, PreviewText};
 use super::view::{MeshView, Placed};
 use crate::control::state::Inputs;
 
@@ -85,7 +85,7 @@ impl<'a> MachinePreview<'a> {
                 None => {}
             }
         }
-        machine.check_folders();
+        machine.check_directories();
 
         // Items come first, because files contain them. They contain neither collections nor consumers.
         for &RenderableModule { placed, ref plan, sources } in &modules {
@@ -153,19 +153,19 @@ impl<'a> MachinePreview<'a> {
     }
 
     /// Finds the files whose folder is declared as a file.
-    fn check_folders(&mut self) {
+    fn check_directories(&mut self) {
         for (path, file) in &self.files {
             let mut rest = *path;
-            while let Some((folder, _)) = rest.rsplit_once('/') {
+            while let Some((directory, _)) = rest.rsplit_once('/') {
                 if let Some(taken) =
-                    self.files.get(folder).filter(|taken| *taken.write != WriteMode::Directory)
+                    self.files.get(directory).filter(|taken| *taken.write != WriteMode::Directory)
                 {
                     let other = taken.module.to_owned();
                     let conflict =
-                        Problem::Conflict { path: (*path).to_owned(), other, taken: folder.to_owned() };
+                        Problem::Conflict { path: (*path).to_owned(), other, taken: directory.to_owned() };
                     self.problems.insert((file.module, conflict));
                 }
-                rest = folder;
+                rest = directory;
             }
         }
     }
@@ -205,7 +205,7 @@ impl KnownItems {
         match &item.content {
             Some(content) if item.missing.is_empty() => {
                 self.texts.insert(contributor.to_owned(), String::from_utf8_lossy(content).into_owned());
-                self.stand_ins.extend(item.stand_ins.iter().cloned());
+                self.dummy_values.extend(item.dummy_values.iter().cloned());
             }
             // The machine keeps the last item that it could fill.
             _ => self.is_partial = true,

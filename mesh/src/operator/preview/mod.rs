@@ -10,6 +10,7 @@
 mod changes;
 mod collectors;
 mod computed;
+mod dummy_values;
 mod guard;
 mod machine;
 mod names;
@@ -17,7 +18,6 @@ mod pitfalls;
 mod plans;
 mod problems;
 mod secrets;
-mod stand_ins;
 mod unified;
 mod view;
 

@@ -18,9 +18,9 @@ use quartermaster_mesh_render::check::{self, CheckError, ContentSource, Meaning}
 use quartermaster_mesh_render::render::Consumers;
 
 use super::computed::Computations;
-use super::stand_ins::{Destination, KnownValues, PreviewText};
+use super::dummy_values::{Destination, KnownValues, PreviewText};
 use super::view::{MeshView, Placed};
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::broker::fetch::Fetcher;
 use crate::control::state::{ANY_NODE, read_plan};
 
@@ -30,7 +30,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
 /// Where templates come from.
 #[derive(Clone, Copy)]
 pub(crate) struct Archives<'a> {
-    pub bus: Option<&'a Bus>,
+    pub connection: Option<&'a BrokerConnection>,
     /// Those that needn't be fetched.
     pub known: &'a BTreeMap<Digest, Templates>,
 }
@@ -152,7 +152,7 @@ impl Archives<'_> {
             return Ok(templates.clone());
         }
 
-        let fetcher = Fetcher::new(self.bus.cloned());
+        let fetcher = Fetcher::new(self.connection.cloned());
         let reply = tokio::time::timeout(FETCH_TIMEOUT, Box::pin(fetcher.fetch(&plan.reference))).await;
         let bytes = reply.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
         if Digest::of(&bytes) != plan.digest {

@@ -170,7 +170,7 @@ impl<'a> SecretReaders<'a> {
             effect.staged |= has_policy && !is_for_one_machine;
             effect.replacements.extend(deleted.then_some(new));
             for (path, file) in preview.machine(node).files {
-                let has_secret = file.text.is_some_and(|text| text.stand_ins.contains(&label));
+                let has_secret = file.text.is_some_and(|text| text.dummy_values.contains(&label));
                 if has_secret && file.module == module_of(name) {
                     effect.files.insert(path.to_owned());
                 }

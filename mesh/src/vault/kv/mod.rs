@@ -67,7 +67,7 @@ impl KvClient {
     }
 
     /// Renews the login once. Returns a warning if that fails, or if the token will expire anyway.
-    async fn renew_login(&self) -> Option<String> {
+    async fn renew_token(&self) -> Option<String> {
         let has_fixed_token = matches!(self.settings.auth, KvAuth::Token { .. });
 
         match self.client.keep_alive().await {
@@ -97,9 +97,9 @@ impl ExternalStore for KvClient {
         })
     }
 
-    fn list<'a>(&'a self, folder: &'a str) -> StoreReply<'a, Vec<String>> {
+    fn list<'a>(&'a self, directory: &'a str) -> StoreReply<'a, Vec<String>> {
         Box::pin(async move {
-            let mut url = self.url("metadata", folder)?;
+            let mut url = self.url("metadata", directory)?;
             url.set_query(Some("list=true"));
 
             let (status, body) = self.send(Method::Get, &url, None).await?;
@@ -134,11 +134,11 @@ impl ExternalStore for KvClient {
         self.settings.poll
     }
 
-    fn keep_login(&self) -> StoreReply<'_, ()> {
+    fn keep_token_valid(&self) -> StoreReply<'_, ()> {
         Box::pin(async move {
             let mut last_warning = None;
             loop {
-                let warning = self.renew_login().await;
+                let warning = self.renew_token().await;
                 if warning != last_warning
                     && let Some(warning) = &warning
                 {

@@ -128,8 +128,8 @@ fn a_version_is_older_only_by_its_number_and_its_time() {
 
 #[test]
 fn values_cross_no_network_in_the_clear() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("token");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("token");
     std::fs::write(&file, "t").unwrap();
     let made = |address: &str, mount: &str| {
         KvClient::new(KvSettings::new(

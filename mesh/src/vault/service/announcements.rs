@@ -16,7 +16,7 @@ use quartermaster_mesh_proto::key::{self, SECRET_CHANGED};
 use quartermaster_mesh_proto::revision::AssignmentScope;
 
 use super::operations::VaultService;
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::broker::assigned::{Assigned, AssignmentWatcher};
 use crate::vault::{Announcement, SecretError};
 
@@ -118,8 +118,8 @@ async fn announce_groups(service: &Arc<VaultService>, moved: Vec<(String, String
 }
 
 /// Announces changes. Each is retried until NATS has stored it.
-pub(super) async fn announce_changes(service: &Arc<VaultService>, bus: &Bus) {
-    let jetstream = jetstream::new(bus.client().clone());
+pub(super) async fn announce_changes(service: &Arc<VaultService>, connection: &BrokerConnection) {
+    let jetstream = jetstream::new(connection.client().clone());
 
     loop {
         let unsent = read_unsent(service).await.unwrap_or_else(|error| {

@@ -34,7 +34,7 @@ pub trait ExternalStore: Send + Sync {
     fn read<'a>(&'a self, name: &'a str) -> StoreReply<'a, ExternalValue>;
     fn metadata<'a>(&'a self, name: &'a str) -> StoreReply<'a, ExternalMetadata>;
     /// Lists the names in a folder. Names that end with `/` are folders.
-    fn list<'a>(&'a self, folder: &'a str) -> StoreReply<'a, Vec<String>>;
+    fn list<'a>(&'a self, directory: &'a str) -> StoreReply<'a, Vec<String>>;
     /// Writes a value if `last` is still its latest version. Otherwise, the error is
     /// [`ExternalError::Conflict`].
     fn write<'a>(
@@ -48,7 +48,7 @@ pub trait ExternalStore: Send + Sync {
     /// Interval between checks for changes made by others.
     fn poll_interval(&self) -> Duration;
     /// Keeps the login valid while no requests are made. It never ends.
-    fn keep_login(&self) -> StoreReply<'_, ()> {
+    fn keep_token_valid(&self) -> StoreReply<'_, ()> {
         Box::pin(std::future::pending())
     }
 }
@@ -64,7 +64,7 @@ const NAMES_AT_ONCE: usize = 8;
 /// Maximum number of names to check for changes. The rest is ignored, with a warning.
 const MAX_NAMES: usize = 100_000;
 /// The top-level folders with secrets.
-const FOLDERS: [&str; 3] = ["own", "provision", "pair"];
+const DIRECTORIES: [&str; 3] = ["own", "provision", "pair"];
 /// The content of a staged deletion. Only its name counts.
 const DELETION: &[u8] = b"delete";
 
@@ -338,7 +338,7 @@ impl ExternalValues<'_> {
 
     /// Checks the store for changes made by others.
     async fn check_all(&self) -> Result<(), SecretError> {
-        let mut names = self.names("", &FOLDERS).await?;
+        let mut names = self.names("", &DIRECTORIES).await?;
 
         // Also check the known names that are no longer listed. They may have been deleted.
         let known = self.service.on_vault(|vault| Ok(vault.list())).await?;
@@ -381,21 +381,22 @@ impl ExternalValues<'_> {
     }
 
     /// Lists the secrets in these folders, whose names have the `prefix` in front of them in the store.
-    async fn names(&self, prefix: &str, folders: &[&str]) -> Result<BTreeSet<String>, SecretError> {
+    async fn names(&self, prefix: &str, directories: &[&str]) -> Result<BTreeSet<String>, SecretError> {
         let mut names = BTreeSet::new();
-        let mut folders: Vec<String> = folders.iter().map(|&folder| folder.to_owned()).collect();
+        let mut directories: Vec<String> =
+            directories.iter().map(|&directory| directory.to_owned()).collect();
 
-        while let Some(folder) = folders.pop() {
-            for name in self.store.list(&format!("{prefix}{folder}")).await? {
-                let path = format!("{folder}/{}", name.trim_end_matches('/'));
+        while let Some(directory) = directories.pop() {
+            for name in self.store.list(&format!("{prefix}{directory}")).await? {
+                let path = format!("{directory}/{}", name.trim_end_matches('/'));
                 if name.ends_with('/') {
-                    folders.push(path);
+                    directories.push(path);
                 } else if secret_name(&path).is_ok() {
                     names.insert(path);
                 }
             }
 
-            if names.len() + folders.len() > MAX_NAMES {
+            if names.len() + directories.len() > MAX_NAMES {
                 tracing::warn!(
                     MAX_NAMES,
                     "the key-value store has too many secrets: changes to those beyond the limit are not detected"

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 
 use super::operations::VaultService;
 use crate::broker::entries::publish;
-use crate::broker::{BrokerError, Bus, DeliverPolicy, StreamFilter, read_all};
+use crate::broker::{BrokerConnection, BrokerError, DeliverPolicy, StreamFilter, read_all};
 use crate::logged::OrLog as _;
 
 /// The interval at which the lease is renewed, or read by a standby.
@@ -98,7 +98,11 @@ impl Rival {
 }
 
 /// Keeps the role of the vault up to date. Never ends.
-pub(super) async fn keep_lease(service: Arc<VaultService>, bus: Bus, mut own: Lease) -> Result<(), String> {
+pub(super) async fn keep_lease(
+    service: Arc<VaultService>,
+    connection: BrokerConnection,
+    mut own: Lease,
+) -> Result<(), String> {
     let subject = secret_changed_subject(SECRET_CHANGED, "lease", "lease");
     // The revision of this vault's last message, while it holds the lease.
     let mut held = None;
@@ -115,10 +119,10 @@ pub(super) async fn keep_lease(service: Arc<VaultService>, bus: Bus, mut own: Le
 
         let revision = match held {
             Some(revision) => Some(revision),
-            None => claim(&service, &bus, &subject, &mut own, &mut rival).await,
+            None => claim(&service, &connection, &subject, &mut own, &mut rival).await,
         };
         if let Some(revision) = revision {
-            match write_lease(&bus, &subject, &own, revision).await {
+            match write_lease(&connection, &subject, &own, revision).await {
                 Ok(revision) => held = Some(revision),
                 Err(BrokerError::Changed(_)) => held = None,
                 Err(error) => {
@@ -151,11 +155,16 @@ pub(super) async fn keep_lease(service: Arc<VaultService>, bus: Bus, mut own: Le
 }
 
 /// Writes the lease if the last message still has this revision. Returns the new revision.
-async fn write_lease(bus: &Bus, subject: &str, lease: &Lease, revision: u64) -> Result<u64, BrokerError> {
+async fn write_lease(
+    connection: &BrokerConnection,
+    subject: &str,
+    lease: &Lease,
+    revision: u64,
+) -> Result<u64, BrokerError> {
     let mut headers = HeaderMap::new();
     headers.insert("Nats-Expected-Last-Subject-Sequence", revision.to_string());
 
-    publish(bus, subject.to_owned(), headers, encode(lease).into(), "the vault's lease").await
+    publish(connection, subject.to_owned(), headers, encode(lease).into(), "the vault's lease").await
 }
 
 /// Whether an ID in a lease is that of this vault's secrets. Up to version 0.2, it is a hash of their list.
@@ -170,7 +179,7 @@ async fn has_secrets(service: &Arc<VaultService>, id: TextId) -> bool {
 /// lease is another's.
 async fn claim(
     service: &Arc<VaultService>,
-    bus: &Bus,
+    connection: &BrokerConnection,
     subject: &str,
     own: &mut Lease,
     rival: &mut Rival,
@@ -178,7 +187,7 @@ async fn claim(
     let target =
         StreamFilter { stream: CHANGED_STREAM.to_owned(), filter: subject.to_owned(), is_bucket: false };
     let Some(found) =
-        read_all(bus, &target, DeliverPolicy::Last, 1, MAX_MESSAGE).await.or_log("read the lease")
+        read_all(connection, &target, DeliverPolicy::Last, 1, MAX_MESSAGE).await.or_log("read the lease")
     else {
         // The time in which the lease can't be read doesn't count towards its expiry.
         rival.last = None;

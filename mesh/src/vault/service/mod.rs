@@ -49,11 +49,11 @@ use self::lease::{Lease, VaultRole, keep_lease};
 use self::operations::VaultService;
 use self::queries::QueryResponder;
 use self::requests::serve_requests;
-use self::restore::{compare_with_broker, keep_marks};
+use self::restore::{compare_with_broker, publish_marks};
 use self::serve::{ServeSide, answer_service};
 use crate::broker::assigned::AssignmentWatcher;
 use crate::broker::seen::Seen;
-use crate::broker::{Bus, BusError, BusSettings, Credentials};
+use crate::broker::{BrokerConnection, ConnectionError, ConnectionSettings, Credentials};
 use crate::control::members::MemberCache;
 use crate::format::NewerFormat;
 use crate::join::JoinTrust;
@@ -81,7 +81,7 @@ pub struct VaultConfig {
     pub key_file: PathBuf,
     pub options: VaultOptions,
     /// Connection with the vault's own credentials.
-    pub bus: BusSettings,
+    pub connection: ConnectionSettings,
     /// Holds the values instead of the vault's own store.
     pub external: Option<Box<dyn ExternalStore>>,
     pub metrics: Option<VaultMetrics>,
@@ -119,7 +119,7 @@ pub enum ServiceError {
     #[error(transparent)]
     Rules(#[from] RulesError),
     #[error(transparent)]
-    Bus(#[from] BusError),
+    BrokerConnection(#[from] ConnectionError),
     #[error("cannot use {path}")]
     File { path: String, source: std::io::Error },
     #[error("there is no vault store at {0}: specify its path with --store")]
@@ -143,9 +143,9 @@ impl ServiceError {
 /// Opens the store, or creates an empty one, with the key in `key_file`.
 fn open_store(store: &Path, key_file: &Path) -> Result<SecretStore, ServiceError> {
     let key = StoreKey::from_file(key_file)?;
-    if let Some(folder) = store.parent() {
-        let created = durable::create_private_folder(folder);
-        created.map_err(ServiceError::file(folder))?;
+    if let Some(directory) = store.parent() {
+        let created = durable::create_private_folder(directory);
+        created.map_err(ServiceError::file(directory))?;
     }
 
     Ok(SecretStore::open(store, key)?)
@@ -218,31 +218,33 @@ pub async fn run(
     let mut service = VaultService::new(vault, settings.external, settings.metrics, clock, closing);
 
     // A broker with a fixed list of users has no `quartermaster-mesh serve`.
-    let credentials = settings.bus.credentials.as_deref().and_then(|path| Credentials::read(path).ok());
+    let credentials =
+        settings.connection.credentials.as_deref().and_then(|path| Credentials::read(path).ok());
     service.has_rollouts = credentials.is_some_and(|credentials| credentials.jwt.is_some());
-    let login = settings.bus.credentials.as_deref().and_then(|path| SigningNkey::read(path).ok());
+    let account_key =
+        settings.connection.credentials.as_deref().and_then(|path| SigningNkey::read(path).ok());
     // What the vault needs to answer `serve`, and to verify by itself which machines have joined.
-    let side = match login {
-        Some(login) if service.has_rollouts => {
-            Some(ServeSide { trust: settings.trust, pins: pins.clone(), login, member_cache })
+    let side = match account_key {
+        Some(account_key) if service.has_rollouts => {
+            Some(ServeSide { trust: settings.trust, pins: pins.clone(), account_key, member_cache })
         }
         _ => None,
     };
 
     let service = Arc::new(service);
-    let bus = Bus::connect(settings.bus).await?;
+    let connection = BrokerConnection::connect(settings.connection).await?;
     let mut hangups = signal(SignalKind::hangup()).map_err(|error| ServiceError::Fatal(error.to_string()))?;
 
     let own_broker = side.map(|side| (side, Lease::new(&settings.store)));
-    let queries = QueryResponder { pins: pins.clone(), bus: bus.clone() };
-    let mut tasks = answering_tasks(&service, &bus, pins, seen, own_broker);
+    let queries = QueryResponder { pins: pins.clone(), connection: connection.clone() };
+    let mut tasks = answering_tasks(&service, &connection, pins, seen, own_broker);
     tasks.add("vault-admin", &service, move |service| {
         admin::serve(Arc::clone(&socket), service, queries.clone())
     });
     if service.external.is_some() {
         // A vault on standby or without a broker makes no requests, but needs its login later.
         tasks.add("vault-login", &service, async |service| match &service.external {
-            Some(store) => store.keep_login().await.map_err(|error| error.to_string()),
+            Some(store) => store.keep_token_valid().await.map_err(|error| error.to_string()),
             None => Ok(()),
         });
     }
@@ -279,27 +281,30 @@ pub async fn run(
 /// The tasks that use the broker. `own_broker` is given in a mesh with its own broker.
 fn answering_tasks(
     service: &Arc<VaultService>,
-    bus: &Bus,
+    connection: &BrokerConnection,
     pins: Vec<PublicNkey>,
     seen: PathBuf,
     own_broker: Option<(ServeSide, Lease)>,
 ) -> Tasks {
     let mut tasks = Tasks::default();
-    let shared = (Arc::clone(service), bus.clone());
+    let shared = (Arc::clone(service), connection.clone());
 
-    tasks.add("vault", &(shared.clone(), pins, seen), async |((service, bus), pins, seen)| {
+    tasks.add("vault", &(shared.clone(), pins, seen), async |((service, connection), pins, seen)| {
         let answer = async || {
             let assignments =
-                AssignmentWatcher::new(bus.clone(), None, pins.clone(), Seen::open(seen.clone()));
+                AssignmentWatcher::new(connection.clone(), None, pins.clone(), Seen::open(seen.clone()));
 
             service.is_compared.send_replace(false);
             let announce = async {
-                let unmarked = compare_with_broker(&service, &bus).await;
-                futures::join!(announce_changes(&service, &bus), keep_marks(&service, &bus, unmarked));
+                let unmarked = compare_with_broker(&service, &connection).await;
+                futures::join!(
+                    announce_changes(&service, &connection),
+                    publish_marks(&service, &connection, unmarked)
+                );
             };
             futures::join!(
                 follow_assignments(&service, assignments),
-                serve_requests(&service, &bus),
+                serve_requests(&service, &connection),
                 announce,
                 poll_external(&service),
                 keep_finishing(&service),
@@ -312,14 +317,15 @@ fn answering_tasks(
     if let Some((side, lease)) = own_broker {
         // A vault is active by default. This one must get the lease first.
         service.role.send_replace(VaultRole::Starting);
-        tasks.add("vault-lease", &shared, move |(service, bus)| keep_lease(service, bus, lease));
-        tasks.add("vault-rollouts", &(shared, side), async |((service, bus), side)| {
-            while_active(&service, async || answer_service(&service, &bus, &side).await).await
+        tasks
+            .add("vault-lease", &shared, move |(service, connection)| keep_lease(service, connection, lease));
+        tasks.add("vault-rollouts", &(shared, side), async |((service, connection), side)| {
+            while_active(&service, async || answer_service(&service, &connection, &side).await).await
         });
     }
 
     if let Some(gauge) = service.metrics.as_ref().map(|metrics| metrics.connected.clone()) {
-        tasks.add("connection", bus, move |bus| bus.export_connection(gauge.clone()));
+        tasks.add("connection", connection, move |connection| connection.export_connection(gauge.clone()));
     }
     tasks
 }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::lease::VaultRole;
 use super::operations::VaultService;
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::logged::OrLog as _;
 
 /// How long `serve` may take, which may have to ask machines. The socket's client waits longer.
@@ -53,7 +53,7 @@ pub(crate) enum KnownLosses {
 #[derive(Clone)]
 pub(super) struct QueryResponder {
     pub pins: Vec<PublicNkey>,
-    pub bus: Bus,
+    pub connection: BrokerConnection,
 }
 
 impl QueryResponder {
@@ -77,7 +77,7 @@ impl QueryResponder {
         if modules.is_empty() || !service.has_rollouts {
             return KnownLosses::Found(BTreeMap::new());
         }
-        if !self.bus.is_connected() {
+        if !self.connection.is_connected() {
             return KnownLosses::NoBroker;
         }
         self.ask_serve(modules).await.map_or(KnownLosses::NoServe, KnownLosses::Found)
@@ -86,7 +86,7 @@ impl QueryResponder {
     /// The stored permissions of `serve` don't include the vault's inboxes, so its answer arrives on the subject
     /// of its own requests. The request itself only gets a reply from the broker, if nobody listens.
     async fn ask_serve(&self, modules: BTreeSet<String>) -> Option<BTreeMap<String, ModuleLoss>> {
-        let client = self.bus.client();
+        let client = self.connection.client();
         let mut messages = client.subscribe(VAULT_SERVICE).await.or_log("subscribe to answers")?;
 
         let id = rand::random::<u32>();

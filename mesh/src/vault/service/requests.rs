@@ -22,7 +22,7 @@ use quartermaster_mesh_proto::vault::{GetReply, GetRequest, PutReply, PutRequest
 use quartermaster_proto::choria::subject::is_inbox;
 
 use super::operations::VaultService;
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::vault::{AuditOutcome, Operation, Requester, RequesterError, SecretError, SignedRequest};
 
 /// Maximum number of concurrent requests. Further ones wait in the NATS client.
@@ -38,24 +38,29 @@ const BEHIND_WAIT: Duration = Duration::from_secs(2);
 const SUBSCRIBE_DELAY: Duration = Duration::from_secs(1);
 
 /// Subscribes to requests and answers them. Never ends.
-pub(super) async fn serve_requests(service: &Arc<VaultService>, bus: &Bus) {
+pub(super) async fn serve_requests(service: &Arc<VaultService>, connection: &BrokerConnection) {
     loop {
-        let gets = subscribe(bus, VAULT_GET).await;
-        let puts = subscribe(bus, VAULT_PUT).await;
+        let gets = subscribe(connection, VAULT_GET).await;
+        let puts = subscribe(connection, VAULT_PUT).await;
         if let (Some(gets), Some(puts)) = (gets, puts) {
-            serve(service, bus, gets, puts).await;
+            serve(service, connection, gets, puts).await;
         }
         tokio::time::sleep(SUBSCRIBE_DELAY).await;
     }
 }
 
-async fn subscribe(bus: &Bus, base: &str) -> Option<Subscriber> {
-    let subscribed = bus.client().subscribe(format!("{base}.>")).await;
+async fn subscribe(connection: &BrokerConnection, base: &str) -> Option<Subscriber> {
+    let subscribed = connection.client().subscribe(format!("{base}.>")).await;
     subscribed.inspect_err(|error| tracing::warn!(%error, "could not subscribe to requests")).ok()
 }
 
 /// Answers requests until a subscription ends.
-async fn serve(service: &Arc<VaultService>, bus: &Bus, mut gets: Subscriber, mut puts: Subscriber) {
+async fn serve(
+    service: &Arc<VaultService>,
+    connection: &BrokerConnection,
+    mut gets: Subscriber,
+    mut puts: Subscriber,
+) {
     // Each open request resolves to its subject, which stands for its account.
     let mut open: FuturesUnordered<BoxFuture<'static, String>> = FuturesUnordered::new();
     let mut by_account: HashMap<String, usize> = HashMap::new();
@@ -84,7 +89,7 @@ async fn serve(service: &Arc<VaultService>, bus: &Bus, mut gets: Subscriber, mut
         }
 
         *count += 1;
-        let answered = answer(Arc::clone(service), bus.clone(), operation, message);
+        let answered = answer(Arc::clone(service), connection.clone(), operation, message);
         open.push(Box::pin(answered.map(|()| subject)));
     }
 }
@@ -102,7 +107,12 @@ fn note_finished(by_account: &mut HashMap<String, usize>, subject: String) {
 /// A label for the metrics, and the encoded reply.
 type LabelledReply = (&'static str, Vec<u8>);
 
-async fn answer(service: Arc<VaultService>, bus: Bus, operation: Operation, message: Message) {
+async fn answer(
+    service: Arc<VaultService>,
+    connection: BrokerConnection,
+    operation: Operation,
+    message: Message,
+) {
     let now = service.now();
     let started = Instant::now();
 
@@ -135,7 +145,7 @@ async fn answer(service: Arc<VaultService>, bus: Bus, operation: Operation, mess
         return;
     };
     service.count(outcome, started);
-    if let Err(error) = bus.client().publish(reply_to, body.into()).await {
+    if let Err(error) = connection.client().publish(reply_to, body.into()).await {
         tracing::warn!(%error, "could not send a response");
     }
 }

@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 
 use super::announcements::publish_confirmed;
 use super::operations::VaultService;
-use crate::broker::{Bus, ConsumerError, DeliverPolicy, StreamEntry, StreamFilter, read_all};
+use crate::broker::{BrokerConnection, ConsumerError, DeliverPolicy, StreamEntry, StreamFilter, read_all};
 use crate::logged::OrLog as _;
 use crate::vault::record::ChangeEvent;
 use crate::vault::restore::{ChangeMark, MarkComparison};
@@ -88,7 +88,7 @@ impl VaultService {
     }
 
     /// Like [`Self::problem`], with the command that ends the effects of a restore.
-    pub(super) fn problem_with_remedy(&self) -> Option<String> {
+    pub(super) fn problem_with_fix(&self) -> Option<String> {
         let names: Vec<_> = self.vault().withheld_secrets().take(MAX_NAMED).cloned().collect();
         if names.is_empty() {
             return self.problem().map(str::to_owned);
@@ -158,19 +158,22 @@ fn by_module(names: impl IntoIterator<Item = String>) -> BTreeMap<String, BTreeS
 }
 
 /// The mark of each secret, and the announcement of the last change.
-async fn read_marks(bus: &Bus) -> Result<Vec<StreamEntry>, ConsumerError> {
+async fn read_marks(connection: &BrokerConnection) -> Result<Vec<StreamEntry>, ConsumerError> {
     let filter = format!("{SECRET_CHANGED}.{LAST_CHANGE}.>");
     let target = StreamFilter { stream: CHANGED_STREAM.to_owned(), filter, is_bucket: false };
-    read_all(bus, &target, DeliverPolicy::LastPerSubject, u64::MAX, MAX_MARKS).await
+    read_all(connection, &target, DeliverPolicy::LastPerSubject, u64::MAX, MAX_MARKS).await
 }
 
 /// Retries until the store is compared. Returns the rows for which the broker lacks a mark.
-pub(super) async fn compare_with_broker(service: &Arc<VaultService>, bus: &Bus) -> Vec<String> {
+pub(super) async fn compare_with_broker(
+    service: &Arc<VaultService>,
+    connection: &BrokerConnection,
+) -> Vec<String> {
     let mut failures = 0;
     service.is_comparing.send_replace(true);
 
     loop {
-        match read_marks(bus).await {
+        match read_marks(connection).await {
             Ok(entries) => {
                 report_restore(service, &entries);
                 match service.compare(&entries).await {
@@ -205,9 +208,13 @@ pub(super) async fn compare_with_broker(service: &Arc<VaultService>, bus: &Bus) 
 
 /// Gives the broker the marks that it lacks, now and after each new connection, because it may have lost
 /// its data meanwhile. Never ends.
-pub(super) async fn keep_marks(service: &Arc<VaultService>, bus: &Bus, mut unmarked: Vec<String>) {
-    let jetstream = jetstream::new(bus.client().clone());
-    let mut connects = bus.connects();
+pub(super) async fn publish_marks(
+    service: &Arc<VaultService>,
+    connection: &BrokerConnection,
+    mut unmarked: Vec<String>,
+) {
+    let jetstream = jetstream::new(connection.client().clone());
+    let mut connects = connection.connects();
     connects.mark_unchanged();
 
     loop {
@@ -231,7 +238,7 @@ pub(super) async fn keep_marks(service: &Arc<VaultService>, bus: &Bus, mut unmar
         if connects.changed().await.is_err() {
             return;
         }
-        unmarked = compare_with_broker(service, bus).await;
+        unmarked = compare_with_broker(service, connection).await;
     }
 }
 

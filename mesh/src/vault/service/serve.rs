@@ -27,8 +27,8 @@ use quartermaster_mesh_proto::version::ProgramVersion;
 use super::operations::VaultService;
 use super::restore::MAX_NAMED;
 use super::{AdminReply, OperatorRequest};
-use crate::broker::Bus;
-use crate::broker::login::Connections;
+use crate::broker::BrokerConnection;
+use crate::broker::auth::Connections;
 use crate::control::members::MemberCache;
 use crate::error::MeshError;
 use crate::join::JoinTrust;
@@ -54,7 +54,7 @@ pub(super) struct ServeSide {
     /// The trusted public keys of the controller, which signs for the operators.
     pub pins: Vec<PublicNkey>,
     /// The key of the vault's login.
-    pub login: SigningNkey,
+    pub account_key: SigningNkey,
     /// The file of the [`MemberCache`].
     pub member_cache: PathBuf,
 }
@@ -73,10 +73,10 @@ struct Responder<'a> {
 /// Answers requests. Those that fail get no reply and are sent again.
 pub(super) async fn answer_service(
     service: &Arc<VaultService>,
-    bus: &Bus,
+    connection: &BrokerConnection,
     side: &ServeSide,
 ) -> Result<(), String> {
-    let requests = bus.client().subscribe(VAULT_SERVICE).await.map_err(|error| error.to_string())?;
+    let requests = connection.client().subscribe(VAULT_SERVICE).await.map_err(|error| error.to_string())?;
     let inbox = Account::Service.inbox_prefix();
 
     let unreadable = |error| format!("failed to read {}: {error}", side.member_cache.display());
@@ -93,7 +93,7 @@ pub(super) async fn answer_service(
         let Some(reply) = responder.respond(&message.payload).await else { return };
         match reply {
             Ok(reply) => {
-                bus.client().publish(reply_to, reply.into()).await.or_log("send a reply");
+                connection.client().publish(reply_to, reply.into()).await.or_log("send a reply");
             }
             Err(error) => tracing::warn!(
                 error = causes(&error),
@@ -158,7 +158,7 @@ impl Responder<'_> {
                 self.member_cache.lock().offer_access(&access);
                 ServiceReply::Done
             }
-            ServiceRequest::ListKept(after) => self.list_kept(&after),
+            ServiceRequest::ListKept(after) => self.list_cached_members(&after),
             // A staged secret is a new value that a rollout hands out machine by machine.
             ServiceRequest::ListStaged => service.list_staged().await?,
             ServiceRequest::Staged(secret, action) => service.advance(secret, action).await?,
@@ -200,7 +200,7 @@ impl Responder<'_> {
             return Ok(ServiceReply::Done);
         }
 
-        let displaced = self.add_to_roll(member);
+        let displaced = self.cache_member(member);
         if let Some(account) = displaced {
             match self.service.on_vault(move |vault| vault.unregister(&account, now)).await {
                 Ok(()) | Err(SecretError::NoKey(_)) => {}
@@ -213,7 +213,7 @@ impl Responder<'_> {
     /// Adds a member to the roll, unless that has a record of the same name which outranks it. Returns an
     /// account whose key must be removed: an operator has removed its name, and it has joined again with
     /// other keys while that was not known.
-    fn add_to_roll(&self, member: &MeshMember) -> Option<String> {
+    fn cache_member(&self, member: &MeshMember) -> Option<String> {
         let mut member_cache = self.member_cache.lock();
 
         let mut displaced = None;
@@ -230,7 +230,7 @@ impl Responder<'_> {
 
     /// One page of the roll: the members after this name. The first page also has the newest list of
     /// revoked keys.
-    fn list_kept(&self, after: &str) -> ServiceReply {
+    fn list_cached_members(&self, after: &str) -> ServiceReply {
         let member_cache = self.member_cache.lock();
         let following = member_cache.members.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
         let members = following.take(PAGE).map(|(_, member)| member.clone()).collect();
@@ -246,10 +246,10 @@ impl Responder<'_> {
     fn status(&self) -> VaultStatus {
         // Operators have the vault's login too, so they can check that the key is the vault's. The signing
         // key is derived, because a broker can have anything signed with the login itself, as a nonce.
-        let signer = self.side.login.derive(purpose::VAULT_KEY);
+        let signer = self.side.account_key.derive(purpose::VAULT_KEY);
         let key = signer.sign_record(purpose::VAULT_KEY, &STANDARD.encode(self.key.public()));
 
-        let problem = self.service.problem_with_remedy();
+        let problem = self.service.problem_with_fix();
         let rolled_back =
             self.service.vault().rolled_back_secrets().take(MAX_NAMED).map(str::to_owned).collect();
         VaultStatus { key, problem, rolled_back, version: ProgramVersion::CURRENT }
@@ -279,23 +279,23 @@ impl Responder<'_> {
     }
 }
 
-/// The key for operators' requests, if the status comes from the vault with this `login`.
-fn verified_key(status: &VaultStatus, login: &SigningNkey) -> Option<[u8; 32]> {
-    let signer = login.derive(purpose::VAULT_KEY).public();
+/// The key for operators' requests, if the status comes from the vault with this `account_key`.
+fn verified_key(status: &VaultStatus, account_key: &SigningNkey) -> Option<[u8; 32]> {
+    let signer = account_key.derive(purpose::VAULT_KEY).public();
     let encoded = status.key.open::<String>(&[signer], purpose::VAULT_KEY).ok()?;
 
     STANDARD.decode(encoded).ok()?.try_into().ok()
 }
 
-/// Sends an operator's request over the broker. Only the vault with this `login` can read it.
+/// Sends an operator's request over the broker. Only the vault with this `account_key` can read it.
 pub(crate) async fn ask_sealed(
     connections: &Connections,
     controller: &SigningNkey,
-    login: &SigningNkey,
+    account_key: &SigningNkey,
     request: &OperatorRequest,
 ) -> Result<AdminReply, MeshError> {
     let status = connections.vault_status().await.ok_or(MeshError::NoVault)?;
-    let key = verified_key(&status, login).ok_or_else(|| {
+    let key = verified_key(&status, account_key).ok_or_else(|| {
         MeshError::refused(
             "the vault that responds does not use the credentials in accounts/mesh-vault of \
             this site directory",

@@ -42,9 +42,9 @@ impl SecretStore {
         let failed = |source| StorageError::File { path: self.path.display().to_string(), source };
         let path = fs::canonicalize(&self.path).map_err(failed)?;
         let old = fs::metadata(&path).map_err(failed)?;
-        let folder = path.with_file_name(".");
+        let directory = path.with_file_name(".");
 
-        let file = NamedTempFile::new_in(&folder).map_err(failed)?;
+        let file = NamedTempFile::new_in(&directory).map_err(failed)?;
 
         // The command may run as root, but the vault's user must still be able to open the store.
         fchown(&file, Some(old.uid()), Some(old.gid())).map_err(failed)?;

@@ -16,16 +16,16 @@ thread_local! {
 }
 
 struct Place {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl Place {
     fn new() -> Self {
-        Self { folder: tempfile::tempdir().unwrap() }
+        Self { directory: tempfile::tempdir().unwrap() }
     }
 
     fn file(&self) -> PathBuf {
-        self.folder.path().join("vault")
+        self.directory.path().join("vault")
     }
 
     fn open(&self) -> SecretStore {
@@ -89,7 +89,7 @@ fn versions_never_fall_also_over_a_deletion() {
 #[test]
 fn a_change_after_a_restore_has_a_higher_number_than_any_before() {
     let place = Place::new();
-    let backup = place.folder.path().join("backup");
+    let backup = place.directory.path().join("backup");
     let at = WallClock::from_seconds;
     place.open().put("a", &value("1"), at(100), &[]).unwrap();
     fs::copy(place.file(), &backup).unwrap();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quartermaster_emulator::mesh::fleet::{APP, EmulatedMachines, FleetMesh, write_app};
-use quartermaster_mesh::broker::{Bus, BusSettings};
+use quartermaster_mesh::broker::{BrokerConnection, ConnectionSettings};
 use quartermaster_mesh::operator::{OwnBroker, Site};
 use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_test_support::require;
@@ -86,9 +86,13 @@ impl Fleet {
     }
 
     /// Connects with the credentials of the client that has joined in this folder.
-    pub async fn login(&self, node: &str, folder: &str) -> Result<Bus, async_nats::ConnectError> {
+    pub async fn login(
+        &self,
+        node: &str,
+        folder: &str,
+    ) -> Result<BrokerConnection, async_nats::ConnectError> {
         let credentials = Some(self.mesh.dir.join(folder).join("provisioner-broker"));
-        Bus::connect_once(BusSettings {
+        BrokerConnection::connect_once(ConnectionSettings {
             servers: self.broker().servers,
             account: Account::Provisioner { node: node.to_owned() },
             credentials,

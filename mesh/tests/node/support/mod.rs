@@ -10,8 +10,8 @@ const ANY_PORT: &str = "127.0.0.1:0";
 
 mod archive;
 mod broker;
-mod bus;
 mod canary;
+mod connection;
 mod fleet;
 mod machine;
 mod module;

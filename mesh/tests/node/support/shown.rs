@@ -12,7 +12,7 @@ use std::time::Duration;
 use nkeys::{KeyPair, KeyPairType};
 use serde_json::Value;
 
-use super::bus::SEED;
+use super::connection::SEED;
 use super::{Program, Site};
 
 /// Time limit for programs that may be stopped with SIGSTOP.

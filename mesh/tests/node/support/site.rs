@@ -24,7 +24,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use zeroize::Zeroizing;
 
-use super::bus::{Bus, SEED};
+use super::connection::{BrokerConnection, SEED};
 use super::{ANY_PORT, Canary, Machine, MeshBroker, Module, Program, Tap, eventually, eventually_equals};
 
 /// Options of a site.
@@ -60,7 +60,7 @@ pub struct Site {
     /// All messages on the bus.
     pub tap: Tap,
     /// A connection with full access.
-    pub bus: Bus,
+    pub connection: BrokerConnection,
     /// The secrets, which may only appear in certain files.
     pub canary: Canary,
     accounts: Vec<Account>,
@@ -94,12 +94,12 @@ impl Site {
         };
         let client = broker.connect_tester().await;
         let tap = Tap::start(&client).await;
-        let bus = Bus::new(client);
+        let connection = BrokerConnection::new(client);
         for bucket in [key::ASSIGNMENTS, key::REGISTRY, key::NEEDS, key::COLLECT, key::APPLIED, key::CONFIG] {
-            bus.make_bucket(bucket).await;
+            connection.make_bucket(bucket).await;
         }
-        bus.make_templates().await;
-        bus.make_stream(key::CHANGED_STREAM, vec![format!("{}.>", key::SECRET_CHANGED)]).await;
+        connection.make_templates().await;
+        connection.make_stream(key::CHANGED_STREAM, vec![format!("{}.>", key::SECRET_CHANGED)]).await;
         let pin = Self::pin();
         let machines = options
             .nodes
@@ -115,7 +115,7 @@ impl Site {
             vault_also: options.vault,
             broker,
             tap,
-            bus,
+            connection,
             canary: Canary::default(),
             accounts,
             serial: AtomicU64::new(1),
@@ -196,17 +196,17 @@ impl Site {
     /// Writes an entry of the registry.
     pub async fn register(&self, entry: &RegistryEntry) {
         let body = String::from_utf8(entry.encode()).unwrap();
-        self.bus.put_signed(key::REGISTRY, entry.kind.name(), self.next_serial(), &body).await;
+        self.connection.put_signed(key::REGISTRY, entry.kind.name(), self.next_serial(), &body).await;
     }
 
     /// Removes an entry of the registry.
     pub async fn unregister(&self, kind: &str) {
-        self.bus.delete_signed(key::REGISTRY, kind, self.next_serial()).await;
+        self.connection.delete_signed(key::REGISTRY, kind, self.next_serial()).await;
     }
 
     /// Publishes a module's templates and assigns it. Returns the revision.
     pub async fn assign(&self, module: &Module) -> u64 {
-        self.bus.put_object(&module.object(), &module.bytes()).await;
+        self.connection.put_object(&module.object(), &module.bytes()).await;
         self.assign_only(module).await
     }
 
@@ -218,7 +218,7 @@ impl Site {
 
     /// Writes any text as the signed assignment with this key.
     pub async fn assign_text(&self, key: &str, text: &str) -> u64 {
-        self.bus.put_signed(key::ASSIGNMENTS, key, self.next_serial(), text).await
+        self.connection.put_signed(key::ASSIGNMENTS, key, self.next_serial(), text).await
     }
 
     /// The next serial number for a signed entry.
@@ -229,22 +229,22 @@ impl Site {
     /// Removes a module from its machine.
     pub async fn unassign(&self, node: &str, module: &str) {
         let key = key::module_key(node, module).unwrap();
-        self.bus.delete_signed(key::ASSIGNMENTS, &key, self.next_serial()).await;
+        self.connection.delete_signed(key::ASSIGNMENTS, &key, self.next_serial()).await;
     }
 
     /// Sets a config value. `stored` is its JSON text.
     pub async fn config(&self, node: &str, module: &str, name: &str, stored: &str) {
         let key = key::config_key(node, module, name).unwrap();
-        self.bus.put(key::CONFIG, &key, stored.to_owned()).await;
+        self.connection.put(key::CONFIG, &key, stored.to_owned()).await;
     }
 
     pub async fn no_config(&self, node: &str, module: &str, name: &str) {
-        self.bus.delete(key::CONFIG, &key::config_key(node, module, name).unwrap()).await;
+        self.connection.delete(key::CONFIG, &key::config_key(node, module, name).unwrap()).await;
     }
 
     /// Writes the values that a provider gives to a module.
     pub async fn bind(&self, provider: &str, parts: &[&str], entry: &str) {
-        self.bus.put(&key::bound_bucket(provider), &key::key(parts).unwrap(), entry.to_owned()).await;
+        self.connection.put(&key::bound_bucket(provider), &key::key(parts).unwrap(), entry.to_owned()).await;
     }
 
     /// The stored report of a module in short form; empty if there is none.
@@ -254,7 +254,7 @@ impl Site {
 
     /// The stored report of a module.
     pub async fn report(&self, node: &str, module: &str) -> Option<Value> {
-        let body = self.bus.get(key::APPLIED, &key::module_key(node, module).unwrap()).await?;
+        let body = self.connection.get(key::APPLIED, &key::module_key(node, module).unwrap()).await?;
         Some(serde_json::from_slice(&body).unwrap())
     }
 
@@ -302,7 +302,7 @@ impl Site {
     /// The needs recorded for a module: kind and name of each.
     pub async fn needs(&self, node: &str, module: &str) -> Vec<String> {
         let prefix = format!("{}.", key::module_key(node, module).unwrap());
-        let found = self.bus.entries(key::NEEDS, &prefix).await;
+        let found = self.connection.entries(key::NEEDS, &prefix).await;
         found.into_keys().map(|key| key[prefix.len()..].to_owned()).collect()
     }
 

@@ -173,9 +173,9 @@ async fn idle_time(
         let client = client.usage().unwrap_or_default();
         [client, bench.programs.usage("engine-bench"), bench.programs.usage("broker")]
     };
-    let (before, bytes) = (used(), bus_bytes(bench.monitor).await?);
+    let (before, bytes) = (used(), broker_bytes(bench.monitor).await?);
     tokio::time::sleep(idle).await;
-    let (after, bytes_after) = (used(), bus_bytes(bench.monitor).await?);
+    let (after, bytes_after) = (used(), broker_bytes(bench.monitor).await?);
     figures.idle = idle;
     figures.bytes = bytes_after.saturating_sub(bytes);
     for ((name, before), after) in ["client", "engine", "broker"].into_iter().zip(before).zip(after) {
@@ -190,7 +190,7 @@ async fn idle_time(
 }
 
 /// Bytes received and sent by the broker so far.
-async fn bus_bytes(port: u16) -> Result<u64, StageError> {
+async fn broker_bytes(port: u16) -> Result<u64, StageError> {
     let page = http_get(port, "/varz").await.map_err(StageError::setup("the broker's monitoring page"))?;
     let numbers: serde_json::Value = serde_json::from_str(&page).unwrap_or_default();
     let of = |name: &str| numbers.get(name).and_then(serde_json::Value::as_u64).unwrap_or_default();
@@ -199,8 +199,8 @@ async fn bus_bytes(port: u16) -> Result<u64, StageError> {
 
 /// Replies of the vault per second. Each is written to the audit log on disk first.
 async fn answers(bench: &BenchMesh) -> Result<f64, StageError> {
-    let bus = bench.connect_as_client().await?;
-    let client = VaultClient::new(bus, machine_key(&bench.client_state())?);
+    let connection = bench.connect_as_client().await?;
+    let client = VaultClient::new(connection, machine_key(&bench.client_state())?);
     // The registry says where each kind of value comes from. Its default entry tells how to reach the vault.
     let vault = RegistryEntry::defaults(None).into_iter().find_map(|entry| match entry.source {
         ValueSource::Vault(source) => Some(source),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use quartermaster_mesh::broker::Bus;
+use quartermaster_mesh::broker::BrokerConnection;
 use quartermaster_mesh::client::service::machine_key;
 use quartermaster_mesh::operator::{Site, assign_unchecked, bundle, prepare, register, set_config};
 use quartermaster_mesh::signer::SigningNkey;
@@ -37,9 +37,9 @@ pub(super) struct BenchMesh {
     /// Port of the broker's monitoring page.
     pub(super) monitor: u16,
     /// A connection with the login that writes assignments and the registry.
-    pub(super) controller: Bus,
+    pub(super) controller: BrokerConnection,
     /// A connection with the login that writes config values.
-    pub(super) configurer: Bus,
+    pub(super) configurer: BrokerConnection,
     pub(super) programs: Programs,
     /// Deleted on drop.
     _dir: TempDir,
@@ -79,8 +79,8 @@ impl BenchMesh {
 
         write_vault_key(dir).map_err(StageError::setup("the vault's key"))?;
         programs.vault(&mesh).await?;
-        for folder in ["root", "commands"] {
-            fs::create_dir_all(dir.join(NODE).join(folder))
+        for directory in ["root", "commands"] {
+            fs::create_dir_all(dir.join(NODE).join(directory))
                 .map_err(StageError::setup("the machine's directory"))?;
         }
         let user = rustix::process::geteuid().as_raw().to_string();
@@ -101,7 +101,7 @@ impl BenchMesh {
         self.mesh.dir.join(NODE).join("client")
     }
 
-    pub(super) async fn connect_as_client(&self) -> Result<Bus, StageError> {
+    pub(super) async fn connect_as_client(&self) -> Result<BrokerConnection, StageError> {
         self.mesh.connect(&client_account()).await
     }
 

@@ -4,7 +4,7 @@
 //! This file starts the programs; `steps.rs` has what is shown. On each machine, the client is the
 //! unprivileged part, and the engine writes the files and restarts services.
 
-mod catalogue;
+mod catalog;
 mod reports;
 mod steps;
 mod system;
@@ -23,7 +23,7 @@ use rustix::process::umask;
 use serde::Serialize;
 use serde_json::json;
 
-use self::catalogue::{Catalogue, DB, WEB};
+use self::catalog::{Catalog, DB, WEB};
 use self::reports::ReportLog;
 use self::steps::Demo;
 use self::system::{LocalSystem, ServiceManager, WebAppUnit};
@@ -105,8 +105,8 @@ async fn show(nats: &Path, dir: &Path, programs: &mut Programs) -> Result<DemoRe
     // with the command `bind`, which needs that program's login.
     cli.mesh(&["machine", "add", DB, "--provider", "db"]).await?;
     let mesh = LocalMesh::open(program, dir, port)?;
-    let bus = mesh.connect(&Account::Controller).await?;
-    let reports = ReportLog::subscribe(&bus, log).await?;
+    let connection = mesh.connect(&Account::Controller).await?;
+    let reports = ReportLog::subscribe(&connection, log).await?;
 
     for machine in [DB, WEB] {
         fs::create_dir(dir.join(machine)).map_err(StageError::setup("a machine's directory"))?;
@@ -126,8 +126,8 @@ async fn show(nats: &Path, dir: &Path, programs: &mut Programs) -> Result<DemoRe
         None => json!({"command": [dir.join(WEB).join("commands/reload-web")]}),
     };
     let owner = system.client.map(|client| client.name);
-    let catalogue = Catalogue { dir: dir.to_owned(), on_change, owner };
-    let mut demo = Demo { cli, catalogue, reports, unit, results: DemoResults::default() };
+    let catalog = Catalog { dir: dir.to_owned(), on_change, owner };
+    let mut demo = Demo { cli, catalog, reports, unit, results: DemoResults::default() };
     tokio::select! {
         done = demo.run() => done?,
         error = programs.exited() => return Err(error),
@@ -176,19 +176,19 @@ async fn start_machine(
 
 /// Creates a machine's directories and gives the client its credentials. Returns their path.
 fn prepare_machine(mesh: &LocalMesh, system: &LocalSystem, machine: &str) -> io::Result<PathBuf> {
-    let folder = mesh.dir.join(machine);
+    let directory = mesh.dir.join(machine);
     for name in ["root", "commands", "client", "credentials"] {
-        fs::create_dir_all(folder.join(name))?;
+        fs::create_dir_all(directory.join(name))?;
     }
     if machine == WEB {
-        let command = folder.join("commands/reload-web");
-        fs::write(&command, format!("#!/bin/sh\necho told >> '{}'\n", folder.join("told").display()))?;
+        let command = directory.join("commands/reload-web");
+        fs::write(&command, format!("#!/bin/sh\necho told >> '{}'\n", directory.join("told").display()))?;
         fs::set_permissions(&command, Permissions::from_mode(0o755))?;
     }
-    let credentials = folder.join("credentials/provisioner-broker");
-    fs::set_permissions(folder.join("client"), Permissions::from_mode(0o700))?;
+    let credentials = directory.join("credentials/provisioner-broker");
+    fs::set_permissions(directory.join("client"), Permissions::from_mode(0o700))?;
     if let Some(client) = &system.client {
-        for path in [&credentials, &folder.join("client"), &folder.join("credentials")] {
+        for path in [&credentials, &directory.join("client"), &directory.join("credentials")] {
             chown(path, Some(client.uid), Some(client.gid))?;
         }
     }

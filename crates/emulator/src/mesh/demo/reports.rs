@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use async_nats::Subscriber;
 use futures::StreamExt as _;
-use quartermaster_mesh::broker::Bus;
+use quartermaster_mesh::broker::BrokerConnection;
 use quartermaster_mesh::cli::summarize;
 use quartermaster_mesh_proto::report::{Action, FileReport, MissingReason, Outcome, ProgramResult, Report};
 use tokio::time::Instant;
@@ -27,11 +27,14 @@ pub(super) struct ReportLog {
 }
 
 impl ReportLog {
-    pub(super) async fn subscribe(bus: &Bus, log: ProgressLog) -> Result<Self, StageError> {
-        let messages = bus.client().subscribe("prov.applied.>").await.map_err(std::io::Error::other);
+    pub(super) async fn subscribe(
+        connection: &BrokerConnection,
+        log: ProgressLog,
+    ) -> Result<Self, StageError> {
+        let messages = connection.client().subscribe("prov.applied.>").await.map_err(std::io::Error::other);
         let messages = messages.map_err(StageError::setup("the subscription to the machines' reports"))?;
         // After this, no report is missed.
-        let _ = bus.client().flush().await;
+        let _ = connection.client().flush().await;
         Ok(Self { log, messages, reports: Vec::new() })
     }
 

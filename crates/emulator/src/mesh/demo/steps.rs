@@ -14,7 +14,7 @@ use quartermaster_mesh_proto::report::Action;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use super::catalogue::{COLLECTED, Catalogue, DB, DemoModule, WEB};
+use super::catalog::{COLLECTED, Catalog, DB, DemoModule, WEB};
 use super::reports::ReportLog;
 use super::system::WebAppUnit;
 use super::{DemoCheck, DemoFile, DemoResults};
@@ -31,7 +31,7 @@ const EDIT: &str = "# edited by hand\n";
 
 pub(super) struct Demo {
     pub(super) cli: MeshCli,
-    pub(super) catalogue: Catalogue,
+    pub(super) catalog: Catalog,
     pub(super) reports: ReportLog,
     /// The web app, if a service manager is available.
     pub(super) unit: Option<WebAppUnit>,
@@ -52,7 +52,7 @@ fn random_secret() -> Zeroizing<String> {
 impl Demo {
     /// Runs the steps up to the first one that fails.
     pub(super) async fn run(&mut self) -> Result<(), StageError> {
-        let modules = self.catalogue.modules();
+        let modules = self.catalog.modules();
         self.check(&modules).await?;
         self.assign(&modules).await?;
         if !self.waits().await {
@@ -94,9 +94,9 @@ impl Demo {
     }
 
     async fn check(&mut self, modules: &[DemoModule]) -> Result<(), StageError> {
-        let folder = self.cli.dir.join("catalogue");
+        let directory = self.cli.dir.join("catalogue");
         for module in modules {
-            module.write(&folder).map_err(StageError::setup("the module catalog"))?;
+            module.write(&directory).map_err(StageError::setup("the module catalog"))?;
         }
         let output = self.cli.mesh(&["check", "catalogue"]).await?;
         self.record("the catalogue is valid", true, output.lines().last().unwrap_or_default());
@@ -105,8 +105,8 @@ impl Demo {
 
     async fn assign(&self, modules: &[DemoModule]) -> Result<(), StageError> {
         for module in modules {
-            let folder = format!("catalogue/{}", module.name);
-            let (file, templates) = (format!("{folder}/module.json"), format!("{folder}/templates"));
+            let directory = format!("catalogue/{}", module.name);
+            let (file, templates) = (format!("{directory}/module.json"), format!("{directory}/templates"));
             let port = if module.name == "db" { "port.sql=5432" } else { "port.http=8080" };
             let mut words = vec!["assign", module.machine, module.name, "--set", port];
             words.extend(["--module", &file, "--templates", &templates]);
@@ -131,14 +131,14 @@ impl Demo {
                     && named.iter().any(|(kind, _)| *kind == "bound")
             })
             .await;
-        let is_unwritten = !self.catalogue.file(WEB, "etc/web/web.conf").exists();
+        let is_unwritten = !self.catalog.file(WEB, "etc/web/web.conf").exists();
         self.record("the web app waits and lists everything that is missing", all_named && is_unwritten, "");
         all_named && is_unwritten
     }
 
     /// Waits until the database's file lists its consumer. Returns the consumer's credential.
     async fn consumer(&mut self) -> Option<Zeroizing<String>> {
-        let path = self.catalogue.file(DB, "etc/db/consumers.json");
+        let path = self.catalog.file(DB, "etc/db/consumers.json");
         let mut pair = None;
         self.reports
             .until(SOON, |reports| {
@@ -181,7 +181,7 @@ impl Demo {
             .reports
             .until(SOON, |_| {
                 let other = expected.iter().find(|(machine, path, text)| {
-                    std::fs::read(self.catalogue.file(machine, path)).ok().as_deref() != Some(text.as_bytes())
+                    std::fs::read(self.catalog.file(machine, path)).ok().as_deref() != Some(text.as_bytes())
                 });
                 wrong = other.map(|(_, path, _)| *path);
                 wrong.is_none()
@@ -192,7 +192,7 @@ impl Demo {
     }
 
     fn edit(&self) {
-        let path = self.catalogue.file(WEB, "etc/profile.d/mesh.sh");
+        let path = self.catalog.file(WEB, "etc/profile.d/mesh.sh");
         self.cli.log.say(&format!("$ echo '{}' > {}", EDIT.trim(), path.display()));
         // If this fails, the step that expects the revert fails.
         let _ = std::fs::write(path, EDIT);
@@ -202,7 +202,7 @@ impl Demo {
     async fn rotate(&mut self, secrets: &mut DemoSecrets) -> Result<Option<Zeroizing<String>>, StageError> {
         let before = self.others();
         self.cli.run(&["vault", "rotate", "own/web/admin-password"], None).await?;
-        let path = self.catalogue.file(WEB, "etc/web/web.conf");
+        let path = self.catalog.file(WEB, "etc/web/web.conf");
         let mut new = None;
         let is_there = self
             .reports
@@ -233,7 +233,7 @@ impl Demo {
             let about = std::fs::metadata(path).ok()?;
             Some((about.ino(), about.mtime(), about.mtime_nsec()))
         };
-        files.into_iter().map(|(machine, path)| stamp(self.catalogue.file(machine, path))).collect()
+        files.into_iter().map(|(machine, path)| stamp(self.catalog.file(machine, path))).collect()
     }
 
     /// Gives a group of ten more machines a password with which their app fails. The change goes to two
@@ -272,7 +272,7 @@ impl Demo {
     /// Waits until the client has reverted the edit. Only the reports from the index `from` on count.
     async fn put_back(&mut self, from: usize) {
         self.cli.log.say("waiting for the next check for configuration drift, which runs every minute");
-        let path = self.catalogue.file(WEB, "etc/profile.d/mesh.sh");
+        let path = self.catalog.file(WEB, "etc/profile.d/mesh.sh");
         let name = path.to_string_lossy().into_owned();
         let is_back = self
             .reports
@@ -309,7 +309,7 @@ impl Demo {
     async fn compare_files(&mut self, modules: &[DemoModule]) -> Result<(), StageError> {
         for module in modules {
             let state = self.cli.dir.join(module.machine).join("client");
-            let root = self.catalogue.file(module.machine, "").to_string_lossy().into_owned();
+            let root = self.catalog.file(module.machine, "").to_string_lossy().into_owned();
             for (path, (action, digest)) in self.reports.files(module.name) {
                 // Only files without secrets have a plain SHA-256 digest.
                 let on_disk =
@@ -329,7 +329,7 @@ impl Demo {
 
     /// Searches for every secret in everything the programs wrote.
     fn search_secrets(&mut self, secrets: &DemoSecrets, old: Option<&Zeroizing<String>>) {
-        let file = |machine, path| self.catalogue.file(machine, path);
+        let file = |machine, path| self.catalog.file(machine, path);
         let conf = file(WEB, "etc/web/web.conf");
         let mut wanted = vec![
             (secrets.admin.as_bytes(), vec![conf.clone()]),
@@ -349,15 +349,15 @@ impl Demo {
 /// Searches all files below a directory: buckets, streams, logs, state, audit logs and the machines' files.
 /// `wanted` are secrets with the files that may contain them. Returns the number of files, and the first one
 /// that contains a secret but shouldn't. The demo's copy of the program `quartermaster-mesh` is skipped.
-fn search(folder: &Path, wanted: &[(&[u8], Vec<PathBuf>)]) -> io::Result<(usize, Option<PathBuf>)> {
+fn search(directory: &Path, wanted: &[(&[u8], Vec<PathBuf>)]) -> io::Result<(usize, Option<PathBuf>)> {
     let (mut files, mut leak) = (0, None);
-    let mut folders = vec![folder.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(&folder)? {
+    let mut directories = vec![directory.to_owned()];
+    while let Some(directory) = directories.pop() {
+        for entry in std::fs::read_dir(&directory)? {
             let entry = entry?;
             let (kind, path) = (entry.file_type()?, entry.path());
             if kind.is_dir() {
-                folders.push(path);
+                directories.push(path);
             } else if kind.is_file() && entry.file_name() != "quartermaster-mesh" {
                 // Skip files that were deleted meanwhile.
                 let Ok(content) = std::fs::read(&path) else { continue };

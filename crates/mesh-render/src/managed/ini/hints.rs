@@ -99,7 +99,7 @@ fn is_next_key(above: &str, line: &str) -> bool {
 }
 
 /// A value such as `C:\data\` or `\\server\share\`, whose last backslash doesn't continue the line.
-pub(super) fn is_windows_folder(value: &str) -> bool {
+pub(super) fn is_windows_directory(value: &str) -> bool {
     let after_drive =
         value.strip_prefix(|c: char| c.is_ascii_alphabetic()).and_then(|rest| rest.strip_prefix(':'));
     let path = after_drive.or_else(|| value.strip_prefix('\\').filter(|share| share.len() > 1));
@@ -110,8 +110,8 @@ pub(super) fn is_windows_folder(value: &str) -> bool {
     })
 }
 
-pub(super) fn has_windows_folder(text: &str) -> bool {
-    assignments(text).any(|(_, value)| is_windows_folder(value))
+pub(super) fn has_windows_directory(text: &str) -> bool {
+    assignments(text).any(|(_, value)| is_windows_directory(value))
 }
 
 /// Whether values have semicolons after them, and none of these begins a command of a shell. They are

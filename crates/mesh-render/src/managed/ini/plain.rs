@@ -111,7 +111,7 @@ impl PlainMerge<'_> {
             attempt.ignore_indentation();
         }
         // In `C:\data\`, the last backslash isn't meant to continue the line, as it would in other dialects.
-        if texts.into_iter().any(hints::has_windows_folder) {
+        if texts.into_iter().any(hints::has_windows_directory) {
             attempt.formats.retain(|format| matches!(format, Format::Mysql | Format::Php | Format::Python));
         }
         // In a shell's file of variables, a semicolon would begin a command.

@@ -11,7 +11,7 @@ use std::ops::Range;
 use quartermaster_mesh_proto::plan::Format;
 
 use super::dialect::{Dialect, Repeats, Sections, Separators};
-use super::hints::is_windows_folder;
+use super::hints::is_windows_directory;
 use super::values::{ReadValue, ValueStart, may_be_header, shell};
 use crate::managed::ManagedError;
 use crate::managed::node::{NodeBody, NodeForm, TextNode, TextReader};
@@ -478,7 +478,7 @@ fn unusual_section_name(line: &str) -> Option<&str> {
 fn is_unfinished(value: &str) -> bool {
     let has_open_quote =
         ['"', '\''].iter().any(|quote| value.starts_with(*quote) && value.matches(*quote).count() == 1);
-    has_open_quote || (value.ends_with('\\') && !is_windows_folder(value))
+    has_open_quote || (value.ends_with('\\') && !is_windows_directory(value))
 }
 
 fn has_deeper_key(text: &str, node: &TextNode) -> bool {

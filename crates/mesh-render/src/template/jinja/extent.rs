@@ -22,7 +22,7 @@ use minijinja::{Environment, Error, Value};
 use parking_lot::Mutex;
 
 use super::budget::{ITEM_SIZE, check_depth, check_size, count_visits, is_library_type};
-use super::kept::KeptSequence;
+use super::lazy::LazySequence;
 use super::namespace::Namespace;
 use super::{ansible, earlier, refuse};
 
@@ -243,7 +243,7 @@ pub(super) fn forget_namespaces() {
 
 fn own_record(object: &DynObject) -> Option<&RecordedExtent> {
     ansible::recorded_extent(object)
-        .or_else(|| object.downcast_ref::<KeptSequence>().map(|kept| &kept.extent))
+        .or_else(|| object.downcast_ref::<LazySequence>().map(|kept| &kept.extent))
         .or_else(|| earlier::recorded_extent(object))
 }
 
@@ -302,7 +302,7 @@ impl Method {
 
 /// The items of a list, or the keys and the members of a map.
 fn parts(object: &DynObject) -> Box<dyn Iterator<Item = Value>> {
-    if let Some(map) = object.downcast_ref::<KeptSequence>().and_then(KeptSequence::map) {
+    if let Some(map) = object.downcast_ref::<LazySequence>().and_then(LazySequence::map) {
         return Box::new(std::iter::once(map.clone()));
     }
 

@@ -15,7 +15,7 @@ mod earlier;
 mod extent;
 mod fields;
 pub mod fuzzing;
-mod kept;
+mod lazy;
 #[cfg(test)]
 mod limit_tests;
 mod namespace;

@@ -104,8 +104,8 @@ async fn templates_that_can_never_be_filled_fail_until_the_plan_changes() {
 #[tokio::test(start_paused = true)]
 async fn an_archive_is_waited_for_or_fails() {
     let mut drive = ModuleDriver::new().await;
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("t");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("t");
     let digest = "0".repeat(64);
     let plan = format!(
         r#","provisioning":{{"templates":{{"reference":"file:{}","digest":"sha256:{digest}"}},{FILE}}}"#,

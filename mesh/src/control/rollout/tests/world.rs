@@ -15,7 +15,7 @@ use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 
 use crate::control::rollout::port::PhasePort;
-use crate::control::rollout::schedule::{Ending, RollCall};
+use crate::control::rollout::schedule::{Ending, OnlineMachines};
 use crate::control::rollout::worker::run_phase;
 use crate::control::state::{
     MachineState, ModuleRevisions, ModuleRollout, ModuleRollouts, ModuleVersion, PLAN, Progress,
@@ -310,11 +310,11 @@ impl PhasePort for Phase {
         self.exchange(read).await
     }
 
-    async fn roll_call(&self, _: Option<BTreeSet<String>>) -> Result<RollCall, MeshError> {
+    async fn find_online(&self, _: Option<BTreeSet<String>>) -> Result<OnlineMachines, MeshError> {
         let call = |world: &mut World| {
             let asked: BTreeSet<_> = world.machines.keys().cloned().collect();
             let online = asked.iter().filter(|node| world.machines[*node].is_online()).cloned().collect();
-            RollCall { known: asked.clone(), asked, online, ..RollCall::default() }
+            OnlineMachines { known: asked.clone(), asked, online, ..OnlineMachines::default() }
         };
         self.exchange(call).await
     }

@@ -18,8 +18,8 @@ use serde_json::Value;
 
 use self::queue::{MachineRead, ReadQueue};
 use super::Service;
-use crate::broker::Bus;
-use crate::broker::login::unverified_claims;
+use crate::broker::BrokerConnection;
+use crate::broker::auth::unverified_claims;
 use crate::logged::OrLog as _;
 
 /// Number of reads that wait in the broker. The others wait here, where repeated ones are merged.
@@ -29,7 +29,7 @@ impl Service {
     pub(super) async fn relay_reads(&self) -> Result<(), String> {
         let settings = &self.settings;
         let subject = format!("{READ}.>");
-        if !may_subscribe(&settings.mesh_login, &subject) {
+        if !may_subscribe(&settings.mesh_jwt, &subject) {
             tracing::warn!(
                 "service.json is from an earlier release, so machines read through JetStream consumers, \
                  which put more load on the broker: run `quartermaster-mesh init`, and restart `serve` with \
@@ -40,11 +40,12 @@ impl Service {
 
         // The broker answers a direct get before it reads on from that connection, which would delay other
         // tasks.
-        let login = settings.credentials(&settings.mesh_login);
-        let bus = Bus::connect_as(&settings.servers, Account::Service, login, true).await;
-        let bus = bus.map_err(|error| error.to_string())?;
+        let credentials = settings.credentials(&settings.mesh_jwt);
+        let connection =
+            BrokerConnection::connect_as(&settings.servers, Account::Service, credentials, true).await;
+        let connection = connection.map_err(|error| error.to_string())?;
 
-        let client = bus.client();
+        let client = connection.client();
         let requests = client.queue_subscribe(subject, "serve".to_owned()).await;
         let mut requests = requests.map_err(|error| error.to_string())?;
 
@@ -70,15 +71,15 @@ impl Service {
 
             in_flight += 1;
             if in_flight == IN_FLIGHT {
-                wait_for_broker(&bus).await;
+                wait_for_broker(&connection).await;
                 in_flight = 0;
             }
         }
     }
 }
 
-fn may_subscribe(login: &str, subject: &str) -> bool {
-    let claims: Value = unverified_claims(login);
+fn may_subscribe(jwt: &str, subject: &str) -> bool {
+    let claims: Value = unverified_claims(jwt);
     let allowed = claims.pointer("/nats/sub/allow").and_then(Value::as_array);
     allowed.is_some_and(|allowed| allowed.iter().any(|one| one == subject))
 }
@@ -98,9 +99,9 @@ async fn enqueue(client: &Client, queue: &mut ReadQueue, message: &Message) {
 }
 
 /// Returns when the broker has handled what was sent before: it then says that nobody listens on a new inbox.
-async fn wait_for_broker(bus: &Bus) {
+async fn wait_for_broker(connection: &BrokerConnection) {
     tokio::select! {
-        _ = bus.client().request(bus.client().new_inbox(), Bytes::new()) => {}
-        () = bus.reconnected() => {}
+        _ = connection.client().request(connection.client().new_inbox(), Bytes::new()) => {}
+        () = connection.reconnected() => {}
     }
 }

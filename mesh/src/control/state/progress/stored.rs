@@ -27,7 +27,7 @@ fn record_file(module: &str) -> String {
     format!("{PROGRESS}/{:016x}", TextId::of(module).0)
 }
 
-fn layer_folder(module: &str) -> String {
+fn layer_directory(module: &str) -> String {
     format!("layers/{:016x}", TextId::of(module).0)
 }
 
@@ -41,12 +41,12 @@ fn layer_key(name: &PartName, chunk: impl std::fmt::Display) -> String {
 
 /// The error for a record that names a layer which can't be read.
 fn incomplete(what: String, record: &str) -> BrokerError {
-    let remedy = format!(
+    let fix = format!(
         "a part of the record is missing: start an instance of `serve` that has a complete copy, or delete \
          {record}; after a deletion, machines in an active rollout may all revert to the previous revision \
          at once"
     );
-    BrokerError::Damaged { what, source: io::Error::other(remedy) }
+    BrokerError::Damaged { what, source: io::Error::other(fix) }
 }
 
 impl StateStore {
@@ -73,7 +73,7 @@ impl StateStore {
             .as_deref()
             .and_then(|bytes| unpack::<ProgressRecord>(bytes, &what).or_log("read the copy of the progress"));
 
-        let (value, revision) = get(&self.bus, ROLLOUTS, &key).await?;
+        let (value, revision) = get(&self.connection, ROLLOUTS, &key).await?;
         let record = value.as_deref().map(|value| unpack(value, &what)).transpose()?.unwrap_or_default();
         let stored = self.with_layers(record, revision).await?;
         let record = &stored.record;
@@ -81,7 +81,7 @@ impl StateStore {
         let is_whole = stored.layers.len() == record.layers.len();
         if !is_whole {
             // A worker may have replaced the record, and deleted its layers, while they were being read.
-            let (_, current_revision) = get(&self.bus, ROLLOUTS, &key).await?;
+            let (_, current_revision) = get(&self.connection, ROLLOUTS, &key).await?;
             if current_revision != revision {
                 return Err(BrokerError::Changed(what));
             }
@@ -139,7 +139,9 @@ impl StateStore {
         for name in record.layers.iter().rev() {
             let mut bytes = Vec::new();
             for chunk in 0..name.chunks {
-                let (Some(more), _) = get(&self.bus, ROLLOUTS, &layer_key(name, chunk)).await? else { break };
+                let (Some(more), _) = get(&self.connection, ROLLOUTS, &layer_key(name, chunk)).await? else {
+                    break;
+                };
                 bytes.extend(more);
             }
             found.push((name, bytes));
@@ -150,8 +152,8 @@ impl StateStore {
     }
 
     fn with_copied_layers(&self, module: &str, record: ProgressRecord) -> Option<StoredProgress> {
-        let folder = layer_folder(module);
-        let read = |name: &PartName| Layer::read(name, self.copy.read_checked(&folder, &name.sha256)?);
+        let directory = layer_directory(module);
+        let read = |name: &PartName| Layer::read(name, self.copy.read_checked(&directory, &name.sha256)?);
         let layers = record.layers.iter().map(read).collect::<Option<_>>()?;
         Some(StoredProgress { record, layers, revision: 0 })
     }
@@ -159,7 +161,7 @@ impl StateStore {
     /// Replaces damaged layers in the copy with those from the broker.
     fn mend_copied_layers(&self, module: &str, stored: &StoredProgress) {
         for layer in &stored.layers {
-            let file = format!("{}/{}", layer_folder(module), layer.name.sha256);
+            let file = format!("{}/{}", layer_directory(module), layer.name.sha256);
             if self.copy.read(&file).is_some_and(|bytes| bytes != layer.bytes) {
                 self.copy.write(&file, &layer.bytes, || true);
             }
@@ -172,9 +174,9 @@ impl StateStore {
             return;
         }
 
-        let folder = layer_folder(module);
+        let directory = layer_directory(module);
         for layer in &stored.layers {
-            let file = format!("{folder}/{}", layer.name.sha256);
+            let file = format!("{directory}/{}", layer.name.sha256);
             if !self.copy.has(&file) {
                 self.copy.write(&file, &layer.bytes, || true);
             }
@@ -182,7 +184,7 @@ impl StateStore {
 
         if !has_record {
             self.copy.write(&record_file(module), &pack(&stored.record), || true);
-            self.copy.sweep(&folder, |file| stored.record.layers.iter().any(|name| name.sha256 == file));
+            self.copy.sweep(&directory, |file| stored.record.layers.iter().any(|name| name.sha256 == file));
         }
     }
 
@@ -211,13 +213,20 @@ impl StateStore {
     ) -> Result<StoredProgress, BrokerError> {
         for layer in next.layers_except(&stored.record.layers) {
             for (number, chunk) in layer.bytes.chunks(CHUNK).enumerate() {
-                put(&self.bus, ROLLOUTS, &layer_key(&layer.name, number), chunk.to_vec(), None, None).await?;
+                put(&self.connection, ROLLOUTS, &layer_key(&layer.name, number), chunk.to_vec(), None, None)
+                    .await?;
             }
         }
 
-        let written =
-            put(&self.bus, ROLLOUTS, &record_key(module), pack(&next.record), None, Some(stored.revision))
-                .await;
+        let written = put(
+            &self.connection,
+            ROLLOUTS,
+            &record_key(module),
+            pack(&next.record),
+            None,
+            Some(stored.revision),
+        )
+        .await;
         // If another writer was first, our new layers are unused. After any other error, the record may have
         // been stored, so they stay.
         if matches!(written, Err(BrokerError::Changed(_))) {
@@ -234,7 +243,7 @@ impl StateStore {
     async fn delete_layers(&self, unused: &ProgressRecord, used: &ProgressRecord) {
         for name in unused.layers.iter().filter(|name| !used.layers.contains(name)) {
             let chunks = kv_subject(ROLLOUTS, &layer_key(name, "*"));
-            purge(&self.bus, &kv_stream(ROLLOUTS), chunks)
+            purge(&self.connection, &kv_stream(ROLLOUTS), chunks)
                 .await
                 .or_log("delete an unused part of a rollout's progress");
         }

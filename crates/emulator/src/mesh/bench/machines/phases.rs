@@ -162,7 +162,8 @@ impl<'a> Measurement<'a> {
             let machines = self.machines(some);
             until(|| machines.joined() == some.len()).await;
             joined = began.elapsed();
-            wait_for(machines.folders.iter().flat_map(|folder| self.size.first_files(folder))).await;
+            wait_for(machines.directories.iter().flat_map(|directory| self.size.first_files(directory)))
+                .await;
         }
         self.add("all have joined, s", joined.as_secs_f64());
         self.add("all have their file, s", began.elapsed().as_secs_f64());
@@ -287,7 +288,7 @@ impl<'a> Measurement<'a> {
 
         let began = SystemTime::now();
         self.mesh.run(&format!("config set {target} app title {title} --now")).await?;
-        wait_for(machines.folders.iter().map(|folder| self.size.app_file(folder, &title))).await;
+        wait_for(machines.directories.iter().map(|directory| self.size.app_file(directory, &title))).await;
 
         let last = machines.written_after(began).pop().and_then(|last| last.duration_since(began).ok());
         Ok(last.map_or(f64::NAN, |time| time.as_secs_f64()))

@@ -48,8 +48,8 @@ impl SiteSize {
     }
 
     /// Writes the modules and the declaration into a folder for `quartermaster-mesh apply`.
-    pub(super) fn write(self, folder: &Path) -> io::Result<()> {
-        let modules = folder.join("modules");
+    pub(super) fn write(self, directory: &Path) -> io::Result<()> {
+        let modules = directory.join("modules");
         // A rollout gives a change to a few machines at a time. Short waits keep the measurement short.
         let rollout = json!({"min_healthy_time": "2s", "offline_timeout": "10s"});
         write_app(&modules, &self.template("${config:title} ${secret:password}"), rollout)?;
@@ -73,7 +73,7 @@ impl SiteSize {
             "assignments": {"@web": names},
             "values": {"@web": values},
         });
-        fs::write(folder.join("mesh.yaml"), format!("{declaration:#}\n"))
+        fs::write(directory.join("mesh.yaml"), format!("{declaration:#}\n"))
     }
 
     /// The file of `app` with this title. The measurement sets the password to `good`.

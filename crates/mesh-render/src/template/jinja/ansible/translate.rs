@@ -532,9 +532,9 @@ impl<'a> Translator<'a> {
 
         // A name may be relative to the archive, to the Ansible role whose `templates/` that was, or to the
         // folder of the main template.
-        let folder = self.found.program.main.rsplit_once('/').unwrap_or_default().0;
+        let directory = self.found.program.main.rsplit_once('/').unwrap_or_default().0;
         let mut paths = choices.iter().map(|name| name.trim_start_matches("./")).flat_map(|name| {
-            [name.to_owned(), name.trim_start_matches("templates/").to_owned(), format!("{folder}/{name}")]
+            [name.to_owned(), name.trim_start_matches("templates/").to_owned(), format!("{directory}/{name}")]
         });
         let templates = self.templates;
         let Some((path, bytes)) = paths.find_map(|path| templates.get_key_value(&path)) else {

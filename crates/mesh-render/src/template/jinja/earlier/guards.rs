@@ -15,7 +15,7 @@ use crate::template::jinja::budget::{check_map_arguments, count_visits};
 use crate::template::jinja::check_text;
 use crate::template::jinja::extent::{measure, walk};
 use crate::template::jinja::fields::check_fields;
-use crate::template::jinja::kept::range;
+use crate::template::jinja::lazy::range;
 use crate::template::jinja::namespace::Namespace;
 
 /// One for each step, and for each 64 bytes that a template creates.

@@ -21,7 +21,7 @@ use minijinja::{Error, ErrorKind, Value};
 use super::copied::CopiedSequence;
 use crate::template::jinja::budget::{count_visits, is_library_type};
 use crate::template::jinja::extent::{Extent, forget_namespaces, measure, record, recorded, walk};
-use crate::template::jinja::kept::{KeptSequence, MAX_SUMMANDS, SequenceSource, summands};
+use crate::template::jinja::lazy::{LazySequence, MAX_SUMMANDS, SequenceSource, summands};
 use crate::template::jinja::namespace::Namespace;
 
 #[derive(Default)]
@@ -130,7 +130,7 @@ impl RunValues {
         let count = summands(left) + summands(right);
 
         let sum = if count <= MAX_SUMMANDS {
-            KeptSequence::wrap(lazy, SequenceSource::Sum(count))
+            LazySequence::wrap(lazy, SequenceSource::Sum(count))
         } else {
             Value::from_object(CopiedSequence::new(lazy, extent.size, &self.copied_bytes)?)
         };
@@ -146,7 +146,7 @@ impl RunValues {
         count_visits(self.watched.len())?;
 
         for operand in operands {
-            let is_view = operand.downcast_object_ref::<KeptSequence>().and_then(KeptSequence::map).is_some();
+            let is_view = operand.downcast_object_ref::<LazySequence>().and_then(LazySequence::map).is_some();
             if !is_view {
                 self.watched.retain(|watched| !is_sameas(watched, operand));
             }
@@ -156,7 +156,7 @@ impl RunValues {
 
     /// Takes the lazy result of `map | items`.
     pub(super) fn view(&mut self, map: &Value, lazy: &Value) -> Result<Value, Error> {
-        let view = KeptSequence::wrap(lazy, SequenceSource::Map(map.clone()));
+        let view = LazySequence::wrap(lazy, SequenceSource::Map(map.clone()));
         self.admit(&view)?;
         Ok(view)
     }
@@ -181,7 +181,7 @@ pub(super) fn check_iterated(items: &Value) -> Result<(), Error> {
 pub(super) fn is_lazy(value: &Value) -> bool {
     let Some(object) = value.as_object() else { return false };
     match object.repr() {
-        ObjectRepr::Iterable => !(object.is::<CopiedSequence>() || object.is::<KeptSequence>()),
+        ObjectRepr::Iterable => !(object.is::<CopiedSequence>() || object.is::<LazySequence>()),
         _ => is_library_type(object, "MergeSeq") || is_library_type(object, "MergeDict"),
     }
 }

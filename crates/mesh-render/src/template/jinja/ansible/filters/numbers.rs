@@ -8,7 +8,7 @@ use minijinja::Value;
 use super::operators::{OUT_OF_RANGE, binary, finite, truncate};
 use super::python::{Outcome, float, integer, is_float, is_number, refuse};
 use super::{Builtin, Call};
-use crate::template::jinja::kept;
+use crate::template::jinja::lazy;
 
 /// The prefixes of the powers of 1024.
 const UNITS: &str = "BKMGTPEZY";
@@ -131,9 +131,9 @@ pub(super) fn range(call: &Call<'_>) -> Outcome {
     let bounds = call.rest.positional.iter().map(bound).collect::<Outcome<Vec<_>>>()?;
 
     match bounds[..] {
-        [end] => kept::range(end, None, None),
-        [start, end] => kept::range(start, Some(end), None),
-        [start, end, step] => kept::range(start, Some(end), Some(step)),
+        [end] => lazy::range(end, None, None),
+        [start, end] => lazy::range(start, Some(end), None),
+        [start, end, step] => lazy::range(start, Some(end), Some(step)),
         _ => Err(refuse("`range` needs one to three numbers")),
     }
 }

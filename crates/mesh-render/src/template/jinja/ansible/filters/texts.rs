@@ -60,9 +60,9 @@ pub(super) const FILTERS: &[Builtin] = &[
     Builtin("comment", "style decoration beginning end prefix postfix prefix_count postfix_count", comment),
     Builtin("basename", "", |call| Ok(split_path(string(call.input)?).1.into())),
     Builtin("dirname", "", |call| {
-        let (folder, _) = split_path(string(call.input)?);
-        let trimmed = folder.trim_end_matches('/');
-        Ok(if trimmed.is_empty() { folder } else { trimmed }.into())
+        let (directory, _) = split_path(string(call.input)?);
+        let trimmed = directory.trim_end_matches('/');
+        Ok(if trimmed.is_empty() { directory } else { trimmed }.into())
     }),
     Builtin("splitext", "", |call| {
         let path = string(call.input)?;

@@ -17,7 +17,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(5);
 const PER_MEMBER: u64 = 1 << 20;
 
 impl Service {
-    pub(super) async fn keep_room(&self) -> Result<(), String> {
+    pub(super) async fn grow_buckets(&self) -> Result<(), String> {
         let mut buckets = WRITTEN_BY_CLIENTS.map(|bucket| (bucket, FailureLog::default()));
         loop {
             sleep(CHECK_EVERY).await;

@@ -29,8 +29,8 @@ use super::deliveries::{BrokerEpoch, BucketCounters, Counters, Deliveries, Deliv
 use super::{FailureLog, Service, TICK, stream_info};
 use crate::broker::entries::{MARK, read_entries};
 use crate::broker::request::stream;
-use crate::broker::{BrokerError, Bus};
-use crate::control::kept::{keep_archives, restore_kept};
+use crate::broker::{BrokerConnection, BrokerError};
+use crate::control::copies::{copy_archives, restore_copies};
 use crate::control::setup::prepare_service;
 use crate::control::state::{
     ComparedModule, FEW, Scope, Snapshot, activate_batches, deliver, setting_of_key, vault_batches,
@@ -46,13 +46,13 @@ const BATCHES_EVERY: Duration = Duration::from_secs(15);
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Service {
-    pub(super) async fn keep_state(&self) -> Result<(), String> {
+    pub(super) async fn reconcile_state(&self) -> Result<(), String> {
         let mut deliveries = Deliveries::default();
         let mut compared = BTreeMap::new();
         let mut failures = FailureLog::default();
 
         loop {
-            let result = self.keep_once(&mut deliveries, &mut compared).await;
+            let result = self.reconcile_once(&mut deliveries, &mut compared).await;
             let has_succeeded = failures.note("synchronize the broker with the declared state", result);
             if !has_succeeded {
                 deliveries.note_failure();
@@ -64,7 +64,7 @@ impl Service {
 
     /// Has the vault activate the batches that the state names. It is a task of its own, because the rest
     /// must not wait for a vault.
-    pub(super) async fn keep_batches(&self) -> Result<(), String> {
+    pub(super) async fn reconcile_batches(&self) -> Result<(), String> {
         let mut failures = FailureLog::default();
         // With which state, connection and run of the vault they last agreed, and when.
         let mut agreed: Option<(_, Instant)> = None;
@@ -93,7 +93,7 @@ impl Service {
     /// Copies the broker's state and its templates, or writes the state back if the broker has an older one.
     pub(super) async fn update_copy(&self) -> Result<(), MeshError> {
         self.store.load().await?;
-        keep_archives(&self.connections.mesh, &self.store).await;
+        copy_archives(&self.connections.mesh, &self.store).await;
         Ok(())
     }
 
@@ -110,7 +110,7 @@ impl Service {
         let mut batches = requests.ready_chunks(MAX_BATCH);
         while let Some(batch) = batches.next().await {
             if batch.iter().any(is_from_command) {
-                // `keep_state` reports a failure and tries again.
+                // `reconcile_state` reports a failure and tries again.
                 self.update_copy().await.or_log("copy the state");
             }
         }
@@ -119,7 +119,7 @@ impl Service {
 
     /// One round: creates missing streams, loads the state, restores the other stores, and delivers modules.
     /// Apart from loading, each part only runs when `deliveries` says that it is due.
-    async fn keep_once(
+    async fn reconcile_once(
         &self,
         deliveries: &mut Deliveries,
         compared: &mut BTreeMap<String, ComparedModule>,
@@ -150,12 +150,12 @@ impl Service {
         let versions = snapshot.modules.keys().map(|name| (name.clone(), snapshot.version_of(name)));
         let round = deliveries.next_round(epoch, versions.collect(), now);
         if round.checks_stores {
-            let has_new_bucket = restore_kept(&connections.mesh, &self.store).await?;
+            let has_new_bucket = restore_copies(&connections.mesh, &self.store).await?;
             if has_new_bucket {
                 // The stream that machines read must copy the new bucket too.
                 prepare_service(connections, self.settings.replicas).await?;
             }
-            keep_archives(&connections.mesh, &self.store).await;
+            copy_archives(&connections.mesh, &self.store).await;
         }
 
         // Without the members, it isn't known which machines were removed.
@@ -223,11 +223,11 @@ impl Service {
     }
 }
 
-async fn all_counters(mesh: &Bus) -> Result<Counters, BrokerError> {
+async fn all_counters(mesh: &BrokerConnection) -> Result<Counters, BrokerError> {
     Ok([counters(mesh, ASSIGNMENTS).await?, counters(mesh, CONFIG).await?])
 }
 
-async fn counters(mesh: &Bus, bucket: &str) -> Result<BucketCounters, BrokerError> {
+async fn counters(mesh: &BrokerConnection, bucket: &str) -> Result<BucketCounters, BrokerError> {
     let info = stream_info(mesh, &kv_stream(bucket)).await?;
     Ok(BucketCounters {
         created: info.created.unix_timestamp_nanos(),
@@ -239,7 +239,7 @@ async fn counters(mesh: &Bus, bucket: &str) -> Result<BucketCounters, BrokerErro
 /// The machines and settings of a module's entries that are newer than these counters. `None` if there are more
 /// than a few, or if one was not written from the state.
 async fn written_since(
-    mesh: &Bus,
+    mesh: &BrokerConnection,
     module: &str,
     since: &Counters,
 ) -> Result<Option<BTreeSet<(String, String)>>, BrokerError> {

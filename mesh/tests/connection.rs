@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use quartermaster_common::clock::now;
 use quartermaster_mesh::broker::fetch::Fetcher;
-use quartermaster_mesh::broker::{Bus, StreamEvent, StreamFilter, watch};
+use quartermaster_mesh::broker::{BrokerConnection, StreamEvent, StreamFilter, watch};
 use quartermaster_mesh::client::vault::{VaultClient, VaultReply};
 use quartermaster_mesh::sealed::seal;
 use quartermaster_mesh_proto::accounts::Account;
@@ -70,8 +70,8 @@ struct Watcher(mpsc::Receiver<StreamEvent>);
 impl Watcher {
     async fn start(broker: &MeshBroker, account: &Account, target: StreamFilter) -> Self {
         let (sender, receiver) = mpsc::channel(16);
-        let bus = broker.connect(account).await;
-        tokio::spawn(watch(bus, target, sender));
+        let connection = broker.connect(account).await;
+        tokio::spawn(watch(connection, target, sender));
         Self(receiver)
     }
 
@@ -135,13 +135,13 @@ async fn first_connection_is_not_taken_for_a_reconnect() {
     let (sender, receiver) = mpsc::channel(16);
     let mut watcher = Watcher(receiver);
     // On this single thread, the watch begins before the task runs that announces the connection.
-    let bus = Bus::connect_once(broker.settings(&node("web1"))).await.unwrap();
-    assert_eq!((bus.is_connected(), *bus.connects().borrow()), (true, 0));
+    let connection = BrokerConnection::connect_once(broker.settings(&node("web1"))).await.unwrap();
+    assert_eq!((connection.is_connected(), *connection.connects().borrow()), (true, 0));
     tokio::select! {
-        () = watch(bus.clone(), StreamFilter::bucket(key::CONFIG, "web1.>"), sender) => panic!("the watch ended"),
+        () = watch(connection.clone(), StreamFilter::bucket(key::CONFIG, "web1.>"), sender) => panic!("the watch ended"),
         () = watcher.expect(&["begun 0"]) => {}
     }
-    let requests = bus.client().statistics().out_messages.load(std::sync::atomic::Ordering::Relaxed);
+    let requests = connection.client().statistics().out_messages.load(std::sync::atomic::Ordering::Relaxed);
     assert_eq!(requests, 1, "the first consumer is kept");
 }
 

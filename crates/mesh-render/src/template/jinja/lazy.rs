@@ -11,7 +11,7 @@ use super::extent::{Extent, RecordedExtent, record};
 /// A sum of more lists is copied. MiniJinja does the same, because each sum makes reading slower.
 pub(super) const MAX_SUMMANDS: usize = 32;
 
-pub(super) struct KeptSequence {
+pub(super) struct LazySequence {
     lazy: Value,
     source: SequenceSource,
     pub extent: RecordedExtent,
@@ -25,7 +25,7 @@ pub(super) enum SequenceSource {
     Map(Value),
 }
 
-impl KeptSequence {
+impl LazySequence {
     pub(super) fn wrap(lazy: &Value, source: SequenceSource) -> Value {
         Value::from_object(Self { lazy: lazy.clone(), source, extent: RecordedExtent::default() })
     }
@@ -40,14 +40,14 @@ impl KeptSequence {
 
 /// The function `range`.
 pub(super) fn range(start: isize, end: Option<isize>, step: Option<isize>) -> Result<Value, Error> {
-    let numbers = KeptSequence::wrap(&minijinja::functions::range(start, end, step)?, SequenceSource::Range);
+    let numbers = LazySequence::wrap(&minijinja::functions::range(start, end, step)?, SequenceSource::Range);
     record(&numbers, Extent::of_numbers(numbers.len().unwrap_or_default()));
     Ok(numbers)
 }
 
 /// The number of lists that an operand of `+` stands for.
 pub(super) fn summands(operand: &Value) -> usize {
-    match operand.downcast_object_ref::<KeptSequence>().map(|kept| &kept.source) {
+    match operand.downcast_object_ref::<LazySequence>().map(|kept| &kept.source) {
         Some(SequenceSource::Sum(count)) => *count,
         // The sum must be copied, because its extent wouldn't follow the changes of a namespace.
         Some(SequenceSource::Map(_)) => MAX_SUMMANDS,
@@ -56,13 +56,13 @@ pub(super) fn summands(operand: &Value) -> usize {
 }
 
 /// MiniJinja prints this for a sequence without a length.
-impl fmt::Debug for KeptSequence {
+impl fmt::Debug for LazySequence {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str("<iterator>")
     }
 }
 
-impl Object for KeptSequence {
+impl Object for LazySequence {
     fn repr(self: &Arc<Self>) -> ObjectRepr {
         ObjectRepr::Iterable
     }

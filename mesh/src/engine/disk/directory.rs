@@ -16,29 +16,30 @@ use super::{FileAttributes, FilePath};
 /// Opens a folder only to reach what is in it.
 const TRAVERSE: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 /// Opens a folder so that it can also be listed and synced.
-const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const DIRECTORY: OFlags =
+    OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// An open folder. Operations use its file descriptor, so renaming its parents has no effect on them.
 #[derive(Debug)]
-pub(crate) struct OpenFolder {
+pub(crate) struct OpenDirectory {
     fd: OwnedFd,
     /// Folders that were created to open this one, outermost first.
     pub made: Vec<String>,
 }
 
-impl AsFd for OpenFolder {
+impl AsFd for OpenDirectory {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.fd.as_fd()
     }
 }
 
-impl OpenFolder {
+impl OpenDirectory {
     /// Opens the folder that contains `path`, or returns `None` if it doesn't exist.
     ///
     /// # Errors
     /// [`FileCode::PathRefused`] if a part of the path is a symbolic link or not a folder.
     pub(crate) fn open(path: &FilePath) -> Result<Option<Self>, FileFailure> {
-        let parts = path.folder_parts();
+        let parts = path.directory_parts();
         match open_directly(&parts) {
             Ok(fd) => Ok(Some(Self { fd, made: Vec::new() })),
             Err(Errno::NOENT) => Ok(None),
@@ -52,19 +53,19 @@ impl OpenFolder {
     /// Opens the folder that contains `path` and creates missing folders with these attributes.
     ///
     /// # Errors
-    /// Like [`OpenFolder::open`], or if a folder can't be created.
+    /// Like [`OpenDirectory::open`], or if a folder can't be created.
     pub(crate) fn open_or_make(path: &FilePath, new: FileAttributes) -> Result<Self, FileFailure> {
-        if let Some(folder) = Self::open(path)? {
-            return Ok(folder);
+        if let Some(directory) = Self::open(path)? {
+            return Ok(directory);
         }
 
-        let made = walk(&path.folder_parts(), Some(new))?;
+        let made = walk(&path.directory_parts(), Some(new))?;
         made.ok_or_else(|| system_error(&format!("opening the directory of {path}"), Errno::NOENT))
     }
 
     /// Opens the folder at `path` itself, or returns `None` if it doesn't exist.
     pub(crate) fn at(path: &FilePath) -> Result<Option<Self>, FileFailure> {
-        let mut parts = path.folder_parts();
+        let mut parts = path.directory_parts();
         parts.push(path.name());
         walk(&parts, None)
     }
@@ -108,12 +109,12 @@ impl OpenFolder {
 /// Opens the folder with `openat2`, which rejects symbolic links in the whole path.
 fn open_directly(parts: &[&str]) -> Result<OwnedFd, Errno> {
     let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
-    fs::openat2(CWD, format!("/{}", parts.join("/")), FOLDER, Mode::empty(), resolve)
+    fs::openat2(CWD, format!("/{}", parts.join("/")), DIRECTORY, Mode::empty(), resolve)
 }
 
 /// Opens the folder part by part. Needed on kernels without `openat2`, to create missing folders, and to name
 /// the part that fails. Returns `None` if a folder is missing and there are no attributes for `new` ones.
-fn walk(parts: &[&str], new: Option<FileAttributes>) -> Result<Option<OpenFolder>, FileFailure> {
+fn walk(parts: &[&str], new: Option<FileAttributes>) -> Result<Option<OpenDirectory>, FileFailure> {
     let fault = |error| system_error(&format!("opening /{}", parts.join("/")), error);
     let mut fd = fs::openat(CWD, "/", TRAVERSE, Mode::empty())
         .map_err(|error| system_error("opening the root directory", error))?;
@@ -140,12 +141,12 @@ fn walk(parts: &[&str], new: Option<FileAttributes>) -> Result<Option<OpenFolder
     }
 
     // Reopen the last folder: `O_PATH` descriptors can't be read or synced.
-    let fd = fs::openat(&fd, ".", FOLDER, Mode::empty()).map_err(fault)?;
-    Ok(Some(OpenFolder { fd, made }))
+    let fd = fs::openat(&fd, ".", DIRECTORY, Mode::empty()).map_err(fault)?;
+    Ok(Some(OpenDirectory { fd, made }))
 }
 
-fn kind(folder: &OwnedFd, name: &str) -> Option<FileType> {
-    let stat = fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
+fn kind(directory: &OwnedFd, name: &str) -> Option<FileType> {
+    let stat = fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
     Some(FileType::from_raw_mode(stat.st_mode))
 }
 
@@ -158,7 +159,7 @@ fn make(parent: &OwnedFd, name: &str, new: FileAttributes) -> Result<(OwnedFd, b
         Err(error) => return Err(fault(error)),
     };
 
-    let fd = fs::openat(parent, name, FOLDER, Mode::empty()).map_err(fault)?;
+    let fd = fs::openat(parent, name, DIRECTORY, Mode::empty()).map_err(fault)?;
     if is_new {
         set_attributes(&fd, name, new)?;
     }
@@ -169,14 +170,18 @@ fn make(parent: &OwnedFd, name: &str, new: FileAttributes) -> Result<(OwnedFd, b
 ///
 /// A process with write access to the parent could have replaced the folder before it was opened. A folder
 /// that isn't empty, or doesn't have the owner and mode of a new one, is therefore rejected.
-pub(super) fn set_attributes(folder: &OwnedFd, name: &str, new: FileAttributes) -> Result<(), FileFailure> {
+pub(super) fn set_attributes(
+    directory: &OwnedFd,
+    name: &str,
+    new: FileAttributes,
+) -> Result<(), FileFailure> {
     let fault = |error| system_error(&format!("creating the directory {name}"), error);
-    let stat = fs::fstat(folder).map_err(fault)?;
+    let stat = fs::fstat(directory).map_err(fault)?;
 
     let is_ours = stat.st_uid == rustix::process::geteuid().as_raw();
     // The mask leaves out the set-group-ID bit, which the folder may have inherited from its parent.
     let is_private = stat.st_mode & 0o5777 == 0o700;
-    let mut entries = Dir::read_from(folder).map_err(fault)?;
+    let mut entries = Dir::read_from(directory).map_err(fault)?;
     let is_empty =
         entries.all(|entry| entry.is_ok_and(|entry| matches!(entry.file_name().to_bytes(), b"." | b"..")));
     if !is_ours || !is_private || !is_empty {
@@ -185,8 +190,8 @@ pub(super) fn set_attributes(folder: &OwnedFd, name: &str, new: FileAttributes) 
         return Err(FileFailure::new(FileCode::PathRefused, reason));
     }
 
-    fs::fchown(folder, Some(Uid::from_raw(new.user)), Some(Gid::from_raw(new.group))).map_err(fault)?;
-    fs::fchmod(folder, Mode::from_raw_mode(new.mode)).map_err(fault)
+    fs::fchown(directory, Some(Uid::from_raw(new.user)), Some(Gid::from_raw(new.group))).map_err(fault)?;
+    fs::fchmod(directory, Mode::from_raw_mode(new.mode)).map_err(fault)
 }
 
 /// The error for a failed system call. `doing` says what was attempted.
@@ -200,19 +205,19 @@ pub(super) fn system_error(doing: &str, error: Errno) -> FileFailure {
 }
 
 /// Maximum number of folders kept open during a request.
-const MAX_FOLDERS: usize = 64;
+const MAX_DIRECTORIES: usize = 64;
 
 /// The folders of one request. A folder stays open, so renaming it has no effect on the request.
 #[derive(Debug, Default)]
-pub(crate) struct FolderCache(HashMap<String, Arc<OpenFolder>>);
+pub(crate) struct DirectoryCache(HashMap<String, Arc<OpenDirectory>>);
 
-impl FolderCache {
+impl DirectoryCache {
     /// The folder that contains `path`, or `None` if it doesn't exist.
-    pub(crate) fn open(&mut self, path: &FilePath) -> Result<Option<Arc<OpenFolder>>, FileFailure> {
-        if let Some(known) = self.0.get(path.folder()) {
+    pub(crate) fn open(&mut self, path: &FilePath) -> Result<Option<Arc<OpenDirectory>>, FileFailure> {
+        if let Some(known) = self.0.get(path.directory()) {
             return Ok(Some(Arc::clone(known)));
         }
-        Ok(OpenFolder::open(path)?.map(|folder| self.keep(path, folder)))
+        Ok(OpenDirectory::open(path)?.map(|directory| self.keep(path, directory)))
     }
 
     /// The folder that contains `path`. Creates missing folders with these attributes.
@@ -220,27 +225,27 @@ impl FolderCache {
         &mut self,
         path: &FilePath,
         new: FileAttributes,
-    ) -> Result<Arc<OpenFolder>, FileFailure> {
-        if let Some(known) = self.0.get(path.folder()) {
+    ) -> Result<Arc<OpenDirectory>, FileFailure> {
+        if let Some(known) = self.0.get(path.directory()) {
             return Ok(Arc::clone(known));
         }
 
-        let folder = OpenFolder::open_or_make(path, new)?;
-        Ok(self.keep(path, folder))
+        let directory = OpenDirectory::open_or_make(path, new)?;
+        Ok(self.keep(path, directory))
     }
 
     /// Closes a folder that was removed.
-    pub(crate) fn forget(&mut self, folder: &FilePath) {
-        self.0.remove(folder.as_str());
+    pub(crate) fn forget(&mut self, directory: &FilePath) {
+        self.0.remove(directory.as_str());
     }
 
-    fn keep(&mut self, path: &FilePath, folder: OpenFolder) -> Arc<OpenFolder> {
-        let folder = Arc::new(folder);
+    fn keep(&mut self, path: &FilePath, directory: OpenDirectory) -> Arc<OpenDirectory> {
+        let directory = Arc::new(directory);
         // This bounds the number of open file descriptors. A folder that is needed later is opened again.
-        if self.0.len() == MAX_FOLDERS {
+        if self.0.len() == MAX_DIRECTORIES {
             self.0.clear();
         }
-        self.0.insert(path.folder().to_owned(), Arc::clone(&folder));
-        folder
+        self.0.insert(path.directory().to_owned(), Arc::clone(&directory));
+        directory
     }
 }

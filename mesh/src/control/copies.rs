@@ -11,7 +11,7 @@ use quartermaster_mesh_proto::key::{REGISTRY, TEMPLATES};
 use quartermaster_mesh_proto::message::{decode, encode};
 use quartermaster_mesh_proto::plan::{Digest, Reference};
 
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::broker::entries::{EntryWrite, read_entries};
 use crate::broker::fetch::Fetcher;
 use crate::control::archives::{has_archive, publish_archive};
@@ -42,7 +42,7 @@ fn used_archives(snapshot: &Snapshot) -> Vec<UsedArchive> {
 }
 
 /// Adds the archives of the latest state to the copy. One that can't be read is tried again the next time.
-pub(crate) async fn keep_archives(mesh: &Bus, store: &StateStore) {
+pub(crate) async fn copy_archives(mesh: &BrokerConnection, store: &StateStore) {
     let archives = used_archives(&store.latest());
 
     for UsedArchive { name, sha256 } in &archives {
@@ -66,7 +66,7 @@ pub(crate) async fn keep_archives(mesh: &Bus, store: &StateStore) {
 
 /// Writes back the archives and the entries of the registry that the broker lacks, and creates the buckets of
 /// providers. Returns true if there is a new bucket.
-pub(crate) async fn restore_kept(mesh: &Bus, store: &StateStore) -> Result<bool, MeshError> {
+pub(crate) async fn restore_copies(mesh: &BrokerConnection, store: &StateStore) -> Result<bool, MeshError> {
     let snapshot = store.latest();
 
     restore_archives(mesh, store, &snapshot).await?;
@@ -74,7 +74,11 @@ pub(crate) async fn restore_kept(mesh: &Bus, store: &StateStore) -> Result<bool,
     create_provider_buckets(mesh, &snapshot).await
 }
 
-async fn restore_archives(mesh: &Bus, store: &StateStore, snapshot: &Snapshot) -> Result<(), MeshError> {
+async fn restore_archives(
+    mesh: &BrokerConnection,
+    store: &StateStore,
+    snapshot: &Snapshot,
+) -> Result<(), MeshError> {
     for UsedArchive { name, sha256 } in used_archives(snapshot) {
         if !has_archive(mesh, &name).await?
             && let Some(bytes) = store.copy.read_checked(ARCHIVES, &sha256)
@@ -86,7 +90,7 @@ async fn restore_archives(mesh: &Bus, store: &StateStore, snapshot: &Snapshot) -
 }
 
 /// Gives both the broker and the copy the validly signed entry with the highest serial number, for each key.
-async fn sync_registry(mesh: &Bus, store: &StateStore) -> Result<(), MeshError> {
+async fn sync_registry(mesh: &BrokerConnection, store: &StateStore) -> Result<(), MeshError> {
     let copied = store.copy.read(StateCopy::REGISTRY_FILE).unwrap_or_default();
     let mut kept: BTreeMap<String, (u64, EntryWrite)> = decode(&copied).unwrap_or_default();
     let rows = read_entries(mesh, REGISTRY, ">").await?;
@@ -122,7 +126,7 @@ async fn sync_registry(mesh: &Bus, store: &StateStore) -> Result<(), MeshError> 
 
 /// Each provider, a module that offers a service to other modules, has a bucket for the values that it gives
 /// them. Returns true if one of these buckets is new.
-async fn create_provider_buckets(mesh: &Bus, snapshot: &Snapshot) -> Result<bool, MeshError> {
+async fn create_provider_buckets(mesh: &BrokerConnection, snapshot: &Snapshot) -> Result<bool, MeshError> {
     let mut has_new_bucket = false;
     for (name, module) in &snapshot.modules {
         let is_provider = module.plans().values().any(|plan| !plan.contents.provides.is_empty());

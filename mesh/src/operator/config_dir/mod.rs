@@ -12,7 +12,7 @@ mod review;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-pub(crate) use applied::AppliedFolders;
+pub(crate) use applied::AppliedDirectories;
 pub(crate) use diff::{Difference, differences};
 pub(crate) use export::export;
 pub(crate) use modules::Desired;
@@ -30,11 +30,11 @@ const ARCHIVE: &str = "templates.tar";
 
 /// What `mesh.yaml` says.
 #[derive(Debug, Default)]
-pub(crate) struct SiteFolder {
+pub(crate) struct ConfigDir {
     dir: PathBuf,
     /// Without the assignments.
     declared: DeclaredState,
-    assignments: Vec<FolderAssignment>,
+    assignments: Vec<DirectoryAssignment>,
     /// The values with their merge keys as version 0.2.0 resolved them.
     earlier_merges: DeclaredState,
     /// Warnings by module, about numbers that Ansible's rules print in another spelling.
@@ -43,14 +43,14 @@ pub(crate) struct SiteFolder {
     pub secrets: BTreeMap<String, usize>,
 }
 
-impl SiteFolder {
+impl ConfigDir {
     pub(crate) fn is_at(dir: &Path) -> bool {
         dir.join(FILE).exists()
     }
 }
 
 #[derive(Debug)]
-struct FolderAssignment {
+struct DirectoryAssignment {
     /// A machine, or a group with its `@`.
     target: String,
     module: String,

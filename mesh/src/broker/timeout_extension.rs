@@ -16,9 +16,9 @@ const MEMORY: Duration = Duration::from_mins(3);
 
 /// The time to add to timeouts, and when it was set.
 #[derive(Debug, Default)]
-pub(super) struct Patience(Mutex<Option<(Duration, Instant)>>);
+pub(super) struct TimeoutExtension(Mutex<Option<(Duration, Instant)>>);
 
-impl Patience {
+impl TimeoutExtension {
     pub(super) fn extra(&self) -> Duration {
         match *self.0.lock() {
             Some((extra, since)) if since.elapsed() < MEMORY => extra,
@@ -41,12 +41,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn timeouts_grow_with_slow_requests_and_return() {
-        let patience = Patience::default();
+        let timeout_extension = TimeoutExtension::default();
         for (took, extra) in [(1, 0), (5, 10), (3, 10), (15, 30), (35, 60), (1, 60)] {
-            patience.note(Duration::from_secs(took));
-            assert_eq!(patience.extra().as_secs(), extra);
+            timeout_extension.note(Duration::from_secs(took));
+            assert_eq!(timeout_extension.extra().as_secs(), extra);
         }
         tokio::time::advance(MEMORY).await;
-        assert_eq!(patience.extra(), Duration::ZERO);
+        assert_eq!(timeout_extension.extra(), Duration::ZERO);
     }
 }

@@ -42,7 +42,7 @@ pub(crate) struct PreviewText {
     pub fault: Option<String>,
     /// An error that machines may not have, with the real values.
     pub doubt: Option<String>,
-    pub stand_ins: BTreeSet<String>,
+    pub dummy_values: BTreeSet<String>,
     /// The values that operators have yet to set, by kind and name.
     pub missing: BTreeSet<(String, String)>,
     /// Machines get this content, with the real values in place of the stand-ins.
@@ -59,7 +59,7 @@ pub(super) enum Destination {
 #[derive(Debug, Default)]
 pub(super) struct KnownItems {
     pub texts: BTreeMap<String, String>,
-    pub stand_ins: BTreeSet<String>,
+    pub dummy_values: BTreeSet<String>,
     /// Some items could not be filled here.
     pub is_partial: bool,
 }
@@ -115,7 +115,7 @@ impl KnownValues<'_> {
         computed: &Computations,
     ) -> PreviewText {
         let first = self.attempt(source, WORD).run(source, destination, computed);
-        if first.content.is_some() || first.stand_ins.is_empty() {
+        if first.content.is_some() || first.dummy_values.is_empty() {
             return first;
         }
 
@@ -194,12 +194,12 @@ impl Attempt<'_> {
             Want::Collection(collection) => {
                 let empty = KnownItems::default();
                 let items = known.collections.get(collection).unwrap_or(&empty);
-                if items.is_partial || !items.stand_ins.is_empty() {
+                if items.is_partial || !items.dummy_values.is_empty() {
                     self.has_unknown_items = true;
                     self.unknown.insert(name);
                 }
                 self.text.is_exact &= !items.is_partial;
-                self.text.stand_ins.extend(items.stand_ins.iter().cloned());
+                self.text.dummy_values.extend(items.dummy_values.iter().cloned());
                 StoredValue::Items(items.texts.clone())
             }
             Want::Consumers(provision) => {
@@ -253,7 +253,7 @@ impl Attempt<'_> {
     fn token(&mut self, name: String) -> String {
         // The upper 39 bits of the ID make 13 octal digits.
         let token = format!("{}{:013o}", self.prefix, TextId::of(&name).0 >> 25);
-        self.text.stand_ins.insert(format!("<{name}>"));
+        self.text.dummy_values.insert(format!("<{name}>"));
         self.unknown.insert(name.clone());
         self.tokens.insert(name, token.clone());
         token
@@ -295,7 +295,7 @@ impl Attempt<'_> {
     /// Whether machines get this error with the real values too. It may be due to a stand-in if it names one,
     /// or if the template computes with one instead of only printing it.
     fn is_certain(&self, error: &CheckError, computed: &Computations) -> bool {
-        let may_blame_stand_in = match error {
+        let may_blame_dummy_value = match error {
             CheckError::Placeholder { kind, name, .. } | CheckError::Value { kind, name, .. } => {
                 // An error that names no placeholder is about a Jinja expression, which may use any stand-in.
                 let is_expression = Kind::from_name(kind).is_none();
@@ -304,7 +304,7 @@ impl Attempt<'_> {
             _ => false,
         };
         let line = if let CheckError::Jinja { error, .. } = error { Some(error.line) } else { None };
-        !computed.depends_on(&self.unknown, line) && !self.has_unknown_items && !may_blame_stand_in
+        !computed.depends_on(&self.unknown, line) && !self.has_unknown_items && !may_blame_dummy_value
     }
 
     /// Replaces the tokens with their labels.

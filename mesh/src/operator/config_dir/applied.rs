@@ -10,8 +10,8 @@ use quartermaster_mesh_proto::key::ROLLOUTS;
 use quartermaster_mesh_proto::revision::{group_of, module_of};
 use serde::{Deserialize, Serialize};
 
-use super::{Desired, SiteFolder};
-use crate::broker::Bus;
+use super::{ConfigDir, Desired};
+use crate::broker::BrokerConnection;
 use crate::broker::entries::{get, pack, put, unpack};
 use crate::control::state::{DeclaredState, Snapshot};
 use crate::logged::OrLog as _;
@@ -22,7 +22,7 @@ const APPLIED: &str = "applied-folders";
 
 /// By module.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct AppliedFolders(BTreeMap<String, AppliedModule>);
+pub(crate) struct AppliedDirectories(BTreeMap<String, AppliedModule>);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -41,8 +41,8 @@ pub(super) struct UnchangedMistake {
     pub message: String,
 }
 
-impl AppliedFolders {
-    pub(crate) async fn load(state: &Bus) -> Self {
+impl AppliedDirectories {
+    pub(crate) async fn load(state: &BrokerConnection) -> Self {
         let what = "the record of applied directories";
         let stored = get(state, ROLLOUTS, APPLIED)
             .await
@@ -51,7 +51,12 @@ impl AppliedFolders {
     }
 
     /// Records a folder that was applied. `after` is the declaration since then.
-    pub(crate) async fn record(state: &Bus, site: &SiteFolder, desired: &Desired, after: &DeclaredState) {
+    pub(crate) async fn record(
+        state: &BrokerConnection,
+        site: &ConfigDir,
+        desired: &Desired,
+        after: &DeclaredState,
+    ) {
         let before = Self::load(state).await;
         let declared: BTreeSet<_> = after.values.keys().map(|setting| &setting.module).collect();
 
@@ -75,7 +80,7 @@ impl AppliedFolders {
     }
 
     /// The secrets for groups that the folder lists for the first time.
-    pub(crate) fn newly_listed(&self, site: &SiteFolder, snapshot: &Snapshot) -> BTreeSet<String> {
+    pub(crate) fn newly_listed(&self, site: &ConfigDir, snapshot: &Snapshot) -> BTreeSet<String> {
         let was_listed = |name: &str| match self.0.get(module_of(name)) {
             Some(applied) => applied.group_secrets.contains(name),
             None => snapshot.modules.get(module_of(name)).is_some_and(|module| module.has_group_secrets),
@@ -102,7 +107,7 @@ mod tests {
     #[test]
     fn stored_record_opens_whole() {
         let sample = include_str!("../../../../tests/upgrades/stored/next/applied-folders.json").trim_end();
-        let record: AppliedFolders = serde_json::from_str(sample).unwrap();
+        let record: AppliedDirectories = serde_json::from_str(sample).unwrap();
         assert_eq!(serde_json::to_string(&record).unwrap(), sample);
     }
 }

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{BrokerCa, BrokerError, Bus, Credentials};
+use super::{BrokerCa, BrokerConnection, BrokerError, Credentials};
 use crate::signer::SigningNkey;
 
 named_enum! {
@@ -29,7 +29,7 @@ named_enum! {
 
 /// What a machine needs to know about its JWT.
 #[derive(Default, Deserialize)]
-pub(crate) struct LoginClaims {
+pub(crate) struct UserClaims {
     /// The public key that the login is for.
     pub(crate) sub: String,
     /// When it was issued, in Unix seconds.
@@ -39,7 +39,7 @@ pub(crate) struct LoginClaims {
     nats: Value,
 }
 
-impl LoginClaims {
+impl UserClaims {
     /// Reads a JWT without verifying it. An invalid one looks like an expired one.
     pub(crate) fn read(jwt: &str) -> Self {
         unverified_claims(jwt)
@@ -62,16 +62,16 @@ pub(crate) async fn connect(
     servers: &str,
     account: Account,
     credentials: Credentials,
-) -> Result<Bus, BrokerError> {
-    let connected = Bus::connect_as(servers, account.clone(), credentials, false).await;
+) -> Result<BrokerConnection, BrokerError> {
+    let connected = BrokerConnection::connect_as(servers, account.clone(), credentials, false).await;
     recent_enough(connected.map_err(|source| BrokerError::connect(servers, &account, source))?)
 }
 
 /// Refuses a broker that is too old. One that is not connected yet is not checked.
-pub(crate) fn recent_enough(bus: Bus) -> Result<Bus, BrokerError> {
-    match bus.too_old() {
+pub(crate) fn recent_enough(connection: BrokerConnection) -> Result<BrokerConnection, BrokerError> {
+    match connection.too_old() {
         Some(why) => Err(BrokerError::TooOld(why)),
-        None => Ok(bus),
+        None => Ok(connection),
     }
 }
 
@@ -79,10 +79,10 @@ pub(crate) fn recent_enough(bus: Bus) -> Result<Bus, BrokerError> {
 /// bearer token, so any key will do.
 pub(crate) async fn connect_to_join(
     servers: &str,
-    login: &str,
+    jwt: &str,
     ca: Option<&BrokerCa>,
-) -> Result<Bus, BrokerError> {
-    let credentials = Credentials::new(&SigningNkey::generate(), login.to_owned()).trusting(ca);
+) -> Result<BrokerConnection, BrokerError> {
+    let credentials = Credentials::new(&SigningNkey::generate(), jwt.to_owned()).trusting(ca);
     connect(servers, Account::Join, credentials).await
 }
 
@@ -90,7 +90,7 @@ pub(crate) async fn connect_to_join(
 #[derive(Debug, Clone)]
 pub struct Connections {
     /// Reaches machines, their buckets and the vault.
-    pub mesh: Bus,
+    pub mesh: BrokerConnection,
     /// Reaches groups, members and rollouts. Machines have no login in this account.
-    pub state: Bus,
+    pub state: BrokerConnection,
 }

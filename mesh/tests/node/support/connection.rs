@@ -14,12 +14,12 @@ pub const SEED: [u8; 32] = [7; 32];
 
 /// A connection with full access.
 #[derive(Debug, Clone)]
-pub struct Bus {
+pub struct BrokerConnection {
     pub client: Client,
     jetstream: jetstream::Context,
 }
 
-impl Bus {
+impl BrokerConnection {
     pub fn new(client: Client) -> Self {
         Self { jetstream: jetstream::new(client.clone()), client }
     }

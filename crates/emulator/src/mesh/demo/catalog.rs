@@ -11,7 +11,7 @@ pub(super) const DB: &str = "db1";
 
 /// Settings of the modules on this machine.
 #[derive(Debug)]
-pub(super) struct Catalogue {
+pub(super) struct Catalog {
     /// Contains the machines' root directories, by name.
     pub(super) dir: PathBuf,
     /// How to notify the web app of changes.
@@ -28,7 +28,7 @@ pub(super) struct DemoModule {
     templates: &'static [(&'static str, &'static str)],
 }
 
-impl Catalogue {
+impl Catalog {
     /// The path of a file on a machine.
     pub(super) fn file(&self, machine: &str, path: &str) -> PathBuf {
         self.dir.join(machine).join("root").join(path)
@@ -117,12 +117,12 @@ impl Catalogue {
 
 impl DemoModule {
     /// Writes the module's directory into a catalogue.
-    pub(super) fn write(&self, catalogue: &Path) -> io::Result<()> {
-        let folder = catalogue.join(self.name);
-        std::fs::create_dir_all(folder.join("templates"))?;
-        std::fs::write(folder.join("module.json"), format!("{:#}\n", self.declared))?;
+    pub(super) fn write(&self, catalog: &Path) -> io::Result<()> {
+        let directory = catalog.join(self.name);
+        std::fs::create_dir_all(directory.join("templates"))?;
+        std::fs::write(directory.join("module.json"), format!("{:#}\n", self.declared))?;
         for (name, text) in self.templates {
-            std::fs::write(folder.join("templates").join(name), text)?;
+            std::fs::write(directory.join("templates").join(name), text)?;
         }
         Ok(())
     }
@@ -139,14 +139,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_catalogue_is_sound() {
+    fn the_catalog_is_sound() {
         let dir = tempfile::tempdir().unwrap();
-        let catalogue = Catalogue {
+        let catalog = Catalog {
             dir: "/x".into(),
             on_change: json!({"command": ["/x/reload"]}),
             owner: Some("nobody".to_owned()),
         };
-        for module in catalogue.modules() {
+        for module in catalog.modules() {
             module.write(dir.path()).unwrap();
             let found = check(&dir.path().join(module.name), None).unwrap().remove(0);
             assert_eq!((found.faults, found.unknown), (vec![], vec![]), "{}", module.name);

@@ -11,7 +11,7 @@ use quartermaster_mesh_proto::revision::module_of;
 use quartermaster_mesh_proto::value::Json;
 use quartermaster_mesh_render::offline::{MODULE, read_document};
 
-use super::{FILE, MODULES, SiteFolder};
+use super::{ConfigDir, FILE, MODULES};
 use crate::control::state::{ALL, DeclaredState};
 use crate::operator::preview::{Preview, PreviewFindings, SecretReaders, doubtful_machines};
 
@@ -38,7 +38,7 @@ pub(crate) enum VaultNames {
     Known(BTreeSet<String>),
 }
 
-impl SiteFolder {
+impl ConfigDir {
     /// `after` is the declaration with this folder applied.
     pub(crate) fn review(
         &self,

@@ -19,7 +19,7 @@ use quartermaster_mesh_render::offline::{MODULE, read_document};
 use quartermaster_mesh_render::yaml_value::{respelled_number, stored_text};
 
 use super::migrate::earlier_merges;
-use super::{FILE, FolderAssignment, MODULES, SiteFolder};
+use super::{ConfigDir, DirectoryAssignment, FILE, MODULES};
 use crate::control::state::{ALL, MachineGroup, ModuleSetting};
 use crate::error::MeshError;
 
@@ -37,19 +37,19 @@ struct Reader<'a> {
     /// The text of the file.
     source: &'a str,
     /// What has been read so far.
-    folder: SiteFolder,
+    directory: ConfigDir,
     faults: Vec<String>,
     /// Number of machines in the groups so far, with their ranges expanded.
     machine_count: usize,
 }
 
-impl SiteFolder {
+impl ConfigDir {
     pub(crate) fn read(dir: &Path) -> Result<Self, MeshError> {
         let path = dir.join(FILE);
         let text = read_text(&path, 4 * DATA_FILE).map_err(MeshError::read(&path))?;
         let mut reader = Reader {
             source: &text,
-            folder: Self {
+            directory: Self {
                 dir: dir.to_owned(),
                 earlier_merges: earlier_merges(&text, MAX_NODES),
                 ..Self::default()
@@ -89,7 +89,7 @@ impl SiteFolder {
         }
 
         reader.faults.truncate(MAX_FAULTS);
-        if reader.faults.is_empty() { Ok(reader.folder) } else { Err(MeshError::Refused(reader.faults)) }
+        if reader.faults.is_empty() { Ok(reader.directory) } else { Err(MeshError::Refused(reader.faults)) }
     }
 }
 
@@ -99,7 +99,7 @@ impl Reader<'_> {
     }
 
     fn with_place(&self, place: TextPosition, what: &str) -> String {
-        format!("{}:{}: {what}", self.folder.dir.join(FILE).display(), place.line)
+        format!("{}:{}: {what}", self.directory.dir.join(FILE).display(), place.line)
     }
 
     /// Returns the entries of a map, without duplicates and keys that are not `known`. `what` names the map
@@ -202,7 +202,7 @@ impl Reader<'_> {
                     "expected the name of a secret, such as own/MODULE/NAME; the secret's value belongs in the vault",
                 );
             }
-            self.folder.secrets.insert(name, place.line);
+            self.directory.secrets.insert(name, place.line);
         }
     }
 
@@ -251,7 +251,7 @@ impl Reader<'_> {
             return;
         }
 
-        let earlier = self.folder.declared.groups.insert(format!("@{name}"), group);
+        let earlier = self.directory.declared.groups.insert(format!("@{name}"), group);
         if earlier.is_some() {
             self.fault(key.place, &format!("the group {name} is listed twice"));
         }
@@ -259,7 +259,7 @@ impl Reader<'_> {
 
     /// Returns whether a key names a machine or a declared group, and records a fault if not.
     fn check_target(&mut self, YamlKey { text, place }: &YamlKey) -> bool {
-        let groups = &self.folder.declared.groups;
+        let groups = &self.directory.declared.groups;
         let is_unknown_group = text.starts_with('@') && text != ALL && !groups.contains_key(text);
         let lacks_at_sign = groups.contains_key(&format!("@{text}"))
             && !groups.values().any(|group| group.machines.contains(text));
@@ -308,7 +308,7 @@ impl Reader<'_> {
         let mut has_plan = true;
         for (key, node) in options {
             match (key.text.as_str(), &node.value) {
-                ("from", _) => from = self.module_folder(node, key.place),
+                ("from", _) => from = self.module_directory(node, key.place),
                 ("placement", _) => placement = self.placement(node),
                 ("plan", YamlValue::Bool(flag)) => has_plan = *flag,
                 _ => self.fault(key.place, "`plan` must be true or false"),
@@ -323,7 +323,7 @@ impl Reader<'_> {
         });
 
         if self.check_module_name(&module, place) {
-            self.folder.assignments.push(FolderAssignment {
+            self.directory.assignments.push(DirectoryAssignment {
                 target: target.to_owned(),
                 module,
                 from: if has_plan { from } else { None },
@@ -334,7 +334,7 @@ impl Reader<'_> {
     }
 
     /// Reads the option `from`, which names the module's folder in `modules`.
-    fn module_folder(&mut self, node: YamlNode, place: TextPosition) -> Option<String> {
+    fn module_directory(&mut self, node: YamlNode, place: TextPosition) -> Option<String> {
         let name = self.text(node, "`from`")?;
         let is_valid = self.check_module_name(&name, place);
         is_valid.then_some(name)
@@ -375,14 +375,15 @@ impl Reader<'_> {
 
     /// Whether this folder in `modules` has a Jinja template. Mistakes in its file are reported later.
     fn has_jinja(&self, from: &str) -> bool {
-        let text = read_document(&self.folder.dir.join(MODULES).join(from).join(MODULE)).unwrap_or_default();
+        let text =
+            read_document(&self.directory.dir.join(MODULES).join(from).join(MODULE)).unwrap_or_default();
         read_module_file(&text)
             .is_ok_and(|(file, _)| file.contents.files.iter().any(FilePlan::follows_ansible))
     }
 
     /// Whether the module's own folder has a Jinja template, or any folder that it is assigned from.
     fn uses_jinja(&self, module: &str) -> bool {
-        let assigned = self.folder.assignments.iter().filter(|one| one.module == module);
+        let assigned = self.directory.assignments.iter().filter(|one| one.module == module);
         self.has_jinja(module)
             || assigned.filter_map(|one| one.from.as_ref()).any(|from| self.has_jinja(from))
     }
@@ -399,7 +400,7 @@ impl Reader<'_> {
                     && is_module
                     && self.uses_jinja(&module.text)
                 {
-                    let warnings = self.folder.respellings.entry(module.text.clone()).or_default();
+                    let warnings = self.directory.respellings.entry(module.text.clone()).or_default();
                     warnings.push(format!("{FILE}:{line}: {what}; if it is text, put it in quotes"));
                 }
 
@@ -414,13 +415,13 @@ impl Reader<'_> {
 
                 if let Err(fault) = setting.key(target) {
                     self.fault(key.place, &fault.to_string());
-                } else if self.folder.declared.get(&setting, target).is_some() {
+                } else if self.directory.declared.get(&setting, target).is_some() {
                     self.fault(
                         key.place,
                         &format!("`{}` is set in both `values` and `value_files`", key.text),
                     );
                 } else if is_module {
-                    self.folder.declared.set(&setting, target, value.as_deref());
+                    self.directory.declared.set(&setting, target, value.as_deref());
                 }
             }
         }
@@ -437,8 +438,8 @@ impl Reader<'_> {
         let path = node.and_then(|node| self.text(node, "the path of a file"));
 
         let value = match path {
-            Some(path) if self.is_inside_folder(Path::new(&path)) => {
-                value_from_file(&self.folder.dir.join(path), is_json)
+            Some(path) if self.is_inside_directory(Path::new(&path)) => {
+                value_from_file(&self.directory.dir.join(path), is_json)
                     .map_err(|error| quartermaster_common::text::causes(&error))
             }
             _ => Err("must be the path of a file inside the directory of mesh.yaml".to_owned()),
@@ -454,14 +455,14 @@ impl Reader<'_> {
     }
 
     /// Follows links too, so that a change in git can't send other files of this machine to the mesh.
-    fn is_inside_folder(&self, path: &Path) -> bool {
+    fn is_inside_directory(&self, path: &Path) -> bool {
         let only_descends =
             path.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
         if !only_descends {
             return false;
         }
 
-        match (self.folder.dir.join(path).canonicalize(), self.folder.dir.canonicalize()) {
+        match (self.directory.dir.join(path).canonicalize(), self.directory.dir.canonicalize()) {
             (Ok(file), Ok(dir)) => file.starts_with(dir),
             // The attempt to read the file reports what is wrong with it.
             _ => true,

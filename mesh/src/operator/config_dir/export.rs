@@ -21,7 +21,7 @@ use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Map, Value};
 
 use super::{ARCHIVE, FILE, MODULES, TEMPLATES};
-use crate::broker::Bus;
+use crate::broker::BrokerConnection;
 use crate::broker::fetch::Fetcher;
 use crate::control::state::{DeclaredState, ModuleSetting, read_plan};
 use crate::error::MeshError;
@@ -38,12 +38,12 @@ type Section = BTreeMap<String, BTreeMap<String, Vec<String>>>;
 struct Export {
     files: BTreeMap<PathBuf, Vec<u8>>,
     /// The folders in `modules`, by module and plan.
-    folders: BTreeMap<(String, String), String>,
+    directories: BTreeMap<(String, String), String>,
 }
 
 /// Returns the files of the folder. The archives of the templates come from the broker.
 pub(crate) async fn export(
-    bus: &Bus,
+    connection: &BrokerConnection,
     declared: &DeclaredState,
     secrets: &BTreeSet<String>,
 ) -> Result<BTreeMap<PathBuf, Vec<u8>>, MeshError> {
@@ -55,7 +55,7 @@ pub(crate) async fn export(
     for (setting @ ModuleSetting { module, config }, values) in &declared.values {
         for (target, text) in values {
             let (section, lines) = match config {
-                None => (&mut assignments, export.assignment(bus, declared, module, text).await?),
+                None => (&mut assignments, export.assignment(connection, declared, module, text).await?),
                 Some(name) if is_inline(text) => {
                     (&mut inline_values, vec![format!("{}: {}", key(name), shown(text))])
                 }
@@ -156,7 +156,7 @@ impl Export {
     /// Writes the folder of a plan if it is new, and returns the options of its assignment.
     async fn assignment(
         &mut self,
-        bus: &Bus,
+        connection: &BrokerConnection,
         declared: &DeclaredState,
         module: &str,
         text: &str,
@@ -180,13 +180,13 @@ impl Export {
         }
 
         let identity = (module.to_owned(), serde_json::to_string(&members).unwrap_or_default());
-        if !self.folders.contains_key(&identity) {
-            let name = self.free_folder_name(declared, module);
-            self.module(bus, &Path::new(MODULES).join(&name), &plan, members).await?;
-            self.folders.insert(identity.clone(), name);
+        if !self.directories.contains_key(&identity) {
+            let name = self.free_directory_name(declared, module);
+            self.module(connection, &Path::new(MODULES).join(&name), &plan, members).await?;
+            self.directories.insert(identity.clone(), name);
         }
 
-        if let Some(name) = self.folders.get(&identity)
+        if let Some(name) = self.directories.get(&identity)
             && name != module
         {
             options.push(format!("from: {}", key(name)));
@@ -195,11 +195,11 @@ impl Export {
     }
 
     /// Returns the module's name, or else the first of `NAME-2`, `NAME-3`, … that nothing else needs.
-    fn free_folder_name(&self, declared: &DeclaredState, module: &str) -> String {
+    fn free_directory_name(&self, declared: &DeclaredState, module: &str) -> String {
         let is_free = |name: &String| {
             let is_other_module =
                 name != module && declared.values.keys().any(|setting| setting.module == *name);
-            let is_taken = self.folders.values().any(|taken| taken == name);
+            let is_taken = self.directories.values().any(|taken| taken == name);
             !is_other_module && !is_taken && name != "." && name != ".."
         };
 
@@ -210,7 +210,7 @@ impl Export {
     /// Adds the files of a module's folder. `members` are those of the plan's JSON.
     async fn module(
         &mut self,
-        bus: &Bus,
+        connection: &BrokerConnection,
         dir: &Path,
         plan: &Plan,
         mut members: BTreeMap<String, Box<RawValue>>,
@@ -218,7 +218,7 @@ impl Export {
         let mut known = None;
         // Templates from elsewhere than the broker are not copied: the plan keeps their address.
         if let reference @ Reference::NatsObject { .. } = &plan.templates.reference {
-            let fetched = Fetcher::new(Some(bus.clone())).fetch(reference).await;
+            let fetched = Fetcher::new(Some(connection.clone())).fetch(reference).await;
             let bytes = fetched
                 .map_err(|source| MeshError::Templates { reference: reference.to_string(), source })?;
 

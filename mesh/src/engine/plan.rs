@@ -53,10 +53,10 @@ impl DeclaredFile {
 
 /// The part of a module's assignment that the engine needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Declaration {
+pub(super) struct EnginePlan {
     pub module: String,
     /// Digest of the assignment. Requests refer to it.
-    pub plan: Digest,
+    pub digest: Digest,
     /// Revision in the assignment bucket; 0 if read from a folder.
     pub revision: u64,
     /// `None` if the plan can't be read. The module's files are then kept, not removed.
@@ -64,10 +64,10 @@ pub(super) struct Declaration {
     /// The check command of its rollout policy; may be empty.
     pub check: Vec<String>,
     /// False if the module is assigned without a plan.
-    pub has_plan: bool,
+    pub exists: bool,
 }
 
-impl Declaration {
+impl EnginePlan {
     /// Reads a module's declaration from its assignment to this machine.
     ///
     /// # Errors
@@ -82,7 +82,7 @@ impl Declaration {
         let policy = assignment.plan().and_then(|plan| plan.contents.rollout.as_ref());
         let check = policy.map(|policy| policy.check.clone()).unwrap_or_default();
         let module = assignment.module;
-        let has_plan = assignment.planned != Planned::Nothing;
+        let exists = assignment.planned != Planned::Nothing;
 
         let files = match assignment.planned {
             Planned::Nothing => Ok(Vec::new()),
@@ -98,7 +98,7 @@ impl Declaration {
             tracing::warn!(module, error, "could not read the plan of a module; its files stay unchanged");
         }
 
-        Self { module, plan: Digest::of(value), revision, files: files.ok(), check, has_plan }
+        Self { module, digest: Digest::of(value), revision, files: files.ok(), check, exists }
     }
 
     /// The `on-change` actions of all files.
@@ -118,12 +118,12 @@ impl Declaration {
 
     /// Stands for a module that has no assignment.
     pub(super) fn unassigned(module: String) -> Self {
-        Self { files: Some(Vec::new()), has_plan: false, ..Self::unreadable(module) }
+        Self { files: Some(Vec::new()), exists: false, ..Self::unreadable(module) }
     }
 
     /// Stands for a module whose assignment was never valid, so that its files aren't removed.
     pub(super) fn unreadable(module: String) -> Self {
-        Self { module, plan: Digest::of(b""), revision: 0, files: None, check: Vec::new(), has_plan: true }
+        Self { module, digest: Digest::of(b""), revision: 0, files: None, check: Vec::new(), exists: true }
     }
 }
 
@@ -173,11 +173,11 @@ fn merge_mode(mode: &WriteMode) -> WriteMode {
 
 /// All declarations for a machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Declarations {
-    modules: BTreeMap<String, Arc<Declaration>>,
+pub(super) struct EnginePlans {
+    modules: BTreeMap<String, Arc<EnginePlan>>,
     /// For each path, the modules that declare it and the file's index in their `files`. Built once, because
     /// every written file looks it up.
-    claims: HashMap<FilePath, Vec<(Arc<Declaration>, usize)>>,
+    claims: HashMap<FilePath, Vec<(Arc<EnginePlan>, usize)>>,
     /// The serial number and the cause of each module's last change, also for modules that were removed.
     pub(super) arrivals: BTreeMap<String, Arrival>,
     /// The folder in front of all paths; usually empty.
@@ -186,22 +186,22 @@ pub(super) struct Declarations {
     pub is_old: bool,
 }
 
-impl Declarations {
-    pub(super) fn new(modules: BTreeMap<String, Arc<Declaration>>) -> Self {
+impl EnginePlans {
+    pub(super) fn new(modules: BTreeMap<String, Arc<EnginePlan>>) -> Self {
         let mut claims = HashMap::<_, Vec<_>>::new();
-        for declaration in modules.values() {
-            for (index, file) in declaration.files.iter().flatten().enumerate() {
-                claims.entry(file.path.clone()).or_default().push((Arc::clone(declaration), index));
+        for plan in modules.values() {
+            for (index, file) in plan.files.iter().flatten().enumerate() {
+                claims.entry(file.path.clone()).or_default().push((Arc::clone(plan), index));
             }
         }
         Self { modules, claims, ..Self::default() }
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Declaration>> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<EnginePlan>> {
         self.modules.values()
     }
 
-    pub(super) fn get(&self, module: &str) -> Option<&Arc<Declaration>> {
+    pub(super) fn get(&self, module: &str) -> Option<&Arc<EnginePlan>> {
         self.modules.get(module)
     }
 
@@ -209,7 +209,7 @@ impl Declarations {
     pub(crate) fn claimants<'a>(
         &'a self,
         path: &FilePath,
-    ) -> impl Iterator<Item = (&'a Declaration, &'a DeclaredFile)> + use<'a> {
+    ) -> impl Iterator<Item = (&'a EnginePlan, &'a DeclaredFile)> + use<'a> {
         let claims = self.claims.get(path).into_iter().flatten();
         claims.filter_map(|(module, index)| Some((&**module, module.files.as_ref()?.get(*index)?)))
     }
@@ -219,7 +219,7 @@ impl Declarations {
     /// # Errors
     /// [`RequestCode::Stale`] if the engine has a newer one. With other codes, the right one may still
     /// arrive, because client and engine receive assignments independently.
-    pub(super) fn find(&self, request: &Write) -> Result<&Arc<Declaration>, Failure<RequestCode>> {
+    pub(super) fn find(&self, request: &Write) -> Result<&Arc<EnginePlan>, Failure<RequestCode>> {
         let Some(known) = self.get(&request.module) else {
             let reason = "the module is not assigned to this machine";
             return Err(Failure::new(RequestCode::UnknownModule, reason));
@@ -227,9 +227,9 @@ impl Declarations {
 
         // Without a revision, only the digest can be compared.
         match known.revision {
-            0 if known.plan == request.plan => Ok(known),
+            0 if known.digest == request.plan => Ok(known),
             0 => Err(Failure::new(RequestCode::Behind, "has a different plan for the module")),
-            revision if revision == request.revision && known.plan == request.plan => Ok(known),
+            revision if revision == request.revision && known.digest == request.plan => Ok(known),
             revision => {
                 let is_behind = revision < request.revision;
                 let code = if is_behind { RequestCode::Behind } else { RequestCode::Stale };

@@ -20,8 +20,8 @@ use quartermaster_mesh_render::offline::{MODULE, read_document, read_file, read_
 
 use super::applied::UnchangedMistake;
 use super::migrate::keep_stored_texts;
-use super::{ARCHIVE, FolderAssignment, MODULES, SiteFolder, TEMPLATES};
-use crate::broker::Bus;
+use super::{ARCHIVE, ConfigDir, DirectoryAssignment, MODULES, TEMPLATES};
+use crate::broker::BrokerConnection;
 use crate::broker::fetch::Fetcher;
 use crate::control::state::{ALL, ANY_NODE, DeclaredState, ModuleSetting, PLAN, read_plan};
 use crate::error::MeshError;
@@ -54,8 +54,8 @@ impl Desired {
         current
     }
 
-    pub(crate) const fn archives<'a>(&'a self, bus: Option<&'a Bus>) -> Archives<'a> {
-        Archives { bus, known: &self.templates }
+    pub(crate) const fn archives<'a>(&'a self, connection: Option<&'a BrokerConnection>) -> Archives<'a> {
+        Archives { connection, known: &self.templates }
     }
 
     pub(crate) fn modules(&self) -> BTreeSet<String> {
@@ -129,12 +129,12 @@ impl Source {
     }
 }
 
-impl SiteFolder {
+impl ConfigDir {
     /// Reads and checks the modules. Templates that `current` has keep their reference, because another one
     /// would count as a change of the plan. Its files keep their Jinja rules, and new ones get the `default`.
     pub(crate) async fn desired(
         &self,
-        bus: Option<&Bus>,
+        connection: Option<&BrokerConnection>,
         current: &DeclaredState,
         default: JinjaRules,
     ) -> Result<Desired, MeshError> {
@@ -144,7 +144,7 @@ impl SiteFolder {
         let assigned: BTreeSet<_> = self.assignments.iter().filter_map(|one| one.from.as_ref()).collect();
         let mut sources = BTreeMap::new();
         for from in assigned {
-            match self.source(bus, from, &mut desired).await {
+            match self.source(connection, from, &mut desired).await {
                 Ok(source) => {
                     sources.insert(from, source);
                 }
@@ -158,9 +158,9 @@ impl SiteFolder {
 
         let references = references_in_use(current);
         let mut checked = BTreeSet::new();
-        let mut catalogue = BTreeMap::new();
+        let mut catalog = BTreeMap::new();
         let mut stored_plans = BTreeMap::new();
-        for FolderAssignment { target, module, from, placement, placement_fault } in &self.assignments {
+        for DirectoryAssignment { target, module, from, placement, placement_fault } in &self.assignments {
             // `from` names the module's folder. A module without files has none, and gets no plan. An
             // unreadable folder is already among the faults.
             let Some((from, source)) = from.as_ref().and_then(|from| sources.get_key_value(from)) else {
@@ -208,7 +208,7 @@ impl SiteFolder {
             desired.warnings.extend(stored.switches(&file, target, &machines).into_iter().map(placed));
             desired.warnings.extend(merge_warnings(&source.file.contents).into_iter().map(placed));
 
-            catalogue.insert(module.clone(), source.file.clone());
+            catalog.insert(module.clone(), source.file.clone());
             desired.assign(module, target, Some(plan), &source.file.validators)?;
         }
 
@@ -218,16 +218,17 @@ impl SiteFolder {
 
         // A module may need a service that no module of the folder provides. That is only a warning, because
         // the folder needn't have all modules of the mesh.
-        let provisions = provision_faults(&catalogue.into_iter().collect::<Vec<_>>());
+        let provisions = provision_faults(&catalog.into_iter().collect::<Vec<_>>());
         desired.warnings.extend(provisions.into_iter().map(|(module, what)| format!("{module}: {what}")));
 
-        let unassigned = self.folders().into_iter().filter(|name| !sources.contains_key(name));
+        let unassigned = self.directories().into_iter().filter(|name| !sources.contains_key(name));
         desired
             .warnings
             .extend(unassigned.map(|name| format!("{MODULES}/{name} is not assigned to any machine")));
 
         let after = desired.applied_to(current.clone(), false);
-        let unused = unused_values(bus, &after, desired.declared.values.keys(), &desired.templates).await;
+        let unused =
+            unused_values(connection, &after, desired.declared.values.keys(), &desired.templates).await;
         desired.warnings.extend(unused);
 
         self.adapt_values(&mut desired, current, &after);
@@ -259,7 +260,7 @@ impl SiteFolder {
     }
 
     /// The names of the modules' folders.
-    fn folders(&self) -> Vec<String> {
+    fn directories(&self) -> Vec<String> {
         let entries = std::fs::read_dir(self.dir.join(MODULES)).into_iter().flatten().flatten();
         entries
             .filter(|entry| entry.path().join(MODULE).exists())
@@ -270,7 +271,7 @@ impl SiteFolder {
     /// Reads a module's folder, and adds its templates to `desired`. A refusal names its place.
     async fn source(
         &self,
-        bus: Option<&Bus>,
+        connection: Option<&BrokerConnection>,
         name: &str,
         desired: &mut Desired,
     ) -> Result<Source, MeshError> {
@@ -278,7 +279,7 @@ impl SiteFolder {
         if !dir.join(MODULE).try_exists().map_err(MeshError::read(&dir))? {
             return Err(MeshError::refused(format!(
                 "{MODULES}/{name}: there is no {MODULE}{}",
-                hint(near(name, self.folders().iter().map(String::as_str)))
+                hint(near(name, self.directories().iter().map(String::as_str)))
             )));
         }
 
@@ -295,7 +296,7 @@ impl SiteFolder {
                 (read_file(&dir.join(ARCHIVE))?, reference.clone(), true)
             }
             // Without a broker, these templates can't be fetched. The preview says that they weren't checked.
-            Some(reference @ Reference::NatsObject { .. }) if bus.is_none() => {
+            Some(reference @ Reference::NatsObject { .. }) if connection.is_none() => {
                 let digest = file.digest.unwrap_or_else(|| Digest::of(b""));
                 let mistakes = module_mistakes(&file.source, None);
                 return Ok(Source {
@@ -307,7 +308,7 @@ impl SiteFolder {
                 });
             }
             Some(reference) => {
-                let fetched = Fetcher::new(bus.cloned()).fetch(reference).await;
+                let fetched = Fetcher::new(connection.cloned()).fetch(reference).await;
                 let bytes = fetched
                     .map_err(|source| MeshError::Templates { reference: reference.to_string(), source })?;
                 (bytes, Some(reference.clone()), false)
