@@ -15,27 +15,28 @@ use serde_json::{Map, Value};
 
 /// The version that this program writes.
 pub(crate) const CURRENT: u64 = 2;
-/// The version of the engine's ledger, its record of the files that it has written on a machine. It has the
-/// old values of managed keys since 3, replaced files since 4, and those of removed modules since 5.
-/// Since 6, it has unfinished changes. Since 7, it has absent files and directories, and files that wait for
-/// `--restore` or `--keep-files`, which an earlier release would delete.
+/// The version of the engine's database. It has the old values of managed keys since 3, replaced files since
+/// 4, and those of removed modules since 5. Since 6, it has unfinished changes. Since 7, it has absent files
+/// and directories, and files that wait for `--restore` or `--keep-files`, which an earlier release would
+/// delete.
 pub(crate) const ENGINE_DATABASE: u64 = 7;
-/// The version of the state of a mesh with its own broker, and of its operator's folder. Since 3, the broker
-/// has the revocations, and the declaration and the rollouts are one record with its parts.
+/// The version of the state of a mesh with its own broker, and of its operator's directory. Since 3, the
+/// broker has the revocations, and the declaration and the rollouts are one record with its parts.
 pub(crate) const STATE: u64 = 3;
-/// The versions of the operator's folder and of the file of `serve` in a mesh with its own CA, which an earlier
+/// The versions of the site directory and of the file of `serve` in a mesh with its own CA, which an earlier
 /// release would drop or ignore. Other meshes keep the lower versions.
 pub(crate) const SITE_WITH_CA: u64 = 4;
 pub(crate) const SERVICE_WITH_CA: u64 = 3;
 
 /// The version of the declaration, the operators' signed description of the mesh, on the broker and in its
 /// copies. Since 4, each machine has manifests that list its modules' inputs, which an earlier release would
-/// leave out of date. Its new members have defaults, so 3 needs no conversion. Since 5, the files of secrets
+/// leave out of date. Its new fields have defaults, so 3 needs no conversion. Since 5, the files of secrets
 /// can have `validate`.
 pub(crate) const DECLARATION: u64 = 5;
 
 /// The version of a rollout's progress. Since 4, it has layers, unconfirmed machines, and the time at which
-/// it last moved. A record of format 3 is read as one without these. Copies have the version of their folder.
+/// it last moved. A record of format 3 is read as one without these. Copies have the version of their
+/// directory.
 const PROGRESS: u64 = 4;
 /// The start of the keys that have this version.
 pub(crate) const PROGRESS_KEYS: &str = "progress.";
@@ -46,9 +47,9 @@ pub(crate) const VAULT: u64 = 4;
 /// The version of the engine's copy of its assignments, which has the cause of each change since 3.
 /// Since 4, that can be `--keep-files`, and a rollback lists its paths.
 pub(crate) const MIRROR: u64 = 4;
-/// The version of the files of members, which state it since 2.
+/// The version of the files of fields, which state it since 2.
 pub(crate) const MEMBERS: u64 = 2;
-/// The member of a JSON file, or the key in a database's table `meta`, that has the version.
+/// The field of a JSON file, or the key in a database's table `meta`, that has the version.
 pub(crate) const MEMBER: &str = "format";
 /// The header with the version of an entry on the broker. Entries without it have format 1 or 2, which differ
 /// only in their signatures.
@@ -81,8 +82,7 @@ pub(crate) struct Versioned<'a, T> {
     pub content: &'a T,
 }
 
-/// Checks that a JSON file, if it exists, has a version up to `known` and can be read. `fix` says what to
-/// do about damage.
+/// Checks that a JSON file, if it exists, has a version up to `known` and can be read.
 pub(crate) fn check_readable<T: DeserializeOwned>(known: u64, file: &Path, fix: &str) -> io::Result<()> {
     if !file.exists() {
         return Ok(());
@@ -117,8 +117,7 @@ pub(crate) fn check_up_to(
     }
 }
 
-/// Checks the version in a member of a JSON file. A missing or damaged file is left to the code that reads
-/// it.
+/// Checks the version in a field of a JSON file. A missing or damaged file is left to the code that reads it.
 pub(crate) fn check_file(file: &Path, member: &str) -> Result<(), NewerFormat> {
     check_file_up_to(CURRENT, file, member)
 }

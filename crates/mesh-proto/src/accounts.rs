@@ -32,7 +32,7 @@ pub const WRITTEN_BY_CLIENTS: [&str; 3] = [key::NEEDS, key::COLLECT, key::APPLIE
 /// A user of the broker. Each program has its own.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Account {
-    /// `provisioner.<node>`: the client, which fills the templates on a machine.
+    /// `provisioner.<node>`: the client, which renders the templates on a machine.
     Provisioner { node: String },
     /// `engine.<node>`: writes the files of a machine.
     Engine { node: String },
@@ -50,7 +50,7 @@ pub enum Account {
     Service,
     /// `mesh-state`: the only user of the NATS account with groups, members and rollouts.
     State,
-    /// `mesh-join`: shared by all machines. It may only ask for logins.
+    /// `mesh-join`: shared by all machines. It may only ask for JWTs.
     Join,
     /// `mesh-system`: sends revocations to the broker.
     System,
@@ -267,7 +267,7 @@ impl Account {
                 format!("$O.{}.>", key::TEMPLATES),
                 format!("{}.*", key::HEALTH),
                 key::VAULT_SERVICE.to_owned(),
-                // Commands use this login to see whether the service runs.
+                // Commands use this account to see whether the service runs.
                 key::RENEW.to_owned(),
                 self.inboxes(),
                 "_INBOX_mesh-join.>".to_owned(),

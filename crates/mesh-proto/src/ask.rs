@@ -1,6 +1,6 @@
 //! NATS requests of the tool runner for config values, and the client's replies.
 //!
-//! The client answers because it already has the values, to fill the modules' templates.
+//! The client answers because it already has the values, to render the modules' templates.
 
 use quartermaster_kit::json::{self, Limits};
 use quartermaster_kit::named_enum;

@@ -1,7 +1,7 @@
 //! The protocol of the engine's socket: one JSON object per line. Replies have the same order as requests,
 //! unless the client's `hello` allows any.
 //!
-//! The client sends the files that it has filled. The engine checks them against its own copy of the module's
+//! The client sends the files that it has rendered. The engine checks them against its own copy of the module's
 //! plan, writes them, and notifies the programs that use them.
 
 mod notice;
@@ -329,7 +329,7 @@ impl Reply {
     }
 }
 
-/// A reply doesn't name the operation, so its members must show which one it answers.
+/// A reply doesn't name the operation, so its fields must show which one it answers.
 fn read_success(ok: &RawValue) -> Result<Body, FieldError> {
     let mut members = Fields::of(ok, "ok".to_owned())?;
 

@@ -72,7 +72,7 @@ pub(crate) fn mesh_keys(bytes: &[u8]) {
     }
 }
 
-/// Plans stay the same when encoded and decoded again. Errors and unknown members are printable.
+/// Plans stay the same when encoded and decoded again. Errors and unknown fields are printable.
 pub(crate) fn mesh_plan(bytes: &[u8]) {
     match read_assignment("web1.forge", bytes) {
         Ok((assignment, unknown)) => {

@@ -1,7 +1,7 @@
-//! Messages with which a machine joins a mesh and renews its logins, and patterns for the names of machines.
+//! Messages with which a machine joins a mesh and renews its credentials, and patterns for the names of machines.
 //!
-//! A machine creates its own keys, and proves its name with a Choria token, a certificate or an invitation.
-//! In return it gets logins for the broker.
+//! A machine creates its own keys, and proves its name with a Choria token, a certificate or an invitation. In
+//! return it gets JWTs for the broker.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -33,23 +33,24 @@ pub mod purpose {
     pub const RETIRE: &str = "retire";
     /// By the controller, for an operator's request to the vault.
     pub const ADMINISTRATE: &str = "administrate";
-    /// By a key that is derived from the vault's login, for the key with which such requests are encrypted.
+    /// By a key that is derived from the key of the vault's account, for the key with which such requests are
+    /// encrypted.
     pub const VAULT_KEY: &str = "vault key";
 }
 
-/// The public keys of a machine. Signatures cover their JSON. A Choria server never signs a login nonce that
-/// looks like JSON, so a broker can't trick it into vouching for other keys.
+/// The public keys of a machine. Signatures cover their JSON. A Choria server never signs a nonce that looks
+/// like JSON, so a broker can't trick it into vouching for other keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineKeys {
     /// The controller's key, so that a request is only valid for one mesh.
     pub mesh: PublicNkey,
     pub node: String,
-    /// For the login of the program that fills templates.
+    /// For the client's JWT.
     pub client: PublicNkey,
-    /// For the login of the program that writes the files.
+    /// For the engine's JWT.
     pub engine: PublicNkey,
-    /// Signs requests to the vault. A broker can have anything signed with the other two, as the nonce of a
-    /// login.
+    /// Signs requests to the vault. A broker can have anything signed with the other two, as the broker's
+    /// nonce.
     pub vault: PublicNkey,
 }
 
@@ -112,7 +113,7 @@ pub struct Invitation {
     pub ephemeral: bool,
 }
 
-/// A request for new logins. It needs no proof, because logins are useless without the machine's keys.
+/// A request for new JWTs. It needs no proof, because JWTs are useless without the machine's keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RenewRequest {
     pub node: String,
@@ -166,7 +167,7 @@ impl MeshMember {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeySuccession {
     pub pin: PublicNkey,
-    /// The new login that all machines share.
+    /// The new JWT that all machines share.
     pub login: String,
     /// By the old key.
     pub signature: String,

@@ -34,7 +34,7 @@ pub const SECRET_CHANGED: &str = "mesh-vault.secret-changed";
 pub const VAULT_SERVICE: &str = "mesh-vault.service";
 /// Subject for requests to join.
 pub const JOIN: &str = "mesh-service.join";
-/// Subject for requests to renew logins.
+/// Subject for requests to renew JWTs.
 pub const RENEW: &str = "mesh-service.renew";
 /// Subject for asking a client about the health of a module. The machine is appended.
 pub const HEALTH: &str = "prov.health";
@@ -44,7 +44,7 @@ pub const HEALTH_INBOX: &str = "_INBOX_mesh-service.health";
 /// `mesh-machines.<node>.<bucket>.<rest of the key>`.
 pub const MACHINES: &str = "mesh-machines";
 
-// These are in a NATS account of their own, in which machines have no login.
+// These are in a NATS account of their own, in which machines have no user.
 /// Bucket with the operators' signed description of the mesh, and the last rollouts of each module.
 pub const DECLARED: &str = "mesh-controller_declared";
 /// Bucket with the keys of machines.
@@ -54,7 +54,7 @@ pub const ROLLOUTS: &str = "mesh-service_rollouts";
 /// The key in that bucket with the `serve` that runs the rollouts.
 pub const LEADER: &str = "leader";
 /// Subject on which commands ask `serve` which machines it has not heard from. It is among the inboxes of
-/// `mesh-state`, because the stored permissions let that login subscribe to nothing else.
+/// `mesh-state`, because the stored permissions let that account subscribe to nothing else.
 pub const UNHEARD: &str = "_INBOX_mesh-state.service.unheard-machines";
 /// Subject on which the vault asks `serve` what a restore has lost. It is among the inboxes of `mesh-service`,
 /// because the stored permissions let the vault reach `serve` nowhere else.

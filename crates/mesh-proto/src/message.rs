@@ -1,7 +1,7 @@
 //! Encodes and decodes the JSON messages of the mesh.
 //!
-//! `encode` and `decode` go by a message's serde type. `Fields` reads an object member by member instead, so
-//! that each error can name its *place*: the path to the value, such as `files[2].path`.
+//! `encode` and `decode` go by a message's serde type. `Fields` reads an object field by field instead, so that
+//! each error can name its *place*: the path to the value, such as `files[2].path`.
 
 use std::collections::BTreeMap;
 
@@ -73,10 +73,10 @@ pub(super) const fn ensure(is_good: bool, what: &'static str) -> Result<(), &'st
     if is_good { Ok(()) } else { Err(what) }
 }
 
-/// Maximum length of a member's name in errors, in characters.
+/// Maximum length of a field's name in errors, in characters.
 pub(super) const MAX_MEMBER: usize = 60;
 
-/// The members of an object that have not been read yet. `null` counts as missing.
+/// The fields of an object that have not been read yet. `null` counts as missing.
 #[derive(Debug)]
 pub(super) struct Fields<'a> {
     place: String,
@@ -103,13 +103,13 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// The place of a member, for errors.
+    /// The place of a field, for errors.
     pub(super) fn at(&self, member: &str) -> String {
         let member = escape_bounded(member, MAX_MEMBER);
         if self.place.is_empty() { member } else { format!("{}.{member}", self.place) }
     }
 
-    /// An error about a member.
+    /// An error about a field.
     pub(super) fn fault(&self, member: &str, what: impl Into<String>) -> FieldError {
         FieldError::new(self.at(member), what)
     }
@@ -118,7 +118,7 @@ impl<'a> Fields<'a> {
         if is_good { Ok(()) } else { Err(self.fault(member, what)) }
     }
 
-    /// The JSON of a member, which counts as read from then on.
+    /// The JSON of a field, which counts as read from then on.
     pub(super) fn take(&mut self, member: &str) -> Option<&'a RawValue> {
         self.members.remove(member).filter(|value| type_name(value.get()) != "null")
     }
@@ -220,12 +220,12 @@ impl<'a> Fields<'a> {
         self.take(member).map(|value| Fields::of(value, place)).transpose()
     }
 
-    /// All members that have not been read yet, including `null`.
+    /// All fields that have not been read yet, including `null`.
     pub(super) fn rest(self) -> impl Iterator<Item = (String, &'a RawValue)> {
         self.members.into_iter()
     }
 
-    /// Adds the places of all members that have not been read to `unknown`.
+    /// Adds the places of all fields that have not been read to `unknown`.
     pub(crate) fn note_unknown(&self, unknown: &mut Vec<String>) {
         unknown.extend(self.members.keys().map(|member| self.at(member)));
     }

@@ -7,13 +7,13 @@ use serde_json::value::RawValue;
 
 /// Headers that only occur in replies of the broker itself.
 pub const BROKER_HEADERS: [&str; 2] = ["Nats-Stream", "Nats-Subject"];
-/// All members that the broker's acknowledgement of a publish can have.
+/// All fields that the broker's acknowledgement of a publish can have.
 const ACKNOWLEDGEMENT_MEMBERS: [&str; 8] =
     ["stream", "seq", "domain", "duplicate", "val", "batch", "count", "error"];
 
 /// Whether `body` is a reply of the broker itself. By naming a bucket's subject as reply subject, anyone can
 /// make the broker write its reply into the bucket. To store JSON that looks like a publish acknowledgement,
-/// add another member.
+/// add another field.
 pub fn is_broker_answer(body: &[u8]) -> bool {
     let Ok(members) = json::object::<BTreeMap<String, &RawValue>>(body, &Limits::FRAME) else {
         return false;

@@ -76,7 +76,7 @@ pub struct Served {
 }
 
 impl Served {
-    /// Looks up the key of a placeholder. `as` and `user` are separate members, all others are in `values`.
+    /// Looks up the key of a placeholder. `as` and `user` are separate fields, all others are in `values`.
     pub fn get(&self, key: &str) -> Option<&Json> {
         match key {
             "as" => self.known_as.as_ref(),
@@ -113,7 +113,7 @@ impl Bound {
     }
 }
 
-/// An item of a collection, with all placeholders filled. Stored in [`key::COLLECT`].
+/// An item of a collection, with all placeholders rendered. Stored in [`key::COLLECT`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CollectionItem {
     pub node: String,

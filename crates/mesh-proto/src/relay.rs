@@ -78,8 +78,8 @@ impl ReadRequest {
             return true;
         }
 
-        // The rest is only for a machine's client, which fills the templates: their archives, the registry of
-        // where values are stored, and what it has written itself.
+        // The rest is only for a machine's client: the archives of templates, the registry of where values
+        // are stored, and what it has written itself.
         let Account::Provisioner { node } = account else { return false };
         if self.stream.strip_prefix("OBJ_") == Some(key::TEMPLATES) {
             // Any archive may be read, but only by an exact subject, without wildcards.

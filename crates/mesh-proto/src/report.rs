@@ -113,8 +113,8 @@ impl Action {
 pub struct FileReport {
     pub path: String,
     pub action: Action,
-    /// Hash of the filled content: `sha256:…`, or for sensitive files `hmac-sha256:…` with the machine's own
-    /// key, so that readers of the report can't test guesses of a secret.
+    /// Hash of the rendered content: `sha256:…`, or for sensitive files `hmac-sha256:…` with the machine's
+    /// own key, so that readers of the report can't test guesses of a secret.
     pub digest: String,
     /// What the operator should know, such as that a secret made the mode tighter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -178,8 +178,8 @@ named_enum! {
         NoEntry = "no-entry",
         /// The data hasn't been loaded completely yet.
         NotLoaded = "not-loaded",
-        /// The owner only has a value that is older than the last one used. This happens after restoring a bucket or the vault from
-        /// a backup.
+        /// The owner only has a value that is older than the last one used. This happens after restoring a
+        /// bucket or the vault from a backup.
         Outdated = "outdated",
     }
 }

@@ -3,8 +3,8 @@
 //! A restore can set back the declaration, the vault's store, or both. Whichever part is newer notices it:
 //!
 //! - The vault compares each [`ModuleHistory`] with the last one, and with its own batches.
-//! - A machine compares the changes in its manifest, and the versions of its secrets, with those that it has
-//!   used. It tells surveys its [`NewerInputs`], and `serve` records them.
+//! - A machine compares the changes in its manifest, and the versions of its secrets, with those that it has used.
+//!   It tells status polls its [`NewerInputs`], and `serve` records them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +28,7 @@ pub fn lacks_change(changes: &[u64], change: u64) -> bool {
     changes.first().is_some_and(|oldest| change > *oldest) && !changes.contains(&change)
 }
 
-/// The command that sets these secrets again. A module's secrets go together with the folder, so that no
+/// The command that sets these secrets again. A module's secrets go together with the directory, so that no
 /// machine gets them with the values of a backup.
 pub fn set_again_command(names: &[String]) -> String {
     let is_own = |name: &&String| matches!(name.parse(), Ok(SecretName::Own { .. }));

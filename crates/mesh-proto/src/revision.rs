@@ -27,7 +27,7 @@ pub const MANIFEST: &str = "$revision";
 pub const REVISION: &str = "revision";
 /// Number of a module's latest batches that the declaration and the vault remember.
 pub const MAX_BATCHES: usize = 16;
-/// The text before the [`AssignmentScope`], which is the last member of an assignment.
+/// The text before the [`AssignmentScope`], which is the last field of an assignment.
 const SCOPE_MEMBER: &str = r#","revision":"#;
 
 /// Identifies a batch of secrets. The default stands for none.
@@ -59,7 +59,7 @@ impl Manifest {
     }
 }
 
-/// The member `revision` of an assignment. An assignment that has it also has a [`Manifest`].
+/// The field `revision` of an assignment. An assignment that has it also has a [`Manifest`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct AssignmentScope {
     /// The machine's groups in their order of precedence, with their `@` and without `@all`. Only for plans
@@ -141,7 +141,7 @@ pub fn module_of(name: &str) -> &str {
     name.strip_prefix("own/").and_then(|rest| rest.split('/').next()).unwrap_or_default()
 }
 
-/// The member `revision` of the vault's answer about a module's secret.
+/// The field `revision` of the vault's answer about a module's secret.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretContext {
     /// The answer may be used with a manifest that has one of these.

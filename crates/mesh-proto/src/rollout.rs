@@ -37,7 +37,8 @@ pub struct RolloutPolicy {
     pub max_failures: u64,
     /// How long to wait for machines that are offline, after all others are done.
     pub offline_timeout: PolicyDuration,
-    /// A command in the engine's folder of commands, with its arguments. It exits with 0 if the module works.
+    /// A command in the engine's directory of commands, with its arguments. It exits with 0 if the module
+    /// works.
     pub check: Vec<String>,
     /// This is [`DEFAULT_POLICY`]. Only the record of a rollout can have it, and never a plan.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -198,7 +199,7 @@ pub struct HealthRequest {
     /// Asks for a `StatusPollReply`, which covers all modules.
     #[serde(rename = "survey", default, skip_serializing_if = "std::ops::Not::not")]
     pub status_poll: bool,
-    /// In a survey: the `inputs_id` of each module that the machine should have.
+    /// In a status poll: the `inputs_id` of each module that the machine should have.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub declared: BTreeSet<TextId>,
     /// The `state` of the `StatusPollReply` that the sender has. It only asks for a `RecheckReply`.
@@ -254,7 +255,7 @@ pub enum ExpectedInput {
     Secret { name: String, version: u64 },
 }
 
-/// The state of a module in a survey. The texts are reasons.
+/// The state of a module in a status poll. The texts are reasons.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ModuleHealth {
@@ -337,8 +338,8 @@ impl SignedText {
 /// The state of the vault that answers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VaultStatus {
-    /// The key for operators' requests, in base64. It changes with each start, and is signed with a key from
-    /// the vault's login.
+    /// The key for operators' requests, in base64. It changes with each start, and is signed with a key
+    /// derived from that of the vault's account.
     pub key: SignedText,
     /// What is wrong with it.
     pub problem: Option<String>,

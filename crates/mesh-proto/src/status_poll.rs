@@ -1,7 +1,7 @@
-//! The messages of a survey.
+//! The messages of a status poll.
 //!
 //! The texts in a reply are for people; programs decide by the [`Cause`]. Only two places translate the
-//! fixed texts of other programs, which have no codes: `connection/refusal.rs` for errors of the NATS protocol, and
+//! fixed texts of other programs, which have no codes: `broker/refusal.rs` for errors of the NATS protocol, and
 //! `vault/kv/wire.rs` for a lost check-and-set.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -88,8 +88,7 @@ pub enum Cause {
     Missing,
     /// Only a part of a change has arrived, and it waits for the rest.
     PartialRevision,
-    /// The client, which fills the templates, and the engine, which writes the files, have accepted different
-    /// assignments.
+    /// The client and the engine have accepted different assignments.
     EngineDiffers,
     /// The bucket no longer has an assignment that the client accepts.
     LostAssignment,

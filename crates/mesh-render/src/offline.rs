@@ -26,7 +26,7 @@ use crate::template::{Template, near_misses};
 
 /// The file that declares a module.
 pub const MODULE: &str = "module.json";
-/// The folder with the module's templates, next to its file.
+/// The directory with the module's templates, next to its file.
 const TEMPLATES: &str = "templates";
 
 #[derive(Debug, thiserror::Error)]
@@ -45,7 +45,7 @@ pub struct Findings {
     pub faults: Vec<String>,
     /// Probable mistakes.
     pub warnings: Vec<String>,
-    /// Unknown members of the plan. They are among the faults too.
+    /// Unknown fields of the plan. They are among the faults too.
     pub unknown: Vec<String>,
     /// Placeholders as `kind:name`, each with the files or lines that use it.
     pub needs: Vec<(String, Vec<String>)>,
@@ -67,7 +67,8 @@ pub fn read_document(path: &Path) -> Result<Vec<u8>, OfflineError> {
     Ok(text.as_bytes().to_vec())
 }
 
-/// Reads templates from an archive, or from a folder with the contents of one. The same limits apply to both.
+/// Reads templates from an archive, or from a directory with the contents of one. The same limits apply to
+/// both.
 pub fn read_templates(path: &Path) -> Result<Templates, OfflineError> {
     read_templates_for(path, None)
 }
@@ -102,12 +103,13 @@ pub fn is_editor_file(path: &str) -> bool {
         name.as_bytes(),
         [b'.', .., b'.', b's', b'w', b'a'..=b'p' | b'x'] | [.., b'.', b's', b'w', b'p' | b'o']
     );
-    // Vim creates `4913` to test whether it can write to a folder.
+    // Vim creates `4913` to test whether it can write to a directory.
     let is_known = matches!(name, "4913" | ".DS_Store" | "Thumbs.db");
     is_swap || is_known || PATTERNS.iter().any(|(start, end)| name.starts_with(start) && name.ends_with(end))
 }
 
-/// Reads all files below a folder, up to `limit` bytes in total. An editor's files are only read if `named`.
+/// Reads all files below a directory, up to `limit` bytes in total. An editor's files are only read if
+/// `named`.
 fn read_directory(path: &Path, limit: u64, named: &[&String]) -> Result<Templates, OfflineError> {
     let mut templates = Templates::new();
     let mut left = limit;
@@ -144,9 +146,9 @@ fn read_directory(path: &Path, limit: u64, named: &[&String]) -> Result<Template
     Ok(templates)
 }
 
-/// Checks a module's file, an assignment, a module's folder, or a catalogue: a folder with a folder for each
-/// module. Without `templates`, those beside each file are used. Returns nothing for a folder without
-/// modules.
+/// Checks a module's file, an assignment, a module's directory, or a module catalog: a directory with a
+/// directory for each module. Without `templates`, those beside each file are used. Returns nothing for a
+/// directory without modules.
 pub fn check(path: &Path, templates: Option<&Path>) -> Result<Vec<Findings>, OfflineError> {
     if !path.is_dir() {
         return Ok(vec![check_file(path, templates)?.0]);
@@ -159,7 +161,8 @@ pub fn check(path: &Path, templates: Option<&Path>) -> Result<Vec<Findings>, Off
     check_catalog(path)
 }
 
-/// Checks each module of a catalogue, and then that each service which one requests from another is offered.
+/// Checks each module of a module catalog, and then that each service which one requests from another is
+/// offered.
 fn check_catalog(path: &Path) -> Result<Vec<Findings>, OfflineError> {
     let unreadable = |source| OfflineError::Read { path: path.to_owned(), source };
     let mut files = Vec::new();
@@ -201,7 +204,7 @@ fn check_file(file: &Path, templates: Option<&Path>) -> Result<(Findings, Option
     let templates =
         templates.or(beside.as_deref()).map(|path| read_templates_for(path, contents)).transpose()?;
 
-    // A module has the name of its folder.
+    // A module has the name of its directory.
     let absolute = if file.ends_with(MODULE) { fs::canonicalize(file).ok() } else { None };
     let name = absolute.as_deref().and_then(Path::parent).and_then(Path::file_name);
     let name = name.map(|name| name.to_string_lossy().into_owned());
@@ -254,7 +257,7 @@ fn with_line(source: &ModuleSource, fault: &FieldError) -> String {
     format!("line {}: {fault}", source.line_of(&fault.place))
 }
 
-/// Returns node, module and plan. For a module file, dummy values replace the node-specific members.
+/// Returns node, module and plan. For a module file, dummy values replace the node-specific fields.
 fn read_plan(
     text: &[u8],
     name: Option<&str>,
@@ -412,7 +415,7 @@ mod tests {
         assert_eq!(found.len(), 3, "{found:?}");
         assert!(found[0].contains("`db.x` is not a valid provider name"), "{found:?}");
         assert_eq!(found[2], "line 1: provisions[0].provider: the module catalog has no module `db`");
-        // A single module is checked in the same way, by its folder or its file.
+        // A single module is checked in the same way, by its directory or its file.
         let alone = bad.path().join("db.x");
         for path in [alone.join(MODULE), alone] {
             assert_eq!(faults(&path), found[..2], "{}", path.display());

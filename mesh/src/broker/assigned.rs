@@ -46,7 +46,7 @@ pub(crate) enum Assigned {
     Refused {
         key: String,
         /// Set if the signature has the version of another release. Assigning the module again is then not
-        /// the remedy.
+        /// the fix.
         version: Option<SignatureError>,
     },
     /// An assignment was removed. If keys are pinned, only a signed removal counts.

@@ -1,7 +1,7 @@
-//! Logins to a mesh's own broker: reads their claims, and connects with them.
+//! Authenticates to a mesh's own broker: reads the claims of JWTs, and connects with them.
 //!
-//! The JWTs of machines are signed with a scoped key, for which the broker has fixed permissions, so the key
-//! that signs a login decides its role.
+//! The JWTs of machines are signed with a scoped key, for which the broker has fixed permissions, so the key that
+//! signs a JWT decides its role.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use quartermaster_kit::named_enum;
@@ -15,9 +15,9 @@ use super::{BrokerCa, BrokerConnection, BrokerError, Credentials};
 use crate::signer::SigningNkey;
 
 named_enum! {
-/// The role of a machine's login. Each has its own scoped signing key.
+/// The role of a machine's JWT. Each has its own scoped signing key.
     pub(crate) enum MachineRole {
-        /// The program that collects values and fills templates.
+        /// The program that collects values and renders templates.
         Client = "client",
         /// The client of a machine with a module that serves other modules. To find those, it may read the
         /// assignments of all machines.
@@ -30,7 +30,7 @@ named_enum! {
 /// What a machine needs to know about its JWT.
 #[derive(Default, Deserialize)]
 pub(crate) struct UserClaims {
-    /// The public key that the login is for.
+    /// The public key that the JWT is for.
     pub(crate) sub: String,
     /// When it was issued, in Unix seconds.
     pub(crate) iat: i64,
@@ -45,7 +45,7 @@ impl UserClaims {
         unverified_claims(jwt)
     }
 
-    /// Whether this login has the role `Provider`. The role is the first tag of the JWT.
+    /// Whether this JWT has the role `Provider`. The role is the first tag of the JWT.
     pub(crate) fn has_provider(&self) -> bool {
         let role = self.nats.pointer("/tags/0").and_then(Value::as_str).and_then(MachineRole::from_name);
         role == Some(MachineRole::Provider)
@@ -75,8 +75,8 @@ pub(crate) fn recent_enough(connection: BrokerConnection) -> Result<BrokerConnec
     }
 }
 
-/// Connects with the login that all machines share, which may only ask for a machine's own logins. It is a
-/// bearer token, so any key will do.
+/// Connects with the JWT that all machines share, which may only ask for a machine's own JWTs. It is a bearer
+/// token, so any key will do.
 pub(crate) async fn connect_to_join(
     servers: &str,
     jwt: &str,
@@ -91,6 +91,6 @@ pub(crate) async fn connect_to_join(
 pub struct Connections {
     /// Reaches machines, their buckets and the vault.
     pub mesh: BrokerConnection,
-    /// Reaches groups, members and rollouts. Machines have no login in this account.
+    /// Reaches groups, members and rollouts. Machines have no user in this account.
     pub state: BrokerConnection,
 }

@@ -23,7 +23,7 @@ impl RetryDelays {
         Self { first: Duration::from_mins(10), cap: Duration::from_mins(10), jitter: false };
     /// The archive is invalid or has the wrong digest.
     pub(crate) const WRONG_ARCHIVE: Self = Self::new(Duration::from_mins(1), Duration::from_mins(10));
-    /// The engine, which writes a machine's files, is unavailable or has another version of their list.
+    /// The engine is unavailable or has another version of their list.
     pub(crate) const ENGINE: Self = Self::new(Duration::from_millis(500), Duration::from_secs(10));
     /// How long a read through `serve` waits for its answer.
     pub(super) const RELAY: Self = Self::new(Duration::from_secs(1), Duration::from_secs(8));

@@ -1,5 +1,5 @@
-//! Reads and watches streams with consumers of our own. They are named after the account, so that a login has
-//! at most one on a stream, and recreated whenever an entry may have been missed.
+//! Reads and watches streams with consumers of our own. They are named after the account, so that an account has at
+//! most one on a stream, and recreated whenever an entry may have been missed.
 //!
 //! A watcher first gets a snapshot, and then the changes. The broker numbers its deliveries and sends
 //! heartbeats while it is idle, so a gap or a silence shows that something was missed. But replacing the
@@ -197,7 +197,7 @@ async fn begin_named(
         filter_subject: filter.clone(),
         idle_heartbeat: heartbeat(connection, target),
         inactive_threshold: INACTIVE,
-        // Only large reads get flow control, and only while the broker lets this login reply to it.
+        // Only large reads get flow control, and only while the broker lets this account reply to it.
         flow_control: connection.paces(target),
         max_deliver: 1,
         memory_storage: true,
@@ -453,7 +453,7 @@ enum Delivered {
     },
     /// A heartbeat, with the sequence number of the last delivery.
     Alive(u64),
-    /// The broker waits for a reply that this login may not send. The next consumer has no flow control.
+    /// The broker waits for a reply that this account may not send. The next consumer has no flow control.
     Stuck,
     Other,
 }

@@ -39,7 +39,7 @@ pub enum CredentialsError {
 pub struct Credentials {
     pub(crate) jwt: Option<String>,
     seed: Zeroizing<String>,
-    /// On a machine that has joined: the login that all machines share, to renew an expired JWT.
+    /// On a machine that has joined: the JWT that all machines share, to renew an expired JWT.
     pub(crate) join_jwt: Option<String>,
     /// For the client of such a machine: the key that signs its requests to the vault.
     pub(crate) vault_key: Option<SigningNkey>,
@@ -136,7 +136,7 @@ impl Credentials {
         })
     }
 
-    /// Returns the login data, with the broker's nonce signed.
+    /// Signs the broker's nonce.
     pub(super) fn authenticate(&self, nonce: &[u8]) -> Result<Auth, AuthError> {
         let pair =
             KeyPair::from_seed(&self.seed).map_err(|_| AuthError::new("the NKey seed is not valid"))?;

@@ -1,4 +1,4 @@
-//! Keeps the broker login valid for a machine's client and engine.
+//! Keeps the broker credentials valid for a machine's client and engine.
 //!
 //! A machine that has joined logs in with a JWT that expires, and asks `quartermaster-mesh serve` for the
 //! next one in time. The reply can also announce a successor of the controller's key, which only becomes a
@@ -32,7 +32,7 @@ use crate::format;
 use crate::local::tasks::Tasks;
 use crate::logged::OrLog as _;
 
-/// How often a connection that has met a refusal is checked for whether its login has to be renewed.
+/// How often a connection that has met a refusal is checked for whether its JWT has to be renewed.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// Of this many failed renewals in a row, one is logged as a warning.
 const WARN_EVERY: u32 = 100;
@@ -59,7 +59,7 @@ pub(crate) struct Membership {
     credentials: watch::Sender<Credentials>,
     /// The controller's keys in the settings.
     pins: Vec<PublicNkey>,
-    /// A module on this machine that serves other modules. While there is one, the client needs a login that
+    /// A module on this machine that serves other modules. While there is one, the client needs a JWT that
     /// may read the assignments of all machines, to find those modules.
     pub(crate) provider: watch::Sender<Option<String>>,
 }
@@ -70,13 +70,13 @@ struct LearnedPins {
     /// The keys in the settings at that time. With other settings, this no longer applies.
     configured: Vec<PublicNkey>,
     pins: Vec<PublicNkey>,
-    /// The new version of the login that all machines share. It may only ask for their own logins.
+    /// The new version of the JWT that all machines share. It may only ask for their own JWTs.
     #[serde(rename = "login")]
     join_jwt: String,
 }
 
 impl LearnedPins {
-    /// Reads them from the state folder, if they were learned with the same `configured` keys.
+    /// Reads them from the state directory, if they were learned with the same `configured` keys.
     fn read(state: &Path, configured: &[PublicNkey]) -> Option<Self> {
         let text = std::fs::read(state.join(PINS)).ok()?;
         let learned: Self = decode(&text).ok()?;
@@ -164,13 +164,13 @@ impl Membership {
         let _ = self.credentials.subscribe().wait_for(|credentials| claims(credentials).has_provider()).await;
     }
 
-    /// Renews the login after half of its lifetime, when the broker refuses it, and when a provider is
+    /// Renews the JWT after half of its lifetime, when the broker refuses it, and when a provider is
     /// assigned.
     async fn keep_valid(&self, connection: &BrokerConnection) {
         let mut provider = self.provider.subscribe();
         let mut current = claims(&self.credentials.borrow());
         let mut due = renewal_time(&current, now().seconds());
-        // Renewals in a row. One that succeeded counts too, because the broker may refuse the new login as
+        // Renewals in a row. One that succeeded counts too, because the broker may refuse the new JWT as
         // well.
         let mut attempts: u32 = 0;
         let mut refusals = connection.refused.clone();
@@ -240,7 +240,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Gets a new JWT, saves it and reconnects with it. Without a connection, it asks with the shared login.
+    /// Gets a new JWT, saves it and reconnects with it. Without a connection, it asks with the shared JWT.
     async fn renew(&self, connection: &BrokerConnection) -> Result<UserClaims, RenewError> {
         let mut credentials = self.credentials.borrow().clone();
         let asked = RenewRequest { node: self.node.clone(), provider: self.provider.borrow().clone() };
@@ -259,8 +259,8 @@ impl Membership {
             self.learn(connection, &succession, &mut credentials)?;
         }
 
-        // The reply has the logins of both programs. If neither is for our key, the name now belongs to
-        // another machine.
+        // The reply has the JWTs of both programs. If neither is for our key, the name now belongs to another
+        // machine.
         let jwt =
             [client, engine].into_iter().find(|jwt| UserClaims::read(jwt).sub == credentials.public_key());
         let jwt = jwt.ok_or(RenewError::Removed)?;
@@ -283,8 +283,7 @@ impl Membership {
     }
 }
 
-/// Shortly before the middle of a login's lifetime, so that machines that joined together don't renew
-/// together.
+/// Shortly before the middle of a JWT's lifetime, so that machines that joined together don't renew together.
 fn renewal_time(claims: &UserClaims, now: i64) -> Instant {
     let seconds = claims.iat.midpoint(claims.exp).saturating_sub(now).clamp(0, MAX_WAIT_SECONDS);
     Instant::now() + Duration::from_secs(seconds.unsigned_abs()).mul_f64(rand::random_range(0.9..1.0))

@@ -1,8 +1,8 @@
 //! The NATS connection that all parts of the mesh use: the client, the engine, the vault and the commands.
 //!
-//! A [`BrokerConnection`] reconnects automatically, reads its credentials again for every attempt, and remembers what the broker
-//! has refused. The submodules read, watch and write key-value buckets. Watchers create their own consumers,
-//! because those of the NATS library can't be restricted with permissions.
+//! A [`BrokerConnection`] reconnects automatically, reads its credentials again for every attempt, and remembers
+//! what the broker has refused. The submodules read, watch and write key-value buckets. Watchers create their own
+//! consumers, because those of the NATS library can't be restricted with permissions.
 //!
 //! Only a mesh with its own broker uses JWTs as credentials and lets machines join. In the other kind, the broker's
 //! configuration has a fixed list of users.
@@ -69,7 +69,7 @@ const PROBE_LIMIT: Duration = Duration::from_secs(15);
 /// Interval of pings. A connection is closed if it doesn't respond for twice this long.
 const PING_EVERY: Duration = Duration::from_secs(5);
 /// The same for a machine that has joined a single broker. It has no other to turn to, and thousands of new
-/// logins would only make a late broker later.
+/// credentials would only make a late broker later.
 const SINGLE_PING_EVERY: Duration = Duration::from_secs(20);
 const SINGLE_CONNECT_LIMIT: Duration = Duration::from_secs(20);
 
@@ -84,7 +84,8 @@ pub struct ConnectionSettings {
     pub servers: String,
     /// The account. Its inbox subjects start with its name.
     pub account: Account,
-    /// The credentials file, which is read for every connection attempt; `None` for a broker without logins.
+    /// The credentials file, which is read for every connection attempt; `None` for a broker without
+    /// authentication.
     pub credentials: Option<PathBuf>,
 }
 
@@ -110,9 +111,9 @@ pub struct BrokerConnection {
     pub(crate) pins: Arc<Mutex<Option<Vec<PublicNkey>>>>,
     /// Set if the brokers' certificates come from the mesh's own CA.
     pub(crate) certificates: Option<Arc<CertificateProbe>>,
-    /// The login is a JWT, so the mesh has its own broker.
+    /// The credentials are a JWT, so the mesh has its own broker.
     has_jwt: bool,
-    /// The login was made by an earlier release, and may not reply to flow control.
+    /// The JWT was made by an earlier release, and may not reply to flow control.
     is_unpaced: Arc<AtomicBool>,
     /// The last version of a broker that was logged as too old.
     old_broker: Arc<Mutex<String>>,
@@ -209,7 +210,7 @@ impl BrokerConnection {
         Self::start(settings, Some(renewed), is_retried).await
     }
 
-    /// If there is a `renewed`, its current value is used for each connection instead of the file in
+    /// If `renewed` is given, its current value is used for each connection instead of the file in
     /// `settings`.
     pub(crate) async fn start(
         settings: ConnectionSettings,

@@ -10,7 +10,8 @@ use super::timeout_extension::TimeoutExtension;
 
 /// A broker that is down refuses at once, which costs it nothing.
 const USUAL: Backoff = Backoff { first: Duration::from_millis(50), cap: Duration::from_secs(2) };
-/// An attempt that fails after this long may have met a broker with more logins than it can check.
+/// An attempt that fails after this long may have met a broker with more new connections than it can
+/// authenticate.
 const SLOW_ATTEMPT: Duration = Duration::from_secs(2);
 /// Machines then stay away for longer. The mesh's services, such as the vault, don't, so they get in first.
 const OVERLOADED: Backoff = Backoff { first: Duration::from_secs(4), cap: Duration::from_secs(48) };

@@ -16,7 +16,7 @@ pub(super) struct Refusal {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RefusalKind {
-    /// The login is invalid or has expired. A machine then asks for a new one.
+    /// The JWT is invalid or has expired. A machine then asks for a new one.
     Credentials,
     /// A reply to JetStream's flow control. The connection then reads without flow control.
     FlowControl,
@@ -50,7 +50,7 @@ fn of_broker(error: &ServerError) -> RefusalKind {
         Some((_, subject)) if [READ, NOTICE, PROBE].iter().any(|start| subject.starts_with(start)) => {
             RefusalKind::Relay
         }
-        // The broker was too busy to check the login. Renewing it would only add to that.
+        // The broker was too busy to check the JWT. Renewing it would only add to that.
         None if line.contains("authentication timeout") => RefusalKind::Other,
         None if line.contains("authentication") => RefusalKind::Credentials,
         _ => RefusalKind::Other,

@@ -24,8 +24,9 @@ pub(crate) async fn request<T: DeserializeOwned>(
 ) -> Result<T, BrokerError> {
     let mut message = async_nats::Request::new().payload(encode(body).into());
     if matches!(connection.account(), Account::Join) {
-        // This account only asks for a machine's logins, and its connection closes at once. For the library's
-        // inbox, which has a wildcard, the broker would then search the open requests of all machines.
+        // This account only asks for a machine's credentials, and its connection closes at once. For the
+        // library's inbox, which has a wildcard, the broker would then search the open requests of all
+        // machines.
         message = message.inbox(format!("{}.reply", connection.client().new_inbox()));
     }
 

@@ -53,7 +53,7 @@ struct SeenState {
     removed: BTreeSet<String>,
     /// The last version of each secret.
     secrets: BTreeMap<String, u64>,
-    /// The last revision from which the files of each module were filled.
+    /// The last revision from which the files of each module were rendered.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     revisions: BTreeMap<String, RenderedRevision>,
     /// For each module that reads secrets or items.
@@ -62,7 +62,7 @@ struct SeenState {
     /// The keys whose present entries are refused for their age, with the digests of these entries.
     #[serde(skip)]
     replayed: BTreeMap<String, Digest>,
-    /// Unknown members, which a newer version of the client may have written.
+    /// Unknown fields, which a newer version of the client may have written.
     #[serde(flatten)]
     other: SeenMembers,
     #[serde(skip)]
@@ -83,7 +83,7 @@ pub(crate) struct RenderedRevision {
     pub secrets: TextId,
 }
 
-/// What the files of a module were filled from. All digests are derived with the machine's key for digests.
+/// What the files of a module were rendered from. All digests are derived with the machine's key for digests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RenderedInputs {
     /// Its own secrets, by name.
@@ -145,7 +145,7 @@ impl SeenState {
     }
 }
 
-/// Takes a map out of the file's members. What is invalid is left out, and counted in `unreadable`.
+/// Takes a map out of the file's fields. What is invalid is left out, and counted in `unreadable`.
 fn entries<T: DeserializeOwned>(
     members: &mut SeenMembers,
     name: &str,
@@ -474,7 +474,7 @@ mod tests {
     fn a_file_that_cannot_be_read_is_not_overwritten() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("seen.json");
-        // Reading a folder as a file fails for every user, including root.
+        // Reading a directory as a file fails for every user, including root.
         fs::create_dir(&file).unwrap();
         let seen = Seen::open(file.clone());
         seen.note_secret("c", 1);

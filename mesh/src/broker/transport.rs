@@ -1,8 +1,8 @@
 //! Keeps the mesh's connections off WebSockets.
 //!
-//! The NATS client supports them, because the provisioner needs them. But it never uses TLS with `ws://`, even
-//! if TLS is required. A broker's first list of its peers arrives before TLS starts, so an attacker could add
-//! such an address to it and receive the next login.
+//! The NATS client supports them, because the provisioner needs them. But it never uses TLS with `ws://`, even if
+//! TLS is required. A broker's first list of its peers arrives before TLS starts, so an attacker could add such an
+//! address to it and receive the credentials at the next connection.
 
 use async_nats::{ConnectError, ConnectErrorKind, ReconnectToServer, ServerAddr};
 

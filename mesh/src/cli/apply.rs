@@ -1,7 +1,7 @@
-//! `quartermaster-mesh diff`, `apply` and `export`: a mesh as a folder in git.
+//! `quartermaster-mesh diff`, `apply` and `export`: the configuration directory in git.
 //!
-//! `diff` and `apply` both work out a [`Proposal`], which is the mesh's declaration with the folder applied;
-//! `diff` shows it, and `apply` stores it. `export` writes the declaration as a folder.
+//! `diff` and `apply` both work out a [`Proposal`], which is the mesh's declaration with the directory applied;
+//! `diff` shows it, and `apply` stores it. `export` writes the declaration as a directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -116,13 +116,13 @@ pub struct ExportArgs {
     members: bool,
 }
 
-/// A folder, and what applying it would do now.
+/// A directory, and what applying it would do now.
 struct Proposal {
     operator: Operator,
     site: ConfigDir,
-    /// What the folder declares.
+    /// What the directory declares.
     desired: Desired,
-    /// The machines that had joined when the folder was exported.
+    /// The machines that had joined when the directory was exported.
     members: MemberCache,
     /// The present state of the mesh.
     snapshot: Arc<Snapshot>,
@@ -140,7 +140,7 @@ struct ApplyAttempt {
 }
 
 impl Proposal {
-    /// Fills the files of all machines, and prints the warnings. `given` are the secrets that the command
+    /// Renders the files of all machines, and prints the warnings. `given` are the secrets that the command
     /// sets.
     async fn review(&self, given: BTreeSet<String>) -> Result<(Preview<'_>, PreviewFindings), MeshError> {
         let connections = &self.operator.connections;
@@ -177,7 +177,7 @@ impl Proposal {
         Ok((preview, found))
     }
 
-    /// What setting and deleting these secrets would do together with the folder.
+    /// What setting and deleting these secrets would do together with the directory.
     async fn secret_effects(
         &self,
         args: &SecretDiffArgs,
@@ -205,7 +205,7 @@ impl Proposal {
         Ok(effects.collect())
     }
 
-    /// What is declared but not in the folder.
+    /// What is declared but not in the directory.
     fn kept(&self) -> Vec<Difference> {
         differences(&self.change.after, &self.desired.declared, &BTreeMap::new())
     }
@@ -286,7 +286,7 @@ impl ConfigDirArgs {
     }
 }
 
-/// Reads the members that `export` has written into a folder.
+/// Reads the members that `export` has written into a directory.
 fn read_members(site_args: &SiteArgs, dir: &Path) -> Result<MemberCache, MeshError> {
     let broker = site_args.own_broker()?;
     let file = dir.join(MemberCache::FILE);
@@ -541,8 +541,8 @@ async fn wait(
         return Ok(exit);
     }
 
-    // If nothing has changed, an earlier `apply` may not have arrived, so all of the folder's modules count.
-    // So they do with secrets, which can affect machines that `changed` doesn't list.
+    // If nothing has changed, an earlier `apply` may not have arrived, so all of the directory's modules
+    // count. So they do with secrets, which can affect machines that `changed` doesn't list.
     let is_whole = done.changed.values().all(BTreeSet::is_empty) || !args.secrets.is_empty();
     let arrival = Arrival {
         done,
@@ -589,7 +589,7 @@ pub(super) async fn export(
     Ok(Exit::Success)
 }
 
-/// Whether a folder contains anything besides `.git`.
+/// Whether a directory contains anything besides `.git`.
 fn has_files(dir: &Path) -> bool {
     let Ok(mut entries) = dir.read_dir() else { return false };
     entries.any(|entry| entry.is_ok_and(|entry| entry.file_name() != ".git"))

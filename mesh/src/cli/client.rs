@@ -1,5 +1,4 @@
-//! `quartermaster-mesh node …`: runs the client that fills in a machine's files, and shows the state of its
-//! modules.
+//! `quartermaster-mesh node …`: runs the client that renders a machine's files, and shows the state of its modules.
 
 use std::path::PathBuf;
 use std::sync::Arc;

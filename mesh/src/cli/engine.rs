@@ -1,8 +1,8 @@
 //! `quartermaster-mesh engine`: writes the machine's files. `engine status` shows what it wrote, and
 //! `engine overwritten` the manual edits that it has replaced.
 //!
-//! The engine has the rights to write files, and gets their contents from the machine's client. It reads the
-//! declarations by itself: from the broker, or from a folder.
+//! The engine has the rights to write files, and gets their contents from the machine's client. It reads the plans
+//! by itself: from the broker, or from a directory.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -24,7 +24,7 @@ use crate::engine::service::{
     RunningEngine, STATE,
 };
 
-/// Poll interval for the folder of declarations.
+/// Poll interval for the directory of plans.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, clap::Args)]

@@ -98,7 +98,7 @@ fn heading(FileChange { machines, effect }: &FileChange<'_>) -> String {
     if effect.waits {
         notes.push("only when all files of the module can be rendered");
     }
-    // The diff was made with stand-ins for values that only machines know, such as secrets.
+    // The diff was made with dummy values for values that only machines know, such as secrets.
     if !effect.exact && effect.diff.is_some() {
         notes.push("rendered with dummy values, so the real content may differ");
     }

@@ -3,8 +3,8 @@
 //! This kind of mesh has neither groups nor rollouts, so commands that need them are refused. `own_broker`
 //! implements [`Mesh`] for the other kind.
 //!
-//! An assignment is written with the account `Controller`. `guard_direct` fills the machine's files in
-//! memory, to warn of what a change would break.
+//! An assignment is written with the account `Controller`. `guard_direct` renders the machine's files in memory, to
+//! warn of what a change would break.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -131,7 +131,7 @@ impl Mesh for FixedUsersMesh<'_> {
                 ));
             }
 
-            // The account for values can't read plans, and may be all that this folder has.
+            // The account for values can't read plans, and may be all that this directory has.
             match self.site_args.connect(&Account::Controller).await {
                 Ok((_, connection)) => {
                     let setting = ModuleSetting { module: module.clone(), config: Some(key.clone()) };

@@ -1,10 +1,10 @@
 //! `quartermaster-mesh init` creates keys, buckets, streams, the registry and the configuration of the
 //! broker. `quartermaster-mesh accounts` only prints the broker permissions of the given accounts.
 //!
-//! `init` can be run again at any time. Without a broker to connect to, it only writes the operator's folder.
-//! `--broker` creates a mesh with its own broker, and `--server` one with a fixed list of users. In the
-//! former, `trust` names the issuers and CAs whose Choria servers may join. A new mesh of either kind gets a CA
-//! for its brokers, unless they are on loopback or have the operator's own certificate.
+//! `init` can be run again at any time. Without a broker to connect to, it only writes the site directory.
+//! `--broker` creates a mesh with its own broker, and `--server` one with a fixed list of users. In the former,
+//! `trust` names the issuers and CAs whose Choria servers may join. A new mesh of either kind gets a CA for its
+//! brokers, unless they are on loopback or have the operator's own certificate.
 
 use std::path::Path;
 
@@ -121,7 +121,7 @@ struct SavedOptions {
     certificate: CertificateChange,
 }
 
-/// Saves the options in the folder, and brings the brokers' certificate up to date.
+/// Saves the options in the directory, and brings the brokers' certificate up to date.
 async fn remember(site: &Site, site_args: &SiteArgs, args: &InitArgs) -> Result<SavedOptions, MeshError> {
     let before = site.settings()?;
     let mut settings = before.clone();
@@ -229,7 +229,7 @@ async fn update_own_broker(
         deliver(&operator.connections, &operator.store, module, &Scope::default()).await?;
     }
 
-    // The folder's key must not replace one in the registry, which another operator may have changed.
+    // The directory's key must not replace one in the registry, which another operator may have changed.
     let box_key = args.box_key.clone().or(operator.missing_box_key().await?);
     let update = |list: &mut AccessList| {
         if args.replace_service_keys {
@@ -290,7 +290,7 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
 
     let (stores, box_key) = match own_stores {
         Some((stores, box_key)) if !args.anew => (stores, box_key),
-        // `--anew` resets the registry, so it needs the folder's key even if it had one.
+        // `--anew` resets the registry, so it needs the directory's key even if it had one.
         Some((stores, _)) => (stores, settings.box_key),
         None => (prepare(&connection, args.replicas.map_or(1, usize::from)).await?, settings.box_key),
     };

@@ -57,7 +57,7 @@ pub(super) trait Mesh {
     /// The config values, for a command about this machine or group.
     fn values<'a>(&'a self, target: Option<&'a str>) -> MeshFuture<'a, DeclaredState>;
 
-    /// Makes the broker refuse the keys that the folder no longer has, and removes these members. Returns
+    /// Makes the broker refuse the keys that the directory no longer has, and removes these members. Returns
     /// those that were members.
     fn revoke<'a>(&'a self, members: &'a [String]) -> MeshFuture<'a, Vec<String>>;
 

@@ -1,8 +1,8 @@
 //! `quartermaster-mesh machine …`: the accounts of machines.
 //!
-//! A machine gets its logins in one of two ways. `machine add` creates a key for each of its accounts in the
-//! operator's folder: the client (`Provisioner`), the engine, a tool runner, and a helper for each provider.
-//! Or it joins with keys of its own, and becomes a member. `remove` handles both.
+//! A machine gets its credentials in one of two ways. `machine add` creates a key for each of its accounts in the
+//! site directory: the client, the engine, a tool runner, and a helper for each provider. Or it joins with keys of
+//! its own, and becomes a member. `remove` handles both.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -97,7 +97,7 @@ pub(super) async fn machine(site_args: &SiteArgs, command: &MachineCommand, out:
     let mut owners = Vec::new();
     let known = site.accounts()?;
     for node in &nodes {
-        // A member has no keys in the folder. `revoke` removes it below.
+        // A member has no keys in the directory. `revoke` removes it below.
         if is_removal && !known.iter().any(|account| account.node() == Some(node.as_str())) {
             continue;
         }

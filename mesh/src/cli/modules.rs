@@ -110,8 +110,8 @@ pub(super) async fn publish(site_args: &SiteArgs, args: &PublishArgs, out: &mut 
     Ok(Exit::Success)
 }
 
-/// Returns an archive of templates and its name in the object store. A folder is packed, an archive is read
-/// unchanged.
+/// Returns an archive of templates and its name in the object store. A directory is packed, an archive is
+/// read unchanged.
 fn pack(path: &Path) -> Result<(String, Vec<u8>), MeshError> {
     if !path.is_dir() {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -122,8 +122,8 @@ fn pack(path: &Path) -> Result<(String, Vec<u8>), MeshError> {
     Ok((object_name(&archive_base_name(path), &Digest::of(&bytes)), bytes))
 }
 
-/// Returns the first part of a folder's object name: the folder's name, or that of its parent if it is called
-/// `templates`.
+/// Returns the first part of a directory's object name: the directory's name, or that of its parent if it is
+/// called `templates`.
 fn archive_base_name(directory: &Path) -> String {
     let directory = std::fs::canonicalize(directory).unwrap_or_else(|_| directory.to_owned());
     let name = |path: &Path| path.file_name().map(|name| name.to_string_lossy().into_owned());
@@ -140,7 +140,7 @@ pub(super) async fn assign(site_args: &SiteArgs, args: &AssignArgs, out: &mut Ou
         placement.entry(*kind).or_default().insert(name.clone(), value.clone());
     }
 
-    // `--templates` is a folder unless it is a valid reference.
+    // `--templates` is a directory unless it is a valid reference.
     let reference: Option<Reference> = args.templates.as_deref().and_then(|text| text.parse().ok());
     let archive = match &args.templates {
         Some(directory) if reference.is_none() => {
@@ -186,7 +186,7 @@ impl PackedAssignment {
     }
 }
 
-/// A folder of templates, and its archive.
+/// A directory of templates, and its archive.
 struct PackedTemplates {
     templates: Templates,
     /// The name in the object store.

@@ -1,10 +1,10 @@
-//! `quartermaster-mesh check` and `render` for a folder with mesh.yaml. They need neither keys nor a broker.
+//! `quartermaster-mesh check` and `render` for a directory with mesh.yaml. They need neither keys nor a broker.
 //!
-//! Both fill the machines' files in a [`Preview`], with stand-ins for secrets and other unknown values.
+//! Both render the machines' files in a [`Preview`], with dummy values for secrets and other unknown values.
 //! `check` prints what would go wrong on any machine, and `render` prints the files of one.
 //!
-//! A file is *exact* if the machine gets just this content, with real values in place of the stand-ins. A
-//! module is *held* if a missing value or an error keeps the machine from writing any of its files.
+//! A file is *exact* if the machine gets just this content, with real values in place of the dummy values. A module
+//! is *held* if a missing value or an error keeps the machine from writing any of its files.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -54,7 +54,7 @@ pub struct RenderArgs {
     json: bool,
 }
 
-/// A folder as if it were applied to an empty mesh.
+/// A directory as if it were applied to an empty mesh.
 struct OfflineSite {
     directory: ConfigDir,
     desired: Desired,
@@ -166,8 +166,8 @@ fn content_of<'m>(machine: &'m MachinePreview<'_>, path: &str) -> Result<&'m [u8
     })
 }
 
-/// Writes the files that can be filled, and returns their number. They stay inside the folder, because the
-/// paths of a plan have no `..`, and an empty folder has no link that leads out of it.
+/// Writes the files that can be rendered, and returns their number. They stay inside the directory, because
+/// the paths of a plan have no `..`, and an empty directory has no link that leads out of it.
 fn write_files(machine: &MachinePreview<'_>, directory: &Path) -> Result<usize, MeshError> {
     fs::create_dir_all(directory).map_err(MeshError::write(directory))?;
     if directory.read_dir().map_err(MeshError::read(directory))?.next().is_some() {

@@ -97,7 +97,7 @@ pub(super) async fn report(site_args: &SiteArgs, args: &ReportArgs, out: &mut Ou
         args.fails_on(report.outcome.as_str()) && !is_outdated
     });
     let fails_now = present.values().any(|finding| {
-        // Ephemeral machines, as in autoscaling, come and go. `is_expected` is set while they are offline.
+        // An ephemeral machine is expected to be offline.
         let may_be_offline = finding.is_expected && finding.state == Condition::Offline;
         args.fails_on(finding.state.name()) && !may_be_offline
     });

@@ -329,7 +329,7 @@ fn control(
                  value of the secret: set the old value again with `vault set`",
             ));
         }
-        // `base` is the old revision, which is only kept until the module's next change.
+        // The base revision is only kept until the module's next change.
         (Undo(_), Done) if rollout.is_superseded || module.base.is_none() => {
             return Err(MeshError::refused(
                 "cannot undo the rollout, because the module was changed after this rollout: restore the \

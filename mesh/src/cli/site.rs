@@ -1,4 +1,4 @@
-//! Options and helpers shared by the operator commands: the folder with the mesh's keys, the NATS server, and
+//! Options and helpers shared by the operator commands: the directory with the mesh's keys, the NATS server, and
 //! output.
 
 use std::path::PathBuf;
@@ -46,7 +46,7 @@ pub struct Subcommands<C: clap::Subcommand> {
 }
 
 impl SiteArgs {
-    /// Opens the folder and connects with the account's credentials, without retries.
+    /// Opens the directory and connects with the account's credentials, without retries.
     pub(super) async fn connect(&self, account: &Account) -> Result<(Site, BrokerConnection), MeshError> {
         let site = Site::open(&self.site)?;
         let servers = match &self.servers {

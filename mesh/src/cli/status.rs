@@ -101,8 +101,7 @@ pub(super) async fn status(site_args: &SiteArgs, args: &StatusArgs, out: &mut Ou
     let is_met = |name: &String| match name.as_str() {
         "any" => !status.ok,
         "services" => status.services.values().any(Option::is_some),
-        // `views` lacks the offline machines that were invited to come and go, the *ephemeral* ones. They
-        // only count if no other machine is left.
+        // `views` lacks the ephemeral machines that are offline. They only count if no other machine is left.
         "offline" => status.is_deserted() || status.views.values().any(|view| !view.is_online),
         "failed" if !status.rolled_back_secrets.is_empty() => true,
         name => status.modules.iter().any(|(state, count)| state.name() == name && *count > 0),
@@ -110,7 +109,7 @@ pub(super) async fn status(site_args: &SiteArgs, args: &StatusArgs, out: &mut Ou
     Ok(if args.fail_on.iter().any(is_met) { Exit::Failure } else { Exit::Success })
 }
 
-/// For example `applied 12   failed 1`. Only the first state is shown even with a count of zero.
+/// For example `applied 12 failed 1`. Only the first state is shown even with a count of zero.
 fn count_line<'a>(counts: impl IntoIterator<Item = (&'a str, usize)>) -> String {
     let mut shown = Vec::new();
     for (name, count) in counts {

@@ -94,7 +94,7 @@ pub(super) async fn config(site_args: &SiteArgs, command: &ConfigCommand, out: &
         ConfigCommand::Set { args, value: Some(value), .. } => {
             // A Jinja template would read an argument such as `no` or `1.10` differently than it looks.
             if let Some(ambiguity) = Ambiguity::of(value) {
-                // The operator's folder may only have the account that writes values. It then stays unknown
+                // The site directory may only have the account that writes values. It then stays unknown
                 // whether the module has such templates.
                 let declared = site_args.mesh()?.values(Some(&args.node)).await.unwrap_or_default();
                 warn(ambiguity.check(&declared, &args.module)?);

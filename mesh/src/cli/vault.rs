@@ -307,7 +307,7 @@ pub(super) fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
     block_on(socket.ask(request.into(), json, wait, out))
 }
 
-/// Completes the arguments from the operator's folder.
+/// Completes the arguments from the site directory.
 fn from_site(args: &VaultArgs) -> Result<VaultArgs, MeshError> {
     let site_args = SiteArgs { site: args.site.clone(), servers: None };
     let broker = site_args.own_broker().map_err(|error| match error {

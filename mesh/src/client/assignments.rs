@@ -29,8 +29,8 @@ use crate::broker::seen::Seen;
 const SAVE_EVERY: Duration = Duration::from_secs(1);
 
 /// Follows the assignments. `pins` are the trusted public keys: if there are any, only entries signed with
-/// one of them count. A machine that got its login from the command `join` has a `membership`. That login may
-/// only read the machine's own assignments; see [`follow_consumers`].
+/// one of them count. A machine that got its credentials from the command `join` has a `membership`. Its JWT
+/// may only read the machine's own assignments; see [`follow_consumers`].
 pub(super) async fn follow_assignments(
     node: Arc<Node>,
     connection: BrokerConnection,
@@ -66,7 +66,7 @@ pub(super) async fn follow_assignments(
     }
 }
 
-/// Tells the membership whether this node has a provider, which needs a login that may read all assignments.
+/// Tells the membership whether this node has a provider, which needs a JWT that may read all assignments.
 fn publish_provider(node: &Node, membership: &Membership) {
     let is_provider = |plan: &Plan| !plan.contents.provides.is_empty();
 
@@ -184,7 +184,7 @@ fn update_modules(node: &Node, loading: &mut Option<BTreeSet<String>>, is_pinned
         // The bucket was lost or restored from a backup, so it may lack entries.
         Assigned::Restored { .. } => {
             report_missing(node);
-            // `Loaded` may be minutes away, and surveys are incomplete until the engine has been asked.
+            // `Loaded` may be minutes away, and status polls are incomplete until the engine has been asked.
             node.wake.removals.notify_one();
         }
     }

@@ -35,7 +35,8 @@ const MAX_NOTICES: usize = 32;
 const MAX_LINE: usize = 8 * 1024 * 1024;
 /// Timeout for connecting and the handshake.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a handshake that only asks for the version. A survey must not take the machine for offline.
+/// Timeout for a handshake that only asks for the version. A status poll must not take the machine for
+/// offline.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a reply. A command may take a minute, and several may be processed before this request.
 const REPLY_TIMEOUT: Duration = Duration::from_mins(5);
@@ -106,10 +107,10 @@ impl EngineClient {
         }
     }
 
-    /// Sends a notice: which revision a module has, and whether its files can be filled. If a rollback leads
-    /// to a revision that can't be filled, the engine restores the files that it has saved, and so replies as
-    /// to a write. The notice uses a connection of its own, so that it doesn't wait while the programs of
-    /// other modules are restarted.
+    /// Sends a notice: which revision a module has, and whether its files can be rendered. If a rollback
+    /// leads to a revision that can't be rendered, the engine restores the files that it has saved, and so
+    /// replies as to a write. The notice uses a connection of its own, so that it doesn't wait while the
+    /// programs of other modules are restarted.
     pub(super) async fn announce(&self, node: &str, notice: RevisionNotice) -> EngineReply {
         let Some(socket) = self.socket.get() else { return EngineReply::Unavailable };
         let Ok(_permit) = self.notices.acquire().await else { return EngineReply::Unavailable };

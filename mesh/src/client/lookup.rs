@@ -1,7 +1,7 @@
 //! Looks up the values that a module's templates read, without asking the broker.
 //!
-//! A [`Want`] names such a value. Config values, items and bound values come from the mirrors. Secrets and
-//! the lists of consumers have indexes of their own.
+//! Config values, items and bound values come from the mirrors. Secrets and the lists of consumers have indexes of
+//! their own.
 
 use bytes::Bytes;
 use quartermaster_mesh_proto::key::ConfigKey;
@@ -55,7 +55,7 @@ impl NodeState {
     /// Returns the valid items of one of this node's collections.
     fn collection(&self, name: &str) -> Result<StoredValue, MissingReason> {
         let mirror = self.mirror(Kind::Collected, "")?;
-        // Until all items are known, the collection would be filled without some of them.
+        // Until all items are known, the collection would be rendered without some of them.
         if !mirror.is_loaded {
             return Err(mirror.why());
         }
@@ -103,8 +103,8 @@ impl NodeState {
             .collect()
     }
 
-    /// Returns the local copy of the bucket with values of this kind. The registry is the mesh's table of
-    /// these buckets. `provider` is empty except for bound values.
+    /// Returns the local copy of the bucket with values of this kind. `provider` is empty except for bound
+    /// values.
     fn mirror(&self, kind: Kind, provider: &str) -> Result<&Mirror, MissingReason> {
         let bucket = self.registry.bucket(kind, provider);
         bucket.and_then(|bucket| self.mirrors.get(&(kind, bucket))).ok_or(MissingReason::NotLoaded)

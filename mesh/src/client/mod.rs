@@ -1,5 +1,5 @@
-//! The client that runs on each node. It keeps the files of the node's modules as their assignments say: it
-//! fills their templates, and the engine writes the results.
+//! The client that runs on each node. It keeps the files of the node's modules as their assignments say: it renders
+//! their templates, and the engine writes the results.
 //!
 //! Each module has a task that runs `module::Module::reconcile` whenever something that it has read changes.
 //! What it reads is in `Node`, which all tasks share and which outlives each of them. `assignments`,
@@ -200,7 +200,7 @@ struct NodeState {
     consumers: Option<Consumers>,
     registry: RegistryView,
     mirrors: BTreeMap<Bucket, Mirror>,
-    /// Counts the changes in the mirrors, so that a survey can tell that there were none.
+    /// Counts the changes in the mirrors, so that a status poll can tell that there were none.
     mirror_changes: u64,
     secrets: Secrets,
     readers: BTreeMap<String, ModuleReader>,

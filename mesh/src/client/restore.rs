@@ -49,7 +49,7 @@ impl RenderedRevision {
         })
     }
 
-    /// What to remember once the `next` revision is filled, or `None` if that would undo this one.
+    /// What to remember once the `next` revision is rendered, or `None` if that would undo this one.
     pub(super) fn followed_by(self, next: Self) -> Option<Self> {
         if next.change >= self.change {
             return Some(next);
@@ -76,7 +76,7 @@ impl NodeState {
 }
 
 impl Node {
-    /// For surveys: the modules that keep their files, by name.
+    /// For status polls: the modules that keep their files, by name.
     pub(super) fn newer_inputs(&self, state: &NodeState) -> BTreeMap<String, NewerInputs> {
         let mut newer = BTreeMap::<String, NewerInputs>::new();
 

@@ -1,9 +1,8 @@
 //! Keeps copies of what machines need besides their own entries, and writes them back if the broker loses
 //! them.
 //!
-//! These are the archives of templates and the registry. They are in the same folder on disk as the copy of
-//! the state. Of two versions of an entry in the registry, the validly signed one with the higher serial
-//! number wins.
+//! These are the archives of templates and the registry. They are in the same directory on disk as the copy of the
+//! state. Of two versions of an entry in the registry, the validly signed one with the higher serial number wins.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +19,7 @@ use crate::control::state::{Snapshot, StateCopy, StateStore};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 
-/// The folder of the archives in the copy.
+/// The directory of the archives in the copy.
 const ARCHIVES: &str = "archives";
 
 /// An archive in the mesh's object store that a plan refers to.
@@ -95,8 +94,7 @@ async fn sync_registry(mesh: &BrokerConnection, store: &StateStore) -> Result<()
     let mut kept: BTreeMap<String, (u64, EntryWrite)> = decode(&copied).unwrap_or_default();
     let rows = read_entries(mesh, REGISTRY, ">").await?;
 
-    // `pin` is the public key with which operators' signatures are checked. The write names the revision that
-    // was read, so that it can't replace a newer entry.
+    // The write names the revision that was read, so that it can't replace a newer entry.
     for (key, (serial, entry)) in &kept {
         let row = rows.iter().find(|row| row.key == *key);
         let broker_serial = row.and_then(|row| row.serial(&store.pin).ok());

@@ -1,8 +1,8 @@
 //! The control plane of a mesh with its own broker: the declared state, which machines are members, and how changes
 //! are rolled out to them. The operator's commands and `quartermaster-mesh serve` (`service`) use it.
 //!
-//! In `rollout`, `status_poll` (status polls) and `service`, the code that decides has neither I/O nor a clock, so that
-//! unit tests can run it in simulated time. The other files act on its decisions.
+//! In `rollout`, `status_poll` and `service`, the code that decides has neither I/O nor a clock, so that unit tests
+//! can run it in simulated time. The other files act on its decisions.
 
 pub(crate) mod archives;
 pub(crate) mod copies;

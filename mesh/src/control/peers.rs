@@ -1,5 +1,4 @@
-//! Requests to the mesh's two services: `serve`, which lets machines join and runs rollouts, and the vault,
-//! which has the secrets.
+//! Requests to `serve` and to the vault.
 
 use quartermaster_mesh_proto::join::{JoinReply, RenewRequest};
 use quartermaster_mesh_proto::key;
@@ -13,8 +12,8 @@ use crate::logged::OrLog as _;
 impl Connections {
     /// Whether a `quartermaster-mesh serve` responds. It first writes back what the broker has lost.
     pub(crate) async fn has_service(&self) -> bool {
-        // `serve` takes a renewal of logins without a machine's name as a request to compare the broker with
-        // its own copy of what operators have declared. Any reply will do.
+        // `serve` takes a renewal of credentials without a machine's name as a request to compare the broker
+        // with its own copy of what operators have declared. Any reply will do.
         let asked = RenewRequest { node: String::new(), provider: None };
         request::<JoinReply>(&self.mesh, key::RENEW, &asked)
             .await

@@ -1,8 +1,8 @@
 //! The file that `init` writes for `quartermaster-mesh serve`, and the connections that `serve` makes with
 //! it.
 //!
-//! The file has a login (a JWT) for each of the broker's NATS accounts: that of the machines (`mesh`), that
-//! of the declared state, and the system's.
+//! The file has a JWT for each of the broker's NATS accounts: that of the machines (`mesh`), that of the
+//! declared state, and the system's.
 
 use quartermaster_mesh_proto::accounts::Account;
 use quartermaster_mesh_proto::nkey::PublicNkey;
@@ -14,7 +14,7 @@ use crate::error::MeshError;
 use crate::join::JoinTrust;
 use crate::signer::SigningNkey;
 
-/// The longest and the default lifetime of a machine's logins.
+/// The longest and the default lifetime of a machine's JWTs.
 pub(crate) const MAX_JWT_SECONDS: i64 = 7 * 86_400;
 
 /// The content of the service's file, which `init` writes.
@@ -30,9 +30,9 @@ pub struct ServeSettings {
     pub replicas: usize,
     /// The public key of the machines' NATS account.
     pub account: String,
-    /// The keys that sign machines' logins are derived from this one.
+    /// The keys that sign machines' JWTs are derived from this one.
     pub signer: SigningNkey,
-    /// The private key of the three logins below.
+    /// The private key of the three JWTs below.
     pub key: SigningNkey,
     #[serde(rename = "mesh-login")]
     pub mesh_jwt: String,
@@ -47,15 +47,15 @@ pub struct ServeSettings {
 }
 
 impl ServeSettings {
-    /// The name of the file in the operator's folder.
+    /// The name of the file in the site directory.
     pub const FILE: &str = "service.json";
 
-    /// The credentials for one of the three logins.
+    /// The credentials for one of the three JWTs.
     pub(crate) fn credentials(&self, jwt: &str) -> Credentials {
         Credentials::new(&self.key, jwt.to_owned()).trusting(self.broker_ca.as_ref())
     }
 
-    /// Starts to connect with the system's login, if there is one.
+    /// Starts to connect with the system's JWT, if there is one.
     pub(crate) async fn connect_system(&self) -> Result<Option<BrokerConnection>, MeshError> {
         let Some(jwt) = &self.system_jwt else { return Ok(None) };
         Ok(Some(self.connect_account(Account::System, jwt, true).await?))

@@ -129,7 +129,7 @@ pub(super) async fn tell_version(state: &BrokerConnection) -> Result<(), String>
     let mut requests = state.client().subscribe(SERVE_VERSION).await.map_err(|error| error.to_string())?;
 
     while let Some(request) = requests.next().await {
-        // This login may write to buckets, so it must only reply to inboxes.
+        // This account may write to buckets, so it must only reply to inboxes.
         let Some(reply_to) = request.reply.filter(|reply| is_inbox(reply)) else { continue };
         state
             .client()

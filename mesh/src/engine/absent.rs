@@ -1,6 +1,6 @@
 //! Decides what becomes of a file that a module declares `absent`.
 //!
-//! The path has an entry in the ledger like an owned file, with the original and the state to which a rollback
+//! The path has an entry in the database like an owned file, with the original and the state to which a rollback
 //! returns. The client sends nothing for it, so each write of the module checks it.
 
 use quartermaster_mesh_proto::engine_socket::FileFailure;

@@ -1,9 +1,8 @@
 //! Rolls a module back to a revision that could not be written, because it waited for a value or failed.
 //!
-//! The client can't produce the files of such a revision, so the engine must remember what the machine had at
-//! that time. The revision gets an empty [`Checkpoint`] in the ledger, and later revisions add each file to
-//! it, encrypted, before they change it. A job has the file's entry from before and after the change, as
-//! `previous` and `next`.
+//! The client can't produce the files of such a revision, so the engine must remember what the machine had at that
+//! time. The revision gets an empty [`Checkpoint`] in the database, and later revisions add each file to it,
+//! encrypted, before they change it.
 //!
 //! Secrets and items change within a revision. So files that were refused also get a checkpoint for exactly
 //! their inputs, which is still there when the revision has been written with others.

@@ -1,5 +1,5 @@
-//! A database of what the engine did: the files it wrote, the folders it created, and the programs it still
-//! has to notify.
+//! A database of what the engine did: the files it wrote, the directories it created, and the programs it still has
+//! to notify.
 //!
 //! [`EngineDatabase`] has all of it in memory, and [`DatabaseStore`] commits each change to disk before it
 //! applies it there. A row that can't be read is set aside, and doesn't keep the engine from starting.
@@ -119,10 +119,10 @@ pub(crate) enum DatabaseChange {
         /// `None` deletes the record.
         record: Option<Box<FileRecord>>,
     },
-    /// Adds or removes a folder that the engine created.
+    /// Adds or removes a directory that the engine created.
     Directory {
         path: FilePath,
-        /// False if the folder was removed.
+        /// False if the directory was removed.
         is_ours: bool,
     },
     Pending(PendingAction),
@@ -159,14 +159,14 @@ impl fmt::Display for UnreadableRow {
     }
 }
 
-/// All records about files, folders and pending actions.
+/// All records about files, directories and pending actions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct EngineDatabase {
     files: BTreeMap<FilePath, FileRecord>,
     /// What is needed to take each file back, such as the original that it replaced.
     histories: BTreeMap<FilePath, FileHistory>,
     /// By module: the files as they were while it had a version that could not be written, for example for
-    /// lack of a value. A rollback to that version can't fill them, so it takes them from here.
+    /// lack of a value. A rollback to that version can't render them, so it takes them from here.
     checkpoints: BTreeMap<String, Vec<Checkpoint>>,
     /// By module: the change that is under way.
     changes: BTreeMap<String, ChangeRecord>,
@@ -174,7 +174,7 @@ pub(crate) struct EngineDatabase {
     pending: BTreeMap<(String, OnChange), u64>,
     /// By the unit in an `on-change` action: its state before the last action, and that action's job.
     units: BTreeMap<String, UnitRecord>,
-    /// Rows that couldn't be read when the ledger was opened.
+    /// Rows that couldn't be read when the database was opened.
     pub unreadable: Vec<UnreadableRow>,
 }
 
@@ -215,12 +215,12 @@ impl EngineDatabase {
         self.files.iter()
     }
 
-    /// Folders that the engine created, deepest first.
+    /// Directories that the engine created, deepest first.
     pub(crate) fn directories(&self) -> impl Iterator<Item = &FilePath> {
         self.directories.iter().rev()
     }
 
-    /// True if the folder is declared, or a recorded file is below it, even if its record can't be read.
+    /// True if the directory is declared, or a recorded file is below it, even if its record can't be read.
     pub(crate) fn is_used(&self, directory: &FilePath) -> bool {
         let mut unreadable = self.unreadable.iter().filter_map(|row| FilePath::parse(row.file()?).ok());
         self.file(directory).is_some_and(|record| record.write == WriteMode::Directory)
@@ -255,7 +255,7 @@ impl EngineDatabase {
     }
 }
 
-/// Page cache size. Small, because the ledger is also held in memory.
+/// Page cache size. Small, because the database is also held in memory.
 const CACHE_BYTES: usize = 4 << 20;
 
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");

@@ -1,7 +1,7 @@
 //! Decides what becomes of a directory that a module declares.
 //!
 //! Only the declared owner, group and mode of the directory itself are set: nothing in it changes, and no link is
-//! followed. The ledger has the attributes from before their declaration, for a rollback.
+//! followed. The database has the attributes from before they were declared, for a rollback.
 
 use quartermaster_mesh_proto::engine_socket::FileFailure;
 use quartermaster_mesh_proto::plan::WriteMode;

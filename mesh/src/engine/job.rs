@@ -1,6 +1,6 @@
 //! A change of a module's files, as a job for each file. Writes and removals are both such jobs.
 //!
-//! A job is *planned* without a change in the target's folder, so that it can be validated first. `placement`
+//! A job is *planned* without a change in the target's directory, so that it can be validated first. `placement`
 //! then carries out all jobs of a change, or none.
 
 use std::sync::Arc;
@@ -19,7 +19,8 @@ use super::removal::RemovalOutcome;
 pub(super) struct Change {
     pub module: String,
     pub files: Vec<FileChange>,
-    /// The folders stay open from planning to the end, so that no other user can exchange them in between.
+    /// The directories stay open from planning to the end, so that no other user can exchange them in
+    /// between.
     pub directories: DirectoryCache,
 }
 
@@ -41,11 +42,12 @@ pub(super) struct Job {
     /// What happens to the file. It is `Unchanged` if it is correct already, and `Kept` if it is left alone
     /// whatever its content.
     pub action: Action,
-    /// The ledger's entry before the job.
+    /// The database's entry before the job.
     pub previous: Option<FileEntry>,
     /// The entry after the job.
     pub next: Option<FileEntry>,
-    /// The original that the ledger keeps for the path while that has no entry: before the job, and after it.
+    /// The original that the database keeps for the path while that has no entry: before the job, and after
+    /// it.
     pub leftover_original: Option<FileHistory>,
     pub next_leftover_original: Option<FileHistory>,
     /// The file's `validate` command; may be empty.
@@ -68,7 +70,7 @@ pub(super) struct Job {
     pub content: Option<FileState>,
     /// For a declared directory that changes: the attributes that it gets.
     pub directory_attributes: Option<FileAttributes>,
-    /// The folder in which the file was found or staged, if it has to be written.
+    /// The directory in which the file was found or staged, if it has to be written.
     pub directory: Option<Arc<OpenDirectory>>,
     /// Where the old file is kept during the change.
     pub backup: Option<FilePath>,
@@ -164,13 +166,13 @@ impl Job {
         self.changes_file() && self.directory_attributes.is_none()
     }
 
-    /// Folders that were created for this file.
+    /// Directories that were created for this file.
     pub(crate) fn new_directories(&self) -> impl Iterator<Item = FilePath> {
         let made = self.directory.iter().flat_map(|directory| &directory.made);
         made.filter_map(|made| FilePath::parse(made).ok())
     }
 
-    /// Writes the new content into a temporary file, and creates the folders that it needs.
+    /// Writes the new content into a temporary file, and creates the directories that it needs.
     pub(super) fn stage(
         &mut self,
         store: &DatabaseStore,
@@ -194,7 +196,7 @@ impl Job {
         self.staged = None;
     }
 
-    /// Moves the staged content into place. It is only durable once the folder is synced.
+    /// Moves the staged content into place. It is only durable once the directory is synced.
     pub(super) fn place(&mut self) -> Result<(), FileFailure> {
         let Some(staged) = self.staged.take() else { return Ok(()) };
         if self.action != Action::Seeded {

@@ -1,4 +1,5 @@
-//! Finds the old files that are in the way where a change turns a file into a folder, or a folder into a file.
+//! Finds the old files that are in the way where a change turns a file into a directory, or a directory into a
+//! file.
 //!
 //! They have to go before the new files can be staged, but only once those are known to be valid. Until
 //! then, the new paths are planned as if they were free.
@@ -41,7 +42,8 @@ impl FileWriter {
         new_paths.iter().copied().filter(is_freed).cloned().collect()
     }
 
-    /// Whether the engine has created a folder, and it has nothing but these files and other such folders.
+    /// Whether the engine has created a directory, and it has nothing but these files and other such
+    /// directories.
     fn goes_with(&self, directory: &FilePath, files: &[FilePath]) -> bool {
         if !self.database().directories().any(|own| own == directory) {
             return false;

@@ -1,7 +1,7 @@
 //! Keeps the original of a file that was deleted with its module, and brings it back on request.
 //!
-//! The ledger keeps such an original until it is back in its place, or until a module finds another file
-//! there, which is then the machine's own. A module that finds none inherits it.
+//! The database keeps such an original until it is back in its place, or until a module finds another file there,
+//! which is then the machine's own. A module that finds none inherits it.
 
 use quartermaster_mesh_proto::plan::WriteMode;
 use quartermaster_mesh_proto::report::Action;
@@ -15,7 +15,7 @@ use super::program::reload_for;
 use super::removal::RemovalOutcome;
 use super::writer::FileWriter;
 
-/// What stays in the ledger if a file goes without getting its original back.
+/// What stays in the database if a file goes without getting its original back.
 pub(super) fn leftover_original(FileEntry { record, history }: &FileEntry) -> Option<FileHistory> {
     matches!(history.original, Original::Saved(_)).then(|| FileHistory {
         original: history.original.clone(),

@@ -3,8 +3,6 @@
 //! A module whose plan lists a path is a *claimant*, and the one that last wrote it is its *holder*. When a
 //! path moves between modules, their new assignments arrive one after the other. Each comes with a handover
 //! that names the other module, so that the file is neither removed nor refused in between.
-//!
-//! `arrivals` has the last change of each assignment, with its serial number, its cause and its handovers.
 
 use std::collections::BTreeSet;
 
@@ -67,7 +65,7 @@ impl EnginePlans {
         })
     }
 
-    /// Finds the declaration of a requested file.
+    /// Finds a requested file in its plan.
     ///
     /// # Errors
     /// [`FileCode::NotDeclared`] and [`FileCode::PathTaken`].
@@ -161,7 +159,7 @@ impl EnginePlans {
         self.get(module).is_some_and(|plan| plan.files.is_none())
     }
 
-    /// The path as plans have it, without the folder that `--prefix` puts in front of all paths.
+    /// The path as plans have it, without the directory that `--prefix` puts in front of all paths.
     pub(super) fn planned_path<'a>(&self, path: &'a FilePath) -> &'a str {
         path.as_str().strip_prefix(&self.prefix).unwrap_or(path.as_str())
     }

@@ -1,6 +1,6 @@
 //! Tracks which files have changed without their programs having been notified.
 //!
-//! The ledger has a pending action for each program, and lists the files that wait for it. The action of such a
+//! The database has a pending action for each program, and lists the files that wait for it. The action of such a
 //! file follows the module's current plan, so correcting `on-change` takes effect without another change of the
 //! file. A file that has left the plan keeps its last action.
 
@@ -63,7 +63,8 @@ fn unnotified(database: &EngineDatabase, module: &str) -> UnnotifiedFiles {
 }
 
 impl FileWriter {
-    /// The module's unnotified files after a change, with the ledger's changes that make their actions pending.
+    /// The module's unnotified files after a change, with the database's changes that make their actions
+    /// pending.
     pub(super) fn pending_after(&self, change: &Change) -> (UnnotifiedFiles, Vec<DatabaseChange>) {
         let before = unnotified(self.database(), &change.module);
         let mut files = before.clone();

@@ -1,6 +1,6 @@
 //! Carries out a change whole or not at all, even if the engine is killed in the middle of it.
 //!
-//! 1. The ledger gets an [`UndoStep`] for each file.
+//! 1. The database gets an [`UndoStep`] for each file.
 //! 2. The old files get backups, and the new ones are *staged* as temporary files and then *placed*.
 //! 3. One transaction replaces the steps by the files' new entries and the programs to notify.
 //! 4. The backups are deleted.
@@ -80,7 +80,7 @@ impl FileWriter {
         each(files, |job| if job.makes_room_for.is_some() { delete(job, directories) } else { Ok(()) })?;
         for job in files.iter().filter_map(|file| file.job.as_ref().ok()) {
             for directory in self.directories_in_the_way(job) {
-                // If it stays, staging says that the path is a folder.
+                // If it stays, staging says that the path is a directory.
                 remove_directory(directory).or_log("remove a directory at the path of a file");
                 directories.forget(directory);
             }
@@ -126,7 +126,7 @@ impl FileWriter {
         Ok(())
     }
 
-    /// The engine's own folders that have to go for a new file, deepest first.
+    /// The engine's own directories that have to go for a new file, deepest first.
     fn directories_in_the_way(&self, job: &Job) -> Vec<&FilePath> {
         if !job.needs_room {
             return Vec::new();
@@ -216,7 +216,7 @@ impl FileWriter {
 
         let mut seen = BTreeSet::new();
         for path in touched.iter().filter(|path| seen.insert(path.directory())) {
-            // The folder may have gone with the change.
+            // The directory may have gone with the change.
             if let Ok(Some(directory)) = directories.open(path) {
                 directory.sync().or_log("sync a directory");
             }
@@ -236,7 +236,7 @@ impl FileWriter {
             record.steps.clear();
             record.obsolete = obsolete;
         });
-        // What stays in the ledger is only repeated, which is harmless.
+        // What stays in the database is only repeated, which is harmless.
         forgotten.or_log("record the end of a change");
         Ok(())
     }
@@ -258,7 +258,7 @@ fn each(files: &mut [FileChange], mut step: impl FnMut(&mut Job) -> Result<(), F
     Some(())
 }
 
-/// Syncs the folders of the selected jobs, each once.
+/// Syncs the directories of the selected jobs, each once.
 fn sync_directories(
     files: &mut [FileChange],
     directories: &mut DirectoryCache,
@@ -266,7 +266,7 @@ fn sync_directories(
 ) -> Option<()> {
     let mut seen = BTreeSet::new();
     each(files, |job| {
-        // The backup is in the file's folder, unless that has to go.
+        // The backup is in the file's directory, unless that has to go.
         let path = job.backup.as_ref().unwrap_or(&job.path);
         if !is_selected(job) || !seen.insert(path.directory().to_owned()) {
             return Ok(());
@@ -292,7 +292,7 @@ fn undo_step(job: &mut Job, directories: &mut DirectoryCache) -> Result<Option<U
         return Err(FileFailure::new(FileCode::Io, reason));
     }
 
-    // A backup can't stay in a folder that has to make room for a file.
+    // A backup can't stay in a directory that has to make room for a file.
     let replaced_directory = job.makes_room_for.as_ref().filter(|new| job.path.is_below(new.as_str()));
     let old_directory = if replaced_directory.is_some() { directories.open(&job.path)? } else { None };
     job.backup = old.map(|_| backup_path(replaced_directory.unwrap_or(&job.path))).transpose()?;

@@ -1,8 +1,8 @@
-//! The engine's copy of each module's declaration: which files it may write, and with which owner and mode.
+//! The engine's copy of each module's plan: which files it may write, and with which owner and mode.
 //!
-//! The client sends only the contents of files. The engine itself reads each module's assignment to this
-//! machine, so that a client can't make it write a path or run a command that the plan in it doesn't list. If
-//! a plan can't be read, the module's files are kept.
+//! The client sends only the contents of files. The engine itself reads each module's assignment to this machine,
+//! so that a client can't make it write a path or run a command that the plan doesn't list. If a plan can't be
+//! read, the module's files are kept.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -57,7 +57,7 @@ pub(super) struct EnginePlan {
     pub module: String,
     /// Digest of the assignment. Requests refer to it.
     pub digest: Digest,
-    /// Revision in the assignment bucket; 0 if read from a folder.
+    /// Revision in the assignment bucket; 0 if read from a directory.
     pub revision: u64,
     /// `None` if the plan can't be read. The module's files are then kept, not removed.
     pub files: Option<Vec<DeclaredFile>>,
@@ -68,7 +68,7 @@ pub(super) struct EnginePlan {
 }
 
 impl EnginePlan {
-    /// Reads a module's declaration from its assignment to this machine.
+    /// Reads a module's plan from its assignment to this machine.
     ///
     /// # Errors
     /// If the value is not a valid assignment for this machine and module.
@@ -106,7 +106,7 @@ impl EnginePlan {
         self.files.iter().flatten().filter_map(|file| file.on_change.as_ref())
     }
 
-    /// Moves all files below a folder. If a path becomes invalid, the plan counts as unreadable.
+    /// Moves all files below a directory. If a path becomes invalid, the plan counts as unreadable.
     #[must_use]
     pub(super) fn below(self, prefix: &str) -> Self {
         let moved = |file: DeclaredFile| {
@@ -171,7 +171,7 @@ fn merge_mode(mode: &WriteMode) -> WriteMode {
     }
 }
 
-/// All declarations for a machine.
+/// All plans for a machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct EnginePlans {
     modules: BTreeMap<String, Arc<EnginePlan>>,
@@ -180,7 +180,7 @@ pub(super) struct EnginePlans {
     claims: HashMap<FilePath, Vec<(Arc<EnginePlan>, usize)>>,
     /// The serial number and the cause of each module's last change, also for modules that were removed.
     pub(super) arrivals: BTreeMap<String, Arrival>,
-    /// The folder in front of all paths; usually empty.
+    /// The directory in front of all paths; usually empty.
     pub(super) prefix: String,
     /// A saved copy that may be out of date: requests are served, but no module is removed.
     pub is_old: bool,
@@ -205,7 +205,7 @@ impl EnginePlans {
         self.modules.get(module)
     }
 
-    /// The modules that declare a path, sorted by name, each with its declaration of the file.
+    /// The modules that declare a path, sorted by name, each with its entry for the file.
     pub(crate) fn claimants<'a>(
         &'a self,
         path: &FilePath,
@@ -214,7 +214,7 @@ impl EnginePlans {
         claims.filter_map(|(module, index)| Some((&**module, module.files.as_ref()?.get(*index)?)))
     }
 
-    /// Finds the declaration that a request refers to.
+    /// Finds the plan that a request refers to.
     ///
     /// # Errors
     /// [`RequestCode::Stale`] if the engine has a newer one. With other codes, the right one may still
@@ -269,9 +269,9 @@ impl DeclaredAttributes {
 
     /// Returns the attributes that the file gets.
     ///
-    /// Each value comes from the first of these that has it: the declaration, the existing file, what was
-    /// `recorded` at the last write, the defaults for a new file of the user and group in `own`. The set-ID
-    /// bits are cleared if the owner or group changes, because they were meant for the previous one.
+    /// Each value comes from the first of these that has it: the plan, the existing file, what was `recorded`
+    /// at the last write, the defaults for a new file of the user and group in `own`. The set-ID bits are
+    /// cleared if the owner or group changes, because they were meant for the previous one.
     pub(crate) fn resolve(
         self,
         existing: Option<FileAttributes>,

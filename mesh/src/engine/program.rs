@@ -1,5 +1,5 @@
-//! Notifies programs of changes: restarts or reloads systemd units and runs commands.
-//! Commands come from the allowed folder and run without a shell, with an empty environment.
+//! Notifies programs of changes: restarts or reloads systemd units and runs commands. Commands come from the
+//! allowed directory and run without a shell, with an empty environment.
 //!
 //! A plan names one such action for each file that needs it. systemd is called through `systemctl`; on a
 //! machine without systemd, actions on units are skipped.
@@ -70,7 +70,7 @@ impl CommandFailure {
 
 /// Runs actions through systemd and the allowed commands.
 pub struct SystemRunner {
-    /// The folder of allowed commands. Without one, no command can be run.
+    /// The directory of allowed commands. Without one, no command can be run.
     commands: Option<PathBuf>,
     pub(super) units: UnitManager,
 }
@@ -123,7 +123,7 @@ impl SystemRunner {
             OnChange::Reload { unit, start } => (unit, false, *start),
         };
 
-        // Without a ledger, nothing is remembered between two actions.
+        // Without a database, nothing is remembered between two actions.
         let job = UnitJob {
             units: &self.units,
             unit: &full_unit_name(unit),
@@ -167,7 +167,7 @@ impl SystemRunner {
         health
     }
 
-    /// Runs a command, given by its path or by its name in the folder of allowed commands.
+    /// Runs a command, given by its path or by its name in the directory of allowed commands.
     pub(super) async fn command(
         &self,
         words: &[String],
@@ -268,7 +268,7 @@ const OUTPUT_WAIT: Duration = Duration::from_secs(1);
 const BUSY_TRIES: u32 = 25;
 const BUSY_WAIT: Duration = Duration::from_millis(20);
 
-/// Returns the reason if a command is not allowed. Without the folder of allowed commands, none is.
+/// Returns the reason if a command is not allowed. Without the directory of allowed commands, none is.
 fn refusal(allowed: Option<&Path>, program: &str) -> Option<&'static str> {
     let Some(allowed) = allowed else {
         return Some("the engine is not allowed to run commands: start it with --commands");
@@ -285,7 +285,7 @@ fn refusal(allowed: Option<&Path>, program: &str) -> Option<&'static str> {
     None
 }
 
-/// Runs a command from the folder `allowed` and waits until it exits.
+/// Runs a command from the directory `allowed` and waits until it exits.
 async fn run_allowed(allowed: Option<&Path>, words: &[String]) -> Result<(), ActionError> {
     let failed = |failure: CommandFailure| ActionError::Failed(failure.reason);
     let command = allowed_command(allowed, words).map_err(failed)?;

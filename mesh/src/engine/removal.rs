@@ -1,8 +1,8 @@
 //! Removes files that no module declares any more, or gives them back as they were.
 //!
 //! What remains depends on how the file was written. An owned file is deleted, restored or kept, as `leaving`
-//! decides. A managed file loses only the engine's keys or block. A seed stays if its program has changed it.
-//! The ledger has what is needed to decide this.
+//! decides. A managed file loses only the engine's keys or block. A seed stays if its program has changed it. The
+//! database has what is needed to decide this.
 //!
 //! If a request of the client is expected, the old files go in the same change as its new ones.
 
@@ -42,7 +42,7 @@ pub(super) enum RemovalOutcome {
     Removed,
     /// It is as it was before the module took it over.
     Restored,
-    /// It replaced a file that the ledger doesn't have, so it was kept.
+    /// It replaced a file that the database doesn't have, so it was kept.
     OriginalUnknown,
     /// The engine's part was removed from the file.
     Withdrawn,
@@ -108,10 +108,11 @@ impl FileWriter {
         modules
     }
 
-    /// A client answers each plan from NATS with a request. A plan in a folder needs none if it adds no file.
+    /// A client answers each plan from NATS with a request. A plan in a directory needs none if it adds no
+    /// file.
     fn expects_request(&self, plan: &EnginePlan) -> bool {
         let adds_file = plan.files.iter().flatten().any(|file| self.database().file(&file.path).is_none());
-        // The revision is 0 for a plan from a folder.
+        // The revision is 0 for a plan from a directory.
         plan.exists && (plan.revision != 0 || adds_file)
     }
 
@@ -169,7 +170,7 @@ impl FileWriter {
             return self.plan_return(job);
         }
 
-        // `job.next` is the ledger's entry after the job, so taking it makes the ledger forget the file.
+        // `job.next` is the database's entry after the job, so taking it makes the database forget the file.
         let Some(mut entry) = job.next.take() else { return Ok(job) };
         job.next_leftover_original = leftover_original(&entry);
         job.validate.clone_from(&entry.history.validate);
@@ -279,7 +280,7 @@ impl FileWriter {
         })
     }
 
-    /// Removes the empty folders that the engine has created and no longer uses.
+    /// Removes the empty directories that the engine has created and no longer uses.
     pub(super) fn remove_directories(&mut self) -> Result<(), DatabaseError> {
         let mut changes = Vec::new();
         let unused = self.database().directories().filter(|directory| !self.database().is_used(directory));
@@ -333,7 +334,7 @@ pub(super) fn without_our_part(
         return Ok(Remains::File(FileState::new(content, current), RemovalOutcome::StillPrivate));
     }
 
-    // A user with access to the folder could have moved or linked another's file here. Restoring the old
+    // A user with access to the directory could have moved or linked another's file here. Restoring the old
     // owner and mode could then let them read it.
     let is_same_file = current.user == record.attributes.user && links == 1;
     let attributes = if is_same_file { restored } else { current };

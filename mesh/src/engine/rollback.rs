@@ -16,7 +16,7 @@ use super::writer::FileWriter;
 #[derive(Clone, Copy)]
 pub(super) struct Announced {
     pub revision: RevisionId,
-    /// The revision with its secrets and the items of other modules, if it has any and could be filled.
+    /// The revision with its secrets and the items of other modules, if it has any and could be rendered.
     pub inputs: Option<RevisionId>,
     /// A rollback has brought the revision back.
     pub is_rollback: bool,

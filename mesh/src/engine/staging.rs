@@ -1,6 +1,6 @@
 //! Decides what a requested file should become.
 //!
-//! The result is a [`Job`], with the new content and the file's next entry in the ledger. Most cases here are
+//! The result is a [`Job`], with the new content and the file's next entry in the database. Most cases here are
 //! changes of write mode or module, which must keep enough in that entry to be rolled back.
 //!
 //! An entry has a record of the last write and a history. There, `original` is what the path had before it
@@ -32,7 +32,7 @@ struct Draft<'a> {
     requested: &'a RenderedFile,
     declared: DeclaredAttributes,
     is_rollback: bool,
-    /// The file's entry in the ledger.
+    /// The file's entry in the database.
     previous: Option<FileEntry>,
     /// The file's attributes, if it exists.
     existing: Option<FileAttributes>,
@@ -65,7 +65,7 @@ pub(super) fn record_on_change(history: &mut FileHistory, file: &DeclaredFile, r
 }
 
 impl FileWriter {
-    /// Finds the declaration of a job's path, and checks that the module may write it. Returns `None`, and notes
+    /// Finds a job's path in its plan, and checks that the module may write it. Returns `None`, and notes
     /// why, if the path has moved to another module.
     fn admit<'a>(
         &self,
@@ -480,7 +480,7 @@ impl Draft<'_> {
     }
 
     /// Refuses a managed file whose content may belong to another user, because a user with write access to
-    /// the folder could have moved or linked it here to get its content.
+    /// the directory could have moved or linked it here to get its content.
     fn check_origin(&self, wanted: FileAttributes) -> Result<(), FileFailure> {
         let Some(FileAttributes { user, .. }) = self.existing else { return Ok(()) };
         let name = self.file.path.name();

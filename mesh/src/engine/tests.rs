@@ -22,7 +22,7 @@ use super::plan::{DeclaredAttributes, DeclaredFile, EnginePlan, EnginePlans};
 use super::removal::RemovalOutcome;
 use super::writer::{FileWriter, ModuleRequest, digest};
 
-/// A writer with temporary folders for files and ledger, and declarations.
+/// A writer with temporary directories for files and database, and plans.
 struct Machine {
     root: tempfile::TempDir,
     state: tempfile::TempDir,

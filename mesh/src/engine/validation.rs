@@ -1,8 +1,8 @@
 //! Shows the change of a module to its `validate` commands.
 //!
-//! The commands get candidates: copies of the new files in hidden folders. The files are written anew
-//! afterwards, so modules of other programs needn't wait for a command, and a command can't change what is
-//! written. A *verdict* links the two by the hash of the accepted content.
+//! The commands get candidates: copies of the new files in hidden directories. The files are written anew
+//! afterwards, so modules of other programs needn't wait for a command, and a command can't change what is written.
+//! A *verdict* links the two by the hash of the accepted content.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,7 +43,7 @@ pub(super) struct Validation {
 pub(super) struct CandidateSet {
     pub files: Vec<Candidate>,
     pub validations: Vec<Validation>,
-    /// By the folder that each stands for.
+    /// By the directory that each stands for.
     pub directories: BTreeMap<String, CandidateDirectory>,
 }
 
@@ -168,7 +168,7 @@ impl FileWriter {
         Ok(neighbours)
     }
 
-    /// The folder of each entry gets a hidden one. The first entries are those of the files that change,
+    /// The directory of each entry gets a hidden one. The first entries are those of the files that change,
     /// followed by those of the neighbours.
     fn write_candidates(
         &self,
@@ -231,7 +231,7 @@ impl FileWriter {
         Ok(path.to_string())
     }
 
-    /// Records in the ledger where candidates are, so that they are found after a crash. For a new path, an
+    /// Records in the database where candidates are, so that they are found after a crash. For a new path, an
     /// empty history is enough.
     fn record_candidates(&mut self, entries: &[FilePath]) -> Result<(), DatabaseError> {
         let unknown = entries.iter().filter(|path| self.database().history(path).is_none());

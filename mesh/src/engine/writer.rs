@@ -18,7 +18,7 @@ use super::plan::{EnginePlan, EnginePlans};
 use super::removal::RemovedFile;
 use super::validation::Verdicts;
 
-/// Writes and removes files, and records everything in the ledger.
+/// Writes and removes files, and records everything in the database.
 pub(super) struct FileWriter {
     pub(super) store: DatabaseStore,
     pub(super) roots: Roots,
@@ -159,7 +159,7 @@ impl FileWriter {
             self.remove_directories()?;
         }
 
-        // Deletes the saved copies of large files that the ledger no longer refers to.
+        // Deletes the saved copies of large files that the database no longer refers to.
         self.store.sweep_large();
         Ok(self.replies(request, change))
     }
@@ -218,7 +218,7 @@ impl FileWriter {
             again.attempt(|job| if is_new(job) { Err(held_back.clone()) } else { Ok(()) });
             request.apply_verdict(&mut again);
 
-            // The steps of a change that could not be undone must stay in the ledger.
+            // The steps of a change that could not be undone must stay in the database.
             let is_settled = self.database().change_of(&change.module).steps.is_empty();
             again.attempt(|_| if is_settled { Ok(()) } else { Err(held_back.clone()) });
 

@@ -52,7 +52,7 @@ pub struct MeshAddress {
     pub servers: String,
     /// The public half of the operator's signing key, with which the machine verifies its assignments.
     pub pin: PublicNkey,
-    /// A JWT that needs no key, and only allows requests for logins.
+    /// A JWT that needs no key, and only allows requests for JWTs.
     #[serde(rename = "login")]
     pub join_jwt: String,
     /// The CA of the brokers, if `init` has created one.
@@ -291,7 +291,7 @@ fn write_credentials(
     let JoinSettings { mesh: MeshAddress { servers, pin, join_jwt, ca }, node, .. } = settings;
     write_private(dir, ENVIRONMENT, &format!("NODE={node}\nSERVERS={servers}\nPIN={pin}\n"))?;
 
-    // With the shared login for joining, both can ask for new logins after their own have expired.
+    // With the shared JWT for joining, both can ask for new JWTs after their own have expired.
     let mut engine = Credentials::new(&engine_key, engine_jwt).trusting(ca.as_ref());
     engine.join_jwt = Some(join_jwt.clone());
     write_private(dir, ENGINE_CREDENTIALS, &engine.encode())?;

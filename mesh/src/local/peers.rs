@@ -11,7 +11,7 @@ use futures::stream::FuturesUnordered;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{Instant, sleep_until};
 
-/// Mode of a socket's folder.
+/// Mode of a socket's directory.
 const DIRECTORY_MODE: u32 = 0o755;
 
 /// Pause after a failed accept, to avoid a busy loop when file descriptors run out.

@@ -9,7 +9,7 @@ use quartermaster_common::durable;
 /// Permission bits that a key file may have.
 const PRIVATE: u32 = 0o600;
 /// Mode of a credential that systemd passes to a service user with an ACL. The group bits show the mask of
-/// the ACL; only the service user can access the folder.
+/// the ACL; only the service user can access the directory.
 const SYSTEMD_CREDENTIAL: u32 = 0o440;
 
 /// Writes a file of the user. One that exists keeps its mode, and also its content if the disk is full.

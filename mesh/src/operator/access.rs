@@ -1,9 +1,8 @@
 //! Changes the list of revoked keys on the broker, and sends it to the broker's accounts.
 //!
-//! Operators share this access list as a signed entry, and each keeps a copy in their folder. It takes effect
-//! when the broker receives it as the JWTs of its accounts. The list also has the *generation* of the
-//! service's keys, a number that grows whenever they are replaced. Those keys are derived from the
-//! controller's key.
+//! Operators share this access list as a signed entry, and each keeps a copy in their directory. It takes effect
+//! when the broker receives it as the JWTs of its accounts. The list also has the *generation* of the service's
+//! keys, a number that grows whenever they are replaced. Those keys are derived from the controller's key.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -32,14 +31,14 @@ use crate::control::members::{
 use crate::error::MeshError;
 use crate::signer::SigningNkey;
 
-/// How often other copies of the folder may have replaced the service's keys since this one was used.
+/// How often other copies of the directory may have replaced the service's keys since this one was used.
 const MAX_MISSED_GENERATIONS: u32 = 100;
 /// How long a command waits for a broker that is starting.
 const START_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a command waits for the brokers of a cluster to elect their leaders.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What may differ between the broker's JWT of an account and this folder's.
+/// What may differ between the broker's JWT of an account and this directory's.
 #[derive(Default, Deserialize)]
 struct AccountClaims {
     iat: i64,
@@ -54,8 +53,8 @@ struct AccountKeys {
 }
 
 impl OwnBroker {
-    /// Connects with the service's logins, and creates the buckets of a new broker. If the broker has other
-    /// service keys than this folder, the older side catches up; for [`Intent::Read`], only in memory.
+    /// Connects with the service's JWTs, and creates the buckets of a new broker. If the broker has other
+    /// service keys than this directory, the older side catches up; for [`Intent::Read`], only in memory.
     pub(crate) async fn connect(&mut self, intent: Intent) -> Result<Connections, MeshError> {
         let began = Instant::now();
         let mut has_caught_up = false;
@@ -136,7 +135,7 @@ impl OwnBroker {
         (own..=own.saturating_add(MAX_MISSED_GENERATIONS)).find(is_trusted)
     }
 
-    /// The list of revoked keys as this folder knows it.
+    /// The list of revoked keys as this directory knows it.
     pub(super) fn signed_access(&self) -> SignedText {
         self.controller.sign_record(purpose::ACCESS, &self.access())
     }
@@ -153,7 +152,7 @@ impl OwnBroker {
         }
     }
 
-    /// Changes the list on the broker by compare-and-swap, together with what only this folder knows. The
+    /// Changes the list on the broker by compare-and-swap, together with what only this directory knows. The
     /// brokers then close the connections that are no longer allowed. That works even if their stores are
     /// full.
     pub(crate) async fn update(
@@ -167,8 +166,8 @@ impl OwnBroker {
         let pins: Vec<_> = self.settings.former.into_iter().chain([self.controller.public()]).collect();
         let own = self.settings.access.clone();
 
-        // These machines got logins for a name while the broker had lost its real owner. Their keys are
-        // revoked for as long as a login can last.
+        // These machines got JWTs for a name while the broker had lost its real owner. Their keys are revoked
+        // for as long as a JWT can last.
         let displaced: Vec<JoinRequest> = load_readable(state, MEMBERS, &format!("{DISPLACED}.*")).await?;
         let until = now().seconds() + MAX_JWT_SECONDS;
         let has_next_key = self.site.dir.join(NEXT).exists();
@@ -182,7 +181,7 @@ impl OwnBroker {
             let unmerged: Vec<_> = unmerged.iter().filter_map(|signed| Access::open(signed, &pins)).collect();
 
             // Accounts that a retired key signs would keep the brokers from starting with the new one. Only
-            // the folder that is replacing the key, and so has the file `NEXT`, may go on.
+            // the directory that is replacing the key, and so has the file `NEXT`, may go on.
             let is_retired =
                 stored.as_ref().is_some_and(|stored| stored.list.retired == Some(self.controller.public()));
             if is_retired && !has_next_key {
@@ -238,7 +237,7 @@ impl OwnBroker {
         self.save()?;
         let access = self.access();
         send_accounts(&system, &access).await?;
-        // The `state` connection has a login of the old generation, which the brokers now refuse.
+        // The `state` connection has a JWT of the old generation, which the brokers now refuse.
         if own.generation != access.list.generation {
             self.write_files()?;
             return saved;

@@ -31,7 +31,7 @@ use crate::signer::SigningNkey;
 pub struct NewAssignment {
     pub node: String,
     pub module: String,
-    /// The module file; `None` for a module without files to fill.
+    /// The module file; `None` for a module without files to render.
     pub file: Option<ModuleFile>,
     /// Values that are part of the assignment, such as the node's ports and directories. They take precedence
     /// over those of the module file.
@@ -264,7 +264,7 @@ pub async fn unassign(
     remove_assignment(connection, signer, node, module, Removal::Undecided).await
 }
 
-/// Like [`unassign`]. `removal` says what becomes of its files.
+/// Like [`unassign`].
 pub(crate) async fn remove_assignment(
     connection: &BrokerConnection,
     signer: &SigningNkey,

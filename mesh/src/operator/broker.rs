@@ -48,7 +48,7 @@ const MAX_JOIN: i64 = 32 * 1024;
 pub struct BrokerSettings {
     pub trust: JoinTrust,
     pub replicas: usize,
-    /// The revoked keys, the epoch and the generation, as this folder last saw them. The broker has the
+    /// The revoked keys, the epoch and the generation, as this directory last saw them. The broker has the
     /// original.
     #[serde(flatten)]
     pub access: AccessList,
@@ -189,7 +189,7 @@ impl OwnBroker {
         user(&self.key(&format!("users of {name}")), account, key, more)
     }
 
-    /// What a machine needs to join, with a login that all share and that only allows requests for logins.
+    /// What a machine needs to join, with a JWT that all share and that only allows requests for JWTs.
     pub fn address(&self) -> MeshAddress {
         let limits = json!({"bearer_token": true, "subs": 2, "payload": MAX_JOIN});
         let join_jwt = self.user_of("mesh", &Account::Join, self.key("join").public(), limits);
@@ -244,7 +244,7 @@ impl OwnBroker {
         }
 
         if name == "system" {
-            // The system logins of `serve` don't end with their generation, so each old one is revoked.
+            // The system JWTs of `serve` don't end with their generation, so each old one is revoked.
             revoked.extend(
                 (0..access.generation).map(|old| (self.key(&format!("service {old}")).public(), FOREVER)),
             );
@@ -259,7 +259,7 @@ impl OwnBroker {
                 keys.extend(MachineRole::ALL.map(|role| role.scope(&self.service_key("scopes"), epoch)));
             }
 
-            // The login for joining that the controller's next key has issued must be valid already.
+            // The JWT for joining that the controller's next key has issued must be valid already.
             if let Some(next) = &access.succession
                 && next.pin != self.controller.public()
             {
@@ -281,7 +281,7 @@ impl OwnBroker {
         self.site.remember(&SiteSettings { broker: Some(self.settings.clone()), ..self.site.settings()? })
     }
 
-    /// Adds JWTs to the keys in the folder and writes the files of the service, the vault and the broker.
+    /// Adds JWTs to the keys in the directory and writes the files of the service, the vault and the broker.
     /// Returns the path of `nats.conf`.
     pub(super) fn write_files(&self) -> Result<PathBuf, MeshError> {
         let site = &self.site;

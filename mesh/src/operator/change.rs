@@ -34,7 +34,7 @@ pub(crate) enum ChangeOrigin {
     #[default]
     Edit,
     Unassign,
-    /// It applies a folder.
+    /// It applies a directory.
     Directory,
 }
 

@@ -119,7 +119,7 @@ impl Operator {
             self.check_file_support(&before, &change, &modules).await?;
             self.check_staging(&modules).await?;
             let still_lost = self.check_restored(&before, &change, &modules).await?;
-            // This fills the machines' files in memory, and refuses what is certain to fail.
+            // This renders the machines' files in memory, and refuses what is certain to fail.
             warnings = guard(&self.connections.mesh, &before, &modules).await?;
 
             let serial = before.next_serial();
@@ -161,7 +161,7 @@ impl Operator {
             }
         };
 
-        // `serve` and this folder keep copies, in case the broker loses the change or its templates.
+        // `serve` and this directory keep copies, in case the broker loses the change or its templates.
         self.wait_for_copy().await;
         copy_archives(&self.connections.mesh, &self.store).await;
         self.activate(&change.batches).await?;

@@ -1,8 +1,8 @@
 //! Decides which rules a file with `"engine":"jinja"` follows: those of version 0.2.0, or Ansible's.
 //!
 //! Version 0.2.0 gave other results for the same module, and no preview can prove that a switch is harmless,
-//! because it doesn't have the secrets. So the stored plans are the truth: a file keeps their rules until its
-//! entry names others, with the member `jinja` or `jinja2`. Only a new file gets Ansible's by default.
+//! because it doesn't have the secrets. So the stored plans are the truth: a file keeps their rules until its entry
+//! names others, with the field `jinja` or `jinja2`. Only a new file gets Ansible's by default.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

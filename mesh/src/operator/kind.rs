@@ -1,6 +1,6 @@
-//! The two kinds of mesh, and the change of an operator's folder from one to the other.
+//! The two kinds of mesh, and the change of a site directory from one to the other.
 //!
-//! A broker of one kind refuses all logins of the other, so the kind only changes on request, and the change
+//! A broker of one kind refuses all credentials of the other, so the kind only changes on request, and the change
 //! can be undone.
 
 use std::fs;
@@ -26,7 +26,7 @@ pub(crate) enum MeshKind {
 }
 
 impl Site {
-    /// Returns `None` for a folder that has never been given a broker.
+    /// Returns `None` for a directory that has never been given a broker.
     pub(crate) fn kind(&self) -> Result<Option<MeshKind>, MeshError> {
         let settings = self.settings()?;
         if settings.broker.is_some() {
@@ -42,7 +42,8 @@ impl Site {
         Ok(has_jwt.then_some(MeshKind::OwnBroker))
     }
 
-    /// Removes the logins for the mesh's own broker. All keys stay. It is safe to run again after an error.
+    /// Removes the credentials for the mesh's own broker. All keys stay. It is safe to run again after an
+    /// error.
     pub(crate) fn leave_own_broker(&self) -> Result<(), MeshError> {
         let settings = self.settings()?;
         if settings.broker.is_some() {

@@ -4,8 +4,8 @@
 //! both decisions are signed with the controller's key. The records can also be exported to a file, a
 //! [`MemberCache`], and written back when the broker has lost them.
 //!
-//! `catch_up` comes before a change, so that it doesn't build on the old records of a broker that was
-//! restored from a backup. `has_its_keys` checks that a machine owns the keys in its request.
+//! `catch_up` comes before a change, so that it doesn't build on the old records of a broker that was restored from
+//! a backup.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ use crate::error::MeshError;
 
 /// Number of machines that are handled at once.
 const AT_ONCE: usize = 16;
-/// How long a revocation outlasts the longest login, for a renewal at that moment and for clocks that differ.
+/// How long a revocation outlasts the longest JWT, for a renewal at that moment and for clocks that differ.
 const REVOCATION_MARGIN_SECONDS: i64 = 86_400;
 
 impl Operator {
@@ -227,7 +227,7 @@ impl Operator {
     }
 
     /// Returns the file with the members and revocations. It keeps those of the `earlier` file and of the
-    /// operator's folder that the broker has lost.
+    /// site directory that the broker has lost.
     pub(crate) async fn export_members(&self, earlier: &MemberCache) -> Result<Vec<u8>, MeshError> {
         let state = &self.connections.state;
         let mut member_cache = MemberCache::new(&[self.store.pin]);

@@ -1,4 +1,4 @@
-//! The logic of the operator's commands in `command`: setting up a mesh, publishing to it and inspecting it.
+//! The logic of the operator's commands in `cli`: setting up a mesh, publishing to it and inspecting it.
 //!
 //! In reading order: the [`Site`], which is the operator's directory of keys, and the broker's [`configuration`],
 //! generated from them; creation of the buckets ([`prepare`]) and the registry ([`register`]); template archives

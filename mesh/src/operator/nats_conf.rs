@@ -115,7 +115,7 @@ impl OwnBroker {
 
         let mut nats = json!({"type": "operator", "version": 2, "system_account": system});
         // The accounts keep their IDs, which are keys derived from the old controller's key. Strict usage
-        // makes the broker accept only separate signing keys, so that the old key can issue no logins.
+        // makes the broker accept only separate signing keys, so that the old key can issue no credentials.
         let is_controller_replaced = self.settings.accounts.is_some();
         if is_controller_replaced && let Value::Object(nats) = &mut nats {
             nats.insert("strict_signing_key_usage".to_owned(), true.into());

@@ -13,7 +13,6 @@ use crate::control::state::Snapshot;
 use crate::error::MeshError;
 
 impl Operator {
-    /// `modules` is the result of planning a change.
     pub(crate) async fn check_staging(
         &self,
         modules: &BTreeMap<String, ModuleChange>,

@@ -167,7 +167,7 @@ fn requirements<'a>(
 }
 
 impl Operator {
-    /// Refuses a change of files that a machine, `serve` or the vault would get wrong. `modules` are its results.
+    /// Refuses a change of files that a machine, `serve` or the vault would get wrong.
     pub(crate) async fn check_file_support(
         &self,
         before: &Snapshot,

@@ -1,7 +1,7 @@
 //! Refuses a change that would deliver the values or secrets of a backup.
 //!
-//! While a restore has lost a revision or secrets of a module, a change of that module must bring back all that
-//! is lost: the revision by a folder, and the secrets with the same command. Taking the module from machines is
+//! While a restore has lost a revision or secrets of a module, a change of that module must bring back all that is
+//! lost: the revision by a directory, and the secrets with the same command. Taking the module from machines is
 //! always allowed.
 //!
 //! Machines keep their newer files until the module's history has a later change. So a change that is allowed
@@ -23,7 +23,7 @@ use crate::error::MeshError;
 struct ModuleInputs<'a> {
     /// Machines that have the module afterwards get its plan or values.
     is_delivered: bool,
-    /// The operator has chosen its revision with a folder.
+    /// The operator has chosen its revision with a directory.
     replaces_revision: bool,
     /// The secrets that the command changes, for any module.
     secrets: BTreeSet<&'a str>,
@@ -37,7 +37,7 @@ impl<'a> ModuleInputs<'a> {
             return Self { secrets, ..Self::default() };
         };
 
-        // A folder names all settings, but only `--now` writes those that stay the same.
+        // A directory names all settings, but only `--now` writes those that stay the same.
         let is_in_directory = change.whole.contains(name);
         let written = if is_in_directory && !change.at_once { &module.changed } else { &module.named };
         let declared = module.revisions.revision(module.rollouts.side());

@@ -33,7 +33,7 @@ const SERVE_PAUSE: Duration = Duration::from_millis(250);
 /// What a command connects for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Intent {
-    /// Nothing is converted, repaired or saved, neither on the broker nor in the operator's folder.
+    /// Nothing is converted, repaired or saved, neither on the broker nor in the site directory.
     Read,
     Change,
 }
@@ -233,8 +233,8 @@ impl Operator {
         Ok(())
     }
 
-    /// The folder's copy of the public key with which values are encrypted for the vault, unless the registry
-    /// has one. Another operator may have replaced it.
+    /// The directory's copy of the public key with which values are encrypted for the vault, unless the
+    /// registry has one. Another operator may have replaced it.
     pub(crate) async fn missing_box_key(&self) -> Result<Option<String>, MeshError> {
         let rows = read_entries(&self.connections.mesh, REGISTRY, ">").await?;
         let signed = rows.iter().filter(|row| row.serial(&self.store.pin).is_ok());

@@ -1,5 +1,5 @@
-//! The operator's folder: the controller's key, a key for each account, and the broker configuration
-//! generated from them.
+//! The site directory: the controller's key, a key for each account, and the broker configuration generated from
+//! them.
 //!
 //! A mesh's own broker trusts JWTs, so keys must be revoked there. Any other broker has a list of all keys in
 //! its configuration, and refuses those that are no longer in it.
@@ -32,13 +32,13 @@ const BROKER: &str = "broker.conf";
 /// Accounts that every mesh has.
 pub(super) const ALWAYS: [Account; 3] = [Account::Controller, Account::Vault, Account::Config];
 
-/// The operator's folder. Only the owner can read the keys in it.
+/// The site directory. Only the owner can read the keys in it.
 #[derive(Debug, Clone)]
 pub struct Site {
     pub(super) dir: PathBuf,
 }
 
-/// Settings that are stored in the folder.
+/// Settings that are stored in the directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct SiteSettings {
@@ -57,7 +57,7 @@ pub struct SiteSettings {
 }
 
 impl SiteSettings {
-    /// The version of a folder with these settings.
+    /// The version of a directory with these settings.
     const fn format(&self) -> u64 {
         match (&self.broker_ca, &self.broker) {
             (Some(_), _) => format::SITE_WITH_CA,
@@ -68,7 +68,7 @@ impl SiteSettings {
 }
 
 impl Site {
-    /// Creates the folder, or adds what is missing in it.
+    /// Creates the directory, or adds what is missing in it.
     pub fn create(dir: &Path) -> Result<Self, MeshError> {
         let site = Self { dir: dir.to_owned() };
         site.check_format()?;
@@ -96,9 +96,9 @@ impl Site {
         if exists { Ok(site) } else { Err(MeshError::NoSite(dir.to_owned())) }
     }
 
-    /// Refuses the folder of a later release. The version in the settings is that of the whole folder; with
-    /// an own broker, it is that of the state on the broker. Earlier releases wrote none, and their folders
-    /// need no conversion.
+    /// Refuses the directory of a later release. The version in the settings is that of the whole directory;
+    /// with an own broker, it is that of the state on the broker. Earlier releases wrote none, and their
+    /// directories need no conversion.
     fn check_format(&self) -> Result<(), MeshError> {
         let known = self.settings().map_or(format::SITE_WITH_CA, |settings| settings.format());
         Ok(format::check_file_up_to(known, &self.dir.join(SETTINGS), format::MEMBER)?)
@@ -128,7 +128,7 @@ impl Site {
         self.replace(&self.dir.join(SETTINGS), text.as_bytes(), 0o600)
     }
 
-    /// Returns all accounts that have a key in the folder, sorted by name.
+    /// Returns all accounts that have a key in the directory, sorted by name.
     pub fn accounts(&self) -> Result<Vec<Account>, MeshError> {
         let directory = self.dir.join(ACCOUNTS);
         let mut names = Vec::new();
@@ -146,7 +146,7 @@ impl Site {
         self.dir.join(ACCOUNTS).join(account.name())
     }
 
-    /// Returns the connection settings of an account. Fails if the folder has no valid credentials for it.
+    /// Returns the connection settings of an account. Fails if the directory has no valid credentials for it.
     pub fn connection_settings(
         &self,
         account: &Account,
@@ -288,7 +288,7 @@ impl Site {
 pub struct User {
     /// The program that logs in. It determines the permissions.
     pub account: Account,
-    /// Public key for the login.
+    /// Public key for the JWT.
     pub key: PublicNkey,
 }
 

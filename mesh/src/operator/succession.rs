@@ -5,7 +5,7 @@
 //! [`Operator::announce_key`], then [`Operator::retire_key`] once all machines have pinned the new key, and
 //! finally [`Operator::sign_with_new_key`], when the operator next connects for a change.
 //!
-//! The announcement is the `succession` in the `AccessList`, which machines get with each new login.
+//! The announcement is the `succession` in the `AccessList`, which machines get with each new JWT.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,8 +44,8 @@ impl OwnBroker {
 }
 
 impl Operator {
-    /// Creates the new key and returns its public half. Machines learn it with their next login, which they
-    /// all need now.
+    /// Creates the new key and returns its public half. Machines learn it with their next JWT, which they all
+    /// need now.
     pub(crate) async fn announce_key(&mut self) -> Result<PublicNkey, MeshError> {
         let path = self.broker.site.dir.join(NEXT);
         if !path.exists() {
@@ -64,8 +64,8 @@ impl Operator {
         let announce = |list: &mut AccessList| {
             if list.succession.as_ref() != Some(&next) {
                 list.succession = Some(next.clone());
-                // Logins are signed with the keys of an epoch, and the broker accepts the last two. So this
-                // ends all logins of machines.
+                // JWTs are signed with the keys of an epoch, and the broker accepts the last two. So this
+                // ends all JWTs of machines.
                 list.epoch += 2;
             }
         };
@@ -73,10 +73,10 @@ impl Operator {
         Ok(next.pin)
     }
 
-    /// Makes the new key the folder's, and writes the brokers' configurations for it. Unless `is_forced`, all
-    /// machines must know it.
+    /// Makes the new key the directory's, and writes the brokers' configurations for it. Unless `is_forced`,
+    /// all machines must know it.
     pub(crate) async fn retire_key(&mut self, is_forced: bool) -> Result<PublicNkey, MeshError> {
-        // An empty change merges the broker's list into the folder's.
+        // An empty change merges the broker's list into the directory's.
         self.broker.update(&self.connections.state, |_| {}).await?;
 
         let not_announced = || {
@@ -108,8 +108,8 @@ impl Operator {
             )));
         }
 
-        // This stops operators whose folders only have the old key. Accounts that they signed now would keep
-        // the brokers from starting with the new one.
+        // This stops operators whose directories only have the old key. Accounts that they signed now would
+        // keep the brokers from starting with the new one.
         let old = self.broker.controller.public();
         self.broker.update(&self.connections.state, |list| list.retired = Some(old)).await?;
         next.settings.access.merge(&self.broker.settings.access);
@@ -122,7 +122,7 @@ impl Operator {
         durable::rename(&dir.join(NEXT), &dir.join(CONTROLLER))
             .map_err(MeshError::write(dir.join(CONTROLLER)))?;
 
-        // The logins that every mesh has (controller, vault and config) get new keys too.
+        // The accounts that every mesh has (controller, vault and config) get new keys too.
         for account in &ALWAYS {
             next.site.new_key(&next.site.path_of(account))?;
         }
@@ -152,7 +152,7 @@ impl Operator {
             }
         }
 
-        // Logins from `machine add` are not renewed, so their machines never learn the new key.
+        // JWTs from `machine add` are not renewed, so their machines never learn the new key.
         let accounts = self.broker.site.accounts()?;
         lacking.extend(accounts.iter().filter_map(Account::node).map(str::to_owned));
         Ok(lacking.into_iter().collect())

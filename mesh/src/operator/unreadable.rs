@@ -9,7 +9,6 @@ use crate::control::state::{PLAN, Side, Snapshot, has_no_plan, read_plan};
 use crate::error::MeshError;
 
 impl Change {
-    /// `modules` is the result of planning this change.
     pub(crate) fn check_readable(
         &self,
         before: &Snapshot,

@@ -1,8 +1,8 @@
 //! Writes config values and the values of providers for an operator, with the accounts of the programs that
 //! would otherwise write them.
 //!
-//! These functions write directly to the buckets from which machines fill their templates, and return the
-//! entry's revision.
+//! These functions write directly to the buckets from which machines render their templates, and return the entry's
+//! revision.
 
 use quartermaster_mesh_proto::records::Bound;
 use quartermaster_mesh_proto::value::Json;

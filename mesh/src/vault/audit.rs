@@ -149,7 +149,7 @@ impl AuditLog {
     }
 
     /// Appends an entry for a rejected request. Only a limited number per account and minute is recorded,
-    /// because anyone with a login can send them.
+    /// because anyone with credentials can send them.
     pub(crate) fn write_rejected(&mut self, record: &AuditEntry, now: WallClock) -> io::Result<()> {
         let is_within_limit = self.rejections.count(&record.account, now);
         if is_within_limit { self.write(record) } else { Ok(()) }

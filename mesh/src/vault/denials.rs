@@ -43,7 +43,6 @@ impl Vault {
             uses.push((node, name));
         }
 
-        // `provisions` are the services of other modules that this one uses, such as a database.
         for entry in &plan.contents.provisions {
             let binding = Binding {
                 provider: entry.provider.clone(),

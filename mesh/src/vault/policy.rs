@@ -1,11 +1,8 @@
 //! Decides who may read or deposit a value, based on the assignments and the site's rules. Requests can't
 //! influence it.
 //!
-//! A plan lists the module's own secrets (`own/…`) and its bindings. The consumer requests the credential of
-//! a binding as `provision/…`, and the provider as `pair/…`. `Account::Provisioner` is the client on a
-//! machine. `Account::Provider` is the login of a provider's own software.
-//!
-//! The site's `deny` rules come first, then the assignments, and then its `allow` rules.
+//! A plan lists the module's own secrets (`own/…`) and its bindings. The consumer requests the credential of a
+//! binding as `provision/…`, and the provider as `pair/…`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

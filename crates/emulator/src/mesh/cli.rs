@@ -72,7 +72,8 @@ impl MeshCli {
     }
 
     /// Runs `quartermaster-mesh node digest`: the digest of a machine's file as its client would report it.
-    /// `is_plain` is for a file without secrets, whose digest needs no key from the client's `state` folder.
+    /// `is_plain` is for a file without secrets, whose digest needs no key from the client's `state`
+    /// directory.
     pub(super) async fn digest(
         &self,
         file: &Path,

@@ -1,7 +1,7 @@
-//! A mesh with many machines on this one. Broker, service and vault are processes. The machines run the real
-//! client and engine, each with its own keys, connections and folder, on a few threads of this process.
+//! A mesh with many machines on this one. Broker, service and vault are processes. The machines run the real client
+//! and engine, each with its own keys, connections and directory, on a few threads of this process.
 //!
-//! A machine's folder says whether it has joined, so one that is started again uses its logins and doesn't
+//! A machine's directory says whether it has joined, so one that is started again uses its credentials and doesn't
 //! join a second time.
 #![expect(clippy::disallowed_types, reason = "compares the times of files")]
 
@@ -32,7 +32,7 @@ use crate::stage::free_port;
 const THREADS: usize = 4;
 /// Number of machines that join at the same moment on each thread.
 const JOINS: usize = 8;
-/// The file of the module `app`, in the folder of a machine.
+/// The file of the module `app`, in the directory of a machine.
 const APP_FILE: &str = "root/etc/app.conf";
 
 /// Writes the module `app` with one file into `dir/app`. Its check fails if the file contains `bad`.
@@ -131,7 +131,7 @@ impl EmulatedMachines {
     }
 }
 
-/// Joining writes this file, the client's login for the broker.
+/// Joining writes this file, the client's credentials for the broker.
 fn has_joined(directory: &Path) -> bool {
     directory.join("provisioner-broker").exists()
 }
@@ -162,7 +162,7 @@ impl Drop for EmulatedMachines {
     }
 }
 
-/// A mesh with its own broker. The operator's folder is `dir/mesh`. All programs are killed on drop.
+/// A mesh with its own broker. The site directory is `dir/mesh`. All programs are killed on drop.
 pub struct FleetMesh {
     pub dir: PathBuf,
     pub(super) programs: Programs,

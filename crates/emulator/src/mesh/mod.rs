@@ -35,7 +35,7 @@ struct LocalMesh {
     /// Contains the operator's directory `mesh`, the vault's directory `vault`, and one directory for each
     /// machine.
     dir: PathBuf,
-    /// The operator's directory, with the signing key and the broker logins.
+    /// The operator's directory, with the signing key and the broker credentials.
     site: Site,
     servers: String,
     /// The public half of that key, with which the programs verify what the operator has signed.

@@ -1,7 +1,7 @@
 //! The request `revision` on the engine's socket. With it the client tells the engine which revision a module
 //! has and whether it can be written.
 //!
-//! A revision that can't be written leaves the files of an earlier one in place. The client can't fill those
+//! A revision that can't be written leaves the files of an earlier one in place. The client can't render those
 //! again after a rollback, so the engine keeps them. The reply is that of a `write`.
 
 use serde::{Deserialize, Serialize};
@@ -29,7 +29,8 @@ pub struct RevisionNotice {
     pub is_rollback: bool,
     /// The module waits or has failed. Otherwise its files follow.
     pub is_blocked: bool,
-    /// A digest of all that the files were filled from, if that includes secrets or the items of other modules.
+    /// A digest of all that the files were rendered from, if that includes secrets or the items of other
+    /// modules.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inputs: Option<TextId>,
     /// The same, if the files only change because secrets or items were rolled back.

@@ -1,7 +1,6 @@
 //! The engine's reply to the request `remaining`.
 //!
-//! The engine writes and removes the files on a machine. With this request, the machine's client asks which
-//! modules it still has, including those whose files it has not been able to remove.
+//! The client asks which modules the engine still has, including those whose files it has not been able to remove.
 
 use std::collections::BTreeMap;
 

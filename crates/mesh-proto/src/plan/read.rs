@@ -1,8 +1,8 @@
 //! Decodes and validates plans.
 //!
-//! A plan comes either from the module's file, which an operator writes, or from an assignment. Errors name
-//! their place, such as `files[2].path`. Unknown members are no error; their places are collected for the
-//! caller to report.
+//! A plan comes either from the module's file, which an operator writes, or from an assignment. Errors name their
+//! place, such as `files[2].path`. Unknown fields are no error; their places are collected for the caller to
+//! report.
 
 use std::collections::BTreeSet;
 
@@ -22,12 +22,12 @@ use crate::rollout::RolloutPolicy;
 use crate::value::Json;
 use crate::{FieldError, key};
 
-/// Places of unknown members.
+/// Places of unknown fields.
 type Unknown = Vec<String>;
 
 /// Decodes an entry of the assignments bucket.
 ///
-/// Returns the assignment and the places of unknown members, for the log. If only the plan is invalid, the
+/// Returns the assignment and the places of unknown fields, for the log. If only the plan is invalid, the
 /// assignment is still returned, with [`Planned::Unreadable`].
 ///
 /// # Errors
@@ -84,7 +84,7 @@ impl ModuleFile {
     }
 }
 
-/// Decodes a module's file. Also returns the places of unknown members.
+/// Decodes a module's file. Also returns the places of unknown fields.
 ///
 /// # Errors
 /// The first problem found.
@@ -343,7 +343,7 @@ enum Origin {
     Assignment,
 }
 
-/// The fields of a [`FilePlan`] that say how it is filled.
+/// The fields of a [`FilePlan`] that say how it is rendered.
 struct TemplateChoice {
     template: String,
     engine: TemplateEngine,
@@ -353,16 +353,16 @@ struct TemplateChoice {
     names_rules: bool,
 }
 
-/// Jinja has two sets of rules: those of Ansible, and those of version 0.2.0. In a module's file,
-/// `engine: jinja` is read as Ansible's. An assignment keeps the meaning that it was signed with, so there
-/// only the member `jinja2` is.
+/// Jinja has two sets of rules: those of Ansible, and those of version 0.2.0. In a module's file, `engine:
+/// jinja` is read as Ansible's. An assignment keeps the meaning that it was signed with, so there only the
+/// field `jinja2` is.
 fn file_template(fields: &mut Fields<'_>, origin: Origin) -> Result<TemplateChoice, FieldError> {
     let engine = fields.parsed("engine", |word| {
         TemplateEngine::from_name(word).ok_or("must be `jinja` or `placeholders`")
     })?;
     let filters = fields.flag("filters")?;
 
-    // These members name the template in place of `template`, and so also select the engine.
+    // These fields name the template in place of `template`, and so also select the engine.
     for (member, follows_ansible) in [("jinja", false), ("jinja2", true)] {
         if let Some(template) = fields.checked(member, check_line)? {
             return Ok(TemplateChoice {

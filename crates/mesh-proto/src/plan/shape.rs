@@ -1,6 +1,6 @@
 //! The types of a plan.
 //!
-//! Those that can be deserialized are also stored in the engine's ledger.
+//! Those that can be deserialized are also stored in the engine's database.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -18,7 +18,7 @@ use crate::value::Json;
 pub struct Assignment {
     pub node: String,
     pub module: String,
-    /// What the machine's client must fill.
+    /// What the machine's client must render.
     pub planned: Planned,
 }
 
@@ -32,7 +32,7 @@ impl Assignment {
 /// The plan of an assignment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Planned {
-    /// No plan: the module is assigned, but has no files to fill.
+    /// No plan: the module is assigned, but has no files to render.
     Nothing,
     Plan(Box<Plan>),
     /// An invalid plan. The module is still assigned.
@@ -163,7 +163,7 @@ impl FilePlan {
         self.jinja_rules() == Some(JinjaRules::Ansible)
     }
 
-    /// The required format of the filled template.
+    /// The required format of the rendered template.
     pub const fn rendered_format(&self) -> Option<Format> {
         if let WriteMode::Managed(managed) = &self.write { Some(managed.format) } else { self.format }
     }

@@ -1,4 +1,4 @@
-//! Reads the member `validate` of the files in a plan.
+//! Reads the field `validate` of the files in a plan.
 //!
 //! It is a command that must accept a file's new content before the engine moves it into place.
 
@@ -15,11 +15,11 @@ pub type Validators = BTreeMap<String, Vec<String>>;
 
 /// Stands for the path of the candidate in an argument.
 pub const CANDIDATE: &str = "%s";
-/// Appended to a file's write mode, `owner-at-runtime`, or to the `mode` of a secret's file. A release that can't
-/// validate would ignore the member `validate`, but refuses an unknown mode.
+/// Appended to a file's write mode, `owner-at-runtime`, or to the `mode` of a secret's file. A release that
+/// can't validate would ignore the field `validate`, but refuses an unknown mode.
 pub(super) const MODE_SUFFIX: &str = "+validate";
 
-/// Reads the commands of an assignment, which has the plan as its member `provisioning`.
+/// Reads the commands of an assignment, which has the plan as its field `provisioning`.
 pub fn read_validators(assignment: &[u8]) -> Result<Validators, FieldError> {
     let mut fields = Fields::read(assignment, &Limits::FRAME)?;
     let Some(plan) = fields.object("provisioning")? else { return Ok(Validators::new()) };

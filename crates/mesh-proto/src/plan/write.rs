@@ -67,7 +67,7 @@ struct PlanOut<'a> {
     secrets: Vec<SecretOut<'a, SecretPlan>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     provisions: Vec<SecretOut<'a, ProvisionPlan>>,
-    /// The other members.
+    /// The other fields.
     #[serde(flatten)]
     contents: Contents,
 }

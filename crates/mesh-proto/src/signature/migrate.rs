@@ -26,7 +26,7 @@ pub(super) fn refusal(
     }
 }
 
-/// The member `serial` of an assignment of the first release: the time of its signing, in Unix milliseconds.
+/// The field `serial` of an assignment of the first release: the time of its signing, in Unix milliseconds.
 pub fn serial_in_assignment(value: &[u8]) -> Option<u64> {
     #[derive(Deserialize)]
     struct OldAssignment {

@@ -1,8 +1,8 @@
-//! Fills a template, and ensures that each value changes only its own setting.
+//! Renders a template, and ensures that each value changes only its own setting.
 //!
-//! If a plan declares the format of a text, the template is also filled with stand-ins: harmless numbers, one
-//! for each placeholder. Both texts are parsed and must have the same settings. A value that *spreads*, for
-//! example by closing a quote or by adding a line with another key, is refused.
+//! If a plan declares the format of a text, the template is also rendered with dummy values: harmless numbers, one
+//! for each placeholder. Both texts are parsed and must have the same settings. A value that *spreads*, for example
+//! by closing a quote or by adding a line with another key, is refused.
 //!
 //! A value is `written` with the quotes and escapes of its filter, and `meant` is what the program should
 //! read. The value of a collection consists of whole lines from several modules.
@@ -22,10 +22,10 @@ use crate::template::{Inserted, Template, Value, ValueFilter, chomped};
 /// Number that stands in for the first value; the other values get the numbers that follow. A number is valid
 /// in every format, quoted or not, and this one is too long to be in a template by chance.
 const DUMMY: usize = 900_000_000;
-/// Prefix of all stand-ins, and their number of digits.
+/// Prefix of all dummy values, and their number of digits.
 const DUMMY_START: &str = "900";
 const DUMMY_DIGITS: usize = 9;
-/// First number of a second set of stand-ins. Settings that differ between the two sets contain a
+/// First number of a second set of dummy values. Settings that differ between the two sets contain a
 /// placeholder.
 const OTHER_DUMMY: usize = 800_000_000;
 
@@ -42,13 +42,13 @@ pub(super) struct RenderContext<'a> {
 }
 
 impl RenderContext<'_> {
-    /// The text with stand-ins, from `first` on, for the values with these indexes. Collections may add
+    /// The text with dummy values, from `first` on, for the values with these indexes. Collections may add
     /// lines, so they have none.
     fn numbered(&self, first: usize, is_replaced: impl Fn(usize) -> bool) -> Vec<u8> {
         let mut texts: Vec<Cow<'_, [u8]>> = Vec::new();
         for (at, (value, kind)) in self.values.iter().enumerate() {
             if is_replaced(at) && *kind != Kind::Collected {
-                // A stand-in keeps what the value's filter puts around it, such as quotes.
+                // A dummy value keeps what the value's filter puts around it, such as quotes.
                 let [open, close] = &value.around;
                 let text = format!("{open}{}{}{close}", letter(self.format), first + at);
                 texts.push(Cow::Owned(text.into_bytes()));
@@ -68,7 +68,7 @@ impl RenderContext<'_> {
         self.with_dummy_values(|_| false)
     }
 
-    /// Finds the first value that can't be written safely. `path` is that of the file.
+    /// Finds the first value that can't be written safely.
     pub(crate) fn first_refusal(&self, path: &str) -> Result<Option<Refusal>, ManagedError> {
         if let Some(at) = self.first_spreading()? {
             return Ok(Some((at, "the value would change other settings or make the file invalid")));
@@ -112,7 +112,7 @@ impl RenderContext<'_> {
 }
 
 impl ParsedTemplate {
-    /// Fills the template with one value per placeholder, in order. `meanings` say where each comes from.
+    /// Renders the template with one value per placeholder, in order. `meanings` say where each comes from.
     ///
     /// # Errors
     /// A filter rejects a value, a value would change more than its own setting, or a secret would be read as
@@ -156,7 +156,7 @@ impl ParsedTemplate {
         Ok(filtered)
     }
 
-    /// Returns the filled text if it passes the checks of its format. `line` converts the position that a
+    /// Returns the rendered text if it passes the checks of its format. `line` converts the position that a
     /// placeholder has stored to its line in the template.
     fn verified(
         &self,
@@ -274,8 +274,8 @@ fn is_padded(value: &[u8]) -> bool {
     line.len() < value.len() && !line.contains(&b'\n')
 }
 
-/// Compares the settings of a filled text with those of its template, after replacing the stand-ins in the
-/// template's keys with values. A value may be a list or an object and have settings of its own. Fixed
+/// Compares the settings of a rendered text with those of its template, after replacing the dummy values in
+/// the template's keys with values. A value may be a list or an object and have settings of its own. Fixed
 /// settings must not change.
 fn is_alike(
     format: Format,
@@ -299,7 +299,7 @@ fn is_alike(
             return false;
         }
 
-        // The value is a list or an object, so its other members follow.
+        // The value is a list or an object, so its other fields follow.
         if is_nested {
             while found.next_if(|member| is_within(member)).is_some() {}
         }
@@ -308,7 +308,7 @@ fn is_alike(
     found.next().is_none()
 }
 
-/// Whether `path` begins with `prefix`, which is `template_path` with values in place of its stand-ins.
+/// Whether `path` begins with `prefix`, which is `template_path` with values in place of its dummy values.
 fn starts_with_path(path: &[String], prefix: &[String], template_path: &[String]) -> bool {
     // Some formats ignore the case of a key, and the difference between `_` and `-`.
     let normalized = |part: &str| part.trim().to_lowercase().replace('_', "-");
@@ -320,7 +320,7 @@ fn starts_with_path(path: &[String], prefix: &[String], template_path: &[String]
         })
 }
 
-/// Replaces the stand-ins in a text with the values for their indexes.
+/// Replaces the dummy values in a text with the values for their indexes.
 pub(super) fn restored(format: Format, text: &str, mut value: impl FnMut(usize) -> Option<String>) -> String {
     let mut out = String::new();
     let mut rest = text;
@@ -334,7 +334,7 @@ pub(super) fn restored(format: Format, text: &str, mut value: impl FnMut(usize) 
             out.push_str(&value);
             rest = from.split_at(DUMMY_DIGITS).1;
         } else {
-            // This is another number. A stand-in may still begin at one of its later digits.
+            // This is another number. A dummy value may still begin at one of its later digits.
             let (digit, after) = from.split_at(1);
             out.extend([before, digit]);
             rest = after;
@@ -343,7 +343,7 @@ pub(super) fn restored(format: Format, text: &str, mut value: impl FnMut(usize) 
     out + rest
 }
 
-/// What a stand-in begins with. In several dialects of INI, no key begins with a digit.
+/// What a dummy value begins with. In several dialects of INI, no key begins with a digit.
 const fn letter(format: Format) -> &'static str {
     if format.is_ini() { "k" } else { "" }
 }

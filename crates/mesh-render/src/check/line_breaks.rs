@@ -1,10 +1,8 @@
 //! Values that end with a line break, as `echo` and editors write them.
 //!
-//! A filled text is checked in its file's format: no value may change other settings, and the program must
-//! read each secret unchanged. A text that passes is written as it is. Where the line break of a secret
-//! without a filter, such as `|json`, makes the checks fail, the program gets the secret without it.
-//!
-//! A `RenderContext` is a template with its values, and a `Refusal` is the index of a value with why it fails.
+//! A rendered text is checked in its file's format: no value may change other settings, and the program must read
+//! each secret unchanged. A text that passes is written as it is. Where the line break of a secret without a
+//! filter, such as `|json`, makes the checks fail, the program gets the secret without it.
 
 use quartermaster_mesh_proto::Kind;
 use quartermaster_mesh_proto::plan::Format;
@@ -17,7 +15,7 @@ use crate::template::{Inserted, Value, chomped};
 const MAX_SINGLE: usize = 32;
 
 impl RenderContext<'_> {
-    /// Returns the text to write, or the value that prevents it. `path` is that of the file.
+    /// Returns the text to write, or the value that prevents it.
     pub(crate) fn checked_text(&self, path: &str) -> Result<Result<Vec<u8>, Refusal>, ManagedError> {
         let Some(first) = self.first_refusal(path)? else { return Ok(Ok(self.text())) };
 

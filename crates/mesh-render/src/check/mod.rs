@@ -1,5 +1,5 @@
-//! Checks a plan with its templates before any value is available: what they need, and whether they can be
-//! filled at all.
+//! Checks a plan with its templates before any value is available: what they need, and whether they can be rendered
+//! at all.
 //!
 //! [`read`] parses the templates of a plan's files and items. [`prepare`] then finds the *meaning* of each
 //! placeholder, which says where its value comes from, and gathers the wants: the values that must be fetched
@@ -221,7 +221,7 @@ pub struct ParsedTemplate {
     /// For Jinja, only the values that it refers to.
     pub template: Template,
     jinja: Option<JinjaTemplate>,
-    /// Declared format of the filled text.
+    /// Declared format of the rendered text.
     pub format: Option<Format>,
     /// Set if the text is merged into a file that others write too.
     managed: Option<Managed>,

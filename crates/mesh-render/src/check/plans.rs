@@ -130,8 +130,8 @@ pub fn assignment_faults(
     mistakes.chain(plan_faults(node, module, plan, templates)).map(describe).collect()
 }
 
-/// Checks the provisions of a folder of modules: the services that each requests from another, its provider.
-/// That one must exist and offer the service. Returns modules with their errors.
+/// Checks the provisions of a directory of modules: the services that each requests from another, its
+/// provider. That one must exist and offer the service. Returns modules with their errors.
 pub fn provision_faults(modules: &[(String, ModuleFile)]) -> Vec<(String, FieldError)> {
     let mut faults = Vec::new();
     for (name, file) in modules {

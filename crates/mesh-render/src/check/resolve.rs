@@ -14,7 +14,7 @@ use crate::managed::ManagedError;
 use crate::template::jinja::JinjaError;
 use crate::template::{FilterError, Placeholder, TemplateError};
 
-/// Why a plan can never be filled with its templates.
+/// Why a plan can never be rendered with its templates.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CheckError {
     #[error("template `{}` is not in the archive", escape_bounded(template, 120))]

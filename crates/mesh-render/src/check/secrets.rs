@@ -1,9 +1,9 @@
 //! Ensures that a program reads each secret as the text that is in the vault.
 //!
-//! The text of a file is parsed twice: once with stand-ins, harmless numbers, in place of the secrets, and
-//! once with the secrets. Putting the secrets into the settings of the first must give those of the second.
-//! Otherwise the format has interpreted a part of a secret, such as a backslash or a `#`. A file of plain
-//! `ini`, whose module names no dialect, is checked in every dialect that can read it.
+//! The text of a file is parsed twice: once with dummy values, harmless numbers, in place of the secrets, and once
+//! with the secrets. Putting the secrets into the settings of the first must give those of the second. Otherwise
+//! the format has interpreted a part of a secret, such as a backslash or a `#`. A file of plain `ini`, whose module
+//! names no dialect, is checked in every dialect that can read it.
 //!
 //! A secret is `written` with the escapes of its filter and the quotes `around` it; `meant` is what the
 //! program should read.
@@ -51,7 +51,7 @@ enum Reading {
     Quoted,
 }
 
-/// The index of the first secret that would be read as something else. `path` is that of the file.
+/// The index of the first secret that would be read as something else.
 pub(super) fn first_changed(filling: &RenderContext<'_>, path: &str) -> Option<usize> {
     // With the filter `raw`, the author says that the secret is meant as syntax.
     let is_secret = |at: usize| {
@@ -87,7 +87,7 @@ pub(super) fn first_changed(filling: &RenderContext<'_>, path: &str) -> Option<u
             continue;
         }
 
-        // This dialect can read the text with stand-ins, but not with the secrets.
+        // This dialect can read the text with dummy values, but not with the secrets.
         let is_php = *format == Format::Php && points_to_php(path, expected);
         for (at, secret) in &secrets {
             if breaks_dialect(secret, *format, is_php) {
@@ -143,7 +143,7 @@ fn is_own_word(before: &str, after: &str) -> bool {
     starts_word && ends_word
 }
 
-/// The stand-in for the secret with this index, in the quotes of its filter.
+/// The dummy value for the secret with this index, in the quotes of its filter.
 fn quoted_dummy_value(format: Format, at: usize, secret: &Inserted) -> String {
     let [open, close] = &secret.around;
     format!("{open}{}{close}", dummy_value(format, at))
@@ -165,14 +165,14 @@ fn is_nested(format: Format, setting: &Setting, at: usize, secret: &Inserted) ->
     }
 }
 
-/// The secrets whose stand-ins are in a text, each with its index.
+/// The secrets whose dummy values are in a text, each with its index.
 fn secrets_in<'s>(
     format: Format,
     text: &str,
     secrets: &BTreeMap<usize, &'s Inserted>,
 ) -> Vec<(usize, &'s Inserted)> {
     let mut found = Vec::new();
-    // Only the search for stand-ins is needed here, not the restored text.
+    // Only the search for dummy values is needed here, not the restored text.
     restored(format, text, |at| {
         let secret = *secrets.get(&at)?;
         found.push((at, secret));
@@ -181,7 +181,7 @@ fn secrets_in<'s>(
     found
 }
 
-/// The value of a setting without the quotes that filters put around its stand-ins. Returns `None` if the
+/// The value of a setting without the quotes that filters put around its dummy values. Returns `None` if the
 /// program would take such quotes for a part of the value.
 fn without_quotes(format: Format, setting: &Setting, secrets: &[(usize, &Inserted)]) -> Option<String> {
     let mut text = setting.value.clone();
@@ -196,7 +196,7 @@ fn without_quotes(format: Format, setting: &Setting, secrets: &[(usize, &Inserte
     Some(text)
 }
 
-/// Compares the settings that have stand-ins for the secrets with those that have the secrets.
+/// Compares the settings that have dummy values for the secrets with those that have the secrets.
 fn compare(
     format: Format,
     expected: &[Setting],

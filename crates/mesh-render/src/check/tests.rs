@@ -9,7 +9,7 @@ use super::*;
 use crate::archive::Templates;
 use crate::template::Value;
 
-/// Returns a plan with these members.
+/// Returns a plan with these fields.
 pub fn plan(members: &str) -> Plan {
     let text = format!(
         r#"{{"node":"web1","module":"forge","provisioning":{{"templates":{{"reference":"file:/t","digest":"sha256:{}"}},{members}}}}}"#,
@@ -220,7 +220,7 @@ fn needs_are_recorded_once_with_owner_and_everything_that_names_them() {
     );
 }
 
-/// Fills a file of this format and returns its text or the error. Values are JSON, as in a bucket.
+/// Renders a file of this format and returns its text or the error. Values are JSON, as in a bucket.
 pub(super) fn rendered(format: &str, template: &str, values: &[(&str, &str)]) -> Result<String, String> {
     let file = format!(
         r#""files":[{{"path":"/a","template":"a","owner-at-runtime":"owned","filters":true,"format":"{format}"}}]"#
@@ -359,7 +359,7 @@ fn a_template_without_the_declared_format_is_refused_before_any_value_is_there()
     assert!(error.starts_with("template `a`: the new content is not json: it is not valid JSON"), "{error}");
 }
 
-/// Fills a template of either engine with the secret `v`.
+/// Renders a template of either engine with the secret `v`.
 pub(crate) fn render_secret(format: &str, template: &str, secret: &[u8]) -> Result<Vec<u8>, String> {
     let engine = if template.contains("{{") { "jinja" } else { "placeholders" };
     let members = format!(

@@ -1,9 +1,6 @@
 //! Reads and edits JSON, as the [`Syntax`] with which `edit` merges keys into a file.
 //!
-//! Only the spans of changed values are rewritten, and new members copy the layout of their neighbours. `old`
-//! and `ours` are nodes of the file, and `new` is one of the filled template. `old_text` saves a value before
-//! it is first replaced, and `restore` puts it back when the template no longer has the key.
-//! A `Placed` is a node together with its parents and the text that it is in.
+//! Only the spans of changed values are rewritten, and new members copy the layout of their neighbours.
 
 use quartermaster_kit::json::members;
 use serde_json::value::RawValue;

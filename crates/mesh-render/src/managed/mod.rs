@@ -1,8 +1,7 @@
 //! Manages files that belong to both the mesh and a program. Only the spans of the mesh's keys or block are
 //! changed.
 //!
-//! The *target* is the file's present content, and the *fragment* is the filled template that is merged into
-//! it.
+//! The *target* is the file's present content, and the *fragment* is the rendered template that is merged into it.
 //!
 //! The functions are pure. The caller stores the engine's [`FileClaims`] and passes them to the next merge,
 //! so that keys that are no longer in the fragment are removed or given back. `edit` is the merge; each

@@ -56,7 +56,7 @@ pub(super) fn flatten(root: &TextNode) -> Vec<Setting> {
     found
 }
 
-/// The settings of a filled text, in order.
+/// The settings of a rendered text, in order.
 ///
 /// # Errors
 /// [`ManagedError`] if the text is invalid in this format.

@@ -4,13 +4,8 @@
 //! its values. An array of tables counts as one value, and its blocks are the `pieces` of its node. An
 //! *implicit* table has no header, and exists only through those below it.
 //!
-//! `old` and `ours` are nodes of the file, and `new` is one of the filled template. The merge works in
-//! rounds, and reads the text again after each. `old_text` saves a key before it is first replaced, for
-//! `restore`.
-//!
 //! A node's *form* is `Inline` for a value after `=`, `Lines` for a table with a header and for the root, and
-//! `Dotted` for a table that exists through keys such as `a.b = 1`. `Placed` is a node with its text and its
-//! parents. `reader.count` enforces the limits on the number and the depth of nodes.
+//! `Dotted` for a table that exists through keys such as `a.b = 1`.
 
 use std::ops::Range;
 

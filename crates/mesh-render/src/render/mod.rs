@@ -1,5 +1,5 @@
-//! Fills files and collection items with values, and determines which ones are missing or refused. Machines
-//! and previews both use this; they differ only in where their values come from.
+//! Renders files and collection items with values, and determines which ones are missing or refused. Machines and
+//! previews both use this; they differ only in where their values come from.
 //!
 //! The caller looks up each [`Want`], and puts the results into [`Values`]. It calls `complete` to learn
 //! whether anything is missing, and only then `render` for each file.
@@ -29,7 +29,7 @@ pub type Skipped = BTreeSet<(String, String)>;
 /// A missing value: kind, name and reason.
 pub type MissingKey = (String, String, MissingReason);
 
-/// Why the files of a module can't be filled yet.
+/// Why the files of a module can't be rendered yet.
 #[derive(Debug)]
 pub enum Incomplete {
     Missing(BTreeSet<MissingKey>),
@@ -40,14 +40,14 @@ pub enum Incomplete {
     },
 }
 
-/// Everything that is known to fill the files of a module.
+/// Everything that is known to render the files of a module.
 pub struct Values<'a> {
     pub plan: &'a Plan,
     pub registry: RegistryView,
     pub found: BTreeMap<Want, ValueState>,
 }
 
-/// What prevents files from being filled.
+/// What prevents files from being rendered.
 #[derive(Default)]
 struct Gap {
     missing: BTreeSet<MissingKey>,

@@ -1,6 +1,6 @@
 //! What is known of the values that a module reads.
 //!
-//! These types are the input for filling files.
+//! These types are the input for rendering files.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -27,7 +27,7 @@ pub enum ValueFilter {
     /// The unchanged value, which must be a single line.
     Line,
     /// The unchanged value, which is meant as syntax of the file. This turns off the check that a secret in
-    /// the filled file is parsed as exactly its own text.
+    /// the rendered file is parsed as exactly its own text.
     Raw,
 }
 

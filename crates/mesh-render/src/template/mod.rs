@@ -1,6 +1,6 @@
 //! Templates: bytes in which only `${kind:name}` is special.
 //!
-//! They are filled in a single pass: inserted values are never parsed as templates.
+//! They are rendered in a single pass: inserted values are never parsed as templates.
 //!
 //! ```text
 //! run  = "$" , { "$" } , "{" , kind , ":" , name , { "|" , filter } , "}" ;   (filters only where the file says so)
@@ -132,7 +132,7 @@ impl Template {
 }
 
 /// A value at one place of a text. Both of its forms are kept, for the check that the program which parses
-/// the filled file gets what was meant.
+/// the rendered file gets what was meant.
 #[derive(Debug, Clone, Default)]
 pub struct Inserted {
     /// What the program should read.

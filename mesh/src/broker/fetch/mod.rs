@@ -323,12 +323,13 @@ pub struct CacheError {
     source: io::Error,
 }
 
-/// The folder with the archives.
+/// The directory with the archives.
 #[derive(Debug, Clone)]
 pub struct Cache(PathBuf);
 
 impl Cache {
-    /// Opens the cache in this folder. It is created if it doesn't exist, and only its owner can access it.
+    /// Opens the cache in this directory. It is created if it doesn't exist, and only its owner can access
+    /// it.
     pub fn open(directory: PathBuf) -> Result<Self, CacheError> {
         let fault = |source| CacheError { doing: "create the directory", source };
         durable::create_private_folder(&directory).map_err(fault)?;

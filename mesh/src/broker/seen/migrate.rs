@@ -18,7 +18,7 @@ use super::SeenMembers;
 /// Largest file with one revision, in bytes: 20 digits and a line feed.
 const MAX_REVISION_FILE: u64 = 21;
 
-/// Converts the members of a file without a version.
+/// Converts the fields of a file without a version.
 pub(super) fn upgrade(members: &mut SeenMembers) {
     let Some(buckets) = members.get_mut("buckets").and_then(Value::as_object_mut) else { return };
 

@@ -1,9 +1,9 @@
 //! `--wait`: waits until machines have a change, by the states that `status` shows.
 //!
-//! It repeats a survey, and asks the machines that have the files how their programs are doing.
-//! `apply --wait` is strict, and fails unless the whole change has arrived and is healthy ([`Arrival`]).
-//! Commands that make a single change only warn of machines that are offline, or whose changed module waits
-//! for a value ([`follow_active`]).
+//! It repeats a status poll, and asks the machines that have the files how their programs are doing. `apply --wait`
+//! is strict, and fails unless the whole change has arrived and is healthy ([`Arrival`]). Commands that make a
+//! single change only warn of machines that are offline, or whose changed module waits for a value
+//! ([`follow_active`]).
 //!
 //! A finding is *settled* if nothing on its way will change it, *expected* if the machine only waits for a
 //! rollout or has skipped an action, and a leftover if the module should be gone.
@@ -38,13 +38,13 @@ const MAX_NAMED: usize = 10;
 const APPLY_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long they wait for machines that lack templates, a provider or another service.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long they wait for members that are not connected. A machine that renews its login or loses its broker
-/// tries to connect again within this time.
+/// How long they wait for members that are not connected. A machine that renews its credentials or loses its
+/// broker tries to connect again within this time.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long they wait for machines that are connected but silent, or that have stopped answering.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long they wait even for a settled finding: a survey can't see that a secret is on its way to a machine
-/// that has no version of it yet.
+/// How long they wait even for a settled finding: a status poll can't see that a secret is on its way to a
+/// machine that has no version of it yet.
 const SECRET_TIME: Duration = Duration::from_secs(2);
 
 /// The option of all commands that have `--wait`.
@@ -67,8 +67,8 @@ pub(super) struct Arrival<'a> {
     pub done: &'a Declared,
     /// Secrets were set, and have reached their machines at once.
     pub has_unstaged_secrets: bool,
-    /// The modules that count on all machines. These are all of the folder if secrets were set, or if nothing
-    /// has changed, because an earlier `apply` may not have arrived. Otherwise there are none.
+    /// The modules that count on all machines. These are all of the directory if secrets were set, or if
+    /// nothing has changed, because an earlier `apply` may not have arrived. Otherwise there are none.
     pub modules: BTreeSet<String>,
     /// Every unfinished removal counts, even that of an earlier command.
     pub is_pruned: bool,
@@ -88,7 +88,7 @@ impl Arrival<'_> {
         let began = Instant::now();
         let mut programs = ProgramWatch::default();
         loop {
-            // `patiently` repeats the survey while the broker may be failing over.
+            // `patiently` repeats the status poll while the broker may be failing over.
             let mut status = patiently(true, async || gather(operator).await).await?;
             let is_late = began.elapsed() >= self.timeout;
             programs
@@ -279,9 +279,9 @@ pub(super) async fn wait_for_secrets(
     wait_until_settled(&operator, &nodes, &modules, &Declared::default(), unchecked).await
 }
 
-/// Fails if one of these modules fails, stays behind, or is unchecked and that is not allowed. Other states are only a warning,
-/// because the next command may set what a module waits for, and scripts for version 0.2.0 expect success
-/// while a machine is offline.
+/// Fails if one of these modules fails, stays behind, or is unchecked and that is not allowed. Other states
+/// are only a warning, because the next command may set what a module waits for, and scripts for version
+/// 0.2.0 expect success while a machine is offline.
 async fn wait_until_settled(
     operator: &Operator,
     nodes: &BTreeSet<String>,
@@ -304,8 +304,8 @@ async fn wait_until_settled(
         })
         .await?;
 
-        // A survey gives up after `SILENCE` without a reply, and only a connected machine makes it wait that
-        // long. That machine counts as offline, but may just be busy with the change.
+        // A status poll gives up after `SILENCE` without a reply, and only a connected machine makes it wait
+        // that long. That machine counts as offline, but may just be busy with the change.
         let may_be_busy = began.elapsed() >= asked + SILENCE;
 
         let interest =
@@ -329,14 +329,14 @@ async fn wait_until_settled(
 }
 
 /// Decides when the wait for a single change ends. A machine that is offline is only a warning, so one missed
-/// survey must not make it count as offline. Times count from the start of the wait.
+/// status poll must not make it count as offline. Times count from the start of the wait.
 struct Settling<'a> {
     modules: &'a BTreeSet<String>,
     done: &'a Declared,
     unchecked: UncheckedArgs,
     /// The machines that have joined. They are only read once a machine doesn't answer.
     members: Option<BTreeSet<String>>,
-    /// The last answer of each machine, with the time of its survey.
+    /// The last answer of each machine, with the time of its status poll.
     answers: BTreeMap<String, (Duration, MachineView)>,
 }
 
@@ -348,7 +348,7 @@ struct ArrivalVerdict<'a> {
 }
 
 impl Settling<'_> {
-    /// Takes the survey that began at the time `asked`. Returns `None` if another one is needed.
+    /// Takes the status poll that began at the time `asked`. Returns `None` if another one is needed.
     fn judge<'v>(
         &mut self,
         views: &'v BTreeMap<String, MachineView>,
@@ -540,7 +540,7 @@ fn not_arrived(lacking: &[Lack<'_>], done: &Declared) -> Exit {
     }
 }
 
-/// Waits before the next survey. Larger meshes are asked less often.
+/// Waits before the next status poll. Larger meshes are asked less often.
 async fn pause(machines: usize) {
     tokio::time::sleep(Duration::from_millis(300 + machines as u64)).await;
 }
@@ -549,7 +549,7 @@ async fn pause(machines: usize) {
 mod tests {
     use super::*;
 
-    /// What a survey finds on a machine that should lose `app`.
+    /// What a status poll finds on a machine that should lose `app`.
     #[derive(Clone, Copy)]
     enum Seen {
         NotJoined,
@@ -585,7 +585,7 @@ mod tests {
         MachineView { is_online: true, is_complete: true, modules, ..MachineView::default() }
     }
 
-    /// The second at which the wait ends after surveys at these seconds, and how.
+    /// The second at which the wait ends after status polls at these seconds, and how.
     fn end(status_polls: &[(u64, Seen)]) -> Option<(u64, &'static str)> {
         let nodes = BTreeSet::from(["web1".to_owned()]);
         let modules = ["app".to_owned()].into();

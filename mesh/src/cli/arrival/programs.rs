@@ -1,4 +1,4 @@
-//! Makes `--wait` ask the machines how their programs are doing now. A survey only has what their clients
+//! Makes `--wait` ask the machines how their programs are doing now. A status poll only has what their clients
 //! observed last, which may be a minute old.
 //!
 //! A machine that has the files of a change is judged as in a rollout, but for a shorter time.
@@ -40,7 +40,7 @@ struct Watch {
     began: Instant,
     observer: HealthObserver,
     times: WatchTimes,
-    /// What replaces the survey's finding.
+    /// What replaces the status poll's finding.
     found: Finding,
 }
 

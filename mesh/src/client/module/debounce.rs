@@ -1,7 +1,7 @@
 //! Debounces changes: a single change is processed almost immediately, a burst is batched.
 //!
-//! Each module has a [`Debounce`], which says when to fill its files again after a value has changed. It
-//! reads no clock: all times are arguments, and count from the start of the client.
+//! Each module has a [`Debounce`], which says when to render its files again after a value has changed. It reads no
+//! clock: all times are arguments, and count from the start of the client.
 //!
 //! After a restart, reload or command, the module's next change waits for a second, so ten changes within a
 //! second cause at most two restarts.

@@ -44,7 +44,7 @@ impl Module {
                 // The manifest changed during the read, so it isn't known which one the values match.
                 Ok(_) if self.manifest(assigned, wants) != manifest => continue,
                 Ok(inputs) => {
-                    // The engine, which writes the files, is told later which revision they belong to.
+                    // The engine is told later which revision they belong to.
                     self.notices.manifest = manifest;
                     return inputs;
                 }
@@ -74,8 +74,8 @@ impl Module {
         }
     }
 
-    /// Records that the files are filled from these values. Fails if they would undo a newer revision, because
-    /// the declaration was restored from a backup.
+    /// Records that the files are rendered from these values. Fails if they would undo a newer revision,
+    /// because the declaration was restored from a backup.
     pub(super) fn accept_revision(&self, prepared: &Prepared, values: &Values<'_>) -> Result<(), Blocked> {
         let seen = &self.node.seen;
         let manifest = self.notices.manifest.as_ref();

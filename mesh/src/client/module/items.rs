@@ -21,7 +21,8 @@ use crate::client::lookup::{StoredValue, ValueState};
 /// What a module contributes to collections.
 #[derive(Clone, Default)]
 pub(super) struct OwnItems {
-    /// The collections in which it has items. One that can't be filled at the moment keeps its published text.
+    /// The collections in which it has items. One that can't be rendered at the moment keeps its published
+    /// text.
     keep: BTreeSet<String>,
     rendered: Vec<CollectionItem>,
 }
@@ -29,7 +30,7 @@ pub(super) struct OwnItems {
 /// The sequence number of a module's assignment, and the digest of its values.
 type ItemOrigin = (u64, Option<TextId>);
 
-/// The digest of each item and the revision that it was last filled from, by collection.
+/// The digest of each item and the revision that it was last rendered from, by collection.
 #[derive(Default)]
 pub(super) struct ItemDigests(BTreeMap<String, (TextId, ItemOrigin)>);
 
@@ -58,7 +59,7 @@ impl ItemDigests {
 }
 
 impl Module {
-    /// Fills the items whose values are there, and puts them into the module's own view of the collections,
+    /// Renders the items whose values are there, and puts them into the module's own view of the collections,
     /// so that its files have them before any other module does.
     pub(super) fn render_items(&self, prepared: &Prepared, values: &mut Values<'_>) -> OwnItems {
         let mut items = OwnItems::default();
@@ -90,8 +91,8 @@ impl Module {
         items
     }
 
-    /// Whether the items go out although the files can't be filled: if they only lack a value, and no command
-    /// is going to validate them.
+    /// Whether the items go out although the files can't be rendered: if they only lack a value, and no
+    /// command is going to validate them.
     pub(super) fn needs_no_files(assigned: &OwnAssignment, incomplete: &Incomplete) -> bool {
         let Incomplete::Missing(missing) = incomplete else { return false };
         let may_last = missing.iter().any(|(_, _, why)| *why != MissingReason::NotLoaded);

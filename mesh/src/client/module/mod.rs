@@ -1,12 +1,12 @@
-//! Keeps the files of one module of this node up to date: loads its templates, fills in the values, sends the
-//! files to the engine and reports the result. Start reading at [`Module::reconcile`].
+//! Keeps the files of one module of this node up to date: loads its templates, renders them, sends the files to the
+//! engine and reports the result. Start reading at [`Module::reconcile`].
 //!
 //! A run of `reconcile` depends only on current state, so it can be repeated, and cancelled while it waits.
 //! Changes that arrive meanwhile schedule the next run. A module is not applied until the broker has taken
 //! its items.
 //!
-//! Each revision is announced to the engine. For one that can't be filled, the engine remembers the files as
-//! they are, so that a rollback to it can restore them.
+//! Each revision is announced to the engine. For one that can't be rendered, the engine remembers the files as they
+//! are, so that a rollback to it can restore them.
 
 mod debounce;
 mod inputs;
@@ -83,7 +83,7 @@ impl From<Incomplete> for Blocked {
 struct CheckedPlan {
     /// The mesh's table of who supplies each kind of value. The result is valid until it changes.
     registry: Arc<BTreeMap<Kind, RegistryEntry>>,
-    /// The plan, ready to be filled, or its first error.
+    /// The plan, ready to be rendered, or its first error.
     result: Result<Arc<Prepared>, String>,
 }
 
@@ -113,8 +113,8 @@ pub(super) struct Module {
     items: ItemDigests,
     /// Number of consecutive requests that the engine didn't answer or couldn't process yet.
     engine_failed: u32,
-    /// The users of this module's services that the last fill left out for lack of a usable credential, so
-    /// that each is logged only once.
+    /// The users of this module's services that the last rendering left out for lack of a usable credential,
+    /// so that each is logged only once.
     skipped: Skipped,
     last_report: Option<Arc<Report>>,
     /// Since when each value has been missing, by kind and name.
@@ -245,7 +245,7 @@ impl Module {
         self.check_items(written?)
     }
 
-    /// Waits for the templates and the values of one revision, and fills the files and the items.
+    /// Waits for the templates and the values of one revision, and renders the files and the items.
     async fn render_files(
         &mut self,
         assigned: &OwnAssignment,
@@ -388,7 +388,7 @@ impl Module {
         checked.map_err(Blocked::failed)
     }
 
-    /// Fills all files. An item that can't be filled is an error, too.
+    /// Renders all files. An item that can't be rendered is an error, too.
     fn render(&mut self, prepared: &Prepared, values: &Values<'_>) -> Result<Vec<RenderedContent>, Blocked> {
         let refused = |error: CheckError| Blocked::failed(error.to_string());
 

@@ -1,8 +1,8 @@
 //! Tells the engine which revision a module has, so that it can roll back to one that was never written.
 //!
-//! The client usually rolls back by filling the older revision again, but it can't if that one is blocked,
-//! for example by a missing value. So it sends a notice for each revision. For a blocked one, the engine
-//! remembers the files as they are, and restores them in a rollback.
+//! The client usually rolls back by rendering the older revision again, but it can't if that one is blocked, for
+//! example by a missing value. So it sends a notice for each revision. For a blocked one, the engine remembers the
+//! files as they are, and restores them in a rollback.
 
 use std::time::Duration;
 
@@ -25,7 +25,8 @@ const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 pub(super) struct Notices {
     /// The manifest, which lists the digests of a revision's inputs, for the values that were just read.
     pub manifest: Option<Manifest>,
-    /// See [`RevisionNotice::inputs`]. `None` until the files are filled, or a secret is known to be absent.
+    /// See [`RevisionNotice::inputs`]. `None` until the files are rendered, or a secret is known to be
+    /// absent.
     pub inputs: Option<TextId>,
     /// See [`Module::is_undone`].
     pub is_undone: bool,
@@ -50,7 +51,7 @@ impl Module {
         let may_last = match &blocked {
             Blocked::Unplanned | Blocked::Engine(_) => false,
             Blocked::Missing(missing) => missing.iter().any(|(_, _, why)| *why != MissingReason::NotLoaded),
-            // Only the program has failed. The files can be filled again, so they need no checkpoint.
+            // Only the program has failed. The files can be rendered again, so they need no checkpoint.
             Blocked::NotWritten { touched, .. } if touched.is_placed => false,
             Blocked::Failed { .. } | Blocked::NotWritten { .. } => assigned.plan().is_some(),
         };

@@ -1,9 +1,9 @@
 //! Recognises the rollbacks that a module's revision doesn't show: those of its secrets, and those of the items
 //! of other modules. The engine is told, so that no `validate` command can refuse them.
 //!
-//! The vault says which secrets were rolled back, and a contributor's manifest which items. A write is a
-//! rollback if nothing else has changed since the last one. So the client keeps digests of what its files were
-//! filled from, also across a restart.
+//! The vault says which secrets were rolled back, and a contributor's manifest which items. A write is a rollback
+//! if nothing else has changed since the last one. So the client keeps digests of what its files were rendered
+//! from, also across a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -127,8 +127,8 @@ impl Module {
         next.undoes(earlier, &RolledBack { secrets, contributors })
     }
 
-    /// Call this if the files can't be filled. If a secret is not set, the next notice names the inputs without
-    /// it, so that the engine keeps the present files for a rollback of its first value.
+    /// Call this if the files can't be rendered. If a secret is not set, the next notice names the inputs
+    /// without it, so that the engine keeps the present files for a rollback of its first value.
     pub(super) fn note_absent_secrets(
         &mut self,
         assigned: &OwnAssignment,

@@ -25,7 +25,7 @@ const ROUND: Duration = Duration::from_mins(1);
 /// Longest text of the engine in a report, in characters. It may include the output of a command.
 const MAX_SHOWN: usize = 700;
 
-/// A file whose template was filled with values.
+/// A file whose template was rendered with values.
 pub(super) struct RenderedContent {
     pub path: String,
     pub content: Vec<u8>,

@@ -97,7 +97,7 @@ pub(super) struct ModuleRecords {
 pub(super) struct ItemRecords {
     /// Collections in which the module has an item.
     keep: BTreeSet<String>,
-    /// The items that were filled in this run, by collection.
+    /// The items that were rendered in this run, by collection.
     pub rendered: BTreeMap<String, CollectionItem>,
     /// The last writes that have failed, by key, with the digest of what was written.
     faults: BTreeMap<String, (Digest, RecordFault)>,
@@ -158,8 +158,8 @@ impl Records {
         self.change(module, |records| records.needs = Some(needs));
     }
 
-    /// Sets the collections in which the module has items, and the items that are filled. An item that isn't
-    /// filled at the moment stays as it is.
+    /// Sets the collections in which the module has items, and the items that are rendered. An item that
+    /// isn't rendered at the moment stays as it is.
     pub(crate) fn set_items(&mut self, module: &str, keep: BTreeSet<String>, rendered: Vec<CollectionItem>) {
         if let Some(records) = self.wanted.get(module)
             && !records.is_gone

@@ -112,8 +112,8 @@ pub(in crate::client) async fn write_records(
     }
 }
 
-/// Whether the brokers are a cluster, and the machine got its login from `join`: only such a machine has a
-/// `feed`.
+/// Whether the brokers are a cluster, and the machine got its credentials from `join`: only such a machine
+/// has a `feed`.
 fn may_read_stale_replica(connection: &BrokerConnection) -> bool {
     connection.feed.is_some() && connection.client().server_info().cluster.is_some()
 }

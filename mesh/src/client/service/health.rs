@@ -64,8 +64,8 @@ async fn answer(node: &Node, connection: &BrokerConnection, settings: &Settings,
     } else if request.wants_verdict {
         encode(&change_health(node, settings, &request).await)
     } else {
-        // A roll call doesn't read the reply. `serve` of 0.4.0 or older would take a verdict for silence, and go
-        // on with its rollout.
+        // Finding the online machines doesn't read the reply. `serve` of 0.4.0 or older would take a verdict
+        // for silence, and go on with its rollout.
         encode(&ModuleHealth::Failed(UNSUPPORTED_SERVE.to_owned()))
     };
 
@@ -305,8 +305,8 @@ fn extend_hold(reader: &ModuleReader) {
     }
 }
 
-/// The state of a module's files with the inputs that the client has, and its cause if surveys have a name
-/// for that.
+/// The state of a module's files with the inputs that the client has, and its cause if status polls have a
+/// name for that.
 pub(super) fn judge(
     node: &Node,
     state: &NodeState,

@@ -1,6 +1,6 @@
 //! The node's own keys: one for digests of contents with secrets, one that signs requests to the vault.
 //!
-//! Each is a file with 32 bytes in the client's state folder. A damaged digest key is replaced, which only
+//! Each is a file with 32 bytes in the client's state directory. A damaged digest key is replaced, which only
 //! changes the digests in reports. A damaged signing key is an error, because the vault knows the node by it.
 
 use std::io::Read as _;
@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 use super::NodeError;
 use crate::signer::SigningNkey;
 
-/// File names in the state folder.
+/// File names in the state directory.
 const DIGEST_KEY: &str = "digest.key";
 const MACHINE_KEY: &str = "machine.key";
 /// Largest file that is digested, in bytes.
@@ -50,7 +50,7 @@ impl fmt::Debug for DigestKey {
     }
 }
 
-/// Returns the digest key in this state folder and creates it if it doesn't exist. An invalid key is
+/// Returns the digest key in this state directory and creates it if it doesn't exist. An invalid key is
 /// replaced, and its file is kept under another name.
 pub(super) fn digest_key(state: &Path) -> Result<DigestKey, NodeError> {
     let path = state.join(DIGEST_KEY);
@@ -66,7 +66,7 @@ pub(super) fn digest_key(state: &Path) -> Result<DigestKey, NodeError> {
     open_or_make(&path).map(DigestKey::new)
 }
 
-/// Returns the signing key in this state folder. Creates the folder and the key if they don't exist.
+/// Returns the signing key in this state directory. Creates the directory and the key if they don't exist.
 pub fn machine_key(state: &Path) -> Result<SigningNkey, NodeError> {
     durable::create_private_folder(state).map_err(NodeError::file(state))?;
     open_or_make(&state.join(MACHINE_KEY)).map(SigningNkey::from_seed)
@@ -110,8 +110,8 @@ fn read(path: &Path) -> Result<Zeroizing<[u8; 32]>, NodeError> {
     Ok(Zeroizing::new(key))
 }
 
-/// Returns the digest of a file as it appears in reports: plain, or with the key in this state folder as for
-/// files that contain a secret.
+/// Returns the digest of a file as it appears in reports: plain, or with the key in this state directory as
+/// for files that contain a secret.
 pub(crate) fn digest_of(state: &Path, file: &Path, is_plain: bool) -> Result<String, NodeError> {
     let fault = NodeError::file(file);
     let key = DigestKey(if is_plain { Zeroizing::default() } else { read(&state.join(DIGEST_KEY))? });

@@ -1,5 +1,5 @@
-//! The Prometheus metrics of the client: the states of its modules, its requests to the vault for secrets,
-//! and its requests to the engine, which writes the files. No label names a node, a module or a value.
+//! The Prometheus metrics of the client: the states of its modules, its requests to the vault for secrets, and its
+//! requests to the engine. No label names a node, a module or a value.
 
 use prometheus::{
     Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,

@@ -1,8 +1,8 @@
 //! The client as a program: its settings, its start and its shutdown.
 //!
-//! [`run`] locks the state folder, connects to the broker, and starts all tasks under a supervisor. The tasks
-//! fill the templates of this node's modules, and send the results to the engine, which writes the files. The
-//! submodules answer requests for the status, for the health of modules and for config values.
+//! [`run`] locks the state directory, connects to the broker, and starts all tasks under a supervisor. The tasks
+//! render the templates of this node's modules, and send the results to the engine. The submodules answer requests
+//! for the status, for the health of modules and for config values.
 
 pub(super) mod health;
 mod hints;
@@ -111,8 +111,8 @@ pub struct Settings {
     pub pins: Vec<PublicNkey>,
     /// Path of the engine's socket.
     pub socket: PathBuf,
-    /// Folder for the cache, the lock file and the saved state. It is created if it doesn't exist, and only
-    /// its owner can access it.
+    /// Directory for the cache, the lock file and the saved state. It is created if it doesn't exist, and
+    /// only its owner can access it.
     pub state: PathBuf,
     /// Allows the client to run as root, which it doesn't need.
     pub allow_root: bool,
@@ -222,11 +222,11 @@ struct PreparedClient {
     node: Arc<Node>,
     connection: BrokerConnection,
     tasks: Tasks,
-    /// Keeps other clients out of the state folder until it is dropped.
+    /// Keeps other clients out of the state directory until it is dropped.
     lock: File,
 }
 
-/// Creates the state folder, makes it private, and locks it.
+/// Creates the state directory, makes it private, and locks it.
 fn lock_state_directory(state: &Path) -> Result<File, NodeError> {
     let fault = NodeError::file(state);
     durable::create_private_folder(state).map_err(fault)?;
@@ -234,8 +234,8 @@ fn lock_state_directory(state: &Path) -> Result<File, NodeError> {
     lock(&state.join("seat.lock"))
 }
 
-/// Opens and locks the state folder, and starts to connect. What the client knows is in the node and outlives
-/// the tasks.
+/// Opens and locks the state directory, and starts to connect. What the client knows is in the node and
+/// outlives the tasks.
 async fn prepare(
     settings: Settings,
     metrics: NodeMetrics,
@@ -254,8 +254,8 @@ async fn prepare(
     let seen_consumers = settings.state.join("seen-consumers.json");
     Seen::check_format(&seen)?;
     Seen::check_format(&seen_consumers)?;
-    // The folder also has the controller's keys that this machine has learned. Without them, it would trust a
-    // retired key again.
+    // The directory also has the controller's keys that this machine has learned. Without them, it would
+    // trust a retired key again.
     Membership::check_pins(&settings.state).map_err(fault)?;
 
     // Read once now to report missing credentials immediately. They are read again for every connection
@@ -304,8 +304,8 @@ async fn prepare(
     tasks.add("removals", &shared, |(node, _, settings)| follow_removals(node, settings.socket));
     tasks.add("modules", &node, run_modules);
 
-    // A machine that got its login from `join` reads only its own assignments. It needs a second task to find
-    // the consumers: the modules on any machine that use a service of one of its own.
+    // A machine that got its credentials from `join` reads only its own assignments. It needs a second task
+    // to find the consumers: the modules on any machine that use a service of one of its own.
     if let Some(membership) = membership.clone() {
         let seen = Seen::open(seen_consumers);
         tasks.add("consumers", &shared, move |(node, connection, settings)| {
@@ -317,8 +317,8 @@ async fn prepare(
     });
 
     tasks.add("requests", &shared, |(node, connection, _)| serve_requests(node, connection));
-    // Rollouts ask a machine for the health of its modules. A login without a JWT belongs to a broker with a
-    // fixed list of users, and such a mesh has no rollouts.
+    // Rollouts ask a machine for the health of its modules. Credentials without a JWT belong to a broker with
+    // a fixed list of users, and such a mesh has no rollouts.
     if credentials.jwt.is_some() {
         tasks.add("health", &shared, |(node, connection, settings)| serve_health(node, connection, settings));
         tasks.add("programs", &shared, |(node, _, settings)| watch_programs(node, settings.socket));

@@ -1,6 +1,6 @@
-//! Asks the engine how the programs of the modules are doing, and keeps the latest verdict for surveys.
+//! Asks the engine how the programs of the modules are doing, and keeps the latest verdict for status polls.
 //!
-//! A module with a unit or a check is observed after each change, and then once a minute. So a survey needn't
+//! A module with a unit or a check is observed after each change, and then once a minute. So a status poll needn't
 //! ask the engine, and its reply only changes when a verdict does.
 
 use std::collections::BTreeSet;

@@ -30,7 +30,7 @@ named_enum! {
         Fetching = "fetching",
         /// Waiting for values.
         Gathering = "gathering",
-        /// A request to the engine, which writes the files, is running or about to be sent.
+        /// A request to the engine is running or about to be sent.
         Writing = "writing",
         /// All files match the plan.
         Applied = "applied",

@@ -1,4 +1,4 @@
-//! Answers a survey with the digests or versions of all modules' inputs, and no values.
+//! Answers a status poll with the digests or versions of all modules' inputs, and no values.
 //!
 //! A recheck reads no config value, and its reply has the same size for any number of modules.
 

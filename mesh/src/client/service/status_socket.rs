@@ -1,7 +1,7 @@
 //! Both ends of the Unix socket behind `quartermaster-mesh node status`.
 //!
-//! The socket is in the client's state folder, and serves root and the client's own user. There is no
-//! request: whoever connects gets the status as JSON, and the connection is closed.
+//! The socket is in the client's state directory, and serves root and the client's own user. There is no request:
+//! whoever connects gets the status as JSON, and the connection is closed.
 
 use std::io::{self, Read as _};
 use std::os::unix::net::UnixStream as PlainStream;
@@ -21,7 +21,7 @@ use crate::client::Node;
 use crate::local::peers;
 use crate::logged::OrLog as _;
 
-/// File name in the state folder.
+/// File name in the state directory.
 pub(super) const STATUS_SOCKET: &str = "status.sock";
 
 /// Maximum number of concurrent connections. Further ones wait.
@@ -72,7 +72,7 @@ async fn send_status(mut stream: UnixStream, node: Arc<Node>, connection: Broker
     sent.await.unwrap_or_else(|late| Err(late.into())).or_log("send the status");
 }
 
-/// Asks the client with this state folder for its status. Fails if no client responds.
+/// Asks the client with this state directory for its status. Fails if no client responds.
 pub(crate) fn ask_status(state: &Path) -> Result<Status, NodeError> {
     let path = state.join(STATUS_SOCKET);
     let ask = || {

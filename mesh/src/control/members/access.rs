@@ -1,8 +1,8 @@
 //! The keys that the broker must refuse, and the JWTs of its accounts that tell it so.
 //!
-//! Revocations are part of an account's JWT, whose size is limited. To keep the list short, machines' logins
-//! are signed with the keys of an epoch. When the list grows too long, a new epoch begins, and the
-//! revocations of logins that the broker no longer accepts anyway are dropped.
+//! Revocations are part of an account's JWT, whose size is limited. To keep the list short, machines' JWTs are
+//! signed with the keys of an epoch. When the list grows too long, a new epoch begins, and the revocations of JWTs
+//! that the broker no longer accepts anyway are dropped.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,11 +26,11 @@ pub(crate) const ACCESS: &str = "access";
 /// The prefix of the bucket's keys for older lists with revocations that the current list lacks. They are
 /// kept until an operator merges them, because the result must be signed with the operator's key.
 pub(crate) const UNMERGED: &str = "unmerged";
-/// The end of the revocation of a login that never expires.
+/// The end of the revocation of a JWT that never expires.
 pub(crate) const FOREVER: i64 = u32::MAX as i64;
 /// Number of machines' keys that are revoked in one epoch. The JWT of an account has room for about 11,000.
 const EPOCH_SIZE: usize = 4_000;
-/// The broker accepts the logins of this many epochs: the present one and the one before.
+/// The broker accepts the JWTs of this many epochs: the present one and the one before.
 const VALID_EPOCHS: u32 = 2;
 /// How long to wait for the reply of the first broker, and then for each further one.
 const FIRST_REPLY: Duration = Duration::from_secs(5);
@@ -41,8 +41,8 @@ const NEXT_REPLY: Duration = Duration::from_millis(100);
 pub struct AccessList {
     /// Increases when the keys of `quartermaster-mesh serve` are replaced.
     pub generation: u32,
-    /// Machines' logins are signed with the keys of an epoch, and the broker accepts those of the last two.
-    /// So a revocation is no longer needed two epochs later.
+    /// Machines' JWTs are signed with the keys of an epoch, and the broker accepts those of the last two. So
+    /// a revocation is no longer needed two epochs later.
     pub(crate) epoch: u32,
     /// Revoked keys, with the Unix time at which their JWTs have expired.
     pub(crate) revoked: BTreeMap<PublicNkey, i64>,
@@ -111,7 +111,7 @@ impl AccessList {
         self.revoked_in.retain(|key, _| self.revoked.contains_key(key));
     }
 
-    /// Drops the revocations of logins that have expired, or whose epoch the broker no longer accepts.
+    /// Drops the revocations of JWTs that have expired, or whose epoch the broker no longer accepts.
     fn drop_obsolete(&mut self, now: i64) {
         self.revoked.retain(|key, until| {
             let revoked_in = self.revoked_in.get(key).copied().unwrap_or_default();
@@ -162,8 +162,7 @@ impl Access {
     }
 }
 
-/// Sends the JWTs to all brokers, which close the connections that are no longer allowed. `system` has the
-/// system's login.
+/// Sends the JWTs to all brokers, which close the connections that are no longer allowed.
 pub(crate) async fn send_accounts(system: &BrokerConnection, access: &Access) -> Result<(), MeshError> {
     for (name, jwt) in &access.accounts {
         let refused = |why: String| MeshError::Broker { what: format!("the account {name}"), why };

@@ -1,9 +1,9 @@
 //! The newest members and revocations that a program has seen, in a file of JSON lines. It contains no
 //! secrets.
 //!
-//! The originals are on the broker. Each record that is read there is offered to the roll, which keeps it
-//! unless it knows a newer one. So a broker that is restored from a backup can't bring back a removed
-//! machine. An operator's decisions are synced to disk, because losing one could let old keys back in.
+//! The originals are on the broker. Each record that is read there is offered to the cache, which keeps it unless
+//! it knows a newer one. So a broker that is restored from a backup can't bring back a removed machine. An
+//! operator's decisions are synced to disk, because losing one could let old keys back in.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;

@@ -38,8 +38,8 @@ pub(crate) fn pending_key(node: &str) -> String {
     format!("pending.{}", esc(node))
 }
 
-/// The prefix of the keys of displaced [`JoinRequest`]s. Such a machine got logins for a name while the
-/// broker had lost the name's real owner, so its keys must be revoked.
+/// The prefix of the keys of displaced [`JoinRequest`]s. Such a machine got JWTs for a name while the broker
+/// had lost the name's real owner, so its keys must be revoked.
 pub(crate) const DISPLACED: &str = "displaced";
 
 /// Whether a restore has left keys that are still to be revoked. The list of revoked keys is signed with the

@@ -31,7 +31,7 @@ pub(crate) async fn restore_member(
         return Ok(false);
     }
 
-    // Only the controller's key can revoke the intruder's logins. Its request to join, which has its public
+    // Only the controller's key can revoke the intruder's JWTs. Its request to join, which has its public
     // keys, is therefore kept until an operator's command does that.
     if let Some(stored) = stored
         && is_intruder(&stored, member)
@@ -45,7 +45,7 @@ pub(crate) async fn restore_member(
 }
 
 /// Whether another machine has taken the name while the broker didn't know its `owner`. One that an operator
-/// has accepted is no intruder. An ephemeral one has short-lived logins, which need no revocation.
+/// has accepted is no intruder. An ephemeral one has short-lived JWTs, which need no revocation.
 fn is_intruder(stored: &MeshMember, owner: &MeshMember) -> bool {
     stored.request.keys != owner.request.keys
         && joined_before(owner, stored)

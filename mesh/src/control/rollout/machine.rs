@@ -55,7 +55,8 @@ impl RolloutPhase {
         // earlier one shows in the state, and a later one changes the entries, so that the write conflicts.
         let snapshot = self.current().await?.ok_or_else(|| MeshError::Changed("the rollout".to_owned()))?;
 
-        // The worker only learns of a removal with its next roll call, which then ends this step.
+        // The worker only learns of a removal with its next check of the online machines, which then ends
+        // this step.
         let (removal, _) = get(&self.connections.state, key::MEMBERS, &removed_key(&node)).await?;
         if removal.is_some() {
             return Err(MeshError::Changed(format!("the machine {node}")));

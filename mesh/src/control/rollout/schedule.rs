@@ -4,10 +4,9 @@
 //! A machine is carried if it still has the target of a rollout that this one has replaced, and *unsettled*
 //! if it never was healthy with that target.
 //!
-//! A turn consists of steps, which the caller runs. The first prepares a `Waiting` machine by recording how
-//! it is doing, and makes it `Changing`. The second gives it the target and watches its health. In a
-//! rollback, a step restores each machine that `is_changed`. A `Stage` is a machine's state with such flags,
-//! and the index groups the machines by it.
+//! A turn consists of steps, which the caller runs. The first prepares a `Waiting` machine by recording how it is
+//! doing, and makes it `Changing`. The second gives it the target and watches its health. In a rollback, a step
+//! restores each machine that `is_changed`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

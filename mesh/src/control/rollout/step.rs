@@ -2,9 +2,6 @@
 //!
 //! A machine is first prepared, which records how it is doing, and then changed to the target. In a rollback
 //! it is restored.
-//!
-//! `port.give` writes a revision for a machine and returns the inputs that the machine should then have;
-//! `port.health` asks how it is doing with them.
 
 use std::time::Duration;
 

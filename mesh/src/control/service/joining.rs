@@ -1,10 +1,10 @@
-//! Gives logins to the machines that prove their name, and renews them.
+//! Gives JWTs to the machines that prove their name, and renews them.
 //!
 //! A name belongs to the first machine that joins with it. A request with other keys is pending until an
 //! operator accepts it. Only the name of an ephemeral machine passes on by itself, once that machine has been
 //! offline for a while.
 //!
-//! Requests wait until the vault was asked for its copy of the members, and the broker has all of the roll.
+//! Requests wait until the vault was asked for its copy of the members, and the broker has all cached members.
 //! Before that, a name whose record the broker has lost would look free.
 
 use std::time::Duration;
@@ -50,7 +50,7 @@ impl Service {
         }
     }
 
-    /// Waits until the vault was asked for its copy of the members, and the broker has all of the roll.
+    /// Waits until the vault was asked for its copy of the members, and the broker has all cached members.
     /// Before that, a name whose record the broker has lost would look free.
     async fn ready(&self) {
         let _ = self.has_asked_vault.subscribe().wait_for(|has| *has).await;
@@ -68,7 +68,7 @@ impl Service {
     }
 
     async fn answer(&self, subject: &str, message: Message) {
-        // This login may write to buckets, so it must only reply to inboxes.
+        // This account may write to buckets, so it must only reply to inboxes.
         let Some(reply_to) = message.reply.filter(|reply| is_inbox(reply)) else { return };
         if timeout(READY_LIMIT, self.ready()).await.or_log("wait for the members").is_none() {
             return;
@@ -105,7 +105,7 @@ impl Service {
 
         let mut member_cache = self.member_cache();
         let member = match stored {
-            // `offer` returns the roll's own record if that is newer.
+            // `offer` returns the member cache's own record if that is newer.
             Some(stored) => Some(member_cache.offer(&stored).unwrap_or(stored)),
             // A deletion would have left a marker, so the broker may have lost the entry.
             None if revision == 0 => member_cache.members.get(node).cloned(),
@@ -174,7 +174,7 @@ impl Service {
         Ok(())
     }
 
-    /// Issues new logins. The request needs no proof, because they only work with the member's private keys.
+    /// Issues new JWTs. The request needs no proof, because they only work with the member's private keys.
     async fn renew(&self, RenewRequest { node, provider }: RenewRequest) -> Result<JoinReply, MeshError> {
         // A request without a name comes from an operator's command. It asks before a change, to have our
         // copy of what is declared written back, and afterwards, to have the change copied. It reports a
@@ -191,7 +191,7 @@ impl Service {
         let member = if is_host_name(&node) { self.member(&node).await?.0 } else { None };
         let Some(member) = member else { return Ok(JoinReply::Removed) };
 
-        // A provider is a module that serves modules on other machines. Its machine's login may read all
+        // A provider is a module that serves modules on other machines. Its machine's JWT may read all
         // assignments, so the machine's word for it is not enough.
         let mut role = MachineRole::Client;
         if let Some(module) = provider {
@@ -206,8 +206,7 @@ impl Service {
         Ok(self.issue_jwts(&member, role))
     }
 
-    /// Signs the logins of a machine's two programs: the client, which fills templates, and the engine, which
-    /// writes the files.
+    /// Signs the JWTs of a machine's client and engine.
     fn issue_jwts(&self, member: &MeshMember, client: MachineRole) -> JoinReply {
         let keys = &member.request.keys;
         let member_cache = self.member_cache();
@@ -217,10 +216,10 @@ impl Service {
 
         let mut seconds = self.options.jwt_seconds;
         if member.is_ephemeral() {
-            // Its logins have expired by the time another machine can have its name, so they need no
+            // Its JWTs have expired by the time another machine can have its name, so they need no
             // revocation.
             seconds = seconds.min(self.options.reuse_after.as_secs().try_into().unwrap_or(seconds));
-            // For the same reason, its time offline counts anew from this login.
+            // For the same reason, its time offline counts anew from this JWT.
             self.away.lock().remove(&keys.node);
         }
 

@@ -1,4 +1,4 @@
-//! Records what a restore has lost after each survey, and tells commands which machines the record may lack.
+//! Records what a restore has lost after each status poll, and tells commands which machines the record may lack.
 //!
 //! Every instance adds its reports to the one record on the broker. A machine counts as *heard* once its report
 //! is stored. Brokers and vault can only be restored while they are stopped, so a machine stays heard until
@@ -39,7 +39,7 @@ pub(super) struct HeardMachines {
 }
 
 impl HeardMachines {
-    /// Adds the machines that have replied to a survey which began in this epoch.
+    /// Adds the machines that have replied to a status poll which began in this epoch.
     fn add<'a>(&mut self, epoch: RestoreEpoch, nodes: impl Iterator<Item = &'a String>) {
         if self.epoch != epoch {
             *self = Self { epoch, names: BTreeSet::new() };
@@ -64,8 +64,8 @@ impl Service {
         RestoreEpoch { connection: self.connection_number(), vault_run: *self.vault_runs.borrow() }
     }
 
-    /// Stores the losses that a survey has `reported`. `known` is this instance's copy of the record, which is
-    /// written back if the broker loses it.
+    /// Stores the losses that a status poll has `reported`. `known` is this instance's copy of the record,
+    /// which is written back if the broker loses it.
     pub(super) async fn record_losses(
         &self,
         epoch: RestoreEpoch,
@@ -85,7 +85,7 @@ impl Service {
 
         if stored.as_ref() != Some(&record) {
             match record.save(state, revision).await {
-                // Another instance was faster. The next survey adds what its record lacks.
+                // Another instance was faster. The next status poll adds what its record lacks.
                 Err(MeshError::Changed(_)) => return Ok(()),
                 saved => saved?,
             }
@@ -131,7 +131,7 @@ impl Service {
     }
 
     async fn tell_unheard(&self, request: Message) -> Result<(), MeshError> {
-        // This login may write to buckets, so it must only reply to inboxes.
+        // This account may write to buckets, so it must only reply to inboxes.
         let Some(reply_to) = request.reply.filter(|reply| is_inbox(reply)) else { return Ok(()) };
         let UnheardRequest { modules } = decode(&request.payload)?;
 

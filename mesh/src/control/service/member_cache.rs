@@ -1,8 +1,7 @@
-//! Keeps the members and the revoked keys the same in the roll, on every broker and in the vault.
+//! Keeps the members and the revoked keys the same in the member cache, on every broker and in the vault.
 //!
-//! The roll takes what is newer from the broker and from the vault, and gives them what they have lost. The
-//! vault needs a member's key to answer its requests for secrets. `unsent` names the members that the vault
-//! has yet to get, and `has_members` is true while the broker has all members of the roll.
+//! The member cache takes what is newer from the broker and from the vault, and gives them what they have lost. The
+//! vault needs a member's key to answer its requests for secrets.
 //!
 //! Brokers enforce the signed list of revoked keys through the JWTs of the NATS accounts, which the
 //! connection `system` may read and replace. A broker that was down during a removal, or has lost its store,
@@ -54,7 +53,7 @@ struct VaultSync {
     confirmed: Option<Instant>,
     /// When it last reported its status.
     answered: Option<Instant>,
-    /// It has accepted a member. Until then, the roll may be empty or the vault misconfigured.
+    /// It has accepted a member. Until then, the member cache may be empty or the vault misconfigured.
     has_accepted: bool,
 }
 
@@ -62,7 +61,7 @@ struct VaultSync {
 struct MemberSnapshot {
     /// Number of entries that are still to come.
     left: u64,
-    /// The members that are the same on the broker and in the roll.
+    /// The members that are the same on the broker and in the member cache.
     same: BTreeSet<String>,
 }
 
@@ -95,7 +94,8 @@ impl Service {
         }
     }
 
-    /// Adds the broker's members to the roll, and writes back those that it lacks or has older records of.
+    /// Adds the broker's members to the member cache, and writes back those that it lacks or has older
+    /// records of.
     async fn follow_members(&self) -> Result<(), MeshError> {
         let (sender, events) = mpsc::channel(AT_ONCE);
 
@@ -132,8 +132,8 @@ impl Service {
         Ok(())
     }
 
-    /// Takes one entry of the bucket into the roll, and repairs the broker's if the roll has a newer one.
-    /// Returns the member's name if it needs no repair.
+    /// Takes one entry of the bucket into the member cache, and repairs the broker's if the member cache has
+    /// a newer one. Returns the member's name if it needs no repair.
     async fn note_entry(&self, entry: StreamEntry, is_snapshot: bool) -> Result<Option<String>, MeshError> {
         let state = &self.connections.state;
         if entry.subject == kv_subject(MEMBERS, ACCESS) && !is_snapshot {
@@ -154,7 +154,7 @@ impl Service {
         Ok(None)
     }
 
-    /// Gives the roll a member's entry. Returns the roll's own record if that is newer.
+    /// Gives the member cache a member's entry. Returns the member cache's own record if that is newer.
     fn offer_to_cache(&self, node: &str, entry: &StreamEntry) -> Option<MeshMember> {
         let member = entry.body.as_deref().and_then(decode_member).filter(|member| member.node() == node);
         let stored_at = i64::try_from(Duration::from_nanos(entry.time).as_secs()).unwrap_or_default();
@@ -315,7 +315,7 @@ impl Service {
         Ok(())
     }
 
-    /// Reads the vault's own roll, page by page, and takes over what is newer than ours.
+    /// Reads the vault's own member cache, page by page, and takes over what is newer than ours.
     async fn take_from_vault(&self) -> Result<(), MeshError> {
         let mut after = String::new();
         while let ServiceReply::Kept(members, access) =
@@ -432,14 +432,14 @@ impl Service {
         send_accounts(system, &access).await
     }
 
-    /// Sends the roll's JWTs if a broker has an older one, and none has a newer one.
+    /// Sends the member cache's JWTs if a broker has an older one, and none has a newer one.
     async fn send_if_older(&self, system: &BrokerConnection) -> Result<(), MeshError> {
         let jwts = account_jwts(system, &self.settings.account).await?;
         let issued: Vec<_> = jwts.iter().map(|jwt| issued_at(jwt)).collect();
 
         let is_needed = |updated: i64| {
             let has_older = issued.iter().any(|at| at.is_none_or(|at| at < updated));
-            // If a broker has a newer one, so will the roll in a moment.
+            // If a broker has a newer one, so will the member cache in a moment.
             let has_newer = issued.iter().flatten().any(|at| *at > updated);
             has_older && !has_newer
         };

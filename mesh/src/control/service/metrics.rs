@@ -1,6 +1,6 @@
 //! The metrics of `quartermaster-mesh serve`. No label names a machine or a module.
 //!
-//! Most come from the last survey. A rollout counts as stalled if it makes no progress.
+//! Most come from the last status poll. A rollout counts as stalled if it makes no progress.
 
 use prometheus::{IntGauge, IntGaugeVec, Opts, Registry};
 
@@ -91,7 +91,7 @@ impl ServeMetrics {
         })
     }
 
-    /// Sets all gauges from the last survey. Without one, those that depend on it are removed.
+    /// Sets all gauges from the last status poll. Without one, those that depend on it are removed.
     pub(crate) fn refresh(&self, running: &RunningService) {
         let is_connected = running.connection.is_connected();
         let is_leader = is_connected && *running.is_leader.borrow();

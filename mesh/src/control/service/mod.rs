@@ -5,7 +5,7 @@
 //! operator's signing key nor any secret of the vault. This file starts its tasks; `policy` and `deliveries`
 //! decide when they act.
 //!
-//! The records of the members are on the broker too, with copies in each instance's roll and in the vault.
+//! The records of the members are on the broker too, with copies in each instance's member cache and in the vault.
 
 mod bucket_limits;
 mod deliveries;
@@ -52,9 +52,9 @@ const TICK: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone)]
 pub(crate) struct ServeOptions {
-    /// The lifetime of the logins that machines get.
+    /// The lifetime of the JWTs that machines get.
     pub jwt_seconds: i64,
-    /// The folder for the copies of the state and the members.
+    /// The directory for the copies of the state and the members.
     pub state: PathBuf,
     /// How long an ephemeral machine, one that was invited to come and go, must be offline before another can
     /// have its name.
@@ -71,14 +71,14 @@ struct Service {
     settings: ServeSettings,
     options: ServeOptions,
     connections: Connections,
-    /// With the login for the brokers' accounts.
+    /// A connection of the system account.
     system: Option<BrokerConnection>,
     store: Arc<StateStore>,
     /// This instance's own copy of the members and the revoked keys.
     member_cache: Arc<Mutex<MemberCache>>,
     /// The members that the vault hasn't got yet.
     unsent: Mutex<BTreeSet<String>>,
-    /// True while the broker has all members of the roll.
+    /// True while the broker has all cached members.
     has_members: watch::Sender<bool>,
     /// True once the vault was asked for the members that it keeps.
     has_asked_vault: watch::Sender<bool>,

@@ -1,5 +1,5 @@
-//! The read-only web page of `quartermaster-mesh serve`. It shows the same as `quartermaster-mesh status`,
-//! from the last survey of the machines.
+//! The read-only web page of `quartermaster-mesh serve`. It shows the same as `quartermaster-mesh status`, from the
+//! last status poll of the machines.
 //!
 //! It lists the modules that are not applied, each with the machines that have the same reason for that.
 

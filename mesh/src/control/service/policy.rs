@@ -4,7 +4,7 @@
 //! Each type is the memory of one task, which tells it what it has observed. There is no I/O here, and time
 //! is an argument.
 //!
-//! A machine is only repaired when it is behind in two surveys in a row, because the first time, the change
+//! A machine is only repaired when it is behind in two status polls in a row, because the first time, the change
 //! may still be on its way.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,13 +59,13 @@ impl FeedLag {
     }
 }
 
-/// In how many surveys in a row a machine has lacked something, by machine and module.
+/// In how many status polls in a row a machine has lacked something, by machine and module.
 #[derive(Debug, Default)]
 pub(super) struct Repairs(BTreeMap<(String, String), u32>);
 
 impl Repairs {
-    /// The repairs after this survey, with machine and module. They become ever rarer, in case they don't
-    /// help.
+    /// The repairs after this status poll, with machine and module. They become ever rarer, in case they
+    /// don't help.
     pub(super) fn due<'a>(
         &mut self,
         views: &'a BTreeMap<String, MachineView>,
@@ -90,8 +90,8 @@ impl Repairs {
     }
 }
 
-/// Since when ephemeral machines, which are forgotten if they stay away, have been offline in every survey. A
-/// new connection starts the count again, because they may have been online while we were not.
+/// Since when ephemeral machines, which are forgotten if they stay away, have been offline in every status
+/// poll. A new connection starts the count again, because they may have been online while we were not.
 #[derive(Debug, Default)]
 pub(super) struct Absences {
     connection: u64,
@@ -99,7 +99,7 @@ pub(super) struct Absences {
 }
 
 impl Absences {
-    /// After a survey that has failed, no machine is known to be `away`.
+    /// After a status poll that has failed, no machine is known to be `away`.
     pub(super) fn update<'a>(
         &mut self,
         connection: u64,
@@ -137,7 +137,7 @@ pub(super) struct Revocations {
 pub(super) enum AccountTask {
     /// Send the list to the brokers that have an older one.
     Compare,
-    /// Make the brokers check their connections. A survey can't replace this: a revoked machine may not
+    /// Make the brokers check their connections. A status poll can't replace this: a revoked machine may not
     /// answer, or its name may have a new owner.
     Recheck,
 }

@@ -103,7 +103,7 @@ impl Service {
         let requests =
             self.connections.mesh.client().subscribe(RENEW).await.map_err(|error| error.to_string())?;
         let is_from_command = |request: &Message| {
-            // Commands ask with a request to renew logins that names no machine.
+            // Commands ask with a request to renew credentials that names no machine.
             decode::<RenewRequest>(&request.payload).is_ok_and(|asked| asked.node.is_empty())
         };
 

@@ -1,7 +1,7 @@
 //! Looks at all machines again and again, and records what a restore has lost. The leader also records when they
 //! were seen, helps those that have missed a change, and forgets ephemeral ones that stay away.
 //!
-//! The pause between two surveys grows with the number of machines. While a removed machine answers, the
+//! The pause between two status polls grows with the number of machines. While a removed machine answers, the
 //! leader keeps making the brokers check their connections.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +27,7 @@ use crate::control::status_poll::{
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
 
-/// The pause between two surveys is this, plus `PER_MACHINE` for each machine.
+/// The pause between two status polls is this, plus `PER_MACHINE` for each machine.
 const PAUSE: Duration = Duration::from_secs(2);
 const PER_MACHINE: Duration = Duration::from_millis(5);
 /// Number of machines that are asked at once to fetch a secret.
@@ -92,7 +92,7 @@ impl Service {
         member_cache.members.iter().map(|(node, member)| (node.clone(), MemberState::of(member))).collect()
     }
 
-    /// What the leader does after each survey.
+    /// What the leader does after each status poll.
     async fn look_after(
         &self,
         snapshot: &Snapshot,
@@ -235,13 +235,13 @@ impl Service {
             return Ok(false);
         }
 
-        // It may have come back since the last survey.
+        // It may have come back since the last status poll.
         let responding = online(&self.connections.mesh, [node]).await?;
         if !responding.is_empty() {
             return Ok(false);
         }
 
-        // The roll may lag: the name may have joined again, or an operator may have decided about it.
+        // The member cache may lag: the name may have joined again, or an operator may have decided about it.
         let (stored, revision) = load::<MeshMember>(state, MEMBERS, &member_key(node)).await?;
         if stored.as_ref() != Some(member) {
             return Ok(false);

@@ -1,4 +1,4 @@
-//! A folder with the newest state that a program has seen. It contains no secrets, and several programs can
+//! A directory with the newest state that a program has seen. It contains no secrets, and several programs can
 //! share it.
 //!
 //! The original is on the broker. With this copy, a program notices that the broker has lost something, and
@@ -24,10 +24,10 @@ use crate::logged::OrLog as _;
 /// How long an unused file is kept, because another program may be about to use it.
 const GRACE: Duration = Duration::from_mins(1);
 
-/// The file with the version of the folder. A folder without it has format 3.
+/// The file with the version of the directory. A directory without it has format 3.
 const VERSION_FILE: &str = "format.json";
 pub(super) const HEAD_FILE: &str = "head.json";
-/// The folder with the progress of each module's rollout.
+/// The directory with the progress of each module's rollout.
 pub(super) const PROGRESS: &str = "progress";
 
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub(crate) struct StateCopy {
 }
 
 impl StateCopy {
-    /// The name of the folder in the operator's.
+    /// The name of the directory in the operator's.
     pub(crate) const DIRECTORY: &str = "copy";
     pub(crate) const REGISTRY_FILE: &str = "registry.json";
 
@@ -132,7 +132,7 @@ impl StateCopy {
         }
     }
 
-    /// Deletes the files in a folder that are no longer used. A failure only wastes space.
+    /// Deletes the files in a directory that are no longer used. A failure only wastes space.
     pub(crate) fn sweep(&self, directory: &str, is_used: impl Fn(&str) -> bool) {
         for entry in fs::read_dir(self.dir.join(directory)).into_iter().flatten().flatten() {
             let age =

@@ -38,7 +38,7 @@ use crate::signer::SigningNkey;
 
 /// The key of the head. Those of format 2 have at most three tokens.
 const HEAD: &str = "state.of.the.mesh";
-/// The folder with the parts in the copy.
+/// The directory with the parts in the copy.
 const PARTS: &str = "parts";
 /// Largest entry of a part, in bytes.
 pub(super) const CHUNK: usize = 512 * 1024;
@@ -214,7 +214,7 @@ pub(crate) struct StateStore {
 }
 
 impl StateStore {
-    /// `connection` has the login of the state's account.
+    /// `connection` must use the state's account.
     pub(crate) fn new(connection: BrokerConnection, pin: PublicNkey, copy: StateCopy) -> Self {
         Self { connection, pin, copy, latest: Mutex::default() }
     }
@@ -415,7 +415,8 @@ impl StateStore {
             }
         }
 
-        // The closure runs while the folder is locked, so no other program can store a newer head meanwhile.
+        // The closure runs while the directory is locked, so no other program can store a newer head
+        // meanwhile.
         self.copy.write(HEAD_FILE, &encode(&snapshot.head), || {
             let copied = self.copy.read(HEAD_FILE).and_then(|bytes| self.verified(&bytes).ok());
             let is_newer = snapshot.recency() > copied.map_or(StateRecency::Missing, |head| head.recency());

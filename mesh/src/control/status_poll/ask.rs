@@ -3,7 +3,7 @@
 //! Two replies under one name reveal a cloned machine. A request without a reply soon gives its place to the
 //! next, so that silent machines don't hold up the others.
 //!
-//! Each reply has a digest of itself, its `state`. The reply is kept, and the next survey sends only that
+//! Each reply has a digest of itself, its `state`. The reply is kept, and the next status poll sends only that
 //! digest. If nothing has changed, the machine says so; otherwise it is asked again in full.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -31,7 +31,7 @@ use crate::logged::OrLog as _;
 
 /// The remaining machines count as offline when none of them has replied for this long.
 pub(crate) const SILENCE: Duration = Duration::from_secs(3);
-/// How long a survey waits for a second machine with the same name after the last reply.
+/// How long a status poll waits for a second machine with the same name after the last reply.
 pub(super) const GRACE: Duration = Duration::from_millis(50);
 /// How many requests wait for their replies at once.
 const WINDOW: usize = 256;
@@ -77,7 +77,7 @@ pub(super) async fn collect<T>(
             continue;
         };
 
-        // Only first replies extend the time, so that no machine can keep a survey from ending.
+        // Only first replies extend the time, so that no machine can keep a status poll from ending.
         let is_first_reply = open.remove(&node);
         if is_first_reply {
             window.retain(|(_, asked)| *asked != node);
@@ -166,14 +166,14 @@ pub(crate) async fn ask_releases<'a>(
         .collect())
 }
 
-/// The latest replies of the machines that respond, which make the next survey cheap.
+/// The latest replies of the machines that respond, which make the next status poll cheap.
 #[derive(Default)]
 pub(crate) struct MachineReplies {
     /// The state that the replies confirm.
     asked: Arc<Snapshot>,
     /// A client of an unsupported release gives `None`, and machines that share a name give several.
     pub by_machine: BTreeMap<String, Vec<Option<StatusPollReply>>>,
-    /// What a restore has lost, according to the last survey.
+    /// What a restore has lost, according to the last status poll.
     pub losses: RestoreLosses,
 }
 
@@ -231,7 +231,7 @@ impl MachineReplies {
             let Some([slot]) = self.by_machine.get_mut(&node).map(Vec::as_mut_slice) else { continue };
             match (releases.get(&node), slot) {
                 (Some(Release::Unsupported), slot) => *slot = None,
-                // The next survey asks again.
+                // The next status poll asks again.
                 (None, Some(reply)) => reply.state = None,
                 _ => {}
             }

@@ -1,8 +1,8 @@
 //! Gives each module of a machine its state. It does no I/O, and needs the replies of only that machine.
 //!
-//! The machine's reply to a survey has the digests of its plans and values, and the versions of its secrets.
-//! They are compared with what is [`Expected`]. Each [`Finding`] also says whether the state will pass by
-//! itself, and what `serve` can send again to repair it.
+//! The machine's reply to a status poll has the digests of its plans and values, and the versions of its secrets.
+//! They are compared with what is [`Expected`]. Each [`Finding`] also says whether the state will pass by itself,
+//! and what `serve` can send again to repair it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -183,8 +183,8 @@ impl Expected<'_> {
             // `Incomplete` lacks a value that nobody has set, and `Missing` one that may still come.
             (ModuleHealth::Incomplete(reason), _) => settled(Waiting, reason),
             (ModuleHealth::Pending(reason), Some(Cause::Missing)) => passing(Waiting, reason),
-            // Only some entries have arrived; or the engine, which writes the files, has another plan than
-            // the client that replies. Sending the entries again helps in both cases.
+            // Only some entries have arrived; or the engine has another plan than the client that replies.
+            // Sending the entries again helps in both cases.
             (ModuleHealth::Pending(reason), Some(Cause::PartialRevision)) => lacking(Waiting, reason),
             (ModuleHealth::Pending(reason), Some(Cause::EngineDiffers)) => lacking(Behind, reason),
             _ => lacking(Behind, "the machine is still applying a change"),

@@ -4,8 +4,8 @@
 //! This file, `ask` and `services` collect the facts. `judge` and `status` draw the conclusions in plain
 //! code.
 //!
-//! The client's latest report is the source of its reply. A survey adds what the machine can't know: that it
-//! is offline, cloned or behind. `serve` repeats the survey, and sends machines what they have missed.
+//! The client's latest report is the source of its reply. A status poll adds what the machine can't know: that it
+//! is offline, cloned or behind. `serve` repeats the status poll, and sends machines what they have missed.
 
 mod ask;
 mod judge;
@@ -137,7 +137,7 @@ pub(crate) async fn save_last_seen(
 }
 
 /// Asks these machines what they have, and judges each of their modules. `replies` are those of the last
-/// survey, and are updated.
+/// status poll, and are updated.
 pub(crate) async fn status_poll(
     connections: &Connections,
     store: &StateStore,

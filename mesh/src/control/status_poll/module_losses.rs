@@ -1,7 +1,7 @@
 //! Tells a command what a restore has lost of the modules that it is about to change.
 //!
-//! The record of `serve` and the vault answer that without a message to any machine. The command only surveys
-//! the machines that `serve` has not heard from, or all of them if `serve` is down or older than 0.6.0.
+//! The record of `serve` and the vault answer that without a message to any machine. The command only polls the
+//! machines that `serve` has not heard from, or all of them if `serve` is down or older than 0.6.0.
 
 use std::collections::{BTreeMap, BTreeSet};
 

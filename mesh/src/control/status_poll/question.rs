@@ -1,4 +1,4 @@
-//! Keeps the replies to a survey of the machines short.
+//! Keeps the replies to a status poll of the machines short.
 //!
 //! The request has a digest of what is declared for each of the machine's modules. The machine only
 //! *confirms* those that it has applied, and describes the others. A confirmation only holds for that
@@ -11,8 +11,8 @@ use quartermaster_mesh_proto::status_poll::{StatusPollReply, inputs_id};
 
 use crate::control::state::{Inputs, ModuleRevisions, PLAN, Side, Snapshot};
 
-/// What was declared when a survey began, by module. The side selects the revision that counts: the new one,
-/// or the old one after a rollback.
+/// What was declared when a status poll began, by module. The side selects the revision that counts: the new
+/// one, or the old one after a rollback.
 pub(super) struct Question<'a>(pub BTreeMap<&'a str, (&'a ModuleRevisions, Side)>);
 
 impl<'a> Question<'a> {

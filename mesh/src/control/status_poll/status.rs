@@ -1,6 +1,6 @@
 //! The state of a whole mesh, with a verdict. `status`, the page and the metrics of `serve` show it.
 //!
-//! It sums up a survey, which has a view of each machine with a finding for each of its modules.
+//! It sums up a status poll, which has a view of each machine with a finding for each of its modules.
 //!
 //! A module is `Applied` if the machine has what is declared, `Behind` if it has an older revision or older
 //! secrets, and `Waiting` if it lacks a value or a service. It is `Unchecked` if a unit of it is stopped.
@@ -129,8 +129,8 @@ impl MeshStatus {
                 Some(MemberState::Removed) => ("removed", None),
                 _ if view.is_online => ("online", Some(&mut views)),
                 Some(MemberState::Ephemeral) => ("away", Some(&mut away)),
-                // A machine with logins from `machine add` never joins, so it is no member. It only counts as
-                // offline if it has been seen before.
+                // A machine with credentials from `machine add` never joins, so it is no member. It only
+                // counts as offline if it has been seen before.
                 None if view.last_seen.is_none() => ("not-joined", None),
                 _ => ("offline", Some(&mut views)),
             };

@@ -1,4 +1,4 @@
-//! Surveys in simulated time. Each machine is in a situation for which the manual names a state.
+//! Status polls in simulated time. Each machine is in a situation for which the manual names a state.
 //!
 //! Replies are delayed, missing or repeated.
 

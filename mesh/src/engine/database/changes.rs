@@ -17,7 +17,7 @@ pub(super) const CHANGES: TableDefinition<'_, &str, &str> = TableDefinition::new
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ChangeRecord {
-    /// The files that are being changed, in that order. The rest of the ledger knows nothing of this yet.
+    /// The files that are being changed, in that order. The rest of the database knows nothing of this yet.
     pub steps: Vec<UndoStep>,
     /// The backups of a change that is complete, until they are deleted.
     pub obsolete: Vec<FilePath>,
@@ -63,10 +63,11 @@ pub(crate) struct UndoStep {
     /// The path is a declared directory, and not a file.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_directory: bool,
-    /// The old attributes of that directory, or of the old file's folder if that has to make room for a file.
+    /// The old attributes of that directory, or of the old file's directory if that has to make room for a
+    /// file.
     #[serde(rename = "old_folder")]
     pub old_directory: Option<FileAttributes>,
-    /// The folders that are created for the new file, deepest first.
+    /// The directories that are created for the new file, deepest first.
     #[serde(rename = "new_folders")]
     pub new_directories: Vec<FilePath>,
 }
@@ -109,7 +110,7 @@ impl EngineDatabase {
 }
 
 impl DatabaseBatch {
-    /// Sets the record of a module, unless the ledger already has it.
+    /// Sets the record of a module, unless the database already has it.
     pub(crate) fn set_change(&mut self, database: &EngineDatabase, module: &str, record: ChangeRecord) {
         if database.change_of(module) != record {
             self.change = Some((module.to_owned(), record));

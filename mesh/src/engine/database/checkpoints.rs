@@ -1,8 +1,8 @@
-//! Stores checkpoints in the ledger.
+//! Stores checkpoints in the database.
 //!
-//! A checkpoint has a module's files as they were while it had a revision that could not be written, for
-//! example because a value was missing. They can't be filled from that revision, so a rollback to it takes
-//! them from here.
+//! A checkpoint has a module's files as they were while it had a revision that could not be written, for example
+//! because a value was missing. They can't be rendered from that revision, so a rollback to it takes them from
+//! here.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ pub(crate) enum EarlierFile {
     /// The module had no file there, so a rollback removes what it has written since.
     Foreign,
     Saved {
-        /// Its encrypted content, with the entry that the ledger had for it.
+        /// Its encrypted content, with the entry that the database had for it.
         file: Box<DisplacedFile>,
         /// Its SHA-256 before and after the last write, as long as only the engine has changed it. That of a
         /// missing file is empty. A rollback takes any other hash as a sign that somebody has edited it.

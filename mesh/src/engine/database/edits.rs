@@ -1,7 +1,7 @@
 //! Keeps the last manual edit of each file that the engine has overwritten or deleted.
 //!
-//! The copies are encrypted like originals. They are files beside the ledger, named by the digest of their path,
-//! so that `engine overwritten` can read them while the engine has the ledger open.
+//! The copies are encrypted like originals. They are files beside the database, named by the digest of their path,
+//! so that `engine overwritten` can read them while the engine has the database open.
 
 use std::fs::File;
 use std::io;

@@ -1,4 +1,4 @@
-//! What the ledger keeps in order to take the changes of a file back.
+//! What the database keeps in order to take the changes of a file back.
 //!
 //! A [`FileHistory`] has what was at the path before, and the state before a change of mode or module. Saved
 //! contents may be secret, and are encrypted.
@@ -23,11 +23,11 @@ use crate::engine::disk::{FileAttributes, FilePath};
 use crate::engine::plan::DeclaredAttributes;
 
 /// By path. A row without the record of a file either has the original of a file that was deleted, or is
-/// empty. An empty one says that its folder may have candidates for `validate` commands, which must be
+/// empty. An empty one says that its directory may have candidates for `validate` commands, which must be
 /// removed after a crash.
 pub(super) const HISTORIES: TableDefinition<'_, &str, &str> = TableDefinition::new("histories");
 
-/// All that the ledger has about a file.
+/// All that the database has about a file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FileEntry {
     /// Its last write: the module, the write mode and the hash.
@@ -124,7 +124,7 @@ pub(crate) struct SavedFile {
     large: Option<String>,
 }
 
-/// An earlier state of a file, together with the entry that the ledger had for it.
+/// An earlier state of a file, together with the entry that the database had for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DisplacedFile {
     /// Without `record.taken`, the values that the keys of a managed file had before the engine set them.
@@ -153,7 +153,7 @@ impl DisplacedFile {
     }
 }
 
-/// Encrypted with the ledger's key, in base64. It is shared, because entries are copied for each request.
+/// Encrypted with the database's key, in base64. It is shared, because entries are copied for each request.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 struct SealedBytes(Arc<String>);
@@ -199,8 +199,8 @@ impl DatabaseBatch {
             && self.units.is_empty()
     }
 
-    /// Sets the entry of a file, or replaces it by the original that is `kept`, if any. Parts that the ledger
-    /// already has are left out of the batch.
+    /// Sets the entry of a file, or replaces it by the original that is `kept`, if any. Parts that the
+    /// database already has are left out of the batch.
     pub(crate) fn set(
         &mut self,
         database: &EngineDatabase,

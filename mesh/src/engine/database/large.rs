@@ -1,8 +1,8 @@
-//! Copies of files that are too large for memory. They are in a folder beside the ledger, encrypted in
-//! chunks, and named by the SHA-256 of their content.
+//! Copies of files that are too large for memory. They are in a directory beside the database, encrypted in chunks,
+//! and named by the SHA-256 of their content.
 //!
-//! The engine saves a file before it takes it over, so that it can give it back. The ledger, its database,
-//! holds small files itself, and only the name of the copy for a large one.
+//! The engine saves a file before it takes it over, so that it can give it back. The database holds small files
+//! itself, and only the name of the copy for a large one.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -116,7 +116,7 @@ impl DatabaseStore {
         Ok((copy, hex::encode(hash.finalize())))
     }
 
-    /// Deletes the copies that the ledger doesn't refer to.
+    /// Deletes the copies that the database doesn't refer to.
     pub(crate) fn sweep_large(&self) {
         // A row that can't be read, or whose write has failed halfway, may refer to any of them.
         let is_certain = self.database.unreadable.is_empty() && self.handle.is_some();

@@ -1,15 +1,14 @@
-//! Converts the ledger, the engine's database, from the format of an earlier release.
+//! Converts the engine's database from the format of an earlier release.
 //!
-//! Rows of format 1 have the member `kept` instead of `write` and `keys`. Folders and pending actions are the
-//! same in both formats. The second release wrote no version and couldn't read the rows of the first, so a
-//! ledger may have rows of both. Format 3 only adds to format 2: a row without the additions has nothing to
-//! give back. Format 4 adds the table of histories. For a file without one, `EngineDatabase::entry` says what
-//! is known. Format 5 keeps the history of a deleted file if it has an original, which format 4 would drop.
-//! Format 6 adds unfinished changes. A ledger of format 5 may have them too, and needs no conversion.
-//! Format 7 only adds to format 6.
+//! Rows of format 1 have the field `kept` instead of `write` and `keys`. Directories and pending actions are the
+//! same in both formats. The second release wrote no version and couldn't read the rows of the first, so a database
+//! may have rows of both. Format 3 only adds to format 2: a row without the additions has nothing to give back.
+//! Format 4 adds the table of histories. For a file without one, `EngineDatabase::entry` says what is known. Format
+//! 5 keeps the history of a deleted file if it has an original, which format 4 would drop. Format 6 adds unfinished
+//! changes. A database of format 5 may have them too, and needs no conversion. Format 7 only adds to format 6.
 //!
-//! The engine writes the files of modules, and has a row for each. It says whether the engine `created` the
-//! file and which keys in it are the engine's, so that only those are taken away when the module is removed.
+//! The row of a file says whether the engine `created` the file and which keys in it are the engine's, so that only
+//! those are taken away when the module is removed.
 
 use std::path::Path;
 

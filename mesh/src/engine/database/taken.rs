@@ -1,5 +1,5 @@
-//! Encrypts what files had before the engine changed them, because it may be secret. The key is in a file
-//! beside the ledger.
+//! Encrypts what files had before the engine changed them, because it may be secret. The key is in a file beside
+//! the database.
 //!
 //! [`Taken`] has the old values of the keys that the engine has taken over in a file that it shares with
 //! others. The same key encrypts the saved contents of whole files.

@@ -150,7 +150,7 @@ impl EngineDatabase {
 }
 
 impl DatabaseBatch {
-    /// Sets the record of a unit, unless the ledger already has it. The default record deletes it.
+    /// Sets the record of a unit, unless the database already has it. The default record deletes it.
     pub(crate) fn set_unit(&mut self, database: &EngineDatabase, name: &str, record: UnitRecord) {
         if database.unit(name) != record {
             self.units.push((name.to_owned(), record));

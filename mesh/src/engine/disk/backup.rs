@@ -26,14 +26,14 @@ pub(crate) struct Fingerprint {
     attributes: FileAttributes,
 }
 
-/// A new path in the folder of `beside`. It is not that of a temporary file, so `sweep` leaves it alone.
+/// A new path in the directory of `beside`. It is not that of a temporary file, so `sweep` leaves it alone.
 pub(crate) fn backup_path(beside: &FilePath) -> Result<FilePath, FileFailure> {
     let path = format!("{}/{}.old", beside.directory(), temporary_name(beside.name()));
     FilePath::parse(&path).map_err(|error| FileFailure::new(FileCode::PathRefused, error.to_string()))
 }
 
 impl DirectoryCache {
-    /// Gives a file a second name in its folder.
+    /// Gives a file a second name in its directory.
     pub(crate) fn back_up(&mut self, path: &FilePath, backup: &FilePath) -> Result<(), FileFailure> {
         let Some(directory) = self.open(path)? else { return Ok(()) };
 
@@ -44,7 +44,7 @@ impl DirectoryCache {
         }
     }
 
-    /// Moves a file to a path whose folder exists.
+    /// Moves a file to a path whose directory exists.
     fn rename(&mut self, from: &FilePath, to: &FilePath) -> Result<(), Errno> {
         let (Ok(Some(source)), Ok(Some(target))) = (self.open(from), self.open(to)) else {
             return Err(Errno::NOTDIR);

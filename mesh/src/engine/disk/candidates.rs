@@ -1,8 +1,8 @@
-//! A hidden folder in which `validate` commands see new files under their real names.
+//! A hidden directory in which `validate` commands see new files under their real names.
 //!
-//! It is inside the target's folder, and has links to that folder's other entries. So a program finds what its
-//! file includes by a relative path, and sees the module's other new files there. A subfolder with new files
-//! has a hidden folder of its own, which keeps them as private as that subfolder is.
+//! It is inside the target's directory, and has links to that directory's other entries. So a program finds what
+//! its file includes by a relative path, and sees the module's other new files there. A subdirectory with new files
+//! has a hidden directory of its own, which keeps them as private as that subdirectory is.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
@@ -17,20 +17,20 @@ use super::file::{is_temporary, temporary_name};
 use super::{FileAttributes, FilePath, OpenDirectory};
 use crate::logged::OrLog as _;
 
-/// The hidden folder is named like a temporary file for a target with this name.
+/// The hidden directory is named like a temporary file for a target with this name.
 const NAME: &str = "candidates";
-/// Maximum number of links. A folder with more entries is not one of configuration files.
+/// Maximum number of links. A directory with more entries is not one of configuration files.
 const MAX_LINKS: usize = 10_000;
 
-/// The folder and its contents are removed on drop.
+/// The directory and its contents are removed on drop.
 #[derive(Debug)]
 pub(crate) struct CandidateDirectory {
-    /// The folder that it stands for, without a final slash.
+    /// The directory that it stands for, without a final slash.
     pub real: String,
     pub path: String,
 }
 
-/// The path itself, or else its nearest ancestor whose parent folder exists.
+/// The path itself, or else its nearest ancestor whose parent directory exists.
 pub(crate) fn first_entry(path: &FilePath) -> FilePath {
     let mut entry = path.clone();
     while !matches!(OpenDirectory::open(&entry), Ok(Some(_)))
@@ -41,14 +41,14 @@ pub(crate) fn first_entry(path: &FilePath) -> FilePath {
     entry
 }
 
-/// The folders of a path that don't exist yet, deepest first.
+/// The directories of a path that don't exist yet, deepest first.
 pub(crate) fn missing_directories(path: &FilePath) -> Vec<FilePath> {
     let first = first_entry(path);
     let parent = |entry: &FilePath| FilePath::parse(entry.directory()).ok().filter(|_| *entry != first);
     std::iter::successors(parent(path), parent).collect()
 }
 
-/// The subfolders that lead from the folder of one of these paths to that of another.
+/// The subdirectories that lead from the directory of one of these paths to that of another.
 pub(crate) fn directories_between(entries: &[FilePath]) -> BTreeSet<FilePath> {
     let directories: BTreeSet<_> = entries.iter().map(|entry| format!("{}/", entry.directory())).collect();
     let mut between = BTreeSet::new();
@@ -70,12 +70,12 @@ pub(super) fn is_candidate_directory(name: &[u8]) -> bool {
 }
 
 impl CandidateDirectory {
-    /// Chooses a name in an existing folder. It is created with its first candidate.
+    /// Chooses a name in an existing directory. It is created with its first candidate.
     pub(crate) fn new(real: &str) -> Self {
         Self { real: real.to_owned(), path: format!("{real}/{}", temporary_name(NAME)) }
     }
 
-    /// The path that stands for a target, and its folder, which is created.
+    /// The path that stands for a target, and its directory, which is created.
     pub(crate) fn prepare(&self, target: &str) -> Result<(FilePath, Arc<OpenDirectory>), FileFailure> {
         let rest = target.strip_prefix(&self.real).unwrap_or(target);
         let path = FilePath::parse(&format!("{}{rest}", self.path)).map_err(|error| {
@@ -87,8 +87,8 @@ impl CandidateDirectory {
         Ok((path, Arc::new(directory)))
     }
 
-    /// Links to the entries of the real folder that have no candidate and are not `deleted`, or to the
-    /// hidden folders that stand for them. `all` has those by their real folders.
+    /// Links to the entries of the real directory that have no candidate and are not `deleted`, or to the
+    /// hidden directories that stand for them. `all` has those by their real directories.
     pub(crate) fn link_others(
         &self,
         deleted: &BTreeSet<&str>,
@@ -122,7 +122,7 @@ impl CandidateDirectory {
 
 impl Drop for CandidateDirectory {
     fn drop(&mut self) {
-        // If this fails, the next start of the engine removes the folder.
+        // If this fails, the next start of the engine removes the directory.
         std::fs::remove_dir_all(&self.path).or_log("remove the temporary files of a validation");
     }
 }

@@ -1,7 +1,7 @@
-//! Opens folders without following symbolic links anywhere in the path, and keeps those of a request open.
+//! Opens directories without following symbolic links anywhere in the path, and keeps those of a request open.
 //!
-//! The engine writes into folders that less privileged users can change. If it followed their links, they
-//! could make it write anywhere.
+//! The engine writes into directories that less privileged users can change. If it followed their links, they could
+//! make it write anywhere.
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -13,17 +13,17 @@ use rustix::io::Errno;
 
 use super::{FileAttributes, FilePath};
 
-/// Opens a folder only to reach what is in it.
+/// Opens a directory only to reach what is in it.
 const TRAVERSE: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
-/// Opens a folder so that it can also be listed and synced.
+/// Opens a directory so that it can also be listed and synced.
 const DIRECTORY: OFlags =
     OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// An open folder. Operations use its file descriptor, so renaming its parents has no effect on them.
+/// An open directory. Operations use its file descriptor, so renaming its parents has no effect on them.
 #[derive(Debug)]
 pub(crate) struct OpenDirectory {
     fd: OwnedFd,
-    /// Folders that were created to open this one, outermost first.
+    /// Directories that were created to open this one, outermost first.
     pub made: Vec<String>,
 }
 
@@ -34,10 +34,10 @@ impl AsFd for OpenDirectory {
 }
 
 impl OpenDirectory {
-    /// Opens the folder that contains `path`, or returns `None` if it doesn't exist.
+    /// Opens the directory that contains `path`, or returns `None` if it doesn't exist.
     ///
     /// # Errors
-    /// [`FileCode::PathRefused`] if a part of the path is a symbolic link or not a folder.
+    /// [`FileCode::PathRefused`] if a part of the path is a symbolic link or not a directory.
     pub(crate) fn open(path: &FilePath) -> Result<Option<Self>, FileFailure> {
         let parts = path.directory_parts();
         match open_directly(&parts) {
@@ -50,10 +50,10 @@ impl OpenDirectory {
         }
     }
 
-    /// Opens the folder that contains `path` and creates missing folders with these attributes.
+    /// Opens the directory that contains `path` and creates missing directories with these attributes.
     ///
     /// # Errors
-    /// Like [`OpenDirectory::open`], or if a folder can't be created.
+    /// Like [`OpenDirectory::open`], or if a directory can't be created.
     pub(crate) fn open_or_make(path: &FilePath, new: FileAttributes) -> Result<Self, FileFailure> {
         if let Some(directory) = Self::open(path)? {
             return Ok(directory);
@@ -63,14 +63,15 @@ impl OpenDirectory {
         made.ok_or_else(|| system_error(&format!("opening the directory of {path}"), Errno::NOENT))
     }
 
-    /// Opens the folder at `path` itself, or returns `None` if it doesn't exist.
+    /// Opens the directory at `path` itself, or returns `None` if it doesn't exist.
     pub(crate) fn at(path: &FilePath) -> Result<Option<Self>, FileFailure> {
         let mut parts = path.directory_parts();
         parts.push(path.name());
         walk(&parts, None)
     }
 
-    /// Like [`Self::at`], but creates the folder with these attributes, and missing parents with the default ones.
+    /// Like [`Self::at`], but creates the directory with these attributes, and missing parents with the
+    /// default ones.
     pub(crate) fn make_at(path: &FilePath, new: FileAttributes) -> Result<Self, FileFailure> {
         let Self { fd: parent, mut made } = Self::open_or_make(path, FileAttributes::of_new_directory())?;
         let (fd, is_new) = make(&parent, path.name(), new)?;
@@ -80,7 +81,7 @@ impl OpenDirectory {
         Ok(Self { fd, made })
     }
 
-    /// Changes the owner, group and mode of this folder alone, and waits until they are on disk.
+    /// Changes the owner, group and mode of this directory alone, and waits until they are on disk.
     pub(crate) fn change_attributes(&self, new: FileAttributes) -> Result<(), FileFailure> {
         let fault = |error| system_error("setting the owner and mode of the directory", error);
         let old = self.attributes()?;
@@ -100,20 +101,21 @@ impl OpenDirectory {
         Ok(FileAttributes { user: stat.st_uid, group: stat.st_gid, mode: stat.st_mode & 0o7777 })
     }
 
-    /// Makes completed renames and links in the folder durable.
+    /// Makes completed renames and links in the directory durable.
     pub(crate) fn sync(&self) -> Result<(), FileFailure> {
         fs::fsync(&self.fd).map_err(|error| system_error("syncing a directory", error))
     }
 }
 
-/// Opens the folder with `openat2`, which rejects symbolic links in the whole path.
+/// Opens the directory with `openat2`, which rejects symbolic links in the whole path.
 fn open_directly(parts: &[&str]) -> Result<OwnedFd, Errno> {
     let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
     fs::openat2(CWD, format!("/{}", parts.join("/")), DIRECTORY, Mode::empty(), resolve)
 }
 
-/// Opens the folder part by part. Needed on kernels without `openat2`, to create missing folders, and to name
-/// the part that fails. Returns `None` if a folder is missing and there are no attributes for `new` ones.
+/// Opens the directory part by part. Needed on kernels without `openat2`, to create missing directories, and
+/// to name the part that fails. Returns `None` if a directory is missing and there are no attributes for
+/// `new` ones.
 fn walk(parts: &[&str], new: Option<FileAttributes>) -> Result<Option<OpenDirectory>, FileFailure> {
     let fault = |error| system_error(&format!("opening /{}", parts.join("/")), error);
     let mut fd = fs::openat(CWD, "/", TRAVERSE, Mode::empty())
@@ -140,7 +142,7 @@ fn walk(parts: &[&str], new: Option<FileAttributes>) -> Result<Option<OpenDirect
         };
     }
 
-    // Reopen the last folder: `O_PATH` descriptors can't be read or synced.
+    // Reopen the last directory: `O_PATH` descriptors can't be read or synced.
     let fd = fs::openat(&fd, ".", DIRECTORY, Mode::empty()).map_err(fault)?;
     Ok(Some(OpenDirectory { fd, made }))
 }
@@ -150,7 +152,7 @@ fn kind(directory: &OwnedFd, name: &str) -> Option<FileType> {
     Some(FileType::from_raw_mode(stat.st_mode))
 }
 
-/// Creates a folder and opens it. Returns false if another process created it first.
+/// Creates a directory and opens it. Returns false if another process created it first.
 fn make(parent: &OwnedFd, name: &str, new: FileAttributes) -> Result<(OwnedFd, bool), FileFailure> {
     let fault = |error| system_error(&format!("creating the directory {name}"), error);
     let is_new = match fs::mkdirat(parent, name, Mode::RWXU) {
@@ -166,10 +168,10 @@ fn make(parent: &OwnedFd, name: &str, new: FileAttributes) -> Result<(OwnedFd, b
     Ok((fd, is_new))
 }
 
-/// Sets the owner and permissions of a folder that was just created.
+/// Sets the owner and permissions of a directory that was just created.
 ///
-/// A process with write access to the parent could have replaced the folder before it was opened. A folder
-/// that isn't empty, or doesn't have the owner and mode of a new one, is therefore rejected.
+/// A process with write access to the parent could have replaced the directory before it was opened. A
+/// directory that isn't empty, or doesn't have the owner and mode of a new one, is therefore rejected.
 pub(super) fn set_attributes(
     directory: &OwnedFd,
     name: &str,
@@ -179,7 +181,7 @@ pub(super) fn set_attributes(
     let stat = fs::fstat(directory).map_err(fault)?;
 
     let is_ours = stat.st_uid == rustix::process::geteuid().as_raw();
-    // The mask leaves out the set-group-ID bit, which the folder may have inherited from its parent.
+    // The mask leaves out the set-group-ID bit, which the directory may have inherited from its parent.
     let is_private = stat.st_mode & 0o5777 == 0o700;
     let mut entries = Dir::read_from(directory).map_err(fault)?;
     let is_empty =
@@ -194,7 +196,7 @@ pub(super) fn set_attributes(
     fs::fchmod(directory, Mode::from_raw_mode(new.mode)).map_err(fault)
 }
 
-/// The error for a failed system call. `doing` says what was attempted.
+/// The error for a failed system call.
 pub(super) fn system_error(doing: &str, error: Errno) -> FileFailure {
     let code = match error {
         Errno::NOSPC | Errno::DQUOT | Errno::FBIG => FileCode::NoSpace,
@@ -204,15 +206,15 @@ pub(super) fn system_error(doing: &str, error: Errno) -> FileFailure {
     FileFailure::new(code, format!("{doing}: {error}"))
 }
 
-/// Maximum number of folders kept open during a request.
+/// Maximum number of directories kept open during a request.
 const MAX_DIRECTORIES: usize = 64;
 
-/// The folders of one request. A folder stays open, so renaming it has no effect on the request.
+/// The directories of one request. A directory stays open, so renaming it has no effect on the request.
 #[derive(Debug, Default)]
 pub(crate) struct DirectoryCache(HashMap<String, Arc<OpenDirectory>>);
 
 impl DirectoryCache {
-    /// The folder that contains `path`, or `None` if it doesn't exist.
+    /// The directory that contains `path`, or `None` if it doesn't exist.
     pub(crate) fn open(&mut self, path: &FilePath) -> Result<Option<Arc<OpenDirectory>>, FileFailure> {
         if let Some(known) = self.0.get(path.directory()) {
             return Ok(Some(Arc::clone(known)));
@@ -220,7 +222,7 @@ impl DirectoryCache {
         Ok(OpenDirectory::open(path)?.map(|directory| self.keep(path, directory)))
     }
 
-    /// The folder that contains `path`. Creates missing folders with these attributes.
+    /// The directory that contains `path`. Creates missing directories with these attributes.
     pub(crate) fn open_or_make(
         &mut self,
         path: &FilePath,
@@ -234,14 +236,14 @@ impl DirectoryCache {
         Ok(self.keep(path, directory))
     }
 
-    /// Closes a folder that was removed.
+    /// Closes a directory that was removed.
     pub(crate) fn forget(&mut self, directory: &FilePath) {
         self.0.remove(directory.as_str());
     }
 
     fn keep(&mut self, path: &FilePath, directory: OpenDirectory) -> Arc<OpenDirectory> {
         let directory = Arc::new(directory);
-        // This bounds the number of open file descriptors. A folder that is needed later is opened again.
+        // This bounds the number of open file descriptors. A directory that is needed later is opened again.
         if self.0.len() == MAX_DIRECTORIES {
             self.0.clear();
         }

@@ -35,7 +35,7 @@ pub(super) fn copy(from: &OwnedFd, to: &OwnedFd, has_same_owner: bool) -> Result
     };
     let names = list.get(..length).unwrap_or_default().split(|byte| *byte == 0);
 
-    // The folder's default ACL may have given the new file one.
+    // The directory's default ACL may have given the new file one.
     let mut value = vec![0; MAX_BYTES];
     if fgetxattr(to, ACL, &mut value).is_ok() {
         fremovexattr(to, ACL).map_err(|error| failed(ACL, error))?;

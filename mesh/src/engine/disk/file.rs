@@ -56,7 +56,7 @@ pub(crate) struct ExistingFile {
 }
 
 impl ExistingFile {
-    /// Opens a file in a folder, or returns `None` if it doesn't exist.
+    /// Opens a file in a directory, or returns `None` if it doesn't exist.
     ///
     /// # Errors
     /// [`FileCode::PathRefused`] if it is not a regular file.
@@ -153,10 +153,10 @@ pub(crate) enum RemoveEffect {
     NotEmpty,
 }
 
-/// Removes a folder if it is empty.
+/// Removes a directory if it is empty.
 ///
 /// # Errors
-/// If a part of the path is a symbolic link or not a folder, or the folder can't be removed.
+/// If a part of the path is a symbolic link or not a directory, or the directory can't be removed.
 pub(crate) fn remove_directory(path: &FilePath) -> Result<RemoveEffect, FileFailure> {
     let Some(parent) = OpenDirectory::open(path)? else { return Ok(RemoveEffect::Absent) };
     match fs::unlinkat(&parent, path.name(), AtFlags::REMOVEDIR) {
@@ -178,7 +178,8 @@ pub(super) fn is_temporary(name: &[u8]) -> bool {
     name.starts_with(b".") && at > 0 && has_random_suffix
 }
 
-/// Removes leftover temporary files and candidates from the folder that contains `path`. Returns their number.
+/// Removes leftover temporary files and candidates from the directory that contains `path`. Returns their
+/// number.
 pub(crate) fn sweep(path: &FilePath) -> Result<usize, FileFailure> {
     let fault = |error| system_error(&format!("cleaning up the directory of {path}"), error);
     let Some(directory) = OpenDirectory::open(path)? else { return Ok(0) };
@@ -220,8 +221,8 @@ const NAME_KEPT: usize = 200;
 pub(crate) struct UnsyncedFile(StagedFile);
 
 impl UnsyncedFile {
-    /// Writes a temporary file with these attributes to `directory`, the folder of `path`. It gets the ACL, the
-    /// labels and the other extended attributes of the file that it will replace.
+    /// Writes a temporary file with these attributes to `directory`, the directory of `path`. It gets the
+    /// ACL, the labels and the other extended attributes of the file that it will replace.
     ///
     /// # Errors
     /// [`FileCode::NoSpace`], or another code if the file can't be written.
@@ -416,7 +417,7 @@ impl StagedFile {
         Ok(self.temporary.insert(name).clone())
     }
 
-    /// Gives the file another name in its folder. Fails if that name exists.
+    /// Gives the file another name in its directory. Fails if that name exists.
     fn link(&self, name: &str) -> Result<(), Errno> {
         if let Some(temporary) = &self.temporary {
             return fs::linkat(&*self.directory, temporary, &*self.directory, name, AtFlags::empty());

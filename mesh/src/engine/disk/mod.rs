@@ -1,6 +1,6 @@
-//! Writes files safely in folders that other users can change. Also validates paths.
+//! Writes files safely in directories that other users can change. Also validates paths.
 //!
-//! Folders are opened without following symbolic links, and all operations are relative to the open folder.
+//! Directories are opened without following symbolic links, and all operations are relative to the open directory.
 //! New content goes into a temporary file, which then atomically replaces the target.
 
 mod accounts;
@@ -77,17 +77,17 @@ impl FilePath {
         &self.0
     }
 
-    /// The path of the parent folder; empty for `/`.
+    /// The path of the parent directory; empty for `/`.
     pub(crate) fn directory(&self) -> &str {
         self.0.rsplit_once('/').map_or("", |(directory, _)| directory)
     }
 
-    /// The parts of the parent folder's path, starting at the root.
+    /// The parts of the parent directory's path, starting at the root.
     pub(crate) fn directory_parts(&self) -> Vec<&str> {
         self.directory().split('/').filter(|part| !part.is_empty()).collect()
     }
 
-    /// True if the path is in this folder or one of its subfolders.
+    /// True if the path is in this directory or one of its subdirectories.
     pub(crate) fn is_below(&self, directory: &str) -> bool {
         self.0.strip_prefix(directory).is_some_and(|rest| rest.starts_with('/'))
     }
@@ -97,15 +97,16 @@ impl FilePath {
     }
 }
 
-/// The folders that the engine may write to, including their subfolders. Without any, it can't write files.
+/// The directories that the engine may write to, including their subdirectories. Without any, it can't write
+/// files.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Roots(Vec<String>);
 
 impl Roots {
-    /// Adds a folder. `/` allows every path.
+    /// Adds a directory. `/` allows every path.
     pub(crate) fn add(&mut self, root: &str) -> Result<(), PathError> {
         let directory = if root == "/" {
-            // Folders are stored without their final slash.
+            // Directories are stored without their final slash.
             String::new()
         } else {
             FilePath::parse(root.strip_suffix('/').unwrap_or(root))?.0
@@ -115,7 +116,7 @@ impl Roots {
         Ok(())
     }
 
-    /// Checks that a path is below one of the folders.
+    /// Checks that a path is below one of the directories.
     ///
     /// # Errors
     /// [`FileCode::PathRefused`].

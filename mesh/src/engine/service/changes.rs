@@ -41,8 +41,8 @@ impl Engine {
         Ok((self.queues.enter(programs).await, has_validators))
     }
 
-    /// Changes the files of a module, and notifies their programs. Returns `None` if its declaration has
-    /// changed meanwhile.
+    /// Changes the files of a module, and notifies their programs. Returns `None` if its plan has changed
+    /// meanwhile.
     pub(super) async fn carry_out(
         self: &Arc<Self>,
         module_turn: &ModuleTurn,
@@ -101,8 +101,8 @@ impl Engine {
         Ok(Some(Written { files, programs }))
     }
 
-    /// Gives a request the latest declarations, and tells it whether it is a rollback. Returns false if its
-    /// own declaration has changed since it was found; its files may then already have been removed.
+    /// Gives a request the latest plans, and tells it whether it is a rollback. Returns false if its own plan
+    /// has changed since it was found; its files may then already have been removed.
     pub(super) fn refresh(&self, writer: &FileWriter, request: &mut ModuleRequest) -> bool {
         let Some(latest) = self.plans.borrow().clone() else { return false };
         let module = &request.plan.module;

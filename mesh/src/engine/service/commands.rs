@@ -108,7 +108,8 @@ impl Engine {
             return Ok(());
         }
 
-        // The hidden folders have random names, with which the same failure would look new in each report.
+        // The hidden directories have random names, with which the same failure would look new in each
+        // report.
         for directory in all.directories.values() {
             failure.replace(&directory.path, &directory.real);
         }
@@ -197,8 +198,7 @@ impl Engine {
     }
 }
 
-/// Adds the files of all modules that have secrets, for a command of `module`. The ledger is the engine's
-/// database of written files.
+/// Adds the files of all modules that have secrets, for a command of `module`.
 fn add_private_texts(
     database: &EngineDatabase,
     module: &str,

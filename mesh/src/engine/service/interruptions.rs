@@ -1,6 +1,6 @@
 //! Runs `on-change` commands so that one which ends the engine, as by restarting it, doesn't do so for ever.
 //!
-//! Each start of a command is counted in the ledger before it happens, until the command has a result. An
+//! Each start of a command is counted in the database before it happens, until the command has a result. An
 //! interrupted command may not have done its work, so it is repeated once. After that, it counts as done.
 
 use quartermaster_common::text::causes;

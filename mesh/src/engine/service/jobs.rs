@@ -63,7 +63,7 @@ impl Engine {
         self.slow_jobs.lock().insert(unit.clone());
         let engine = Arc::clone(self);
         tokio::spawn(async move {
-            // The result is in the ledger, where the next attempt of the action finds it.
+            // The result is in the database, where the next attempt of the action finds it.
             let _ = task.await;
             engine.slow_jobs.lock().remove(&unit);
             engine.catch_up_pending().await;

@@ -1,7 +1,7 @@
-//! Declarations from this machine's assignments in NATS, with a copy on disk.
+//! Plans from this machine's assignments in NATS, with a copy on disk.
 //!
-//! The engine removes the files of a module that has no declaration, so an assignment that is invalid, or
-//! missing without a required signature, never takes the declaration away.
+//! The engine removes the files of a module that has no plan, so an assignment that is invalid, or missing without
+//! a required signature, never takes the plan away.
 //!
 //! `Seen` remembers the last serial number of each assignment, so that an old one can't be replayed. The copy
 //! on disk may be out of date, so no module is removed until the first snapshot from the broker is complete.
@@ -26,17 +26,17 @@ use crate::broker::seen::Seen;
 use crate::engine::plan::{EnginePlan, EnginePlans};
 use crate::format::{self, NewerFormat};
 
-/// File name of the saved assignments in the state folder.
+/// File name of the saved assignments in the state directory.
 const SAVED: &str = "mirror.json";
 /// File name of the record of seen assignments. It ensures that older ones are rejected after a restart.
 const SEEN: &str = "seen.json";
-/// The member of the saved assignments that has their version. No module's name contains a slash.
+/// The field of the saved assignments that has their version. No module's name contains a slash.
 const FORMAT: &str = "/format";
-/// The member with the last [`Arrival`] of each module. It has the cause of a removal, which decides whether
+/// The field with the last [`Arrival`] of each module. It has the cause of a removal, which decides whether
 /// replaced files are brought back. That must still be known after a restart, even if the broker has lost it.
 const ARRIVALS: &str = "/arrivals";
 
-/// Refuses a state folder in which a newer version saved assignments.
+/// Refuses a state directory in which a newer version saved assignments.
 pub(super) fn check_format(state: &Path) -> Result<(), NewerFormat> {
     format::check_file_up_to(format::MIRROR, &state.join(SAVED), FORMAT)?;
     Seen::check_format(&state.join(SEEN))
@@ -45,9 +45,9 @@ pub(super) fn check_format(state: &Path) -> Result<(), NewerFormat> {
 #[derive(Debug, Clone)]
 pub(super) struct MirrorSource {
     pub(super) node: String,
-    /// The folder in front of all paths; usually empty.
+    /// The directory in front of all paths; usually empty.
     pub(super) prefix: String,
-    /// Folder for the saved assignments.
+    /// Directory for the saved assignments.
     pub(super) state: PathBuf,
     pub(super) connection: BrokerConnection,
     /// Public keys of the controller, which assigns the modules. If not empty, only assignments signed with
@@ -127,7 +127,7 @@ impl AssignmentMirror {
 
     /// Publishes the saved assignments until the NATS server is reached.
     fn publish_saved(&self) {
-        // If only this task was restarted, the engine has declarations already.
+        // If only this task was restarted, the engine has plans already.
         if self.source.sender.borrow().is_none() && !self.declared.is_empty() {
             let mut saved = self.plans();
             // The copy may be out of date, so the engine removes no module because of it.
@@ -180,14 +180,14 @@ impl AssignmentMirror {
         self.is_loaded = true;
     }
 
-    /// Keeps a module's last declaration. A module without one is marked as unreadable, so that its files
-    /// aren't removed.
+    /// Keeps a module's last plan. A module without one is marked as unreadable, so that its files aren't
+    /// removed.
     fn keep(&mut self, module: &str) {
         let unreadable = || Arc::new(EnginePlan::unreadable(module.to_owned()));
         self.declared.entry(module.to_owned()).or_insert_with(unreadable);
     }
 
-    /// Passes the declarations on to the engine and saves them, if they are complete and have changed.
+    /// Passes the plans on to the engine and saves them, if they are complete and have changed.
     fn publish(&self) {
         if !self.is_loaded {
             return;

@@ -1,11 +1,11 @@
 //! The engine as a service: writes the files of requests, notifies programs, removes files that are no longer
 //! declared, and writes its status.
 //!
-//! The client sends the contents of files. A request is only carried out if it matches the engine's own
-//! declaration of the module. All work on files and on the ledger goes through `Engine::on_disk`, one
-//! operation at a time. Start reading at `Engine::write_files`, and go on to `Engine::carry_out`.
+//! The client sends the contents of files. A request is only carried out if it matches the engine's own plan of the
+//! module. All work on files and on the database goes through `Engine::on_disk`, one operation at a time. Start
+//! reading at `Engine::write_files`, and go on to `Engine::carry_out`.
 //!
-//! The action for a changed file is pending in the ledger until it has run.
+//! The action for a changed file is pending in the database until it has run.
 
 mod changes;
 mod commands;
@@ -54,7 +54,7 @@ use crate::engine::writer::{FileWriter, ModuleRequest};
 
 /// Maximum number of concurrent write requests, including those whose client has disconnected.
 const MAX_WRITES: usize = 128;
-/// How long a request waits for a newer declaration before it is rejected.
+/// How long a request waits for a newer plan before it is rejected.
 const BEHIND_WAIT: Duration = Duration::from_secs(5);
 /// Retry interval for programs that couldn't be notified.
 const RETRY_INTERVAL: Duration = Duration::from_mins(1);
@@ -65,19 +65,19 @@ const STATUS_RETRY: Duration = Duration::from_secs(10);
 /// How much of the stack is wiped after an operation on files.
 const WIPED_STACK_BYTES: usize = 64 * 1024;
 
-/// The current declarations; `None` until they are first loaded.
+/// The current plans; `None` until they are first loaded.
 type PlansReceiver = watch::Receiver<Option<Arc<EnginePlans>>>;
 
-/// Shared by all tasks and connections, because the ledger can only be opened once.
+/// Shared by all tasks and connections, because the database can only be opened once.
 struct Engine {
     node: String,
-    /// The folder in front of all paths; usually empty. The client knows nothing of it.
+    /// The directory in front of all paths; usually empty. The client knows nothing of it.
     prefix: String,
     /// Modules whose programs an earlier run of the engine didn't notify successfully.
     pending_at_start: Vec<String>,
     writer: Mutex<FileWriter>,
     status: Mutex<EngineStatus>,
-    /// The folder of the status file.
+    /// The directory of the status file.
     state: PathBuf,
     status_changed: Notify,
     plans: PlansReceiver,
@@ -101,9 +101,9 @@ struct Engine {
     /// The modules with an action that waits until systemd responds again.
     postponed: Mutex<BTreeSet<String>>,
     replaced: Mutex<ReplacedTexts>,
-    /// Why the ledger couldn't record the last removals.
+    /// Why the database couldn't record the last removals.
     removal_error: Mutex<Option<String>>,
-    /// Dropped last. Signals that the ledger is closed.
+    /// Dropped last. Signals that the database is closed.
     _closing: oneshot::Sender<()>,
 }
 
@@ -182,7 +182,7 @@ impl Engine {
         Ok(written)
     }
 
-    /// Waits, with a timeout, until the engine has the declaration that the request refers to.
+    /// Waits, with a timeout, until the engine has the plan that the request refers to.
     async fn find_plan(
         &self,
         request: &Write,
@@ -196,7 +196,7 @@ impl Engine {
                 None => Failure::new(RequestCode::Behind, "has not loaded the module assignments yet"),
                 Some(plans) => match plans.find(request) {
                     Ok(found) => return Ok((Arc::clone(plans), Arc::clone(found))),
-                    // The engine's declaration is newer than the request, so waiting can't help.
+                    // The engine's plan is newer than the request, so waiting can't help.
                     Err(failure) if failure.code == RequestCode::Stale => return Err(failure),
                     Err(failure) => failure,
                 },
@@ -250,7 +250,7 @@ impl Engine {
     }
 }
 
-/// Logs an error and returns the default. It is for reads of the ledger that are repeated later anyway.
+/// Logs an error and returns the default. It is for reads of the database that are repeated later anyway.
 fn or_logged<T: Default>(result: Result<T, DatabaseError>) -> T {
     result
         .inspect_err(|error| tracing::error!(error = causes(error), "could not read the engine's database"))
@@ -261,7 +261,7 @@ fn modules_with_pending(writer: &FileWriter) -> Vec<String> {
     writer.database().modules_with_pending().into_iter().map(str::to_owned).collect()
 }
 
-/// The reply to a request whose declaration was replaced while it waited.
+/// The reply to a request whose plan was replaced while it waited.
 fn outdated() -> Failure<RequestCode> {
     Failure::new(RequestCode::Behind, "the module's assignment has just changed")
 }

@@ -1,8 +1,8 @@
 //! Processes the request `revision`, which begins a checkpoint or rolls back to one.
 //!
-//! The client announces each revision of a module. If that is blocked, a checkpoint remembers the files as
-//! they are. When a rollback returns to that revision, the client still can't fill its files, so the engine
-//! restores the checkpoint. If it isn't blocked, the notice says whether the files that follow are a rollback.
+//! The client announces each revision of a module. If that is blocked, a checkpoint remembers the files as they
+//! are. When a rollback returns to that revision, the client still can't render its files, so the engine restores
+//! the checkpoint. If it isn't blocked, the notice says whether the files that follow are a rollback.
 
 use std::sync::Arc;
 
@@ -21,7 +21,8 @@ use crate::engine::writer::ModuleRequest;
 impl Engine {
     pub(super) async fn notice(self: Arc<Self>, notice: RevisionNotice) -> Body {
         let result = self.follow_revision(notice).await;
-        // The engine may put a folder in front of all paths (`--prefix`), of which the client knows nothing.
+        // The engine may put a directory in front of all paths (`--prefix`), of which the client knows
+        // nothing.
         self.reply_without_prefix(result)
     }
 

@@ -1,9 +1,9 @@
 //! Notifies the programs of a module after its files have changed, until that succeeds.
 //!
-//! A file's `on-change` action is recorded as pending in the ledger with the file's change, and stays there
-//! until it has succeeded. So neither a failure nor a crash loses it. A failed command runs again, but a job that
-//! systemd has accepted doesn't: its action stays pending until the units have recovered, by themselves or
-//! through `retries`.
+//! A file's `on-change` action is recorded as pending in the database with the file's change, and stays there until
+//! it has succeeded. So neither a failure nor a crash loses it. A failed command runs again, but a job that systemd
+//! has accepted doesn't: its action stays pending until the units have recovered, by themselves or through
+//! `retries`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -30,7 +30,7 @@ impl QueueName {
         action.program().map(Self::Program)
     }
 
-    /// A plan gives the command's name, or its path in the folder of commands.
+    /// A plan gives the command's name, or its path in the directory of commands.
     pub(crate) fn of_validator(words: &[String]) -> Option<Self> {
         let name = words.first()?.rsplit('/').next()?;
         Some(Self::Validator(name.to_owned()))

@@ -1,7 +1,7 @@
 //! Removes the files of modules that are no longer assigned, and tells the client how far that has come.
 //!
-//! No request asks for this: it follows from the declarations. A removal is complete when the files are dealt
-//! with and the module has no pending restart, reload or command.
+//! No request asks for this: it follows from the plans. A removal is complete when the files are dealt with and the
+//! module has no pending restart, reload or command.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::engine::plan::EnginePlans;
 use crate::engine::removal::{RemovalOutcome, UNKNOWN_ORIGINAL};
 use crate::engine::writer::{FileWriter, ModuleRequest};
 
-/// What is left to do after the declarations have changed.
+/// What is left to do after the plans have changed.
 struct RemovalPass {
     /// The modules that have files to remove.
     modules: Vec<String>,
@@ -24,7 +24,7 @@ struct RemovalPass {
 }
 
 impl Engine {
-    /// Removes files whenever the declarations change, and again after a failure.
+    /// Removes files whenever the plans change, and again after a failure.
     pub(super) async fn follow_plans(self: &Arc<Self>) {
         let mut receiver = self.plans.clone();
         receiver.mark_changed();
@@ -39,7 +39,7 @@ impl Engine {
         }
     }
 
-    /// The declarations, unless they are a saved copy that may be out of date. That is no basis for removals.
+    /// The plans, unless they are a saved copy that may be out of date. That is no basis for removals.
     fn latest(&self) -> Option<Arc<EnginePlans>> {
         self.plans.borrow().clone().filter(|latest| !latest.is_old)
     }
@@ -80,7 +80,7 @@ impl Engine {
         self.replaced.lock().forget_notified(writer.database());
         self.objections.lock().retain(|module, _| !plans.exists(module));
 
-        // This deletes the saved copies of large files to which the ledger no longer refers.
+        // This deletes the saved copies of large files to which the database no longer refers.
         writer.store.sweep_large();
         self.status_changed.notify_one();
 

@@ -16,7 +16,7 @@ const MAX_VERSIONS: usize = 8;
 pub(super) struct ReplacedTexts(BTreeMap<String, Vec<Vec<PrivateText>>>);
 
 impl ReplacedTexts {
-    /// Adds what a module's files had before a change that the ledger has just recorded.
+    /// Adds what a module's files had before a change that the database has just recorded.
     pub(super) fn keep(&mut self, database: &EngineDatabase, module: &str, texts: Vec<PrivateText>) {
         let versions = self.0.entry(module.to_owned()).or_default();
         if !versions.contains(&texts) {

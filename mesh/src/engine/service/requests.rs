@@ -1,5 +1,4 @@
-//! The socket of the engine, which writes a machine's files: accepts connections of the client, which fills
-//! their templates, and processes its requests.
+//! The engine's socket: accepts connections of the client, and processes its requests.
 //!
 //! Each request and each reply is one line. A connection has two halves: one reads lines and turns each into
 //! a future, and the other runs these futures and writes their replies.

@@ -1,8 +1,8 @@
 //! Starts and stops the engine.
 //!
-//! It opens the ledger and the client's socket, and runs its tasks under a supervisor. One of them follows
-//! the declarations, which come from NATS or from a folder. State that this release can't read is refused
-//! before anything is changed.
+//! It opens the database and the client's socket, and runs its tasks under a supervisor. One of them follows the
+//! plans, which come from NATS or from a directory. State that this release can't read is refused before anything
+//! is changed.
 
 use std::fs;
 use std::path::PathBuf;
@@ -34,7 +34,7 @@ use crate::local::peers::bind;
 use crate::local::tasks::Tasks;
 use crate::logged::OrLog as _;
 
-/// File name of the ledger in the state folder.
+/// File name of the database in the state directory.
 pub(crate) const DATABASE_FILE: &str = "ledger";
 /// Stop timeout of each task.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -108,7 +108,7 @@ pub enum EngineError {
     Root { root: String, source: PathError },
     #[error("the Unix user given with --client cannot be found")]
     Client(#[from] FileFailure),
-    /// One of the engine's own files or folders can't be created or read.
+    /// One of the engine's own files or directories can't be created or read.
     #[error("cannot use {path}")]
     File { path: String, source: std::io::Error },
     #[error("cannot listen on {path}")]
@@ -141,7 +141,7 @@ impl RunningEngine {
         self.overseer.heartbeat()
     }
 
-    /// The number of declared modules, or `None` if the declarations aren't loaded yet.
+    /// The number of declared modules, or `None` if the plans aren't loaded yet.
     pub fn modules(&self) -> Option<usize> {
         self.plans.borrow().as_ref().map(|plans| plans.iter().count())
     }
@@ -172,7 +172,7 @@ pub async fn run(
 
     // Remove the socket, so that clients wait for the next engine.
     fs::remove_file(&socket_path).or_log("remove the socket");
-    // Wait until the ledger is closed, so that the next engine can open it.
+    // Wait until the database is closed, so that the next engine can open it.
     tokio::time::timeout(STOP_TIMEOUT, closed).await.or_log("close the database");
     ended
 }
@@ -188,11 +188,11 @@ struct PreparedEngine {
     tasks: Tasks,
     plans: PlansReceiver,
     is_ending: Arc<AtomicBool>,
-    /// Completes when the ledger is closed again.
+    /// Completes when the database is closed again.
     closed: oneshot::Receiver<()>,
 }
 
-/// Opens the ledger and the socket.
+/// Opens the database and the socket.
 async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> {
     let EngineConfig { node, options, source, metrics } = settings;
     let EngineOptions { state, socket: socket_path, roots, commands, client, user_units, prefix } = options;
@@ -279,7 +279,7 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
 fn remove_unfinished_files(writer: &mut FileWriter) -> Result<(), DatabaseError> {
     let swept = writer.sweep();
     writer.settle_all();
-    // Candidates are the temporary files on which a module's `validate` command runs. The ledger lists them
+    // Candidates are the temporary files on which a module's `validate` command runs. The database lists them
     // only so that `sweep` finds them.
     writer.forget_candidates()?;
 
@@ -293,7 +293,7 @@ fn parse_roots(roots: &[String]) -> Result<Roots, EngineError> {
     let mut allowed = Roots::default();
     for root in roots {
         allowed.add(root).map_err(|source| EngineError::Root { root: root.clone(), source })?;
-        // Warn early about folders that are read-only or not allowed by the systemd unit.
+        // Warn early about directories that are read-only or not allowed by the systemd unit.
         if let Err(error) = access(root, Access::WRITE_OK) {
             tracing::warn!(root, %error, "cannot write files in this directory (--root)");
         }

@@ -1,8 +1,8 @@
-//! Declarations from a folder, instead of the assignments in NATS.
+//! Plans from a directory, instead of the assignments in NATS.
 //!
-//! The folder has one file `<escaped module name>.json` for each module, in the format of an assignment, and
-//! is polled. Deleting that file removes the module; making it invalid changes nothing. The field
-//! `removal` stands for the options `--restore` and `--keep-files`.
+//! The directory has one file `<escaped module name>.json` for each module, in the format of an assignment, and is
+//! polled. Deleting that file removes the module; making it invalid changes nothing. The field `removal` stands for
+//! the options `--restore` and `--keep-files`.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -19,10 +19,10 @@ use tokio::sync::watch;
 
 use crate::engine::plan::{EnginePlan, EnginePlans};
 
-/// Maximum size of a declaration file, in bytes.
+/// Maximum size of a plan file, in bytes.
 const MAX_PLAN_BYTES: u64 = 8 * 1024 * 1024;
 
-/// Publishes the current declarations.
+/// Publishes the current plans.
 pub(super) type PlansSender = watch::Sender<Option<Arc<EnginePlans>>>;
 
 #[derive(Deserialize)]
@@ -47,7 +47,7 @@ struct FileVersion {
     modified: (i64, i64),
 }
 
-/// Checks the folder periodically and publishes changes. Never ends.
+/// Checks the directory periodically and publishes changes. Never ends.
 pub(super) async fn follow_directory(
     node: String,
     directory: PathBuf,
@@ -63,14 +63,14 @@ pub(super) async fn follow_directory(
     }
 }
 
-/// The folder and the declarations last read from it, by module.
+/// The directory and the plans last read from it, by module.
 struct ConfigDirReader {
     node: String,
     directory: PathBuf,
     versions: Option<BTreeMap<String, FileVersion>>,
     declared: BTreeMap<String, Arc<EnginePlan>>,
     arrivals: BTreeMap<String, Arrival>,
-    /// The last attempt to list the folder failed, so another failure isn't logged.
+    /// The last attempt to list the directory failed, so another failure isn't logged.
     is_unreadable: bool,
 }
 
@@ -86,7 +86,7 @@ impl ConfigDirReader {
         }
     }
 
-    /// Reads changed files. Returns `None` if nothing changed or the folder can't be read.
+    /// Reads changed files. Returns `None` if nothing changed or the directory can't be read.
     fn read_changes(&mut self) -> Option<EnginePlans> {
         let versions = match self.list() {
             Ok(versions) => versions,
@@ -172,7 +172,7 @@ impl ConfigDirReader {
                     "ignoring an invalid module declaration; the last valid one stays in use"
                 );
 
-                // Without any declaration, the module's files would be removed.
+                // Without any plan, the module's files would be removed.
                 let unreadable = || Arc::new(EnginePlan::unreadable(module.to_owned()));
                 self.declared.entry(module.to_owned()).or_insert_with(unreadable);
             }

@@ -1,6 +1,5 @@
-//! What the engine shows of itself: Prometheus metrics, whose labels never contain module, file or unit
-//! names, and the file for `quartermaster-mesh engine status`, which can't read the ledger while the engine
-//! runs.
+//! What the engine shows of itself: Prometheus metrics, whose labels never contain module, file or unit names, and
+//! the file for `quartermaster-mesh engine status`, which can't read the database while the engine runs.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,7 +15,7 @@ use crate::engine::database::EngineDatabase;
 use crate::engine::plan::EnginePlans;
 use crate::engine::removal::{RemovalOutcome, RemovedFile, UNKNOWN_ORIGINAL};
 
-/// File name in the state folder.
+/// File name in the state directory.
 const FILE: &str = "status.json";
 /// Maximum number of removals in the status.
 const MAX_REMOVALS: usize = 100;
@@ -29,14 +28,14 @@ pub struct EngineStatus {
     pub modules: BTreeMap<String, ModuleFiles>,
     /// The latest removals as path, module and result, newest last.
     pub removed: Vec<(String, String, String)>,
-    /// Ledger rows that this version can't read.
+    /// Database rows that this version can't read.
     #[serde(default)]
     pub unreadable: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModuleFiles {
-    /// Revision of the declaration in NATS; 0 if read from a folder.
+    /// Revision of the plan in NATS; 0 if read from a directory.
     pub revision: u64,
     pub declared: bool,
     /// The plan can be read.
@@ -48,7 +47,7 @@ pub struct ModuleFiles {
 }
 
 impl EngineStatus {
-    /// Reads the status from an engine's state folder.
+    /// Reads the status from an engine's state directory.
     ///
     /// # Errors
     /// `EngineError::File`.
@@ -59,7 +58,7 @@ impl EngineStatus {
         serde_json::from_slice(&text).map_err(|error| file(error.into()))
     }
 
-    /// Lists the modules again, from their plans and from the ledger, the engine's database of written files.
+    /// Lists the modules again, from their plans and from the database.
     pub(super) fn refresh(&mut self, database: &EngineDatabase, plans: Option<&EnginePlans>) {
         self.unreadable = database.unreadable.iter().map(ToString::to_string).collect();
 

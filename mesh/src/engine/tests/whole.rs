@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use super::*;
 use crate::engine::job::Change;
 
-/// The content, mode and inode of everything below a folder. Folders may be created again.
+/// The content, mode and inode of everything below a directory. Directories may be created again.
 fn tree(directory: &Path) -> BTreeMap<PathBuf, (String, u32, u64)> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(directory).unwrap() {
@@ -37,7 +37,7 @@ impl Machine {
 }
 
 /// A machine, and a change of every kind for it: it replaces, takes over, creates and deletes files, and
-/// turns a file into a folder and a folder into a file.
+/// turns a file into a directory and a directory into a file.
 fn before_change() -> (Machine, ModuleRequest) {
     let mut machine = Machine::new();
     fs::write(machine.path("packaged"), "theirs").unwrap();

@@ -43,7 +43,7 @@ fn failed(reason: String) -> NotifyError {
     ActionError::Failed(reason).into()
 }
 
-/// Writes the record of the unit to the ledger.
+/// Writes the record of the unit to the database.
 pub(in crate::engine) type SaveRecord<'a> =
     &'a (dyn Fn(UnitRecord) -> BoxFuture<'static, Result<(), DatabaseError>> + Sync);
 

@@ -1,4 +1,4 @@
-//! What the last `apply` of each module has found in its folder that the declaration doesn't show.
+//! What the last `apply` of each module has found in its directory that the declaration doesn't show.
 //!
 //! Only new errors block a change. An unknown field, a missing `engine` and the list of secrets leave no trace in
 //! the declaration, so `apply` records them to tell later which are new. Nothing else depends on this record. A
@@ -50,7 +50,7 @@ impl AppliedDirectories {
         stored.or_log("read the record of applied directories").flatten().unwrap_or_default()
     }
 
-    /// Records a folder that was applied. `after` is the declaration since then.
+    /// Records a directory that was applied. `after` is the declaration since then.
     pub(crate) async fn record(
         state: &BrokerConnection,
         site: &ConfigDir,
@@ -79,7 +79,7 @@ impl AppliedDirectories {
         }
     }
 
-    /// The secrets for groups that the folder lists for the first time.
+    /// The secrets for groups that the directory lists for the first time.
     pub(crate) fn newly_listed(&self, site: &ConfigDir, snapshot: &Snapshot) -> BTreeSet<String> {
         let was_listed = |name: &str| match self.0.get(module_of(name)) {
             Some(applied) => applied.group_secrets.contains(name),

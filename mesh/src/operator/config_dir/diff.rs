@@ -62,7 +62,6 @@ const fn sign(had: bool, has: bool) -> char {
     }
 }
 
-/// `modules` are the consequences of the change.
 pub(crate) fn differences(
     before: &DeclaredState,
     after: &DeclaredState,

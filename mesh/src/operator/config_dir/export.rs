@@ -1,8 +1,7 @@
-//! Writes a declaration as a folder that reads back as exactly the same.
+//! Writes a declaration as a directory that reads back as exactly the same.
 //!
-//! This is the command `export`, the reverse of `apply`. Groups, assignments and short values go into
-//! `mesh.yaml`, and other values into `files`. Each distinct plan gets a folder in `modules` with its
-//! templates.
+//! This is the command `export`, the reverse of `apply`. Groups, assignments and short values go into `mesh.yaml`,
+//! and other values into `files`. Each distinct plan gets a directory in `modules` with its templates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -33,15 +32,15 @@ const MAX_INLINE: usize = 200;
 /// Lines of YAML by target and module.
 type Section = BTreeMap<String, BTreeMap<String, Vec<String>>>;
 
-/// The contents of the folder's files, by their paths in it.
+/// The contents of the directory's files, by their paths in it.
 #[derive(Default)]
 struct Export {
     files: BTreeMap<PathBuf, Vec<u8>>,
-    /// The folders in `modules`, by module and plan.
+    /// The directories in `modules`, by module and plan.
     directories: BTreeMap<(String, String), String>,
 }
 
-/// Returns the files of the folder. The archives of the templates come from the broker.
+/// Returns the files of the directory. The archives of the templates come from the broker.
 pub(crate) async fn export(
     connection: &BrokerConnection,
     declared: &DeclaredState,
@@ -137,7 +136,7 @@ impl Export {
     /// Adds a file for a value, and returns the entry for `value_files`. A string is written as plain text if
     /// it reads back the same, and anything else as JSON.
     fn value_file(&mut self, setting: &ModuleSetting, target: &str, json: &str) -> String {
-        // `esc` writes special characters as `=XX`. A slash must not make a folder, and `@` may stay
+        // `esc` writes special characters as `=XX`. A slash must not make a directory, and `@` may stay
         // readable.
         let part = |name: &str| esc(name).replace('/', "=2F").replace("=40", "@");
         let path = format!("files/{}/{}/{}", part(target), part(&setting.module), part(setting.name()));
@@ -153,7 +152,7 @@ impl Export {
         entry
     }
 
-    /// Writes the folder of a plan if it is new, and returns the options of its assignment.
+    /// Writes the directory of a plan if it is new, and returns the options of its assignment.
     async fn assignment(
         &mut self,
         connection: &BrokerConnection,
@@ -168,7 +167,7 @@ impl Export {
 
         let mut options = Vec::new();
         // Placement values, such as ports and directories, go into `mesh.yaml`, so that assignments which
-        // differ only in them share a folder.
+        // differ only in them share a directory.
         let placement = members.get("placement").map(|placement| placement.get().to_owned());
         if let Some(placement) = placement
             && is_inline(&placement)
@@ -207,7 +206,7 @@ impl Export {
         std::iter::once(module.to_owned()).chain(numbered).find(is_free).unwrap_or_default()
     }
 
-    /// Adds the files of a module's folder. `members` are those of the plan's JSON.
+    /// Adds the files of a module's directory. `members` are those of the plan's JSON.
     async fn module(
         &mut self,
         connection: &BrokerConnection,

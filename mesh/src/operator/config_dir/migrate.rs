@@ -1,4 +1,4 @@
-//! Keeps what version 0.2.0 has stored from the same folder, so that an unchanged folder is no change.
+//! Keeps what version 0.2.0 has stored from the same directory, so that an unchanged directory is no change.
 //!
 //! That version stored some values as another text: without the marks that give `no` its YAML type, with the
 //! entries of a merge key in another order, and with an exponent in very small or large numbers. Only
@@ -42,7 +42,7 @@ fn entries(node: &YamlNode) -> &[(YamlKey, YamlNode)] {
 }
 
 /// Replaces each text of `wanted` by the `current` one, if that is how version 0.2.0 stored it. `merges` are
-/// the folder's [`earlier_merges`], and `typed` the modules that need today's text of their values.
+/// the directory's [`earlier_merges`], and `typed` the modules that need today's text of their values.
 pub(super) fn keep_stored_texts(
     wanted: &mut DeclaredState,
     current: &DeclaredState,
@@ -89,7 +89,7 @@ fn earlier_spelling(token: &str) -> String {
     }
 }
 
-/// A plan of version 0.2.0 can have members without an effect, such as `filters` for a Jinja template.
+/// A plan of version 0.2.0 can have fields without an effect, such as `filters` for a Jinja template.
 fn is_same_earlier_plan(stored: &str, wanted: &str) -> bool {
     let Some(plan) = read_plan(stored) else { return false };
     let is_earlier = plan.contents.files.iter().any(|file| file.jinja_rules() == Some(JinjaRules::Earlier));

@@ -1,5 +1,5 @@
-//! A mesh as a folder, for git: `mesh.yaml` with groups, assignments, values and the names of secrets, and a
-//! folder for each module.
+//! The configuration directory, which is kept in git: `mesh.yaml` with groups, assignments, values and the names of
+//! secrets, and a directory for each module.
 
 mod applied;
 mod diff;
@@ -24,7 +24,7 @@ use crate::control::state::DeclaredState;
 
 const FILE: &str = "mesh.yaml";
 const MODULES: &str = "modules";
-/// In a module's folder. The archive is for templates that must keep their digest.
+/// In a module's directory. The archive is for templates that must keep their digest.
 const TEMPLATES: &str = "templates";
 const ARCHIVE: &str = "templates.tar";
 
@@ -54,7 +54,7 @@ struct DirectoryAssignment {
     /// A machine, or a group with its `@`.
     target: String,
     module: String,
-    /// The folder in `modules`; `None` for a module that has no files to fill.
+    /// The directory in `modules`; `None` for a module that has no files to render.
     from: Option<String>,
     /// Values that are part of the assignment, such as ports and directories.
     placement: Placement,

@@ -1,10 +1,9 @@
-//! Turns the modules of a folder into checked assignments.
+//! Turns the modules of a directory into checked assignments.
 //!
-//! `mesh.yaml` only says which machines get a module. Its description and templates are in `modules/NAME`.
-//! This file packs the templates into an archive, and builds the plan that tells machines which files to fill
-//! from it.
+//! `mesh.yaml` only says which machines get a module. Its description and templates are in `modules/NAME`. This
+//! file packs the templates into an archive, and builds the plan that tells machines which files to render from it.
 //!
-//! A fault refuses the folder; a warning doesn't.
+//! A fault refuses the directory; a warning doesn't.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,20 +27,20 @@ use crate::error::MeshError;
 use crate::operator::preview::Archives;
 use crate::operator::{StoredPlans, bundle, encode_assignment, object_name, unused_values};
 
-/// What a folder declares.
+/// What a directory declares.
 #[derive(Debug, Default)]
 pub(crate) struct Desired {
     pub declared: DeclaredState,
     /// The archives that its plans need in the object store, by name.
     pub archives: BTreeMap<String, Vec<u8>>,
     pub warnings: BTreeSet<String>,
-    /// Whether these refuse the folder depends on what was applied before.
+    /// Whether these refuse the directory depends on what was applied before.
     pub(super) unchanged_mistakes: BTreeSet<UnchangedMistake>,
     templates: BTreeMap<Digest, Templates>,
 }
 
 impl Desired {
-    /// The declaration after `apply`. Without `prune`, what the folder doesn't mention stays.
+    /// The declaration after `apply`. Without `prune`, what the directory doesn't mention stays.
     pub(crate) fn applied_to(&self, mut current: DeclaredState, prune: bool) -> DeclaredState {
         if prune {
             return self.declared.clone();
@@ -75,7 +74,7 @@ impl Desired {
     }
 }
 
-/// A module's folder.
+/// A module's directory.
 struct Source {
     file: ModuleFile,
     digest: Digest,
@@ -161,8 +160,8 @@ impl ConfigDir {
         let mut catalog = BTreeMap::new();
         let mut stored_plans = BTreeMap::new();
         for DirectoryAssignment { target, module, from, placement, placement_fault } in &self.assignments {
-            // `from` names the module's folder. A module without files has none, and gets no plan. An
-            // unreadable folder is already among the faults.
+            // `from` names the module's directory. A module without files has none, and gets no plan. An
+            // unreadable directory is already among the faults.
             let Some((from, source)) = from.as_ref().and_then(|from| sources.get_key_value(from)) else {
                 desired.assign(module, target, None, &Validators::default())?;
                 continue;
@@ -197,7 +196,7 @@ impl ConfigDir {
                 };
                 let found = plan_faults(target, module, &plan, templates).into_iter().map(describe);
                 // Machines may fail with these templates already, which must not block other changes. A later
-                // check, the preview, fills each machine's files and refuses only new failures.
+                // check, the preview, renders each machine's files and refuses only new failures.
                 if is_live(current, module, &plan) {
                     desired.warnings.extend(found);
                 } else {
@@ -216,8 +215,8 @@ impl ConfigDir {
             return Err(MeshError::Refused(faults.into_iter().collect()));
         }
 
-        // A module may need a service that no module of the folder provides. That is only a warning, because
-        // the folder needn't have all modules of the mesh.
+        // A module may need a service that no module of the directory provides. That is only a warning,
+        // because the directory needn't have all modules of the mesh.
         let provisions = provision_faults(&catalog.into_iter().collect::<Vec<_>>());
         desired.warnings.extend(provisions.into_iter().map(|(module, what)| format!("{module}: {what}")));
 
@@ -235,7 +234,7 @@ impl ConfigDir {
         Ok(desired)
     }
 
-    /// The machines that a target stands for. `@all` can have some that the folder doesn't mention.
+    /// The machines that a target stands for. `@all` can have some that the directory doesn't mention.
     fn machines_of(&self, target: &str, current: &DeclaredState) -> BTreeSet<String> {
         if target == ALL { current.machines(ALL) } else { self.declared.machines(target) }
     }
@@ -259,7 +258,7 @@ impl ConfigDir {
         keep_stored_texts(&mut desired.declared, current, &self.earlier_merges, &typed);
     }
 
-    /// The names of the modules' folders.
+    /// The names of the modules' directories.
     fn directories(&self) -> Vec<String> {
         let entries = std::fs::read_dir(self.dir.join(MODULES)).into_iter().flatten().flatten();
         entries
@@ -268,7 +267,7 @@ impl ConfigDir {
             .collect()
     }
 
-    /// Reads a module's folder, and adds its templates to `desired`. A refusal names its place.
+    /// Reads a module's directory, and adds its templates to `desired`. A refusal names its place.
     async fn source(
         &self,
         connection: Option<&BrokerConnection>,
@@ -313,7 +312,7 @@ impl ConfigDir {
                     .map_err(|source| MeshError::Templates { reference: reference.to_string(), source })?;
                 (bytes, Some(reference.clone()), false)
             }
-            // A missing folder counts as an empty one, because git keeps no empty folders.
+            // A missing directory counts as an empty one, because git keeps no empty directories.
             None => (bundle(&Templates::new())?, None, true),
         };
 

@@ -278,7 +278,7 @@ impl Reader<'_> {
         false
     }
 
-    /// Returns whether a module and its folder can have this name, and records a fault if not.
+    /// Returns whether a module and its directory can have this name, and records a fault if not.
     fn check_module_name(&mut self, name: &str, place: TextPosition) -> bool {
         let is_valid = is_name(name) && name != "." && name != "..";
         if !is_valid {
@@ -301,7 +301,7 @@ impl Reader<'_> {
         }
     }
 
-    /// With `plan: false`, the module is assigned without a plan, and so needs no folder.
+    /// With `plan: false`, the module is assigned without a plan, and so needs no directory.
     fn assignment(&mut self, target: &str, module: String, place: TextPosition, options: Entries) {
         let mut from = Some(module.clone());
         let mut placement = Placement::new();
@@ -333,7 +333,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads the option `from`, which names the module's folder in `modules`.
+    /// Reads the option `from`, which names the module's directory in `modules`.
     fn module_directory(&mut self, node: YamlNode, place: TextPosition) -> Option<String> {
         let name = self.text(node, "`from`")?;
         let is_valid = self.check_module_name(&name, place);
@@ -373,7 +373,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Whether this folder in `modules` has a Jinja template. Mistakes in its file are reported later.
+    /// Whether this directory in `modules` has a Jinja template. Mistakes in its file are reported later.
     fn has_jinja(&self, from: &str) -> bool {
         let text =
             read_document(&self.directory.dir.join(MODULES).join(from).join(MODULE)).unwrap_or_default();
@@ -381,7 +381,7 @@ impl Reader<'_> {
             .is_ok_and(|(file, _)| file.contents.files.iter().any(FilePlan::follows_ansible))
     }
 
-    /// Whether the module's own folder has a Jinja template, or any folder that it is assigned from.
+    /// Whether the module's own directory has a Jinja template, or any directory that it is assigned from.
     fn uses_jinja(&self, module: &str) -> bool {
         let assigned = self.directory.assignments.iter().filter(|one| one.module == module);
         self.has_jinja(module)

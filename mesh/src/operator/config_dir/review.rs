@@ -1,9 +1,9 @@
-//! Checks a folder with `mesh.yaml` as a whole, and names the place of each finding.
+//! Checks a directory with `mesh.yaml` as a whole, and names the place of each finding.
 //!
 //! The [`Preview`] finds what would go wrong in the machines' files. This adds secrets that are unused or
 //! missing, and names of machines that look misspelled. A fault refuses the change; a warning doesn't.
 //!
-//! Secrets are only named in the folder; their values are in the vault.
+//! Secrets are only named in the directory; their values are in the vault.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use super::{ConfigDir, FILE, MODULES};
 use crate::control::state::{ALL, DeclaredState};
 use crate::operator::preview::{Preview, PreviewFindings, SecretReaders, doubtful_machines};
 
-/// What a folder is checked against. It is empty without a broker.
+/// What a directory is checked against. It is empty without a broker.
 #[derive(Debug, Default)]
 pub(crate) struct MeshFacts {
     pub declared: DeclaredState,
@@ -23,7 +23,7 @@ pub(crate) struct MeshFacts {
     pub vault: VaultNames,
     /// The secrets that the command sets.
     pub given: BTreeSet<String>,
-    /// The secrets for groups that the folder lists for the first time.
+    /// The secrets for groups that the directory lists for the first time.
     pub newly_listed: BTreeSet<String>,
     /// The secrets that are being rolled out, if any is newly listed. The vault only lists a first value afterwards.
     pub staged: BTreeSet<String>,
@@ -39,7 +39,7 @@ pub(crate) enum VaultNames {
 }
 
 impl ConfigDir {
-    /// `after` is the declaration with this folder applied.
+    /// `after` is the declaration with this directory applied.
     pub(crate) fn review(
         &self,
         preview: &Preview<'_>,
@@ -55,7 +55,7 @@ impl ConfigDir {
         found
     }
 
-    /// The folder of a machine's module, or the line that declares one of its paths.
+    /// The directory of a machine's module, or the line that declares one of its paths.
     fn locate(&self, after: &DeclaredState, node: &str, module: &str, path: Option<&str>) -> String {
         let assignment = after.targets(node).into_iter().find_map(|target| {
             self.assignments.iter().find(|one| one.module == module && one.target == target)

@@ -29,7 +29,7 @@ use crate::logged::OrLog as _;
 use crate::operator::Operator;
 use crate::operator::change::{Targets, set_inputs, values_of};
 
-/// The file in the operator's folder with the last serial number of each declared entry.
+/// The file in the site directory with the last serial number of each declared entry.
 const VERSIONS: &str = "versions.json";
 
 /// A write that a rollout makes, and the one that rolls it back.
@@ -193,7 +193,7 @@ impl Operator {
         Ok((declared, serials.into_values().max().unwrap_or_default()))
     }
 
-    /// Fails if the operator's folder has seen a later version of an entry than the broker has.
+    /// Fails if the site directory has seen a later version of an entry than the broker has.
     fn check_old_serials(&self, serials: &BTreeMap<String, u64>) -> Result<(), MeshError> {
         let file = self.broker.site.dir.join(VERSIONS);
         let fix = "restore the file, or delete it if the broker was not restored from a backup";

@@ -68,7 +68,7 @@ pub(crate) struct FileEffect<'a> {
     /// Labels such as `<secret:key>`, which stand for values that the operator doesn't know.
     #[serde(rename = "stand_ins")]
     pub dummy_values: BTreeSet<String>,
-    /// Apart from the stand-ins, machines get exactly this content.
+    /// Apart from the dummy values, machines get exactly this content.
     pub exact: bool,
     /// The machine can't write the module yet.
     pub waits: bool,
@@ -95,7 +95,6 @@ type TextAddress = Option<*const PreviewText>;
 pub(super) struct ChangeList<'a>(BTreeMap<(FileEffect<'a>, [TextAddress; 2]), FilePair<'a>>);
 
 impl<'a> ChangeList<'a> {
-    /// `removal` is what the operator has chosen for the files that leave their modules.
     pub(super) fn add(
         &mut self,
         node: &str,

@@ -1,4 +1,4 @@
-//! Finds the values that a Jinja template computes with. A stand-in for any other value only appears in the
+//! Finds the values that a Jinja template computes with. A dummy value for any other value only appears in the
 //! output, so it can neither cause an error elsewhere nor change the text around it.
 
 use std::collections::BTreeSet;

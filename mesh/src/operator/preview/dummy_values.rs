@@ -1,10 +1,8 @@
-//! Fills one file or item, with stand-ins for the values that an operator doesn't know, and decides whether a
+//! Renders one file or item, with dummy values for the values that an operator doesn't know, and decides whether a
 //! failure is certain or may be due to them.
 //!
 //! The preview of a change has no secrets, no values of providers, and none that are yet to be set. It
 //! inserts a made-up token for each, and replaces that with a label such as `<secret:key>` in the result.
-//!
-//! `Computations` knows which values a Jinja template computes with, instead of only printing them.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +26,7 @@ use quartermaster_mesh_render::template::{Placeholder, Value};
 use super::computed::Computations;
 use super::view::Placed;
 
-/// A label such as `<secret:key>` isn't valid in every format. So a template is filled with words, or else
+/// A label such as `<secret:key>` isn't valid in every format. So a template is rendered with words, or else
 /// with numbers, which begin like this and are replaced afterwards.
 const WORD: &str = "standin";
 const NUMBER: &str = "7";
@@ -36,16 +34,16 @@ const NUMBER: &str = "7";
 /// The result for a file or an item.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct PreviewText {
-    /// `None` if it can't be filled here.
+    /// `None` if it can't be rendered here.
     pub content: Option<Vec<u8>>,
-    /// Why machines can't fill it either.
+    /// Why machines can't render it either.
     pub fault: Option<String>,
     /// An error that machines may not have, with the real values.
     pub doubt: Option<String>,
     pub dummy_values: BTreeSet<String>,
     /// The values that operators have yet to set, by kind and name.
     pub missing: BTreeSet<(String, String)>,
-    /// Machines get this content, with the real values in place of the stand-ins.
+    /// Machines get this content, with the real values in place of the dummy values.
     pub is_exact: bool,
 }
 
@@ -60,7 +58,7 @@ pub(super) enum Destination {
 pub(super) struct KnownItems {
     pub texts: BTreeMap<String, String>,
     pub dummy_values: BTreeSet<String>,
-    /// Some items could not be filled here.
+    /// Some items could not be rendered here.
     pub is_partial: bool,
 }
 
@@ -80,7 +78,7 @@ struct Attempt<'a> {
     found: BTreeMap<Want, ValueState>,
     /// What is inserted for each `kind:name`.
     tokens: BTreeMap<String, String>,
-    /// The values that are stand-ins or contain some, as `kind:name`.
+    /// The values that are dummy values or contain some, as `kind:name`.
     unknown: BTreeSet<String>,
     /// A collection differs from the real one, which may change the meaning of the text around it.
     has_unknown_items: bool,
@@ -102,7 +100,7 @@ impl KnownValues<'_> {
             Meaning::Want(Want::Consumers(name)) => {
                 Some(TextId::of(format!("{:?}", self.consumers.get(name)?)))
             }
-            // These always get stand-ins, which are the same on all machines.
+            // These always get dummy values, which are the same on all machines.
             Meaning::Want(Want::Vault(_) | Want::Bound { .. }) | Meaning::Bound(..) => None,
         };
         meanings.iter().map(id).collect()
@@ -143,7 +141,7 @@ impl KnownValues<'_> {
                     attempt.add(self, placeholder, meaning);
                 }
 
-                // Some values are only required in the branch that is taken. Each stand-in may reveal
+                // Some values are only required in the branch that is taken. Each dummy value may reveal
                 // another.
                 while let Some(found) = attempt.missing_in_branch(source)
                     && let Some((_, meaning)) =
@@ -166,7 +164,7 @@ impl Attempt<'_> {
         values.missing_in_branch(source)
     }
 
-    /// Provides the value for a placeholder, or its stand-in.
+    /// Provides the value for a placeholder, or its dummy value.
     fn add(&mut self, known: &KnownValues<'_>, placeholder: &Placeholder, meaning: &Meaning) {
         let name = format!("{}:{}", placeholder.kind, placeholder.name);
         let want = match meaning {
@@ -215,7 +213,7 @@ impl Attempt<'_> {
         self.found.insert(want.clone(), ValueState::Here(value));
     }
 
-    /// Returns the stand-in for a value that nobody has set, unless the template has a default.
+    /// Returns the dummy value for a value that nobody has set, unless the template has a default.
     fn miss(&mut self, Placeholder { kind, name, is_optional, .. }: &Placeholder) -> Option<Json> {
         if *is_optional {
             return None;
@@ -229,7 +227,7 @@ impl Attempt<'_> {
         self.found.insert(want, ValueState::Here(StoredValue::Secret(value)));
     }
 
-    /// Adds a stand-in for one of the values that a provider serves.
+    /// Adds a dummy value for one of the values that a provider serves.
     fn add_bound(&mut self, want: &Want, key: &str, name: String) {
         let mut served = match self.found.remove(want) {
             Some(ValueState::Here(StoredValue::Bound(served))) => served,
@@ -248,8 +246,8 @@ impl Attempt<'_> {
     }
 
     /// Makes the token for a value. It depends only on the name, so that it is the same before and after a
-    /// change. Filling also inserts numbers of its own to check the file's syntax, and octal digits can't be
-    /// mistaken for those.
+    /// change. Rendering also inserts numbers of its own to check the file's syntax, and octal digits can't
+    /// be mistaken for those.
     fn token(&mut self, name: String) -> String {
         // The upper 39 bits of the ID make 13 octal digits.
         let token = format!("{}{:013o}", self.prefix, TextId::of(&name).0 >> 25);
@@ -292,12 +290,13 @@ impl Attempt<'_> {
         self.text
     }
 
-    /// Whether machines get this error with the real values too. It may be due to a stand-in if it names one,
-    /// or if the template computes with one instead of only printing it.
+    /// Whether machines get this error with the real values too. It may be due to a dummy value if it names
+    /// one, or if the template computes with one instead of only printing it.
     fn is_certain(&self, error: &CheckError, computed: &Computations) -> bool {
         let may_blame_dummy_value = match error {
             CheckError::Placeholder { kind, name, .. } | CheckError::Value { kind, name, .. } => {
-                // An error that names no placeholder is about a Jinja expression, which may use any stand-in.
+                // An error that names no placeholder is about a Jinja expression, which may use any dummy
+                // value.
                 let is_expression = Kind::from_name(kind).is_none();
                 self.unknown.contains(&format!("{kind}:{name}")) || is_expression && !self.unknown.is_empty()
             }

@@ -1,7 +1,7 @@
 //! Refuses a change that is certain to fail on a machine.
 //!
-//! Before a change is stored, a [`Preview`] fills the machines' files with it. Certain failures are its
-//! faults; everything else, such as a value that is still missing, is a warning.
+//! Before a change is stored, a [`Preview`] renders the machines' files with it. Certain failures are its faults;
+//! everything else, such as a value that is still missing, is a warning.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! The files of one machine, and what keeps it from writing them.
 //!
-//! The preview works this out on the operator's side, before and after a change, with stand-ins for the
-//! values that the operator doesn't know. Items are filled first, because files contain them.
+//! The preview works this out on the operator's side, before and after a change, with dummy values for the values
+//! that the operator doesn't know. Items are rendered first, because files contain them.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -152,7 +152,7 @@ impl<'a> MachinePreview<'a> {
         }
     }
 
-    /// Finds the files whose folder is declared as a file.
+    /// Finds the files whose directory is declared as a file.
     fn check_directories(&mut self) {
         for (path, file) in &self.files {
             let mut rest = *path;
@@ -170,7 +170,7 @@ impl<'a> MachinePreview<'a> {
         }
     }
 
-    /// Fills a file or an item, and records its problems.
+    /// Renders a file or an item, and records its problems.
     fn render(&mut self, module: &'a str, source: &CachedSource, known: &KnownValues<'_>) -> Rc<PreviewText> {
         let text = source.render(known);
         let mut note = |problem| self.problems.insert((module, problem));
@@ -189,8 +189,8 @@ impl<'a> MachinePreview<'a> {
         if let Some(error) = text.fault.clone() {
             note(Problem::Fails { place: Some(source.place.clone()), error });
         }
-        // A doubt is an error that the real values may not cause. The stand-in for a missing list or map is
-        // bound to cause one, and the missing value is reported already.
+        // A doubt is an error that the real values may not cause. The dummy value for a missing list or map
+        // is bound to cause one, and the missing value is reported already.
         if text.missing.is_empty()
             && let Some(error) = text.doubt.clone()
         {
@@ -207,7 +207,7 @@ impl KnownItems {
                 self.texts.insert(contributor.to_owned(), String::from_utf8_lossy(content).into_owned());
                 self.dummy_values.extend(item.dummy_values.iter().cloned());
             }
-            // The machine keeps the last item that it could fill.
+            // The machine keeps the last item that it could render.
             _ => self.is_partial = true,
         }
     }

@@ -1,11 +1,11 @@
-//! Fills the files of machines before a change is applied, with the code that the machines use.
+//! Renders the files of machines before a change is applied, with the code that the machines use.
 //!
-//! A [`Preview`] has two views of the mesh, before and after. It works out a [`MachinePreview`] in both for
-//! each machine that the change concerns, and compares their problems and their files. A template is filled
-//! once for each combination of the values that it reads, however many machines have it.
+//! A [`Preview`] has two views of the mesh, before and after. It works out a [`MachinePreview`] in both for each
+//! machine that the change concerns, and compares their problems and their files. A template is rendered once for
+//! each combination of the values that it reads, however many machines have it.
 //!
-//! `Placed` is a module on one machine. A change *names* it if it alters its plan or values there, or if the
-//! operator has set them again.
+//! A change *names* a module on a machine if it alters its plan or values there, or if the operator has set them
+//! again.
 
 mod changes;
 mod collectors;
@@ -54,7 +54,6 @@ pub(crate) fn from_nothing(declared: DeclaredState) -> BTreeMap<String, ModuleCh
 }
 
 impl<'a> Preview<'a> {
-    /// `modules` are the consequences of a change of the snapshot.
     pub(crate) async fn new(
         snapshot: &'a Snapshot,
         modules: &'a BTreeMap<String, ModuleChange>,
@@ -170,7 +169,6 @@ impl<'a> Preview<'a> {
         problems
     }
 
-    /// `removal` is what the operator has chosen for the files that leave their modules.
     pub(crate) fn changes(&self, removal: Removal) -> Vec<FileChange<'_>> {
         let mut changes = ChangeList::default();
         for node in &self.machines {

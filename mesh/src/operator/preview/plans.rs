@@ -1,7 +1,7 @@
 //! Reads each plan of a mesh once, and the templates of those that a change concerns.
 //!
-//! Many machines share a plan, so the preview of a change parses it once and caches the filled texts. Plans
-//! that differ only in their placement values share their templates and results.
+//! Many machines share a plan, so the preview of a change parses it once and caches the rendered texts. Plans that
+//! differ only in their placement values share their templates and results.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

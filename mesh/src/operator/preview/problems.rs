@@ -20,11 +20,11 @@ pub(super) enum Problem {
     /// `place` is the path of a file, or the name of a collection of texts that the module contributes to;
     /// `None` for the whole module.
     Fails { place: Option<String>, error: String },
-    /// The `other` module declares `taken`, which is this path or one of its folders.
+    /// The `other` module declares `taken`, which is this path or one of its directories.
     Conflict { path: String, other: String, taken: String },
     /// Nobody has set this value, so the module waits for it.
     Missing { kind: String, name: String },
-    /// The error may be due to the stand-ins for unknown values, such as secrets.
+    /// The error may be due to the dummy values for unknown values, such as secrets.
     MayFail { place: String, error: String },
     /// The operator can't fetch the templates, for this reason.
     NoTemplates(String),

@@ -1,8 +1,8 @@
 //! Which machines can get a secret, and which lack one.
 //!
-//! The review of a folder finds unused and missing secrets with this, from their names alone. A module's own
-//! secret has the *general* name `own/MODULE/NAME`, and can also be stored for a group or a single machine.
-//! Each use of a provision, a `Binding`, may have a credential in the vault.
+//! The review of a directory finds unused and missing secrets with this, from their names alone. A module's own
+//! secret has the *general* name `own/MODULE/NAME`, and can also be stored for a group or a single machine. Each
+//! use of a provision, a `Binding`, may have a credential in the vault.
 
 use std::collections::{BTreeMap, BTreeSet};
 

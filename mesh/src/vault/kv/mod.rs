@@ -66,7 +66,7 @@ impl KvClient {
         self.client.send(method, url, body).await.map_err(|error| ExternalError::Unavailable(error.0))
     }
 
-    /// Renews the login once. Returns a warning if that fails, or if the token will expire anyway.
+    /// Renews the token once. Returns a warning if that fails, or if the token will expire anyway.
     async fn renew_token(&self) -> Option<String> {
         let has_fixed_token = matches!(self.settings.auth, KvAuth::Token { .. });
 

@@ -260,7 +260,7 @@ pub(super) fn metadata(status: u16, body: &[u8]) -> Result<ExternalMetadata, Ext
     Ok(ExternalMetadata { last: current_version, version })
 }
 
-/// Parses the response to listing a folder. Names that end with `/` are folders.
+/// Parses the response to listing a directory. Names that end with `/` are directories.
 pub(super) fn names(status: u16, body: &[u8]) -> Result<Vec<String>, ExternalError> {
     match status {
         200 => parsed::<Listed>(body).map(|listed| listed.keys),

@@ -134,8 +134,8 @@ pub(super) async fn announce_changes(service: &Arc<VaultService>, connection: &B
             continue;
         }
 
-        // The lease is the entry on the broker that makes this vault the active one. Standby vaults compare
-        // their secrets with a digest in it before they take over, so it is renewed at once.
+        // Standby vaults compare their secrets with a digest in the lease before they take over, so it is
+        // renewed at once.
         service.lease_is_old.notify_one();
         for (change, Announcement { subject, payload }) in unsent {
             if let Err(error) = publish_confirmed(&jetstream, subject.clone(), payload).await {

@@ -3,8 +3,8 @@
 //! The vault still checks access, writes the audit log, and numbers and announces changes. For that, it
 //! records the last known version of each value in its own store.
 //!
-//! So a value has two numbers: its *version* in the external store, and that of its last *change* in the
-//! vault, which machines get as its version. `on_vault` runs a closure while the vault is locked.
+//! So a value has two numbers: its *version* in the external store, and that of its last *change* in the vault,
+//! which machines get as its version.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub(crate) type StoreReply<'a, T> = BoxFuture<'a, Result<T, ExternalError>>;
 pub trait ExternalStore: Send + Sync {
     fn read<'a>(&'a self, name: &'a str) -> StoreReply<'a, ExternalValue>;
     fn metadata<'a>(&'a self, name: &'a str) -> StoreReply<'a, ExternalMetadata>;
-    /// Lists the names in a folder. Names that end with `/` are folders.
+    /// Lists the names in a directory. Names that end with `/` are directories.
     fn list<'a>(&'a self, directory: &'a str) -> StoreReply<'a, Vec<String>>;
     /// Writes a value if `last` is still its latest version. Otherwise, the error is
     /// [`ExternalError::Conflict`].
@@ -47,7 +47,7 @@ pub trait ExternalStore: Send + Sync {
     fn delete<'a>(&'a self, name: &'a str) -> StoreReply<'a, ()>;
     /// Interval between checks for changes made by others.
     fn poll_interval(&self) -> Duration;
-    /// Keeps the login valid while no requests are made. It never ends.
+    /// Keeps the token valid while no requests are made. It never ends.
     fn keep_token_valid(&self) -> StoreReply<'_, ()> {
         Box::pin(std::future::pending())
     }
@@ -63,7 +63,7 @@ const WRITE_TRIES: usize = 3;
 const NAMES_AT_ONCE: usize = 8;
 /// Maximum number of names to check for changes. The rest is ignored, with a warning.
 const MAX_NAMES: usize = 100_000;
-/// The top-level folders with secrets.
+/// The top-level directories with secrets.
 const DIRECTORIES: [&str; 3] = ["own", "provision", "pair"];
 /// The content of a staged deletion. Only its name counts.
 const DELETION: &[u8] = b"delete";
@@ -380,7 +380,7 @@ impl ExternalValues<'_> {
         noted.await
     }
 
-    /// Lists the secrets in these folders, whose names have the `prefix` in front of them in the store.
+    /// Lists the secrets in these directories, whose names have the `prefix` in front of them in the store.
     async fn names(&self, prefix: &str, directories: &[&str]) -> Result<BTreeSet<String>, SecretError> {
         let mut names = BTreeSet::new();
         let mut directories: Vec<String> =

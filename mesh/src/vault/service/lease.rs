@@ -1,9 +1,9 @@
 //! Lets one vault of a mesh answer at a time. Two that number their changes separately would split the
 //! machines between them.
 //!
-//! The active vault writes a message, the *lease*, every second, with compare-and-swap. It goes on answering
-//! if it can't, until it sees another vault's lease. A *standby* takes over when the lease stops changing.
-//! The lease is in the stream of changes, which is the only one that the vault's login may write.
+//! The active vault writes a message, the *lease*, every second, with compare-and-swap. It goes on answering if it
+//! can't, until it sees another vault's lease. A *standby* takes over when the lease stops changing. The lease is
+//! in the stream of changes, which is the only one that the vault's account may write.
 
 use std::path::Path;
 use std::sync::Arc;

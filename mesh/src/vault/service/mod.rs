@@ -242,7 +242,7 @@ pub async fn run(
         admin::serve(Arc::clone(&socket), service, queries.clone())
     });
     if service.external.is_some() {
-        // A vault on standby or without a broker makes no requests, but needs its login later.
+        // A vault on standby or without a broker makes no requests, but needs its token later.
         tasks.add("vault-login", &service, async |service| match &service.external {
             Some(store) => store.keep_token_valid().await.map_err(|error| error.to_string()),
             None => Ok(()),
@@ -278,7 +278,7 @@ pub async fn run(
     ended
 }
 
-/// The tasks that use the broker. `own_broker` is given in a mesh with its own broker.
+/// The tasks that use the broker.
 fn answering_tasks(
     service: &Arc<VaultService>,
     connection: &BrokerConnection,

@@ -1,8 +1,8 @@
 //! The vault's answers to `quartermaster-mesh serve` and to operators' commands, over the broker.
 //!
-//! `serve` reports the members, and steers the rollouts of secrets. The vault keeps its own roll, which
-//! `serve` can read back. An operator's request is *sealed*: encrypted for this run of the vault, and signed
-//! with the controller's key. `ask_sealed` sends one.
+//! `serve` reports the members, and steers the rollouts of secrets. The vault keeps its own member cache, which
+//! `serve` can read back. An operator's request is *sealed*: encrypted for this run of the vault, and signed with
+//! the controller's key. `ask_sealed` sends one.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -53,7 +53,7 @@ pub(super) struct ServeSide {
     pub trust: JoinTrust,
     /// The trusted public keys of the controller, which signs for the operators.
     pub pins: Vec<PublicNkey>,
-    /// The key of the vault's login.
+    /// The key of the vault's account.
     pub account_key: SigningNkey,
     /// The file of the [`MemberCache`].
     pub member_cache: PathBuf,
@@ -186,7 +186,8 @@ impl Responder<'_> {
         })
     }
 
-    /// Registers or removes the key of a member, and keeps the member in the roll unless it is ephemeral.
+    /// Registers or removes the key of a member, and keeps the member in the member cache unless it is
+    /// ephemeral.
     async fn update_member(&self, member: &MeshMember, now: WallClock) -> Result<ServiceReply, SecretError> {
         let trust = self.side.trust.clone();
         let pins = self.side.pins.clone();
@@ -210,9 +211,9 @@ impl Responder<'_> {
         Ok(ServiceReply::Done)
     }
 
-    /// Adds a member to the roll, unless that has a record of the same name which outranks it. Returns an
-    /// account whose key must be removed: an operator has removed its name, and it has joined again with
-    /// other keys while that was not known.
+    /// Adds a member to the member cache, unless that has a record of the same name which outranks it.
+    /// Returns an account whose key must be removed: an operator has removed its name, and it has joined
+    /// again with other keys while that was not known.
     fn cache_member(&self, member: &MeshMember) -> Option<String> {
         let mut member_cache = self.member_cache.lock();
 
@@ -228,7 +229,7 @@ impl Responder<'_> {
         displaced
     }
 
-    /// One page of the roll: the members after this name. The first page also has the newest list of
+    /// One page of the member cache: the members after this name. The first page also has the newest list of
     /// revoked keys.
     fn list_cached_members(&self, after: &str) -> ServiceReply {
         let member_cache = self.member_cache.lock();
@@ -244,8 +245,9 @@ impl Responder<'_> {
     }
 
     fn status(&self) -> VaultStatus {
-        // Operators have the vault's login too, so they can check that the key is the vault's. The signing
-        // key is derived, because a broker can have anything signed with the login itself, as a nonce.
+        // Operators have the key of the vault's account too, so they can check that the key is the vault's.
+        // The signing key is derived, because a broker can have anything signed with the account's key
+        // itself, as a nonce.
         let signer = self.side.account_key.derive(purpose::VAULT_KEY);
         let key = signer.sign_record(purpose::VAULT_KEY, &STANDARD.encode(self.key.public()));
 

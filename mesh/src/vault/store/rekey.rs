@@ -75,7 +75,7 @@ impl SecretStore {
         file.persist(&path).map_err(|error| failed(error.error))?;
         let synced = durable::sync_parent(&path).map_err(failed);
 
-        // The new file is in place now, even if the folder could not be synced.
+        // The new file is in place now, even if the directory could not be synced.
         self.database = Some(database);
         self.key = key;
         self.sum = sum;

@@ -36,9 +36,9 @@ pub(super) struct BenchMesh {
     mesh: LocalMesh,
     /// Port of the broker's monitoring page.
     pub(super) monitor: u16,
-    /// A connection with the login that writes assignments and the registry.
+    /// A connection with the account that writes assignments and the registry.
     pub(super) controller: BrokerConnection,
-    /// A connection with the login that writes config values.
+    /// A connection with the account that writes config values.
     pub(super) configurer: BrokerConnection,
     pub(super) programs: Programs,
     /// Deleted on drop.
@@ -163,8 +163,7 @@ impl BenchMesh {
                     path.display()
                 );
             }
-            // `owned` files are written as a whole. `placement` has values that are part of the assignment,
-            // here that of `${dir:data}`.
+            // The placement value is that of `${dir:data}`.
             let value = format!(
                 r#"{{"node":"{NODE}","module":"{name}","provisioning":{{"templates":{{"reference":"file:{}","digest":"{digest}"}},"files":[{files}],"placement":{{"dir":{{"data":"/srv"}}}},"secrets":[{{"name":"pw"}}]}}}}"#,
                 archive.display()
@@ -175,7 +174,7 @@ impl BenchMesh {
     }
 }
 
-/// The broker login of the machine's client.
+/// The broker credentials of the machine's client.
 fn client_account() -> Account {
     Account::Provisioner { node: NODE.to_owned() }
 }

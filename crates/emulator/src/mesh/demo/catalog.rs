@@ -44,7 +44,6 @@ impl Catalog {
     }
 
     /// Offers the service `sql`. `${consumers:sql}` lists the modules that use it, with their passwords.
-    /// `placement` has values for this one machine.
     fn db(&self) -> DemoModule {
         let declared = json!({
             "files": [
@@ -116,7 +115,7 @@ impl Catalog {
 }
 
 impl DemoModule {
-    /// Writes the module's directory into a catalogue.
+    /// Writes the module's directory into a module catalog.
     pub(super) fn write(&self, catalog: &Path) -> io::Result<()> {
         let directory = catalog.join(self.name);
         std::fs::create_dir_all(directory.join("templates"))?;

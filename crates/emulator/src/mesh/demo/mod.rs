@@ -102,7 +102,7 @@ async fn show(nats: &Path, dir: &Path, programs: &mut Programs) -> Result<DemoRe
         programs.push(cli.start(name, name).await?);
     }
     // A real database would have a program that tells the web app its user and address. The demo does that
-    // with the command `bind`, which needs that program's login.
+    // with the command `bind`, which needs that program's credentials.
     cli.mesh(&["machine", "add", DB, "--provider", "db"]).await?;
     let mesh = LocalMesh::open(program, dir, port)?;
     let connection = mesh.connect(&Account::Controller).await?;

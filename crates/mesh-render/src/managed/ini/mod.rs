@@ -5,11 +5,8 @@
 //! An *implicit* occurrence is an assignment that a shell may or may not execute, which is never edited in
 //! place. An *unclear* one has a value whose end isn't certain.
 //!
-//! `old` and `ours` are nodes of the target, and `new` is one of the fragment. `taken` is the text that a key
-//! had before the engine first set it; `restore` gives that back.
-//!
-//! A `Placed` is a node with its text and its parents. A section has one of its `pieces` for each time that
-//! its header appears, and the keys before the first header form a section with an empty `id`.
+//! A section has one of its `pieces` for each time that its header appears, and the keys before the first header
+//! form a section with an empty `id`.
 
 mod dialect;
 mod hints;

@@ -1,12 +1,7 @@
 //! Edits YAML, as the [`Syntax`] with which `edit` merges keys into a file.
 //!
-//! `old` and `ours` are nodes of the file, and `new` is one of the filled template. A new value is copied as
-//! the template writes it, and indented for its place. Where that isn't possible, as inside of brackets, it
-//! is written *inline*: on one line, in YAML's flow style. `old_text` saves a key before it is first
-//! replaced, and `restore` puts it back when the template no longer has it.
-//!
-//! `Placed` is a node with its text and its `parents`, of which the root has none. A `Word` is a number, a
-//! boolean, a date or null, in its usual spelling.
+//! A new value is copied as the template writes it, and indented for its place. Where that isn't possible, as
+//! inside of brackets, it is written *inline*: on one line, in YAML's flow style.
 
 mod read;
 

@@ -8,7 +8,7 @@ use crate::archive::Templates;
 use crate::template::Value;
 use crate::yaml_value::read_value;
 
-/// Parses and fills a template, with Ansible's rules and with those of version 0.2.0.
+/// Parses and renders a template, with Ansible's rules and with those of version 0.2.0.
 ///
 /// Zero bytes split the input into the template, the YAML of all its values, and the template `part`.
 pub fn fuzz_jinja(bytes: &[u8]) {

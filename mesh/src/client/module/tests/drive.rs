@@ -144,7 +144,7 @@ impl ModuleDriver {
         self.settle().await;
     }
 
-    /// Assigns a plan with these members. The value contains the revision, so that each plan has its own
+    /// Assigns a plan with these fields. The value contains the revision, so that each plan has its own
     /// digest.
     pub(super) async fn assign(&mut self, revision: u64, members: &str) {
         let digest = self.digest;

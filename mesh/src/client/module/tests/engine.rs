@@ -41,7 +41,7 @@ async fn unchanged_inputs_are_not_filled_in_again() {
     let mut drive = sent().await;
     drive.engine_does(Action::Written).await;
 
-    // The module isn't told of this value, so only filling the template again would find it.
+    // The module isn't told of this value, so only rendering the template again would find it.
     let hidden = put("web1.forge.a".to_owned(), "2");
     drive.node.state().mirrors.get_mut(&config()).unwrap().update(hidden);
     drive.pass(Duration::from_mins(1)).await;

@@ -10,7 +10,7 @@ use super::{
 use crate::broker::bucket::BucketEvent;
 use crate::client::vault::VaultReply;
 
-/// Returns a module whose only file was sent to the engine, filled with the values `a` and `b`.
+/// Returns a module whose only file was sent to the engine, rendered with the values `a` and `b`.
 async fn sent() -> ModuleDriver {
     let mut drive = ModuleDriver::new().await;
     drive.assign(1, FILE).await;

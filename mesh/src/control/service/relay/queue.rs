@@ -1,6 +1,6 @@
 //! Decides which of the machines' requests for entries `serve` passes on to the broker, and in which order.
 //!
-//! They are passed on with the login of `serve`, so these checks are what limits a machine to its own
+//! They are passed on with the permissions of `serve`, so these checks are what limits a machine to its own
 //! entries.
 
 use std::collections::{HashMap, VecDeque};

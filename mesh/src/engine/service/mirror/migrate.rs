@@ -1,8 +1,8 @@
 //! Reads the saved assignments of an earlier release. The entries have the same shape in all formats.
 //!
-//! In format 1, the engine saved serial numbers only as the member `serial` of each assignment. Formats 1 and
-//! 2 have no arrivals: the serial number and the cause of each module's last change. The engine needs them to
-//! know when a handover is over.
+//! In format 1, the engine saved serial numbers only as the field `serial` of each assignment. Formats 1 and 2 have
+//! no arrivals: the serial number and the cause of each module's last change. The engine needs them to know when a
+//! handover is over.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The phases of `bench-mesh`, and the processor time that each program uses in them.
+//! The phases of `bench-mesh`, and the CPU time that each program uses in them.
 //!
 //! All machines are in the group `@web`. The file of the module `app` has the value `title` and a password. A
 //! change with `--now` skips the rollout.
@@ -32,7 +32,7 @@ const SETTLED: Duration = Duration::from_secs(1);
 /// defer that for a minute, and for a millisecond more for each entry. These times have a margin.
 const COMPARED_WITHIN: Duration = Duration::from_secs(70);
 const COMPARED_WITHIN_PER_ENTRY: Duration = Duration::from_millis(2);
-/// `status` is repeated, because the kernel counts processor time in steps of 10 ms.
+/// `status` is repeated, because the kernel counts CPU time in steps of 10 ms.
 const STATUS_RUNS: u32 = 3;
 /// A broker's page about its streams, and two counters of each stream on it.
 const STREAMS: &str = "/jsz?accounts=true&streams=true";
@@ -60,7 +60,7 @@ pub(super) enum MeshPhase {
     Stall,
 }
 
-/// Seconds of processor time by program.
+/// Seconds of CPU time by program.
 type ProcessorTimes = Vec<(&'static str, f64)>;
 
 pub(super) struct Measurement<'a> {
@@ -69,7 +69,7 @@ pub(super) struct Measurement<'a> {
     names: Vec<String>,
     run: &'a mut MeshRun,
     log: ProgressLog,
-    /// The phase whose processor time is being counted, and the times at its start.
+    /// The phase whose CPU time is being counted, and the times at its start.
     counted: Option<(&'static str, ProcessorTimes)>,
     /// The machines with a `title` of their own, which a change for the group doesn't reach.
     singled_out: Vec<String>,
@@ -344,7 +344,7 @@ impl<'a> Measurement<'a> {
     }
 
     /// The messages from and to each connection of the commands that have ended, by broker and ID. Unlike the
-    /// brokers' totals, they don't include the periodic surveys of `serve`, which stays connected.
+    /// brokers' totals, they don't include the periodic status polls of `serve`, which stays connected.
     async fn closed_commands(&self) -> BTreeMap<(usize, Option<u64>), f64> {
         let mut messages = BTreeMap::new();
         for (broker, page) in self.mesh.broker_pages(CLOSED_CONNECTIONS).await.iter().enumerate() {
@@ -382,7 +382,7 @@ impl<'a> Measurement<'a> {
         Instant::now()
     }
 
-    /// Adds the processor times of the phase, for one of its `repeats`. `mark` is a prefix for their names.
+    /// Adds the CPU times of the phase, for one of its `repeats`. `mark` is a prefix for their names.
     fn stop_counting(&mut self, mark: &str, repeats: u32) {
         let Some((phase, before)) = self.counted.take() else { return };
         for (name, used) in self.used_since(&before) {

@@ -47,7 +47,7 @@ impl SiteSize {
         (machine.join(format!("root/etc/{module}.conf")), lines.join("\n"))
     }
 
-    /// Writes the modules and the declaration into a folder for `quartermaster-mesh apply`.
+    /// Writes the modules and the declaration into a directory for `quartermaster-mesh apply`.
     pub(super) fn write(self, directory: &Path) -> io::Result<()> {
         let modules = directory.join("modules");
         // A rollout gives a change to a few machines at a time. Short waits keep the measurement short.

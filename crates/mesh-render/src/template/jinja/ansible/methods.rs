@@ -1,8 +1,7 @@
 //! The methods of Python's texts, lists and maps.
 //!
-//! Templates for Ansible call them as in `name.split(".")` or `ports.append(80)`. Each [`Builtin`] has a
-//! method's names, its parameters and its function, for which `call.input` is the receiver. Lists and maps
-//! are shared and change in place, as in Python.
+//! Templates for Ansible call them as in `name.split(".")` or `ports.append(80)`. Lists and maps are shared and
+//! change in place, as in Python.
 
 use minijinja::formatting::FormatStyle;
 use minijinja::value::Kwargs;

@@ -531,7 +531,7 @@ impl<'a> Translator<'a> {
         };
 
         // A name may be relative to the archive, to the Ansible role whose `templates/` that was, or to the
-        // folder of the main template.
+        // directory of the main template.
         let directory = self.found.program.main.rsplit_once('/').unwrap_or_default().0;
         let mut paths = choices.iter().map(|name| name.trim_start_matches("./")).flat_map(|name| {
             [name.to_owned(), name.trim_start_matches("templates/").to_owned(), format!("{directory}/{name}")]

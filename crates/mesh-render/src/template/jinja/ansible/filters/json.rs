@@ -1,11 +1,9 @@
 //! The filters that write and read JSON.
 //!
-//! They write the layout of Python's `json.dumps`, so that a template gives the same bytes as in Ansible. A
-//! [`Builtin`] has a filter's names, its parameters and its function.
+//! They write the layout of Python's `json.dumps`, so that a template gives the same bytes as in Ansible.
 //!
-//! To check that a program reads secrets unchanged, a template runs again with numbers in place of its
-//! outputs. `unmarked` puts their text back into a filter's input, and `noted` records what the JSON was made
-//! from. `deep_size` and `bounded` refuse values that are too large.
+//! To check that a program reads secrets unchanged, a template runs again with numbers in place of its outputs.
+//! `unmarked` puts their text back into a filter's input, and `noted` records what the JSON was made from.
 
 use std::fmt::Write as _;
 

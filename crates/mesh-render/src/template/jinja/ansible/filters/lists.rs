@@ -1,11 +1,6 @@
 //! The filters of Jinja and Ansible for lists.
 //!
-//! Each [`Builtin`] has a filter's names, its parameters and its function. `call.input` is the value before
-//! the `|`. The calls of `spend`, `bounded` and `deep_size` stop a template that needs too much time or
-//! memory.
-//!
-//! Names and parameters are separated by spaces; `*` and `**` take further arguments, as in Python. `Missing`
-//! is an undefined value, which can be passed on, and only fails where `defined` asks for it.
+//! The calls of `spend`, `bounded` and `deep_size` stop a template that needs too much time or memory.
 
 use std::cmp::Ordering;
 use std::sync::Arc;

@@ -3,8 +3,8 @@
 //! A row is a [`Builtin`]: its names, its parameters and its function. [`Family`] finds one by name, both
 //! when a template is checked and when it runs.
 //!
-//! Names and parameters are separated by spaces. The parameter `*` takes further arguments, and `**` those
-//! with other names. `call.input` is the value before the `|`, and `Missing` is an undefined value.
+//! Names and parameters are separated by spaces. The parameter `*` takes further arguments, and `**` those with
+//! other names.
 
 mod encodings;
 mod json;

@@ -1,7 +1,4 @@
 //! The filters of Jinja and Ansible for numbers, which parse and round as Python does.
-//!
-//! Each [`Builtin`] has a filter's names, its parameters and its function. `call.input` is the value before
-//! the `|`.
 
 use minijinja::Value;
 

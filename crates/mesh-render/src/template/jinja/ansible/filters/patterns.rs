@@ -1,7 +1,6 @@
 //! Filters and tests with Python's regular expressions.
 //!
-//! Patterns are rewritten for `fancy_regex`, which then finds the same matches as Python's `re`. Each
-//! [`Builtin`] has the names of a filter or test, its parameters and its function.
+//! Patterns are rewritten for `fancy_regex`, which then finds the same matches as Python's `re`.
 
 use fancy_regex::{Captures, Regex, RegexBuilder};
 use minijinja::{Error, Value};

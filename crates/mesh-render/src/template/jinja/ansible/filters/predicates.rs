@@ -1,7 +1,4 @@
 //! The tests of Jinja and Ansible, as in `{% if port is number %}`.
-//!
-//! Each [`Builtin`] has a test's names, its parameters and its function. `call.input` is the value before
-//! `is`.
 
 use minijinja::Value;
 use minijinja::value::ValueKind;

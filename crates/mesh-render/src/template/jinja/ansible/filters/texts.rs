@@ -1,12 +1,6 @@
 //! The filters of Jinja and Ansible for texts and paths. Some also serve as methods of Python's `str`.
 //!
-//! Each [`Builtin`] has a filter's names, its parameters and its function. `call.input` is the value before
-//! the `|`. `bounded` refuses results that are too large, `same_markup` keeps text marked as escaped for
-//! HTML, and `noted` records what a text was made from, for the check of secrets.
-//!
-//! That check compares what a program would read from the finished file with the secret itself. Results must
-//! equal Ansible's, so the special cases and defaults here are those of Python, Jinja and Ansible. The
-//! parameters `*` and `**` take further positional and named arguments.
+//! Results must equal Ansible's, so the special cases and defaults here are those of Python, Jinja and Ansible.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -1,11 +1,10 @@
 //! The filters that write and read YAML.
 //!
-//! A value is turned into events for libyaml's emitter, which Ansible uses too, so the layout is the same.
-//! Where the results would differ, the filter fails. A [`Builtin`] has a filter's names, parameters and
-//! function.
+//! A value is turned into events for libyaml's emitter, which Ansible uses too, so the layout is the same. Where
+//! the results would differ, the filter fails.
 //!
-//! A run that checks a template's outputs prints numbers in their place; `unmarked` puts their text back into
-//! a filter's input. `deep_size` refuses values that are too large or contain themselves.
+//! A run that checks a template's outputs prints numbers in their place; `unmarked` puts their text back into a
+//! filter's input.
 
 use std::io;
 
